@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 from enum import StrEnum
 from pathlib import Path
@@ -21,9 +22,10 @@ from kvtop.compare.text import verdict_text, write_markdown, write_text
 from kvtop.config.settings import UsageError
 from kvtop.config.values import InvalidValue, integer, number
 from kvtop.formats.detect import INPUT_FORMATS_HELP
-from kvtop.formats.read import STDIN
+from kvtop.formats.read import STDIN, public_name
 from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
 from kvtop.formats.svg.write import SvgMeta
+from kvtop.formats.url import is_url
 from kvtop.util.sanitize import safe_text
 
 _DEFAULT_ROWS = 15
@@ -165,11 +167,15 @@ def _explain_inconclusive(comparison: Comparison) -> None:
 
 
 def _split_paths(argument: str) -> list[str]:
-    paths = argument.split(",")
+    """Split a list of inputs at its commas. A URL extends to the next URL: it may have commas."""
+    paths: list[str] = []
+    for part in re.split(r"(?i),(?=https?://)", argument):
+        paths += [part] if is_url(part) else part.split(",")
+    shown = ",".join(map(public_name, paths))
     if not all(paths):
-        raise UsageError(f"{argument!r} contains an empty file name; remove the extra comma.")
+        raise UsageError(f"{shown!r} contains an empty file name; remove the extra comma.")
     if len(set(paths)) < len(paths):
-        raise UsageError(f"{argument!r} lists a file twice; each run can only count once.")
+        raise UsageError(f"{shown!r} lists a file twice; each run can only count once.")
     return paths
 
 

@@ -19,6 +19,7 @@ from kvtop.formats.read import STDIN, open_profile
 from kvtop.formats.run import recorded_samples
 from kvtop.formats.svg.write import SvgView
 from kvtop.formats.units import SAMPLES_UNIT, parse_unit, split_unit
+from kvtop.formats.url import is_url
 from kvtop.formats.write import KNOWN_SUFFIXES, OutputFormat, format_for_filename, render
 from kvtop.profile.ring import SampleRing
 from kvtop.recording.reader import Recording
@@ -171,7 +172,7 @@ def _outputs(arguments: argparse.Namespace) -> list[_Output]:
 def _render_trace(arguments: argparse.Namespace) -> bytes:
     from kvtop.formats.chrome_trace import write_chrome_trace  # slow to import, and rarely used
 
-    if arguments.file == STDIN:
+    if arguments.file == STDIN or is_url(arguments.file):
         raise UsageError("a trace needs a kvtop recording; pass its FILE.")
     recording = Recording.open(arguments.file)
     return write_chrome_trace(recording, arguments.start, arguments.end).encode()

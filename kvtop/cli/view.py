@@ -27,6 +27,7 @@ Open a profile as a flamegraph in the terminal: search, zoom, group, save as SVG
 
   kvtop view perf.data
   kvtop view out.kvtop --start 0:20 --end 0:40
+  kvtop view 'http://localhost:6060/debug/pprof/profile?seconds=10'
   perf script | kvtop view -
 """
 

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from math import inf
-from pathlib import Path
 
 from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
@@ -25,7 +24,7 @@ from kvtop.config.settings import UsageError
 from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.events import MarkerKind, SampleBatch, StackSample
 from kvtop.formats.model import Profile, ReadOptions, Split
-from kvtop.formats.read import open_run
+from kvtop.formats.read import open_run, public_name, short_name
 from kvtop.formats.units import SAMPLES_UNIT, common_unit
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.matching import match_stacks, move_stacks
@@ -130,7 +129,7 @@ def _is_unsymbolized(table: StackTable, stack: int) -> bool:
 def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     samples: list[StackSample] = []
     profile = open_run(path, ReadOptions(event=selection.event), samples.extend)
-    shown_path = safe_text(path, 200)
+    shown_path = safe_text(public_name(path), 200)
     if profile.is_difference:
         raise UsageError(f"{shown_path} is a differential profile; compare the original ones.")
     if selection.targets and profile.state is None:
@@ -144,7 +143,7 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     else:
         whole = Block(profile.duration, dict(profile.groups(Split.NONE).get("", {})))
         whole.samples_per_weight = profile.sample_count / (whole.samples or 1)
-        run = Run(Path(path).name, whole, [whole], [replace(whole)], notes=profile.notes)
+        run = Run(short_name(path), whole, [whole], [replace(whole)], notes=profile.notes)
 
     meta = profile.meta
     run.unit, run.event, run.period = meta.unit, meta.event, profile.period
@@ -180,7 +179,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
     start, run_start = start + selection.skip, run_start + selection.skip
     if max(start, run_start) >= min(end, run_end):
         advice = "reduce --skip" if selection.skip else "record for longer"
-        raise UsageError(f"{safe_text(path, 200)} has no data to compare; {advice}.")
+        raise UsageError(f"{safe_text(public_name(path), 200)} has no data to compare; {advice}.")
 
     reader = BlockReader(state, selection, profile.meta.event)
     ranges = list(pairwise(block_boundaries(start, end)))
@@ -193,7 +192,9 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
     blocks = [complete[time_range] for time_range in ranges if time_range in complete]
     stack_blocks = [complete[time_range] for time_range in stack_ranges if time_range in complete]
     if not blocks or not stack_blocks:
-        raise UsageError(f"every block of {safe_text(path, 200)} has a gap; record it again.")
+        raise UsageError(
+            f"every block of {safe_text(public_name(path), 200)} has a gap; record it again."
+        )
 
     notes = list(profile.notes if recording is None else recording.notes)
     if evidence := explain_slow_requests(state, start, end).evidence:
@@ -204,7 +205,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
         notes.append(f"{dropped} of {len(ranges)} blocks have gaps in their samples")
     whole = reader.whole(run_start, run_end)
     return Run(
-        Path(path).name,
+        short_name(path),
         whole,
         blocks,
         stack_blocks,

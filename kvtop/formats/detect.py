@@ -22,16 +22,17 @@ MALFORMED_DATA_ERRORS = (
 
 _SUPPORTED_FORMATS = (
     "kvtop recordings and SVGs, folded stacks (including py-spy's and austin's), perf.data, "
-    "perf script output, speedscope and Firefox Profiler JSON, pprof, and SVGs from "
-    "flamegraph.pl, inferno and py-spy"
+    "perf script output, speedscope and Firefox Profiler JSON, pprof, cProfile, Node.js's "
+    ".cpuprofile, and SVGs from flamegraph.pl, inferno and py-spy"
 )
 INPUT_FORMATS_HELP = fill(
-    f"Reads {_SUPPORTED_FORMATS}. The format is detected from the content, which may be gzipped.",
+    f"Reads {_SUPPORTED_FORMATS}. The format is detected from the content, which may be gzipped. "
+    "FILE may also be the http(s) URL of a Go program's /debug/pprof/ endpoint.",
     96,
 )
 """A paragraph for the ``--help`` of the commands that read profiles."""
 UNSUPPORTED_JSON_MESSAGE = (
-    "it is JSON from another profiler, such as Chrome or Node.js: open it in speedscope.app and "
+    "it is JSON from another profiler, such as a Chrome trace: open it in speedscope.app and "
     "export it from there"
 )
 
@@ -57,6 +58,9 @@ class Format(StrEnum):
     SPEEDSCOPE = "speedscope"
     PPROF = "pprof"
     FIREFOX = "firefox"
+    CPROFILE = "cprofile"
+    CPUPROFILE = "cpuprofile"
+    """V8's format, from Node.js or Chrome."""
     RECORDING = "recording"
 
 
@@ -68,6 +72,14 @@ _PERF_DATA_MAGIC = b"PERFILE2", b"2ELIFREP"  # little-endian and big-endian
 _RECORDING_START = b'{"kvtop-recording"'
 _UNSUPPORTED_MAGIC = {
     rb"MOJ[\0-\x1f]": "it is austin's binary format: convert it with mojo2austin first",
+    rb"FLR\0": "it is a Java Flight Recorder file: convert it with jfrconv -o collapsed first",
+    rb"--- Execution profile ---": "it is async-profiler's summary: record with -o collapsed",
+    rb"(\w+ profile: (total )?\d|--- (contention|mutex):|goroutine \d+ \[)": (
+        "it is the text form of a pprof profile: fetch it without debug= in the URL"
+    ),
+    rb"go 1\.\d+ trace\0": "it is a Go execution trace: convert it with go tool trace -pprof",
+    rb"Nettrace": "it is a .NET trace: convert it with dotnet-trace convert --format speedscope",
+    rb"v8-version,\d": "it is the log of node --prof: record with node --cpu-prof instead",
     rb"\xfd7zXZ\0": "it is compressed: decompress it with xzcat first",
     rb"\x28\xb5\x2f\xfd": "it is compressed: decompress it with zstdcat first",
     rb"BZh\d1AY&SY": "it is compressed: decompress it with bzcat first",
@@ -78,7 +90,19 @@ _UNSUPPORTED_MAGIC = {
 _MARKUP_START = re.compile(rb"(?i)<(\?xml|!doctype|!--|(svg|html)[\s>])")
 _JSON_START = re.compile(rb'\{\s*("[^"]*"\s*:|\}\s*\Z)|\[\s*(\{\s*"|\]\s*\Z)')
 _CHROME_JSON_KEY = re.compile(rb'"traceEvents"|"nodes"|"ph"\s*:\s*"')
-# The first field of a pprof message is a sample type (tag 0x0a), which holds a type and a unit.
+_CHROME_TRACE_KEY = re.compile(rb'"(traceEvents|ph)"\s*:')
+_CPUPROFILE_KEYS = re.compile(rb'"nodes"\s*:'), re.compile(rb'"callFrame"\s*:')
+# In Firefox's unprocessed format, megabytes of markers can precede the first stack table.
+_FIREFOX_KEY = re.compile(rb'"(stackTable|markerSchema|stackwalk)"')
+# A marshalled dictionary that is empty, or whose first key is a tuple of three.
+_CPROFILE_START = re.compile(rb"[{\xfb]([()\xa8\xa9]\x03|0\Z)")
+_ASYNC_PROFILER_HTML = re.compile(rb"async-profiler|const cpool = |<canvas id='canvas'")
+_PPROF_INDEX_TITLE = b"<title>/debug/pprof/</title>"
+# The tags of the fields of pprof's Profile message: the field's number, then its wire type.
+_PPROF_VARINT_TAGS = frozenset(number << 3 for number in (7, 8, 9, 10, 12, 13, 14, 15))
+_PPROF_DELIMITED_TAGS = frozenset(number << 3 | 2 for number in (1, 2, 3, 4, 5, 6, 11, 13))
+_VARINT = re.compile(rb"[\x80-\xff]{0,9}[\0-\x7f]")
+# Most pprof messages start with a sample type (tag 0x0a), which holds a type and a unit.
 _PPROF_START = re.compile(rb"\n(?:\0|[\1-\x16][\x08\x10])")
 _CONTROL_CHARACTER = re.compile(rb"[\0-\x08\x0e-\x1a\x1c-\x1f]")
 _MAX_CONTROL_CHARACTER_SHARE = 0.1  # Text can have a few: PHP's anonymous classes contain a NUL.
@@ -121,12 +145,14 @@ def detect(head: bytes, was_gzipped: bool = False) -> Format:
     for magic, advice in _UNSUPPORTED_MAGIC.items():
         if re.match(magic, head):
             raise UnknownFormatError(advice)
+    if _CPROFILE_START.match(head):
+        return Format.CPROFILE
     text = head.lstrip()
     if _MARKUP_START.match(text):
         return _detect_markup(text)
     if _JSON_START.match(text):
         return _detect_json(text)
-    if _PPROF_START.match(head):
+    if _PPROF_START.match(head) or _has_only_pprof_fields(head):
         return Format.PPROF
     if not _is_binary(text):
         return _detect_plain_text(text)
@@ -145,6 +171,24 @@ def is_recording(head: bytes) -> bool:
     return start.startswith(_RECORDING_START)
 
 
+def _has_only_pprof_fields(head: bytes) -> bool:
+    """Return whether the data is a sequence of pprof's fields. Protobuf allows any order."""
+    if _CONTROL_CHARACTER.search(head) is None:
+        return False  # Several tags are letters, so a short text could pass.
+    may_be_cut = len(head) >= HEAD_SIZE
+    position = 0
+    while position < len(head):
+        tag, varint = head[position], _VARINT.match(head, position + 1)
+        if tag not in _PPROF_VARINT_TAGS and tag not in _PPROF_DELIMITED_TAGS:
+            return False
+        if varint is None:
+            return may_be_cut
+        position = varint.end()
+        if tag in _PPROF_DELIMITED_TAGS:
+            position += sum((byte & 0x7F) << (7 * place) for place, byte in enumerate(varint[0]))
+    return may_be_cut or position == len(head)
+
+
 def _is_binary(data: bytes) -> bool:
     return len(_CONTROL_CHARACTER.findall(data)) > _MAX_CONTROL_CHARACTER_SHARE * len(data)
 
@@ -152,6 +196,13 @@ def _is_binary(data: bytes) -> bool:
 def _detect_markup(text: bytes) -> Format:
     if b'class="kvtop"' in text or b"kvtop-profile" in text:
         return Format.SVG
+    if _PPROF_INDEX_TITLE in text:
+        raise UnknownFormatError("it is the index of /debug/pprof/: add profile or heap to the URL")
+    # This page has icons, which are SVGs.
+    if b"<canvas" in text and _ASYNC_PROFILER_HTML.search(text):
+        raise UnknownFormatError(
+            "it is async-profiler's HTML: convert it with jfrconv -o collapsed first"
+        )
     if b"<svg" in text:
         return Format.FLAMEGRAPH
     raise UnknownFormatError("it is a report from another program: open the profile it was made of")
@@ -160,9 +211,11 @@ def _detect_markup(text: bytes) -> Format:
 def _detect_json(text: bytes) -> Format:
     if b'"preprocessedProfileVersion"' in text:
         return Format.FIREFOX
+    if all(key.search(text) for key in _CPUPROFILE_KEYS) and not _CHROME_TRACE_KEY.search(text):
+        return Format.CPUPROFILE
     if b"speedscope" in text or b'"shared"' in text:
         return Format.SPEEDSCOPE
-    if b'"stackTable"' in text:
+    if _FIREFOX_KEY.search(text):
         return Format.FIREFOX
     if _CHROME_JSON_KEY.search(text):
         raise UnknownFormatError(UNSUPPORTED_JSON_MESSAGE)

@@ -7,6 +7,8 @@ Each thread has column-oriented tables, whose rows refer to rows of the next tab
 A row of the stack table is one frame, and its ``prefix`` is the row of its caller, so stacks share
 their common callers. kvtop writes version 47, and also reads later ones. The fields are documented
 in types/profile.ts and CHANGELOG-formats.md at github.com/firefox-devtools/profiler.
+
+The unprocessed "Gecko" format is converted to this one by `kvtop.formats.gecko`.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from kvtop.formats.detect import MALFORMED_DATA_ERRORS
+from kvtop.formats.gecko import processed_threads
 from kvtop.formats.model import CountsByThread, Thread
 from kvtop.formats.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT, integer_weights, split_unit
 from kvtop.profile.frames import NO_STACK, Frame, FrameKind, frame_from_source
@@ -270,7 +273,7 @@ def read_firefox(
     """
     try:
         document = json.loads(text)
-        threads = [thread for thread in document["threads"] if thread["samples"]["stack"]]
+        threads = [thread for thread in processed_threads(document) if thread["samples"]["stack"]]
         weight_type = _weight_type_of(threads[0]) if threads else ""
         compatible = [thread for thread in threads if _weight_type_of(thread) == weight_type]
         is_unsymbolized = document["meta"].get("symbolicated") is False
@@ -373,7 +376,7 @@ def _frame_ids_by_row(
     tables: _Json, table: StackTable, symbols: _SymbolsByAddress
 ) -> list[list[int]]:
     """Return the frame IDs for each row of the frame table, with inlined functions first."""
-    strings = tables["stringArray"]
+    strings = tables.get("stringArray") or tables["stringTable"]  # Its name depends on the writer.
     functions, frames = tables["funcTable"], tables["frameTable"]
     # Newer versions have moved the file names to a table of sources.
     file_names = functions.get("fileName") or [

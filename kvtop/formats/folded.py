@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from itertools import pairwise
 from math import isfinite
 
 from kvtop.formats.detect import AUSTIN_FULL_METRICS, FOLDED_WEIGHT
@@ -41,6 +42,15 @@ _TIME_HEADER = re.compile(
 # A weight whose comma cannot be a thousands separator.
 _DECIMAL_COMMA_LINE = re.compile(r"^.+[ \t](0,\d+|\d+,(?!\d{3}$)\d+|\d{4,},\d+)$", re.MULTILINE)
 _WEIGHT_WITH_COMMA = re.compile(r"(?<=[ \t])(\d+),(\d+)$", re.MULTILINE)
+_SEPARATOR_OR_PART_OF_NAME = re.compile(
+    r"(?<![^;])L[\w/$]++;(?=::)"  # a Java class in a perf map: Lorg/acme/Parser;::next
+    r"|\([\[BCDFIJSZ]*+L[\w/$\[;]*+\)"  # a JVM signature: (Ljava/lang/String;I)
+    r"|(?<=\))\[*+L[\w/$]++;(?=;|$)"  # the class that such a method returns
+    r"|; \d++\]"  # a Rust array: [u8; 32]
+    r"|(?P<separator>;)"
+)
+"""bcc and other tools do not escape the semicolons in names."""
+_MAY_HAVE_SEMICOLON_IN_NAME = re.compile(r";::|; \d|[()][\[BCDFIJSZ]*+L")
 _DIFF_LINE = re.compile(r"(?P<stack>.+)(?P<before> \d+(\.\d+)?)(?P<after> \d+(\.\d+)?)\s*")
 
 
@@ -133,7 +143,7 @@ def read_folded(
             if not line.startswith("#"):
                 _report(f"line {number} does not end in a weight: {safe_text(line, 80)}", errors)
             continue
-        names = path.split(";")
+        names = _split_frames(path)
         try:
             frames = [frame_ids[name] for name in names]
         except KeyError:
@@ -145,6 +155,15 @@ def read_folded(
         counts[stack] = counts.get(stack, 0) + weight
         parsed_lines[raw_line] = stack, weight
     return counts
+
+
+def _split_frames(path: str) -> list[str]:
+    """Split a stack at the semicolons that are not part of a name."""
+    if _MAY_HAVE_SEMICOLON_IN_NAME.search(path) is None:
+        return path.split(";")  # This is several times faster.
+    matches = _SEPARATOR_OR_PART_OF_NAME.finditer(path)
+    separators = [match.start() for match in matches if match["separator"]]
+    return [path[start + 1 : end] for start, end in pairwise([-1, *separators, len(path)])]
 
 
 def parse_frame(name: str, table: StackTable) -> int:

@@ -6,6 +6,7 @@ import gzip
 import io
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -13,12 +14,12 @@ from google.protobuf.message import DecodeError
 from kvtop.events import WALL_CLOCK
 from kvtop.formats import pprof_pb2
 from kvtop.formats.detect import GZIP_MAGIC
-from kvtop.formats.model import ExportData, Profile, Thread, measures_cpu_time
+from kvtop.formats.model import CountsByThread, ExportData, Profile, Thread, measures_cpu_time
 from kvtop.formats.streams import gunzipped
 from kvtop.formats.svg.write import SvgMeta
 from kvtop.formats.units import SAMPLES_UNIT, TIME_UNIT_NAMES, integer_weights, parse_unit
 from kvtop.profile.demangle import demangle
-from kvtop.profile.frames import UNKNOWN_SYMBOL, frame_from_source
+from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind, frame_from_source, make_frame
 from kvtop.profile.scope import is_clock_event
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import Groups
@@ -26,11 +27,16 @@ from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import PatternError, UserPattern
 
 _GROUP_LABEL = "group"
-_GROUP_LABELS = (_GROUP_LABEL, "comm", "thread_comm", "thread name")
+_GROUP_LABELS = (_GROUP_LABEL, "comm", "thread_comm", "thread_name", "process_name")
 """Sample labels that name a group, in order of preference. kvtop writes the first."""
 _SAMPLE_COUNT_TYPES = "samples", "sample"
 _TIME_TYPES = {"off-cpu": "off_cpu", "offcpu-time": "off_cpu", WALL_CLOCK: "wall"}
 """The usual sample types of events. Pyroscope refuses a type that contains a hyphen."""
+_PID_LABELS = ("pid", "process_id", "process_pid")
+_TID_LABELS = ("tid", "thread_id")
+_LABEL_WORD_SEPARATOR = re.compile(r"[ .-]")
+"""Profilers write ``thread_name``, ``thread name`` or ``thread.name``."""
+_ID_TEXT = re.compile(r"[0-9]{1,18}")
 _ARGUMENTS = re.compile(r"(?<!operator)\((?!anonymous namespace\)).*", re.DOTALL)
 # RE2 needs time proportional to the pattern's size times the name's length, and the CPU budget
 # cannot interrupt it. The patterns that pprof itself writes are shorter than 2,000 characters.
@@ -159,20 +165,21 @@ def read_pprof(data: bytes, table: StackTable, event: str | None = None) -> Prof
     """Read a pprof profile, gzipped or not. Raises InvalidPprofError.
 
     ``event`` selects the sample type. Without it, the type that pprof would show is read: the
-    profile's default, or else the last one.
+    profile's default, or else the last one. If that has only zeros, the last one with values is.
     """
     try:
         message = pprof_pb2.Profile.FromString(_decompress(data))
         strings = [string.decode("utf-8", "replace") for string in message.string_table]
         types = [safe_text(strings[sample_type.type]) for sample_type in message.sample_type]
         wanted = event or safe_text(strings[message.default_sample_type])
-        index = types.index(wanted) if wanted in types else len(types) - 1
+        preferred = types.index(wanted) if wanted in types else len(types) - 1
+        index = preferred if event else _type_with_values(message, preferred)
         unit = strings[message.sample_type[index].unit]
         frame_filter = _FrameFilter(strings[message.drop_frames], strings[message.keep_frames])
         locations = _read_locations(message, strings, table, frame_filter)
         groups = _read_samples(message, strings, table, locations, index)
         count_index = _index_of_sample_counts(types, unit)
-        samples = {}
+        samples: CountsByThread = {}
         if count_index is not None:
             samples = _read_samples(message, strings, table, locations, count_index)
         comment = " ".join(strings[line] for line in message.comment)
@@ -185,7 +192,7 @@ def read_pprof(data: bytes, table: StackTable, event: str | None = None) -> Prof
     shown_type = types[index]
     if unit == "count" and shown_type not in _SAMPLE_COUNT_TYPES:
         unit = shown_type
-    counts_by_group, unit = integer_weights(groups, safe_text(unit))
+    counts_by_thread, unit = integer_weights(groups, safe_text(unit))
     duration = message.duration_nanos / 1e9
     meta = SvgMeta(
         safe_text(comment, 400),
@@ -196,12 +203,12 @@ def read_pprof(data: bytes, table: StackTable, event: str | None = None) -> Prof
     return Profile(
         table,
         meta,
-        {Thread(group): counts for group, counts in counts_by_group.items()},
-        notes=[*frame_filter.notes, *_notes(shown_type, types, table)],
+        counts_by_thread,
+        notes=[*frame_filter.notes, *_notes(shown_type, types[preferred], types, table)],
         start=message.time_nanos / 1e9,
         duration=duration,
         period=message.period,
-        samples_by_thread={Thread(group): counts for group, counts in samples.items()},
+        samples_by_thread=samples,
     )
 
 
@@ -224,11 +231,23 @@ def _decompress(data: bytes) -> bytes:
         raise InvalidPprofError(str(error)) from error
 
 
-def _notes(shown_type: str, types: Sequence[str], table: StackTable) -> list[str]:
+def _type_with_values(message: pprof_pb2.Profile, preferred: int) -> int:
+    """Return the index of the preferred sample type, or of the last one that is not all zeros."""
+    for index in preferred, *reversed(range(len(message.sample_type))):
+        if any(sample.value[index] for sample in message.sample):
+            return index
+    return preferred
+
+
+def _notes(
+    shown_type: str, preferred_type: str, types: Sequence[str], table: StackTable
+) -> list[str]:
     notes = []
+    if shown_type != preferred_type:
+        notes.append(f"all of its {preferred_type} values are 0")
     if others := ", ".join(name for name in types if name != shown_type):
         notes.append(f"only {shown_type} is shown; --event selects another sample type ({others})")
-    if all(table.frame(frame).symbol == UNKNOWN_SYMBOL for frame in range(table.frame_count)):
+    if all(table.frame(frame).kind is FrameKind.UNKNOWN for frame in range(table.frame_count)):
         notes.append("it is unsymbolized: add symbols with pprof -proto -output=NEW PROGRAM FILE")
     return notes
 
@@ -288,14 +307,21 @@ def _read_locations(
         first_dropped = None
         for line in reversed(location.line):
             function = functions[line.function_id]
-            name, file = strings[function.name], strings[function.filename]
+            name = strings[function.name] or strings[function.system_name]
+            file = strings[function.filename]
             if first_dropped is None and frame_filter.drops(name):
                 first_dropped = len(frames)
             frames.append(table.intern(frame_from_source(file, line.line, name, object_name)))
         if not frames:
-            frames = [table.frame_id(UNKNOWN_SYMBOL, object_name)]
+            frames = [table.intern(_unsymbolized_frame(object_name))]
         locations[location.id] = _Location(frames, first_dropped)
     return locations
+
+
+def _unsymbolized_frame(object_name: str) -> Frame:
+    """Name a frame after its object, as pprof does, so that two libraries are not summed."""
+    frame = make_frame(UNKNOWN_SYMBOL, object_name)
+    return replace(frame, symbol=f"[{frame.object.strip('[]')}]") if frame.object else frame
 
 
 def _read_samples(
@@ -304,17 +330,33 @@ def _read_samples(
     table: StackTable,
     locations: Mapping[int, _Location],
     value_index: int,
-) -> dict[str, dict[int, int]]:
-    """Return the stack counts of one sample type, by the group that the samples' labels name."""
-    groups: dict[str, dict[int, int]] = {}
+) -> CountsByThread:
+    """Return the stack counts of one sample type, by the thread that the samples' labels name."""
+    groups: CountsByThread = {}
     for sample in message.sample:
         root_first = [locations[location_id] for location_id in reversed(sample.location_id)]
         stack = table.stack_id(_kept_frames(root_first))
-        labels = {strings[label.key]: strings[label.str] for label in sample.label}
-        group = next((labels[key] for key in _GROUP_LABELS if labels.get(key)), "")
-        counts = groups.setdefault(safe_text(group), {})
+        counts = groups.setdefault(_labelled_thread(sample, strings), {})
         counts[stack] = counts.get(stack, 0) + sample.value[value_index]
     return groups
+
+
+def _labelled_thread(sample: pprof_pb2.Sample, strings: list[str]) -> Thread:
+    """Return the thread that a sample's labels describe. An ID may be a number or a string."""
+    values = {}
+    for label in sample.label:
+        key = _LABEL_WORD_SEPARATOR.sub("_", strings[label.key].lower())
+        values[key] = strings[label.str] or str(label.num or "")
+
+    def first_value(keys: Sequence[str]) -> str:
+        return next((values[key] for key in keys if values.get(key)), "")
+
+    def first_id(keys: Sequence[str]) -> int:
+        text = first_value(keys)
+        return int(text) if _ID_TEXT.fullmatch(text) else 0
+
+    name = safe_text(first_value(_GROUP_LABELS))
+    return Thread(name, first_id(_PID_LABELS), first_id(_TID_LABELS))
 
 
 def _kept_frames(locations: list[_Location]) -> list[int]:

@@ -57,12 +57,14 @@ class Sample(_message.Message):
     def __init__(self, location_id: _Optional[_Iterable[int]] = ..., value: _Optional[_Iterable[int]] = ..., label: _Optional[_Iterable[_Union[Label, _Mapping]]] = ...) -> None: ...
 
 class Label(_message.Message):
-    __slots__ = ("key", "str")
+    __slots__ = ("key", "str", "num")
     KEY_FIELD_NUMBER: _ClassVar[int]
     STR_FIELD_NUMBER: _ClassVar[int]
+    NUM_FIELD_NUMBER: _ClassVar[int]
     key: int
     str: int
-    def __init__(self, key: _Optional[int] = ..., str: _Optional[int] = ...) -> None: ...
+    num: int
+    def __init__(self, key: _Optional[int] = ..., str: _Optional[int] = ..., num: _Optional[int] = ...) -> None: ...
 
 class Mapping(_message.Message):
     __slots__ = ("id", "filename", "has_functions")

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import io
 import os
 import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO
 
 from kvtop import __version__
+from kvtop.formats import url
+from kvtop.formats.cprofile import read_cprofile
+from kvtop.formats.cpuprofile import read_cpuprofile
 from kvtop.formats.detect import (
     GZIP_MAGIC,
     HEAD_SIZE,
@@ -51,7 +55,7 @@ _MAX_INVALID_LINE_SHARE = 0.5
 def open_profile(
     name: str, options: ReadOptions | None = None, sink: SampleSink | None = None
 ) -> Profile:
-    """Read a profile from a file, or from standard input if the name is "-".
+    """Read a profile from a file or a pprof URL, or from standard input if the name is "-".
 
     Raises ProfileError if it cannot be read or has no samples.
     """
@@ -70,7 +74,7 @@ def open_run(
     options = options or ReadOptions()
     display_name = _display_name(name)
     try:
-        with nullcontext(sys.stdin.buffer) if name == STDIN else Path(name).open("rb") as file:
+        with _open(name) as file:
             profile = _read(_prepare_input(name, file, options.format), options, sink)
     except OSError as error:
         raise ProfileError(f"cannot read {display_name}: {error.strerror or error}.") from error
@@ -83,13 +87,34 @@ def open_run(
         _require_samples(profile, name, options)
     if profile.is_difference:
         profile.notes.append(_difference_note(profile))
-    title = profile.meta.title or ("" if name == STDIN else Path(name).name)
+    title = profile.meta.title or ("" if name == STDIN else short_name(name))
     profile.meta = replace(profile.meta, title=title, version=profile.meta.version or __version__)
     return profile
 
 
+def public_name(name: str) -> str:
+    """Return an input's path, or its URL without credentials."""
+    return url.public_url(name) if url.is_url(name) else name
+
+
+def short_name(name: str) -> str:
+    """Return what titles call an input: a file's base name, or a URL without credentials."""
+    return url.public_url(name) if url.is_url(name) else Path(name).name
+
+
 def _display_name(name: str) -> str:
-    return "standard input" if name == STDIN else safe_text(name, 200)
+    return "standard input" if name == STDIN else safe_text(public_name(name), 200)
+
+
+def _open(name: str) -> AbstractContextManager[IO[bytes]]:
+    if name == STDIN:
+        return nullcontext(sys.stdin.buffer)
+    if not url.is_url(name):
+        return Path(name).open("rb")
+    seconds = url.recording_seconds(name)
+    if seconds and sys.stderr.isatty():
+        print(f"kvtop: recording {_display_name(name)} for {seconds} s.", file=sys.stderr)
+    return io.BytesIO(url.download(name))
 
 
 def _require_samples(profile: Profile, name: str, options: ReadOptions) -> None:
@@ -152,8 +177,14 @@ def _prepare_input(name: str, file: IO[bytes], forced_format: Format | None) -> 
             f"{_display_name(name)} is empty: the program that wrote it failed or found nothing."
         )
     head, rest = as_utf8(head, rest)
+    input_format = forced_format or detect(head, is_gzipped)
+    if url.is_url(name):
+        # Some other readers run perf or open further files, which a server must not bring about.
+        if input_format is not Format.PPROF:
+            raise ValueError("only pprof is read from a URL; download the file and open that")
+        return _Input(name, input_format, head, rest, file, can_reopen=False)
     can_reopen = name != STDIN and Path(name).is_file() and not is_gzipped
-    return _Input(name, forced_format or detect(head, is_gzipped), head, rest, file, can_reopen)
+    return _Input(name, input_format, head, rest, file, can_reopen)
 
 
 def _read(source: _Input, options: ReadOptions, sink: SampleSink | None) -> Profile:
@@ -276,4 +307,6 @@ _SINGLE_EVENT_READERS: dict[Format, Callable[[_Input, StackTable], Profile]] = {
     Format.FLAMEGRAPH: _read_other_svg,
     Format.SPEEDSCOPE: _read_speedscope,
     Format.FIREFOX: _read_firefox,
+    Format.CPROFILE: lambda source, table: read_cprofile(source.read_bytes(), table),
+    Format.CPUPROFILE: lambda source, table: read_cpuprofile(source.read_text(), table),
 }

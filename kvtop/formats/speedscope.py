@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -125,17 +126,23 @@ def _with_integer_weights(name: str, counts: dict[int, float], unit: str) -> _Na
 def _merge_profiles(
     profiles: list[_NamedCounts],
 ) -> tuple[dict[str, dict[int, int]], str, list[str]]:
-    """Convert the profiles to a common unit, and sum those that have the same name."""
+    """Convert the profiles to a common unit, and number those that have the same name."""
     if not profiles:
         return {}, SAMPLES_UNIT, []
     first_unit = profiles[0].unit
     compatible = [profile for profile in profiles if common_unit([first_unit, profile.unit])]
     unit, factors = common_unit({profile.unit for profile in compatible}) or (first_unit, {})
     groups: dict[str, dict[int, int]] = {}
+    occurrences = Counter[str]()
     for profile in compatible:
-        group = groups.setdefault(profile.name, {})
+        # py-spy calls the main thread of every process "MainThread".
+        name = profile.name
+        while name in groups:
+            occurrences[profile.name] += 1
+            name = f"{profile.name} #{occurrences[profile.name] + 1}"
+        group = groups[name] = {}
         for stack, weight in profile.counts.items():
-            group[stack] = group.get(stack, 0) + weight * factors[profile.unit]
+            group[stack] = weight * factors[profile.unit]
     notes = []
     if skipped := len(profiles) - len(compatible):
         notes.append(f"skipped {skipped:,} of its profiles, which do not measure {first_unit}")

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
 
 from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.formats.model import Profile, Split
-from kvtop.formats.read import open_run
+from kvtop.formats.read import open_run, public_name, short_name
 from kvtop.profile.layers import Rule
 from kvtop.profile.ring import ALL_SAMPLES, GroupKey, group_counts
 from kvtop.profile.stacks import StackTable, merge_counts
@@ -96,9 +95,8 @@ class ReportInput:
 def open_input(path: str, rules: Sequence[Rule]) -> ReportInput:
     """Read the file. Raises ProfileError if it is not a usable profile."""
     profile = open_run(path)
-    source = ReportInput(
-        path, Path(path).name, profile, rules, profile.positive_groups(Split.COMMAND)
-    )
+    groups = profile.positive_groups(Split.COMMAND)
+    source = ReportInput(public_name(path), short_name(path), profile, rules, groups)
     state, recording = profile.state, profile.recording
     if state is not None and recording is not None:
         # Include the targets that exited before the recording ended.

@@ -1,4 +1,4 @@
-"""Fetches a small JSON document from an untrusted server, within one deadline and a size limit.
+"""Fetches a document from an untrusted server, within one deadline and a size limit.
 
 urllib cannot do this: its timeout applies to each read, and it follows redirects to any host after
 reading their bodies without a limit.
@@ -10,6 +10,7 @@ import io
 import socket
 import ssl
 import time
+from collections.abc import Mapping
 from contextlib import closing
 from functools import cache
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
@@ -21,39 +22,65 @@ from kvtop.util.bounded import load_json
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
-MAX_RESPONSE_BYTES = 1 << 20
+MAX_JSON_RESPONSE_BYTES = 1 << 20
 """Includes the headers."""
 _CHUNK_BYTES = 64 << 10
 _tls_context = cache(ssl.create_default_context)
 """Cached, because creating one loads all certificates."""
 
 
-def fetch_json(url: str, timeout: float = 1.0) -> Any:
-    """GET an http or https URL, without proxies or redirects.
+class StatusError(HTTPException):
+    """The server responded with a status other than 200."""
 
-    Raises ValueError if the body is not JSON, else OSError or HTTPException.
+    def __init__(self, status: int) -> None:
+        super().__init__(f"HTTP status {status}")
+        self.status = status
+
+
+class ResponseTooLargeError(HTTPException):
+    """The server sent more bytes than the caller accepts."""
+
+
+def fetch_json(url: str, timeout: float = 1.0) -> Any:
+    """`fetch` a small JSON document. Raises ValueError if the body is not JSON."""
+    return load_json(fetch(url, timeout, MAX_JSON_RESPONSE_BYTES, connect_timeout=timeout))
+
+
+def fetch(
+    url: str,
+    timeout: float,
+    max_bytes: int,
+    *,
+    connect_timeout: float,
+    headers: Mapping[str, str] | None = None,
+) -> bytes:
+    """GET an http or https URL, without proxies or redirects, and return the body.
+
+    ``timeout`` and ``max_bytes`` apply to the whole response. Raises OSError or HTTPException.
     """
     parts = urlsplit(url)
-    connection = HTTPConnection(parts.netloc, timeout=timeout)
+    connection = HTTPConnection(parts.netloc, timeout=connect_timeout)
     if parts.scheme == "https":
-        connection = HTTPSConnection(parts.netloc, timeout=timeout, context=_tls_context())
+        connection = HTTPSConnection(parts.netloc, timeout=connect_timeout, context=_tls_context())
     with closing(connection):
-        connection.request("GET", urlunsplit(("", "", parts.path or "/", parts.query, "")))
-        limited = _LimitedSocket(connection.sock, time.monotonic() + timeout)
+        target = urlunsplit(("", "", parts.path or "/", parts.query, ""))
+        connection.request("GET", target, headers=headers or {})
+        limited = _LimitedSocket(connection.sock, time.monotonic() + timeout, max_bytes)
         with HTTPResponse(cast(socket.socket, limited)) as response:
             response.begin()
             if response.status != 200:
-                raise HTTPException(f"HTTP status {response.status}")
+                raise StatusError(response.status)
             # In chunks: read() would allocate whatever length the server claims.
-            return load_json(b"".join(iter(lambda: response.read1(_CHUNK_BYTES), b"")))
+            return b"".join(iter(lambda: response.read1(_CHUNK_BYTES), b""))
 
 
 class _LimitedSocket(io.RawIOBase):
     """The receiving side of a socket, which fails after a deadline or too many bytes."""
 
-    def __init__(self, connection: socket.socket, deadline: float) -> None:
+    def __init__(self, connection: socket.socket, deadline: float, max_bytes: int) -> None:
         self._connection = connection
         self._deadline = deadline
+        self._max_bytes = max_bytes
         self._received = 0
 
     def makefile(self, mode: str) -> io.BufferedReader:
@@ -68,8 +95,8 @@ class _LimitedSocket(io.RawIOBase):
         except TimeoutError:
             raise TimeoutError("no end of the response within the timeout") from None
         self._received += size
-        if self._received > MAX_RESPONSE_BYTES:
-            raise HTTPException(f"the response is larger than {MAX_RESPONSE_BYTES >> 20} MB")
+        if self._received > self._max_bytes:
+            raise ResponseTooLargeError(f"the response is larger than {self._max_bytes >> 20} MB")
         return size
 
     def _receive_before_deadline(self, buffer: WriteableBuffer) -> int:

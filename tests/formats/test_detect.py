@@ -57,7 +57,7 @@ def test_formats_of_other_programs_are_detected(head: bytes, expected: Format) -
         (b"Attaching 1 probe...\n@[\n    main+2\n]: 12\n", "bpftrace"),
         (b"a.txt".ljust(257, b"\0") + b"ustar\x0000", "tar"),
         (b"Error: exit status 1\n", "kvtop reads"),
-        (b"goroutine profile: total 5\n3 @ 0x43a1 0x45b2\n", "kvtop reads"),
+        (b"goroutine profile: total 5\n3 @ 0x43a1 0x45b2\n", "debug="),
         (b"Period: 100\nSamples:\ncpu/nanoseconds\n    1   100: 1 2 3 \n", "kvtop reads"),
         (b"         5 function calls in 0.001 seconds\n", "kvtop reads"),
         (b"\n        12      context-switches      #    9.720/sec\n", "kvtop reads"),

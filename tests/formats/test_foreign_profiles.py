@@ -226,7 +226,7 @@ CASES: dict[str, tuple[bytes, list[Stack], str]] = {
     # The unit comes from the file, not from the size of the weights.
     "two units of time": (
         speedscope("ms", sampled(([0], 2)), sampled(([1], 500)) | {"unit": "microseconds"}),
-        [("a", 2000), ("b", 500)],
+        [("t;a", 2000), ("t #2;b", 500)],
         "us",
     ),
     "Greek letter mu": (speedscope("\u03bcs", sampled(([0], 7))), [("a", 7)], "us"),
