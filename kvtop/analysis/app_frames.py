@@ -52,7 +52,7 @@ class AppFunction(NamedTuple):
     depth: int = 0
     """The largest number of application functions that were found above it."""
     within: str = ""
-    """The name of a caller that gives it context. Only `dominant_function` sets it."""
+    """The name of a caller that gives it context. Rows of tables have none."""
 
     @property
     def symbol(self) -> str:
@@ -153,6 +153,11 @@ class AppStacks:
         self._attributions: dict[int, _Attribution] = {}
         """By reduced or collapsed stack."""
 
+    @property
+    def table(self) -> StackTable:
+        """The table that the stack IDs refer to."""
+        return self._table
+
     def reduce(self, counts: Mapping[int, int]) -> dict[int, int]:
         """Return the same weights on stacks of application functions, without line numbers."""
         return self._table.without_lines(self._reduce_counts(counts))
@@ -196,6 +201,12 @@ class AppStacks:
 
     def hotspots(self, counts: Mapping[int, int]) -> list[Hotspot]:
         """Return `functions` with absolute weights. Each frame has its hottest line."""
+        return self.as_hotspots(self.functions(counts), counts)
+
+    def as_hotspots(
+        self, functions: Sequence[AppFunction], counts: Mapping[int, int]
+    ) -> list[Hotspot]:
+        """Convert the shares of some functions of a profile to absolute weights."""
         total_weight = sum(counts.values())
         return [
             Hotspot(
@@ -204,7 +215,7 @@ class AppStacks:
                 function.samples,
                 round(function.total_share * total_weight),
             )
-            for function in self.functions(counts)
+            for function in functions
         ]
 
     def _weigh_functions(

@@ -6,12 +6,13 @@ thing never has two numbers.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks
+from kvtop.analysis.hot_path import HotPathFinder
 from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
@@ -22,6 +23,7 @@ from kvtop.analysis.wall_time.slices import (
     with_reliable_stacks,
 )
 from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import SampleFilter
 from kvtop.state.run_state import RunState
@@ -63,12 +65,42 @@ class WaitFunction:
     threads: int
 
 
+def listed_functions(
+    stacks: AppStacks, hot_paths: HotPathFinder, counts: Mapping[int, int]
+) -> list[AppFunction]:
+    """Return the rows of a table of functions, in descending order of self share.
+
+    Time in packages and anonymous functions counts for the application function that calls them.
+    A hot one gets a row of its own instead, because a diagnosis may name it.
+    """
+    rows = {function.frame: function for function in stacks.functions(counts)}
+    added = {
+        function.frame: function
+        for function in hot_paths.hot_functions(counts)
+        if function.frame not in rows or code_origin(function.frame) < CodeOrigin.APPLICATION
+    }
+    self_weights = Counter({frame: function.samples for frame, function in rows.items()})
+    for frame, moved in hot_paths.split_by_innermost(counts, added).items():
+        self_weights.subtract({row.frame: row.samples for row in stacks.functions(moved)})
+        self_weights[frame] += sum(moved.values())
+    total = sum(counts.values())
+    functions = [
+        function._replace(samples=self_weights[frame], self_share=self_weights[frame] / total)
+        for frame, function in (rows | added).items()
+    ]
+    return sorted(functions, key=lambda function: function.samples, reverse=True)
+
+
 def cpu_functions(
-    state: RunState, stacks: AppStacks, locator: SourceLocator, samples: SampleFilter
+    state: RunState,
+    stacks: AppStacks,
+    hot_paths: HotPathFinder,
+    locator: SourceLocator,
+    samples: SampleFilter,
 ) -> CpuFunctions:
     """Attribute the CPU samples that match a filter to the application's functions."""
     merged = merged_stacks(state.ring, state.runtime_samples, samples)
-    functions = locator.locate(stacks.functions(merged.counts), merged.counts)
+    functions = locator.locate(listed_functions(stacks, hot_paths, merged.counts), merged.counts)
     sample_count = sum(merged.counts.values())
     return CpuFunctions(
         tuple(functions), sample_count, merged.counts, merged.replaced_share, merged.runtime_samples

@@ -7,7 +7,8 @@ runtime samples in ``parse`` and ``load`` at two to one, become 60 in ``parse`` 
 Java and Node.js are treated in the same way, except for the JVM's own threads: they run no Java
 code, so each gets a single frame such as ``[JIT compiler]``.
 
-The two samplers fire at different moments, so a Python stack is never joined with a native one.
+The two samplers fire at different moments, so a Python stack is not joined with a native one.
+`kvtop.analysis.compiled_python` describes the one exception.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from kvtop.analysis import jvm_threads
+from kvtop.analysis.compiled_python import with_compiled_functions
 from kvtop.analysis.runtime_coverage import uncovered_samples
 from kvtop.events import ON_CPU, is_cpu_time
 from kvtop.profile.frames import NO_PYTHON_FRAME, Frame
@@ -134,6 +136,7 @@ def _name_stacks(
         named = sum((nanoseconds[thread] for thread in sources), Counter[int]())
         if not native or not named:
             continue
+        named = with_compiled_functions(table, named, merge_counts(native.values()))
         _replace_stacks(merged, table, native, _fill_in_native_stacks(table, named, native))
         sample_count = sum(sample_counts[thread] for thread in sources)
         merged.runtime_samples += sample_count

@@ -7,10 +7,12 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from kvtop.analysis.app_frames import AppFunction, dominant_function
+from kvtop.analysis.hot_path import MIN_SELF_SHARE, HotPath
 from kvtop.analysis.wall_time.slices import (
     Slice,
     main_state,
     majority,
+    microseconds_by_stack,
     seconds_by,
     total_seconds,
     waiter_count,
@@ -19,7 +21,7 @@ from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
-from kvtop.profile.code_origin import CodeOrigin, code_origin
+from kvtop.profile.code_origin import CodeOrigin, code_origin, is_placeholder
 from kvtop.profile.frames import Frame
 
 BLOCKING_STATES = frozenset(
@@ -33,8 +35,6 @@ BLOCKING_STATES = frozenset(
 )
 """The states of a thread that is in a blocking call, as opposed to waiting for another thread."""
 
-MIN_SELF_SHARE = 0.2
-"""A function with less self time does not stand out: at most five can have this much."""
 MIN_SELF_SHARE_TO_LOCATE = 0.05
 """Source lines take a while to resolve, so they are requested before a function stands out."""
 INCUMBENT_ADVANTAGE = 1.25
@@ -62,6 +62,13 @@ class Bottleneck:
     """The processes whose counters may explain it."""
     is_primary: bool = True
     """Whether counters may explain it. They are per process, so they describe only the top one."""
+    hot_path: HotPath | None = None
+    """Where the CPU time goes from `function` on, which may be into an installed package."""
+
+    @property
+    def blamed(self) -> AppFunction | None:
+        """The function that a finding names."""
+        return self.function if self.hot_path is None else self.hot_path.end
 
     @cached_property
     def stack(self) -> StackTraits:
@@ -104,6 +111,19 @@ def find_hot_functions(snapshot: Snapshot, incumbent: Frame | None) -> list[Bott
 
     ``incumbent`` is the function that the previous diagnosis showed first.
     """
+
+    def weight(bottleneck: Bottleneck) -> float:
+        is_incumbent = bottleneck.blamed is not None and bottleneck.blamed.frame == incumbent
+        return bottleneck.share * (INCUMBENT_ADVANTAGE if is_incumbent else 1.0)
+
+    bottlenecks = [
+        _function_bottleneck(snapshot, function) for function in _large_functions(snapshot)
+    ]
+    return sorted(_follow_hot_paths(snapshot, bottlenecks), key=weight, reverse=True)
+
+
+def _large_functions(snapshot: Snapshot) -> list[AppFunction]:
+    """Return the application functions with a large share of the work, in any thread state."""
     stacks = snapshot.stacks
     functions = stacks.functions(snapshot.work)
     for function in functions:
@@ -120,15 +140,87 @@ def find_hot_functions(snapshot: Snapshot, incumbent: Frame | None) -> list[Bott
         if function.self_share >= MIN_SELF_SHARE
         and code_origin(function.frame) >= code_origin(main.frame)
     ]
-    # A name such as "[libc]" stands for all code of a library that no application function calls.
-    named = [function for function in (main, *others) if not function.symbol.startswith("[")]
+    return [function for function in (main, *others) if not is_placeholder(function.frame)]
 
-    def weight(bottleneck: Bottleneck) -> float:
-        is_incumbent = bottleneck.function is not None and bottleneck.function.frame == incumbent
-        return bottleneck.share * (INCUMBENT_ADVANTAGE if is_incumbent else 1.0)
 
-    bottlenecks = (_function_bottleneck(snapshot, function) for function in named)
-    return sorted(bottlenecks, key=weight, reverse=True)
+def _follow_hot_paths(snapshot: Snapshot, bottlenecks: Sequence[Bottleneck]) -> list[Bottleneck]:
+    """Give each CPU bottleneck its hot path, and add the program's own if none of them has it."""
+    on_cpu = [piece for piece in snapshot.work if piece.state is ThreadState.ON_CPU]
+    counts = microseconds_by_stack(on_cpu)
+    overall = snapshot.stacks.hot_paths.find(counts)
+    if overall is None:
+        return list(bottlenecks)
+
+    waits = [other for other in bottlenecks if other.state is not ThreadState.ON_CPU]
+    candidates = []
+    for bottleneck in bottlenecks:
+        path = None
+        if bottleneck.state is ThreadState.ON_CPU:
+            among = microseconds_by_stack(bottleneck.slices)
+            path = snapshot.stacks.hot_paths.find(counts, among)
+        if path is not None and not path.is_flat:
+            candidates.append(_with_hot_path(snapshot, bottleneck, path))
+        elif path is None or _is_application_function(bottleneck):
+            candidates.append(bottleneck)
+        elif overall.is_flat:
+            # `main` or a package's entry point has the time, but its name would say nothing.
+            candidates.append(_with_hot_path(snapshot, bottleneck, overall))
+
+    if not overall.is_flat:
+        candidates += _bottleneck_at_end(snapshot, overall, waits)
+    elif snapshot.ran_to_exit and not candidates:
+        candidates += _flat_bottleneck(snapshot, overall, on_cpu)
+    return _one_for_each_function(candidates)
+
+
+def _is_application_function(bottleneck: Bottleneck) -> bool:
+    function = bottleneck.function
+    return function is not None and code_origin(function.frame) is CodeOrigin.APPLICATION
+
+
+def _with_hot_path(snapshot: Snapshot, bottleneck: Bottleneck, path: HotPath) -> Bottleneck:
+    """Attach a hot path, with the source locations of its functions."""
+    locator = snapshot.stacks.locator
+    locator.request(path.end.frame)
+    *callers, end = locator.locate(path.functions, microseconds_by_stack(bottleneck.slices))
+    function = bottleneck.function
+    if function is not None and function.frame == end.frame:
+        end = end._replace(within=end.within or function.within)
+    return replace(bottleneck, hot_path=replace(path, functions=(*callers, end)))
+
+
+def _bottleneck_at_end(
+    snapshot: Snapshot, path: HotPath, waits: Sequence[Bottleneck]
+) -> list[Bottleneck]:
+    """Return the end of a hot path as a bottleneck, unless it is small or part of a wait's."""
+    bottleneck = _function_bottleneck(snapshot, path.end)
+    if bottleneck.state is not ThreadState.ON_CPU or bottleneck.share < MIN_SELF_SHARE:
+        return []
+    reported = {piece.stack for wait in waits for piece in wait.inclusive_slices}
+    if majority(bottleneck.slices, lambda piece: piece.stack in reported):
+        return []
+    return [_with_hot_path(snapshot, bottleneck, path)]
+
+
+def _flat_bottleneck(
+    snapshot: Snapshot, path: HotPath, on_cpu: Sequence[Slice]
+) -> list[Bottleneck]:
+    """Return the CPU time of all functions as one bottleneck, unless most of the time is waits."""
+    if main_state(snapshot.work) is not ThreadState.ON_CPU:
+        return []
+    named = [piece for piece in on_cpu if piece.traits.function is not None]
+    bottleneck = replace(_program_bottleneck(snapshot, named), function=path.end)
+    return [_with_hot_path(snapshot, bottleneck, path)]
+
+
+def _one_for_each_function(bottlenecks: Sequence[Bottleneck]) -> list[Bottleneck]:
+    """Keep the first bottleneck that blames each function, at the highest share of any."""
+    kept: dict[Frame | None, Bottleneck] = {}
+    for bottleneck in bottlenecks:
+        frame = bottleneck.blamed.frame if bottleneck.blamed else None
+        first = kept.get(frame, bottleneck)
+        kept[frame] = replace(first, share=max(first.share, bottleneck.share))
+    return list(kept.values())
 
 
 def select_bottlenecks(

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from kvtop.analysis.app_frames import AppFunction, dominant_function
+from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.wall_time.process_totals import most_common_name
 from kvtop.analysis.wall_time.slices import (
     Slice,
@@ -93,13 +94,15 @@ class Context:
     waits_itself: bool = True
     """Whether the wait is in the function itself, as opposed to application functions it calls."""
     calls: Calls = Calls()
-    package: str = ""
-    """The installed package on whose behalf the standard library computes."""
+    hot_path: HotPath | None = None
+    """The calls that lead to `function`, if it uses the CPU."""
     blocker: Blocker | None = None
 
 
 def describe(snapshot: Snapshot, bottleneck: Bottleneck) -> Context:
     """Return the context of a bottleneck."""
+    if bottleneck.hot_path is not None:
+        return _describe_hot_path(snapshot, bottleneck, bottleneck.hot_path)
     if bottleneck.function is not None:
         return _describe_function(snapshot, bottleneck, bottleneck.function)
     if bottleneck.state is ThreadState.ON_CPU and bottleneck.is_outside_application:
@@ -121,20 +124,32 @@ def find_calls(bottleneck: Bottleneck) -> Calls:
         # The source line names the wrong call: json.dumps in print(json.dumps(row)).
         return Calls()
     slices = with_reliable_stacks(bottleneck.slices)
-    if chain := _dominant_calls(slices):
-        return Calls((chain[0],), chain[-1] if len(chain) > 1 else "")
+    if _dominant_calls(slices):
+        return _main_calls(slices)
 
     # If the hot function belongs to a library itself, its callees are not listed as calls.
     innermost = majority(slices, lambda piece: piece.traits.function)
     is_library = innermost is not None and code_origin(innermost) is CodeOrigin.LIBRARY
     if innermost and is_library and innermost.function != bottleneck.function.frame:
         return Calls((innermost.symbol,))
+    return _main_calls(slices)
 
+
+def _main_calls(slices: Collection[Slice]) -> Calls:
+    """Return the one or two library calls that take most of the time of some slices."""
+    if chain := _dominant_calls(slices):
+        return Calls((chain[0],), chain[-1] if len(chain) > 1 else "")
     seconds = seconds_by(slices, lambda piece: "".join(piece.traits.calls[:1]))
     top_two = [call for call in list(seconds)[:2] if call]
     if sum(seconds[call] for call in top_two) > total_seconds(slices) / 2:
         return Calls(tuple(sorted(top_two)))
     return Calls()
+
+
+def _describe_hot_path(snapshot: Snapshot, bottleneck: Bottleneck, path: HotPath) -> Context:
+    slices = snapshot.stacks.within(path.end, bottleneck.slices)
+    calls = _main_calls([snapshot.stacks.with_innermost_calls(piece) for piece in slices])
+    return Context(Wait(ThreadState.ON_CPU), path.end, calls=calls, hot_path=path)
 
 
 def _describe_function(
@@ -143,8 +158,7 @@ def _describe_function(
     wait = _describe_wait(snapshot, bottleneck.state, bottleneck.slices)
     calls = find_calls(bottleneck)
     if bottleneck.state is ThreadState.ON_CPU:
-        package = majority(bottleneck.slices, lambda piece: piece.traits.package)
-        return Context(wait, function, calls=calls, package=package or "")
+        return Context(wait, function, calls=calls)
     waiter = Waiter.THREAD
     if bottleneck.has_tasks:
         waiter = Waiter.TASK if bottleneck.stack.is_managed else Waiter.GOROUTINE

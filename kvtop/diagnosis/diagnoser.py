@@ -21,9 +21,11 @@ from kvtop.diagnosis.analyzer import (
     stopped_targets,
 )
 from kvtop.diagnosis.cluster_state import ClusterMonitor
+from kvtop.diagnosis.detection import Detection
 from kvtop.diagnosis.engine import diagnose_cluster
-from kvtop.diagnosis.model import Diagnosis, Finding
-from kvtop.diagnosis.ranking import pair_with_cpu_saturation
+from kvtop.diagnosis.model import Diagnosis, Finding, Kind
+from kvtop.diagnosis.profile_only import hot_path_detection
+from kvtop.diagnosis.ranking import pair_with_cpu_saturation, with_cpu_saturation_last
 from kvtop.diagnosis.render import render
 from kvtop.diagnosis.snapshot import StackQueries
 from kvtop.diagnosis.statement import Tables
@@ -110,8 +112,10 @@ class Diagnoser:
         if revision != cache.cpu_revision:
             cache.cpu_revision, cache.cpu_tables = revision, {}
         if label not in cache.cpu_tables:
-            stacks, locator = self._stacks.app_stacks, self._stacks.locator
-            cache.cpu_tables[label] = cpu_functions(state, stacks, locator, samples)
+            queries = self._stacks
+            cache.cpu_tables[label] = cpu_functions(
+                state, queries.app_stacks, queries.hot_paths, queries.locator, samples
+            )
         return cache.cpu_tables[label]
 
     def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[WaitFunction, ...]:
@@ -173,13 +177,13 @@ class Diagnoser:
             period: object = age, awaits_python_stacks(state)
         else:
             period = age // SECONDS_BETWEEN_ANALYSES
-        return period, bool(state.targets), sorted(stopped_targets(state))
+        return period, bool(state.targets), state.command_exit, sorted(stopped_targets(state))
 
     def _render(self, scope: Scope, cache: _ScopeCache) -> Diagnosis:
         analysis = cache.analysis
         tables = Tables(lambda: self.cpu_functions(scope), lambda: self._wait_table(cache, None))
         caveat = self._caveat(scope, analysis)
-        problems = pair_with_cpu_saturation(analysis.problems)
+        problems = self._problems(scope, analysis)
         findings = [render(problem, tables, caveat) for problem in problems[:1]]
         findings += [render(problem, tables) for problem in problems[1:]]
         pending = self._why_pending(scope, analysis)
@@ -205,6 +209,18 @@ class Diagnoser:
             evaluations=tuple(evaluations),
         )
 
+    def _problems(self, scope: Scope, analysis: Analysis) -> Sequence[Detection]:
+        """Return the problems in the order in which they are shown."""
+        if self._state.command_exit is None:
+            return pair_with_cpu_saturation(analysis.problems)
+        problems = with_cpu_saturation_last(analysis.problems)
+        has_only_saturation = bool(problems) and problems[0].kind is Kind.CPU_WAIT
+        if analysis.summary is not None and not has_only_saturation:
+            return problems
+        # The command ran too briefly for a wall-time breakdown, but it may have been sampled.
+        path = self._stacks.hot_paths.find(self.cpu_functions(scope).counts)
+        return problems if path is None else [hot_path_detection(path), *problems]
+
     def _why_pending(self, scope: Scope, analysis: Analysis) -> str:
         """Return why not even a summary can be shown; empty if it can."""
         stopped = stopped_targets(self._state) if scope.range is None else {}
@@ -225,9 +241,14 @@ class Diagnoser:
         """Return a warning if the program ended before a diagnosis would normally be made."""
         if scope.range is not None or not self._analyzer.is_complete(scope):
             return ""
-        if analysis.summary is None or analysis.seconds >= SECONDS_FOR_PROBLEMS:
+        seconds = analysis.seconds
+        if self._state.command_exit is not None and analysis.summary is None:
+            seconds = self._state.command_exit.wall_seconds
+        elif analysis.summary is None:
             return ""
-        return f"Measured for only {duration_text(analysis.seconds)} ({self._sample_count()})."
+        if seconds >= SECONDS_FOR_PROBLEMS:
+            return ""
+        return f"Measured for only {duration_text(seconds)} ({self._sample_count()})."
 
     def _sample_count(self) -> str:
         return plural(len(self._state.ring) or len(self._state.runtime_samples), "sample")

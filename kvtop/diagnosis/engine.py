@@ -53,7 +53,7 @@ class _RuleRunner:
 
     def match(self, bottleneck: Bottleneck) -> list[tuple[BottleneckRule, Evaluation]]:
         """Return the rules that explain a bottleneck, in order of precedence."""
-        subject = bottleneck.function.symbol if bottleneck.function else ""
+        subject = bottleneck.blamed.symbol if bottleneck.blamed else ""
         matches = []
         for rule in BOTTLENECK_RULES[bottleneck.state]:
             if rule.needs_counters and not bottleneck.is_primary:

@@ -7,6 +7,7 @@ from dataclasses import fields, is_dataclass, replace
 from math import isclose
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.hot_path import HotPath
 from kvtop.diagnosis.bottleneck import INCUMBENT_ADVANTAGE
 from kvtop.diagnosis.detection import Detection
 from kvtop.profile.frames import FrameKind
@@ -46,12 +47,20 @@ def _is_similar(old: object, new: object) -> bool:
         return False
     if isinstance(old, AppFunction) and isinstance(new, AppFunction):
         return _is_same_function(old, new)
+    if isinstance(old, HotPath) and isinstance(new, HotPath):
+        return _is_same_path(old, new)
     if isinstance(old, int | float) and isinstance(new, int | float):
         return isclose(old, new, rel_tol=RELATIVE_TOLERANCE)
     if is_dataclass(old):
         names = (field.name for field in fields(old) if field.compare)
         return all(_is_similar(getattr(old, name), getattr(new, name)) for name in names)
     return old == new
+
+
+def _is_same_path(old: HotPath, new: HotPath) -> bool:
+    if len(old.functions) != len(new.functions):
+        return False
+    return all(map(_is_same_function, old.functions, new.functions))
 
 
 def _is_same_function(old: AppFunction, new: AppFunction) -> bool:

@@ -93,6 +93,8 @@ class Finding:
     """The host's name if several are profiled."""
     evidence: object = None
     """The instance of the rule that matched."""
+    hot_path: tuple[AppFunction, ...] = ()
+    """The calls that lead to the function that uses the CPU, outermost first and including it."""
 
     @property
     def text(self) -> str:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from kvtop.analysis.app_frames import AppStacks, dominant_function
-from kvtop.analysis.function_tables import CpuFunctions
+from kvtop.analysis.app_frames import AppStacks
+from kvtop.analysis.function_tables import CpuFunctions, listed_functions
+from kvtop.analysis.hot_path import HotPath, HotPathFinder
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Context, Wait
 from kvtop.diagnosis.detection import Detection
@@ -14,7 +15,7 @@ from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
 from kvtop.diagnosis.messages.phrases import function_location
 from kvtop.diagnosis.model import Diagnosis, View
 from kvtop.diagnosis.render import render
-from kvtop.diagnosis.rules.cpu import CpuHotspot
+from kvtop.diagnosis.rules.cpu import CpuHotspot, FlatProfile, SlowImport
 from kvtop.diagnosis.statement import Tables
 from kvtop.profile.stacks import StackTable
 from kvtop.util.sanitize import safe_text
@@ -32,17 +33,22 @@ def diagnose_profile(
     """
     if samples is not None and samples < MIN_SAMPLES:
         return Diagnosis(pending=f"A diagnosis needs at least {MIN_SAMPLES} samples")
-    cpu = CpuFunctions(tuple(AppStacks(table).functions(counts)), sum(counts.values()), counts, 0.0)
-    function = dominant_function(cpu.functions)
-    if function is None:
+    hot_paths = HotPathFinder(table)
+    path = hot_paths.find(counts)
+    if path is None or path.is_flat:
         return Diagnosis(pending="No function stands out")
-    context = Context(Wait(ThreadState.ON_CPU), function)
-    hotspot = CpuHotspot()
-    detection = Detection(
-        hotspot, hotspot.kind, View.FLAMEGRAPH, function.total_share, function, context
-    )
-    finding = render(detection, Tables(cpu=lambda: cpu, waits=lambda: ()))
+    functions = listed_functions(AppStacks(table), hot_paths, counts)
+    cpu = CpuFunctions(tuple(functions), sum(counts.values()), counts, 0.0)
+    finding = render(hot_path_detection(path), Tables(cpu=lambda: cpu, waits=lambda: ()))
     if not is_cpu_time:
-        headline = f"{function_location(function)} takes {function.total_share:.0%} of the time"
+        headline = f"{function_location(path.end)} takes {path.end.total_share:.0%} of the time"
         finding = replace(finding, headline=safe_text(headline, MAX_HEADLINE_LENGTH), detail="")
     return Diagnosis((finding,))
+
+
+def hot_path_detection(path: HotPath) -> Detection:
+    """Return what a hot path shows without any other measurement."""
+    evidence = SlowImport.on_path(path) or (FlatProfile() if path.is_flat else CpuHotspot())
+    context = Context(Wait(ThreadState.ON_CPU), path.end, hot_path=path)
+    share = path.end.total_share
+    return Detection(evidence, evidence.kind, View.FLAMEGRAPH, share, path.end, context)

@@ -7,9 +7,10 @@ from dataclasses import replace
 
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, Message
-from kvtop.diagnosis.messages.phrases import context_sentences, function_name
+from kvtop.diagnosis.messages.phrases import context_sentences, function_name, hot_path_sentences
 from kvtop.diagnosis.messages.templates import message_for
 from kvtop.diagnosis.model import Finding, Kind
+from kvtop.diagnosis.rules.cpu import SlowImport
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.statement import Statement, Tables, make_statement
 from kvtop.util.formatting import duration_text, listing, significant
@@ -36,6 +37,7 @@ def _render_alone(detection: Detection, tables: Tables) -> Finding:
     function = detection.function
     if statement is not None and statement.is_about(function):
         function = statement.function  # It has the current line and shares.
+    path = detection.context.hot_path if detection.context else None
     return Finding(
         rule_id=detection.evidence.id,
         kind=detection.kind,
@@ -48,6 +50,7 @@ def _render_alone(detection: Detection, tables: Tables) -> Finding:
         cost=detection.cost,
         host=detection.host,
         evidence=detection.evidence,
+        hot_path=(*path.functions[:-1], function) if path and function else (),
     )
 
 
@@ -59,6 +62,7 @@ def _combine(first: Finding, second: Finding) -> Finding:
         detail=_join([first.detail, f"{second.headline}.", second.detail]),
         function=own.function or second.function,
         view=own.view,
+        hot_path=own.hot_path or second.hot_path,
     )
 
 
@@ -76,6 +80,8 @@ def _lead_with_own_headline(
         return headline, [f"{headline}.", *sentences]
     if isinstance(detection.evidence, Summary):
         return headline, sentences  # The hottest function is not the cause of anything.
+    if isinstance(detection.evidence, SlowImport) and not detection.evidence.has_hot_function:
+        return headline, sentences
     if detection.function and statement and statement.is_about(detection.function):
         with_name = f"{headline} (in {function_name(detection.function)})"
         return with_name if _fits(with_name) else headline, sentences
@@ -95,6 +101,9 @@ def _lead_with_statement(
         return prefix + statement.full, []
     if _fits(prefix + statement.without_share):
         return prefix + statement.without_share, [f"That is {statement.wait_share}."]
+    fitted = prefix + statement.fitted(MAX_HEADLINE_LENGTH - len(prefix))
+    if _fits(fitted):
+        return fitted, [f"{statement.full}."]
     return prefix + statement.shortest, [f"{statement.full}."]
 
 
@@ -115,6 +124,8 @@ def _evidence_sentences(
         yield from context_sentences(detection.context)
     if statement is not None:
         yield statement.note
+    if detection.context is not None and detection.context.hot_path is not None:
+        yield from hot_path_sentences(detection.context.hot_path)
     yield message.detail
     if detection.cause is not None:
         cause = message_for(detection.cause)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
+from kvtop.analysis.hot_path import HotPathFinder
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.breakdown import Breakdown, BreakdownBuilder
@@ -41,6 +42,19 @@ class StackQueries:
     builder: BreakdownBuilder
     app_stacks: AppStacks
     locator: SourceLocator
+
+    @cached_property
+    def hot_paths(self) -> HotPathFinder:
+        """Follows stacks into installed packages, where `functions` stops at the application."""
+        return HotPathFinder(self.app_stacks.table)
+
+    def with_innermost_calls(self, piece: Slice) -> Slice:
+        """Return a slice whose calls are those of its innermost function, even one of a package."""
+        depth = None if piece.stack is None else self.hot_paths.innermost_depth(piece.stack)
+        if piece.stack is None or depth is None:
+            return piece
+        calls = self.builder.calls_below(piece.stack, depth)
+        return piece._replace(traits=piece.traits._replace(calls=calls))
 
     def functions(
         self, slices: Iterable[Slice], without: AppFunction | None = None
@@ -90,6 +104,8 @@ class Snapshot:
     """The measured requests; None if they were not traced."""
     why_untraced: str = ""
     """The request tracer's message, if it cannot run."""
+    ran_to_exit: bool = False
+    """Whether the program is a command that has ended by itself."""
 
     @property
     def has_measured_requests(self) -> bool:
@@ -162,6 +178,7 @@ def take_snapshot(
         stacks=stacks,
         traffic=traffic,
         why_untraced=tracer.reason if tracer.health is Health.UNAVAILABLE else "",
+        ran_to_exit=state.command_exit is not None,
     )
 
 

@@ -9,7 +9,12 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Context
-from kvtop.diagnosis.messages.phrases import activity, function_location, function_name
+from kvtop.diagnosis.messages.phrases import (
+    activity,
+    function_location,
+    function_name,
+    without_outer_scopes,
+)
 from kvtop.diagnosis.units import percent
 
 MIN_SAMPLES_FOR_SHARE = 20
@@ -54,6 +59,17 @@ class Statement:
         subject = function_name(self.function) if self.function else self.subject
         return f"{subject} {self.predicate}"
 
+    def fitted(self, width: int) -> str:
+        """Return the sentence with the scopes of the function's name dropped to fit a width.
+
+        It is longer than that if even the bare name is too long.
+        """
+        if self.function is None:
+            return self.without_share
+        excess = len(self.without_share) - width
+        name = without_outer_scopes(function_name(self.function), excess)
+        return f"{function_location(self.function, name)} {self.predicate}"
+
     def is_about(self, function: AppFunction | None) -> bool:
         """Return whether this function is the subject."""
         if self.function is None or function is None:
@@ -79,6 +95,8 @@ def make_statement(context: Context, tables: Tables) -> Statement:
 
 def _cpu_statement(context: Context, function: AppFunction, table: CpuFunctions) -> Statement:
     row = table.find(function.frame)
+    if row is None and context.hot_path is not None:
+        row = function  # Tables list only the hottest functions of packages.
     if row is None or table.samples < MIN_SAMPLES_FOR_SHARE:
         return Statement(function, function_location(function), activity(context.wait))
     row = row._replace(within=function.within)

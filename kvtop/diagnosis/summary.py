@@ -40,6 +40,8 @@ def summarize(
     program, active = snapshot.program, snapshot.breakdown.active
     # A mean would let idle threads and processes hide the one that works.
     busy_share = busiest_thread_share(program, active)
+    if busy_share < MAX_MOSTLY_IDLE_SHARE:
+        hot_functions = [replace(bottleneck, hot_path=None) for bottleneck in hot_functions]
     hottest = hot_functions[0] if hot_functions else None
 
     def detection(
@@ -68,7 +70,7 @@ def summarize(
         serving = Serving(total.rate, total.p50, total.p99, busy_share)
         if notable is None:
             return detection(serving, View.SLOW_REQUESTS, None, None)
-        return detection(serving, View.FLAMEGRAPH, notable.function, describe(snapshot, notable))
+        return detection(serving, View.FLAMEGRAPH, notable.blamed, describe(snapshot, notable))
 
     if busy_share < MAX_IDLE_SHARE:
         return detection(Idle(), View.FLAMEGRAPH, None, None)
@@ -78,7 +80,7 @@ def summarize(
         if busy_share >= MAX_MOSTLY_IDLE_SHARE and snapshot.profile.objects:
             busy = replace(busy, is_spread_out=True)
         return detection(busy, View.FLAMEGRAPH, None, None)
-    return detection(busy, View.FLAMEGRAPH, notable.function, describe(snapshot, notable))
+    return detection(busy, View.FLAMEGRAPH, notable.blamed, describe(snapshot, notable))
 
 
 def _unknown_requests(snapshot: Snapshot, busy_share: float) -> RequestsUnknown | None:
@@ -106,6 +108,8 @@ def _notable_function(hot_functions: Sequence[Bottleneck], busy_share: float) ->
         assert bottleneck.function is not None
         is_library = code_origin(bottleneck.function.frame) < CodeOrigin.ENTRY_POINT
         if is_library and busy_share < MAX_MOSTLY_IDLE_SHARE:
+            continue
+        if bottleneck.hot_path is not None and bottleneck.hot_path.is_flat:
             continue
         return bottleneck if bottleneck.share >= MIN_SHARE_OF_HOT_FUNCTION else None
     return None

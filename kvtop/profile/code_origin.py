@@ -49,6 +49,15 @@ _CONSOLE_SCRIPT = re.compile(r"/bin/[^/.]+$")
 _ENTRY_POINT = re.compile(
     r"(.*[.:])?(main|_M_run|\(anonymous\)|<(module|lambda|genexpr|listcomp|setcomp|dictcomp|locals)>)"
 )
+_ANONYMOUS_FUNCTION = re.compile(
+    r"\(anonymous\)|(.*\.)?<(lambda\d*|genexpr|listcomp|setcomp|dictcomp)>( \[.*\])?"
+)
+_PACKAGE_FILE = re.compile(
+    r"/(site|dist)-packages/|/node_modules/|^(file://)?/usr/(share|lib)/node"
+)
+_EXTENSION_MODULE = re.compile(r".*\.(cpython-[\w-]+|abi3)\.so")
+# C names have no dots, so these come from `kvtop.profile.cython` and `kvtop.profile.mypyc`.
+_COMPILED_PYTHON_NAME = re.compile(r"\w+(\.[\w<>]+)+( \[.*\])?|[\w<>]+ \[mypyc.*\]")
 _RUNTIME_OBJECT = re.compile(
     r"(lib)?(python|node|ruby|perl|php|lua|jvm|java|mono|coreclr|beam|deno|bun|bash|dash|zsh)[\w.+-]*"
 )
@@ -99,6 +108,8 @@ def _origin_by_file(frame: Frame) -> CodeOrigin:
 
 
 def _origin_by_symbol(frame: Frame) -> CodeOrigin:
+    if is_compiled_python(frame):
+        return CodeOrigin.LIBRARY
     if _SYSTEM_OBJECT.fullmatch(frame.object) or frame.symbol.endswith("@plt"):
         return CodeOrigin.SYSTEM
     if _RUNTIME_OBJECT.fullmatch(frame.object) or frame.symbol.startswith(REGEX_PREFIX):
@@ -108,8 +119,7 @@ def _origin_by_symbol(frame: Frame) -> CodeOrigin:
     name = strip_arguments(strip_clone_suffix(frame.symbol))
     if _GO_RUNTIME_FUNCTION.fullmatch(name):
         return CodeOrigin.RUNTIME
-    is_go_dependency = "/" in frame.object  # Its object is a module path: [github.com/lib/pq].
-    if is_go_dependency or _LIBRARY_FUNCTION.fullmatch(name):
+    if _is_go_dependency(frame) or _LIBRARY_FUNCTION.fullmatch(name):
         return CodeOrigin.LIBRARY
     if is_dispatcher(frame):
         return CodeOrigin.RUNTIME
@@ -118,6 +128,42 @@ def _origin_by_symbol(frame: Frame) -> CodeOrigin:
 
 def _application_origin(name: str) -> CodeOrigin:
     return CodeOrigin.ENTRY_POINT if _ENTRY_POINT.fullmatch(name) else CodeOrigin.APPLICATION
+
+
+def _is_go_dependency(frame: Frame) -> bool:
+    """Return whether a frame's object is a module path, such as ``[github.com/lib/pq]``."""
+    return not frame.file and "/" in frame.object
+
+
+def is_package_code(frame: Frame) -> bool:
+    """Return whether a frame is in an installed package, as opposed to the standard library."""
+    if code_origin(frame) is not CodeOrigin.LIBRARY:
+        return False
+    if frame.file:
+        return _PACKAGE_FILE.search(frame.file) is not None
+    return is_compiled_python(frame) or _is_go_dependency(frame)
+
+
+@lru_cache(maxsize=16384)
+def is_compiled_python(frame: Frame) -> bool:
+    """Return whether mypyc or Cython compiled a function that is not part of an event loop."""
+    if frame.kind is not FrameKind.NATIVE or not _EXTENSION_MODULE.fullmatch(frame.object):
+        return False
+    has_python_name = _COMPILED_PYTHON_NAME.fullmatch(strip_clone_suffix(frame.symbol)) is not None
+    return has_python_name and not is_runtime_frame(frame)
+
+
+def is_placeholder(frame: Frame) -> bool:
+    """Return whether a frame stands for many functions, as ``[libc]`` does.
+
+    JavaScript has real functions with such names, like ``[Symbol.iterator]``, but they have a file.
+    """
+    return frame.symbol.startswith("[") and not frame.file
+
+
+def is_anonymous(frame: Frame) -> bool:
+    """Return whether a frame is a lambda, a comprehension or an unnamed JavaScript function."""
+    return _ANONYMOUS_FUNCTION.fullmatch(frame.symbol) is not None
 
 
 def representative_frames(frames: Sequence[OriginInfo]) -> tuple[CodeOrigin, list[int]]:

@@ -8,6 +8,7 @@ from enum import IntEnum
 
 from kvtop.profile.cython import source_name
 from kvtop.profile.demangle import CLONE_SUFFIX, MANGLED_PREFIXES, demangle
+from kvtop.profile.mypyc import python_name
 from kvtop.util.sanitize import safe_text
 
 UNKNOWN_SYMBOL = "[unknown]"
@@ -109,7 +110,9 @@ _V8_PREFIX = re.compile(rf"^(JS|LazyCompile|Function|Eval|Script):{_V8_TIER}")
 _JAVASCRIPT = re.compile(
     rf"(?:(?:JS|LazyCompile|Function|Eval|Script):{_V8_TIER}?|{_V8_TIER})"
     r"(?P<name>.*?) ?"
-    r"(?P<file>(?:/|node:|file:|[A-Z]:\\|evalmachine\.|\[|internal/|native |\w+\.js:).*?)"
+    r"(?P<file>(?:/|node:|file:|[A-Z]:\\|evalmachine\.|internal/|native |\w+\.js:"
+    # `[eval]:1` is a file, but `[Symbol.iterator] /a.js:1` starts with a name.
+    r"|\[(?![^\]]*\] )).*?)"
     r":(?P<line>\d+)(?::\d+)?"
 )
 # The compilation tier that async-profiler, stackcollapse-perf.pl, .NET and V8's WebAssembly
@@ -129,8 +132,8 @@ _RUST_HASH = re.compile(r"(?<=.)::h[0-9a-f]{16}$")
 def make_frame(raw_symbol: str, raw_dso: str) -> Frame:
     """Build a frame from a symbol and an object, as ``perf script`` prints them.
 
-    This drops ``+0x1f`` offsets and compilation tiers, decodes the names of Python, Cython, C++,
-    Rust and V8, and escapes unprintable characters.
+    This drops ``+0x1f`` offsets and compilation tiers, decodes the names of Python, Cython, mypyc,
+    C++, Rust and V8, and escapes unprintable characters.
     """
     symbol = _OFFSET.sub("", raw_symbol.strip())
     dso = raw_dso.strip()
@@ -151,7 +154,8 @@ def make_frame(raw_symbol: str, raw_dso: str) -> Frame:
         if _CPYTHON_OBJECT.fullmatch(object_name):
             return Frame(f"[{object_name}]", object_name, FrameKind.INTERPRETER)
         return Frame(safe_text(symbol) or UNKNOWN_SYMBOL, object_name, FrameKind.UNKNOWN)
-    return Frame(safe_text(source_name(symbol)), object_name, _kind(symbol, dso, object_name))
+    name = python_name(source_name(symbol))
+    return Frame(safe_text(name), object_name, _kind(symbol, dso, object_name))
 
 
 def managed_frame(name: str, file: str, line: int = 0) -> Frame:

@@ -179,10 +179,12 @@ def _hot_function_sources(state: RunState) -> Iterator[FunctionSource]:
     """Yield the source of the hottest functions, so that a replay can show it."""
     # Imported here, because --ssh ships this module but not these.
     from kvtop.analysis.app_frames import AppStacks
+    from kvtop.analysis.function_tables import listed_functions
+    from kvtop.analysis.hot_path import HotPathFinder
     from kvtop.analysis.merge_stacks import merged_stacks
 
     counts = merged_stacks(state.ring, state.runtime_samples).counts
-    functions = AppStacks(state.table).functions(counts)
+    functions = listed_functions(AppStacks(state.table), HotPathFinder(state.table), counts)
     functions.sort(key=lambda function: function.total_share, reverse=True)
     for function in functions[:_MAX_FUNCTION_SOURCES]:
         if (source := _function_source(state, function.frame)) is not None:

@@ -160,7 +160,7 @@ def test_the_go_scheduler_is_not_a_lock() -> None:
 
 
 def test_waiting_for_the_next_job_is_not_blamed_on_the_code_that_handles_jobs() -> None:
-    stack = app("<module>"), app("sell", 4), package("PrettyPrinter.format", "python3.11/pprint.py")
+    stack = app("<module>"), app("sell", 4), stdlib("PrettyPrinter.format", "pprint.py")
     scenario = Scenario().process(
         {WaitChannel.FUTEX: 12, WaitChannel.RUNNING: 8}, cpu=0.4, **SLOW_CLIENTS
     )

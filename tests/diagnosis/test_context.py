@@ -125,7 +125,8 @@ def test_the_standard_library_works_for_the_package_that_calls_it() -> None:
     encode = stdlib("JSONEncoder.encode", "json/encoder.py")
     context = cpu_bound().cpu_samples(9, CELERY_WORKER, encode).context
     assert context.function is not None
-    assert (context.function.symbol, context.package) == ("JSONEncoder.encode", "celery")
+    assert context.function.frame == CELERY_WORKER.function
+    assert context.calls == Calls(("json.JSONEncoder.encode",))
 
 
 def redis_server() -> Scenario:

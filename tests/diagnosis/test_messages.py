@@ -21,6 +21,7 @@ from kvtop.analysis.cluster_health import (
     ProblemKind,
 )
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
+from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.interpreters import RUBY
 from kvtop.analysis.jvm_threads import JIT_COMPILER
 from kvtop.analysis.native_work import NativeWork
@@ -55,12 +56,14 @@ from kvtop.diagnosis.rules.cluster import (
 from kvtop.diagnosis.rules.cpu import (
     BusyPolling,
     CpuHotspot,
+    FlatProfile,
     InterpretedCode,
     JitSymbolsMissing,
     JvmOverhead,
     MemoryCopying,
     PhpRecompiling,
     RegexMatching,
+    SlowImport,
     SmallIo,
     SymbolsMissing,
     SyscallOverhead,
@@ -153,6 +156,7 @@ from tests.diagnosis.scenario import (
 )
 from tests.diagnosis.stacks import (
     app,
+    package,
 )
 from tests.widgets import golden
 
@@ -293,6 +297,21 @@ def in_usual_context(evidence: Rule) -> Detection:
     )
 
 
+def in_package(name: str, file: str) -> AppFunction:
+    frame = package(name, file).function
+    return AppFunction(frame, frame.file, 9, self_share=0.45, total_share=0.45)
+
+
+IN_PACKAGES = [
+    in_package("validate", "schema/api.py"),
+    *(in_package(name, "pointer/refs.py") for name in ("get", "load", "walk", "step", "find")),
+]
+
+
+def on_path(evidence: Rule, *functions: AppFunction, **fields: Any) -> Detection:
+    return about(evidence, Context(ON_CPU, functions[-1], hot_path=HotPath(functions, **fields)))
+
+
 def lock_wait(blocker: Blocker, **fields: Any) -> Detection:
     return about(LockContention(), Context(Wait(ThreadState.LOCK), SELL, blocker=blocker, **fields))
 
@@ -319,7 +338,16 @@ DETECTIONS = [
     about(SymbolsMissing(is_shared_library=True), STRIPPED),
     about(SymbolsMissing(is_shared_library=False), replace(STRIPPED, code="orders")),
     about(CpuHotspot(), Context(ON_CPU, NATIVE, calls=Calls(("deflate", "open64")))),
-    about(CpuHotspot(), Context(ON_CPU, REFRESH, package="celery")),
+    on_path(CpuHotspot(), SELL, *IN_PACKAGES, is_recursive=True),
+    on_path(CpuHotspot(), IN_PACKAGES[-1]),
+    on_path(CpuHotspot(), REFRESH, SELL, hottest_callee=IN_PACKAGES[0]),
+    on_path(CpuHotspot(), SELL, in_package("Rules.sort.<locals>.<lambda>", "schema/rules.py")),
+    on_path(
+        CpuHotspot(), in_package("create_validator.<locals>.Validator.errors", "schema/rules.py")
+    ),
+    on_path(SlowImport("schema.zones", 0.75, has_hot_function=True), SELL, IN_PACKAGES[0]),
+    on_path(SlowImport("schema.zones", 0.45), in_package("<module>", "schema/zones.py")),
+    on_path(FlatProfile(), IN_PACKAGES[0]._replace(self_share=0.08, total_share=0.08)),
     about(CpuHotspot(), Context(ON_CPU), slow_clients=SlowClients(None)),
     about(CpuHotspot(), Context(ON_CPU, SELL), host="web1", other_hosts=("web2", "web3")),
     about(CpuHotspot(), Context(ON_CPU, SELL), companion=about(HostCpuSaturated(0.6, "", 0), None)),

@@ -16,6 +16,7 @@ from kvtop.analysis.merge_stacks import (
 )
 from kvtop.analysis.stack_cache import StackCache
 from kvtop.analysis.wall_time.hidden_waits import reveal_hidden_waits
+from kvtop.analysis.wall_time.library_calls import name_calls_below
 from kvtop.analysis.wall_time.process_totals import OTHER_THREADS, ProcessTotals, sum_intervals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
@@ -85,6 +86,11 @@ class BreakdownBuilder:
         if stack is None:
             return StackTraits()
         return self._traits.get(stack)
+
+    def calls_below(self, stack: int, depth: int) -> tuple[str, ...]:
+        """Return the library calls of the function at an index of a stack, outermost first."""
+        frames = [self._table.frame(frame_id) for frame_id in self._table.frames(stack)]
+        return name_calls_below(frames, depth, self._source_line(frames[depth]) or "")
 
     def slices_within(self, function: Frame, slices: Collection[Slice]) -> list[Slice]:
         """Return the slices that have a function anywhere on their stack, at any line."""

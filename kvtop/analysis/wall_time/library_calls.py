@@ -62,6 +62,14 @@ def find_library_frames(frames: Sequence[Frame], function_index: int) -> list[Fr
     return [frame for frame in libraries if not _NATIVE_WAIT_PRIMITIVE.fullmatch(frame.symbol)]
 
 
+def name_calls_below(frames: Sequence[Frame], function_index: int, line: str) -> tuple[str, ...]:
+    """Return the library calls of the function at an index of a stack, which executes ``line``."""
+    is_leaf = function_index == len(frames) - 1
+    if is_leaf and frames[function_index].kind is FrameKind.MANAGED:
+        return name_call_in_line(line)
+    return name_calls(find_library_frames(frames, function_index))
+
+
 def name_calls(libraries: Iterable[Frame]) -> tuple[str, ...]:
     """Return the qualified names of the library frames that a reader would recognize."""
     calls = [frame for frame in libraries if not _DECORATOR.fullmatch(frame.symbol)]

@@ -15,12 +15,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from kvtop.analysis.wall_time import job_waits, library_calls
-from kvtop.analysis.wall_time.frame_files import (
-    SourceLine,
-    is_installed_package,
-    package_name,
-    stdlib_file_name,
-)
+from kvtop.analysis.wall_time.frame_files import SourceLine, stdlib_file_name
 from kvtop.analysis.wall_time.possible_waits import (
     CONDITION_WAITS,
     SOCKET_WAITS,
@@ -58,8 +53,6 @@ class StackTraits(NamedTuple):
     """The outermost function with the same origin as `function`."""
     origin: CodeOrigin = CodeOrigin.SYSTEM
     """Whose code `function` is, or what runs if there is no such function."""
-    package: str = ""
-    """The innermost installed package, if no application function is on the stack."""
 
     calls: tuple[str, ...] = ()
     """The library functions that `function` is calling, outermost first."""
@@ -153,7 +146,6 @@ class _FunctionStack:
             function=self.function,
             outermost_function=self.frames[self.outermost_index].function,
             origin=self.origin,
-            package=self._innermost_package() if self.is_library else "",
             calls=self._calls(),
             callee_path=self.callee_path,
             in_library=any(not _JAVA_SLEEP.match(frame.symbol) for frame in self.libraries),
@@ -203,15 +195,8 @@ class _FunctionStack:
 
     def _calls(self) -> tuple[str, ...]:
         is_leaf = self.innermost_index == len(self.frames) - 1
-        if is_leaf and self.function.kind is FrameKind.MANAGED:
-            return library_calls.name_call_in_line(self.current_line)
-        return library_calls.name_calls(self.libraries)
-
-    def _innermost_package(self) -> str:
-        for frame in reversed(self.managed_frames):
-            if is_installed_package(frame) and (name := package_name(frame)):
-                return name
-        return ""
+        line = self.current_line if is_leaf else ""
+        return library_calls.name_calls_below(self.frames, self.innermost_index, line)
 
     def _is_callback(self) -> bool:
         caller = self.frames[max(0, self.outermost_index - 1)]

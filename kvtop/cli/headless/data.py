@@ -171,6 +171,16 @@ def _finding(finding: Finding) -> dict[str, Any]:
         "function": function.symbol if function else "",
         "file": function.file if function else "",
         "line": function.line if function else 0,
+        "hot_path": [_hot_path_row(step) for step in finding.hot_path],
+    }
+
+
+def _hot_path_row(function: AppFunction) -> dict[str, Any]:
+    return {
+        "function": function.symbol,
+        "file": function.file,
+        "line": function.line,
+        "share": function.total_share,
     }
 
 

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from itertools import dropwhile
+
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Blocker, Calls, Context, Wait, Waiter
-from kvtop.profile.code_origin import MAX_NAME_LENGTH
+from kvtop.diagnosis.units import percent
+from kvtop.profile.code_origin import MAX_NAME_LENGTH, CodeOrigin, code_origin, is_anonymous
 from kvtop.profile.labels import shorten, strip_arguments
+from kvtop.profile.modules import installed_package
+
+MAX_HOT_PATH_FUNCTIONS = 4
+"""The function to fix is rarely more than three calls above the one that uses the time."""
 
 STATE_NAMES = {
     ThreadState.ON_CPU: "CPU time",
@@ -32,13 +40,31 @@ _PREDICATES = {ThreadState.ON_CPU: "runs on the CPU", ThreadState.IDLE: "is idle
 
 
 def function_name(function: AppFunction) -> str:
-    """Return a function's name without arguments, at a readable length."""
-    return _short_name(function.symbol)
+    """Return a function's name without arguments, at a readable length.
+
+    An anonymous function is named with its owner: ``<lambda> in sort_rows``.
+    """
+    if not is_anonymous(function.frame):
+        return _short_name(function.symbol)
+    scopes, _, name = strip_arguments(function.symbol).rpartition(".")
+    owner = scopes.removesuffix(".<locals>") or function.within
+    return f"{name} in {_short_name(owner)}" if owner else name
 
 
-def function_location(function: AppFunction) -> str:
-    """Return ``build_csv (slow.py:11)``, or ``dictNext (in keysCommand)`` without a source file."""
-    name = function_name(function)
+def without_outer_scopes(name: str, characters: int) -> str:
+    """Shorten ``Parser.parse`` towards ``parse`` by some characters, as far as that is possible."""
+    shorter = name
+    while len(name) - len(shorter) < characters and "." in shorter and " " not in shorter:
+        shorter = shorter.partition(".")[2].removeprefix("<locals>.")
+    return shorter
+
+
+def function_location(function: AppFunction, name: str = "") -> str:
+    """Return ``build_csv (slow.py:11)``, or ``dictNext (in keysCommand)`` without a source file.
+
+    ``name`` replaces the function's full name.
+    """
+    name = name or function_name(function)
     if function.file:
         file = function.file.rpartition("/")[2]
         return f"{name} ({file}:{function.line})" if function.line else f"{name} ({file})"
@@ -59,6 +85,9 @@ def activity(wait: Wait) -> str:
 def context_sentences(context: Context) -> list[str]:
     """Return what is known about a bottleneck besides its function, state and share."""
     sentences = []
+    caller = context.hot_path.application_caller if context.hot_path else None
+    if caller is not None:
+        sentences.append(f"Called from {function_location(caller)}.")
     place = _call_path(context.calls)
     if context.waiters > 1:
         predicate = f"wait in {place}" if place else "are waiting"
@@ -68,11 +97,54 @@ def context_sentences(context: Context) -> list[str]:
     elif place:
         subject = "It" if context.waiter is Waiter.THREAD else f"One {context.waiter}"
         sentences.append(f"{subject} waits in {place}.")
-    if context.package:
-        sentences.append(f"It is called by the package {context.package}.")
     if context.blocker is not None:
         sentences.append(_blocker_sentence(context.blocker))
     return sentences
+
+
+def hot_path_sentences(path: HotPath) -> list[str]:
+    """Return the last calls of a hot path, and what lies below its end."""
+    sentences = []
+    package = installed_package(path.end.frame)
+    place = f" in the package {package}" if package else ""
+    if steps := _last_steps(path):
+        sentences.append(f"Hot path{place}: {' → '.join(steps)}.")
+    elif package:
+        sentences.append(f"It is{place}.")
+    if path.is_recursive:
+        sentences.append("It is recursive.")
+    if path.hottest_callee is not None:
+        callee, share = function_location(path.hottest_callee), path.hottest_callee.self_share
+        sentences.append(f"Its hottest callee is {callee}, with {percent(share)} self time.")
+    return sentences
+
+
+def _last_steps(path: HotPath) -> list[str]:
+    """Return the last functions of a path, after the one that calls into their package.
+
+    The list is empty if it would add nothing to the end and the application's calling line.
+    """
+    callers = path.functions[:-1]
+    if path.application_caller is not None:
+        callers = callers[callers.index(path.application_caller) + 1 :]
+    callers = tuple(dropwhile(_is_entry_point, callers))
+    if not callers:
+        return []
+    first_shown = max(0, len(callers) + 1 - MAX_HOT_PATH_FUNCTIONS)
+    steps = [*map(function_location, callers[first_shown:]), function_name(path.end)]
+
+    package = installed_package(path.end.frame)
+    outside = [
+        index for index, caller in enumerate(callers) if installed_package(caller.frame) != package
+    ]
+    if not outside or outside[-1] >= first_shown:
+        return steps
+    gap = ["…"] if outside[-1] < first_shown - 1 else []
+    return [function_location(callers[outside[-1]]), *gap, *steps]
+
+
+def _is_entry_point(function: AppFunction) -> bool:
+    return code_origin(function.frame) is CodeOrigin.ENTRY_POINT
 
 
 def _short_name(symbol: str) -> str:

@@ -14,7 +14,7 @@ from kvtop.analysis import jvm_threads
 from kvtop.analysis.native_work import COMPILING_PHP
 from kvtop.diagnosis.messages import cluster as cluster_messages
 from kvtop.diagnosis.messages import requests as request_messages
-from kvtop.diagnosis.messages.base import Message
+from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.diagnosis.messages.phrases import function_location
 from kvtop.diagnosis.rules import (
     cluster,
@@ -85,6 +85,24 @@ fixed(
     cpu.CpuHotspot,
     Message(recommendation="call it less often, cache its result, or speed up its hottest line"),
 )
+
+fixed(
+    cpu.FlatProfile,
+    Message(
+        "Flat profile",
+        "No function has more self time.",
+        "give the program less work, or compare it with a faster run (kvtop diff)",
+    ),
+)
+
+
+@template(cpu.SlowImport)
+def _slow_import(evidence: cpu.SlowImport) -> Message:
+    subject, share = f"Slow import of {evidence.module}", percent(evidence.cpu_share)
+    return Message(
+        first_that_fits(f"{subject}: {share} of CPU time", f"{subject}: {share}"),
+        recommendation="import it only where it is needed, or do that work on first use",
+    )
 
 
 @template(cpu.SmallIo)

@@ -40,6 +40,7 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
         cpu.BusyPolling,
         network.ConnectStorm,
         cpu.TracingOverhead,
+        cpu.SlowImport,
         cpu.RegexMatching,
         cpu.MemoryCopying,
         cpu.SyscallOverhead,
@@ -50,6 +51,7 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
         cpu.JitSymbolsMissing,
         cpu.InterpretedCode,
         cpu.SymbolsMissing,
+        cpu.FlatProfile,
         cpu.CpuHotspot,
     ),
     ThreadState.UPSTREAM: (

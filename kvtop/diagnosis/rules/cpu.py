@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass, field
 from typing import ClassVar, Self
 
+from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.interpreters import Interpreter
 from kvtop.analysis.native_work import (
     COMPILING_PHP,
@@ -27,6 +28,7 @@ from kvtop.diagnosis.units import Unit
 from kvtop.diagnosis.unnamed_code import busiest_jvm_threads, identify_unnamed_code
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import CpuSamples
+from kvtop.profile.modules import module_name
 from kvtop.symbols.runtimes import Runtime
 
 
@@ -36,6 +38,53 @@ class CpuHotspot(FallbackRule):
 
     id = "cpu-hotspot"
     kind = Kind.CPU
+
+
+@dataclass(frozen=True)
+class SlowImport(BottleneckRule):
+    """The hot path runs while a module is being imported."""
+
+    id = "slow-import"
+    kind = Kind.CPU
+    needs_counters = False
+
+    module: str
+    cpu_share: float
+    has_hot_function: bool = False
+    """Whether a function that the module's body calls takes most of the import's time."""
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Look for the body of a module on the hot path."""
+        evidence = None if bottleneck.hot_path is None else cls.on_path(bottleneck.hot_path)
+        checks.holds("the hot path leads through an import", evidence is not None)
+        return evidence
+
+    @classmethod
+    def on_path(cls, path: HotPath) -> Self | None:
+        """Return the evidence for the innermost import on a hot path, if there is one."""
+        imported, end = path.imported, path.end
+        if imported is None or path.is_flat:
+            return None
+        is_callee = end.frame != imported.frame
+        has_hot_function = is_callee and end.total_share > imported.total_share / 2
+        return cls(module_name(imported.frame), imported.total_share, has_hot_function)
+
+
+@dataclass(frozen=True)
+class FlatProfile(BottleneckRule):
+    """The CPU time is spread over many functions, none of which stands out."""
+
+    id = "flat-profile"
+    kind = Kind.CPU
+    has_own_headline = False
+    needs_counters = False
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Check whether the hot path ends in a function with a small share."""
+        is_flat = bottleneck.hot_path is not None and bottleneck.hot_path.is_flat
+        return cls() if checks.holds("no function stands out", is_flat) else None
 
 
 @dataclass(frozen=True)

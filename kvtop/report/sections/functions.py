@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from math import sqrt
 
 from kvtop.analysis.app_frames import AppStacks
+from kvtop.analysis.function_tables import listed_functions
+from kvtop.analysis.hot_path import HotPathFinder
 from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.events import Role
 from kvtop.formats.units import SAMPLES_UNIT
@@ -43,10 +45,11 @@ def hot_functions(source: ReportInput) -> list[Block]:
     if source.samples_per_weight:
         note += " ± is the sampling error of self time, at 95% confidence."
     blocks: list[Block] = [Text(note, muted=True)]
-    app_stacks = AppStacks(source.table)
+    app_stacks, hot_paths = AppStacks(source.table), HotPathFinder(source.table)
     for name, counts in _groups_to_show(source).items():
         total = sum(counts.values())
-        blocks.append(_function_table(source, name, app_stacks.hotspots(counts), total))
+        spots = app_stacks.as_hotspots(listed_functions(app_stacks, hot_paths, counts), counts)
+        blocks.append(_function_table(source, name, spots, total))
     counts = source.counts
     name = "everything: libraries, kernel and interpreter included"
     blocks.append(

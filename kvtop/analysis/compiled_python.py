@@ -1,0 +1,57 @@
+"""Adds the functions that mypyc or Cython compiled to the stacks of the Python sampler.
+
+Compiled functions have no Python frame, so the sampler charges their time to the Python function
+that called them. perf sees their names, but not that caller. The two samplers fire at different
+moments, so their stacks can be joined only where the shares prove it: if compiled code has 80% of
+perf's samples and one Python stack has 90% of the sampler's, then that stack is the caller.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from kvtop.profile.code_origin import is_compiled_python
+from kvtop.profile.stacks import StackTable
+
+MIN_PROVEN_OVERLAP = 0.2
+"""The two shares must exceed 100% by this much, which sampling error alone does not explain."""
+
+
+def with_compiled_functions(
+    table: StackTable, named: Counter[int], native: Mapping[int, int]
+) -> Counter[int]:
+    """Return the sampler's stack weights, with compiled functions below their caller.
+
+    ``native`` has perf's stack weights for the same threads and time. The total stays the same.
+    """
+    compiled = Counter[tuple[int, ...]]()
+    for stack, weight in native.items():
+        if frames := _compiled_frames_at_leaf(table, stack):
+            compiled[frames] += weight
+    if not compiled:
+        return named
+    [(caller, caller_weight)] = named.most_common(1)
+    compiled_share = compiled.total() / sum(native.values())
+    if compiled_share + caller_weight / named.total() - 1 < MIN_PROVEN_OVERLAP:
+        return named
+
+    scale = min(caller_weight, compiled_share * named.total()) / compiled.total()
+    joined = Counter(named)
+    for frames, weight in compiled.items():
+        moved = int(scale * weight)
+        joined[table.stack_id([*table.frames(caller), *frames])] += moved
+        joined[caller] -= moved
+    return +joined
+
+
+def _compiled_frames_at_leaf(table: StackTable, stack: int) -> tuple[int, ...]:
+    """Return the compiled functions that the innermost Python function calls, outermost first."""
+    compiled = []
+    for frame_id in reversed(table.frames(stack)):
+        frame = table.frame(frame_id)
+        if "PyEval_EvalFrame" in frame.symbol:
+            break
+        if is_compiled_python(frame):
+            compiled.append(frame_id)
+    return tuple(reversed(compiled))
