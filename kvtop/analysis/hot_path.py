@@ -199,6 +199,19 @@ class HotPathFinder:
         steps = self._steps(stack)
         return None if steps is None else steps.innermost_depth
 
+    def function_ids(self, stack: int) -> list[int]:
+        """Return a stack's functions that can be on a hot path, as IDs of frames without lines.
+
+        An entry point is left out unless it is the innermost one.
+        """
+        self._drop_stale_ids()
+        steps = self._steps(stack)
+        if steps is None:
+            return []
+        *callers, innermost = steps.calls
+        named = [step.function for step in callers if step.role is not _Role.ENTRY_POINT]
+        return [*named, innermost.function]
+
     def _path_to(
         self,
         end: int,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import re
 import sys
+from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path
 
@@ -15,15 +16,16 @@ from kvtop.compare.comparison import DEFAULT_CONFIDENCE, Comparison, compare
 from kvtop.compare.conditions import ConditionError, parse_condition
 from kvtop.compare.functions import Basis
 from kvtop.compare.gate import Status
+from kvtop.compare.headline import headline
 from kvtop.compare.inputs import open_pair
 from kvtop.compare.json_output import write_json
-from kvtop.compare.model import Pair, Selection, total_counts
-from kvtop.compare.text import verdict_text, write_markdown, write_text
+from kvtop.compare.model import Selection, total_counts
+from kvtop.compare.text import rate_unit, verdict_text, write_markdown, write_text
 from kvtop.config.settings import UsageError
 from kvtop.config.values import InvalidValue, integer, number
 from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.read import STDIN, public_name
-from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
+from kvtop.formats.svg.diff import DiffMeta, Rates, write_svg_diff
 from kvtop.formats.svg.write import SvgMeta
 from kvtop.formats.url import is_url
 from kvtop.util.sanitize import safe_text
@@ -32,11 +34,12 @@ _DEFAULT_ROWS = 15
 _MIN_CONFIDENCE_PERCENT = 50
 _EXIT_CODES = {Status.PASS: 0, Status.FAIL: 1, Status.INCONCLUSIVE: 2}
 _DESCRIPTION = f"""\
-Compare two runs: throughput, latency, counters, and which functions became slower or faster.
+Compare two runs: run time, throughput, latency, counters, and the functions that changed.
 {INPUT_FORMATS_HELP}
 Comma-separated files (A1,A2,A3 B1,B2,B3) are repeated runs, whose variance measures the noise.
 
   kvtop diff before.kvtop after.kvtop
+  kvtop diff before.kvtop after.kvtop --fail-on 'time>20%' --fail-on 'total:parse>100ms'
   kvtop diff before.kvtop after.kvtop --fail-on 'cpu/op>5%' --fail-on 'p99>10%'
   kvtop diff before.data after.data --fail-on 'self:build|render>2pp'
   kvtop diff before.kvtop after.kvtop -o diff.svg       red: more than before, blue: less
@@ -44,6 +47,7 @@ Comma-separated files (A1,A2,A3 B1,B2,B3) are repeated runs, whose variance meas
 
 A condition is METRIC>N% or METRIC<-N%. METRIC is a row of the table (ops/s, p99, cpu/op), or
 self:REGEX or total:REGEX for functions, which also accept pp (percentage points).
+Times also accept s and ms: 'time>0.5s' fails if a command takes over 0.5 s longer than before.
 
 Exit codes: 0 if all changes are within their limits; 1 if one is past its limit and significant;
 2 if one is past its limit but may be noise (kvtop says how much longer to record), or on bad usage.
@@ -98,7 +102,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--by",
         type=Basis,
         choices=list(Basis),
-        help="how to normalize functions (default: operation if known, else share)",
+        help="what to divide the time of functions by (default: the first that applies)",
     )
     add(
         "--skip",
@@ -118,7 +122,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--everything",
         action="store_true",
-        help="also compare library, kernel and interpreter functions",
+        help="also compare standard library, kernel and interpreter functions",
     )
     add(
         "--rows",
@@ -140,8 +144,9 @@ def run(arguments: argparse.Namespace) -> int:
         conditions = [parse_condition(text) for text in arguments.fail_on]
     except ConditionError as error:
         raise UsageError(f"--fail-on {error}.") from error
+    per_run = None if arguments.by is None else arguments.by is Basis.RUN
     selection = Selection(
-        tuple(arguments.target), arguments.skip, arguments.event, arguments.everything
+        tuple(arguments.target), arguments.skip, arguments.event, arguments.everything, per_run
     )
     pair = open_pair(before, after, selection)
     comparison = compare(pair, conditions, arguments.confidence, arguments.by)
@@ -204,11 +209,12 @@ def _render(comparison: Comparison, output_format: OutputFormat, rows: int | Non
         case OutputFormat.JSON:
             return write_json(comparison, rows)
         case OutputFormat.SVG:
-            return _differential_flamegraph(comparison.pair)
+            return _differential_flamegraph(comparison)
 
 
-def _differential_flamegraph(pair: Pair) -> str:
+def _differential_flamegraph(comparison: Comparison) -> str:
     """Return the SVG. Its colours account for counting noise only."""
+    pair = comparison.pair
     before, after = map(total_counts, pair.sides)
     if not before or not after:
         raise UsageError("cannot draw a flamegraph: one side has no samples.")
@@ -224,6 +230,15 @@ def _differential_flamegraph(pair: Pair) -> str:
         unit=new.unit,
     )
     diff = DiffMeta(
-        before_name, after_name, (before_seconds, after_seconds), sampling=pair.period_ratio or 1.0
+        before_name,
+        after_name,
+        (before_seconds, after_seconds),
+        sampling=pair.period_ratio or 1.0,
+        headline=headline(comparison),
     )
+    if comparison.basis is not Basis.SHARE and all(comparison.total_rates):
+        unit = rate_unit(comparison)
+        before_rate, after_rate = (rate * unit.scale for rate in comparison.total_rates)
+        divisors = sum(before.values()) / before_rate, sum(after.values()) / after_rate
+        diff = replace(diff, normalise="time", rates=Rates(divisors, unit.suffix))
     return write_svg_diff({"": before}, {"": after}, pair.table, meta, diff)

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from kvtop.compare.conditions import Condition
+from kvtop.compare.culprit import Culprit, find_culprit
 from kvtop.compare.functions import (
     Basis,
     FunctionChange,
@@ -16,6 +17,7 @@ from kvtop.compare.functions import (
 from kvtop.compare.gate import Gate, Status, Verdict
 from kvtop.compare.metrics import MetricChange, metric_changes
 from kvtop.compare.model import Pair
+from kvtop.compare.run_time import RunTimeChange, run_time_change
 from kvtop.config.settings import UsageError
 
 DEFAULT_CONFIDENCE = 0.99
@@ -31,8 +33,13 @@ class Comparison:
     confidence: float
     """From 0 to 1."""
     basis: Basis
-    in_cpu_seconds: bool
-    """Whether the rates of functions are in CPU seconds rather than samples."""
+    in_seconds: bool
+    """Whether the rates of functions are in seconds rather than samples."""
+    total_rates: tuple[float, float]
+    """The rate of all functions together, before and after."""
+    run_time: RunTimeChange | None
+    """Set if whole runs are compared."""
+    culprit: Culprit | None
     metrics: tuple[MetricChange, ...]
     functions: tuple[FunctionChange, ...]
     """The largest change of self time comes first."""
@@ -64,19 +71,27 @@ def compare(
     metrics = metric_changes(pair, confidence)
     normalizer = Normalizer(pair, basis or default_basis(pair))
     functions = []
-    if all(any(run.samples for run in side) for side in pair.sides):
+    if pair.per_run:
+        functions = function_changes(normalizer)
+    elif all(any(run.samples for run in side) for side in pair.sides):
         if basis is not None and not all(side.rate for side in normalizer.sides):
             raise UsageError(f"--by {basis} needs data that one side lacks; remove the option.")
         functions = function_changes(normalizer)
-    gate = Gate(pair, metrics, functions, normalizer, alpha=1 - confidence)
+    alpha = 1 - confidence
+    run_time = run_time_change(normalizer, metrics, alpha) if pair.per_run else None
+    verdicts = Gate(pair, metrics, functions, normalizer, run_time, alpha).verdicts(conditions)
+    tested_alone = [function for verdict in verdicts for function in verdict.culprits]
     return Comparison(
         pair,
         confidence,
         normalizer.basis,
-        normalizer.in_cpu_seconds,
+        normalizer.in_seconds,
+        total_rates=(normalizer.before.rate, normalizer.after.rate),
+        run_time=run_time,
+        culprit=find_culprit(normalizer, functions, alpha, tested_alone),
         metrics=tuple(metrics),
         functions=tuple(functions),
-        verdicts=tuple(gate.verdicts(conditions)),
+        verdicts=tuple(verdicts),
         notes=(*_input_notes(pair), *_precision_notes(pair, normalizer)),
     )
 
@@ -84,6 +99,10 @@ def compare(
 def _input_notes(pair: Pair) -> Iterator[str]:
     for run in pair.runs:
         yield from (f"{run.name}: {note}" for note in run.notes)
+    if not pair.per_run and any(run.timing for run in pair.runs):
+        unfinished = [run.name for run in pair.runs if run.timing is None]
+        if unfinished:
+            yield f"run times are not compared, because {unfinished[0]} is not a whole run"
     environment = {
         "hosts": {run.host for run in pair.runs if run.host},
         "kernels": {run.kernel for run in pair.runs if run.kernel},
@@ -95,9 +114,13 @@ def _input_notes(pair: Pair) -> Iterator[str]:
 
 
 def _precision_notes(pair: Pair, normalizer: Normalizer) -> Iterator[str]:
+    if pair.per_run and not pair.independent:
+        yield "one run per side does not show run-to-run noise; pass several, as A1,A2,A3 B1,B2,B3"
+    if normalizer.basis is Basis.SHARE and pair.is_contended:
+        yield "the program waited for a CPU, so the host limited its CPU time per second"
     if not normalizer.has_counts:
         yield "the number of samples behind the weights is unknown, and so is their noise"
-    elif not normalizer.has_repeats:
+    elif not normalizer.has_repeats and not pair.per_run:
         yield "too few blocks: only sampling noise is known, not the program's own variation"
     elif pair.independent and min(map(len, pair.sides)) == 1:
         yield "one side has one run; the other side's run-to-run variance is used for both"
@@ -106,6 +129,6 @@ def _precision_notes(pair: Pair, normalizer: Normalizer) -> Iterator[str]:
             f"a function with a 25% share must change by {100 * pair.detectable_change:.0f} "
             "percentage points to be detected; record for longer"
         )
-    rates_are_samples = normalizer.basis is not Basis.SHARE and not normalizer.in_cpu_seconds
+    rates_are_samples = normalizer.basis is not Basis.SHARE and not normalizer.in_seconds
     if rates_are_samples and not pair.period_ratio:
         yield "CPU time is unknown, so functions are comparable only if the sampling rates match"

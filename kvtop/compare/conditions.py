@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvtop.compare.functions import Attribution
-from kvtop.config.values import parse_comparison
+from kvtop.compare.model import RUN_TIME
+from kvtop.config.values import UNIT_SECONDS, parse_comparison
 from kvtop.util.user_regex import Pattern, PatternError, smart_case_pattern
 
-_EXAMPLES = "for example 'cpu/op>5%', 'ops/s<-5%' or 'self:REGEX>2pp'"
+_EXAMPLES = "for example 'time>10%', 'time>0.5s', 'cpu/op>5%', 'ops/s<-5%' or 'self:REGEX>2pp'"
+_METRIC_ALIASES = {"time": RUN_TIME, "wall time": RUN_TIME}
 _ATTRIBUTIONS = {"self": Attribution.SELF, "total": Attribution.TOTAL}
 
 
@@ -25,12 +27,14 @@ class Condition:
     """The part before the operator, which for a metric is its name."""
     above: bool
     limit: float
-    """A fraction: 0.05 for both 5% and 5pp."""
+    """A fraction: 0.05 for both 5% and 5pp. With `in_seconds`, it is seconds."""
     in_points: bool = False
     """Whether the limit is on the difference of two shares, and not on the relative change."""
     pattern: Pattern | None = None
     """Selects functions. It is None for a metric."""
     attribution: Attribution = Attribution.SELF
+    in_seconds: bool = False
+    """Whether the limit is on the time that was added, and not on the relative change."""
 
     def is_exceeded_by(self, change: float) -> bool:
         """Return whether a change, in the unit of the limit, is past it."""
@@ -40,27 +44,31 @@ class Condition:
 def parse_condition(text: str) -> Condition:
     """Parse one condition. Raises ConditionError."""
     try:
-        subject, above, percent, unit = parse_comparison(text)
+        subject, above, number, unit = parse_comparison(text)
     except ValueError as error:
         raise ConditionError(f"{error}; use {_EXAMPLES}") from None
-    if unit not in ("%", "pp"):
-        raise ConditionError(f"{text!r} must end in % or pp, {_EXAMPLES}")
-    is_always_exceeded = percent < 0 if above else percent > 0
+    in_seconds = unit in UNIT_SECONDS
+    if unit not in ("%", "pp") and not in_seconds:
+        raise ConditionError(f"{text!r} must end in %, pp, s or ms, {_EXAMPLES}")
+    is_always_exceeded = number < 0 if above else number > 0
     if is_always_exceeded:
         raise ConditionError(
             f"{text!r} would fail without any change; use >N for a rise or <-N for a drop"
         )
-    if not above and percent <= -100:
+    if not in_seconds and number <= -100:
         raise ConditionError(f"{text!r} could never fail, because nothing drops by more than 100%")
-    text, limit, in_points = text.strip(), percent / 100, unit == "pp"
+    text, in_points = text.strip(), unit == "pp"
+    limit = number * UNIT_SECONDS[unit] if in_seconds else number / 100
 
     prefix, colon, regex = subject.partition(":")
     if colon and prefix in _ATTRIBUTIONS:
-        pattern = _compile(regex, text)
-        return Condition(text, subject, above, limit, in_points, pattern, _ATTRIBUTIONS[prefix])
+        pattern, attribution = _compile(regex, text), _ATTRIBUTIONS[prefix]
+        return Condition(text, subject, above, limit, in_points, pattern, attribution, in_seconds)
     if in_points:
         raise ConditionError(f"{text!r}: pp only applies to self: and total:; use %")
-    return Condition(text, subject, above, limit)
+    return Condition(
+        text, _METRIC_ALIASES.get(subject, subject), above, limit, in_seconds=in_seconds
+    )
 
 
 def _compile(regex: str, condition: str) -> Pattern:

@@ -14,11 +14,13 @@ from functools import cached_property
 from math import inf
 from typing import NamedTuple
 
-from kvtop.compare.model import CPU, OPS, Block, Pair, Run, total_counts
+from kvtop.compare.model import CPU, MICROSECONDS_PER_SECOND, OPS, Block, Pair, Run, total_counts
 from kvtop.compare.statistics import (
     MIN_BLOCKS,
     Observation,
     compare_counts,
+    difference,
+    estimate,
     median_dispersion,
     pool,
     q_values,
@@ -30,11 +32,18 @@ _MIN_SAMPLES_PER_BLOCK = 5
 """The usual minimum expected count for a chi-square statistic."""
 _START_UP_DISPERSION_RATIO = 2.0
 """If the first blocks alone raise the dispersion this much, they are start-up and not noise."""
+_MAX_DRIFT = 1.5
+"""On a shared host, the same work takes up to this factor more CPU time in one run than in another.
+
+A single pair of runs cannot measure that, so a smaller change that affects all functions alike is
+not significant.
+"""
 
 
 class Basis(StrEnum):
-    """What the CPU time of a function is divided by."""
+    """What the time of a function is divided by."""
 
+    RUN = "run"
     OPERATION = "operation"
     SECOND = "second"
     SHARE = "share"
@@ -61,7 +70,7 @@ class SampleChange:
     """The samples of a function on both sides: as counts, shares (0..1) and rates.
 
     A rate is CPU seconds (or samples, if CPU time is unknown) per operation or per second. With
-    `Basis.SHARE` it equals the share.
+    `Basis.RUN` it is seconds per run, including waits. With `Basis.SHARE` it equals the share.
     """
 
     before: int
@@ -112,8 +121,16 @@ class FunctionChange:
 
 
 def default_basis(pair: Pair) -> Basis:
-    """Compare per operation if both sides count operations, and otherwise by share."""
-    return Basis.OPERATION if _both_measured(pair, OPS) else Basis.SHARE
+    """Choose time per run, else per operation, else per second, and as a last resort shares."""
+    if pair.per_run:
+        return Basis.RUN
+    if _both_measured(pair, OPS):
+        return Basis.OPERATION
+    # Only a recording shows whether a busy host limited the CPU time per second.
+    are_recordings = all(run.is_recording for run in pair.runs)
+    if are_recordings and _both_measured(pair, CPU) and not pair.is_contended:
+        return Basis.SECOND
+    return Basis.SHARE
 
 
 def function_changes(normalizer: Normalizer) -> list[FunctionChange]:
@@ -207,6 +224,11 @@ class _Side:
     def no_samples(self) -> SampleCounts:
         return SampleCounts(0, [0] * len(self.blocks))
 
+    @cached_property
+    def rates_by_stack(self) -> dict[int, float]:
+        """The rate of each stack."""
+        return {stack: self.rate * weight / self.samples for stack, weight in self.counts.items()}
+
     def count_samples(self, weights: SampleCounts) -> float:
         """Return the number of samples behind a function's weights."""
         blocks = zip(self.blocks, weights.per_block, strict=True)
@@ -236,8 +258,8 @@ class Normalizer:
     def __init__(self, pair: Pair, basis: Basis) -> None:
         self.pair = pair
         self.basis = basis
-        self.in_cpu_seconds = basis is not Basis.SHARE and _both_measured(pair, CPU)
-        """Whether rates are in CPU seconds rather than samples."""
+        self.in_seconds = basis is not Basis.SHARE and (pair.per_run or _both_measured(pair, CPU))
+        """Whether rates are in seconds rather than samples."""
         self.before = self._make_side(pair.before, sample_weight=1.0)
         self.after = self._make_side(pair.after, sample_weight=pair.period_ratio or 1.0)
         self.sides = self.before, self.after
@@ -254,14 +276,11 @@ class Normalizer:
         before_share = before.total / self.before.samples
         after_share = after.total / self.after.samples
         p, dispersion = None, 1.0
-        if self.has_counts and all(sum(side.exposures) for side in self.sides):
-            is_managed, first = self._is_managed(frame_ids), self._first_steady_block
-            p, dispersion = compare_counts(
-                self._observations(self.before, before, is_managed, first),
-                self._observations(self.after, after, is_managed, first),
-                binomial=self.basis is Basis.SHARE,
-                min_dispersion=self._steady_dispersion,
-            )
+        if all(sum(side.exposures) for side in self.sides):
+            if self.has_counts:
+                p, dispersion = self._test_counts(before, after, self._is_managed(frame_ids))
+            elif self.pair.independent:
+                p = self._test_runs(before, after)
         return SampleChange(
             before.total,
             after.total,
@@ -273,6 +292,40 @@ class Normalizer:
             dispersion=dispersion,
         )
 
+    @cached_property
+    def drift(self) -> float:
+        """The factor by which all rates changed, if the host's speed could explain it; else 1."""
+        if self.pair.independent or self.basis not in (Basis.RUN, Basis.SECOND):
+            return 1.0
+        if not self.before.rate:
+            return 1.0
+        ratio = self.after.rate / self.before.rate
+        return ratio if 1 / _MAX_DRIFT < ratio < _MAX_DRIFT else 1.0
+
+    def _test_counts(
+        self, before: SampleCounts, after: SampleCounts, is_managed: bool
+    ) -> tuple[float, float]:
+        """Return the p-value and the dispersion. A change must also differ from the `drift`."""
+        old = self._observations(self.before, before, is_managed, self._first_steady_block)
+        new = self._observations(self.after, after, is_managed, self._first_steady_block)
+        binomial, min_dispersion = self.basis is Basis.SHARE, self._steady_dispersion
+        p, dispersion = compare_counts(old, new, binomial, min_dispersion)
+        if self.drift == 1:
+            return p, dispersion
+        drifted = [replace(block, exposure=block.exposure * self.drift) for block in new]
+        p_of_drift, _ = compare_counts(old, drifted, binomial, min_dispersion)
+        return max(p, p_of_drift), dispersion
+
+    def _test_runs(self, before: SampleCounts, after: SampleCounts) -> float | None:
+        """Return the p-value of weights without sample counts, from how much the runs vary."""
+        estimates = []
+        for side, weights in zip(self.sides, (before, after), strict=True):
+            runs = zip(weights.per_block, side.exposures, strict=True)
+            observations = [Observation(weight, exposure) for weight, exposure in runs if exposure]
+            estimates.append(estimate(observations, independent=True))
+        # The confidence affects only the interval, which is not used.
+        return difference(estimates[0], estimates[1], confidence=0.5, independent=True).p
+
     def _make_side(self, runs: Sequence[Run], sample_weight: float) -> _Side:
         """Build a side. ``sample_weight`` converts its samples to the first side's frequency."""
         counts, blocks = total_counts(runs), self.pair.stack_observations(runs)
@@ -280,7 +333,11 @@ class Normalizer:
         if self.basis is Basis.SHARE:
             rate = 1.0 if sampled else 0.0
             return _Side(self.pair, counts, blocks, rate, [block.samples for block in blocks])
-        if self.in_cpu_seconds:
+        if self.basis is Basis.RUN:
+            seconds = sum(counts.values()) / MICROSECONDS_PER_SECOND / len(runs)
+            exposures = [float(MICROSECONDS_PER_SECOND)] * len(blocks)
+            return _Side(self.pair, counts, blocks, seconds, exposures)
+        if self.in_seconds:
             cost = sum(run.whole.totals.get(CPU, 0.0) for run in sampled)
             # Measured, because lost samples make it lower than the nominal frequency.
             measured = [block for block in blocks if CPU in block.totals]

@@ -10,7 +10,8 @@ from math import ceil, inf
 from kvtop.compare.conditions import Condition
 from kvtop.compare.functions import Basis, FunctionChange, Normalizer, group_change
 from kvtop.compare.metrics import MetricChange
-from kvtop.compare.model import Pair
+from kvtop.compare.model import CPU_TIME, RUN_TIME, Pair
+from kvtop.compare.run_time import RunTimeChange
 from kvtop.compare.statistics import sample_size_factor
 from kvtop.config.settings import UsageError
 from kvtop.util.sanitize import safe_text
@@ -44,7 +45,8 @@ class Verdict:
     status: Status
     change: float
     """In the unit of the condition's limit."""
-    p: float
+    p: float | None
+    """None if the noise could not be measured."""
     culprits: tuple[FunctionChange, ...] = ()
     """The functions that caused a failure, largest change first."""
     advice: str = ""
@@ -63,6 +65,7 @@ class Gate:
     metrics: Sequence[MetricChange]
     functions: Sequence[FunctionChange]
     normalizer: Normalizer
+    run_time: RunTimeChange | None
     alpha: float
     """The accepted probability that any of the conditions fails by chance."""
 
@@ -80,19 +83,43 @@ class Gate:
     def _evaluate(self, condition: Condition, alpha: float) -> Verdict:
         if condition.pattern is None:
             suspects = self.functions
-            change, p = self._metric_change(self.pair.term_for(condition.subject))
+            change, p = self._metric_change(condition)
         else:
             suspects = self._matching_functions(condition.pattern)
             change, p = self._function_change(condition, suspects, alpha)
         if not condition.is_exceeded_by(change):
             return Verdict(condition, Status.PASS, change, p)
+        if p is None:
+            return self._untested_verdict(condition, change, suspects)
         if p < alpha:
             return Verdict(condition, Status.FAIL, change, p, self._culprits(condition, suspects))
         advice = _recording_advice(self.pair, sample_size_factor(p, alpha))
         return Verdict(condition, Status.INCONCLUSIVE, change, p, advice=advice)
 
-    def _metric_change(self, name: str) -> tuple[float, float]:
-        """Return the metric's relative change and its p-value."""
+    def _untested_verdict(
+        self, condition: Condition, change: float, suspects: Sequence[FunctionChange]
+    ) -> Verdict:
+        """Judge a change past the limit whose noise is unknown, as with one run per side."""
+        culprits = self._culprits(condition, suspects)
+        if self._is_beyond_noise(condition, culprits):
+            return Verdict(condition, Status.FAIL, change, None, culprits)
+        advice = f"record {_MIN_RECOMMENDED_RUNS} runs per side, and pass them as A1,A2,A3 B1,B2,B3"
+        return Verdict(condition, Status.INCONCLUSIVE, change, None, advice=advice)
+
+    def _is_beyond_noise(self, condition: Condition, culprits: Sequence[FunctionChange]) -> bool:
+        """Return whether a run's own work, and not a busy host, took it past the limit."""
+        if self.run_time is None or condition.pattern is not None:
+            return False
+        work = self.run_time.work
+        if not self.run_time.is_established and not culprits:
+            return False
+        if condition.in_seconds:
+            return condition.is_exceeded_by(work.delta)
+        return work.before > 0 and condition.is_exceeded_by(work.delta / work.before)
+
+    def _metric_change(self, condition: Condition) -> tuple[float, float | None]:
+        """Return the metric's change, in the condition's unit, and its p-value."""
+        name = self.pair.term_for(condition.subject)
         by_name = {row.metric.name: row for row in self.metrics}
         if name not in by_name:
             available = ", ".join(by_name) or "none; use self: or total:"
@@ -100,7 +127,12 @@ class Gate:
                 f"{name!r} is not measured on both sides (available: {available})"
             )
         metric, change = by_name[name].metric, by_name[name].change
-        if change.p is not None:
+        if condition.in_seconds and not metric.is_duration:
+            raise _CannotEvaluate(f"{name} is not a time; give the limit in %")
+        is_run_time = self.run_time is not None and name in (RUN_TIME, CPU_TIME)
+        if change.p is not None or is_run_time:
+            if condition.in_seconds:
+                return change.delta, change.p
             return (change.delta * inf if change.relative is None else change.relative), change.p
         if metric.needs_several_runs:
             raise _CannotEvaluate(
@@ -114,18 +146,21 @@ class Gate:
 
     def _function_change(
         self, condition: Condition, functions: Sequence[FunctionChange], alpha: float
-    ) -> tuple[float, float]:
+    ) -> tuple[float, float | None]:
         """Return the combined change of the functions, in the condition's unit, and its p-value."""
         normalizer = self.normalizer
         if condition.in_points and normalizer.basis is not Basis.SHARE:
             normalizer = Normalizer(self.pair, Basis.SHARE)
         frame_ids = {function.frame_id for function in functions}
         change = group_change(normalizer, frame_ids, condition.attribution)
-        if change.p is None:
-            raise _CannotEvaluate("the weights are not sample counts, so their noise is unknown")
-        if change.p >= alpha and self.pair.sample_shortage:
+        if condition.in_seconds and not normalizer.in_seconds:
+            raise _CannotEvaluate(
+                "functions are compared by share; give the limit in pp, or add --by run"
+            )
+        is_significant = change.p is not None and change.p < alpha
+        if not is_significant and self.pair.sample_shortage:
             raise _CannotEvaluate(self.pair.sample_shortage)
-        if condition.in_points:
+        if condition.in_points or condition.in_seconds:
             return change.delta, change.p
         if not change.samples:  # Such as the self time of a function that only calls others.
             return 0.0, change.p
@@ -142,10 +177,13 @@ class Gate:
         matches = [function for function in self.functions if pattern.search(function.frame.symbol)]
         if not matches:
             raise _CannotEvaluate(self._explain_no_match())
-        if len(matches) > 1 and len(matches) == len(self.functions):
+        matches_all = len(matches) > 1 and len(matches) == len(self.functions)
+        if matches_all and not self.pair.per_run:
             raise _CannotEvaluate("it matches every function, and their shares always total 100%")
         totals = (function.total_time for function in self.functions)
-        if not any(total.before and total.after for total in totals):
+        has_common_function = any(total.before and total.after for total in totals)
+        # A run that is fast enough may have no samples in any function.
+        if not has_common_function and not self.pair.per_run:
             raise _CannotEvaluate("the two sides have no function in common")
         if self.pair.symbol_mismatch:
             raise _CannotEvaluate(self.pair.symbol_mismatch)
@@ -168,8 +206,8 @@ class Gate:
         if self.pair.everything:
             return f"no function matches (the largest are {names})"
         return (
-            f"no application function matches (the largest are {names}); "
-            "add --everything to include libraries, the kernel and the interpreter"
+            f"no function of the application or its packages matches (the largest are {names}); "
+            "add --everything to include system libraries, the kernel and the interpreter"
         )
 
     def _culprits(

@@ -4,75 +4,182 @@ from __future__ import annotations
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.compare.comparison import Comparison
-from kvtop.compare.functions import FunctionChange
+from kvtop.compare.culprit import Culprit
+from kvtop.compare.functions import Basis, FunctionChange
 from kvtop.compare.gate import MAX_UNSYMBOLIZED_SHARE
 from kvtop.compare.metrics import MIN_WAIT_SHARE, MetricChange
-from kvtop.compare.model import RUN_TIME, Pair, Run
-from kvtop.diagnosis.messages.phrases import function_location
+from kvtop.compare.model import MICROSECONDS_PER_SECOND, RUN_TIME, Pair, Run
+from kvtop.compare.run_time import RunTimeChange
+from kvtop.diagnosis.messages.phrases import function_location, function_name
 from kvtop.formats.model import measures_cpu_time
 from kvtop.formats.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
-from kvtop.util.formatting import span_text
+from kvtop.profile.code_origin import MAX_NAME_LENGTH, is_package_code
+from kvtop.profile.modules import module_name
+from kvtop.util.formatting import duration_text, listing, span_text
 from kvtop.util.sanitize import safe_text
 
 _SPEED_METRICS = "ops/s", "cpu/op", "p50", "p99"
-_MIN_LOSS_TO_GAIN_RATIO = 1.5
-"""A gain lowers all other shares, so a loss must be this much larger to be the headline."""
-_NEARLY_LARGEST = 0.7
-"""Changes of at least this fraction of the largest one are candidates for the headline."""
 _NOTEWORTHY_RUN_TIME_CHANGE = 0.1
 _SMALLEST_P_SHOWN = 0.001
-_MIN_UNTESTED_SHARE_CHANGE = 0.05
-"""Where noise is unknown, a smaller change of a share is not worth the first line."""
+_MAJOR_SHARE = 0.5
+"""A cause with this share of a change is its main cause."""
+_MINOR_SHARE = 0.25
+"""A second cause with less of the change is left out of the first line."""
+_MIN_CHANGE_TO_SUGGEST_FUNCTION = 0.2
+"""A function whose change may be noise is mentioned only if it is this fraction of the total."""
+_MIN_SECONDS_WITH_ONE_DECIMAL, _MAX_SECONDS_WITH_ONE_DECIMAL = 1.0, 100.0
 
 
 def headline(comparison: Comparison) -> str:
     """Return what changed, as a sentence without a final period."""
+    if comparison.run_time is not None:
+        return _describe_runs(comparison, comparison.run_time)
     if comparison.pair.symbol_mismatch:
         return f"Cannot compare functions: {comparison.pair.symbol_mismatch}"
     function, wait = main_culprit(comparison), _most_changed_wait(comparison)
     if wait is not None and abs(wait.change.delta) > _share_change(function):
-        return _describe_wait(comparison.pair, wait)
-    if function is not None:
-        return _describe_function(comparison.pair, function)
-    return _describe_speed(comparison) or _describe_no_change(comparison)
+        return _latency_prefix(comparison) + _describe_wait(comparison.pair, wait)
+    if function is None or comparison.culprit is None:
+        return _describe_speed(comparison) or _describe_no_change(comparison)
+    if comparison.basis is Basis.OPERATION and comparison.in_seconds:
+        return _describe_operations(comparison, comparison.culprit)
+    return _describe_share(comparison, comparison.culprit)
 
 
 def main_culprit(comparison: Comparison) -> FunctionChange | None:
-    """Return the function that best explains the change.
-
-    If ``parse`` became slower, so did the total time of all its callers. Its self time sets it
-    apart from them.
-    """
-    changed = [
-        function for function in comparison.functions if _has_changed(function, comparison.alpha)
-    ]
-    if not changed:
-        # A function that a condition names is tested alone, which detects smaller changes.
-        changed = [function for verdict in comparison.verdicts for function in verdict.culprits]
-    deltas = [function.total_time.delta for function in changed]
-    gain, loss = max(deltas, default=0.0), -min(deltas, default=0.0)
-    is_gain = gain > 0 and gain * _MIN_LOSS_TO_GAIN_RATIO >= loss
-    direction, largest = (1, gain) if is_gain else (-1, loss)
-    if largest <= 0:
-        return None
-
-    threshold = _NEARLY_LARGEST * largest
-    candidates = [
-        function for function in changed if direction * function.total_time.delta >= threshold
-    ]
-    by_self_time = max(candidates, key=lambda function: abs(function.self_time.delta))
-    if abs(by_self_time.self_time.delta) >= threshold:
-        return by_self_time
-    # The change is spread over many callees, so name their innermost common caller.
-    return min(candidates, key=lambda function: function.total_time.samples)
+    """Return the function that best explains the change, unless noise could explain it too."""
+    culprit = comparison.culprit
+    return culprit.function if culprit is not None and culprit.is_established else None
 
 
-def _has_changed(function: FunctionChange, alpha: float) -> bool:
-    if function.frame.symbol.startswith("["):  # a placeholder such as [unknown]
+def path_text(pair: Pair, culprit: Culprit) -> str:
+    """Return the last calls of the culprit's path, with their files and lines."""
+    return " → ".join(_location(pair, step) for step in (*culprit.callers, culprit.function))
+
+
+def _describe_runs(comparison: Comparison, change: RunTimeChange) -> str:
+    pair = comparison.pair
+    before, after = map(_run_time_text, change.elapsed)
+    is_cpu_only = all(run.timing and run.timing.is_cpu_only for run in pair.runs)
+    quantity = " of CPU time" if is_cpu_only else ""
+    if before == after:
+        times = f"{after}{quantity}, as before"
+    else:
+        times = f"{after}{quantity} instead of {before}"
+    clauses = [times, *_causes(comparison, change), _exit_statuses(pair)]
+    return "; ".join(filter(None, clauses))
+
+
+def _run_time_text(seconds: float) -> str:
+    if _MIN_SECONDS_WITH_ONE_DECIMAL <= seconds < _MAX_SECONDS_WITH_ONE_DECIMAL:
+        return f"{seconds:.1f} s"
+    return duration_text(seconds)
+
+
+def _causes(comparison: Comparison, change: RunTimeChange) -> list[str]:
+    """Return what explains the run time, as far as it is known."""
+    pair, culprit = comparison.pair, comparison.culprit
+    if pair.symbol_mismatch:
+        return [f"cannot compare functions: {pair.symbol_mismatch}"]
+    off_cpu = _describe_time_off_cpu(change)
+    if culprit is not None and culprit.is_established:
+        return [_describe_added_time(pair, culprit), off_cpu]
+    if not change.elapsed.is_notable and not change.is_established:
+        return ["no significant change"]
+    if off_cpu and not change.is_established and not change.work.is_notable:
+        return [off_cpu]
+
+    causes = [] if change.is_established else ["this may be run-to-run noise"]
+    if culprit is not None and _stands_out(culprit, change):
+        delta = culprit.function.total_time.delta
+        size = f"{_run_time_text(abs(delta))} {'more' if delta > 0 else 'less'}"
+        name = _location(pair, culprit.function)
+        causes.append(f"the largest difference is {size} in {name}{_path_suffix(pair, culprit)}")
+    elif change.is_established:
+        causes.append("no function stands out")
+    return [*causes, off_cpu]
+
+
+def _stands_out(culprit: Culprit, change: RunTimeChange) -> bool:
+    size = abs(culprit.function.total_time.delta)
+    if size < _MINOR_SHARE * abs(change.work.delta):
         return False
-    if function.total_time.p is None:
-        return _share_change(function) >= _MIN_UNTESTED_SHARE_CHANGE
-    return function.self_time.significant(alpha) or function.total_time.significant(alpha)
+    return size >= _MIN_CHANGE_TO_SUGGEST_FUNCTION * min(change.work)
+
+
+def _describe_time_off_cpu(change: RunTimeChange) -> str:
+    """Describe a large change of the time in which no function ran or was known to wait."""
+    seconds, elapsed = change.unexplained_seconds, change.elapsed
+    if not elapsed.is_notable or seconds / elapsed.delta < _MINOR_SHARE:
+        return ""
+    is_run_queue = change.run_queue.delta / seconds >= _MAJOR_SHARE
+    cause = "waiting for a CPU" if is_run_queue else "time off the CPU"
+    return f"{cause} {_added(seconds)}"
+
+
+def _added(seconds: float) -> str:
+    return f"{'added' if seconds > 0 else 'saved'} {_run_time_text(abs(seconds))}"
+
+
+def _describe_added_time(pair: Pair, culprit: Culprit) -> str:
+    delta = culprit.function.total_time.delta
+    is_waiting = _added_waiting(pair, culprit.function) / delta >= _MAJOR_SHARE
+    added = f"{_added(delta)} of waiting" if is_waiting else _added(delta)
+    return f"{_location(pair, culprit.function)} {added}{_path_suffix(pair, culprit)}"
+
+
+def _added_waiting(pair: Pair, function: FunctionChange) -> float:
+    """Return by how many seconds per run a function and its callees wait longer."""
+    before, after = (
+        sum(
+            microseconds
+            for run in side
+            if run.timing is not None
+            for stack, microseconds in run.timing.waits.items()
+            if function.frame_id in pair.table.frames(stack)
+        )
+        / len(side)
+        for side in pair.sides
+    )
+    return (after - before) / MICROSECONDS_PER_SECOND
+
+
+def _path_suffix(pair: Pair, culprit: Culprit) -> str:
+    """Name the culprit's neighbours on its path, because the fix is often in one of them."""
+    suffix = ""
+    if culprit.callees:
+        suffix += f", partly in {listing([_name(pair, callee) for callee in culprit.callees])}"
+    if culprit.callers:
+        suffix += f", via {' → '.join(_name(pair, caller) for caller in culprit.callers)}"
+    return suffix
+
+
+def _exit_statuses(pair: Pair) -> str:
+    """Say so if the exit statuses differ, because a run that failed may have done less."""
+    before, after = (
+        {run.timing.exit_status for run in side if run.timing is not None} - {None}
+        for side in pair.sides
+    )
+    if not before or not after or len(before | after) == 1:
+        return ""
+    old, new = (listing(sorted(map(str, statuses))) for statuses in (before, after))
+    return f"exit status {new}, was {old}"
+
+
+def _describe_operations(comparison: Comparison, culprit: Culprit) -> str:
+    pair = comparison.pair
+    before, after = map(duration_text, comparison.total_rates)
+    unit = "request" if pair.counts_requests else "operation"
+    cause = _describe_added_time(pair, culprit)
+    return f"{after} of CPU per {unit} instead of {before}; {cause}"
+
+
+def _latency_prefix(comparison: Comparison) -> str:
+    for row in comparison.metrics:
+        if row.metric.name == "p50" and row.significant(comparison.alpha):
+            before, after = row.change.before.value, row.change.after.value
+            return f"p50 is {duration_text(after)} instead of {duration_text(before)}; "
+    return ""
 
 
 def _share_change(function: FunctionChange | None) -> float:
@@ -99,13 +206,38 @@ def _describe_wait(pair: Pair, wait: MetricChange) -> str:
     return f"{waiter} {state} {min(after, 1):.0%} of the time, was {min(before, 1):.0%}"
 
 
-def _describe_function(pair: Pair, function: FunctionChange) -> str:
-    total, frame, run = function.total_time, function.frame, pair.after[0]
-    location = run.locations.get((frame.symbol, frame.object), frame)
-    line = location.line or frame.line
-    name = function_location(AppFunction(frame, location.file, line, 0.0, 0.0, 0, 0))
-    shares = f"{total.after_share:.0%} of {_profiled_quantity(run)}, was {total.before_share:.0%}"
-    return f"{name} uses {shares} ({_p_text(total.p)})"
+def _describe_share(comparison: Comparison, culprit: Culprit) -> str:
+    pair, total = comparison.pair, culprit.function.total_time
+    quantity = _profiled_quantity(pair.after[0])
+    text = f"{_location(pair, culprit.function)} uses {total.after_share:.0%} of {quantity}"
+    text += f", was {total.before_share:.0%}"
+    if comparison.basis is Basis.SECOND and comparison.in_seconds:
+        direction = "more" if total.delta > 0 else "less"
+        text += f": {duration_text(abs(total.delta))} {direction} per second"
+    text += f" ({_p_text(total.p)})"
+    return text + _path_suffix(pair, culprit) if is_package_code(culprit.function.frame) else text
+
+
+def _as_app_function(pair: Pair, function: FunctionChange) -> AppFunction:
+    frame = function.frame
+    location = pair.after[0].locations.get((frame.symbol, frame.object), frame)
+    return AppFunction(frame, location.file, location.line or frame.line)
+
+
+def _import_name(function: FunctionChange) -> str:
+    """Return ``import MODULE`` for the top level of an installed module, and otherwise ''."""
+    frame = function.frame
+    if frame.symbol == "<module>" and is_package_code(frame):
+        return f"import {safe_text(module_name(frame), MAX_NAME_LENGTH)}"
+    return ""
+
+
+def _name(pair: Pair, function: FunctionChange) -> str:
+    return _import_name(function) or function_name(_as_app_function(pair, function))
+
+
+def _location(pair: Pair, function: FunctionChange) -> str:
+    return function_location(_as_app_function(pair, function), _import_name(function))
 
 
 def _p_text(p: float | None) -> str:

@@ -12,6 +12,7 @@ from itertools import pairwise
 from math import inf
 
 from kvtop.analysis.app_frames import AppStacks
+from kvtop.analysis.hot_path import HotPathFinder
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.compare.blocks import (
     BlockReader,
@@ -19,7 +20,8 @@ from kvtop.compare.blocks import (
     measured_span,
     why_requests_are_ignored,
 )
-from kvtop.compare.model import Block, Pair, Run, Selection, total_counts
+from kvtop.compare.command_time import command_timing, profile_timing
+from kvtop.compare.model import NOT_SAMPLED, OPS, Block, Pair, Run, Selection, Timing, total_counts
 from kvtop.config.settings import UsageError
 from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.events import MarkerKind, SampleBatch, StackSample
@@ -30,7 +32,7 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.matching import match_stacks, move_stacks
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.scope import is_clock_event
-from kvtop.profile.stacks import StackTable
+from kvtop.profile.stacks import StackTable, remap_counts
 from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util.sanitize import safe_text
 
@@ -46,19 +48,53 @@ def open_pair(
     before = [_load_run(path, table, selection) for path in before_paths]
     after = [_load_run(path, table, selection) for path in after_paths]
     runs = [*before, *after]
+    per_run = _is_per_run(runs, selection)
+    for run in runs:
+        if per_run:
+            run.use_timing()
+        elif run.timing is not None:
+            run.timing.waits = {}
     _convert_to_common_unit(runs, needs_time=any(map(_has_mixed_rates, (before, after))))
 
     # Lines move between versions, so functions are matched without them.
-    app_stacks = AppStacks(table)
-    hottest_lines = _hottest_lines(table, app_stacks, before, after)
+    finder = HotPathFinder(table)
+    hottest_lines = _hottest_lines(table, finder, before, after)
     _remap(runs, match_stacks(table, _stacks(before), _stacks(after)))
     if selection.everything:
-        return Pair(before, after, table, hottest_lines, everything=True)
+        return Pair(before, after, table, hottest_lines, everything=True, per_run=per_run)
 
-    weights = dict.fromkeys(_stacks(runs), 0) | total_counts(runs)
-    _remap(runs, app_stacks.map_stacks(weights))
+    _remap(runs, _attributed_stacks(table, finder, runs))
     unsymbolized = _unsymbolized_share(table, before), _unsymbolized_share(table, after)
-    return Pair(before, after, table, hottest_lines, unsymbolized=unsymbolized)
+    return Pair(before, after, table, hottest_lines, unsymbolized=unsymbolized, per_run=per_run)
+
+
+def _is_per_run(runs: Sequence[Run], selection: Selection) -> bool:
+    """Return whether to compare whole runs. Raises UsageError if that is wanted but impossible."""
+    unfinished = [run for run in runs if run.timing is None]
+    if selection.per_run is None:
+        serves_requests = all(run.whole.totals.get(OPS) for run in runs)
+        return not unfinished and not serves_requests
+    if selection.per_run and unfinished:
+        raise UsageError(
+            f"--by run needs the time of a whole run, which {safe_text(unfinished[0].name)} lacks; "
+            "record with kvtop --once -- COMMAND, and omit --skip, --target and --event."
+        )
+    return selection.per_run
+
+
+def _attributed_stacks(
+    table: StackTable, finder: HotPathFinder, runs: Sequence[Run]
+) -> dict[int, int]:
+    """Reduce each stack to its functions in the application and in installed packages.
+
+    A stack without any is reduced as in the other views: to the runtime or the system library.
+    """
+    weights = dict.fromkeys(_stacks(runs), 0) | total_counts(runs)
+    reduced = AppStacks(table).map_stacks(weights)
+    for stack in weights:
+        if function_ids := finder.function_ids(stack):
+            reduced[stack] = table.stack_id(function_ids)
+    return reduced
 
 
 def _stacks(runs: Iterable[Run]) -> set[int]:
@@ -75,13 +111,14 @@ def _remap(runs: Iterable[Run], new_ids: Mapping[int, int]) -> None:
 
 
 def _hottest_lines(
-    table: StackTable, app_stacks: AppStacks, before: list[Run], after: list[Run]
+    table: StackTable, finder: HotPathFinder, before: list[Run], after: list[Run]
 ) -> dict[Frame, int]:
     """Return a line for each function: its hottest after the change, if that is known."""
     frames = map(table.frame, _frames(table, _stacks(before + after)))
     lines = {replace(frame, line=0): frame.line for frame in frames if frame.line}
     for side in before, after:
-        for function in app_stacks.functions(total_counts(side)):
+        # JavaScript's anonymous functions differ only by line. The hottest one comes last.
+        for function in reversed(finder.functions(total_counts(side))):
             if function.line:
                 lines[replace(function.frame, line=0)] = function.line
     return lines
@@ -122,6 +159,8 @@ def _is_unsymbolized(table: StackTable, stack: int) -> bool:
     if not frames:
         return True
     leaf = table.frame(frames[-1])
+    if leaf == NOT_SAMPLED:
+        return False
     is_interpreter = leaf.kind is not FrameKind.MANAGED and "python" in leaf.object
     return leaf.kind is FrameKind.UNKNOWN or is_interpreter
 
@@ -136,7 +175,8 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
         raise UsageError(f"--target only works with recordings, and {shown_path} is not one.")
 
     state = profile.state or _state_from_samples(profile, samples)
-    if state is not None:
+    timing = _timing(profile, selection)
+    if state is not None and (timing is None or _has_blocks(state)):
         run = _run_with_blocks(path, profile, state, selection)
     elif selection.skip:
         raise UsageError(f"--skip needs timestamps, which {shown_path} lacks; remove the option.")
@@ -150,8 +190,31 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     run.host, run.kernel = meta.host, meta.kernel
     if selection.everything:
         run.hidden_managed = _functions_missing_from(run, profile)
+    run.is_recording = profile.recording is not None
     run.remap(move_stacks(profile.table, table, run.stacks))
+    if timing is not None:
+        new_ids = move_stacks(profile.table, table, timing.block.counts)
+        timing.block.counts = remap_counts(timing.block.counts, new_ids)
+        timing.waits = remap_counts(timing.waits, new_ids)
+        run.timing = timing
     return run
+
+
+def _timing(profile: Profile, selection: Selection) -> Timing | None:
+    if selection.is_partial or selection.per_run is False:
+        return None
+    if profile.state is not None:
+        return command_timing(profile.state, native_stacks_only=selection.everything)
+    if selection.per_run or profile.is_whole_run:
+        return profile_timing(profile)
+    return None
+
+
+def _has_blocks(state: RunState) -> bool:
+    """Return whether blocks can be cut. A command may end before the first measurement."""
+    start, end = measured_span(state)
+    ranges = pairwise(block_boundaries(start, end))
+    return start < end and not all(_has_gap(state, *time_range) for time_range in ranges)
 
 
 def _functions_missing_from(run: Run, profile: Profile) -> set[str]:

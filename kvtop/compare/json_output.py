@@ -9,11 +9,14 @@ from typing import Any
 
 from kvtop import __version__
 from kvtop.compare.comparison import Comparison
-from kvtop.compare.functions import SampleChange
+from kvtop.compare.conditions import Condition
+from kvtop.compare.culprit import Culprit
+from kvtop.compare.functions import FunctionChange, SampleChange
 from kvtop.compare.gate import Verdict
 from kvtop.compare.headline import headline
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
+from kvtop.compare.run_time import RunTimeChange
 from kvtop.profile.frames import Frame
 
 SCHEMA = "kvtop-diff/3"
@@ -40,7 +43,9 @@ def write_json(comparison: Comparison, max_functions: int | None) -> str:
         "confidence": comparison.confidence,
         "observations": "runs" if pair.independent else "blocks",
         "function_basis": comparison.basis,
-        "function_unit": "cpu_seconds" if comparison.in_cpu_seconds else "samples",
+        "function_unit": _function_unit(comparison),
+        "run_time": _run_time(comparison.run_time),
+        "culprit": _culprit(comparison.culprit),
         "metrics": [_metric(row, alpha) for row in comparison.metrics],
         "functions": functions,
         "conditions": [_verdict(verdict) for verdict in comparison.verdicts],
@@ -48,6 +53,37 @@ def write_json(comparison: Comparison, max_functions: int | None) -> str:
     }
     document = _without_infinities(document)
     return json.dumps(document, indent=1, ensure_ascii=False, allow_nan=False) + "\n"
+
+
+def _function_unit(comparison: Comparison) -> str:
+    if comparison.run_time is not None:
+        return "seconds"
+    return "cpu_seconds" if comparison.in_seconds else "samples"
+
+
+def _run_time(change: RunTimeChange | None) -> dict[str, Any] | None:
+    if change is None:
+        return None
+    return {
+        **change.elapsed._asdict(),
+        "unexplained": change.unexplained_seconds,
+        "established": change.is_established,
+    }
+
+
+def _culprit(culprit: Culprit | None) -> dict[str, Any] | None:
+    if culprit is None:
+        return None
+
+    def describe(function: FunctionChange) -> dict[str, Any]:
+        return {**_frame(function.frame), "change": function.total_time.delta}
+
+    return {
+        **describe(culprit.function),
+        "established": culprit.is_established,
+        "callers": [describe(caller) for caller in culprit.callers],
+        "callees": [describe(callee) for callee in culprit.callees],
+    }
 
 
 def _run(run: Run) -> dict[str, Any]:
@@ -60,6 +96,7 @@ def _run(run: Run) -> dict[str, Any]:
         "event": run.event,
         "host": run.host,
         "kernel": run.kernel,
+        "exit_status": None if run.timing is None else run.timing.exit_status,
     }
 
 
@@ -81,13 +118,19 @@ def _frame(frame: Frame) -> dict[str, Any]:
     return {**asdict(frame), "kind": frame.kind.name.lower()}
 
 
+def _condition_unit(condition: Condition) -> str:
+    if condition.in_seconds:
+        return "seconds"
+    return "share" if condition.in_points else "relative"
+
+
 def _verdict(verdict: Verdict) -> dict[str, Any]:
     condition = verdict.condition
     return {
         "condition": condition.text,
         "status": verdict.status,
         "change": verdict.change,
-        "unit": "share" if condition.in_points else "relative",
+        "unit": _condition_unit(condition),
         "limit": condition.limit,
         "p": verdict.p,
         "advice": verdict.advice or None,

@@ -9,6 +9,7 @@ from typing import Literal
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.compare.model import (
     CPU,
+    CPU_TIME,
     ERRORS,
     FDATASYNC_P99,
     LATENCIES,
@@ -44,6 +45,11 @@ class Metric:
     is_wait: bool = False
     """Whether it is the share of time in a thread state."""
     show_if_zero: bool = False
+
+    @property
+    def is_duration(self) -> bool:
+        """Whether its values are seconds."""
+        return self.format is duration_text
 
     def observations(self, blocks: Iterable[Block]) -> list[Observation]:
         """Return the observations from those blocks that measured the metric."""
@@ -134,6 +140,7 @@ _STANDARD_METRICS = (
     Metric("cpu", _per_second(CPU), format=lambda cores: f"{number(cores)} cores"),
     Metric("ipc", _ratio("instructions", "cycles"), better="higher"),
     Metric(RUN_TIME, _gauge(RUN_TIME), format=duration_text, needs_several_runs=True),
+    Metric(CPU_TIME, _gauge(CPU_TIME), format=duration_text, needs_several_runs=True),
     Metric(MEMORY, _gauge(MEMORY), format=size_text, needs_several_runs=True),
     Metric(FDATASYNC_P99, _gauge(FDATASYNC_P99), format=duration_text),
 )

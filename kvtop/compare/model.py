@@ -7,12 +7,14 @@ side, measures the noise.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import sqrt
+from statistics import fmean
 
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.events import TASK_CLOCK, FunctionLocation
 from kvtop.formats.units import SAMPLES_UNIT
-from kvtop.profile.frames import Frame
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable, merge_counts, remap_counts
 from kvtop.state.sources import SourceIndex
 from kvtop.util.sanitize import safe_text
@@ -30,11 +32,19 @@ MEMORY = "rss"
 FDATASYNC_P99 = "fdatasync p99"
 RUN_TIME = "run time"
 """Only a program that exited during the recording has a run time."""
+CPU_TIME = "cpu time"
+"""The user and system time of a command that ended by itself."""
+
+MICROSECONDS_PER_SECOND = 1_000_000
+NOT_SAMPLED = Frame("[not sampled]", "", FrameKind.UNKNOWN)
+"""The CPU time of a command that its samples do not account for."""
 
 _SERVER_TERMS = {"ops/s": "req/s", "errors/op": "abandoned/req"}
 
 _MAX_UNSYMBOLIZED_GAP = 0.25
 """If one side has this much more unsymbolized code, missing symbols would look like a change."""
+_MAX_RUN_QUEUE_RATIO = 0.25
+"""With this much run-queue delay per CPU second, a busy program loses a fifth of its CPU time."""
 _REFERENCE_SHARE = 0.25
 """`Pair.detectable_change` is computed for a function of this size."""
 _DETECTABLE_STANDARD_ERRORS = 4
@@ -54,6 +64,13 @@ class Selection:
     event: str | None = None
     everything: bool = False
     """Whether library, kernel and interpreter functions are compared too."""
+    per_run: bool | None = None
+    """Whether to compare the time of whole runs. None does so if all ended by themselves."""
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether it leaves out some of the time of a run."""
+        return bool(self.targets) or self.skip > 0 or self.event is not None
 
 
 @dataclass(slots=True)
@@ -82,6 +99,22 @@ class Block:
 
 
 @dataclass(slots=True)
+class Timing:
+    """The time of a whole run."""
+
+    block: Block
+    """The elapsed time, and the microseconds that each stack ran or delayed the run by waiting."""
+    waits: dict[int, int] = field(default_factory=dict)
+    """The part of these microseconds that is waiting."""
+    cpu_seconds: float | None = None
+    run_queue_seconds: float = 0.0
+    """A lower bound of the time in which it waited for a CPU."""
+    exit_status: int | None = None
+    is_cpu_only: bool = False
+    """Whether the elapsed time is unknown, so that CPU time takes its place."""
+
+
+@dataclass(slots=True)
 class Run:
     """One input file."""
 
@@ -106,8 +139,11 @@ class Run:
     sources: SourceIndex = field(default_factory=SourceIndex)
     hidden_managed: set[str] = field(default_factory=set)
     """The Python functions that ``--everything`` replaces with the interpreter's."""
+    is_recording: bool = False
     counts_requests: bool = False
     """Whether its operations are the requests that a server answered."""
+    timing: Timing | None = None
+    """None unless the file covers a run from its start to its end."""
 
     @property
     def seconds(self) -> float:
@@ -140,6 +176,21 @@ class Run:
         """Replace the stack IDs."""
         for block in (self.whole, *self.stack_blocks):
             block.counts = remap_counts(block.counts, new_ids)
+        if self.timing is not None:
+            self.timing.waits = remap_counts(self.timing.waits, new_ids)
+
+    def use_timing(self) -> None:
+        """Replace the CPU samples by the time of the whole run, which includes waiting."""
+        assert self.timing is not None
+        timed = self.timing.block
+        self.unit = "us"
+        self.whole.seconds, self.whole.counts = timed.seconds, timed.counts
+        self.whole.samples_per_weight = timed.samples_per_weight
+        self.stack_blocks = [replace(self.whole)]
+        for block in (self.whole, *self.blocks):
+            block.gauges[RUN_TIME] = timed.seconds, 1.0
+            if self.timing.cpu_seconds is not None:
+                block.gauges[CPU_TIME] = self.timing.cpu_seconds, 1.0
 
 
 def total_counts(runs: Sequence[Run]) -> dict[int, int]:
@@ -158,6 +209,8 @@ class Pair:
     everything: bool = False
     unsymbolized: tuple[float, float] = (0.0, 0.0)
     """The share (0..1) of each side's samples that has no function name."""
+    per_run: bool = False
+    """Whether the weights are the microseconds of whole runs."""
 
     @property
     def sides(self) -> tuple[Sequence[Run], Sequence[Run]]:
@@ -178,6 +231,15 @@ class Pair:
     def counts_requests(self) -> bool:
         """Whether all runs are of a server, so that operations are called requests."""
         return all(run.counts_requests for run in self.runs)
+
+    @property
+    def is_contended(self) -> bool:
+        """Whether a run waited so long for a CPU that the host set its CPU time per second."""
+        waits = [run.whole.waits for run in self.runs if run.whole.waits]
+        return any(
+            shares[ThreadState.RUNNABLE] > _MAX_RUN_QUEUE_RATIO * shares[ThreadState.ON_CPU]
+            for shares in waits
+        )
 
     def term_for(self, name: str) -> str:
         """Return what a metric or unit is called here: for servers, ``cpu/op`` is ``cpu/req``."""
@@ -203,6 +265,8 @@ class Pair:
     @property
     def detectable_change(self) -> float:
         """The smallest change of a 25% share that is detected 4 times out of 5; 0 if unknown."""
+        if self.per_run:  # A fast run has few samples, but its total time is exact.
+            return 0.0
         before, after = map(self._effective_samples, self.sides)
         if not before or not after:
             return 0.0
@@ -213,7 +277,11 @@ class Pair:
     def symbol_mismatch(self) -> str:
         """Why missing symbols on one side prevent comparing functions; '' if they do not."""
         before, after = self.unsymbolized
-        if abs(before - after) < _MAX_UNSYMBOLIZED_GAP:
+        gap = before - after
+        if self.per_run:  # Start-up has no names, and is most of a fast run.
+            old, new = (fmean(run.samples for run in side) for side in self.sides)
+            gap = (before * old - after * new) / max(old, new, 1)
+        if abs(gap) < _MAX_UNSYMBOLIZED_GAP or abs(before - after) < _MAX_UNSYMBOLIZED_GAP:
             return ""
         worse = self.before if before > after else self.after
         return (

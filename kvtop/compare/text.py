@@ -11,12 +11,12 @@ from typing import NamedTuple
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.functions import Attribution, Basis, FunctionChange, SampleChange
 from kvtop.compare.gate import Status, Verdict
-from kvtop.compare.headline import headline
+from kvtop.compare.headline import headline, path_text
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
 from kvtop.compare.statistics import Difference
 from kvtop.formats.units import SAMPLES_UNIT
-from kvtop.util.formatting import MISSING, amount, number
+from kvtop.util.formatting import MISSING, amount, duration_text, number
 from kvtop.util.sanitize import safe_text
 
 _COLUMNS = 100
@@ -30,20 +30,23 @@ _MARKDOWN_SPECIAL = re.compile(r"([\\`*_{}\[\]<>#|~&@!])")
 """Markup, and the @ that would notify a user."""
 
 
-class _RateUnit(NamedTuple):
+class RateUnit(NamedTuple):
+    """How the rates of functions are shown."""
+
     heading: str
     suffix: str
     scale: float
 
 
-_SHARE_UNIT = _RateUnit("% of all samples", "pp", 100.0)
-_CPU_UNITS = {
-    Basis.OPERATION: _RateUnit("CPU µs/op", "µs/op", 1e6),
-    Basis.SECOND: _RateUnit("CPU ms/s", "ms/s", 1e3),
+_SHARE_UNIT = RateUnit("% of all samples", "pp", 100.0)
+_TIME_UNITS = {
+    Basis.RUN: RateUnit("ms per run, on a CPU or waiting", "ms", 1e3),
+    Basis.OPERATION: RateUnit("CPU µs/op", "µs/op", 1e6),
+    Basis.SECOND: RateUnit("CPU ms/s", "ms/s", 1e3),
 }
 _SAMPLE_UNITS = {
-    Basis.OPERATION: _RateUnit("samples/op", "samples/op", 1.0),
-    Basis.SECOND: _RateUnit("samples/s", "samples/s", 1.0),
+    Basis.OPERATION: RateUnit("samples/op", "samples/op", 1.0),
+    Basis.SECOND: RateUnit("samples/s", "samples/s", 1.0),
 }
 
 
@@ -69,13 +72,21 @@ def write_markdown(comparison: Comparison, max_functions: int) -> str:
 
 def verdict_text(verdict: Verdict) -> str:
     """Describe the change that a condition measured, with advice if it is inconclusive."""
-    format_change = _points_text if verdict.condition.in_points else _relative_text
-    change = format_change(verdict.change)
+    change = _change_text(verdict)
+    p_text = "" if verdict.p is None else f" (p = {verdict.p:.2g})"
     if verdict.status is Status.FAIL:
-        return f"{change} (p = {verdict.p:.2g})"
+        return f"{change}{p_text}"
     if verdict.status is Status.INCONCLUSIVE:
-        return f"{change}, which may be noise (p = {verdict.p:.2g}); {verdict.advice}"
+        return f"{change}, which may be noise{p_text}; {verdict.advice}"
     return change
+
+
+def _change_text(verdict: Verdict) -> str:
+    if verdict.condition.in_seconds:
+        return f"{'-' if verdict.change < 0 else '+'}{duration_text(abs(verdict.change))}"
+    if verdict.condition.in_points:
+        return _points_text(verdict.change)
+    return _relative_text(verdict.change)
 
 
 def assessment(row: MetricChange, alpha: float) -> str:
@@ -94,7 +105,7 @@ def _escape_markdown(text: str) -> str:
 
 
 def _verdict_lines(comparison: Comparison, verdict: Verdict) -> Iterator[str]:
-    condition, unit = verdict.condition, _rate_unit(comparison)
+    condition, unit = verdict.condition, rate_unit(comparison)
     yield f"{verdict.status.upper()}  {safe_text(condition.text)}: {verdict_text(verdict)}"
     for function in verdict.culprits:
         delta = function.by(condition.attribution).delta * unit.scale
@@ -103,9 +114,12 @@ def _verdict_lines(comparison: Comparison, verdict: Verdict) -> Iterator[str]:
 
 
 def _detail_lines(comparison: Comparison, max_functions: int) -> Iterator[str]:
-    yield f"before  {_side_text(comparison.pair.before)}"
-    yield f"after   {_side_text(comparison.pair.after)}"
+    yield f"before  {_side_text(comparison.pair.before, comparison.pair.per_run)}"
+    yield f"after   {_side_text(comparison.pair.after, comparison.pair.per_run)}"
     yield f"        {_method_text(comparison)}"
+    culprit = comparison.culprit
+    if culprit is not None and culprit.is_established and culprit.callers:
+        yield f"path    {safe_text(path_text(comparison.pair, culprit))}"
     for note in comparison.notes:
         yield from textwrap.wrap(safe_text(f"note: {note}."), _COLUMNS, subsequent_indent="  ")
     if comparison.metrics:
@@ -115,12 +129,15 @@ def _detail_lines(comparison: Comparison, max_functions: int) -> Iterator[str]:
         yield from _function_tables(comparison, max_functions)
 
 
-def _side_text(runs: Sequence[Run]) -> str:
+def _side_text(runs: Sequence[Run], per_run: bool) -> str:
     names = ", ".join(safe_text(run.name, 80) for run in runs)
     sizes = []
     if seconds := sum(run.seconds for run in runs):
         sizes.append(f"{seconds:,.1f} s")
-    if samples := sum(run.samples for run in runs):
+    if per_run:
+        if samples := round(sum(run.samples * run.whole.samples_per_weight for run in runs)):
+            sizes.append(amount(samples, SAMPLES_UNIT))
+    elif samples := sum(run.samples for run in runs):
         unit = next((run.unit for run in runs if run.samples), SAMPLES_UNIT)
         sizes.append(amount(samples, safe_text(unit, 40)))
     return f"{names} ({', '.join(sizes)})"
@@ -131,7 +148,7 @@ def _method_text(comparison: Comparison) -> str:
     before_blocks, after_blocks = len(pair.before[0].blocks), len(pair.after[0].blocks)
     if pair.independent:
         source = f"{len(pair.before)} and {len(pair.after)} runs"
-    elif max(before_blocks, after_blocks) == 1:
+    elif pair.per_run or max(before_blocks, after_blocks) == 1:
         source = "sample counts only"
     else:
         source = f"{before_blocks} and {after_blocks} blocks of one run each"
@@ -153,7 +170,7 @@ def _metrics_table(comparison: Comparison) -> Iterator[str]:
 
 
 def _function_tables(comparison: Comparison, max_functions: int) -> Iterator[str]:
-    unit = _rate_unit(comparison)
+    unit = rate_unit(comparison)
     header = _FUNCTION_ROW.format("BEFORE", "AFTER", "CHANGE", "SHARE", "FUNCTION")
     self_rows = _function_rows(comparison, Attribution.SELF, max_functions)
     total_rows = _function_rows(comparison, Attribution.TOTAL, max_functions)
@@ -182,7 +199,7 @@ def _function_rows(comparison: Comparison, attribution: Attribution, limit: int)
 
 
 def _function_row(comparison: Comparison, function: FunctionChange, change: SampleChange) -> str:
-    scale = _rate_unit(comparison).scale
+    scale = rate_unit(comparison).scale
     marker = "" if change.significant(comparison.alpha) else "~ "
     return _FUNCTION_ROW.format(
         number(change.before_rate * scale),
@@ -204,10 +221,11 @@ def _function_name(function: FunctionChange, max_length: int = 120) -> str:
     return safe_text(frame.symbol, max_length - len(suffix)) + suffix
 
 
-def _rate_unit(comparison: Comparison) -> _RateUnit:
-    units = _CPU_UNITS if comparison.in_cpu_seconds else _SAMPLE_UNITS
+def rate_unit(comparison: Comparison) -> RateUnit:
+    """Return the unit in which all formats show the rates of functions."""
+    units = _TIME_UNITS if comparison.in_seconds else _SAMPLE_UNITS
     unit, pair = units.get(comparison.basis, _SHARE_UNIT), comparison.pair
-    return _RateUnit(pair.term_for(unit.heading), pair.term_for(unit.suffix), unit.scale)
+    return RateUnit(pair.term_for(unit.heading), pair.term_for(unit.suffix), unit.scale)
 
 
 def _relative_text(change: float | None) -> str:

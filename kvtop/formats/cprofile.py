@@ -71,7 +71,9 @@ def read_cprofile(data: bytes, table: StackTable) -> Profile:
     # cProfile's default timer keeps running while a function waits.
     meta = SvgMeta("", event=WALL_CLOCK, unit=unit)
     duration = sum(function.self_seconds for function in functions)
-    return Profile(table, meta, counts_by_thread, [RECONSTRUCTION_NOTE], duration=duration)
+    return Profile(
+        table, meta, counts_by_thread, [RECONSTRUCTION_NOTE], duration=duration, is_whole_run=True
+    )
 
 
 def _parse_functions(stats: Any) -> list[_Function]:

@@ -99,6 +99,8 @@ class Profile:
     recording: Recording | None = None
     """Set, together with ``state``, if the file is a kvtop recording."""
     state: RunState | None = None
+    is_whole_run: bool = False
+    """Whether the format covers a program from its start to its end, so that totals compare."""
     samples_by_thread: CountsByThread = field(default_factory=dict)
     """The number of samples behind each weight, if the weights are times and the file has both."""
     nanoseconds_by_thread: CountsByThread = field(default_factory=dict)

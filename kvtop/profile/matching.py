@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Set
 from dataclasses import replace
 from functools import partial
 
-from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, unsymbolized_address
+from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind, unsymbolized_address
 from kvtop.profile.stacks import StackTable
 
 # The parts of a symbol that compilers, linkers and virtual machines generate anew for each build.
@@ -20,6 +20,9 @@ _BUILD_SPECIFIC = re.compile(
     r"|(?<=0x)[0-9a-f]+|(?<=\$\$Lambda\$)\d+|(?<=MethodAccessor)\d+"
 )
 _VERSION = re.compile(r"[-_.]?v?\d[\w.]*")
+_CONTENT_HASH = re.compile(r"(?<![^/._-])(?=[a-z]*\d)[0-9a-z]{8,}(?=[._-])", re.IGNORECASE)
+"""In the file names of bundlers and of mypyc: ``main.3f2a9c1b.js``, ``chunk-XK4D2ZQ7.js``."""
+_INSTALL_PREFIX = re.compile(r".*/(?:site-packages|dist-packages|node_modules)/")
 _PATH_COMPONENTS_PER_PASS = (None, 3, 2, 1, 0)
 """How many trailing path components each pass compares. None means the whole path."""
 
@@ -68,12 +71,15 @@ def _match_functions(before: Set[Frame], after: Set[Frame]) -> dict[Frame, Frame
     """Map functions that exist only before to their counterparts that exist only after.
 
     Two functions match if they, and no others, have the same name and path. Each further pass
-    compares less of the path, and the last one only the name.
+    compares less of the path, and the last one only the name. Then Python's functions are matched
+    without their classes, which only Python 3.11 and later report.
     """
     only_before, only_after = set(before).difference(after), set(after).difference(before)
     matches: dict[Frame, Frame] = {}
-    for path_components in _PATH_COMPONENTS_PER_PASS:
-        key = partial(_identity, path_components=path_components)
+    keys: list[Callable[[Frame], Hashable]] = [
+        partial(_identity, path_components=components) for components in _PATH_COMPONENTS_PER_PASS
+    ]
+    for key in (*keys, _unqualified_identity):
         old, new = _group_by(only_before, key), _group_by(only_after, key)
         for identity in old.keys() & new.keys():
             if len(old[identity]) == len(new[identity]) == 1:
@@ -86,11 +92,18 @@ def _match_functions(before: Set[Frame], after: Set[Frame]) -> dict[Frame, Frame
 
 def _identity(frame: Frame, path_components: int | None) -> Hashable:
     """Return a function's kind, name and the end of its path, without build-specific parts."""
-    path = _VERSION.sub("", frame.file or frame.object).split("/")
+    file = _INSTALL_PREFIX.sub("", frame.file or frame.object)
+    path = _VERSION.sub("", _CONTENT_HASH.sub("", file)).split("/")
     if path_components is not None:
         path = path[-path_components:] if path_components else []
     symbol = frame.symbol if _is_unsymbolized(frame) else _BUILD_SPECIFIC.sub("", frame.symbol)
     return frame.kind, symbol, tuple(path)
+
+
+def _unqualified_identity(frame: Frame) -> Hashable:
+    if frame.kind is not FrameKind.MANAGED:
+        return frame
+    return frame.symbol.rpartition(".")[2], frame.object
 
 
 def _merge_unsymbolized(before: Set[Frame], after: Set[Frame]) -> dict[Frame, Frame]:

@@ -272,7 +272,7 @@ def test_the_output_suffix_selects_the_format(
     assert "cpu/op" in text and "worse" in text and "encode" in text
     assert max(map(len, text.splitlines())) <= 110
     markdown = (tmp_path / "out.md").read_text()
-    assert markdown.startswith("### encode uses 34% of CPU time, was 25%")
+    assert re.match(r"### \d+ µs of CPU per operation instead of \d+ µs; encode added", markdown)
     assert "cpu/op" in markdown and "worse" in markdown
     root = ET.fromstring((tmp_path / "out.svg").read_text())
     assert any("more" in (e.get("class") or "") for e in root.iter())
@@ -381,5 +381,18 @@ def test_occasional_requests_are_not_the_unit_of_work(
 
     _, result = diff_as_json(capsys, path, path)
 
-    assert result["function_basis"] == "share"
+    assert result["function_basis"] == "second"
     assert any("requests are not compared" in note for note in result["notes"])
+
+
+def test_a_service_without_requests_is_compared_per_second(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    before = SyntheticRun(1, seconds=20, costs={"main;poll": 200.0}, seconds_between_requests=5)
+    after = replace(before, seed=2, costs={"main;poll": 600.0})
+    files = [str(run.write(tmp_path / f"{run.seed}.kvtop")) for run in (before, after)]
+
+    _, result = diff_as_json(capsys, *files)
+
+    assert result["headline"].startswith("poll uses 100% of CPU time, was 100%: ")
+    assert result["culprit"]["change"] == pytest.approx(0.4, rel=0.05)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.frames import Frame, FrameKind, managed_frame
 from kvtop.profile.matching import match_stacks
 from kvtop.profile.stacks import StackTable
 
@@ -85,3 +85,32 @@ def test_unsymbolized_functions_of_different_builds_are_merged() -> None:
 def test_unsymbolized_functions_of_the_same_build_keep_their_addresses() -> None:
     before, after = unsymbolized("app-1.2", 16, 17, 18), unsymbolized("app-1.2", 16, 17, 64)
     assert matched(before, after) == {frame: frame for frame in before}
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (
+            [("run", "/a/site-packages/x/p/q/u.py"), ("run", "/a/site-packages/y/p/q/u.py")],
+            [("run", "/b/dist-packages/x/p/q/u.py"), ("run", "/b/dist-packages/y/p/q/u.py")],
+        ),
+        (
+            [("run", "/app/main.af2a9c1b.js"), ("run", "/app/chunk-XK4D2ZQ7.js")],
+            [("run", "/app/main.cd77e0f3.js"), ("run", "/app/chunk-PL9W3RTA.js")],
+        ),
+        ([("parse", "/py310/codec.py")], [("Codec.parse", "/py311/codec.py")]),
+    ],
+    ids=["install prefix", "content hash", "qualified name"],
+)
+def test_functions_match_across_installations(
+    before: list[tuple[str, str]], after: list[tuple[str, str]]
+) -> None:
+    table = StackTable()
+    old, new = (
+        table.stack_id([table.intern(managed_frame(name, file)) for name, file in side])
+        for side in (before, after)
+    )
+
+    matched = match_stacks(table, [old], [new])
+
+    assert matched[old] == matched[new]

@@ -56,6 +56,15 @@ _LEGEND_BY_LEVEL = {
 
 
 @dataclass(frozen=True, slots=True)
+class Rates:
+    """Converts weights to rates other than samples per second, such as ``µs/op``."""
+
+    divisors: tuple[float, float]
+    """The weight that has a rate of 1, on each side."""
+    unit: str
+
+
+@dataclass(frozen=True, slots=True)
 class DiffMeta:
     """Describes the two sides of a comparison."""
 
@@ -69,6 +78,15 @@ class DiffMeta:
     """The sampling frequency before, divided by the frequency after."""
     is_delta: bool = False
     """Whether the sides are the decreases and increases of one delta profile."""
+    rates: Rates | None = None
+    """If set, these replace the rates per second."""
+    headline: str = ""
+    """The result of the comparison, in one sentence."""
+
+    @property
+    def rate_suffix(self) -> str:
+        """What follows the number of a rate."""
+        return "/s" if self.rates is None else f" {self.rates.unit}"
 
     @property
     def safe_names(self) -> tuple[str, str]:
@@ -78,11 +96,13 @@ class DiffMeta:
     @property
     def has_durations(self) -> bool:
         """Whether rates can be compared."""
-        return min(self.seconds) > 0
+        return self.rates is not None or min(self.seconds) > 0
 
     @property
     def effective_seconds(self) -> tuple[float, float]:
         """The durations at equal sampling frequencies: 10 s at half the frequency count as 5 s."""
+        if self.rates is not None:
+            return self.rates.divisors
         return self.seconds[0], self.seconds[1] / self.sampling
 
 
@@ -132,7 +152,7 @@ def write_svg_diff(
             if diff.is_delta:
                 tooltip = _delta_tooltip(change, meta.unit)
             else:
-                tooltip = _diff_tooltip(change, normalise, min_z)
+                tooltip = _diff_tooltip(change, normalise, min_z, diff.rate_suffix)
             box_styles.append((_css_class(color_level(change, min_z)), tooltip))
 
     page = Page(
@@ -159,6 +179,7 @@ def _diff_settings(diff: DiffMeta, normalise: Normalise, min_z: float) -> dict[s
         "seconds": diff.effective_seconds if diff.has_durations else None,
         "scale": 1 / diff.sampling,
         "rates": normalise == "time",
+        "rateSuffix": diff.rate_suffix,
         "minZ": min_z,
         "minSamples": MIN_SAMPLES,
         "legend": _legend(min_z),
@@ -188,11 +209,11 @@ def _delta_tooltip(change: Change, unit: str) -> str:
     return f"+{amount(delta, unit)}" if delta > 0 else amount(delta, unit)
 
 
-def _diff_tooltip(change: Change, normalise: Normalise, min_z: float) -> str:
+def _diff_tooltip(change: Change, normalise: Normalise, min_z: float, rate_suffix: str) -> str:
     if normalise == "share":
         rates = f"{change.before_rate:.2%} → {change.after_rate:.2%}"
     else:
-        rates = f"{change.before_rate:.2f}/s → {change.after_rate:.2f}/s"
+        rates = f"{change.before_rate:.2f}{rate_suffix} → {change.after_rate:.2f}{rate_suffix}"
     text = f"{change.before:,} → {change.after:,}, {rates}"
     if min_z and not change.significant(min_z):
         return f"{text}, may be noise"
@@ -221,4 +242,5 @@ def _diff_notes(meta: SvgMeta, totals: tuple[int, int], diff: DiffMeta, min_z: f
     else:
         explanation.append(f"the noise is unknown, because the weights are {meta.unit}")
     summary, *other_notes = footer_notes(meta, " → ".join(sides))
-    return [summary, NOTE_SEPARATOR.join(explanation), *other_notes]
+    headline = [safe_text(diff.headline)] if diff.headline else []
+    return [*headline, summary, NOTE_SEPARATOR.join(explanation), *other_notes]

@@ -274,7 +274,7 @@
     const { rateBefore, rateAfter, z } = change;
     const sign = (value) => (value < 0 ? "−" : "+");
     const formatRate = (rate, shareUnit = "%") =>
-      (state.rates ? `${rate.toPrecision(3)}/s` : (100 * rate).toFixed(2) + shareUnit);
+      (state.rates ? (rate < 100 ? rate.toPrecision(3) : rate.toFixed(0)) + diff.rateSuffix : (100 * rate).toFixed(2) + shareUnit);
     const delta = rateAfter - rateBefore;
     const parts = [
       `${formatRate(rateBefore)} → ${formatRate(rateAfter)}`,
@@ -496,7 +496,8 @@
   if (hasStartupFrames) addToggle("hideStartup", "hide startup", "hide startup and event loop frames (a)");
   if (comparesTwoProfiles) {
     addToggle("widthBefore", "width: before", "size the boxes by their weight before (w)");
-    if (diff.seconds) addToggle("rates", "per second", "compare rates instead of shares (p)");
+    const rateLabel = diff.rateSuffix === "/s" ? "per second" : `in${diff.rateSuffix}`;
+    if (diff.seconds) addToggle("rates", rateLabel, "compare rates instead of shares (p)");
   }
   addButton("theme", "light theme", "switch between light and dark (t)", switchTheme);
 

@@ -1,0 +1,265 @@
+"""``kvtop diff`` on commands that ended by themselves speaks in seconds."""
+
+from __future__ import annotations
+
+import json
+import marshal
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from kvtop.cli.main import main
+from kvtop.events import (
+    ON_CPU,
+    WALL_CLOCK,
+    CommandExit,
+    Event,
+    RuntimeSampleBatch,
+    SampleBatch,
+    StackSample,
+)
+from kvtop.profile.frames import managed_frame
+from kvtop.profile.stacks import StackTable
+from tests.factories.recordings import STARTED, write
+
+PERIOD = 0.01
+PID, WORKER = 100, 101
+LINE = 7
+
+
+@dataclass(frozen=True)
+class Command:
+    """A Python command. Stacks are names joined by ";", and map to seconds.
+
+    ``pkg.f`` is in an installed package, ``std.f`` in the standard library, and others in app.py.
+    """
+
+    cpu: Mapping[str, float]
+    waits: Mapping[str, float] = field(default_factory=dict)
+    worker: Mapping[str, float] = field(default_factory=dict)
+    """The CPU time of another thread, during which the main thread is blocked in ``join``."""
+    off_cpu: float = 0.0
+    """Further seconds, without any sample."""
+    exit_status: int = 0
+    signal: str = ""
+    environment: str = "/venv"
+
+    def write(self, path: Path) -> str:
+        table, times = StackTable(), (STARTED + PERIOD * step for step in count(1))
+        interpreter = table.stack_id([table.frame_id("_PyEval_EvalFrameDefault", "/bin/python3")])
+        perf, runtime = list[StackSample](), list[StackSample]()
+
+        def add(samples: list[StackSample], time: float, tid: int, event: str, stack: int) -> None:
+            samples.append(StackSample(time, PID, tid, "python", event, round(1e9 * PERIOD), stack))
+
+        phases = (self.cpu, PID, True), (self.waits, PID, False), (self.worker, WORKER, True)
+        for seconds_by_stack, tid, is_running in phases:
+            for names, seconds in seconds_by_stack.items():
+                for _ in range(round(seconds / PERIOD)):
+                    time, stack = next(times), self._stack(table, names)
+                    add(runtime, time, tid, WALL_CLOCK, stack)
+                    if is_running:
+                        add(runtime, time, tid, ON_CPU, stack)
+                        add(perf, time, tid, "cpu-clock", interpreter)
+                    if tid == WORKER:
+                        add(runtime, time, PID, WALL_CLOCK, self._stack(table, "join"))
+        cpu_seconds = sum(self.cpu.values()) + sum(self.worker.values())
+        end = STARTED + cpu_seconds + sum(self.waits.values()) + self.off_cpu
+        events: list[Event] = [
+            SampleBatch(tuple(perf)),
+            RuntimeSampleBatch(tuple(runtime)),
+            CommandExit(end, STARTED, self.exit_status, cpu_seconds, 0.0, self.signal),
+        ]
+        return str(write(path, events, table))
+
+    def _stack(self, table: StackTable, names: str) -> int:
+        files = {
+            "pkg": f"{self.environment}/lib/python3.11/site-packages/pkg/core.py",
+            "std": "/usr/lib/python3.11/re.py",
+            "": "/srv/app.py",
+        }
+        parts = (name.rpartition(".") for name in names.split(";"))
+        frames = (managed_frame(name, files[place], LINE) for place, _, name in parts)
+        return table.stack_id([table.intern(frame) for frame in frames])
+
+
+Diff = Callable[..., tuple[int, str]]
+
+
+@pytest.fixture
+def diff(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Diff:
+    """Compare commands, or lists of them. Returns the exit code and the output."""
+    paths = (tmp_path / f"{number}.kvtop" for number in count())
+
+    def files(side: Command | list[Command]) -> str:
+        runs = side if isinstance(side, list) else [side]
+        return ",".join(run.write(next(paths)) for run in runs)
+
+    def run_diff(
+        before: Command | list[Command], after: Command | list[Command], *options: str
+    ) -> tuple[int, str]:
+        code = main(["diff", files(before), files(after), *options])
+        return code, capsys.readouterr().out
+
+    return run_diff
+
+
+def first_line(result: tuple[int, str]) -> str:
+    return result[1].splitlines()[0]
+
+
+GOOD = Command({"load": 0.4, "check;pkg.validate;pkg.resolve;std.match": 0.2})
+SLOW = Command(
+    {"load": 0.4, "check;pkg.validate;pkg.resolve;std.match": 1.8}, environment="/other/venv"
+)
+DRIFTED = Command({stack: 1.3 * seconds for stack, seconds in SLOW.cpu.items()})
+"""`SLOW` on a host that is 30% slower."""
+
+
+def test_added_time_is_followed_into_a_package_but_not_the_standard_library(diff: Diff) -> None:
+    assert first_line(diff(GOOD, SLOW)) == (
+        "2.2 s instead of 600 ms; resolve (core.py:7) added 1.6 s, via check → validate."
+    )
+
+
+def test_a_faster_run_is_described_in_the_same_way(diff: Diff) -> None:
+    assert first_line(diff(SLOW, GOOD)).startswith(
+        "600 ms instead of 2.2 s; resolve (core.py:7) saved 1.6 s"
+    )
+
+
+def test_a_run_too_fast_for_any_sample_is_compared(diff: Diff) -> None:
+    line = first_line(diff(Command({}, off_cpu=0.005), SLOW))
+
+    assert line.startswith("2.2 s instead of 5 ms; resolve (core.py:7) added 1.8 s")
+
+
+def test_a_function_that_keeps_its_share_is_named_if_the_run_doubles(diff: Diff) -> None:
+    line = first_line(diff(Command({"crunch": 1.0}), Command({"crunch": 2.0})))
+
+    assert line == "2.0 s instead of 1.0 s; crunch (app.py:7) added 1.0 s."
+
+
+def test_added_waiting_counts(diff: Diff) -> None:
+    line = first_line(diff(GOOD, replace(GOOD, waits={"retry;std.sleep": 1.5})))
+
+    assert line == "2.1 s instead of 600 ms; retry (app.py:7) added 1.5 s of waiting."
+
+
+def test_a_thread_that_joins_a_worker_is_not_blamed_for_its_time(diff: Diff) -> None:
+    _, output = diff(GOOD, replace(GOOD, worker={"compress": 1.5}), "--format", "json")
+
+    result = json.loads(output)
+    added = {row["symbol"]: row["total"]["after_rate"] for row in result["functions"]}
+    assert result["culprit"]["symbol"] == "compress"
+    assert added.get("join", 0) < 0.1
+
+
+def test_a_renamed_function_is_not_blamed(diff: Diff) -> None:
+    before = Command({"render;draw": 2.0, "parse": 0.2})
+    after = Command({"render;paint": 2.0, "parse": 1.6})
+
+    assert "parse (app.py:7) added 1.4 s" in first_line(diff(before, after))
+
+
+def test_callees_that_share_the_added_time_are_named(diff: Diff) -> None:
+    after = Command({**GOOD.cpu, "step;find_locals": 0.9, "step;find_path": 0.7})
+
+    line = first_line(diff(GOOD, after))
+
+    assert "step (app.py:7) added 1.6 s, partly in find_locals and find_path" in line
+
+
+def test_equal_runs_are_no_change(diff: Diff) -> None:
+    assert first_line(diff(SLOW, SLOW)) == "2.2 s, as before; no significant change."
+
+
+def test_a_slower_host_accuses_no_function(diff: Diff) -> None:
+    def long_run(command: Command) -> Command:
+        return Command({stack: 10 * seconds for stack, seconds in command.cpu.items()})
+
+    _, output = diff(long_run(SLOW), long_run(DRIFTED), "--format", "json")
+
+    result = json.loads(output)
+    assert "may be run-to-run noise" in result["headline"]
+    assert not any(row["total"]["significant"] for row in result["functions"])
+
+
+def test_time_without_samples_is_not_given_to_a_function(diff: Diff) -> None:
+    line = first_line(diff(SLOW, replace(SLOW, off_cpu=3.0)))
+
+    assert line == "5.2 s instead of 2.2 s; time off the CPU added 3.0 s."
+
+
+def test_different_exit_statuses_are_in_the_first_line(diff: Diff) -> None:
+    assert first_line(diff(SLOW, replace(GOOD, exit_status=1))).endswith("; exit status 1, was 0.")
+
+
+def test_an_interrupted_command_has_no_run_time(diff: Diff) -> None:
+    _, output = diff(GOOD, replace(SLOW, exit_status=130, signal="SIGINT"))
+
+    assert "instead of" not in output.splitlines()[0]
+    assert "run times are not compared" in output
+
+
+@pytest.mark.parametrize(
+    ("condition", "code"),
+    [
+        ("time>20%", 1),
+        ("time>1s", 1),
+        ("time>2s", 0),
+        ("time<-100ms", 0),
+        ("cpu time>500ms", 1),
+        ("self:resolve>1s", 1),
+        ("total:validate>2s", 0),
+        ("self:load>10%", 0),
+    ],
+)
+def test_conditions_limit_the_added_time(diff: Diff, condition: str, code: int) -> None:
+    assert diff(GOOD, SLOW, "--fail-on", condition)[0] == code
+
+
+@pytest.mark.parametrize("after", [DRIFTED, replace(SLOW, off_cpu=3.0)], ids=["slow", "busy"])
+def test_what_the_host_could_explain_is_inconclusive(diff: Diff, after: Command) -> None:
+    assert diff(SLOW, after, "--fail-on", "time>10%")[0] == 2
+
+
+def test_repeated_runs_establish_a_small_change(diff: Diff) -> None:
+    before, after = (
+        [replace(command, off_cpu=jitter) for jitter in (0.0, 0.01, 0.02)]
+        for command in (SLOW, DRIFTED)
+    )
+
+    assert diff(before, after, "--fail-on", "time>10%")[0] == 1
+
+
+@pytest.mark.parametrize("output_format", ["markdown", "json", "svg"])
+def test_all_formats_have_the_same_headline(diff: Diff, output_format: str) -> None:
+    headline = first_line(diff(GOOD, SLOW)).removesuffix(".")
+
+    assert headline in diff(GOOD, SLOW, "--format", output_format)[1]
+
+
+def test_the_flamegraph_compares_absolute_time(diff: Diff) -> None:
+    assert "200.00 ms → 1800.00 ms" in diff(GOOD, SLOW, "--format", "svg")[1]
+
+
+def test_cprofile_files_are_compared_in_seconds_without_a_sampling_error(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def cprofile(name: str, **seconds: float) -> str:
+        stats: dict[object, object] = {
+            ("/srv/app.py", LINE, function): (1, 1, time, time, {})
+            for function, time in seconds.items()
+        }
+        (tmp_path / name).write_bytes(marshal.dumps(stats))
+        return str(tmp_path / name)
+
+    main(["diff", cprofile("a", load=1.0, parse=0.5), cprofile("b", load=1.0, parse=2.5)])
+
+    output = capsys.readouterr().out
+    assert output.startswith("3.5 s instead of 1.5 s; parse (app.py:7) added 2.0 s.")
+    assert "p =" not in output and "p <" not in output
