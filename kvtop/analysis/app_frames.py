@@ -88,6 +88,11 @@ def dominant_function(functions: Sequence[AppFunction]) -> AppFunction | None:
     return deepest
 
 
+def with_application_names(functions: Sequence[AppFunction]) -> list[AppFunction]:
+    """Leave out the rows that only name the runtime or the system, such as ``_start``."""
+    return [function for function in functions if code_origin(function.frame) >= CodeOrigin.LIBRARY]
+
+
 def _specificity(function: AppFunction) -> tuple[bool, int, float]:
     """Sort by how much a function's name says. A V8 built-in says less than any of its callers."""
     return function.file != _V8_BUILTINS_FILE, function.depth, function.total_share

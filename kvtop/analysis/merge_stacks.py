@@ -8,7 +8,8 @@ Java and Node.js are treated in the same way, except for the JVM's own threads: 
 code, so each gets a single frame such as ``[JIT compiler]``.
 
 The two samplers fire at different moments, so a Python stack is not joined with a native one.
-`kvtop.analysis.compiled_python` describes the one exception.
+`kvtop.analysis.compiled_python` describes the one exception. Page faults do not follow CPU time, so
+`kvtop.analysis.page_faults` names them one by one instead.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from typing import NamedTuple
 
 from kvtop.analysis import jvm_threads
 from kvtop.analysis.compiled_python import with_compiled_functions
+from kvtop.analysis.page_faults import fault_stacks, is_page_fault_event
 from kvtop.analysis.runtime_coverage import uncovered_samples
 from kvtop.events import ON_CPU, is_cpu_time
 from kvtop.profile.frames import NO_PYTHON_FRAME, Frame
@@ -93,7 +95,15 @@ def merged_stacks(
     table = perf_samples.table
     measured = perf_samples.stack_counts_by_origin(samples, weight)
     merged = MergedStacks(with_inlined(table, measured))
-    if not len(runtime_samples) or not is_cpu_time(shown_event(perf_samples)):
+    if not len(runtime_samples):
+        return merged
+    events = samples.events or {shown_event(perf_samples)}
+    if weight == "samples" and all(map(is_page_fault_event, events)):
+        faults = fault_stacks(perf_samples, runtime_samples, samples)
+        matched = faults.matched_by_time
+        threads = with_inlined(table, faults.by_origin)
+        return MergedStacks(threads, matched, effective_samples=matched, runtime_samples=matched)
+    if not is_cpu_time(shown_event(perf_samples)):
         return merged
 
     uncovered = uncovered_samples(perf_samples, runtime_samples, samples, weight)

@@ -177,7 +177,13 @@ class Diagnoser:
             period: object = age, awaits_python_stacks(state)
         else:
             period = age // SECONDS_BETWEEN_ANALYSES
-        return period, bool(state.targets), state.command_exit, sorted(stopped_targets(state))
+        return (
+            period,
+            state.ring.event,
+            bool(state.targets),
+            state.command_exit,
+            sorted(stopped_targets(state)),
+        )
 
     def _render(self, scope: Scope, cache: _ScopeCache) -> Diagnosis:
         analysis = cache.analysis

@@ -114,6 +114,8 @@ def diagnose(
     """
     runner = _RuleRunner(snapshot)
     hot_functions = find_hot_functions(snapshot, previous.frame if previous else None)
+    if snapshot.other_event is not None:
+        hot_functions = _without_cpu_time(hot_functions)
 
     impact_checks = runner.start(IMPACT_ID)
     was_problem = previous is not None and previous.kind is not Kind.SUMMARY
@@ -125,8 +127,9 @@ def diagnose(
 
     problems: list[Detection] = []
     bottlenecks = select_bottlenecks(snapshot, hot_functions, slow_clients is not None)
-    if impact is Impact.CLIENTS_WAIT and _is_light_server(snapshot):
-        bottlenecks = [other for other in bottlenecks if other.state is not ThreadState.ON_CPU]
+    is_light_server = impact is Impact.CLIENTS_WAIT and _is_light_server(snapshot)
+    if is_light_server or snapshot.other_event is not None:
+        bottlenecks = _without_cpu_time(bottlenecks)
     if impact is not Impact.NONE and not long_polling:
         problems += [runner.explain(bottleneck) for bottleneck in bottlenecks]
         if not snapshot.has_measured_requests:
@@ -164,6 +167,10 @@ def diagnose_cluster(cluster: ClusterState) -> Result:
     return Result(tuple(problems), summary, tuple(evaluations))
 
 
+def _without_cpu_time(bottlenecks: Sequence[Bottleneck]) -> list[Bottleneck]:
+    return [bottleneck for bottleneck in bottlenecks if bottleneck.state is not ThreadState.ON_CPU]
+
+
 def _is_light_server(snapshot: Snapshot) -> bool:
     """Return whether a traced server uses too little CPU time to make its clients wait for it."""
     has_requests = snapshot.traffic is not None and bool(snapshot.traffic.routes)
@@ -187,6 +194,8 @@ def _slow_clients(snapshot: Snapshot, previous: Detection | None) -> SlowClients
 
 def _with_cpu_cause(snapshot: Snapshot, summary: Detection) -> Detection:
     """Add what the CPU time is spent on to the summary of a busy program without a hot function."""
+    if snapshot.other_event is not None:
+        return summary
     if summary.function is not None or summary.cost < MAX_MOSTLY_IDLE_SHARE:
         return summary
     whole_program = Bottleneck(None, ThreadState.ON_CPU, (), (), 1.0, snapshot.program)

@@ -16,6 +16,7 @@ from kvtop.diagnosis.messages.phrases import function_location
 from kvtop.diagnosis.model import Diagnosis, View
 from kvtop.diagnosis.render import render
 from kvtop.diagnosis.rules.cpu import CpuHotspot, FlatProfile, SlowImport
+from kvtop.diagnosis.rules.summary import EventHotspot
 from kvtop.diagnosis.statement import Tables
 from kvtop.profile.stacks import StackTable
 from kvtop.util.sanitize import safe_text
@@ -52,3 +53,14 @@ def hot_path_detection(path: HotPath) -> Detection:
     context = Context(Wait(ThreadState.ON_CPU), path.end, hot_path=path)
     share = path.end.total_share
     return Detection(evidence, evidence.kind, View.FLAMEGRAPH, share, path.end, context)
+
+
+def diagnose_event(table: StackTable, counts: Mapping[int, int], event: str) -> Diagnosis:
+    """Name the function with the most samples of an event that is not time."""
+    functions = AppStacks(table).functions(counts)
+    if not functions or sum(counts.values()) < MIN_SAMPLES:
+        return Diagnosis(pending=f"A diagnosis needs at least {MIN_SAMPLES} samples")
+    hotspot = EventHotspot.among(event, functions)
+    detection = Detection(hotspot, hotspot.kind, View.FLAMEGRAPH, hotspot.share, hotspot.function)
+    tables = Tables(cpu=lambda: CpuFunctions((), 0, {}, 0.0), waits=lambda: ())
+    return Diagnosis(summary=render(detection, tables))

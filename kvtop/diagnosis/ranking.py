@@ -53,6 +53,8 @@ def pair_with_cpu_saturation(problems: Sequence[Detection]) -> Sequence[Detectio
             # The requests screen shows that finding by itself, and hosts may differ.
             if Kind.REQUESTS in (first.kind, second.kind) or first.host:
                 return problems
+            if Kind.MEMORY in (first.kind, second.kind):
+                return problems  # A leak has nothing to do with CPU time.
             if first.companion is not None or second.companion is not None:
                 return problems
             return [replace(first, companion=second), *rest]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
 from kvtop.analysis.hot_path import HotPathFinder
+from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.analysis.page_faults import FaultStacks, fault_stacks
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.breakdown import Breakdown, BreakdownBuilder
@@ -25,6 +27,7 @@ from kvtop.events import REQUEST_TRACER, WALL_CLOCK, Health, StackIssue
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.hotspots import CpuSamples
 from kvtop.profile.ring import SampleFilter
+from kvtop.profile.scope import shown_event_other_than_time
 from kvtop.state.run_state import RunState
 
 MIN_RELEVANT_SHARE = 0.02
@@ -88,6 +91,17 @@ class ShortLivedChildren:
 
 
 @dataclass(frozen=True)
+class EventSamples:
+    """The samples of an event that is not time, such as page faults or cache misses."""
+
+    event: str
+    native: CpuSamples
+    """With perf's own stacks."""
+    counts: dict[int, int]
+    """By stack, with a runtime's function names where they are known."""
+
+
+@dataclass(frozen=True)
 class Snapshot:
     """The measurements of one host during one time range."""
 
@@ -104,6 +118,11 @@ class Snapshot:
     """The measured requests; None if they were not traced."""
     why_untraced: str = ""
     """The request tracer's message, if it cannot run."""
+    other_event: EventSamples | None = None
+    """Set if the user has chosen an event that is not time. ``profile`` is empty then."""
+    exited_pids: frozenset[int] = frozenset()
+    page_faults: Callable[[int], FaultStacks] = lambda pid: FaultStacks({})
+    """Finds the sampled page faults of a process. It looks at every sample, so it is slow."""
     ran_to_exit: bool = False
     """Whether the program is a command that has ended by itself."""
 
@@ -162,22 +181,34 @@ def take_snapshot(
     pids = frozenset(process.pid for process in processes)
     host_intervals = [interval for interval in state.activity.machine if interval.host == host]
     children = ShortLivedChildren((), None, CpuSamples(state.table, {}))
-    if program.processes_started_per_second:
+    if program.processes_started_per_second and not shown_event_other_than_time(state.ring):
         on_host = replace(span, labels=frozenset([host]) if host else None)
         children = _find_children(state, stacks, on_host, pids)
     tracer = state.health(REQUEST_TRACER)
+    own_samples = replace(span, pids=pids)
+    profile, other_event = CpuSamples(state.table, state.ring.stack_counts(own_samples)), None
+    if event := shown_event_other_than_time(state.ring):
+        named = merged_stacks(state.ring, state.runtime_samples, own_samples).counts
+        profile, other_event = CpuSamples(state.table, {}), EventSamples(event, profile, named)
+
+    def page_faults(pid: int) -> FaultStacks:
+        return fault_stacks(state.ring, state.runtime_samples, replace(span, pids=frozenset([pid])))
+
     return Snapshot(
         program=program,
         host=HostMetrics(
             [interval for interval in host_intervals if start <= interval.time <= end]
         ),
         breakdown=stacks.builder.build(processes, start, end),
-        profile=CpuSamples(state.table, state.ring.stack_counts(replace(span, pids=pids))),
+        profile=profile,
         children=children,
         stack_issues=state.pipeline.stack_issues if state.pipeline else (),
         stacks=stacks,
         traffic=traffic,
         why_untraced=tracer.reason if tracer.health is Health.UNAVAILABLE else "",
+        other_event=other_event,
+        exited_pids=pids - {target.pid for target in state.targets.values()},
+        page_faults=page_faults,
         ran_to_exit=state.command_exit is not None,
     )
 

@@ -15,6 +15,7 @@ from kvtop.diagnosis.impact import busiest_thread_share
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.summary import (
     Busy,
+    EventHotspot,
     Idle,
     LongPolling,
     RequestsUnknown,
@@ -23,6 +24,7 @@ from kvtop.diagnosis.rules.summary import (
     Summary,
 )
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
+from kvtop.diagnosis.statement import MIN_SAMPLES_FOR_SHARE
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 
 MAX_IDLE_SHARE = 0.005
@@ -37,6 +39,15 @@ def summarize(
     snapshot: Snapshot, hot_functions: Sequence[Bottleneck], long_polls: SlowClients | None
 ) -> Detection:
     """Return the summary. ``long_polls`` is set if clients wait by design."""
+    hotspot = _event_hotspot(snapshot)
+    if hotspot is None:
+        return _summarize_time(snapshot, hot_functions, long_polls)
+    return Detection(hotspot, Kind.SUMMARY, View.FLAMEGRAPH, hotspot.share, hotspot.function)
+
+
+def _summarize_time(
+    snapshot: Snapshot, hot_functions: Sequence[Bottleneck], long_polls: SlowClients | None
+) -> Detection:
     program, active = snapshot.program, snapshot.breakdown.active
     # A mean would let idle threads and processes hide the one that works.
     busy_share = busiest_thread_share(program, active)
@@ -81,6 +92,19 @@ def summarize(
             busy = replace(busy, is_spread_out=True)
         return detection(busy, View.FLAMEGRAPH, None, None)
     return detection(busy, View.FLAMEGRAPH, notable.blamed, describe(snapshot, notable))
+
+
+def _event_hotspot(snapshot: Snapshot) -> EventHotspot | None:
+    """Name the function with the most samples, if they are of an event that is not time."""
+    samples = snapshot.other_event
+    if samples is None or sum(samples.counts.values()) < MIN_SAMPLES_FOR_SHARE:
+        return None
+    functions = snapshot.stacks.app_stacks.functions(samples.counts)
+    if not functions:
+        return None
+    hotspot = EventHotspot.among(samples.event, functions)
+    [function] = snapshot.stacks.locator.locate([hotspot.function], samples.counts)
+    return replace(hotspot, function=function)
 
 
 def _unknown_requests(snapshot: Snapshot, busy_share: float) -> RequestsUnknown | None:

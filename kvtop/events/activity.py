@@ -88,6 +88,16 @@ class CpuActivity:
     """The time for which the cgroup had used up its quota."""
 
 
+class MemoryLimit(StrEnum):
+    """What bounds the memory of a process. The values are stored in recordings."""
+
+    HOST = "host"
+    """The host's available memory, without swap."""
+    CGROUP = "cgroup"
+    ADDRESS_SPACE = "address space"
+    """``RLIMIT_AS``, which ``ulimit -v`` sets."""
+
+
 @dataclass(frozen=True, slots=True)
 class MemoryActivity:
     """The memory of a process, and the memory pressure in its cgroup."""
@@ -98,6 +108,9 @@ class MemoryActivity:
     """Pages that had to be read from disk again because the cgroup is at its memory limit."""
     reached_limit: int = 0
     """The cgroup's memory limit in bytes if it is nearly reached, otherwise 0."""
+    headroom: int | None = None
+    """The bytes left until ``nearest_limit``. It is read only while the process grows."""
+    nearest_limit: MemoryLimit = MemoryLimit.HOST
 
 
 @dataclass(frozen=True, slots=True)

@@ -92,6 +92,32 @@ def read_cpu_limit(directory: Path) -> CpuLimit | None:
     return None
 
 
+def read_memory_headroom(pid: int) -> int | None:
+    """Return the bytes left below the tightest memory limit of a process's cgroups, or None."""
+    headrooms = map(memory_headroom_of, _cgroup_directories(pid, "memory"))
+    return min((headroom for headroom in headrooms if headroom is not None), default=None)
+
+
+def memory_headroom_of(directory: Path) -> int | None:
+    """Return the bytes left below a cgroup's memory limit; None if it has none or is unreadable.
+
+    The page cache counts as free, because the kernel evicts it before it kills a process.
+    """
+    for limit_file, usage_file, prefix in (
+        ("memory.max", "memory.current", ""),
+        ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+    ):
+        with suppress(OSError, ValueError, KeyError):
+            limit = int((directory / limit_file).read_text())
+            usage = int((directory / usage_file).read_text())
+            counts = dict(map(str.split, (directory / "memory.stat").read_text().splitlines()))
+            cache_bytes = int(counts[f"{prefix}active_file"]) + int(
+                counts[f"{prefix}inactive_file"]
+            )
+            return max(0, limit - usage + cache_bytes)
+    return None
+
+
 def read_memory_pressure(pid: int) -> tuple[int, int | None]:
     """Return the memory limit in bytes and the refault count of a cgroup that is at its limit.
 

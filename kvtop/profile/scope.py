@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import inf, nextafter
 
+from kvtop.events import is_cpu_time
 from kvtop.profile.ring import SampleFilter, SampleRing
 
 WINDOWS = (5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
@@ -101,6 +102,12 @@ def to_milliseconds(counts: Mapping[int, int]) -> dict[int, int]:
 def shown_event(ring: SampleRing) -> str:
     """Return the perf event whose samples the views show, or '' if the ring is empty."""
     return ring.event or next(iter(ring.events), "")
+
+
+def shown_event_other_than_time(ring: SampleRing) -> str:
+    """Return the shown event if its samples say nothing about CPU time, and otherwise ''."""
+    event = shown_event(ring)
+    return "" if is_cpu_time(event) else event
 
 
 def is_clock_event(event: str) -> bool:

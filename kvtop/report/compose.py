@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from kvtop import __version__
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis
-from kvtop.diagnosis.profile_only import diagnose_profile
+from kvtop.diagnosis.profile_only import diagnose_event, diagnose_profile
 from kvtop.formats.model import measures_cpu_time
 from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.scope import WHOLE_RUN
@@ -88,6 +88,8 @@ def _diagnose_stacks(source: ReportInput, counts: dict[int, int]) -> Diagnosis:
         )
     if profile.is_difference:
         return Diagnosis(pending="A diagnosis needs a whole profile, but this one is a difference")
+    if source.counted_event:
+        return diagnose_event(source.table, counts, source.counted_event)
     if source.unit == SAMPLES_UNIT:
         return diagnose_profile(source.table, counts, sum(counts.values()), is_cpu_time=True)
     is_cpu_time = measures_cpu_time(profile.meta.event)

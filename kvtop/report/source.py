@@ -7,8 +7,10 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from kvtop.analysis.merge_stacks import merged_stacks
-from kvtop.formats.model import Profile, Split
+from kvtop.events import WALL_CLOCK
+from kvtop.formats.model import Profile, Split, measures_cpu_time
 from kvtop.formats.read import open_run, public_name, short_name
+from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.layers import Rule
 from kvtop.profile.ring import ALL_SAMPLES, GroupKey, group_counts
 from kvtop.profile.stacks import StackTable, merge_counts
@@ -59,6 +61,14 @@ class ReportInput:
     def unit(self) -> str:
         """The unit of the stack counts."""
         return self.profile.meta.unit
+
+    @property
+    def counted_event(self) -> str:
+        """The event of the samples if it is not time, such as ``page-faults``; otherwise empty."""
+        event = self.profile.meta.event
+        if self.unit != SAMPLES_UNIT or event == WALL_CLOCK or measures_cpu_time(event):
+            return ""
+        return event
 
     @cached_property
     def samples_per_weight(self) -> float:

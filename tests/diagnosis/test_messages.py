@@ -90,6 +90,7 @@ from kvtop.diagnosis.rules.locks import (
     QueueFull,
     SqliteBusy,
 )
+from kvtop.diagnosis.rules.memory import Allocators, MemoryGrowth
 from kvtop.diagnosis.rules.network import (
     BusyUpstream,
     ConnectionChurn,
@@ -120,7 +121,6 @@ from kvtop.diagnosis.rules.resources import (
     FileLeak,
     FileLimitReached,
     ListenBacklogFull,
-    MemoryGrowth,
     MemoryLimitReached,
     NagleOnResponses,
     ThreadLeak,
@@ -135,6 +135,7 @@ from kvtop.diagnosis.rules.subprocess import (
 from kvtop.diagnosis.rules.summary import (
     Busy,
     ClusterHealthy,
+    EventHotspot,
     Idle,
     LongPolling,
     RequestsUnknown,
@@ -145,6 +146,7 @@ from kvtop.diagnosis.statement import Tables
 from kvtop.events import (
     Activity,
     Hop,
+    MemoryLimit,
     StallCause,
 )
 from kvtop.profile.frames import Frame, FrameKind, make_frame
@@ -266,7 +268,10 @@ EXAMPLES: list[Rule] = [
     FileLimitReached(1024),
     ThreadLeak(433, 18, clients_wait=False),
     FileLeak(590, 24, clients_wait=False),
-    MemoryGrowth(390e6, 15e6, clients_wait=False),
+    MemoryGrowth(390_000_000, 15e6),
+    MemoryGrowth(390_000_000, 15e6, 430, allocators=Allocators((SELL,), 140, True)),
+    MemoryGrowth(390_000_000, 15e6, 42, MemoryLimit.CGROUP),
+    MemoryGrowth(390_000_000, 1.2e6, 9000, MemoryLimit.ADDRESS_SPACE),
     HostCpuSaturated(0.83, "mysqld", 0.45),
     CpuSteal(0.4),
     Swapping(2836),
@@ -274,6 +279,8 @@ EXAMPLES: list[Rule] = [
     *cluster_examples(),
     LongPolling(0.52, SELL),
     Sleeping(0.95, SELL),
+    EventHotspot("page-faults", SELL, 0.66),
+    EventHotspot("page-faults", SELL, 0.66, unnamed_share=0.2),
     Idle(),
     Busy(0.9, is_spread_out=True),
     Busy(0.5, is_mostly_runnable=True),

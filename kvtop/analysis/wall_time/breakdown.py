@@ -27,6 +27,7 @@ from kvtop.events import ON_CPU, TASKS, WALL_CLOCK, Role, WaitState
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.inlined import with_inlined
 from kvtop.profile.ring import GroupKey, Origin, SampleFilter
+from kvtop.profile.scope import shown_event_other_than_time
 from kvtop.state.run_state import RunState
 
 MAX_SEPARATE_POOL_THREADS = 16
@@ -174,6 +175,8 @@ class BreakdownBuilder:
         The weights of different threads may therefore have different units.
         """
         from_runtime = runtime_threads(self._state.runtime_samples, samples, ON_CPU)
+        if shown_event_other_than_time(self._state.ring):
+            return _group_by_thread(from_runtime, listed)
         from_perf = merged_stacks(self._state.ring, self._state.runtime_samples, samples).threads
         return _group_by_thread(from_runtime, listed) | _group_by_thread(from_perf, listed)
 

@@ -6,10 +6,12 @@ The rest are tallied from the polls between two readings, such as the wait chann
 
 from __future__ import annotations
 
+import re
 import resource
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from heapq import nlargest
 from operator import sub
 from pathlib import Path
@@ -25,12 +27,18 @@ from kvtop.events import (
     CpuActivity,
     IoActivity,
     MemoryActivity,
+    MemoryLimit,
     ProcessActivity,
     ThreadActivity,
     WaitChannel,
 )
 from kvtop.linux import procfs
-from kvtop.linux.cgroups import most_limited_cpu_cgroup, read_cpu_limit, read_memory_pressure
+from kvtop.linux.cgroups import (
+    most_limited_cpu_cgroup,
+    read_cpu_limit,
+    read_memory_headroom,
+    read_memory_pressure,
+)
 from kvtop.linux.procfs import ProcStat, ThreadTimes, private_memory, proc_bytes
 from kvtop.util.sanitize import safe_text
 
@@ -46,6 +54,9 @@ _LIMITS_INTERVAL = 5.0
 """Seconds between two lookups of the cgroup and the resource limits, which rarely change."""
 _MIN_CPU_SHARE_FOR_QUERY = 0.1
 """A PostgreSQL backend that uses less CPU is mostly idle, so its query would explain nothing."""
+_MIN_GROWTH_TO_READ_HEADROOM = 500_000
+"""Bytes per reading. Slower growth is never reported, and the limits take several files to read."""
+_AVAILABLE_MEMORY = re.compile(rb"MemAvailable: +(\d+) kB")
 _NS_PER_SECOND = 1e9
 
 
@@ -69,6 +80,7 @@ class ProcessMonitor:
         self._threads_started: int | None = None
         self._throttled_seconds: float | None = None
         self._cgroup_refaults: int | None = None
+        self._rss = private_memory(pid)
 
         # The results of polls since the previous reading.
         self._wait_channels: dict[int, Counter[WaitChannel]] = {}
@@ -199,7 +211,15 @@ class ProcessMonitor:
         )
         # The limit is to blame only for refaults, not for pages that are read for the first time.
         refaults = _increase(previous_refaults, self._cgroup_refaults) or 0
-        return MemoryActivity(private_memory(self.pid), min(major_faults, refaults), reached_limit)
+        previous_rss, self._rss = self._rss, private_memory(self.pid)
+        memory = MemoryActivity(self._rss, min(major_faults, refaults), reached_limit)
+        if self._rss - previous_rss < _MIN_GROWTH_TO_READ_HEADROOM:
+            return memory
+        headrooms = memory_headrooms(self.pid)
+        if not headrooms:
+            return memory
+        nearest = min(headrooms, key=headrooms.__getitem__)
+        return replace(memory, headroom=headrooms[nearest], nearest_limit=nearest)
 
     def _read_io(self) -> IoActivity:
         previous, self._io = self._io, _read_io_counters(self.pid)
@@ -268,6 +288,21 @@ class ChildMonitor:
             if previous is not None:
                 total += current - previous
         return total
+
+
+def memory_headrooms(pid: int) -> dict[MemoryLimit, int]:
+    """Return by how many bytes a process can grow until each limit that it has."""
+    headrooms = {}
+    if available := _AVAILABLE_MEMORY.search(proc_bytes("meminfo")):
+        headrooms[MemoryLimit.HOST] = int(available[1]) << 10
+    if (in_cgroup := read_memory_headroom(pid)) is not None:
+        headrooms[MemoryLimit.CGROUP] = in_cgroup
+    with suppress(OSError, IndexError):  # It may belong to another user, or have exited.
+        limit, _ = resource.prlimit(pid, resource.RLIMIT_AS)
+        mapped = int(proc_bytes(f"{pid}/statm").split()[0]) * resource.getpagesize()
+        if limit >= 0:  # RLIM_INFINITY is -1.
+            headrooms[MemoryLimit.ADDRESS_SPACE] = max(0, limit - mapped)
+    return headrooms
 
 
 class _IoCounters(NamedTuple):

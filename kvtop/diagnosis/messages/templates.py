@@ -24,6 +24,7 @@ from kvtop.diagnosis.rules import (
     gc,
     host,
     locks,
+    memory,
     network,
     postgres,
     requests,
@@ -33,7 +34,15 @@ from kvtop.diagnosis.rules import (
 )
 from kvtop.diagnosis.rules.base import Rule
 from kvtop.diagnosis.units import percent
-from kvtop.util.formatting import duration_text, listing, plural, rounded_number, size_text
+from kvtop.events import MemoryLimit
+from kvtop.util.formatting import (
+    duration_text,
+    listing,
+    plural,
+    rounded_number,
+    significant,
+    size_text,
+)
 
 Template = Callable[[Any], Message]
 AnyTemplate = TypeVar("AnyTemplate", bound=Template)
@@ -629,12 +638,43 @@ def _file_leak(evidence: resources.FileLeak) -> Message:
     )
 
 
-@template(resources.MemoryGrowth)
-def _memory_growth(evidence: resources.MemoryGrowth) -> Message:
-    return Message(
-        f"Memory grows by {size_text(evidence.growth_per_second)}/s",
-        f"RSS is {size_text(evidence.current)} now. This may be a leak.",
-        "release what is no longer needed, and bound caches and queues",
+_MEMORY_LIMITS = {
+    MemoryLimit.HOST: "the host's free memory",
+    MemoryLimit.CGROUP: "its cgroup's limit",
+    MemoryLimit.ADDRESS_SPACE: "its RLIMIT_AS",
+}
+
+
+@template(memory.MemoryGrowth)
+def _memory_growth(evidence: memory.MemoryGrowth) -> Message:
+    headline = f"Memory grows by {size_text(significant(evidence.growth_per_second, 2))}/s"
+    if evidence.seconds_left is not None:
+        time_left = _rough_span(evidence.seconds_left)
+        headline += f": {_MEMORY_LIMITS[evidence.limit]} lasts about {time_left}"
+    detail = f"RSS has reached {size_text(evidence.rss)}. This may be a leak."
+    advice = "release what is no longer needed, and bound caches and queues"
+    if not evidence.allocators.functions:
+        return Message(headline, detail, f"{advice}; -e page-faults shows what touches new memory")
+    return Message(headline, f"{detail} {_allocator_sentences(evidence.allocators)}", advice)
+
+
+def _rough_span(seconds: float) -> str:
+    """Format an extrapolated time without false precision: 45 s, 7 min, 3 h."""
+    for unit, unit_seconds in ("h", 3600), ("min", 60):
+        if seconds >= 2 * unit_seconds:
+            return f"{significant(round(seconds / unit_seconds), 2):,.0f} {unit}"
+    return f"{significant(max(1, round(seconds)), 2):.0f} s"
+
+
+def _allocator_sentences(allocators: memory.Allocators) -> str:
+    shares = [
+        f"{function_location(function)} at {percent(function.self_share)}"
+        for function in allocators.functions
+    ]
+    method = " matched to functions by time" if allocators.is_matched_by_time else ""
+    return (
+        f"New memory is touched in {listing(shares)}, by {allocators.samples:,} page-fault samples"
+        f"{method}. That is allocation, not retention: it includes memory that is freed again."
     )
 
 
@@ -779,3 +819,19 @@ def _busy(evidence: summary.Busy) -> Message:
         headline += ". No single function stands out"
     detail = "Most of the busy time is run-queue delay." if evidence.is_mostly_runnable else ""
     return Message(headline, detail)
+
+
+_MIN_UNNAMED_SHARE_TO_MENTION = 0.05
+"""Less is within the sampling error."""
+
+
+@template(summary.EventHotspot)
+def _event_hotspot(evidence: summary.EventHotspot) -> Message:
+    location = function_location(evidence.function)
+    share = f"{percent(evidence.share)} of {evidence.event}"
+    if evidence.unnamed_share < _MIN_UNNAMED_SHARE_TO_MENTION:
+        return Message(f"{location} causes {share}")
+    return Message(
+        f"{location} causes at least {share}",
+        f"No function of the program is known for {percent(evidence.unnamed_share)} of them.",
+    )

@@ -14,6 +14,7 @@ from kvtop.diagnosis.rules import (
     gc,
     host,
     locks,
+    memory,
     network,
     postgres,
     requests,
@@ -123,7 +124,7 @@ PROCESS_RULES: tuple[type[ProcessRule], ...] = (
     resources.FileLimitReached,
     resources.ThreadLeak,
     resources.FileLeak,
-    resources.MemoryGrowth,
+    memory.MemoryGrowth,
 )
 
 HOST_RULES: tuple[type[HostRule], ...] = (
@@ -152,6 +153,7 @@ CLUSTER_RULES: tuple[type[cluster.ClusterRule], ...] = (
 
 SUMMARIES: tuple[type[summary.Summary], ...] = (
     summary.ClusterHealthy,
+    summary.EventHotspot,
     summary.Serving,
     summary.RequestsUnknown,
     summary.LongPolling,

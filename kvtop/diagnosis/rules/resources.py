@@ -9,7 +9,7 @@ from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.rules.base import ProcessRule
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation, ratio
+from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
 
 
@@ -218,46 +218,3 @@ class FileLeak(GrowthRule):
         if not checks.passes(cls.MIN_SECONDS, process.seconds):
             return None
         return cls._from_process(process, process.intervals[-1].io.open_files or 0, growth)
-
-
-@dataclass(frozen=True)
-class MemoryGrowth(GrowthRule):
-    """The resident memory of a process grows steadily."""
-
-    id = "memory-growth"
-    kind = Kind.MEMORY
-    view = View.MEMORY
-
-    COST_RELATIVE_TO_OTHER_LEAKS = 1.3  # running out of memory kills the process
-    URGENT_BYTES_PER_SECOND = 20e6  # about a gigabyte per minute
-    MIN_GROWTH = AtLeast(1e6, Unit.BYTES_PER_SECOND, "Caches and fragmentation grow more slowly.")
-    MIN_GROWTH_SHARE_OF_RSS = AtLeast(
-        0.3, Unit.SHARE, "A large heap varies by many megabytes without leaking."
-    )
-    MIN_SECONDS = Above(15, Unit.SECONDS, "Every program grows while it warms up.")
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
-        """Measure the sustained growth of the resident set size."""
-        # The JVM grows up to its maximum heap size before it collects in earnest.
-        if not checks.holds(
-            "the program is not a JVM", "libjvm.so" not in snapshot.profile.objects
-        ):
-            return None
-        growth, rss = (
-            process.growth_rate(lambda interval: interval.memory.rss),
-            process.intervals[-1].memory.rss,
-        )
-        if not checks.passes(cls.MIN_GROWTH, growth):
-            return None
-        if not checks.passes(cls.MIN_GROWTH_SHARE_OF_RSS, ratio(growth * process.seconds, rss)):
-            return None
-        if not checks.passes(cls.MIN_SECONDS, process.seconds):
-            return None
-        return cls._from_process(process, rss, growth)
-
-    @property
-    def cost(self) -> float:
-        """Slow growth may be results that are meant to stay. Fast growth outranks other leaks."""
-        max_cost = self.COST_RELATIVE_TO_OTHER_LEAKS * super().cost
-        return min(max_cost, self.growth_per_second / self.URGENT_BYTES_PER_SECOND)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Self
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.app_frames import AppFunction, with_application_names
 from kvtop.analysis.client_load import LoadSummary
 from kvtop.analysis.cluster_health import ClusterHealth
 from kvtop.diagnosis.model import Kind, Severity
@@ -99,3 +101,25 @@ class Busy(Summary):
     is_mostly_runnable: bool = False
     is_spread_out: bool = False
     """Whether there are enough samples to say that no function stands out."""
+
+
+@dataclass(frozen=True)
+class EventHotspot(Summary):
+    """The sampled event is not time, as with ``-e page-faults``, and this function causes most."""
+
+    id = "event-hotspot"
+
+    event: str
+    function: AppFunction
+    share: float
+    unnamed_share: float = 0.0
+    """The share of the samples that no function of the application is known for."""
+
+    @classmethod
+    def among(cls, event: str, functions: Sequence[AppFunction]) -> Self:
+        """Pick the first of some functions, highest self share first, that has a useful name."""
+        named = with_application_names(functions)
+        if not named:
+            return cls(event, functions[0], functions[0].self_share)
+        unnamed_share = 1 - sum(function.self_share for function in named)
+        return cls(event, named[0], named[0].self_share, unnamed_share)

@@ -72,7 +72,8 @@ def layer_breakdown(source: ReportInput) -> list[Block]:
         if any(shares):
             rows.append([layer, *map(percent_text, shares)])
     rows.append([f"total {source.unit}", *(f"{split.total:,}" for split in splits.values())])
-    caption = "Share of CPU time" if source.unit == SAMPLES_UNIT else f"Share of {source.unit}"
+    measure = "CPU time" if source.unit == SAMPLES_UNIT else source.unit
+    caption = f"Share of {source.counted_event or measure}"
     note = (
         "Each stack counts for one layer: that of the frame nearest the leaf that a rule matches."
     )

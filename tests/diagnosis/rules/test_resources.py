@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
 )
@@ -18,22 +17,16 @@ from kvtop.diagnosis.rules.resources import (
     FileLeak,
     FileLimitReached,
     ListenBacklogFull,
-    MemoryGrowth,
     MemoryLimitReached,
     NagleOnResponses,
     ThreadLeak,
-)
-from kvtop.events import (
-    WaitChannel,
 )
 from tests.diagnosis.scenario import (
     IN_EPOLL,
     RUNNING,
     SECONDS,
     SLEEPING,
-    SLOW_CLIENTS,
     Scenario,
-    blocked,
 )
 from tests.diagnosis.stacks import (
     app,
@@ -127,35 +120,3 @@ def test_files_that_the_garbage_collector_has_closed_once_are_no_leak() -> None:
         files = 10 + 50 * second if second < 3 else 12 + 4 * (second - 3)
         scenario.process(SLEEPING, open_files=files, since=second, until=second + 1)
     assert scenario.rule_ids == []
-
-
-def test_memory_growth_reports_the_rate_and_the_size() -> None:
-    evidence = sleeper(rss=10 * MB, growth={"rss": 20 * MB}).first.evidence
-    assert evidence == MemoryGrowth(610 * MB, 20 * MB, clients_wait=False)
-
-
-@pytest.mark.parametrize(("rate", "expected"), [(1_010_000, True), (990_000, False)])
-def test_memory_growth_needs_a_minimum_rate(rate: int, expected: bool) -> None:
-    assert sleeper(growth={"rss": rate}).matches(MemoryGrowth) is expected
-
-
-@pytest.mark.parametrize(("initial_mb", "expected"), [(135, True), (145, False)])
-def test_memory_growth_must_be_large_relative_to_the_heap(initial_mb: int, expected: bool) -> None:
-    assert sleeper(rss=initial_mb * MB, growth={"rss": 2 * MB}).matches(MemoryGrowth) is expected
-
-
-@pytest.mark.parametrize(("seconds", "expected"), [(16, True), (15, False)])
-def test_memory_growth_must_outlast_the_warm_up(seconds: int, expected: bool) -> None:
-    assert sleeper(seconds, growth={"rss": 20 * MB}).matches(MemoryGrowth) is expected
-
-
-def test_a_growing_jvm_is_not_reported() -> None:
-    assert (
-        not sleeper(growth={"rss": 20 * MB}).cpu_samples(9, "run libjvm.so").matches(MemoryGrowth)
-    )
-
-
-def test_what_makes_clients_wait_outranks_memory_growth() -> None:
-    scenario = blocked(WaitChannel.SLEEP, **SLOW_CLIENTS, growth={"rss": 20 * MB})
-    findings = scenario.process(RUNNING, cpu=0.5, pid=9).diagnose().findings
-    assert [finding.kind for finding in findings] == [Kind.SLEEP, Kind.MEMORY]

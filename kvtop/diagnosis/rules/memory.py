@@ -1,0 +1,155 @@
+"""The rule for a process whose memory keeps growing."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import NamedTuple, Self
+
+from kvtop.analysis.app_frames import AppFunction, with_application_names
+from kvtop.analysis.jvm_threads import JVM_LIBRARY
+from kvtop.analysis.memory_trend import MemoryTrend, memory_trend
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.diagnosis.model import Kind, View
+from kvtop.diagnosis.rules.base import ProcessRule
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
+from kvtop.diagnosis.units import Unit
+from kvtop.events import MemoryLimit
+from kvtop.profile.stacks import merge_counts
+
+MIN_FAULT_SAMPLES = 20
+"""With fewer, one stray sample moves a function's share by more than five points."""
+MIN_SAMPLES_OF_ALLOCATOR = 3
+MIN_SHARE_OF_ALLOCATOR = 0.02
+"""It is low because a leak is often small next to the memory that is allocated and freed again."""
+MAX_ALLOCATORS = 3
+URGENT_SECONDS = 60.0
+"""A program that runs out of memory this soon has no worse problem."""
+COST_IF_URGENT = 1.3
+"""It outranks a function that has all of the time, even if that one is shown already."""
+COST_OF_FUTURE_PROBLEM = 0.01
+"""Less than the smallest share of time that is reported."""
+
+
+class Allocators(NamedTuple):
+    """The functions that touch new memory. Self shares are of the page faults that have a name."""
+
+    functions: tuple[AppFunction, ...] = ()
+    samples: int = 0
+    is_matched_by_time: bool = False
+    """Whether names come from a runtime's sampler, which fires at other moments than perf."""
+
+
+@dataclass(frozen=True)
+class MemoryGrowth(ProcessRule):
+    """The private resident memory of a process grows steadily.
+
+    Mapped files, shared memory and temporary spikes do not count. The time left is until the
+    nearest of the cgroup's limit, RLIMIT_AS and the host's available memory. The functions are
+    those in which page faults were sampled: they allocate memory, but need not be what keeps it.
+    """
+
+    id = "memory-growth"
+    kind = Kind.MEMORY
+    view = View.TIMELINE
+
+    rss: int
+    growth_per_second: float
+    seconds_left: float | None = None
+    """The time until `limit` at this rate; None if it is unknown, or the process has exited."""
+    limit: MemoryLimit = MemoryLimit.HOST
+    is_server: bool = False
+    allocators: Allocators = field(default=Allocators(), compare=False)
+
+    MIN_GROWTH = AtLeast(1e6, Unit.BYTES_PER_SECOND, "Caches and fragmentation grow more slowly.")
+    MIN_GROWTH_SHARE_OF_RSS = AtLeast(
+        0.3, Unit.SHARE, "A large heap varies by many megabytes without leaking."
+    )
+    FAST_GROWTH = AtLeast(
+        5e6, Unit.BYTES_PER_SECOND, "This is 18 GB an hour. A server needs twice as much."
+    )
+    MIN_SHARE_IN_SLOWEST_QUARTER = AtLeast(
+        0.35, Unit.SHARE, "Growth that levels off is warm-up, and a single step is one allocation."
+    )
+    MAX_DROP_SHARE = AtMost(
+        0.5, Unit.SHARE, "A garbage collector gives back most of what the heap has grown."
+    )
+    MIN_SECONDS = Above(10, Unit.SECONDS, "Every program grows while it starts.")
+    MIN_SECONDS_OF_SLOW_GROWTH = Above(
+        25, Unit.SECONDS, "A server under new load fills its caches and pools for a while."
+    )
+    MIN_SECONDS_IF_EXITED = Above(
+        25, Unit.SECONDS, "A short command builds its data, and then it exits."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
+        """Measure the sustained growth of the resident set size."""
+        # The JVM grows up to its maximum heap size before it collects in earnest.
+        profile = snapshot.other_event.native if snapshot.other_event else snapshot.profile
+        if not checks.holds("the program is not a JVM", JVM_LIBRARY not in profile.objects):
+            return None
+        trend, rss = memory_trend(process.intervals), process.intervals[-1].memory.rss
+        growth = trend.bytes_per_second
+        has_exited = process.pid in snapshot.exited_pids
+        if not cls._is_steady(trend, checks):
+            return None
+        if not cls._is_significant(growth, rss, process, checks):
+            return None
+        if has_exited and not checks.passes(cls.MIN_SECONDS_IF_EXITED, process.seconds):
+            return None
+
+        seconds_left, limit = None, MemoryLimit.HOST
+        for interval in process.intervals:
+            if interval.memory.headroom is not None and not has_exited:
+                seconds_left = interval.memory.headroom / growth
+                limit = interval.memory.nearest_limit
+        allocators = _find_allocators(snapshot, process.pid)
+        return cls(rss, growth, seconds_left, limit, process.is_server, allocators)
+
+    @classmethod
+    def _is_steady(cls, trend: MemoryTrend, checks: Evaluation) -> bool:
+        if not checks.passes(cls.MIN_GROWTH, trend.bytes_per_second):
+            return False
+        slowest_share = trend.slowest_bytes_per_second / trend.bytes_per_second
+        if not checks.passes(cls.MIN_SHARE_IN_SLOWEST_QUARTER, slowest_share):
+            return False
+        return checks.passes(cls.MAX_DROP_SHARE, trend.largest_drop_share)
+
+    @classmethod
+    def _is_significant(
+        cls, growth: float, rss: int, process: ProcessTotals, checks: Evaluation
+    ) -> bool:
+        seconds = process.seconds
+        fast_growth = cls.FAST_GROWTH.scaled(2) if process.is_server else cls.FAST_GROWTH
+        if checks.passes(fast_growth, growth):
+            return checks.passes(cls.MIN_SECONDS, seconds)
+        if not checks.passes(cls.MIN_GROWTH_SHARE_OF_RSS, ratio(growth * seconds, rss)):
+            return False
+        return checks.passes(cls.MIN_SECONDS_OF_SLOW_GROWTH, seconds)
+
+    @property
+    def cost(self) -> float:
+        """A leak is a future problem, so it yields to any cause of slowness now.
+
+        It leads if memory is about to run out, except in a server, whose clients come first.
+        """
+        if self.is_server or self.seconds_left is None:
+            return COST_OF_FUTURE_PROBLEM
+        return COST_IF_URGENT if self.seconds_left < URGENT_SECONDS else COST_OF_FUTURE_PROBLEM
+
+
+def _find_allocators(snapshot: Snapshot, pid: int) -> Allocators:
+    faults = snapshot.page_faults(pid)
+    counts = merge_counts(faults.by_origin.values())
+    named = with_application_names(snapshot.stacks.app_stacks.functions(counts))
+    samples = sum(function.samples for function in named)
+    if samples < MIN_FAULT_SAMPLES:
+        return Allocators()
+    functions = [
+        function._replace(self_share=function.samples / samples)
+        for function in named
+        if function.samples >= max(MIN_SAMPLES_OF_ALLOCATOR, MIN_SHARE_OF_ALLOCATOR * samples)
+    ]
+    located = snapshot.stacks.locator.locate(functions[:MAX_ALLOCATORS], counts)
+    return Allocators(tuple(located), samples, faults.matched_by_time > 0)

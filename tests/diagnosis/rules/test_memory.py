@@ -1,0 +1,195 @@
+"""The rule for memory growth, and the diagnosis of events that are not time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import exp
+
+import pytest
+
+from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.profile_only import diagnose_event
+from kvtop.diagnosis.rules.cpu import CpuHotspot
+from kvtop.diagnosis.rules.memory import MemoryGrowth
+from kvtop.diagnosis.rules.summary import EventHotspot
+from kvtop.events import (
+    ON_CPU,
+    MemoryLimit,
+    RuntimeSampleBatch,
+    SampleBatch,
+    StackSample,
+    TargetsChanged,
+    WaitChannel,
+)
+from kvtop.profile.frames import Frame, make_frame
+from tests.diagnosis.rules.test_resources import MB, sleeper
+from tests.diagnosis.scenario import (
+    PID,
+    RUNNING,
+    SECONDS,
+    SLEEPING,
+    SLOW_CLIENTS,
+    Scenario,
+    blocked,
+    cpu_bound,
+)
+from tests.diagnosis.stacks import app
+
+LEAK = {"rss": 20 * MB}
+FAULT = "asm_exc_page_fault [kernel.kallsyms]"
+MEMSET = make_frame("__memset_avx2_unaligned_erms", "libc.so.6")
+
+
+def with_megabytes(size_at: Callable[[int], float]) -> Scenario:
+    scenario = Scenario()
+    for second in range(SECONDS):
+        scenario.process(SLEEPING, rss=round(MB * size_at(second)), since=second, until=second + 1)
+    return scenario
+
+
+def samples(
+    scenario: Scenario, event: str, times: Sequence[float], *frames: Frame
+) -> tuple[StackSample, ...]:
+    table = scenario.state.table
+    stack = table.stack_id([table.intern(frame) for frame in frames])
+    return tuple(StackSample(time, PID, PID, "shop", event, 1, stack) for time in times)
+
+
+def allocators_of(scenario: Scenario) -> dict[str, float]:
+    evidence = scenario.evidence(MemoryGrowth)
+    assert evidence is not None
+    return {function.symbol: function.self_share for function in evidence.allocators.functions}
+
+
+def test_memory_growth_reports_the_rate_and_the_size() -> None:
+    assert sleeper(rss=10 * MB, growth=LEAK).first.evidence == MemoryGrowth(610 * MB, 20 * MB)
+
+
+def test_the_time_left_is_the_headroom_at_the_current_rate() -> None:
+    scenario = sleeper(growth=LEAK, headroom=4000 * MB, nearest_limit=MemoryLimit.CGROUP)
+    evidence = scenario.evidence(MemoryGrowth)
+
+    assert evidence is not None
+    assert (evidence.seconds_left, evidence.limit) == (200, MemoryLimit.CGROUP)
+
+
+def test_temporary_spikes_do_not_change_the_rate() -> None:
+    scenario = with_megabytes(lambda second: 20 * second + (40 if second % 5 == 4 else 0))
+    evidence = scenario.evidence(MemoryGrowth)
+
+    assert evidence is not None
+    assert evidence.growth_per_second == pytest.approx(20 * MB)
+
+
+@pytest.mark.parametrize(
+    "size_at",
+    [
+        lambda second: 30 * min(second, 23),
+        lambda second: 900 * (1 - exp(-second / 10)),
+        lambda second: 100 + 40 * (second % 7),
+        lambda second: 100 + 30 * ((second + 26) % 28),
+        lambda second: 100 if second < 12 else 900,
+    ],
+    ids=["warm-up that ends", "warm-up that slows", "sawtooth", "one long tooth", "one step"],
+)
+def test_growth_that_is_not_steady_is_no_leak(size_at: Callable[[int], float]) -> None:
+    assert not with_megabytes(size_at).matches(MemoryGrowth)
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(26, True), (25, False)])
+def test_slow_growth_must_last_longer(seconds: int, expected: bool) -> None:
+    assert sleeper(seconds, growth={"rss": 2 * MB}).matches(MemoryGrowth) is expected
+
+
+def test_fast_growth_is_reported_in_a_large_heap_too() -> None:
+    assert sleeper(12, rss=4000 * MB, growth=LEAK).matches(MemoryGrowth)
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(26, True), (25, False)])
+def test_a_short_command_may_build_its_data(seconds: int, expected: bool) -> None:
+    scenario = sleeper(seconds, growth=LEAK).event(TargetsChanged(float(seconds), ()))
+    assert scenario.matches(MemoryGrowth) is expected
+
+
+@pytest.mark.parametrize(
+    ("headroom_mb", "expected"),
+    [(4000, [CpuHotspot.id, MemoryGrowth.id]), (400, [MemoryGrowth.id, CpuHotspot.id])],
+)
+def test_growth_leads_only_if_memory_is_about_to_run_out(
+    headroom_mb: int, expected: list[str]
+) -> None:
+    scenario = cpu_bound(growth=LEAK, headroom=headroom_mb * MB)
+    assert scenario.cpu_samples(600, app("main"), app("build_csv", 11)).rule_ids == expected
+
+
+def test_cpu_samples_in_the_fault_handler_name_the_allocators() -> None:
+    scenario = sleeper(growth=LEAK).cpu_samples(500, "main shop", "compute shop")
+    scenario.cpu_samples(30, "main shop", "remember shop", FAULT)
+    scenario.cpu_samples(90, "main shop", "scan shop", FAULT, "filemap_fault [kernel.kallsyms]")
+
+    assert allocators_of(scenario) == {"remember": 1.0}
+
+
+def test_a_fault_in_the_interpreter_gets_the_python_function_of_that_moment() -> None:
+    scenario, seconds = sleeper(growth=LEAK), range(1, SECONDS)
+    for name, offset in ("remember", 0.001), ("compute", 0.01), ("compute", 0.5):
+        times = [second + offset for second in seconds]
+        scenario.event(RuntimeSampleBatch(samples(scenario, ON_CPU, times, app(name))))
+    far_from_any_sample = [second + 0.25 for second in seconds]
+    faults = samples(scenario, "page-faults", [*seconds, *far_from_any_sample], MEMSET)
+    scenario.event(SampleBatch(faults))
+
+    assert allocators_of(scenario) == {"remember": 1.0}
+
+
+def faulting_program() -> Scenario:
+    scenario, times = cpu_bound(), [index / 10 for index in range(1, 10 * SECONDS)]
+    frames = make_frame("main", "shop"), make_frame("fill", "shop"), MEMSET
+    return scenario.event(SampleBatch(samples(scenario, "page-faults", times, *frames)))
+
+
+def test_page_faults_are_not_taken_for_cpu_time() -> None:
+    diagnosis = faulting_program().diagnose()
+
+    assert diagnosis.findings == ()
+    assert diagnosis.summary is not None
+    assert diagnosis.summary.text == "fill causes 100% of page-faults"
+
+
+def test_page_faults_do_not_stand_for_the_stacks_of_wall_time() -> None:
+    assert all(piece.stack is None for piece in faulting_program().diagnose().breakdown.slices)
+
+
+def test_a_profile_of_page_faults_speaks_of_them() -> None:
+    state = faulting_program().state
+    summary = diagnose_event(state.table, state.ring.stack_counts(), "page-faults").summary
+
+    assert summary is not None
+    assert summary.rule_id == EventHotspot.id
+
+
+@pytest.mark.parametrize(("rate", "expected"), [(1_010_000, True), (990_000, False)])
+def test_memory_growth_needs_a_minimum_rate(rate: int, expected: bool) -> None:
+    assert sleeper(growth={"rss": rate}).matches(MemoryGrowth) is expected
+
+
+@pytest.mark.parametrize(("initial_mb", "expected"), [(135, True), (145, False)])
+def test_memory_growth_must_be_large_relative_to_the_heap(initial_mb: int, expected: bool) -> None:
+    assert sleeper(rss=initial_mb * MB, growth={"rss": 2 * MB}).matches(MemoryGrowth) is expected
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(11, True), (10, False)])
+def test_memory_growth_must_outlast_the_warm_up(seconds: int, expected: bool) -> None:
+    assert sleeper(seconds, growth={"rss": 20 * MB}).matches(MemoryGrowth) is expected
+
+
+def test_a_growing_jvm_is_not_reported() -> None:
+    assert (
+        not sleeper(growth={"rss": 20 * MB}).cpu_samples(9, "run libjvm.so").matches(MemoryGrowth)
+    )
+
+
+def test_what_makes_clients_wait_outranks_memory_growth() -> None:
+    scenario = blocked(WaitChannel.SLEEP, **SLOW_CLIENTS, growth={"rss": 20 * MB})
+    findings = scenario.process(RUNNING, cpu=0.5, pid=9).diagnose().findings
+    assert [finding.kind for finding in findings] == [Kind.SLEEP, Kind.MEMORY]

@@ -1,0 +1,37 @@
+"""A real leak, diagnosed from the outside."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+MEGABYTES_PER_SECOND = 20
+# It goes by the clock, so that the rate is the same on a busy machine.
+LEAK = f"""\
+import time
+kept, started = [], time.monotonic()
+while (elapsed := time.monotonic() - started) < 40:
+    while len(kept) < elapsed * {MEGABYTES_PER_SECOND}:
+        kept.append(b"x" * 1_000_000)
+    time.sleep(0.02)
+"""
+
+
+def test_a_leak_is_reported_with_its_rate_and_the_time_left() -> None:
+    with subprocess.Popen([sys.executable, "-c", LEAK]) as leak:
+        try:
+            command = [sys.executable, "-m", "kvtop", "--once", "--json", str(leak.pid)]
+            output = subprocess.run(command, capture_output=True, check=True, timeout=120).stdout
+        finally:
+            leak.kill()
+
+    headlines = {finding["rule"]: finding["headline"] for finding in json.loads(output)["findings"]}
+    match = re.fullmatch(r"Memory grows by (\S+) MB/s: .* about .*", headlines["memory-growth"])
+    assert match is not None
+    assert float(match[1]) == pytest.approx(MEGABYTES_PER_SECOND, rel=0.2)
