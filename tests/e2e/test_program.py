@@ -116,7 +116,7 @@ function priceOf(order) {
   for (let n = 0; n < 3e6; n++) sum += (n * order) % 7;
   return sum;
 }
-for (let order = 1; ; order++) priceOf(order);
+for (let order = 1; process.cpuUsage().user < 2e6; order++) priceOf(order);
 """
 
 
@@ -124,9 +124,10 @@ for (let order = 1; ; order++) priceOf(order);
 def test_nodejs_functions_have_names_and_lines(tmp_path: Path) -> None:
     script = tmp_path / "basket.mjs"
     script.write_text(BASKET)
-    result = kvtop("run", "--duration", "6", "--json", "--", "node", script, cwd=tmp_path)
+    result = kvtop("run", "--json", "--", "node", script, cwd=tmp_path)
     report = json.loads(result.stdout)
-    finding = next(finding for finding in report["findings"] if finding["kind"] == "cpu")
-    assert finding["text"].startswith("priceOf (basket.mjs:1) uses ")
+    # On a saturated host, the hot function is part of the finding that says so.
+    texts = [finding["text"] for finding in report["findings"]]
+    assert any("priceOf (basket.mjs:1) uses " in text for text in texts), result.stdout
     assert not list(Path("/tmp").glob(f"perf-{report['usage'][0]['pid']}.map"))
     assert list(tmp_path.iterdir()) == [script]
