@@ -149,6 +149,11 @@ def worker_pids() -> tuple[int, ...]:
     return _worker.pids
 
 
+def start_worker() -> None:
+    """Start the worker process ahead of the first request, which then need not wait for it."""
+    _worker.start()
+
+
 def stop_worker() -> None:
     """End the worker process. The next request starts a new one."""
     _worker.stop()
@@ -439,6 +444,10 @@ class _Worker:
             return -1
         os.set_inheritable(descriptors[0], False)
         return descriptors[0]
+
+    def start(self) -> None:
+        with self._lock:
+            self._connect()
 
     def stop(self) -> None:
         with self._lock:

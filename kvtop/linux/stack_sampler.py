@@ -7,6 +7,7 @@ heap right after each sample. Source: perf_event_open(2).
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import mmap
 import os
 import platform
@@ -17,7 +18,7 @@ from typing import NamedTuple
 from kvtop.linux.credentials import check_libc_result
 
 STACK_BYTES = 32 << 10
-_BUFFER_BYTES = 128 << 10  # three samples; must be a power of two
+MIN_BUFFER_BYTES = 128 << 10  # three samples
 
 _SYSCALL_NUMBER = {"x86_64": 298, "aarch64": 241}.get(platform.machine(), -1)
 _PERF_TYPE_SOFTWARE = 1
@@ -29,6 +30,7 @@ _EXCLUDE_KERNEL = 1 << 5
 _USE_CLOCKID = 1 << 25
 _CLOCK_MONOTONIC = 1
 _PERF_FLAG_FD_CLOEXEC = 1 << 3
+_PERF_EVENT_IOC_PERIOD = 0x40082404
 _PERF_RECORD_SAMPLE = 9
 _PERF_SAMPLE_REGS_ABI_64 = 2
 
@@ -73,14 +75,19 @@ class StackSampler:
     The descriptor from `fileno` becomes readable with every sample. Always `close` the sampler.
     """
 
-    def __init__(self, tid: int, period_seconds: float) -> None:
-        """Start sampling. Raises OSError if the thread has exited or may not be profiled."""
+    def __init__(self, tid: int, period_seconds: float, buffer_bytes: int) -> None:
+        """Start sampling. Raises OSError if the thread has exited or may not be profiled.
+
+        ``buffer_bytes`` must be a power of two. If the user may not lock that much memory, the
+        buffer has `MIN_BUFFER_BYTES`.
+        """
+        self.period_seconds = period_seconds
         try:
             self._fd = _open_event(tid, period_seconds, flags=_USE_CLOCKID)
         except PermissionError:
             self._fd = _open_event(tid, period_seconds, flags=_USE_CLOCKID | _EXCLUDE_KERNEL)
         try:
-            self._buffer = mmap.mmap(self._fd, mmap.PAGESIZE + _BUFFER_BYTES)
+            self._buffer = _map_buffer(self._fd, buffer_bytes)
         except OSError:
             os.close(self._fd)
             raise
@@ -93,6 +100,11 @@ class StackSampler:
         """Stop sampling and release the ring buffer."""
         self._buffer.close()
         os.close(self._fd)
+
+    def set_period(self, seconds: float) -> None:
+        """Change the period. `read` first, because samples do not say which period they had."""
+        fcntl.ioctl(self._fd, _PERF_EVENT_IOC_PERIOD, struct.pack("=Q", round(seconds * 1e9)))
+        self.period_seconds = seconds
 
     def read(self) -> list[StackCopy]:
         """Return the samples since the last call, the oldest first."""
@@ -110,10 +122,17 @@ class StackSampler:
         _POSITION.pack_into(self._buffer, _DATA_TAIL_OFFSET, head)
 
     def _bytes_at(self, position: int, size: int) -> bytes:
-        start = mmap.PAGESIZE + position % _BUFFER_BYTES
+        start = mmap.PAGESIZE + position % (len(self._buffer) - mmap.PAGESIZE)
         data = self._buffer[start : start + size]
         wrapped = self._buffer[mmap.PAGESIZE : mmap.PAGESIZE + size - len(data)]
         return data + wrapped
+
+
+def _map_buffer(descriptor: int, size: int) -> mmap.mmap:
+    try:
+        return mmap.mmap(descriptor, mmap.PAGESIZE + size)
+    except PermissionError:
+        return mmap.mmap(descriptor, mmap.PAGESIZE + MIN_BUFFER_BYTES)
 
 
 def _open_event(tid: int, period_seconds: float, flags: int) -> int:

@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from kvtop.collectors.otlp import SpanListener
     from kvtop.collectors.perf.annotate.source_lines import SampleRange
     from kvtop.collectors.requests.collector import RequestCollector
+    from kvtop.collectors.runtimes.nodejs import NodeStacks
     from kvtop.collectors.runtimes.python.collector import PythonStacks
     from kvtop.collectors.trace.base import TraceCollector
     from kvtop.collectors.trace.memory import MemoryAccesses
@@ -102,8 +103,9 @@ class LocalCollectors(Collectors):
         self._sources = SourceCollector(state.table, state.sources)
         self._requests: RequestCollector | None = None
         self._upstreams: UpstreamProfiler | None = None
-        # Python
+        # Runtime samplers
         self._python: PythonSampling | None = None
+        self._node: NodeStacks | None = None
         # Collectors that run only while their view is open
         self.waits: OnDemand[OffCpu] = OnDemand(self.launch)
         self._trace: OnDemand[TraceCollector | MemoryAccesses] = OnDemand(self.launch)
@@ -198,19 +200,28 @@ class LocalCollectors(Collectors):
     def _python_sampler(self) -> PythonStacks | None:
         return None if self._python is None else self._python.sampler
 
-    async def prepare_python_sampler(self, command_pid: int) -> None:
-        """Get ready to sample a command's Python code from its first instruction."""
+    async def prepare_runtime_samplers(self, command_pid: int) -> None:
+        """Get ready to sample a command's Python and JavaScript code from its first instruction."""
+        gateway.start_worker()  # A short command may exit while the worker is still starting.
+        self._launch_node_sampler()
         await self._python_sampling().prepare_for_command(command_pid)
+
+    def _launch_node_sampler(self) -> None:
+        # Imported only now, so that perf starts sooner.
+        from kvtop.collectors.runtimes.nodejs import NodeStacks
+
+        if self._node is None:
+            self._node = NodeStacks(self._state.table, lambda: self._pids)
+            self.launch(self._node)
 
     def launch_runtime_samplers(self) -> None:
         """Start sampling Python, Java and Node.js stacks, and the tasks of event loops."""
         from kvtop.collectors.runtimes.async_tasks import TaskStacks
         from kvtop.collectors.runtimes.java import JavaStacks
-        from kvtop.collectors.runtimes.nodejs import NodeStacks
 
         self._python_sampling().start(self._pids)
         self.launch(JavaStacks(self._state.table, lambda: self._pids, self._config.readonly))
-        self.launch(NodeStacks(self._state.table, lambda: self._pids))
+        self._launch_node_sampler()
         if not self._state.info.has_cluster:
             self.launch(TaskStacks(self._state.table, lambda: pids_with_event_loop(self._state)))
 
@@ -229,6 +240,8 @@ class LocalCollectors(Collectors):
         self._stat.finish()
         if (sampler := self._python_sampler) is not None:
             await sampler.finish(within)
+        if self._node is not None:
+            await self._node.finish(within)
         if self._perf_tasks:
             await asyncio.wait(self._perf_tasks, timeout=within)
 
@@ -298,7 +311,8 @@ class LocalCollectors(Collectors):
 
     @property
     def _pids(self) -> list[int]:
-        return [target.pid for target in self._state.targets.values()]
+        # The Node.js sampler calls this from its own thread, so the targets are copied in one step.
+        return [target.pid for target in list(self._state.targets.values())]
 
     def reduce_overhead(self) -> None:
         """Keep no raw samples, and lower the Python sampler's CPU budget."""

@@ -184,7 +184,7 @@ class AttachedSession(LocalSession):
         await self._report_opened()
         if command is not None:
             if samples_runtimes:
-                await self.collectors.prepare_python_sampler(command.pid)
+                await self.collectors.prepare_runtime_samplers(command.pid)
             await self.wait_attached()
         # Launched only now: a command that still waits for perf would count as an idle process.
         self.collectors.launch_process_monitors()

@@ -1,165 +1,153 @@
-"""Samples the JavaScript stacks of a running Node.js process, without ever stopping it.
+"""Finds the Node.js processes among the targets and their descendants, and samples each of them.
 
 perf cannot name the code that V8 compiles, unless Node.js was started with ``--perf-basic-prof``.
-Here the kernel copies the stacks of running threads (`StackSampler`), those of sleeping threads
-are read from /proc, and `V8Memory` finds the JavaScript functions in them.
+`NodeProcess` reads the names from outside instead: the target needs no option and writes no file.
+
+The search and the sampling run in threads, because the event loop is busiest just when a command
+starts. Node.js takes tens of milliseconds to reach a script, so a new process is found in time.
 """
 
 from __future__ import annotations
 
 import asyncio
-import select
+import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
-from typing import NamedTuple
+from functools import partial
 
-from kvtop.collectors.runtimes.base import RuntimeStacks
-from kvtop.collectors.runtimes.v8 import Stack, V8Memory
-from kvtop.events import ON_CPU, WALL_CLOCK, Emit, Health, RuntimeSampleBatch, StackSample
-from kvtop.linux.procfs import ThreadTimes, process_exists, schedstat
-from kvtop.linux.stack_sampler import StackSampler
-from kvtop.linux.subprocesses import wait_readable
-from kvtop.profile.frames import Frame, FrameKind
+from kvtop.collectors.base import StatusReporter
+from kvtop.collectors.runtimes.node_process import NodeProcess, ThreadStack, runs_node
+from kvtop.collectors.runtimes.pacing import CpuBudget
+from kvtop.events import Emit, Health, RuntimeSampleBatch, StackSample
+from kvtop.linux.process_tree import TaskCreationWatch, children_of
+from kvtop.profile.stacks import StackTable
 from kvtop.symbols.perf_map import has_perf_map
-from kvtop.symbols.runtimes import RUNTIMES
+from kvtop.util.async_tasks import set_within
 
-_INTERVAL_SECONDS = 0.03
-_MAX_CPU_SHARE = 0.04  # of one core, for each process
-_MAX_SAMPLED_THREADS = 32
-_MAX_CPU_SECONDS_PER_READ = 0.5
-"""Forged objects can make one stack take minutes, and kvtop cannot exit during a read."""
-_EVENT_LOOP = Frame("uv_run", "node", FrameKind.NATIVE)
+MAX_NODE_PROCESSES = 64
+_MAX_SEARCHED_PROCESSES = 1024
+_MIN_SEARCH_INTERVAL_SECONDS = 0.01
+_SEARCH_INTERVAL_PER_SECOND_OF_AGE = 0.01
+"""A process that is found late then lacks at most 1% of the run so far."""
+_MAX_SEARCH_INTERVAL_SECONDS = 2.0
+_MAX_CPU_SHARE_OF_SEARCH = 0.005
+_BURST_CPU_SECONDS_OF_SEARCH = 0.1
+_BATCH_SECONDS = 0.1
+
+_CallInLoop = Callable[[Callable[[Emit], None]], object]
+"""Has the event loop call a function with the collector's ``emit``."""
 
 
-class NodeStacks(RuntimeStacks):
-    """Samples Node.js processes that do not write a perf map."""
+class NodeStacks(StatusReporter):
+    """Emits wall-clock and on-CPU samples of the Node.js processes that write no perf map."""
 
     name = "node"
-    RUNTIME = RUNTIMES["node"]
 
-    async def _follow(self, pid: int, emit: Emit) -> None:
-        if await asyncio.to_thread(has_perf_map, pid):
-            return
+    def __init__(self, table: StackTable, pids: Callable[[], Iterable[int]]) -> None:
+        """``pids`` returns the current targets. It is called from another thread."""
+        self._table = table
+        self._pids = pids
+        self._must_stop = threading.Event()
+        self._has_stopped = asyncio.Event()
+        self._has_stopped.set()
+
+    async def run(self, emit: Emit) -> None:
+        """Sample until cancelled or finished."""
+        loop = asyncio.get_running_loop()
+        self._must_stop.clear()
+        self._has_stopped.clear()
+        threads = ThreadPoolExecutor(1 + MAX_NODE_PROCESSES, "node-sampler")
         try:
-            memory = await asyncio.to_thread(V8Memory, pid)
-            with closing(_ThreadSamplers(pid, memory)) as threads:
-                await self._sample_until_exit(pid, threads, emit)
+            await loop.run_in_executor(
+                threads, self._search, threads, lambda call: loop.call_soon_threadsafe(call, emit)
+            )
+        finally:
+            self._must_stop.set()
+            await asyncio.to_thread(threads.shutdown)
+            self._has_stopped.set()
+
+    async def finish(self, within: float) -> None:
+        """Stop sampling, and return when the last samples have been emitted."""
+        self._must_stop.set()
+        await set_within(self._has_stopped, within)
+
+    def _search(self, threads: ThreadPoolExecutor, call_in_loop: _CallInLoop) -> None:
+        """Start a sampling thread for each new Node.js process, until told to stop."""
+        started_at = time.monotonic()
+        budget = CpuBudget(_MAX_CPU_SHARE_OF_SEARCH, _BURST_CPU_SECONDS_OF_SEARCH, started_at)
+        creation = TaskCreationWatch()
+        family: set[int] = set()
+        sampled: dict[int, Future[bool]] = {}
+        excluded: set[int] = set()
+        interval = 0.0
+        while not self._must_stop.wait(interval):
+            now, cpu_before = time.monotonic(), time.thread_time()
+            if creation.should_scan(now):
+                family = _with_descendants(self._pids())
+                excluded &= family
+            for pid in [pid for pid, future in sampled.items() if future.done()]:
+                if not sampled.pop(pid).result():
+                    excluded.add(pid)
+            for pid in filter(runs_node, family - excluded - sampled.keys()):
+                if len(sampled) < MAX_NODE_PROCESSES:
+                    sampled[pid] = threads.submit(self._follow, pid, call_in_loop)
+            budget.charge(time.thread_time() - cpu_before, now)
+            interval = max(_search_interval(now - started_at), budget.min_interval)
+
+    def _follow(self, pid: int, call_in_loop: _CallInLoop) -> bool:
+        """Sample a process until it exits or calls execve(2). Return False to give up on it."""
+        try:
+            with closing(NodeProcess(pid)) as process:
+                return self._sample(process, call_in_loop)
         except OSError as error:
             reason = f"the process cannot be inspected ({error.strerror})"
         except LookupError:
             reason = "this build of Node.js has no debugger metadata"
-        else:
-            return
-        if process_exists(pid):
-            self._report(emit, Health.UNAVAILABLE, f"JavaScript names are missing: {reason}.")
+        if not runs_node(pid):
+            return True
+        if not has_perf_map(pid):
+            message = f"JavaScript names are missing: {reason}."
+            call_in_loop(partial(self._report, health=Health.UNAVAILABLE, reason=message))
+        return False
 
-    async def _sample_until_exit(self, pid: int, threads: _ThreadSamplers, emit: Emit) -> None:
-        polled_at, interval = time.monotonic(), _INTERVAL_SECONDS
-        while process_exists(pid):
-            await wait_readable(threads.fileno(), max(0.0, polled_at + interval - time.monotonic()))
-            now = time.monotonic()
-            is_poll_due = now >= polled_at + interval
-            stacks, cpu_seconds = await asyncio.to_thread(
-                threads.read, now if is_poll_due else None
-            )
-            samples = []
-            for sampled_at, tid, event, frames in stacks:
-                seconds = now - polled_at if event == WALL_CLOCK else _INTERVAL_SECONDS
-                weight, stack = round(1e9 * seconds), self._stack_id(frames)
-                samples.append(StackSample(sampled_at, pid, tid, "node", event, weight, stack))
-            if samples:
-                emit(RuntimeSampleBatch(tuple(samples)))
-            if is_poll_due:
-                polled_at, interval = now, max(_INTERVAL_SECONDS, cpu_seconds / _MAX_CPU_SHARE)
-            if cpu_seconds > _INTERVAL_SECONDS:
-                # The kernel drops the samples that arrive meanwhile.
-                await asyncio.sleep(cpu_seconds / _MAX_CPU_SHARE)
+    def _sample(self, process: NodeProcess, call_in_loop: _CallInLoop) -> bool:
+        """Hand over batches of samples. Return False if perf can name the functions itself."""
+        is_first_batch, is_last_batch = True, False
+        while not is_last_batch:
+            stacks = process.sample_for(_BATCH_SECONDS, self._must_stop)
+            is_last_batch = process.has_ended or self._must_stop.is_set()
+            if not stacks:
+                continue
+            # Not checked earlier, because V8 creates the map while it starts.
+            if is_first_batch and has_perf_map(process.pid):
+                return False
+            is_first_batch = False
+            call_in_loop(partial(self._emit_samples, process.pid, stacks))
+        return True
 
-
-class _ThreadStack(NamedTuple):
-    time: float
-    tid: int
-    event: str
-    frames: Stack
+    def _emit_samples(self, pid: int, stacks: list[ThreadStack], emit: Emit) -> None:
+        table, samples = self._table, []
+        for sampled_at, tid, event, seconds, frames in stacks:
+            stack = table.stack_id([table.intern(frame) for frame in frames])
+            weight = round(1e9 * seconds)
+            samples.append(StackSample(sampled_at, pid, tid, "node", event, weight, stack))
+        emit(RuntimeSampleBatch(tuple(samples)))
 
 
-class _ThreadSamplers:
-    """The stack samplers of one process. The descriptor is readable when one has a sample."""
+def _search_interval(age_seconds: float) -> float:
+    interval = _SEARCH_INTERVAL_PER_SECOND_OF_AGE * age_seconds
+    return min(max(interval, _MIN_SEARCH_INTERVAL_SECONDS), _MAX_SEARCH_INTERVAL_SECONDS)
 
-    def __init__(self, pid: int, memory: V8Memory) -> None:
-        self._pid = pid
-        self._memory = memory
-        self._epoll = select.epoll()
-        self._samplers: dict[int, StackSampler] = {}
-        self._lock = threading.Lock()
-        self._last_running: dict[int, Stack] = {}
-        self._last_polled: dict[int, tuple[ThreadTimes, Stack]] = {}
-        """A thread that has not run since the last poll is still where it was."""
 
-    def fileno(self) -> int:
-        return self._epoll.fileno()
-
-    def close(self) -> None:
-        with self._lock:
-            for sampler in self._samplers.values():
-                sampler.close()
-            self._samplers.clear()
-            self._epoll.close()
-
-    def read(self, poll_time: float | None) -> tuple[list[_ThreadStack], float]:
-        """Return the new CPU samples, and the CPU seconds that reading them took.
-
-        With ``poll_time``, every thread also gets a wall-clock sample of that time.
-        """
-        cpu_before = time.thread_time()
-        with self._lock:
-            if self._epoll.closed:
-                return [], 0.0
-            self._memory.cpu_deadline = cpu_before + _MAX_CPU_SECONDS_PER_READ
-            stacks = list(self._cpu_samples())
-            if poll_time is not None:
-                stacks += self._wall_clock_samples(poll_time)
-        return stacks, time.thread_time() - cpu_before
-
-    def _cpu_samples(self) -> Iterator[_ThreadStack]:
-        hung_up = {fd for fd, events in self._epoll.poll(0) if events & select.EPOLLHUP}
-        for tid, sampler in list(self._samplers.items()):
-            for copy in sampler.read():
-                frames = self._or_event_loop(tid, self._memory.running_stack(copy))
-                self._last_running[tid] = frames
-                if frames:
-                    yield _ThreadStack(copy.time, tid, ON_CPU, frames)
-            if sampler.fileno() in hung_up:
-                self._epoll.unregister(sampler)
-                self._samplers.pop(tid).close()
-                self._last_running.pop(tid, None)
-
-    def _wall_clock_samples(self, now: float) -> Iterator[_ThreadStack]:
-        before, self._last_polled = self._last_polled, {}
-        for tid, times in sorted(schedstat(self._pid).items())[:_MAX_SAMPLED_THREADS]:
-            self._start_sampler(tid)
-            times_before, frames = before.get(tid, (None, ()))
-            if times != times_before:
-                sleeping = self._memory.sleeping_stack(tid)
-                frames = self._last_running.get(tid, ()) if sleeping is None else sleeping
-            self._last_polled[tid] = times, frames
-            if frames := self._or_event_loop(tid, frames):
-                yield _ThreadStack(now, tid, WALL_CLOCK, frames)
-
-    def _start_sampler(self, tid: int) -> None:
-        if tid in self._samplers:
-            return
-        try:
-            self._samplers[tid] = StackSampler(tid, _INTERVAL_SECONDS)
-        except OSError:
-            # Another thread may just have exited, or may exceed this user's locked memory.
-            if tid == self._pid:
-                raise
-            return
-        self._epoll.register(self._samplers[tid], select.EPOLLIN)
-
-    def _or_event_loop(self, tid: int, frames: Stack) -> Stack:
-        """Return the event loop for a main thread that is outside of JavaScript."""
-        return (_EVENT_LOOP,) if tid == self._pid and not frames else frames
+def _with_descendants(pids: Iterable[int]) -> set[int]:
+    family = set(pids)
+    unvisited = list(family)
+    while unvisited and len(family) < _MAX_SEARCHED_PROCESSES:
+        # A shell that kvtop is attached to may be the one that started kvtop.
+        children = set(children_of(unvisited.pop())) - family - {os.getpid()}
+        family |= children
+        unvisited += children
+    return family

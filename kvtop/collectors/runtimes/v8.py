@@ -17,6 +17,7 @@ from __future__ import annotations
 import os
 import re
 import struct
+import threading
 import time
 import weakref
 from itertools import pairwise
@@ -49,6 +50,9 @@ _START_POSITION_WORD = 4
 _MAX_STRING_BYTES = 4 << 20
 _MAX_STRING_DEPTH = 4
 _FUNCTION_CACHE_SECONDS = 10.0  # The garbage collector moves functions, and reuses their addresses.
+_MAX_CACHED_CLOSURES = 10_000
+_MAX_CACHED_SOURCES = 8
+_MAX_CACHED_BUILDS = 16
 
 _NODE_FILE = re.compile(r"node[\d.so]*$")
 _IS_ARM = os.uname().machine == "aarch64"
@@ -56,6 +60,10 @@ _EPOLL_SYSCALLS = (22,) if _IS_ARM else (232, 281)  # epoll_wait, epoll_pwait
 _EPOLL_EVENT_BYTES = 16 if _IS_ARM else 12
 _LIBUV_MAX_EVENTS = 1024
 """The length of the array that uv__io_poll keeps on its stack and passes to epoll."""
+
+_constants_by_build: dict[frozenset[tuple[str, int]], dict[str, int]] = {}
+"""Reading them takes as long as a short-lived child process runs."""
+_constants_lock = threading.Lock()
 
 
 class _OutOfTimeError(Exception):
@@ -70,17 +78,29 @@ class V8Memory:
         self.cpu_deadline = inf
         """The `time.thread_time` after which a stack with a new function is returned empty."""
         self._pid = pid
-        self._constants = _debugger_constants(pid)
         self._descriptor = os.open(f"/proc/{pid}/mem", os.O_RDONLY | os.O_CLOEXEC)
         # A worker thread may still be reading when the collector is cancelled.
         weakref.finalize(self, os.close, self._descriptor)
+        self._constants = _debugger_constants(pid)
         self._exit_markers = self._frame_markers("Exit", "BuiltinExit")
         """They mark calls from JavaScript to C++."""
         self._entry_markers = self._frame_markers("Entry", "ConstructEntry")
         """They mark calls from C++ to JavaScript."""
         self._functions: dict[int, Frame | None] = {}
         """By the address of their SharedFunctionInfo."""
+        self._closures: dict[int, Frame | None] = {}
+        """By the address of their JSFunction. They name the samples that are read after an exit."""
+        self._sources: dict[int, str] = {}
+        """By the address of their Script."""
         self._cache_expires_at = 0.0
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the process has exited, or has replaced its program with execve(2)."""
+        try:
+            return not os.pread(self._descriptor, 1, 0)
+        except OSError:
+            return False  # There still is an address space, in which address 0 is not mapped.
 
     def running_stack(self, copy: StackCopy) -> Stack:
         """Return the JavaScript functions in a copy of a running thread's stack."""
@@ -115,6 +135,7 @@ class V8Memory:
     def _stack(self, start: int, frame_pointer: int, data: bytes) -> Stack:
         if time.monotonic() > self._cache_expires_at:
             self._functions.clear()
+            self._sources.clear()
             self._cache_expires_at = time.monotonic() + _FUNCTION_CACHE_SECONDS
         whole_words = data[: len(data) - len(data) % _WORD_BYTES]
         try:
@@ -173,9 +194,14 @@ class V8Memory:
                 if time.thread_time() > self.cpu_deadline:
                     raise _OutOfTimeError
                 self._functions[shared_info] = self._read_function(shared_info)
-            return self._functions[shared_info]
-        except (OSError, OverflowError, struct.error):
+        except struct.error:  # The read was empty, so the address space is gone.
+            return self._closures.get(pointer)
+        except (OSError, OverflowError):
             return None
+        if len(self._closures) >= _MAX_CACHED_CLOSURES:
+            self._closures.clear()
+        function = self._closures[pointer] = self._functions[shared_info]
+        return function
 
     def _read_function(self, shared_info: int) -> Frame | None:
         if not self._has_type(shared_info, "SharedFunctionInfo"):
@@ -189,10 +215,16 @@ class V8Memory:
         if not self._has_type(script, "Script"):
             return Frame(safe_text(name), "node", FrameKind.NATIVE, "node:v8")
         file = safe_text(self._string(self._field(script, "Script__name"))).removeprefix("file://")
-        source = self._string(self._field(script, "Script__source"))
-        line = source.count("\n", 0, position) + 1
+        line = self._source(script).count("\n", 0, position) + 1
         symbol = safe_text(name) or "(anonymous)"
         return Frame(symbol, short_file_name(file), FrameKind.NATIVE, file, line)
+
+    def _source(self, script: int) -> str:
+        if script not in self._sources:
+            if len(self._sources) >= _MAX_CACHED_SOURCES:
+                del self._sources[next(iter(self._sources))]
+            self._sources[script] = self._string(self._field(script, "Script__source"))
+        return self._sources[script]
 
     def _read_scope_info(self, scope_info: int) -> tuple[str, int]:
         """Return a function's name, and the position of its parameter list in the source."""
@@ -271,9 +303,17 @@ def _end_of_events(address: int, count: int) -> int:
 
 def _debugger_constants(pid: int) -> dict[str, int]:
     """Return the ``v8dbg_*`` constants of a process, which has them in node or in libnode."""
-    files = {mapping.file for mapping in read_mappings(pid) if _NODE_FILE.search(mapping.file)}
-    constants = (read_object(pid, file, _read_constants) or {} for file in files)
-    return max(constants, key=len, default={})
+    mappings = [mapping for mapping in read_mappings(pid) if _NODE_FILE.search(mapping.file)]
+    files = {mapping.file for mapping in mappings}
+    build = frozenset((mapping.device, mapping.inode) for mapping in mappings)
+    with _constants_lock:
+        if build in _constants_by_build:
+            return _constants_by_build[build]
+        candidates = (read_object(pid, file, _read_constants) or {} for file in files)
+        constants = max(candidates, key=len, default={})
+        if "frametype_ExitFrame" in constants and len(_constants_by_build) < _MAX_CACHED_BUILDS:
+            _constants_by_build[build] = constants
+        return constants
 
 
 def _read_constants(elf: ElfFile) -> dict[str, int]:

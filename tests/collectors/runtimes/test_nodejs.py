@@ -48,3 +48,37 @@ async def test_stacks_have_javascript_functions_and_lines(
 
     frames = [frame for sample in samples.of(event) for frame in samples.frames(sample)]
     assert {frame.line for frame in frames if frame.symbol == activity} <= {LINE_OF_WORK}
+
+
+SHORT_PROGRAM = """
+const { Worker } = require('worker_threads');
+const { execFileSync } = require('child_process');
+function spin() {
+  const end = process.cpuUsage().user + 5e5;
+  let sum = 0;
+  while (process.cpuUsage().user < end) for (let n = 0; n < 1e5; n++) sum += n % 7;
+}
+const ways = {
+  main() { spin(); process.exit(); },
+  worker() { new Worker(__filename, { argv: ['main'] }); },
+  child() { execFileSync('sh', ['-c', '"$0" "$1" main; true', process.execPath, __filename]); },
+};
+ways[process.argv[2]]();
+"""
+
+
+@pytest.mark.e2e
+@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+@pytest.mark.parametrize("way", ["main", "worker", "child"])
+async def test_half_a_second_of_work_before_the_exit_is_named(way: str, tmp_path: Path) -> None:
+    (tmp_path / "app.js").write_text(SHORT_PROGRAM)
+    samples, pids = RuntimeSamples(), list[int]()
+    collector = NodeStacks(samples.table, lambda: tuple(pids))
+
+    async with running(collector, samples.emit):
+        with processes(["node", str(tmp_path / "app.js"), way]) as (node,):
+            pids.append(node.pid)
+            await until(lambda: node.poll() is not None)
+        await collector.finish(within=60)
+
+    assert any("spin" in samples.functions(sample) for sample in samples.of(ON_CPU))
