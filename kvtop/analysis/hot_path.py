@@ -39,6 +39,7 @@ from kvtop.profile.code_origin import (
 )
 from kvtop.profile.frames import Frame
 from kvtop.profile.labels import strip_arguments
+from kvtop.profile.neighbors import usual_callers
 from kvtop.profile.stacks import StackTable
 
 MIN_SELF_SHARE = 0.2
@@ -221,7 +222,7 @@ class HotPathFinder:
         is_flat: bool,
     ) -> HotPath:
         through_end = [(steps, weight) for steps, weight in stacks if end in steps.distinct]
-        steps = [*_usual_callers(end, through_end), weights[end].step]
+        steps = [*_usual_calls(end, through_end), weights[end].step]
         functions = [self._function(weights[step.function], total, step.line) for step in steps]
         functions[-1] = _with_owner(self._function(weights[end], total), functions[:-1])
 
@@ -437,17 +438,16 @@ def _is_hot(weights: _Weights, total: int) -> bool:
     return not is_everywhere or weights.direct >= MAX_SELF_SHARE_OF_DISPATCHER * total
 
 
-def _usual_callers(end: int, stacks: Sequence[tuple[_Steps, int]]) -> list[_Step]:
-    """Return the functions above the end on most of its stacks, outermost first."""
+def _usual_calls(end: int, stacks: Sequence[tuple[_Steps, int]]) -> list[_Step]:
+    """Return the most common call of each of the end's usual callers, outermost first."""
+    above_end = [(list(_callers_on_stack(steps, end)), weight) for steps, weight in stacks]
     calls = defaultdict[int, Counter[_Step]](Counter)
-    weighted_distances = Counter[int]()
-    for steps, weight in stacks:
-        for distance, step in enumerate(_callers_on_stack(steps, end)):
+    for steps, weight in above_end:
+        for step in steps:
             calls[step.function][step] += weight
-            weighted_distances[step.function] += distance * weight
-    half = sum(weight for _, weight in stacks) / 2
-    usual = [function_id for function_id, by_line in calls.items() if by_line.total() > half]
-    usual.sort(key=lambda caller: weighted_distances[caller] / calls[caller].total(), reverse=True)
+    usual = usual_callers(
+        ([step.function for step in steps], weight) for steps, weight in above_end
+    )
     return [calls[function_id].most_common(1)[0][0] for function_id in usual]
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from kvtop.compare.functions import Basis, FunctionChange, Normalizer
 from kvtop.profile.code_origin import is_placeholder
+from kvtop.profile.neighbors import usual_callers
 
 _MIN_LOSS_TO_GAIN_RATIO = 1.5
 """A gain lowers all other shares, so a loss must be this much larger to be the culprit."""
@@ -22,8 +23,6 @@ _NEARLY_LARGEST = 0.7
 """Functions with this fraction of the largest change are on the path."""
 _MIN_UNTESTED_CHANGE = 0.05
 """Where noise is unknown, a change by a smaller fraction of the total is not worth naming."""
-_MIN_SHARE_OF_CALLER = 0.5
-"""A caller is on the path if this share of the culprit's change is below it."""
 _MAX_CALLERS = 3
 """The function to fix is rarely further above the one that uses the time."""
 _MIN_SHARE_OF_CALLEE = 0.25
@@ -157,15 +156,10 @@ def _end_of_path(changes: _Changes, candidates: set[int]) -> int | None:
 
 def _callers(through_end: _Changes, end: int) -> list[int]:
     """Return the functions above the end for most of its change, outermost first."""
-    sizes, distances = defaultdict[int, float](float), defaultdict[int, float](float)
-    for frames, size in through_end.items():
-        nearest_first = dict.fromkeys(reversed(frames[: frames.index(end)]))
-        for distance, frame in enumerate(nearest_first):
-            sizes[frame] += size
-            distances[frame] += distance * size
-    min_size = _MIN_SHARE_OF_CALLER * sum(through_end.values())
-    usual = [frame for frame, size in sizes.items() if size > min_size]
-    return sorted(usual, key=lambda frame: distances[frame] / sizes[frame], reverse=True)
+    return usual_callers(
+        (dict.fromkeys(reversed(frames[: frames.index(end)])), size)
+        for frames, size in through_end.items()
+    )
 
 
 def _callees(through_end: _Changes, end: int) -> list[int]:
