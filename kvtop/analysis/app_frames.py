@@ -17,7 +17,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_dispatcher, representative_frames
-from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.frames import V8_BUILTINS_FILE, Frame, FrameKind
 from kvtop.profile.hotspots import Hotspot
 from kvtop.profile.labels import object_name
 from kvtop.profile.stacks import StackTable, pack
@@ -31,7 +31,6 @@ MAX_SELF_SHARE_OF_DISPATCHER = 0.1
 """A function that is on nearly every stack but does little itself only hands out the work."""
 MIN_SELF_SHARE_OF_NOTABLE_CALLER = 0.05
 """The dominant function's caller is worth naming if it does this much work of its own."""
-_V8_BUILTINS_FILE = "node:v8"
 
 
 class AppFunction(NamedTuple):
@@ -95,7 +94,7 @@ def with_application_names(functions: Sequence[AppFunction]) -> list[AppFunction
 
 def _specificity(function: AppFunction) -> tuple[bool, int, float]:
     """Sort by how much a function's name says. A V8 built-in says less than any of its callers."""
-    return function.file != _V8_BUILTINS_FILE, function.depth, function.total_share
+    return function.file != V8_BUILTINS_FILE, function.depth, function.total_share
 
 
 def _only_dispatches(function: AppFunction) -> bool:

@@ -19,11 +19,14 @@ from kvtop.formats.detect import MALFORMED_DATA_ERRORS
 from kvtop.formats.model import Profile, Thread
 from kvtop.formats.svg.write import SvgMeta
 from kvtop.formats.units import integer_weights
-from kvtop.profile.frames import Frame, FrameKind, short_file_name
+from kvtop.profile.frames import (
+    Frame,
+    javascript_frame,
+    v8_builtin_frame,
+)
 from kvtop.profile.stacks import StackTable
 from kvtop.util.bounded import LimitError
 from kvtop.util.formatting import duration_text
-from kvtop.util.sanitize import safe_text
 
 _Json = dict[str, Any]
 
@@ -119,14 +122,12 @@ class _CallTree:
 
 
 def _frame(call_frame: Mapping[str, Any]) -> Frame:
-    """Build the same frame that kvtop's own Node.js sampler reports for a function."""
-    name = safe_text(call_frame["functionName"]) or "(anonymous)"
+    name = call_frame["functionName"]
     file = call_frame.get("url", "")
     if not file:
         # A built-in function, or a state such as "(garbage collector)".
-        return Frame(name, "node", FrameKind.NATIVE, "node:v8")
+        return v8_builtin_frame(name or "(anonymous)")
     if file.startswith(_FILE_SCHEME):
         file = unquote(file.removeprefix(_FILE_SCHEME))
-    file = safe_text(file)
     line = max(0, int(call_frame.get("lineNumber", -1)) + 1)  # V8 counts from 0.
-    return Frame(name, short_file_name(file), FrameKind.NATIVE, file, line)
+    return javascript_frame(name, file, line)

@@ -12,6 +12,7 @@ from kvtop.profile.mypyc import python_name
 from kvtop.util.sanitize import safe_text
 
 UNKNOWN_SYMBOL = "[unknown]"
+V8_BUILTINS_FILE = "node:v8"
 NO_STACK = "[no stack]"
 """What exported files call a stack without frames, such as idle time."""
 KERNEL_OBJECT = "[kernel.kallsyms]"
@@ -165,6 +166,18 @@ def managed_frame(name: str, file: str, line: int = 0) -> Frame:
     """
     file = safe_text(file)
     return Frame(safe_text(name), short_file_name(file), FrameKind.MANAGED, file, line)
+
+
+def javascript_frame(name: str, file: str, line: int) -> Frame:
+    """Build the frame of a JavaScript function that V8 describes. Its name may be empty."""
+    file = safe_text(file)
+    symbol = safe_text(name) or "(anonymous)"
+    return Frame(symbol, short_file_name(file), FrameKind.NATIVE, file, line)
+
+
+def v8_builtin_frame(name: str) -> Frame:
+    """Build the frame of a function that belongs to V8 itself, and so has no script."""
+    return Frame(safe_text(name), "node", FrameKind.NATIVE, V8_BUILTINS_FILE)
 
 
 def frame_from_source(file: str, line: int, name: str, object_name: str = "") -> Frame:

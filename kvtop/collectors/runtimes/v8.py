@@ -25,9 +25,12 @@ from math import inf
 
 from kvtop.linux.procfs import proc_text, read_mappings
 from kvtop.linux.stack_sampler import STACK_BYTES, StackCopy
-from kvtop.profile.frames import Frame, FrameKind, short_file_name
+from kvtop.profile.frames import (
+    Frame,
+    javascript_frame,
+    v8_builtin_frame,
+)
 from kvtop.symbols.elf import ElfFile, read_object
-from kvtop.util.sanitize import safe_text
 
 Stack = tuple[Frame, ...]
 """The root first."""
@@ -213,11 +216,10 @@ class V8Memory:
             name, position = self._string(name_or_scope), 0
         script = self._field(shared_info, "SharedFunctionInfo__script")
         if not self._has_type(script, "Script"):
-            return Frame(safe_text(name), "node", FrameKind.NATIVE, "node:v8")
-        file = safe_text(self._string(self._field(script, "Script__name"))).removeprefix("file://")
+            return v8_builtin_frame(name)
+        file = self._string(self._field(script, "Script__name")).removeprefix("file://")
         line = self._source(script).count("\n", 0, position) + 1
-        symbol = safe_text(name) or "(anonymous)"
-        return Frame(symbol, short_file_name(file), FrameKind.NATIVE, file, line)
+        return javascript_frame(name, file, line)
 
     def _source(self, script: int) -> str:
         if script not in self._sources:
