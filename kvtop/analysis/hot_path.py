@@ -125,11 +125,6 @@ class _Weights:
     by_line: dict[int, int] = field(default_factory=dict)
 
 
-def find_hot_path(table: StackTable, counts: Mapping[int, int]) -> HotPath | None:
-    """Return the hot path of stack counts (stack ID -> weight); None without named functions."""
-    return HotPathFinder(table).find(counts)
-
-
 class HotPathFinder:
     """Finds hot paths in the stacks of one table. It caches the reduced form of each stack."""
 
@@ -142,7 +137,10 @@ class HotPathFinder:
     def find(
         self, counts: Mapping[int, int], among: Collection[int] | None = None
     ) -> HotPath | None:
-        """Return the hot path. With ``among``, only those stacks decide where it leads."""
+        """Return the hot path of stack counts (stack ID -> weight); None without named functions.
+
+        With ``among``, only those stacks decide where it leads.
+        """
         total = sum(counts.values())
         stacks = self._reduce(counts)
         weights = _weigh(stacks)

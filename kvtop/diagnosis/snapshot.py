@@ -181,13 +181,14 @@ def take_snapshot(
     pids = frozenset(process.pid for process in processes)
     host_intervals = [interval for interval in state.activity.machine if interval.host == host]
     children = ShortLivedChildren((), None, CpuSamples(state.table, {}))
-    if program.processes_started_per_second and not shown_event_other_than_time(state.ring):
+    event = shown_event_other_than_time(state.ring)
+    if program.processes_started_per_second and not event:
         on_host = replace(span, labels=frozenset([host]) if host else None)
         children = _find_children(state, stacks, on_host, pids)
     tracer = state.health(REQUEST_TRACER)
     own_samples = replace(span, pids=pids)
     profile, other_event = CpuSamples(state.table, state.ring.stack_counts(own_samples)), None
-    if event := shown_event_other_than_time(state.ring):
+    if event:
         named = merged_stacks(state.ring, state.runtime_samples, own_samples).counts
         profile, other_event = CpuSamples(state.table, {}), EventSamples(event, profile, named)
 

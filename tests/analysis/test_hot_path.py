@@ -6,7 +6,7 @@ import pytest
 
 from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.function_tables import listed_functions
-from kvtop.analysis.hot_path import HotPath, HotPathFinder, find_hot_path
+from kvtop.analysis.hot_path import HotPath, HotPathFinder
 from kvtop.profile.frames import Frame
 from kvtop.profile.modules import module_name
 from tests.analysis.profiles import Profile, python
@@ -35,7 +35,7 @@ def spread(count: int, *callers: Frame) -> list[tuple[int, list[Frame | str]]]:
 
 
 def path_of(profile: Profile) -> HotPath:
-    path = find_hot_path(profile.table, profile.merged.counts)
+    path = HotPathFinder(profile.table).find(profile.merged.counts)
     assert path is not None
     return path
 
@@ -162,7 +162,7 @@ def test_a_compiled_function_is_not_joined_with_a_caller_that_is_only_a_guess() 
 
 def test_a_profile_without_named_functions_has_no_hot_path() -> None:
     profile = profile_of((9, ["memmove libc.so.6"]))
-    assert find_hot_path(profile.table, profile.merged.counts) is None
+    assert HotPathFinder(profile.table).find(profile.merged.counts) is None
 
 
 def test_a_hot_function_of_a_package_takes_its_time_out_of_its_callers_row() -> None:
