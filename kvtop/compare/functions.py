@@ -41,7 +41,7 @@ not significant.
 
 
 class Basis(StrEnum):
-    """What the time of a function is divided by."""
+    """The denominator by which a function's time is normalized."""
 
     RUN = "run"
     OPERATION = "operation"

@@ -89,7 +89,7 @@ class CpuActivity:
 
 
 class MemoryLimit(StrEnum):
-    """What bounds the memory of a process. The values are stored in recordings."""
+    """The kinds of limit on the memory of a process. The values are stored in recordings."""
 
     HOST = "host"
     """The host's available memory, without swap."""

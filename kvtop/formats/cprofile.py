@@ -39,7 +39,7 @@ _NO_CALLER = -1
 
 
 class _Edge(NamedTuple):
-    """What a function did on behalf of one caller."""
+    """A function's call count and times under one of its callers."""
 
     calls: float
     self_seconds: float

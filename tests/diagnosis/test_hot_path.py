@@ -1,4 +1,4 @@
-"""What a diagnosis says about the hot path, and about a command that has run to its end."""
+"""The diagnosis describes the hot path, also for a command that has run to its end."""
 
 from __future__ import annotations
 

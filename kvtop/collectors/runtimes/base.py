@@ -1,4 +1,4 @@
-"""The base class of the collectors for JIT runtimes that give perf no symbols: Java and Node.js."""
+"""The base class of collectors for a JIT runtime that gives perf no symbols, such as Java."""
 
 from __future__ import annotations
 

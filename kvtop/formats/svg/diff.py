@@ -85,7 +85,7 @@ class DiffMeta:
 
     @property
     def rate_suffix(self) -> str:
-        """What follows the number of a rate."""
+        """The unit that is appended to a rate, such as ``/s``."""
         return "/s" if self.rates is None else f" {self.rates.unit}"
 
     @property
