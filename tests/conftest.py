@@ -22,6 +22,7 @@ os.environ.pop("SUDO_UID", None)
 
 TESTS = Path(__file__).parent
 FILES_THAT_RUN_ALONE = {
+    "analysis/test_breakdown.py",
     "collectors/off_cpu/test_collector.py",
     "collectors/off_cpu/test_wakers.py",
     "collectors/perf/test_known_split.py",

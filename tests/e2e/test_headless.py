@@ -179,6 +179,7 @@ def test_a_program_that_exits_immediately_is_not_called_idle_by_a_late_report() 
     assert "the program ended too soon" in error
 
 
+@pytest.mark.alone
 def test_the_python_sampler_finds_the_hot_function_if_perf_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -111,6 +111,7 @@ def test_every_row_of_the_table_is_checked() -> None:
 
 
 @pytest.mark.parametrize("kind", TARGETS)
+@pytest.mark.alone
 def test_kvtop_does_exactly_what_the_table_says(kind: str, sandbox: Sandbox) -> None:
     make_command, options = TARGETS[kind]
     target = wait_until_ready(sandbox.start(*make_command(sandbox.directory)))

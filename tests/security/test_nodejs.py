@@ -34,6 +34,7 @@ for (;;) work();
 """
 
 
+@pytest.mark.alone
 def test_busy_nodejs_loses_no_signal_and_has_names(tmp_path: Path) -> None:
     compile_c(ECHO_SIGNALS, tmp_path / "echo.so", "-shared", "-fPIC")
     command = ["env", "LD_PRELOAD=./echo.so", "node", "-e", BUSY_SCRIPT]

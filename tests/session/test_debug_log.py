@@ -108,6 +108,7 @@ def test_without_debug_a_failure_does_not_reach_the_terminal() -> None:
 
 @pytest.mark.e2e
 @needs_perf
+@pytest.mark.alone
 def test_a_real_run_logs_its_target_and_child_processes(tmp_path: Path) -> None:
     with processes(SPIN) as (busy,):
         argv = ("--attach", str(busy.pid), "--once", "--duration", "1", "--debug", "run.log")
