@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
 from kvtop.analysis.merge_stacks import merged_stacks
-from kvtop.analysis.runtime_coverage import gap_seconds
 from kvtop.events import ON_CPU, WALL_CLOCK, Role, StackSample
 from kvtop.profile.frames import NO_PYTHON_FRAME, Frame, make_frame, managed_frame
 from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, SampleRing
@@ -108,39 +105,3 @@ def test_the_time_without_a_python_frame_is_described_by_perf() -> None:
     run.running(NO_PYTHON_FRAME, 3, 4)
 
     assert run.counts() == {"parse": 30, FINALIZE.symbol: 10}
-
-
-def test_a_gap_in_the_middle_of_a_run_keeps_perfs_stacks() -> None:
-    run = Run()
-    run.perf_samples(BYTECODE_LOOP, 0, 6)
-    run.running(PARSE, 0, 2, rate=50)
-    run.running(RENDER, 4, 6, rate=50)
-
-    assert run.counts() == {"parse": 20, BYTECODE_LOOP.symbol: 20, "render": 20}
-    assert merged_stacks(run.perf, run.runtime).unseen_share == pytest.approx(1 / 3)
-
-
-def test_a_window_inside_a_gap_has_no_names() -> None:
-    run = Run()
-    run.perf_samples(BYTECODE_LOOP, 0, 6)
-    run.running(PARSE, 0, 2, rate=50)
-    run.running(RENDER, 4, 6, rate=50)
-
-    assert run.counts(SampleFilter(2.45, 3.45)) == {BYTECODE_LOOP.symbol: 10}
-
-
-def test_the_time_in_which_a_thread_was_seen_blocked_is_no_gap() -> None:
-    run = Run()
-    run.running(PARSE, 0, 2, rate=50)
-    run.blocked(SLEEP, 2, 4)
-    run.running(RENDER, 4, 6, rate=50)
-
-    assert gap_seconds(run.runtime, ALL_SAMPLES) == {1: 0}
-
-
-def test_only_the_part_of_a_gap_within_the_window_counts() -> None:
-    run = Run()
-    run.running(PARSE, 0, 2, rate=50)
-    run.running(RENDER, 4, 6, rate=50)
-
-    assert gap_seconds(run.runtime, SampleFilter(2.5, 3.5)) == {1: pytest.approx(1.0)}

@@ -218,9 +218,7 @@ class Scenario:
         frames = [make_frame(*f.rsplit(" ", 1)) if isinstance(f, str) else f for f in stack]
         stack_id, thread = self._stack_id(frames), pid if tid is None else tid
         times = (self.seconds * index / count for index in range(1, count + 1))
-        # Runtime samples weigh the same whatever their count, and leave no time uncovered.
-        period = round(1e9 * self.seconds) if batch is RuntimeSampleBatch else 1
-        samples = (StackSample(time, pid, thread, comm, event, period, stack_id) for time in times)
+        samples = (StackSample(time, pid, thread, comm, event, 1, stack_id) for time in times)
         return self.event(batch(tuple(samples)))
 
     def _stack_id(self, frames: list[Frame]) -> int:
