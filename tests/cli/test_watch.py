@@ -76,7 +76,8 @@ def test_an_incident_is_saved_with_its_cause(
     minute = Recording.open(tmp_path / f"{match[1]}.kvtop")
     assert 30 < minute.span[1] - minute.span[0] < 35
     report = (tmp_path / f"{match[1]}.html").read_text()
-    assert "Node.step (node.py) uses" in report
+    assert "Core.append_entries (core.py) uses" in report
+    assert "Hot path: Node.step (node.py) → Core.append_entries." in report
     # The line and its report show the same diagnosis.
     assert f"<p>{line.partition('; meanwhile: ')[2].rpartition('  ')[0]}</p>" in report
     assert f", from {utc_text(minute.meta.run.wall_offset + minute.span[0])}" in report

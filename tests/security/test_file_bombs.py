@@ -47,6 +47,7 @@ def test_readers_handle_the_file_within_the_budget(name: str, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("name", CAUGHT_BY_BUDGET)
+@pytest.mark.alone
 def test_report_stops_at_the_budget(name: str, tmp_path: Path) -> None:
     path = hostile_file(tmp_path, name)
 

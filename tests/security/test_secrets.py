@@ -31,12 +31,11 @@ SECRET = "FAKE_0a1b2c3d4e5f"
 URL = f"postgres://app:{SECRET}@db/shop"
 ARGUMENTS = [f"--password={SECRET}", URL, "--port", "5432"]
 SHOWN = "--password=*** postgres://app:***@db/shop --port 5432"
-PROGRAM = """
+PRINT_SECRETS = """
 import sys
 print("connecting to", sys.argv[2], "with", sys.argv[1].partition("=")[2], flush=True)
-while True:
-    pass
 """
+PROGRAM = f"{PRINT_SECRETS}while True:\n    pass\n"
 
 
 @pytest.fixture
@@ -98,13 +97,14 @@ def test_arguments_of_a_started_command_are_redacted(tmp_path: Path, command: li
 
 @pytest.mark.e2e
 @needs_perf
-def test_captured_output_of_a_command_is_redacted(tmp_path: Path, command: list[str]) -> None:
+def test_captured_output_of_a_command_is_redacted(tmp_path: Path) -> None:
+    # The dashboard shows a command's output once the command has exited.
+    (tmp_path / "app.py").write_text(PRINT_SECRETS)
+    command = [sys.executable, "app.py", *ARGUMENTS]
     redacted = "connecting to postgres://app:***@db/shop with ***"
     with Terminal([*KVTOP, "-o", "run.kvtop", "--", *command], 200, 40, tmp_path) as terminal:
         terminal.wait_for(re.escape(redacted))
         terminal.keys("q")
-        terminal.wait_for("Quit and terminate")
-        terminal.keys("y")
         terminal.wait_exit()
         screen = terminal.text()
     recording = gzip.decompress((tmp_path / "run.kvtop").read_bytes()).decode()
