@@ -30,6 +30,7 @@ from kvtop.formats.read import open_run, public_name, short_name
 from kvtop.formats.units import SAMPLES_UNIT, common_unit
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.matching import match_stacks, move_stacks
+from kvtop.profile.modules import installed_package
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.scope import is_clock_event
 from kvtop.profile.stacks import StackTable, remap_counts
@@ -63,7 +64,7 @@ def open_pair(
     if selection.everything:
         return Pair(before, after, table, hottest_lines, everything=True, per_run=per_run)
 
-    _remap(runs, _attributed_stacks(table, finder, runs))
+    _remap(runs, _attributed_stacks(table, finder, before, after))
     unsymbolized = _unsymbolized_share(table, before), _unsymbolized_share(table, after)
     return Pair(before, after, table, hottest_lines, unsymbolized=unsymbolized, per_run=per_run)
 
@@ -83,18 +84,36 @@ def _is_per_run(runs: Sequence[Run], selection: Selection) -> bool:
 
 
 def _attributed_stacks(
-    table: StackTable, finder: HotPathFinder, runs: Sequence[Run]
+    table: StackTable, finder: HotPathFinder, before: list[Run], after: list[Run]
 ) -> dict[int, int]:
     """Reduce each stack to its functions in the application and in installed packages.
 
     A stack without any is reduced as in the other views: to the runtime or the system library.
     """
-    weights = dict.fromkeys(_stacks(runs), 0) | total_counts(runs)
+    hot_packages = {
+        installed_package(function.frame)
+        for side in (before, after)
+        for function in finder.hot_functions(total_counts(side))
+    }
+    weights = dict.fromkeys(_stacks(before + after), 0) | total_counts(before + after)
     reduced = AppStacks(table).map_stacks(weights)
     for stack in weights:
         if function_ids := finder.function_ids(stack):
-            reduced[stack] = table.stack_id(function_ids)
+            reduced[stack] = table.stack_id(
+                _without_cold_packages(table, function_ids, hot_packages)
+            )
     return reduced
+
+
+def _without_cold_packages(
+    table: StackTable, function_ids: list[int], hot_packages: set[str]
+) -> list[int]:
+    """Let time in a package without a hot function count for its caller, as the other views do."""
+    for depth in reversed(range(len(function_ids))):
+        package = installed_package(table.frame(function_ids[depth]))
+        if not package or package in hot_packages:
+            return function_ids[: depth + 1]
+    return function_ids
 
 
 def _stacks(runs: Iterable[Run]) -> set[int]:
