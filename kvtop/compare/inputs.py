@@ -28,6 +28,7 @@ from kvtop.events import MarkerKind, SampleBatch, StackSample
 from kvtop.formats.model import Profile, ReadOptions, Split
 from kvtop.formats.read import open_run, public_name, short_name
 from kvtop.formats.units import SAMPLES_UNIT, common_unit
+from kvtop.profile.code_origin import is_compiled_python
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.matching import match_stacks, move_stacks
 from kvtop.profile.modules import installed_package
@@ -178,7 +179,7 @@ def _is_unsymbolized(table: StackTable, stack: int) -> bool:
     if not frames:
         return True
     leaf = table.frame(frames[-1])
-    if leaf == NOT_SAMPLED:
+    if leaf == NOT_SAMPLED or is_compiled_python(leaf):
         return False
     is_interpreter = leaf.kind is not FrameKind.MANAGED and "python" in leaf.object
     return leaf.kind is FrameKind.UNKNOWN or is_interpreter

@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import main
+from kvtop.compare.inputs import open_pair
+from kvtop.compare.model import Selection
 from kvtop.events import (
     ON_CPU,
     WALL_CLOCK,
@@ -263,3 +265,23 @@ def test_cprofile_files_are_compared_in_seconds_without_a_sampling_error(
     output = capsys.readouterr().out
     assert output.startswith("3.5 s instead of 1.5 s; parse (app.py:7) added 2.0 s.")
     assert "p =" not in output and "p <" not in output
+
+
+def test_compiled_python_is_not_taken_for_unsymbolized_code(tmp_path: Path) -> None:
+    table = StackTable()
+    compiled = table.frame_id("CPyDef_strings___expand", "/lib/mod.cpython-311-x86_64-linux-gnu.so")
+    paths = []
+    for frame in table.intern(managed_frame("expand", "/srv/app.py")), compiled:
+        stack = table.stack_id([frame])
+        times = [STARTED + PERIOD * step for step in range(100)]
+        period = round(1e9 * PERIOD)
+        samples = (StackSample(time, PID, PID, "app", "cpu-clock", period, stack) for time in times)
+        events: list[Event] = [
+            SampleBatch(tuple(samples)),
+            CommandExit(times[-1], STARTED, 0, 1, 0),
+        ]
+        paths.append(str(write(tmp_path / f"{frame}.kvtop", events, table)))
+
+    pair = open_pair(paths[:1], paths[1:], Selection())
+
+    assert pair.symbol_mismatch == ""
