@@ -23,7 +23,7 @@ MALFORMED_DATA_ERRORS = (
 _SUPPORTED_FORMATS = (
     "kvtop recordings and SVGs, folded stacks (including py-spy's and austin's), perf.data, "
     "perf script output, speedscope and Firefox Profiler JSON, pprof, cProfile, Node.js's "
-    ".cpuprofile, and SVGs from flamegraph.pl, inferno and py-spy"
+    "cpuprofile files, and SVGs from flamegraph.pl, inferno and py-spy"
 )
 INPUT_FORMATS_HELP = fill(
     f"Reads {_SUPPORTED_FORMATS}. The format is detected from the content, which may be gzipped. "
