@@ -28,7 +28,7 @@ from kvtop.events import MarkerKind, SampleBatch, StackSample
 from kvtop.formats.model import Profile, ReadOptions, Split
 from kvtop.formats.read import open_run, public_name, short_name
 from kvtop.formats.units import SAMPLES_UNIT, common_unit
-from kvtop.profile.code_origin import is_compiled_python
+from kvtop.profile.code_origin import CodeOrigin, code_origin, is_compiled_python, is_package_code
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.matching import match_stacks, move_stacks
 from kvtop.profile.modules import installed_package
@@ -91,8 +91,8 @@ def _attributed_stacks(
 
     A stack without any is reduced as in the other views: to the runtime or the system library.
     """
-    hot_packages = {
-        installed_package(function.frame)
+    hot = {
+        function.frame
         for side in (before, after)
         for function in finder.hot_functions(total_counts(side))
     }
@@ -100,19 +100,20 @@ def _attributed_stacks(
     reduced = AppStacks(table).map_stacks(weights)
     for stack in weights:
         if function_ids := finder.function_ids(stack):
-            reduced[stack] = table.stack_id(
-                _without_cold_packages(table, function_ids, hot_packages)
-            )
+            reduced[stack] = table.stack_id(_without_cold_libraries(table, function_ids, hot))
     return reduced
 
 
-def _without_cold_packages(
-    table: StackTable, function_ids: list[int], hot_packages: set[str]
+def _without_cold_libraries(
+    table: StackTable, function_ids: list[int], hot: set[Frame]
 ) -> list[int]:
-    """Let time in a package without a hot function count for its caller, as the other views do."""
+    """Let time in a library without a hot function count for its caller, as the other views do."""
+    hot_packages = {installed_package(frame) for frame in hot if is_package_code(frame)}
     for depth in reversed(range(len(function_ids))):
-        package = installed_package(table.frame(function_ids[depth]))
-        if not package or package in hot_packages:
+        frame = table.frame(function_ids[depth])
+        is_in_application = code_origin(frame) >= CodeOrigin.ENTRY_POINT
+        is_in_hot_package = is_package_code(frame) and installed_package(frame) in hot_packages
+        if is_in_application or is_in_hot_package or frame in hot:
             return function_ids[: depth + 1]
     return function_ids
 
