@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.collectors.helpers import KVTOP, SPIN, processes
+from tests.collectors.helpers import KVTOP, SPIN, processes, until
 from tests.e2e.terminal import Terminal
 
 pytestmark = pytest.mark.e2e
@@ -61,13 +61,19 @@ def test_ctrl_z_returns_to_the_shell_and_fg_to_the_dashboard(
         terminal.wait_for("esc restore")
 
 
-def test_ctrl_l_removes_what_another_program_wrote(attach: list[str], tmp_path: Path) -> None:
+async def test_ctrl_l_removes_what_another_program_wrote(attach: list[str], tmp_path: Path) -> None:
+    def broadcast_until_shown() -> bool:
+        # The last repaint after the pause may still overwrite the message.
+        if "Broadcast message" in terminal.text():
+            return True
+        terminal.device.write_text("\x1b[2J\x1b[HBroadcast message")
+        return False
+
     with Terminal(attach, 100, 30, tmp_path) as terminal:
         terminal.wait_for(DASHBOARD)
         terminal.keys("Space")
         terminal.wait_for("PAUSED")
-        terminal.device.write_text("\x1b[2J\x1b[HBroadcast message")
-        terminal.wait_for("Broadcast message")
+        await until(broadcast_until_shown)
 
         terminal.keys("C-l")
 

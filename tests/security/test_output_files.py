@@ -441,7 +441,10 @@ def test_key_does_not_follow_symlinks_under_the_coming_names(
 
 def save_raw_samples(sandbox: Sandbox, directory: Path) -> Path:
     """Press S on a process of root that has the secret in its environment; return the result."""
+    # Address randomization can leave an unmapped page below the environment, where perf stops.
     program = [
+        "setarch",
+        "--addr-no-randomize",
         "env",
         "-i",
         f"DB_PASSWORD={sandbox.secret}",
