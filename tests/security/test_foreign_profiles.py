@@ -16,9 +16,16 @@ from tests.factories.perf_data import perf_data
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.measured import run_kvtop
 
-PRINT_OPENED_PATHS = (
-    "sys.addaudithook(lambda event, args: event == 'open' and print(args[0], file=sys.stderr))"
-)
+# kvtop opens files in a signal handler too, and sys.stderr is not reentrant.
+PRINT_OPENED_PATHS = """
+import os
+
+def print_opened_path(event, arguments):
+    if event == "open":
+        os.write(2, os.fsencode(f"{arguments[0]}\\n"))
+
+sys.addaudithook(print_opened_path)
+"""
 
 
 def perf_text(symbol: str, path: Path) -> str:
