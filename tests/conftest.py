@@ -21,17 +21,12 @@ os.environ.pop("DEBUGINFOD_URLS", None)
 os.environ.pop("SUDO_UID", None)
 
 TESTS = Path(__file__).parent
-FILES_THAT_RUN_ALONE = {
-    "analysis/test_breakdown.py",
-    "collectors/off_cpu/test_collector.py",
-    "collectors/off_cpu/test_wakers.py",
-    "collectors/perf/test_known_split.py",
-    "collectors/trace/test_block_io.py",
-    "collectors/trace/test_locks.py",
-    "collectors/trace/test_run_queue.py",
-    "collectors/trace/test_syscalls.py",
-}
-"""The end-to-end tests in these files compare shares of time or trace the whole machine."""
+DIRECTORIES_THAT_RUN_ALONE = {"analysis", "collectors", "e2e", "faults", "session"}
+"""The end-to-end tests in these directories check what was sampled from real programs.
+
+Other tests would take the CPU from the program, from perf and from the samplers. That changes
+shares of time, the quality of stacks and the diagnosis, which then rightly blames the host.
+"""
 RETRIES_OF_FLAKY_TESTS = 2
 
 
@@ -40,7 +35,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Add the ``alone`` marker, and allow retries for flaky tests that give a reason."""
     for item in items:
         is_e2e = item.get_closest_marker("e2e") is not None
-        if is_e2e and str(item.path.relative_to(TESTS)) in FILES_THAT_RUN_ALONE:
+        if is_e2e and item.path.relative_to(TESTS).parts[0] in DIRECTORIES_THAT_RUN_ALONE:
             item.add_marker("alone")
         flaky = item.get_closest_marker("flaky")
         if flaky is None:
