@@ -176,19 +176,30 @@ def test_a_latency_condition_without_bpf_is_rejected_with_the_fix(
     assert "it needs root; use sudo." in capsys.readouterr().err
 
 
+SYSTEMD_UNIT = ROOT / "examples" / "systemd" / "kvtop-watch@.service"
+
+
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
-def test_the_documented_systemd_unit_is_valid(tmp_path: Path) -> None:
-    text = (ROOT / "docs" / "recording.md").read_text()
-    (unit,) = re.findall(r"```ini\n(.*?)```", text, re.DOTALL)
-    command = re.search(r"ExecStart=(\S+) watch (.*)", unit)
-    assert command is not None
-    file = tmp_path / "kvtop-watch.service"
-    file.write_text(unit.replace(command[1], f'"{sys.executable}"'))
-    verify = ["systemd-analyze", "verify", str(file)]
-    result = subprocess.run(verify, capture_output=True, text=True, check=False)
+def test_the_systemd_unit_is_valid(tmp_path: Path) -> None:
+    instance = tmp_path / "kvtop-watch@redis-server.service"
+    unit = SYSTEMD_UNIT.read_text()
+    instance.write_text(unit.replace("/usr/local/bin/kvtop", f'"{sys.executable}"'))
+
+    result = subprocess.run(["systemd-analyze", "verify", instance], capture_output=True, text=True)
+
     assert (result.returncode, result.stderr) == (0, "")
-    arguments = command_parser("watch").parse_args(command[2].replace("%%", "%").split())
-    assert all(map(parse_condition, arguments.on))
+
+
+def test_the_systemd_unit_and_its_example_have_valid_options() -> None:
+    unit = SYSTEMD_UNIT.read_text()
+    (options,) = re.findall(r"ExecStart=\S+ watch (.*)", unit)
+    (example,) = re.findall(r"WATCH_OPTIONS=(.*)", unit)
+    options = options.replace("%i", "redis-server").replace("$WATCH_OPTIONS", example)
+
+    arguments = command_parser("watch").parse_args(options.split())
+
+    assert arguments.unit == "redis-server"
+    assert [parse_condition(text).text for text in arguments.on] == ["p99>50ms", "exit"]
 
 
 @pytest.mark.e2e
