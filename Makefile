@@ -3,6 +3,7 @@
 # make test       Set up the environment, then run the linters and the tests that gate a change.
 # make test-all   Run every test, including the slow ones, and report coverage.
 # make explore, make sim, make torture    Search for new bugs with random inputs; takes minutes.
+# make dist       Build the sdist and the wheel into dist/, and test the wheel.
 # make bpf        Compile the BPF program after a change to its C source; needs clang.
 # make distros    Follow the README on fresh Debian releases; needs root and debootstrap.
 .DEFAULT_GOAL := run
@@ -17,7 +18,7 @@ PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 COVERAGE := --cov --cov-append --cov-report=
 
-.PHONY: run install uninstall test test-all lint check explore sim torture bpf distros clean
+.PHONY: run install uninstall test test-all lint check explore sim torture dist bpf distros clean
 
 run: .venv/run.stamp
 	@$(BIN)/kvtop $(ARGS)
@@ -57,6 +58,9 @@ sim: .venv/test.stamp
 
 torture: .venv/run.stamp
 	$(BIN)/python -m tests.torture.main --seconds 600
+
+dist:
+	@scripts/build-dist.sh
 
 bpf:
 	@scripts/build-bpf.sh
