@@ -40,7 +40,7 @@ def profiled_throughput(python_frames: str, seconds: float, warm_up: float) -> f
     lines = round(warm_up + seconds) + 1
     process = subprocess.run(
         [
-            *(sys.executable, "-m", "kvtop", "--json", "--refresh", "1"),
+            *(sys.executable, "-m", "kvtop", "--json", "--full", "--refresh", "1"),
             *("-n", str(lines), "--python-frames", python_frames, "--rate", "0"),
         ],
         capture_output=True,

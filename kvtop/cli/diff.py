@@ -83,6 +83,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         choices=list(OutputFormat),
         help="output format (default: from the suffix of -o, or text)",
     )
+    add("--full", action="store_true", help="with JSON: add all metrics and functions")
     add("-o", "--output", default=STDOUT, metavar="FILE", help="output file (default: stdout)")
     add(
         "--fail-on",
@@ -128,7 +129,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--rows",
         type=integer(1, 1_000_000),
         metavar="N",
-        help=f"functions per table (default: {_DEFAULT_ROWS}; all in JSON)",
+        help=f"functions per table (default: {_DEFAULT_ROWS}; all with --full)",
     )
     add_limit_argument(parser)
 
@@ -137,6 +138,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Write the comparison and return the gate's exit code. Raises UsageError for bad input."""
     output_format = arguments.format or _format_from_suffix(arguments.output)
+    if arguments.full and output_format is not OutputFormat.JSON:
+        raise UsageError("--full only applies to JSON; add --format json.")
     before, after = _split_paths(arguments.before), _split_paths(arguments.after)
     if STDIN in before and STDIN in after:
         raise UsageError("only one of the files can be standard input.")
@@ -151,7 +154,7 @@ def run(arguments: argparse.Namespace) -> int:
     pair = open_pair(before, after, selection)
     comparison = compare(pair, conditions, arguments.confidence, arguments.by)
 
-    text = _render(comparison, output_format, arguments.rows)
+    text = _render(comparison, output_format, arguments.rows, arguments.full)
     if arguments.output == STDOUT:
         sys.stdout.write(text)
     elif not write_output(arguments.output, text.encode()):
@@ -200,14 +203,16 @@ def _confidence(text: str) -> float:
     return confidence
 
 
-def _render(comparison: Comparison, output_format: OutputFormat, rows: int | None) -> str:
+def _render(
+    comparison: Comparison, output_format: OutputFormat, rows: int | None, is_full: bool
+) -> str:
     match output_format:
         case OutputFormat.TEXT:
             return write_text(comparison, rows or _DEFAULT_ROWS)
         case OutputFormat.MARKDOWN:
             return write_markdown(comparison, rows or _DEFAULT_ROWS)
         case OutputFormat.JSON:
-            return write_json(comparison, rows)
+            return write_json(comparison, is_full, rows)
         case OutputFormat.SVG:
             return _differential_flamegraph(comparison)
 

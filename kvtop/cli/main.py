@@ -61,6 +61,7 @@ COMMANDS = {
     "bench": Command("store.bench", "benchmark the store and compare with a baseline"),
     "doctor": Command("doctor", "check this system's setup and suggest fixes"),
     "serve": Command("serve", "serve the UI to a browser"),
+    "schema": Command("schema", "print the JSON Schema of --json or diff --format json"),
     "completion": Command("completion", "print a completion script for bash, zsh or fish"),
     "man": Command("manpage", "print the man page"),
 }

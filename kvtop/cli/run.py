@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import shutil
 import sys
 import time
@@ -16,6 +15,7 @@ from kvtop.analysis.run_metrics import client_totals
 from kvtop.cli import start
 from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.headless.data import make_report
+from kvtop.cli.headless.json_output import format_json
 from kvtop.cli.headless.loop import FLUSH_SECONDS_AFTER_SIGNAL, sample_for
 from kvtop.cli.headless.missing_samples import report_missing_samples
 from kvtop.cli.headless.text import format_report
@@ -81,7 +81,7 @@ async def sample_and_summarize(session: Session, config: Config) -> int:
     problem = recorder.problem if recorder is not None else ""
     report["run"] |= recording_fields(recorded, problem)
     if config.json:
-        print(json.dumps(report), flush=True)
+        print(format_json(report, config.full), flush=True)
     else:
         print(format_report(report) + "\n".join(map(safe_text, summary_lines(report))), flush=True)
     if problem:
@@ -135,7 +135,7 @@ def summary(
     interrupted: bool,
     diagnosis: Diagnosis | None = None,
 ) -> dict[str, Any]:
-    """Return the ``--json`` report of the whole run, plus ``run``, ``load`` and ``totals``.
+    """Return the report of the whole run, plus ``run``, ``load`` and ``totals``.
 
     The profile covers only what the sample ring still holds: ten minutes, or an hour of a command.
     The caller adds `recording_fields` to ``run`` after stopping the recording.

@@ -61,7 +61,7 @@ from kvtop.util.sanitize import safe_text
 TAKES_COMMAND = True  # The command line may end in -- COMMAND.
 _UNSUPPORTED_OPTIONS = (
     "pick", "theme", "no_mouse", "layers", "output", "window", "refresh",
-    "batch", "json", "once", "explain", "count", "record", "report",
+    "batch", "json", "full", "once", "explain", "count", "record", "report",
 )  # fmt: skip
 DEFAULT_CONDITIONS = ("election", "exit", "errors>1", "cpu-wait>50%")
 _DESCRIPTION = f"""\

@@ -3,5 +3,5 @@
 `inputs` loads the files into the types of `model`. `metrics` and `functions` test each change with
 `statistics`, `culprit` finds the function to name, and `gate` evaluates the ``--fail-on``
 conditions. `command_time` and `run_time` handle whole runs. `comparison` is the entry point.
-`headline`, `text` and `json_output` present its result.
+`headline`, `findings`, `text` and `json_output` present its result.
 """

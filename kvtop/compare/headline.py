@@ -66,7 +66,7 @@ def _describe_runs(comparison: Comparison, change: RunTimeChange) -> str:
         times = f"{after}{quantity}, as before"
     else:
         times = f"{after}{quantity} instead of {before}"
-    clauses = [times, *_causes(comparison, change), _exit_statuses(pair)]
+    clauses = [times, *_causes(comparison, change), exit_status_change(pair)]
     return "; ".join(filter(None, clauses))
 
 
@@ -154,7 +154,7 @@ def _path_suffix(pair: Pair, culprit: Culprit) -> str:
     return suffix
 
 
-def _exit_statuses(pair: Pair) -> str:
+def exit_status_change(pair: Pair) -> str:
     """Say so if the exit statuses differ, because a run that failed may have done less."""
     before, after = (
         {run.timing.exit_status for run in side if run.timing is not None} - {None}
@@ -218,7 +218,8 @@ def _describe_share(comparison: Comparison, culprit: Culprit) -> str:
     return text + _path_suffix(pair, culprit) if is_package_code(culprit.function.frame) else text
 
 
-def _as_app_function(pair: Pair, function: FunctionChange) -> AppFunction:
+def as_app_function(pair: Pair, function: FunctionChange) -> AppFunction:
+    """Return a function with its source location, which for compiled code is the new run's."""
     frame = function.frame
     location = pair.after[0].locations.get((frame.symbol, frame.object), frame)
     return AppFunction(frame, location.file, location.line or frame.line)
@@ -233,11 +234,11 @@ def _import_name(function: FunctionChange) -> str:
 
 
 def _name(pair: Pair, function: FunctionChange) -> str:
-    return _import_name(function) or function_name(_as_app_function(pair, function))
+    return _import_name(function) or function_name(as_app_function(pair, function))
 
 
 def _location(pair: Pair, function: FunctionChange) -> str:
-    return function_location(_as_app_function(pair, function), _import_name(function))
+    return function_location(as_app_function(pair, function), _import_name(function))
 
 
 def _p_text(p: float | None) -> str:

@@ -1,58 +1,76 @@
-"""Writes a comparison as JSON. docs/compare.md describes the schema."""
+"""Writes a comparison as JSON, in the schema ``kvtop-diff``."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import asdict
-from math import isfinite
 from typing import Any
 
-from kvtop import __version__
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.conditions import Condition
 from kvtop.compare.culprit import Culprit
+from kvtop.compare.findings import DiffFinding, diff_findings
 from kvtop.compare.functions import FunctionChange, SampleChange
 from kvtop.compare.gate import Verdict
 from kvtop.compare.headline import headline
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
 from kvtop.compare.run_time import RunTimeChange
+from kvtop.formats.schemas import DIFF, source_location
 from kvtop.profile.frames import Frame
 
-SCHEMA = "kvtop-diff/3"
+
+def write_json(comparison: Comparison, is_full: bool, max_functions: int | None) -> str:
+    """Return the JSON document. The full one has all functions if ``max_functions`` is None."""
+    content = _short_form(comparison)
+    if is_full:
+        content |= _details(comparison, max_functions)
+    return json.dumps(DIFF.document(content, is_full), indent=1, ensure_ascii=False) + "\n"
 
 
-def write_json(comparison: Comparison, max_functions: int | None) -> str:
-    """Return the JSON document, with all functions if ``max_functions`` is None."""
-    pair, alpha = comparison.pair, comparison.alpha
-    functions = [
-        {
-            **_frame(function.frame),
-            "self": _sample_change(function.self_time, alpha),
-            "total": _sample_change(function.total_time, alpha),
-        }
-        for function in comparison.functions[:max_functions]
-    ]
-    document = {
-        "schema": SCHEMA,
-        "kvtop": __version__,
+def _short_form(comparison: Comparison) -> dict[str, Any]:
+    pair = comparison.pair
+    return {
         "headline": headline(comparison),
         "status": comparison.status,
+        "findings": [_finding(finding) for finding in diff_findings(comparison)],
+        "conditions": [_verdict(verdict) for verdict in comparison.verdicts],
+        "run_time": _run_time(comparison.run_time),
+        "notes": list(comparison.notes),
         "before": [_run(run) for run in pair.before],
         "after": [_run(run) for run in pair.after],
         "confidence": comparison.confidence,
         "observations": "runs" if pair.independent else "blocks",
         "function_basis": comparison.basis,
         "function_unit": _function_unit(comparison),
-        "run_time": _run_time(comparison.run_time),
+    }
+
+
+def _details(comparison: Comparison, max_functions: int | None) -> dict[str, Any]:
+    alpha = comparison.alpha
+    return {
         "culprit": _culprit(comparison.culprit),
         "metrics": [_metric(row, alpha) for row in comparison.metrics],
-        "functions": functions,
-        "conditions": [_verdict(verdict) for verdict in comparison.verdicts],
-        "notes": list(comparison.notes),
+        "functions": [
+            {
+                **_frame(function.frame),
+                "self": _sample_change(function.self_time, alpha),
+                "total": _sample_change(function.total_time, alpha),
+            }
+            for function in comparison.functions[:max_functions]
+        ],
     }
-    document = _without_infinities(document)
-    return json.dumps(document, indent=1, ensure_ascii=False, allow_nan=False) + "\n"
+
+
+def _finding(finding: DiffFinding) -> dict[str, Any]:
+    return {
+        "rule": finding.rule,
+        "text": finding.text,
+        "headline": finding.headline,
+        "evidence": finding.evidence,
+        "recommendation": finding.recommendation,
+        **source_location(finding.function),
+    }
 
 
 def _function_unit(comparison: Comparison) -> str:
@@ -139,14 +157,3 @@ def _verdict(verdict: Verdict) -> dict[str, Any]:
             for function in verdict.culprits
         ],
     }
-
-
-def _without_infinities(value: Any) -> Any:
-    """Replace infinity and NaN, which JSON cannot represent, with null."""
-    if isinstance(value, dict):
-        return {key: _without_infinities(item) for key, item in value.items()}
-    if isinstance(value, list):
-        return [_without_infinities(item) for item in value]
-    if isinstance(value, float) and not isfinite(value):
-        return None
-    return value

@@ -134,7 +134,7 @@ def test_runs_with_different_rates_are_merged_by_time(
     fast = perf_text(tmp_path / "fast", "parse", hertz=99, seconds=5)
     slow = perf_text(tmp_path / "slow", "render", hertz=19, seconds=5)
 
-    assert main(["diff", f"{fast},{slow}", fast, "--format", "json"]) == 0
+    assert main(["diff", f"{fast},{slow}", fast, "--format", "json", "--full"]) == 0
 
     functions = json.loads(capsys.readouterr().out)["functions"]
     shares = [function["self"]["before_share"] for function in functions]

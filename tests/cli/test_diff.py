@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import xml.etree.ElementTree as ET
 from dataclasses import replace
@@ -12,7 +11,9 @@ from typing import Any
 import pytest
 
 from kvtop.cli.main import main
+from kvtop.formats.schemas import DIFF
 from tests.factories.compared import SyntheticRun, slower
+from tests.schemas import parse_valid
 
 BEFORE = "_start;main;serve;encode 4000\n_start;main;serve;decode 3000\n_start;main;wait 3000\n"
 AFTER = (
@@ -43,8 +44,8 @@ def recordings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 
 
 def diff_as_json(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, dict[str, Any]]:
-    code = main(["diff", *argv, "--format", "json"])
-    return code, json.loads(capsys.readouterr().out)
+    code = main(["diff", *argv, "--format", "json", "--full"])
+    return code, parse_valid(DIFF, capsys.readouterr().out)
 
 
 def test_folded_files_name_the_function(

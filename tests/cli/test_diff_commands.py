@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -23,9 +24,11 @@ from kvtop.events import (
     SampleBatch,
     StackSample,
 )
+from kvtop.formats.schemas import DIFF
 from kvtop.profile.frames import managed_frame
 from kvtop.profile.stacks import StackTable
 from tests.factories.recordings import STARTED, write
+from tests.schemas import parse_valid
 
 PERIOD = 0.01
 PID, WORKER = 100, 101
@@ -152,7 +155,7 @@ def test_added_waiting_counts(diff: Diff) -> None:
 
 
 def test_a_thread_that_joins_a_worker_is_not_blamed_for_its_time(diff: Diff) -> None:
-    _, output = diff(GOOD, replace(GOOD, worker={"compress": 1.5}), "--format", "json")
+    _, output = diff(GOOD, replace(GOOD, worker={"compress": 1.5}), "--format", "json", "--full")
 
     result = json.loads(output)
     added = {row["symbol"]: row["total"]["after_rate"] for row in result["functions"]}
@@ -183,7 +186,7 @@ def test_a_slower_host_accuses_no_function(diff: Diff) -> None:
     def long_run(command: Command) -> Command:
         return Command({stack: 10 * seconds for stack, seconds in command.cpu.items()})
 
-    _, output = diff(long_run(SLOW), long_run(DRIFTED), "--format", "json")
+    _, output = diff(long_run(SLOW), long_run(DRIFTED), "--format", "json", "--full")
 
     result = json.loads(output)
     assert "may be run-to-run noise" in result["headline"]
@@ -285,3 +288,44 @@ def test_compiled_python_is_not_taken_for_unsymbolized_code(tmp_path: Path) -> N
     pair = open_pair(paths[:1], paths[1:], Selection())
 
     assert pair.symbol_mismatch == ""
+
+
+# Findings in JSON
+
+
+def findings_by_rule(result: tuple[int, str]) -> dict[str, dict[str, Any]]:
+    return {finding["rule"]: finding for finding in parse_valid(DIFF, result[1])["findings"]}
+
+
+def test_a_regression_is_a_finding_with_its_source_line(diff: Diff) -> None:
+    findings = findings_by_rule(diff(GOOD, SLOW, "--format", "json"))
+
+    finding = findings["function-regression"]
+    assert list(findings) == ["function-regression", "metric-regression"]
+    assert (finding["function"], finding["line"]) == ("resolve", LINE)
+    assert finding["file"].startswith(SLOW.environment)
+    assert "check (app.py:7) → validate" in finding["evidence"]
+
+
+def test_a_failed_condition_is_the_first_finding(diff: Diff) -> None:
+    findings = findings_by_rule(diff(GOOD, SLOW, "--fail-on", "time>20%", "--format", "json"))
+
+    assert next(iter(findings)) == "limit-exceeded"
+    assert findings["limit-exceeded"]["function"] == "resolve"
+
+
+def test_a_change_that_may_be_noise_is_only_an_inconclusive_finding(diff: Diff) -> None:
+    findings = findings_by_rule(diff(SLOW, DRIFTED, "--fail-on", "time>10%", "--format", "json"))
+
+    assert list(findings) == ["limit-inconclusive"]
+    assert "runs per side" in findings["limit-inconclusive"]["recommendation"]
+
+
+def test_an_improvement_has_no_findings(diff: Diff) -> None:
+    assert findings_by_rule(diff(SLOW, GOOD, "--fail-on", "time>20%", "--format", "json")) == {}
+
+
+def test_a_new_exit_status_is_a_finding(diff: Diff) -> None:
+    findings = findings_by_rule(diff(GOOD, replace(GOOD, exit_status=3), "--format", "json"))
+
+    assert list(findings) == ["exit-status-changed"]

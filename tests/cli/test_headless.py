@@ -70,7 +70,7 @@ def report_text(fake: FakeSession) -> str:
 
 
 async def test_json_lines_are_one_object_each(capsys: pytest.CaptureFixture[str]) -> None:
-    fake = session("--json", "-n", "3")
+    fake = session("--json", "--full", "-n", "3")
     assert await print_reports(fake, fake.config) == 0
     lines = capsys.readouterr().out.splitlines()
     reports = [json.loads(line) for line in lines]
@@ -86,7 +86,7 @@ async def test_json_lines_are_one_object_each(capsys: pytest.CaptureFixture[str]
 
 
 async def test_json_of_an_empty_run_has_nulls(capsys: pytest.CaptureFixture[str]) -> None:
-    fake = session("--json", "-n", "1", state=make_state())
+    fake = session("--json", "--full", "-n", "1", state=make_state())
     fake.ended = True
     await print_reports(fake, fake.config)
     report = json.loads(capsys.readouterr().out)
@@ -122,7 +122,7 @@ def test_a_finding_is_printed_as_headline_evidence_and_recommendation() -> None:
     [finding] = make_report(fake, fake.config.window)["findings"]
     headline, detail, *rest = report_text(fake).splitlines()[1:]
     assert headline == f"1. {finding['headline']}"
-    assert detail.strip() and finding["detail"].startswith(detail.strip())
+    assert detail.strip() and finding["evidence"].startswith(detail.strip())
     assert f"   Try: {finding['recommendation']}" in rest
 
 
@@ -131,7 +131,7 @@ def test_json_has_the_rule_the_source_line_and_the_whole_text_of_a_finding() -> 
     [finding] = make_report(fake, fake.config.window)["findings"]
     assert (finding["rule"], finding["kind"], finding["severity"]) == ("fsync", "disk", "warning")
     assert (finding["function"], finding["file"], finding["line"]) == ("sell", "/srv/shop.py", 4)
-    assert finding["text"] == f"{finding['headline']}. {finding['detail']}"
+    assert finding["text"] == f"{finding['headline']}. {finding['evidence']}"
 
 
 async def test_explain_prints_one_report_with_the_rules(capsys: pytest.CaptureFixture[str]) -> None:
@@ -169,7 +169,7 @@ def test_hostile_names_are_harmless_in_tables() -> None:
 
 
 async def test_hostile_names_are_harmless_in_json(capsys: pytest.CaptureFixture[str]) -> None:
-    fake = session("--json", "-n", "1", state=hostile_state())
+    fake = session("--json", "--full", "-n", "1", state=hostile_state())
     fake.ended = True
     await print_reports(fake, fake.config)
     text = capsys.readouterr().out

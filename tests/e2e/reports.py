@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import signal
 import subprocess
 from collections.abc import Callable
 from typing import Any
 
+from kvtop.formats.schemas import REPORT
 from tests.collectors.helpers import KVTOP
+from tests.schemas import parse_valid
 
 Report = dict[str, Any]
 MAX_REPORTS = 90
@@ -19,12 +20,12 @@ def reports_until(condition: Callable[[list[Report]], bool], *argv: str) -> list
 
     Unlike a fixed duration, this also works on a busy machine.
     """
-    command = [*KVTOP, "--json", "--refresh", "1", "-n", str(MAX_REPORTS), *argv]
+    command = [*KVTOP, "--json", "--full", "--refresh", "1", "-n", str(MAX_REPORTS), *argv]
     reports: list[Report] = []
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         for line in process.stdout:
-            reports.append(json.loads(line))
+            reports.append(parse_valid(REPORT, line))
             if condition(reports):
                 process.send_signal(signal.SIGTERM)
                 break

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from kvtop.formats.schemas import DIFF
 from kvtop.linux.permissions import call_graph_options
 from tests.collectors.helpers import compiled, kvtop
+from tests.schemas import parse_valid
 
 pytestmark = pytest.mark.e2e
 ROUNDS = 15_000
@@ -33,9 +34,9 @@ def profiles(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 def diff(*argv: str | Path) -> tuple[int, dict[str, Any]]:
     """Run ``kvtop diff``, and return its exit code and its JSON output."""
-    done = kvtop("diff", *argv, "--format", "json")
+    done = kvtop("diff", *argv, "--format", "json", "--full")
     assert done.stdout, done.stderr
-    return done.returncode, json.loads(done.stdout)
+    return done.returncode, parse_valid(DIFF, done.stdout)
 
 
 def test_a_regression_fails_the_gate_and_its_function_is_named(profiles: dict[str, Path]) -> None:

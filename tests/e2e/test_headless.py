@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.formats.schemas import REPORT
 from tests.collectors.helpers import kvtop, needs_perf, processes
 from tests.e2e.reports import Report
 from tests.faults.helpers import put_before_perf
+from tests.schemas import parse_valid
 
 pytestmark = [pytest.mark.e2e, needs_perf]
 
@@ -70,7 +72,7 @@ def idle_pid() -> Iterator[str]:
 def run_kvtop(*arguments: str) -> tuple[int, Report, str]:
     """Run kvtop, and return its exit code, its JSON report and its standard error."""
     result = kvtop(*arguments)
-    return result.returncode, json.loads(result.stdout), result.stderr
+    return result.returncode, parse_valid(REPORT, result.stdout), result.stderr
 
 
 @in_every_headless_mode
@@ -154,7 +156,7 @@ def test_a_user_space_event_is_blamed_if_the_program_runs_only_in_the_kernel() -
 def test_the_totals_include_the_last_partial_interval_of_perf_stat() -> None:
     burn_500_ms = "from time import process_time as t\nstart = t()\nwhile t() - start < 0.5: pass\n"
 
-    code, report, _ = run_kvtop("run", "--json", "--", sys.executable, "-c", burn_500_ms)
+    code, report, _ = run_kvtop("run", "--json", "--full", "--", sys.executable, "-c", burn_500_ms)
 
     assert code == 0
     assert report["collectors"]["perf_record"] == {"health": "ok", "reason": ""}
@@ -188,7 +190,7 @@ def test_the_python_sampler_finds_the_hot_function_if_perf_fails(
 
     with processes((sys.executable, "-c", program)) as (python,):
         code, report, error = run_kvtop(
-            "--attach", str(python.pid), "--once", "--json", "--duration", "6"
+            "--attach", str(python.pid), "--once", "--json", "--full", "--duration", "6"
         )
 
     assert (code, error) == (0, "")

@@ -32,7 +32,7 @@ else:
 def test_both_halves_of_a_one_second_child_get_their_share(tmp_path: Path) -> None:
     (tmp_path / "job.py").write_text(TWO_PHASES_IN_A_CHILD)
 
-    result = kvtop("--once", "--json", "--", sys.executable, tmp_path / "job.py")
+    result = kvtop("--once", "--json", "--full", "--", sys.executable, tmp_path / "job.py")
 
     profile = json.loads(result.stdout)["profile"]
     shares = {function["symbol"]: function["total_percent"] for function in profile["functions"]}

@@ -89,7 +89,9 @@ def test_the_cause_is_found_in_the_server_behind_the_target(chain: tuple[int, in
 def test_no_other_process_is_examined_with_zero_hops(chain: tuple[int, int]) -> None:
     front, _ = chain
 
-    output = kvtop("-p", str(front), "--once", "--json", "--duration", "9", "--hops", "0").stdout
+    output = kvtop(
+        "-p", str(front), "--once", "--json", "--full", "--duration", "9", "--hops", "0"
+    ).stdout
 
     assert "GET /orders/{id}" in output
     assert "wait_for_stock" not in output
@@ -99,7 +101,9 @@ def test_no_other_process_is_examined_with_zero_hops(chain: tuple[int, int]) -> 
 def test_requests_are_not_traced_on_request(chain: tuple[int, int]) -> None:
     front, _ = chain
 
-    output = kvtop("-p", str(front), "--once", "--json", "--duration", "5", "--no-requests").stdout
+    output = kvtop(
+        "-p", str(front), "--once", "--json", "--full", "--duration", "5", "--no-requests"
+    ).stdout
 
     assert "--no-requests is set" in output
     assert "GET /orders" not in output

@@ -82,7 +82,7 @@ def test_a_command_does_not_inherit_the_priority_of_kvtop(tmp_path: Path) -> Non
 @needs_all_cpus
 def test_all_profiles_the_whole_machine(spin: Path) -> None:
     with processes([spin]) as (process,):
-        result = kvtop("--json", "-a", "-n", "8", "--refresh", "1", check=True)
+        result = kvtop("--json", "--full", "-a", "-n", "8", "--refresh", "1", check=True)
 
     report = json.loads(result.stdout.splitlines()[-1])
     assert {reading["label"] for reading in report["counters"]} == {"machine"}

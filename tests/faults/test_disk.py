@@ -46,7 +46,7 @@ def kvtop_without_space(*argv: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.alone
 def test_a_process_can_still_be_profiled() -> None:
     with processes(SPIN) as (program,):
-        argv = ("--attach", str(program.pid), "--json", "-n", "4", "--refresh", "1")
+        argv = ("--attach", str(program.pid), "--json", "--full", "-n", "4", "--refresh", "1")
         result = kvtop_without_space(*argv)
     assert result.returncode == 0, result.stderr
     last = json.loads(result.stdout.splitlines()[-1])
@@ -56,7 +56,7 @@ def test_a_process_can_still_be_profiled() -> None:
 @pytest.mark.alone
 def test_a_cluster_uses_another_directory_and_cleans_it_up() -> None:
     before = fallback_directories()
-    result = kvtop_without_space("--json", "-n", "6", "--clients", "1")
+    result = kvtop_without_space("--json", "--full", "-n", "6", "--clients", "1")
     assert result.returncode == 0, result.stderr
     last = json.loads(result.stdout.splitlines()[-1])
     assert {node["state"] for node in last["nodes"]} == {"up"}

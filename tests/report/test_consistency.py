@@ -117,8 +117,16 @@ async def outputs(path: Path, capsys: pytest.CaptureFixture[str]) -> dict[str, A
     result: dict[str, Any] = {"--json": report, "--once": format_report(report)}
     for name, argv in {
         "report": ["report", str(path), "-o", "-", "--format", "markdown"],
-        "diff": ["diff", str(path), str(path), "--format", "json"],
-        "diff --everything": ["diff", str(path), str(path), "--format", "json", "--everything"],
+        "diff": ["diff", str(path), str(path), "--format", "json", "--full"],
+        "diff --everything": [
+            "diff",
+            str(path),
+            str(path),
+            "--format",
+            "json",
+            "--full",
+            "--everything",
+        ],
     }.items():
         assert main(argv) == 0
         result[name] = capsys.readouterr().out

@@ -33,8 +33,8 @@ while True: os.read(0, 1 << 20)
 
 
 def profile(pid: int, *options: str | Path, seconds: float = 4) -> dict[str, Any]:
-    """Run ``kvtop --once --json`` on a process, and return the report."""
-    result = kvtop("--once", "--json", "--duration", str(seconds), *options, str(pid))
+    """Run ``kvtop --once --json --full`` on a process, and return the report."""
+    result = kvtop("--once", "--json", "--full", "--duration", str(seconds), *options, str(pid))
     assert result.returncode == 0, result.stderr
     report: dict[str, Any] = json.loads(result.stdout)
     return report

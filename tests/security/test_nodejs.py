@@ -40,7 +40,7 @@ def test_busy_nodejs_loses_no_signal_and_has_names(tmp_path: Path) -> None:
     command = ["env", "LD_PRELOAD=./echo.so", "node", "-e", BUSY_SCRIPT]
     with processes(command, cwd=tmp_path) as (node,):
         assert wait_until_ready(node).stdout is not None
-        arguments = ["--once", "--json", "--readonly", "--duration", "6", str(node.pid)]
+        arguments = ["--once", "--json", "--full", "--readonly", "--duration", "6", str(node.pid)]
         with subprocess.Popen([*KVTOP, *arguments], stdout=subprocess.PIPE) as watcher:
             while not select.select([watcher.stdout], [], [], 0)[0]:
                 # The kernel queues real-time signals, so each one must come back.

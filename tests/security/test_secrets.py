@@ -58,7 +58,17 @@ def pid(command: list[str]) -> Iterator[int]:
 
 def record(directory: Path, *arguments: str) -> dict[str, str]:
     """Record a run and convert it to every text format; return all output by its name."""
-    options = "--once", "--json", "--duration", "2", "--record", "run.kvtop", "--debug", "debug.log"
+    options = (
+        "--once",
+        "--json",
+        "--full",
+        "--duration",
+        "2",
+        "--record",
+        "run.kvtop",
+        "--debug",
+        "debug.log",
+    )
     run = kvtop(*options, *arguments, cwd=directory, check=True)
     for name in ("report.html", "report.md"):
         kvtop("report", "run.kvtop", "-o", name, cwd=directory, check=True)

@@ -135,7 +135,7 @@ async def test_replay_opens_no_path_that_the_recording_names(tmp_path: Path) -> 
     recording = tmp_path / "run.kvtop"
     for command in (
         ("report", recording, "-o", tmp_path / "report.html"),
-        ("diff", recording, recording, "--format", "json"),
+        ("diff", recording, recording, "--format", "json", "--full"),
     ):
         result = await asyncio.to_thread(kvtop, *command)
         assert "Traceback" not in result.stderr

@@ -1,4 +1,4 @@
-"""Builds the object that ``--json`` prints. docs/reference.md describes its keys."""
+"""Builds the object that ``--json --full`` prints. The schema ``kvtop-report`` has its keys."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis, Finding
 from kvtop.events import REQUEST_TRACER, CommandExit, Health, PipelineStats, pid_on_host
 from kvtop.formats.routes import RouteRow, route_row, total_row
+from kvtop.formats.schemas import source_location
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.profile.ring import GroupKey, SampleFilter
@@ -60,8 +61,8 @@ def make_report(
             if (reading := state.counters.last(label, event)) is not None
         ],
         "profile": _profile(session, window),
-        "findings": [_finding(finding) for finding in diagnosis.findings],
-        "summary": _finding(diagnosis.summary) if diagnosis.summary else None,
+        "findings": [finding_row(finding) for finding in diagnosis.findings],
+        "summary": finding_row(diagnosis.summary) if diagnosis.summary else None,
         "no_findings": _reason_for_no_findings(diagnosis),
         "explain": explain(diagnosis) if session.config.explain else None,
         "wall_time": [_wall_time_row(row) for row in breakdown_rows(diagnosis.breakdown.active)],
@@ -156,32 +157,25 @@ def _samples_by_event(state: RunState, window: float) -> dict[str, int]:
     return {event: sum(counts.values()) for event, counts in groups.items()}
 
 
-def _finding(finding: Finding) -> dict[str, Any]:
-    function = finding.function
+def finding_row(finding: Finding) -> dict[str, Any]:
+    """Return a finding or a summary as plain data."""
     return {
         "rule": finding.rule_id,
         "kind": finding.kind,
         "severity": finding.severity.name.lower(),
         "text": finding.text,
         "headline": finding.headline,
-        "detail": finding.detail,
+        "evidence": finding.detail,
         "recommendation": finding.recommendation,
+        **source_location(finding.function),
+        "host": finding.host or None,
         "cost": finding.cost,
-        "host": finding.host,
-        "function": function.symbol if function else "",
-        "file": function.file if function else "",
-        "line": function.line if function else 0,
         "hot_path": [_hot_path_row(step) for step in finding.hot_path],
     }
 
 
 def _hot_path_row(function: AppFunction) -> dict[str, Any]:
-    return {
-        "function": function.symbol,
-        "file": function.file,
-        "line": function.line,
-        "share": function.total_share,
-    }
+    return {**source_location(function), "share": function.total_share}
 
 
 def _reason_for_no_findings(diagnosis: Diagnosis) -> str | None:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from collections.abc import Callable
 from math import inf
 from typing import Any
 
 from kvtop.cli.headless.data import make_report
+from kvtop.cli.headless.json_output import format_json
 from kvtop.cli.headless.missing_samples import START_TIMEOUT_SECONDS, report_missing_samples
 from kvtop.cli.headless.text import format_report
 from kvtop.config.settings import DEFAULT_ONCE_SECONDS, Config
@@ -114,4 +114,5 @@ def _is_over(session: Session) -> bool:
 
 
 def _print(report: dict[str, Any], config: Config) -> None:
-    print(json.dumps(report) if config.json else format_report(report), flush=True)
+    text = format_json(report, config.full) if config.json else format_report(report)
+    print(text, flush=True)

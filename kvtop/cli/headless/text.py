@@ -68,7 +68,7 @@ def _diagnosis_lines(report: _Json) -> Iterator[str]:
     indented = textwrap.TextWrapper(_COLUMNS, initial_indent="   ", subsequent_indent="   ")
     for number, finding in enumerate(report["findings"][:MAX_FINDINGS_SHOWN], 1):
         yield f"{number}. {finding['headline']}"
-        yield from indented.wrap(finding["detail"])
+        yield from indented.wrap(finding["evidence"])
         if finding["recommendation"]:
             yield from indented.wrap(f"Try: {finding['recommendation']}")
     if report["no_findings"]:

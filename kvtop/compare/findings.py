@@ -1,0 +1,160 @@
+"""Lists what got worse in a comparison, in the form of findings that scripts can act on."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.compare.comparison import Comparison
+from kvtop.compare.functions import Attribution, FunctionChange
+from kvtop.compare.gate import Status, Verdict
+from kvtop.compare.headline import as_app_function, exit_status_change, path_text
+from kvtop.compare.metrics import MetricChange
+from kvtop.compare.model import CPU_TIME, RUN_TIME
+from kvtop.compare.text import rate_unit, verdict_text
+from kvtop.diagnosis.messages.phrases import function_location
+from kvtop.util.formatting import listing, number
+from kvtop.util.sanitize import safe_text
+
+
+class DiffRule(StrEnum):
+    """The kind of a finding. The values are stable across releases: scripts match on them."""
+
+    LIMIT_EXCEEDED = "limit-exceeded"
+    LIMIT_INCONCLUSIVE = "limit-inconclusive"
+    EXIT_STATUS_CHANGED = "exit-status-changed"
+    FUNCTION_REGRESSION = "function-regression"
+    METRIC_REGRESSION = "metric-regression"
+
+
+@dataclass(frozen=True, slots=True)
+class DiffFinding:
+    """One thing that got worse. Its texts have the same form as those of a diagnosis."""
+
+    rule: DiffRule
+    headline: str
+    """It has no final period."""
+    evidence: str
+    """Full sentences."""
+    recommendation: str
+    """An imperative in lower case."""
+    function: AppFunction | None = None
+
+    @property
+    def text(self) -> str:
+        """The headline and the evidence on one line."""
+        return f"{self.headline}. {self.evidence}"
+
+
+def diff_findings(comparison: Comparison) -> list[DiffFinding]:
+    """Return the conditions that did not pass, and then the regressions that are not noise."""
+    verdicts = comparison.verdicts
+    failed = [verdict for verdict in verdicts if verdict.status is Status.FAIL]
+    inconclusive = [verdict for verdict in verdicts if verdict.status is Status.INCONCLUSIVE]
+    return [
+        *(_limit_exceeded(comparison, verdict) for verdict in failed),
+        *map(_limit_inconclusive, inconclusive),
+        *_exit_status_changed(comparison),
+        *_function_regression(comparison),
+        *_metric_regression(comparison),
+    ]
+
+
+def _limit_exceeded(comparison: Comparison, verdict: Verdict) -> DiffFinding:
+    headline = f"The condition '{safe_text(verdict.condition.text)}' failed"
+    evidence = f"The change is {verdict_text(verdict)}."
+    if not verdict.culprits:
+        recommendation = "look for the cause in the tables of the text output, or raise the limit"
+        return DiffFinding(DiffRule.LIMIT_EXCEEDED, headline, evidence, recommendation)
+
+    largest = verdict.culprits[0]
+    function = as_app_function(comparison.pair, largest)
+    evidence += f" {_rate_sentence(comparison, largest, verdict.condition.attribution)}"
+    recommendation = f"{_review(function)}, or raise the limit"
+    return DiffFinding(DiffRule.LIMIT_EXCEEDED, headline, evidence, recommendation, function)
+
+
+def _limit_inconclusive(verdict: Verdict) -> DiffFinding:
+    return DiffFinding(
+        DiffRule.LIMIT_INCONCLUSIVE,
+        f"The condition '{safe_text(verdict.condition.text)}' is inconclusive",
+        f"The change is {verdict_text(verdict)}.",
+        verdict.advice,
+    )
+
+
+def _exit_status_changed(comparison: Comparison) -> Iterator[DiffFinding]:
+    if change := exit_status_change(comparison.pair):
+        yield DiffFinding(
+            DiffRule.EXIT_STATUS_CHANGED,
+            f"The command ended with {change}",
+            "A run that failed may have done less work.",
+            "make all runs end in the same way before you compare them",
+        )
+
+
+def _function_regression(comparison: Comparison) -> Iterator[DiffFinding]:
+    pair, culprit = comparison.pair, comparison.culprit
+    if culprit is None or not culprit.is_established:
+        return
+    if pair.symbol_mismatch:  # A function that gained a name would look new.
+        return
+    if culprit.function.total_time.delta <= 0:
+        return
+    function = as_app_function(pair, culprit.function)
+    evidence = _rate_sentence(comparison, culprit.function, Attribution.TOTAL)
+    if culprit.callers:
+        evidence += f" Path: {safe_text(path_text(pair, culprit))}."
+    yield DiffFinding(
+        DiffRule.FUNCTION_REGRESSION,
+        f"{function_location(function)} costs more than before",
+        evidence,
+        _review(function),
+        function,
+    )
+
+
+def _metric_regression(comparison: Comparison) -> Iterator[DiffFinding]:
+    """Yield one finding for all metrics, because one cause usually changes several."""
+    regressed = [row for row in comparison.metrics if _has_regressed(comparison, row)]
+    if regressed:
+        yield DiffFinding(
+            DiffRule.METRIC_REGRESSION,
+            f"Worse than before: {listing([safe_text(row.metric.name) for row in regressed])}",
+            " ".join(map(_metric_sentence, regressed)),
+            "look for the cause in the diagnosis of the new run, which kvtop report shows",
+        )
+
+
+def _has_regressed(comparison: Comparison, row: MetricChange) -> bool:
+    if row.metric.better is None or not row.is_worse:
+        return False
+    if row.change.p is not None:
+        return row.significant(comparison.alpha / len(comparison.metrics))  # Bonferroni correction
+    run_time = comparison.run_time
+    if run_time is None or row.metric.name not in (RUN_TIME, CPU_TIME):
+        return False
+    # With one run per side, a time counts only if the command's own work explains it.
+    return run_time.is_established and run_time.work.delta > 0
+
+
+def _metric_sentence(row: MetricChange) -> str:
+    before = row.metric.format(row.change.before.value)
+    after = row.metric.format(row.change.after.value)
+    return f"The metric '{safe_text(row.metric.name)}' went from {before} to {after}."
+
+
+def _rate_sentence(
+    comparison: Comparison, function: FunctionChange, attribution: Attribution
+) -> str:
+    unit, change = rate_unit(comparison), function.by(attribution)
+    before, after = number(change.before_rate * unit.scale), number(change.after_rate * unit.scale)
+    location = function_location(as_app_function(comparison.pair, function))
+    kind = attribution.name.lower()
+    return f"The {kind} time of {location} went from {before} to {after} ({unit.heading})."
+
+
+def _review(function: AppFunction) -> str:
+    return f"review the changes to {function_location(function)} and to its callers"

@@ -1,0 +1,68 @@
+"""The JSON Schemas of kvtop's output for scripts. docs/json.md states the compatibility policy.
+
+The schema files in this package are written by hand and are the contract. The tests validate real
+output against them, and the tables in docs/json.md are generated from their descriptions.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import isfinite
+from pathlib import Path
+from typing import Any
+
+from kvtop import __version__
+from kvtop.analysis.app_frames import AppFunction
+
+
+@dataclass(frozen=True)
+class Schema:
+    """One kind of JSON document."""
+
+    name: str
+    version: int
+    """It changes only if a key is removed or renamed, or changes its type, unit or meaning."""
+
+    @property
+    def id(self) -> str:
+        """The value of the key ``schema`` in a document."""
+        return f"kvtop-{self.name}/{self.version}"
+
+    def text(self) -> str:
+        """Return the content of the schema file."""
+        path = Path(__file__).with_name(f"{self.name}-{self.version}.schema.json")
+        return path.read_text(encoding="utf-8")
+
+    def document(self, content: dict[str, Any], is_full: bool) -> dict[str, Any]:
+        """Return the content with the keys that identify it, and with only finite numbers."""
+        header = {"schema": self.id, "kvtop": __version__, "full": is_full}
+        return header | {key: _without_infinities(value) for key, value in content.items()}
+
+
+REPORT = Schema("report", 1)
+"""The output of ``kvtop --json``, with or without ``--once``, and of ``kvtop run --json``."""
+DIFF = Schema("diff", 4)
+"""The output of ``kvtop diff --format json``."""
+SCHEMAS = {schema.name: schema for schema in (REPORT, DIFF)}
+
+
+def source_location(function: AppFunction | None) -> dict[str, Any]:
+    """Return the keys that locate a finding in both schemas. A part that is unknown is None."""
+    if function is None:
+        return {"function": None, "file": None, "line": None}
+    return {
+        "function": function.symbol,
+        "file": function.file or None,
+        "line": function.line or None,
+    }
+
+
+def _without_infinities(value: Any) -> Any:
+    """Replace infinity and NaN, which JSON cannot represent, with null."""
+    if isinstance(value, dict):
+        return {key: _without_infinities(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_without_infinities(item) for item in value]
+    if isinstance(value, float) and not isfinite(value):
+        return None
+    return value

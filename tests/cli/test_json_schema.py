@@ -1,0 +1,204 @@
+"""The JSON output follows the schemas that kvtop ships, and is short unless --full is given."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from math import inf
+from pathlib import Path
+from typing import Any
+
+import pytest
+from jsonschema import Draft202012Validator, ValidationError
+
+from kvtop.cli.headless.data import finding_row, make_report
+from kvtop.cli.headless.json_output import format_json
+from kvtop.cli.headless.loop import print_reports
+from kvtop.cli.main import main
+from kvtop.cli.run import sample_and_summarize
+from kvtop.diagnosis.detection import Detection
+from kvtop.diagnosis.render import render
+from kvtop.events import REQUEST_TRACER, CollectorStatus, CommandExit, Health, HostStatus
+from kvtop.formats.schemas import DIFF, REPORT, SCHEMAS, Schema
+from kvtop.recording.reader import Recording
+from kvtop.session.replay import ReplaySession
+from kvtop.state.run_state import RunState
+from tests.diagnosis.test_messages import DETECTIONS, NATIVE, SELL, tables
+from tests.factories.run import filled, make_state
+from tests.factories.server import HTTP2_PORT, ITEMS, LONG_POLL, ORDERS, STUCK, server_state
+from tests.factories.session import FakeSession, config
+from tests.schemas import parse_valid
+
+Capture = pytest.CaptureFixture[str]
+RUNS = sorted((Path(__file__).parents[1] / "fixtures" / "runs").glob("*.kvtop"))
+MAX_SHORT_BYTES = 5000
+"""The documentation promises a few kB."""
+
+for_each_schema = pytest.mark.parametrize("schema", SCHEMAS.values(), ids=list(SCHEMAS))
+for_each_run = pytest.mark.parametrize("path", RUNS, ids=lambda path: path.stem)
+for_both_forms = pytest.mark.parametrize("options", [(), ("--full",)], ids=["short", "full"])
+
+
+def leaves(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yield each value that is not an object, with the keys that lead to it."""
+    if not isinstance(value, dict):
+        yield path, value
+        return
+    for key, item in value.items():
+        yield from leaves(item, (*path, key))
+
+
+def assert_is_short_form(short: dict[str, Any], full: dict[str, Any]) -> None:
+    assert (short["full"], full["full"]) == (False, True)
+    assert dict(leaves(short | {"full": True})).items() <= dict(leaves(full)).items()
+
+
+@for_each_schema
+def test_the_schema_command_prints_a_valid_schema(schema: Schema, capsys: Capture) -> None:
+    assert main(["schema", schema.name]) == 0
+
+    printed = json.loads(capsys.readouterr().out)
+    Draft202012Validator.check_schema(printed)
+    assert printed["properties"]["schema"]["const"] == schema.id
+
+
+# The report
+
+
+@pytest.fixture(scope="module")
+def empty_report() -> dict[str, Any]:
+    return make_report(FakeSession(config(), make_state()), inf)
+
+
+@for_each_run
+async def test_a_real_run_gives_a_valid_report_with_a_short_form(path: Path) -> None:
+    session = ReplaySession(config(), Recording.open(path), inf)
+    await session.start()
+    report = make_report(session, inf)
+
+    short, full = format_json(report, is_full=False), format_json(report, is_full=True)
+
+    assert_is_short_form(parse_valid(REPORT, short), parse_valid(REPORT, full))
+    assert len(short) < MAX_SHORT_BYTES
+
+
+@pytest.mark.parametrize("detection", DETECTIONS, ids=lambda detection: detection.evidence.id)
+def test_the_finding_of_every_rule_is_valid(
+    detection: Detection, empty_report: dict[str, Any]
+) -> None:
+    finding = render(detection, tables(SELL, NATIVE))
+
+    text = format_json(empty_report | {"findings": [finding_row(finding)]}, is_full=False)
+
+    [printed] = parse_valid(REPORT, text)["findings"]
+    assert (printed["rule"], printed["evidence"]) == (detection.evidence.id, finding.detail)
+
+
+def with_all_kinds_of_routes() -> RunState:
+    return server_state([ORDERS, ITEMS, LONG_POLL, STUCK], (HTTP2_PORT,))
+
+
+def without_request_tracer() -> RunState:
+    state = filled(has_cluster=False)
+    state.apply(CollectorStatus(state.newest, REQUEST_TRACER, Health.UNAVAILABLE, "Needs root."))
+    return state
+
+
+def with_lost_host() -> RunState:
+    state = filled(has_cluster=False)
+    state.apply(HostStatus(state.newest, "web1", False, inf, "ssh exited"))
+    return state
+
+
+def with_killed_command() -> RunState:
+    state = filled(has_cluster=False)
+    state.apply(CommandExit(state.newest, state.info.started, 143, 1.0, 0.5, "SIGTERM"))
+    return state
+
+
+@for_both_forms
+@pytest.mark.parametrize(
+    "make",
+    [
+        make_state,
+        filled,
+        with_all_kinds_of_routes,
+        without_request_tracer,
+        with_lost_host,
+        with_killed_command,
+    ],
+)
+async def test_once_prints_a_valid_report(
+    make: Callable[[], RunState], options: tuple[str, ...], capsys: Capture
+) -> None:
+    session = FakeSession(config("--once", "--json", "--explain", *options), make())
+    session.ended = True
+
+    await print_reports(session, session.config)
+
+    assert parse_valid(REPORT, capsys.readouterr().out)["full"] is bool(options)
+
+
+@for_both_forms
+async def test_streamed_lines_have_the_same_form(options: tuple[str, ...], capsys: Capture) -> None:
+    session = FakeSession(config("--json", "-n", "2", "--refresh", "0.1", *options))
+
+    await print_reports(session, session.config)
+
+    reports = [parse_valid(REPORT, line) for line in capsys.readouterr().out.splitlines()]
+    assert ["functions" in report["profile"] for report in reports] == [bool(options)] * 2
+
+
+@for_both_forms
+async def test_run_prints_a_valid_report_with_its_recording(
+    options: tuple[str, ...], tmp_path: Path, capsys: Capture
+) -> None:
+    session = FakeSession(config("--json", *options), filled(30))
+    session.recorder.start(tmp_path / "a.kvtop")
+    session.ended = True
+
+    await sample_and_summarize(session, session.config)
+
+    report = parse_valid(REPORT, capsys.readouterr().out)
+    assert report["run"]["recording"]["file"] == str(tmp_path / "a.kvtop")
+    assert ("totals" in report) is bool(options)
+
+
+def test_the_schema_requires_the_measurements_of_a_full_report(
+    empty_report: dict[str, Any],
+) -> None:
+    short = json.loads(format_json(empty_report, is_full=False))
+
+    with pytest.raises(ValidationError, match="is a required property"):
+        parse_valid(REPORT, json.dumps(short | {"full": True}))
+
+
+def test_the_published_schema_accepts_keys_of_a_later_release(empty_report: dict[str, Any]) -> None:
+    report = json.loads(format_json(empty_report | {"added_later": 1}, is_full=True))
+
+    assert Draft202012Validator(json.loads(REPORT.text())).is_valid(report)
+
+
+@pytest.mark.parametrize(
+    "argv", [["--full"], ["run", "--full"], ["diff", "a.kvtop", "b.kvtop", "--full"]], ids=" ".join
+)
+def test_full_without_json_is_a_usage_error(argv: list[str], capsys: Capture) -> None:
+    assert main(argv) == 2
+    assert "--full only applies to JSON" in capsys.readouterr().err
+
+
+# The comparison
+
+
+@for_each_run
+def test_real_runs_give_a_valid_comparison_with_a_short_form(path: Path, capsys: Capture) -> None:
+    """The baseline is another program, so that there is much to report."""
+    argv = ["diff", str(path.with_name("python.kvtop")), str(path), "--format", "json"]
+
+    assert main(argv) == 0
+    short = capsys.readouterr().out
+    assert main([*argv, "--full"]) == 0
+    full = capsys.readouterr().out
+
+    assert_is_short_form(parse_valid(DIFF, short), parse_valid(DIFF, full))
+    assert len(short) < MAX_SHORT_BYTES

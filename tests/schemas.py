@@ -1,0 +1,31 @@
+"""Validates kvtop's JSON output against the schemas that it ships."""
+
+from __future__ import annotations
+
+import json
+from functools import cache
+from typing import Any, NoReturn
+
+from jsonschema import Draft202012Validator
+
+from kvtop.formats.schemas import Schema
+
+
+@cache
+def strict_validator(schema: Schema) -> Draft202012Validator:
+    """Return a validator that also rejects undocumented keys, which the published schema allows."""
+    content = json.loads(schema.text())
+    for definition in (content, *content["$defs"].values()):
+        definition["additionalProperties"] = False
+    return Draft202012Validator(content)
+
+
+def parse_valid(schema: Schema, text: str) -> dict[str, Any]:
+    """Parse a document, and raise unless it is standard JSON that follows the schema."""
+    document: dict[str, Any] = json.loads(text, parse_constant=_reject_constant)
+    strict_validator(schema).validate(document)
+    return document
+
+
+def _reject_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not JSON")
