@@ -43,7 +43,7 @@ def save_screenshot(app: SessionApp) -> None:
 
 
 async def _write_screenshot(app: SessionApp) -> Path:
-    svg = app.export_screenshot(title=app.state.info.title)
+    svg = app.export_screenshot(title=app.state.title)
     offline_svg = re.sub(r"@font-face\s*{[^}]*}", "", svg)  # Textual links to web fonts.
     return save_text(app.session.config.output, ".screenshot.svg", offline_svg)
 

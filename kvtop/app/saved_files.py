@@ -156,7 +156,7 @@ def _meta(session: Session, request: SaveRequest) -> SvgMeta:
 def _meta_of_run(state: RunState, subject: str, window: str) -> SvgMeta:
     pipeline = state.pipeline
     return SvgMeta(
-        title=f"{subject} of {state.info.title}" if subject else state.info.title,
+        title=f"{subject} of {state.title}" if subject else state.title,
         command=shlex.join(["kvtop", *redact.arguments(sys.argv[1:])]),
         host=state.info.host,
         kernel=state.info.kernel,

@@ -182,7 +182,9 @@ def take_snapshot(
     host_intervals = [interval for interval in state.activity.machine if interval.host == host]
     children = ShortLivedChildren((), None, CpuSamples(state.table, {}))
     event = shown_event_other_than_time(state.ring)
-    if program.processes_started_per_second and not event:
+    # A short command can start a child and exit between two polls. perf has still seen the child.
+    may_have_children = program.processes_started_per_second or state.command_exit is not None
+    if may_have_children and not event:
         on_host = replace(span, labels=frozenset([host]) if host else None)
         children = _find_children(state, stacks, on_host, pids)
     tracer = state.health(REQUEST_TRACER)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.app_frames import AppFunction, dominant_function
 from kvtop.analysis.wall_time.slices import main_state, majority
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
@@ -14,6 +14,7 @@ from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.impact import busiest_thread_share
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.summary import (
+    BriefChildren,
     Busy,
     EventHotspot,
     Idle,
@@ -33,6 +34,8 @@ MAX_MOSTLY_IDLE_SHARE = 0.15
 """Below this there are so few samples that the hottest library function changes all the time."""
 MIN_SHARE_OF_HOT_FUNCTION = 0.1
 """A function with less of the work says nothing about the program."""
+MIN_SAMPLES_OF_BRIEF_CHILDREN = 5
+"""An idle program that runs a small command now and then is still idle."""
 
 
 def summarize(
@@ -83,15 +86,23 @@ def _summarize_time(
             return detection(serving, View.SLOW_REQUESTS, None, None)
         return detection(serving, View.FLAMEGRAPH, notable.blamed, describe(snapshot, notable))
 
-    if busy_share < MAX_IDLE_SHARE:
-        return detection(Idle(), View.FLAMEGRAPH, None, None)
+    if (children := _brief_children(snapshot)) is not None:
+        return detection(children, View.FLAMEGRAPH, children.function, None)
 
-    busy = Busy(busy_share, main_state(active) is ThreadState.RUNNABLE)
+    return _idle_or_busy(snapshot, busy_share, notable)
+
+
+def _idle_or_busy(snapshot: Snapshot, busy_share: float, notable: Bottleneck | None) -> Detection:
+    if busy_share < MAX_IDLE_SHARE:
+        return Detection(Idle(), Kind.SUMMARY, View.FLAMEGRAPH, busy_share, None)
+
+    busy = Busy(busy_share, main_state(snapshot.breakdown.active) is ThreadState.RUNNABLE)
     if notable is None:
         if busy_share >= MAX_MOSTLY_IDLE_SHARE and snapshot.profile.objects:
             busy = replace(busy, is_spread_out=True)
-        return detection(busy, View.FLAMEGRAPH, None, None)
-    return detection(busy, View.FLAMEGRAPH, notable.blamed, describe(snapshot, notable))
+        return Detection(busy, Kind.SUMMARY, View.FLAMEGRAPH, busy_share, None)
+    context = describe(snapshot, notable)
+    return Detection(busy, Kind.SUMMARY, View.FLAMEGRAPH, busy_share, notable.blamed, context)
 
 
 def _event_hotspot(snapshot: Snapshot) -> EventHotspot | None:
@@ -120,6 +131,20 @@ def _unknown_requests(snapshot: Snapshot, busy_share: float) -> RequestsUnknown 
     if traffic.multiplexed and traffic.total.max is None:
         return RequestsUnknown(busy_share, multiplexed=traffic.multiplexed)
     return None
+
+
+def _brief_children(snapshot: Snapshot) -> BriefChildren | None:
+    """Keep a wrapper from being called idle while children that only perf has seen do its work."""
+    children = snapshot.children
+    samples = sum(children.profile.counts.values())
+    other_samples = sum(snapshot.profile.counts.values())
+    if samples < MIN_SAMPLES_OF_BRIEF_CHILDREN or samples <= other_samples:
+        return None
+    if not children.commands:
+        return None
+    functions = snapshot.stacks.app_stacks.functions(children.profile.counts)
+    function = children.function or dominant_function(functions)
+    return BriefChildren(children.commands, samples / (samples + other_samples), function)
 
 
 def _is_in(bottleneck: Bottleneck, function: AppFunction) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from kvtop.analysis import jvm_threads
-from kvtop.analysis.interpreters import Interpreter, find_interpreter, interpreters_in
+from kvtop.analysis.interpreters import find_interpreter
 from kvtop.analysis.native_work import recognize
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.diagnosis.snapshot import Snapshot
@@ -15,6 +15,7 @@ from kvtop.events import pid_on_host
 from kvtop.profile.code_origin import library_name
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.hotspots import CpuSamples
+from kvtop.profile.interpreters import Interpreter, interpreters_in
 from kvtop.symbols.runtimes import RUNTIMES, Runtime
 
 JIT_FRAMES = r"\[unknown.*|Builtins_.*|v8::internal::.*|Interpreter"

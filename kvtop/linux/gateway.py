@@ -31,7 +31,7 @@ import kvtop
 from kvtop.linux import scheduling
 from kvtop.linux.credentials import NOBODY, Credentials, parse_credentials, without_gains_from_exec
 from kvtop.linux.gateway_worker import MAX_MESSAGE_BYTES, Operation, Request
-from kvtop.linux.procfs import ancestors, proc_link, read_mappings
+from kvtop.linux.procfs import ancestors, live_task, proc_link, read_mappings
 
 TIMEOUT_SECONDS = 3.0
 _MAX_PATH_BYTES = 4096  # PATH_MAX
@@ -88,7 +88,7 @@ def open_mapped_file(pid: int, path: str, max_bytes: int) -> int:
 
 def _link_to_mapping(pid: int, path: str) -> str | None:
     # Only root may follow the links in map_files.
-    if proc_link(f"{pid}/exe") == path:
+    if proc_link(f"{live_task(pid)}/exe") == path:
         return "exe"
     for mapping in read_mappings(pid):
         if mapping.file == path:
@@ -266,7 +266,7 @@ class _History:
 def _open_process(pid: int) -> Iterator[tuple[TargetContext, int | None]]:
     """Yield the context of a process, and its open /proc directory; None once it has exited."""
     try:
-        proc_fd = os.open(f"/proc/{pid}", os.O_RDONLY | os.O_DIRECTORY)
+        proc_fd = os.open(f"/proc/{live_task(pid)}", os.O_RDONLY | os.O_DIRECTORY)
     except OSError:
         yield _history.context_after_exit(pid), None
         return

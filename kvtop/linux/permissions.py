@@ -17,7 +17,7 @@ import struct
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvtop.linux.procfs import proc_text
+from kvtop.linux.procfs import live_task, proc_text
 
 PREFERRED_BUFFER_BYTES = 4 << 20
 _DEFAULT_BUFFER_BYTES = 512 << 10
@@ -167,7 +167,7 @@ def may_profile(pid: int) -> bool:
     That takes CAP_PERFMON or PTRACE_MODE_READ. /proc/PID/maps needs the latter too.
     """
     try:
-        with Path(f"/proc/{pid}/maps").open("rb") as file:
+        with Path(f"/proc/{live_task(pid)}/maps").open("rb") as file:
             file.read(1)
         return True
     except PermissionError:

@@ -11,7 +11,7 @@ import re
 import struct
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
@@ -105,8 +105,38 @@ def proc_lines(name: str) -> list[bytes]:
 
 def read_stat(pid: int) -> ProcStat | None:
     """Parse /proc/PID/stat (proc_pid_stat(5)), or return None if the process is gone."""
+    stat = _parse_stat(pid, str(pid))
+    survivor = _surviving_thread(stat)
+    if stat is None or survivor is None:
+        return stat
+    # The file describes the exited main thread, except for the CPU time and page faults.
+    return replace(stat, state=survivor.state, rss=survivor.rss, threads=stat.threads - 1)
+
+
+def live_task(pid: int) -> str:
+    """Return the directory in /proc that has a process's memory, files and namespaces.
+
+    That is "PID", or "PID/task/TID" if the main thread has called pthread_exit(3). The process then
+    lives on in its other threads, but files such as /proc/PID/maps are empty.
+    """
+    survivor = _surviving_thread(_parse_stat(pid, str(pid)))
+    return str(pid) if survivor is None else f"{pid}/task/{survivor.pid}"
+
+
+def _surviving_thread(main: ProcStat | None) -> ProcStat | None:
+    """Return a live thread of a process whose main thread has exited, or else None."""
+    if main is None or not main.ended:
+        return None
+    for tid in threads_of(main.pid):
+        thread = _parse_stat(tid, f"{main.pid}/task/{tid}")
+        if thread is not None and not thread.ended:
+            return thread
+    return None
+
+
+def _parse_stat(pid: int, task: str) -> ProcStat | None:
     # The command name may contain anything, including parentheses and spaces.
-    head, _, tail = proc_text(f"{pid}/stat").rpartition(")")
+    head, _, tail = proc_text(f"{task}/stat").rpartition(")")
     fields = tail.split()
     if len(fields) < _STAT_FIELDS_USED:
         return None
@@ -129,7 +159,7 @@ def read_stat(pid: int) -> ProcStat | None:
 
 def private_memory(pid: int) -> int:
     """Return the resident bytes that are neither shared with other processes nor file-backed."""
-    fields = proc_bytes(f"{pid}/statm").split()
+    fields = proc_bytes(f"{live_task(pid)}/statm").split()
     return (int(fields[1]) - int(fields[2])) * _PAGE_BYTES if fields else 0
 
 
@@ -168,7 +198,7 @@ class Mapping(NamedTuple):
 
 def read_mappings(pid: int) -> Iterator[Mapping]:
     """Yield a process's mappings (proc_pid_maps(5)), or nothing if they are not readable."""
-    for line in proc_lines(f"{pid}/maps"):
+    for line in proc_lines(f"{live_task(pid)}/maps"):
         span, _, offset, device, inode, *file = line.split(None, 5)
         start, end = (int(address, 16) for address in span.split(b"-"))
         path = os.fsdecode(b"".join(file))
@@ -184,7 +214,7 @@ class Memory(FileIO):
 
     def __init__(self, pid: int, descriptor: int | None = None) -> None:
         """Open /proc/PID/mem, or take over a ``descriptor`` of it."""
-        super().__init__(f"/proc/{pid}/mem" if descriptor is None else descriptor)
+        super().__init__(f"/proc/{live_task(pid)}/mem" if descriptor is None else descriptor)
 
     def at(self, address: int, size: int) -> bytes:
         """Return up to ``size`` bytes at ``address``."""
@@ -276,7 +306,7 @@ def ancestors(pid: int) -> list[int]:
 
 def arguments(pid: int) -> list[str]:
     """Return a process's command line. It is empty for kernel threads and exited processes."""
-    raw = proc_bytes(f"{pid}/cmdline", MAX_COMMAND_LINE_BYTES)
+    raw = proc_bytes(f"{live_task(pid)}/cmdline", MAX_COMMAND_LINE_BYTES)
     return [os.fsdecode(part) for part in raw.rstrip(b"\0").split(b"\0")] if raw else []
 
 
@@ -288,7 +318,7 @@ def process_title(pid: int) -> bytes:
 def shares_mount_namespace(pid: int) -> bool:
     """Return whether a process sees the same mounts as kvtop. True if that is unknown."""
     with suppress(OSError):
-        return Path(f"/proc/{pid}/ns/mnt").samefile("/proc/self/ns/mnt")
+        return Path(f"/proc/{live_task(pid)}/ns/mnt").samefile("/proc/self/ns/mnt")
     return True
 
 

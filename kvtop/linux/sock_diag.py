@@ -21,6 +21,8 @@ from pathlib import Path
 from threading import Thread
 from typing import NamedTuple
 
+from kvtop.linux.procfs import live_task
+
 SLOW_SECONDS = 0.05
 """A request that has waited for less than this is not considered slow."""
 CONTROL_FRAME_SECONDS = 0.01
@@ -462,7 +464,7 @@ def open_netlink(pid: int) -> socket.socket | None:
     opened: list[socket.socket] = []
 
     def enter_and_open() -> None:
-        with suppress(OSError), Path(f"/proc/{pid}/ns/net").open("rb") as namespace:
+        with suppress(OSError), Path(f"/proc/{live_task(pid)}/ns/net").open("rb") as namespace:
             our_inode = Path("/proc/self/ns/net").stat().st_ino
             is_ours = our_inode == os.fstat(namespace.fileno()).st_ino
             if is_ours or ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0:

@@ -112,6 +112,11 @@ class CpuSamples:
         self._frames_by_stack = {stack: table.frames(stack) for stack in counts}
         self._frame_ids = {frame for frames in self._frames_by_stack.values() for frame in frames}
 
+    @property
+    def counts(self) -> Mapping[int, int]:
+        """The number of samples, by stack ID."""
+        return self._counts
+
     def share(self, functions: str) -> float:
         """Return the share (0..1) of samples with a function that fully matches a regex."""
         matches = re.compile(functions).fullmatch

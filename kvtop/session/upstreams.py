@@ -17,7 +17,7 @@ from kvtop.collectors.runtimes.python.collector import PythonStacks
 from kvtop.collectors.targets.attach import attachable, comm_of
 from kvtop.config.settings import Config
 from kvtop.events import Batch, Emit, Event, LogLine, UpstreamBatch
-from kvtop.linux.procfs import ancestors, descendants, proc_link, process_exists
+from kvtop.linux.procfs import ancestors, descendants, live_task, proc_link, process_exists
 from kvtop.session.jobs import Collector
 from kvtop.state.run_state import RunState
 
@@ -92,7 +92,7 @@ class UpstreamProfiler:
 
 def _main_process(pid: int) -> int:
     """Return the topmost ancestor that runs the same program, such as PostgreSQL's postmaster."""
-    program = proc_link(f"{pid}/exe")
+    program = proc_link(f"{live_task(pid)}/exe")
     for ancestor in ancestors(pid):
         # The name too, because a supervisor may be written in the same language as its service.
         if proc_link(f"{ancestor}/exe") != program or comm_of(ancestor) != comm_of(pid):

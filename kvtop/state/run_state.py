@@ -73,6 +73,7 @@ _MAX_LOG_LINES = 2000
 _MAX_COLLECTOR_STATUSES = 1000
 _MAX_STREAMS = 1000
 _MAX_LABELS = 5000
+_MAX_TITLE_LENGTH = 1000
 _MAX_LOCATIONS = 5000
 _EXIT_MARKER_DELAY = 1.0
 """A target's exit marker follows its last activity by up to this many seconds."""
@@ -133,6 +134,8 @@ class RunState:
     def __init__(self, info: RunInfo, ring: SampleRing, points: int = DEFAULT_POINTS) -> None:
         """Create an empty state that keeps ``points`` readings of each time series."""
         self.info = info
+        self.title = info.title
+        """The title of the run, with the current names of targets that have called exec."""
         self.hook: Emit | None = None
         """Receives each event before it is applied. The recorder uses this."""
         self.revision = 0
@@ -434,6 +437,10 @@ class RunState:
 
     def _set_targets(self, change: TargetsChanged) -> None:
         self.table.object_aliases |= change.object_aliases
+        old_labels = {target.pid: target.label for target in self.targets.values()}
+        for target in change.targets:
+            if old_label := old_labels.get(target.pid):
+                self.title = self.title.replace(old_label, target.label, 1)[:_MAX_TITLE_LENGTH]
         self.targets = {target.label: target for target in change.targets}
         self.targets_exited_at = inf if change.targets else min(self.targets_exited_at, change.time)
         for target in change.targets:

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvtop.linux.procfs import proc_text
+from kvtop.linux.procfs import live_task, proc_text
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ def is_runtime(program: Path) -> bool:
 
 def runtime_of(pid: int) -> Runtime | None:
     """Return the JIT runtime that a process uses, or used before it exited."""
-    maps = proc_text(f"{pid}/maps")
+    maps = proc_text(f"{live_task(pid)}/maps")
     if not maps:
         return _last_seen.get(pid)
     mapping = _RUNTIME_MAPPING.search(maps)

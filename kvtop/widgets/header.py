@@ -55,7 +55,7 @@ class Header(Pane, can_focus=False):
 
     @override
     def data_revision(self) -> object:
-        return self.state.info.title, self._items()
+        return self.state.title, self._items()
 
     def _items(self) -> list[_Item]:
         state, viewer = self.state, self._viewer
@@ -90,7 +90,7 @@ class Header(Pane, can_focus=False):
 
     @override
     def draw(self, width: int, height: int) -> list[Strip]:
-        title, items = safe_text(self.state.info.title), self._items()
+        title, items = safe_text(self.state.title), self._items()
         room = width - len(_BRAND) - 2
         title_width = min(width_of(title), room // 2)
         while len(items) > 1 and title_width + _width_of(items) > room:

@@ -22,7 +22,6 @@ from kvtop.analysis.cluster_health import (
 )
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
 from kvtop.analysis.hot_path import HotPath
-from kvtop.analysis.interpreters import RUBY
 from kvtop.analysis.jvm_threads import JIT_COMPILER
 from kvtop.analysis.native_work import NativeWork
 from kvtop.analysis.requests.evidence import (
@@ -133,6 +132,7 @@ from kvtop.diagnosis.rules.subprocess import (
     ThreadChurn,
 )
 from kvtop.diagnosis.rules.summary import (
+    BriefChildren,
     Busy,
     ClusterHealthy,
     EventHotspot,
@@ -150,6 +150,7 @@ from kvtop.events import (
     StallCause,
 )
 from kvtop.profile.frames import Frame, FrameKind, make_frame
+from kvtop.profile.interpreters import RUBY
 from kvtop.state.leadership import Election
 from kvtop.symbols.runtimes import RUNTIMES
 from kvtop.util.formatting import rounded_number, size_text
@@ -281,6 +282,7 @@ EXAMPLES: list[Rule] = [
     Sleeping(0.95, SELL),
     EventHotspot("page-faults", SELL, 0.66),
     EventHotspot("page-faults", SELL, 0.66, unnamed_share=0.2),
+    BriefChildren(("gzip",), 0.9, SELL),
     Idle(),
     Busy(0.9, is_spread_out=True),
     Busy(0.5, is_mostly_runnable=True),

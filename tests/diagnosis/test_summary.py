@@ -9,7 +9,7 @@ import pytest
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.rules.gc import GarbageCollection
-from kvtop.diagnosis.rules.summary import Busy, Idle, Sleeping
+from kvtop.diagnosis.rules.summary import BriefChildren, Busy, Idle, Sleeping
 from kvtop.events import (
     SourceExcerpt,
     WaitChannel,
@@ -127,3 +127,42 @@ def test_a_sleep_that_a_servers_library_calls_is_not_idle_time() -> None:
     scenario = sleeping_poller(HTTP_POST, polls=1)
     assert (scenario.summary.rule_id, function_of(scenario)) == (Busy.id, "poll")
     assert scenario.context.wait == Wait(ThreadState.SLEEP)
+
+
+def wrapper_with_child_samples(count: int) -> Scenario:
+    scenario = Scenario().process({WaitChannel.CHILD: 20}, child_processes_started=0.1)
+    return scenario.cpu_samples(count, app("main"), app("pack"), pid=PID + 50, comm="packer")
+
+
+def test_a_wrapper_is_not_idle_while_a_child_that_only_perf_saw_works() -> None:
+    scenario = wrapper_with_child_samples(60)
+
+    assert scenario.summary.rule_id == BriefChildren.id
+    assert function_of(scenario) == "pack"
+
+
+def test_a_few_samples_of_a_child_leave_a_program_idle() -> None:
+    assert wrapper_with_child_samples(2).summary.evidence == Idle()
+
+
+def sleeping_functions(cpu_samples: int, blocked_samples: int) -> set[str]:
+    """Return where a loop is said to sleep, given the samples of its line that builds a list."""
+    lines = (3, "rows.append(make_row())"), (9, "time.sleep(0.04)")
+    scenario = (
+        Scenario()
+        .process(SLEEPING, cpu=0.4)
+        .event(SourceExcerpt(1.0, "/srv/shop.py", lines, ()))
+        .cpu_samples(cpu_samples, app("loop", 8), app("remember", 3))
+        .wall_samples(blocked_samples, app("loop", 8), app("remember", 3))
+        .wall_samples(300, app("loop", 9))
+    )
+    sleeps = (s for s in scenario.diagnose().breakdown.slices if s.channel is WaitChannel.SLEEP)
+    return {piece.traits.function.symbol for piece in sleeps if piece.traits.function}
+
+
+def test_a_line_that_computes_and_is_rarely_found_blocked_does_not_sleep() -> None:
+    assert sleeping_functions(cpu_samples=400, blocked_samples=20) == {"loop"}
+
+
+def test_a_line_that_is_mostly_blocked_may_sleep_in_an_extension_module() -> None:
+    assert sleeping_functions(cpu_samples=400, blocked_samples=900) == {"loop", "remember"}

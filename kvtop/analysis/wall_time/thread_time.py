@@ -26,6 +26,8 @@ _UNAMBIGUOUS_CHANNELS = frozenset(
     )
 )
 """The kernel's word is final for these. A stack that disagrees was sampled at another moment."""
+_MAX_STRAY_SLEEP_PER_CPU_SECOND = 0.5
+"""A line that is blocked for longer may well sleep, inside an extension module."""
 
 
 class StackWait(NamedTuple):
@@ -147,6 +149,8 @@ class ThreadSlicer:
             return wait
         if not self.blocked_stacks:
             return wait._replace(stack=None)  # The stack was only a guess.
+        if self._is_stray_sleep(wait):
+            return wait._replace(stack=self._likeliest_stack(wait._replace(stack=None)))
         if not traits.identifies_wait:
             return wait
         if wait.channel in _UNAMBIGUOUS_CHANNELS:
@@ -159,6 +163,19 @@ class ThreadSlicer:
             # not turn seconds in which the kernel saw it idle into such a wait.
             return wait
         return wait._replace(channel=traits.possible_waits[0])
+
+    def _is_stray_sleep(self, wait: StackWait) -> bool:
+        """Return whether a sleep was matched with a Python line that computes and has no sleep.
+
+        Such a line is now and then found blocked, as in a page fault, which polls rarely see.
+        """
+        if wait.channel is not WaitChannel.SLEEP or wait.stack is None:
+            return False
+        if not self.traits(wait.stack).has_gil:
+            return False
+        total_weight = sum(self.running_stacks.values()) or 1
+        cpu_share = self.running_stacks.get(wait.stack, 0) / total_weight
+        return wait.seconds < _MAX_STRAY_SLEEP_PER_CPU_SECOND * cpu_share * self.thread.cpu_seconds
 
     def _likeliest_stack(self, wait: StackWait) -> int | None:
         """Return the most frequent stack that fits a wait's channel, or else its current stack."""

@@ -40,7 +40,7 @@ def make_report(
     diagnosis = diagnosis or session.diagnosis(Scope(window))
     return {
         "time": state.wall_time(time.monotonic()),
-        "target": state.info.title,
+        "target": state.title,
         "command": _command(state.command_exit),
         "leader": state.cluster.leader,
         "nodes": [

@@ -14,6 +14,7 @@
 from __future__ import annotations
 
 import os
+import struct
 from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
@@ -32,6 +33,7 @@ from kvtop.collectors.perf.synthetic_records import (
     prefix_event_name,
 )
 from kvtop.events import StackSample
+from kvtop.linux.procfs import live_task
 
 RecordFilter = Callable[[list[Record]], list[Record]]
 """Returns the records to forward. It is called several times per second, even without records."""
@@ -44,6 +46,7 @@ _COMPILING_SECONDS_AFTER_DUMP = 5.0
 _COMPILING_SECONDS_AFTER_FUNCTION = 1.0
 """How long more functions are expected after a new dump, and after a new function."""
 _MAX_TRACKED_EXECS = 4096
+_COMM_IDS = struct.Struct("=II")  # the PID and TID with which a COMM record begins
 _MIN_RATE_TO_START_DOWNSAMPLING, _MIN_RATE_TO_KEEP_DOWNSAMPLING = 100, 50
 """Samples per second. Below that, there is too little CPU time to save."""
 _MAX_DOWNSAMPLING_STEPS = 100
@@ -146,6 +149,8 @@ class Rewriter:
             _, record = self._held.popleft()
             self._insert_jit_mappings(record, now, parts)
             self._forward(record, now, parts)
+            for mapping in _mappings_that_perf_misses(record, self.attr):
+                self._forward(mapping, now, parts)
             if self._notice_new_dump(now):
                 self._poll_dumps(now)
         return b"".join(parts)
@@ -306,3 +311,19 @@ class Downsampler:
             step_index = bisect_right(self._steps, sample.time, key=lambda step: step[0]) - 1
             weighted += [sample] * self._steps[max(0, step_index)][1]
         return weighted
+
+
+def _mappings_that_perf_misses(comm: Record, attr: EventAttr | None) -> Iterable[Record]:
+    """Return the mappings of a process whose main thread had exited before perf attached.
+
+    perf announces each existing thread with a COMM record of time 0, and then reads the mappings of
+    the main thread only.
+    """
+    if comm.type != pipe.COMM or attr is None:
+        return ()
+    if len(comm.data) < pipe.HEAD.size + _COMM_IDS.size or attr.time_of(comm):
+        return ()
+    pid, tid = _COMM_IDS.unpack_from(comm.data, pipe.HEAD.size)
+    if pid != tid or live_task(pid) == str(pid):
+        return ()
+    return mappings(pid, attr, 0)

@@ -18,6 +18,7 @@ from kvtop.collectors.perf.errors import permission_hint
 from kvtop.events import StackIssue, StackIssueKind
 from kvtop.linux.procfs import proc_text
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
+from kvtop.profile.interpreters import interpreters_in
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.perf_map import has_perf_map
 from kvtop.symbols.runtimes import runtime_of
@@ -176,6 +177,11 @@ def _explain_unsymbolized(culprit: str, frame_pointers: bool, jit_dumps: bool) -
         return _explain_full_tmp() or _explain_unsymbolized_jit(culprit, jit_dumps)
     if culprit.endswith(_DELETED):
         return _explain_replaced(culprit)
+    for interpreter in interpreters_in(culprit):
+        cause = (
+            f"{culprit} has no symbols, and they would not name {interpreter.language} functions"
+        )
+        return cause, f"profile it with {interpreter.profiler}"
     hint = "do not strip it, or see kvtop doctor"
     if os.environ.get("DEBUGINFOD_URLS"):
         hint = "kvtop is querying DEBUGINFOD_URLS; if that finds none, do not strip it"

@@ -26,7 +26,7 @@ from kvtop.collectors.perf.pipe import HARDWARE
 from kvtop.collectors.perf.stream import open_pipe
 from kvtop.collectors.proc.counters import EVENTS as PROC_EVENTS
 from kvtop.collectors.proc.counters import read_counts
-from kvtop.events import EVENT_MODIFIERS, CounterReading, Emit, Health, Target
+from kvtop.events import EVENT_MODIFIERS, CounterReading, Emit, Event, Health, Target
 from kvtop.linux.procfs import EVERY_PID, process_exists, started_since
 from kvtop.linux.subprocesses import Child, wait_readable
 from kvtop.util.async_tasks import aligned_delay, cancel
@@ -234,15 +234,30 @@ class PerfStat(StatusReporter):
         try:
             while True:
                 self._changed.clear()
-                wanted = {_Job(t.label, t.pid) for t in self._targets}
+                # A restart for a new name would lose counts, and the children that exist by then.
+                by_pid = {job.pid: job for job in running}
+                wanted = {by_pid.get(t.pid, _Job(t.label, t.pid)) for t in self._targets}
                 await cancel(*[running.pop(job) for job in running.keys() - wanted])
                 if self._finished:
                     return
                 for job in sorted(wanted - running.keys()):
-                    running[job] = asyncio.create_task(self._count_target(job, emit))
+                    running[job] = asyncio.create_task(
+                        self._count_target(job, self._relabel(job, emit))
+                    )
                 await self._changed.wait()
         finally:
             await cancel(*running.values())
+
+    def _relabel(self, job: _Job, emit: Emit) -> Emit:
+        """Wrap ``emit`` so that readings carry the target's latest label, which exec changes."""
+        label = job.label
+
+        def emit_with_label(event: Event) -> None:
+            nonlocal label
+            label = next((t.label for t in self._targets if t.pid == job.pid), label)
+            emit(replace(event, label=label) if isinstance(event, CounterReading) else event)
+
+        return emit_with_label
 
     async def _count_target(self, job: _Job, emit: Emit) -> None:
         pid = job.pid

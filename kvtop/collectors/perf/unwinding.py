@@ -16,7 +16,7 @@ from functools import lru_cache
 from kvtop.collectors.perf.stack_quality import COPY_MORE, MORE_FRAMES, TRY_DWARF, TRY_FP
 from kvtop.collectors.targets.attach import python_support
 from kvtop.linux.permissions import buffer_size
-from kvtop.linux.procfs import EVERY_PID, proc_link, started_since
+from kvtop.linux.procfs import EVERY_PID, live_task, proc_link, started_since
 from kvtop.symbols.elf import ElfFile, read_object
 from kvtop.symbols.gopclntab import GO_TABLE_SECTIONS
 from kvtop.symbols.runtimes import runtime_of
@@ -63,7 +63,8 @@ def choose_call_graph(pids: Sequence[int], requested: str = "auto") -> str:
     if any(s.is_python and (s.jit_dump or not s.perf_map) for s in supports):
         return "dwarf"
     lacks_tables = any(s.perf_map for s in supports) or any(
-        runtime_of(pid) is not None or not has_unwind_tables(pid, proc_link(f"{pid}/exe"))
+        runtime_of(pid) is not None
+        or not has_unwind_tables(pid, proc_link(f"{live_task(pid)}/exe"))
         for pid in pids
     )
     return "fp" if lacks_tables else "dwarf"

@@ -29,6 +29,8 @@ INTERVAL = 1.0
 """Seconds between two events about a process."""
 _FIRST_INTERVAL = 0.25
 """The first intervals are shorter, because a program may exit within a second."""
+_MIN_PARTIAL_INTERVAL = 0.1
+"""CPU time is counted in ticks of 10 ms, so less of a new process's life says nothing."""
 _STARTUP_POLL_PAUSE = 0.05
 _STEADY_POLL_PAUSE = 0.45
 
@@ -58,12 +60,14 @@ class ActivityCollector(StatusReporter):
         self._machine = MachineMonitor()
         self._latest_stats: dict[int, ProcStat] = {}
         self._processes: dict[int, ProcessMonitor] = {}
+        self._read_at: dict[int, float] = {}
+        """When each of the processes was last read, by PID."""
         self._unpolled_threads: list[tuple[ProcessMonitor, int]] = []
         """The threads that have not had their turn in the current round of polls."""
         self._poll_pause = _STARTUP_POLL_PAUSE
 
     def retarget(self, targets: Sequence[Target]) -> None:
-        """Replace the set of processes to watch, from the next interval on."""
+        """Replace the set of processes to watch, from the next poll on."""
         self._targets = tuple(target for target in targets if target.pid)
 
     async def run(self, emit: Emit) -> None:
@@ -95,12 +99,22 @@ class ActivityCollector(StatusReporter):
 
     async def _poll_until(self, deadline: float) -> None:
         while (now := time.monotonic()) < deadline and self._processes:
+            self._monitor_new_targets(now)
             self._poll_threads()
             for process in self._processes.values():
                 process.network.poll(now)
             await asyncio.sleep(self._poll_pause)
         if now < deadline:
             await asyncio.sleep(deadline - now)
+
+    def _monitor_new_targets(self, now: float) -> None:
+        """Begin at once: waiting for the next interval would miss most of a short child's life."""
+        for target in self._targets:
+            if target.pid in self._processes or target.role is not Role.OTHER:
+                continue
+            stat = read_stat(target.pid)
+            if stat is not None and stat.rss:
+                self._start_monitoring(target.label, stat, now)
 
     def _poll_threads(self) -> None:
         """Record the wait channels of the next few threads, in round-robin order."""
@@ -146,11 +160,13 @@ class ActivityCollector(StatusReporter):
             if stat is None or not stat.rss:  # It has exited, or is a zombie.
                 self._processes.pop(pid, None)
             elif pid not in self._processes:
-                self._start_monitoring(label, pid, stat)
-            else:
+                self._start_monitoring(label, stat, now)
+            elif (seconds := now - self._read_at[pid]) >= min(interval, _MIN_PARTIAL_INTERVAL):
                 process = self._processes[pid]
                 process.label = label
-                emit(process.read_activity(stat, now, interval))
+                self._read_at[pid] = now
+                emit(process.read_activity(stat, now, seconds))
+        self._read_at = {pid: self._read_at[pid] for pid in self._processes}
         self._unpolled_threads.clear()
 
     def _emit_machine_activity(self, emit: Emit, now: float, interval: float) -> None:
@@ -160,11 +176,13 @@ class ActivityCollector(StatusReporter):
         if activity is not None:
             emit(activity)
 
-    def _start_monitoring(self, label: str, pid: int, stat: ProcStat) -> None:
+    def _start_monitoring(self, label: str, stat: ProcStat, now: float) -> None:
+        pid = stat.pid
         process = ProcessMonitor(label, pid, stat, self._sockets, self._count_started)
         # perf does not follow children that existed before it attached, so find them here.
         process.children.poll(pid)
         self._processes[pid] = process
+        self._read_at[pid] = now
 
 
 def _cpu_percent(previous: ProcStat | None, current: ProcStat, interval: float) -> float | None:

@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from kvtop.linux.procfs import proc_bytes, threads_of
+from kvtop.linux.procfs import proc_bytes, process_exists, threads_of
 
 _FAULT_COLUMNS = slice(7, 11)
 """minflt, cminflt, majflt and cmajflt in /proc/PID/stat, counting from the state column."""
@@ -62,7 +62,7 @@ def read_counts(pid: int) -> Counts | None:
     columns = proc_bytes(f"{pid}/stat").rpartition(b")")[2].split()
     if not threads or len(columns) < _FAULT_COLUMNS.stop:
         return None
-    if columns[0] in (b"Z", b"X"):  # zombie or dead
+    if not process_exists(pid):
         return None
     minor, children_minor, major, children_major = map(int, columns[_FAULT_COLUMNS])
     try:

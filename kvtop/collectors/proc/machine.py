@@ -6,7 +6,7 @@ import os
 from typing import NamedTuple
 
 from kvtop.events import MachineActivity
-from kvtop.linux.procfs import all_pids, proc_bytes, read_stat
+from kvtop.linux.procfs import all_pids, live_task, proc_bytes, read_stat
 from kvtop.util.sanitize import safe_text
 
 _SATURATED_SHARE = 0.9
@@ -138,7 +138,7 @@ class MachineMonitor:
     def _read_new_segments(self, pid: int) -> _TcpSegments:
         """Return the segments since the previous reading; zeros if ``pid`` changed or exited."""
         # The file has one line "Tcp: NAME NAME ..." followed by one line "Tcp: VALUE VALUE ...".
-        tcp_lines = proc_bytes(f"{pid}/net/snmp").partition(b"\nTcp: ")[2]
+        tcp_lines = proc_bytes(f"{live_task(pid)}/net/snmp").partition(b"\nTcp: ")[2]
         names, _, values = tcp_lines.partition(b"Tcp: ")
         counters = dict(zip(names.split(), map(int, values.split()), strict=False))
         current = _TcpSegments(counters.get(b"RetransSegs", 0), counters.get(b"OutSegs", 0))

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from kvtop.collectors.proc.postgres import is_running_query
 from kvtop.collectors.proc.sockets import NO_UPSTREAM, PacketCounts, SlowClient, Sockets, Upstream
 from kvtop.events import InboundActivity, OutboundActivity
-from kvtop.linux.procfs import proc_link
+from kvtop.linux.procfs import live_task, proc_link
 from kvtop.linux.sock_diag import Connection
 
 _PORTS_INTERVAL = 5.0
@@ -258,11 +258,12 @@ def _main_peer(tally: _Tally, upstream: Upstream) -> str:
 
 def _list_files(pid: int) -> tuple[int | None, frozenset[int]]:
     """Return the number of open files (None if unreadable) and the inodes of the sockets."""
+    task = live_task(pid)
     try:
-        fds = os.listdir(f"/proc/{pid}/fd")  # noqa: PTH208
+        fds = os.listdir(f"/proc/{task}/fd")  # noqa: PTH208
     except OSError:
         return None, frozenset()
-    inodes = {socket_inode(proc_link(f"{pid}/fd/{fd}")) for fd in fds[:_MAX_INSPECTED_FILES]}
+    inodes = {socket_inode(proc_link(f"{task}/fd/{fd}")) for fd in fds[:_MAX_INSPECTED_FILES]}
     return len(fds), frozenset(inodes - {0})
 
 

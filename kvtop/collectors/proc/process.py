@@ -39,7 +39,7 @@ from kvtop.linux.cgroups import (
     read_memory_headroom,
     read_memory_pressure,
 )
-from kvtop.linux.procfs import ProcStat, ThreadTimes, private_memory, proc_bytes
+from kvtop.linux.procfs import ProcStat, ThreadTimes, live_task, private_memory, proc_bytes
 from kvtop.util.sanitize import safe_text
 
 CountStarted = Callable[[int, bool], int | None]
@@ -299,7 +299,7 @@ def memory_headrooms(pid: int) -> dict[MemoryLimit, int]:
         headrooms[MemoryLimit.CGROUP] = in_cgroup
     with suppress(OSError, IndexError):  # It may belong to another user, or have exited.
         limit, _ = resource.prlimit(pid, resource.RLIMIT_AS)
-        mapped = int(proc_bytes(f"{pid}/statm").split()[0]) * resource.getpagesize()
+        mapped = int(proc_bytes(f"{live_task(pid)}/statm").split()[0]) * resource.getpagesize()
         if limit >= 0:  # RLIM_INFINITY is -1.
             headrooms[MemoryLimit.ADDRESS_SPACE] = max(0, limit - mapped)
     return headrooms

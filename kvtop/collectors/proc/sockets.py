@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from kvtop.collectors.proc.postgres import query_and_blocker, query_of_client
 from kvtop.linux import sock_diag
-from kvtop.linux.procfs import all_pids, proc_link, proc_text, read_stat
+from kvtop.linux.procfs import all_pids, live_task, proc_link, proc_text, read_stat
 from kvtop.linux.sock_diag import CONTROL_FRAME_SECONDS, SLOW_SECONDS, Connection
 from kvtop.util.sanitize import safe_text
 
@@ -360,7 +360,7 @@ class Sockets:
         if namespace is None:
             inode = 0
             with suppress(OSError):
-                inode = Path(f"/proc/{pid}/ns/net").stat().st_ino
+                inode = Path(f"/proc/{live_task(pid)}/ns/net").stat().st_ino
             if inode not in self._namespaces_by_inode:
                 self._namespaces_by_inode[inode] = _Namespace(sock_diag.open_netlink(pid))
             if len(self._namespaces_by_pid) >= _MAX_CACHE_ENTRIES:
@@ -470,7 +470,7 @@ class _Namespace:
 def _read_listen_overflows(pid: int) -> int | None:
     """Return how often any accept queue in a process's namespace was full, or None if it exited."""
     # The file starts with a line "TcpExt: NAME NAME ..." and a line "TcpExt: VALUE VALUE ...".
-    names, _, values = proc_text(f"{pid}/net/netstat").partition("\n")
+    names, _, values = proc_text(f"{live_task(pid)}/net/netstat").partition("\n")
     overflows = dict(zip(names.split(), values.split(), strict=False)).get("ListenOverflows")
     return None if overflows is None else int(overflows)
 

@@ -82,10 +82,10 @@ def _classify_call(
     if call in _READS:
         return _classify_read(process, tid, fd=arguments[0])
     if call == "connect":
-        _record_blocked_write(process, fd=arguments[0])
+        _record_blocked_write(process, tid, fd=arguments[0])
         return WaitChannel.PEER
     if call in _WRITES:
-        _record_blocked_write(process, fd=arguments[0])
+        _record_blocked_write(process, tid, fd=arguments[0])
         # A write that sleeps waits for the reader of a pipe, a socket or a terminal.
         return _classify_by_state(process.pid, tid, if_sleeping=WaitChannel.PIPE)
     if call in _IDLE_CALLS:
@@ -116,7 +116,7 @@ def _classify_futex(operation: int, value: int, timeout: int) -> WaitChannel:
 
 def _classify_read(process: ProcessMonitor, tid: int, fd: int) -> WaitChannel:
     """Classify a blocked read. A server that waits for its client's next request is idle."""
-    file = proc_link(f"{process.pid}/fd/{fd}")
+    file = proc_link(f"{process.pid}/task/{tid}/fd/{fd}")
     if file.startswith("pipe:") and process.children.poll(tid):
         return WaitChannel.CHILD
     inode = socket_inode(file)
@@ -125,8 +125,8 @@ def _classify_read(process: ProcessMonitor, tid: int, fd: int) -> WaitChannel:
     return _classify_by_state(process.pid, tid)
 
 
-def _record_blocked_write(process: ProcessMonitor, fd: int) -> None:
-    inode = socket_inode(proc_link(f"{process.pid}/fd/{fd}"))
+def _record_blocked_write(process: ProcessMonitor, tid: int, fd: int) -> None:
+    inode = socket_inode(proc_link(f"{process.pid}/task/{tid}/fd/{fd}"))
     if inode:
         process.network.record_blocked_call(inode, is_write=True)
 
@@ -151,7 +151,8 @@ def _classify_poll(
     process.children.poll(tid)
     if count > _MAX_POLLED_FILES:
         return WaitChannel.POLL
-    file = proc_link(f"{process.pid}/fd/{_first_polled_fd(process.pid, array_address)}")
+    fd = _first_polled_fd(process.pid, array_address)
+    file = proc_link(f"{process.pid}/task/{tid}/fd/{fd}")
     if file.startswith("pipe:") and process.children.poll(tid):
         return WaitChannel.CHILD
     inode = socket_inode(file)

@@ -17,6 +17,7 @@ from kvtop.collectors.requests import pacing
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, IntervalResult, Period
 from kvtop.collectors.requests.tracer import Tracer, why_unavailable
 from kvtop.events import REQUEST_TRACER, Emit, Health, Target
+from kvtop.linux.procfs import live_task
 
 INTERVAL_SECONDS = 1.0
 FIRST_INTERVAL_SECONDS = 0.05
@@ -178,7 +179,7 @@ class _TracingSession:
 def _may_have_socket(pid: int) -> bool:
     """Return whether a process has a socket other than its standard streams, or hides that."""
     try:
-        with os.scandir(f"/proc/{pid}/fd") as entries:
+        with os.scandir(f"/proc/{live_task(pid)}/fd") as entries:
             return any(map(_is_own_socket, islice(entries, _MAX_DESCRIPTORS_CHECKED)))
     except PermissionError:
         return True

@@ -15,7 +15,14 @@ from kvtop.collectors.perf.errors import permission_hint
 from kvtop.events import Role, Target
 from kvtop.linux import gateway
 from kvtop.linux.permissions import may_profile
-from kvtop.linux.procfs import arguments, descendants, proc_link, proc_text, process_exists
+from kvtop.linux.procfs import (
+    arguments,
+    descendants,
+    live_task,
+    proc_link,
+    proc_text,
+    process_exists,
+)
 from kvtop.symbols.perf_map import has_perf_map
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
@@ -66,7 +73,7 @@ def attachable(pid: int) -> bool:
 
 def python_support(pid: int) -> PythonSupport:
     """Inspect a process's mappings and command line for Python and its perf support."""
-    maps = proc_text(f"{pid}/maps")
+    maps = proc_text(f"{live_task(pid)}/maps")
     jit = _JIT_DUMP.search(maps) is not None
     command = arguments(pid)
     is_python = _LIBPYTHON.search(maps) is not None
@@ -117,7 +124,7 @@ def target_of(pid: int) -> Target:
 
 def _executable_and_alias(pid: int) -> tuple[str, str]:
     """Return `program_names` if argv[0] is a link to the process's executable, else two ""."""
-    program = Path(proc_link(f"{pid}/exe"))
+    program = Path(proc_link(f"{live_task(pid)}/exe"))
     started_as = Path("".join(arguments(pid)[:1]).partition(" ")[0]).name
     names = program_names(program.name, started_as)
     if not any(names):

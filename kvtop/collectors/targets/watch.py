@@ -18,11 +18,14 @@ from dataclasses import replace
 from kvtop.collectors.targets.attach import AttachError, comm_of, target_of
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.events import Emit, LogLine, Marker, MarkerKind, StackSample, Target, TargetsChanged
-from kvtop.linux.procfs import all_pids, proc_text, process_exists, read_stat
+from kvtop.linux.procfs import all_pids, arguments, proc_text, process_exists, read_stat
 from kvtop.util.async_tasks import poll_delay
 from kvtop.util.sanitize import safe_text
 
 _POLL_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
+_FIRST_POLL_DELAYS = (0.05, 0.15)
+"""A wrapper script starts the real program at once, and that may run for only a second."""
+_MAX_COMM_LENGTH = 15  # TASK_COMM_LEN - 1
 _POLLS_PER_SEARCH = 4
 _MAX_CHANGES_LISTED = 3
 """More processes that start or exit in one poll are logged as a single line."""
@@ -63,7 +66,10 @@ class TargetWatch:
         """Poll for changes until all targets have exited."""
         polls, began = 0, time.monotonic()
         while self._alive:
-            await asyncio.sleep(poll_delay(began, _POLL_INTERVAL, _LATER_INTERVAL))
+            if polls < len(_FIRST_POLL_DELAYS):
+                await asyncio.sleep(_FIRST_POLL_DELAYS[polls])
+            else:
+                await asyncio.sleep(poll_delay(began, _POLL_INTERVAL, _LATER_INTERVAL))
             before = dict(self._alive)
             # The last field is the most recently created PID or TID (proc_loadavg(5)).
             newest_pid = proc_text("loadavg").rpartition(" ")[2]
@@ -124,12 +130,12 @@ class TargetWatch:
                 self._alive[child.pid] = replace(child, parent=exited.parent)
 
     def _rename(self) -> None:
-        """Update the names of children that have called exec since they were added."""
-        for pid, child in self._alive.items():
-            if child.parent is None or child.label == f"{comm_of(pid)}({pid})":
+        """Update the names of processes that have called exec since they were added."""
+        for pid, target in self._alive.items():
+            if not _has_new_name(target):
                 continue
             with suppress(AttachError):
-                self._alive[pid] = replace(target_of(pid), parent=child.parent)
+                self._alive[pid] = replace(target_of(pid), parent=target.parent)
 
     def _report_changes(self, before: dict[int, Target], emit: Emit) -> None:
         now = time.monotonic()
@@ -156,6 +162,23 @@ class TargetWatch:
             text = f"more than {MAX_LISTED} processes: the others have samples, but no rows"
             emit(LogLine(now, self.name, "warning", text))
         emit(TargetsChanged(now, tuple(self._alive.values())))
+
+
+def _has_new_name(target: Target) -> bool:
+    """Return whether a process has outgrown its label.
+
+    A selected process keeps the name that the user knows for as long as its command line has it.
+    So a script stays itself after ``#!/usr/bin/env``, and so does a program that names its threads.
+    """
+    if target.label == f"{comm_of(target.pid)}({target.pid})":
+        return False
+    if target.parent is not None:
+        return True
+    name = target.label.rpartition("(")[0][:_MAX_COMM_LENGTH]
+    files = [argument.rpartition("/")[2] for argument in arguments(target.pid)]
+    if not files:
+        return False  # It is exiting, or in the middle of exec.
+    return all(file[:_MAX_COMM_LENGTH] != name for file in files)
 
 
 class _ProcessTree:

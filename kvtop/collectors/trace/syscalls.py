@@ -20,7 +20,7 @@ from kvtop.collectors.trace.base import RollingTotals, TracepointCollector
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
 from kvtop.events.trace import SyscallRow, TraceView
 from kvtop.linux import gateway
-from kvtop.linux.procfs import proc_link
+from kvtop.linux.procfs import live_task, proc_link
 from kvtop.linux.syscall_names import names
 from kvtop.symbols.elf import MAX_FILE_BYTES
 from kvtop.util.sanitize import safe_text
@@ -64,7 +64,7 @@ class OpenFiles:
         self._known.pop((pid, fd), None)
 
     def _read_name(self, pid: int, fd: int) -> str:
-        target = proc_link(f"{pid}/fd/{fd}")
+        target = proc_link(f"{live_task(pid)}/fd/{fd}")
         if target.startswith("socket:"):
             name = self._sockets.name(pid, int(target.removeprefix("socket:").strip("[]")))
             return safe_text(name, 100) or "socket"

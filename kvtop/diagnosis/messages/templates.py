@@ -43,6 +43,7 @@ from kvtop.util.formatting import (
     significant,
     size_text,
 )
+from kvtop.util.sanitize import safe_text
 
 Template = Callable[[Any], Message]
 AnyTemplate = TypeVar("AnyTemplate", bound=Template)
@@ -810,6 +811,15 @@ def _long_polling(evidence: summary.LongPolling) -> Message:
 def _sleeping(evidence: summary.Sleeping) -> Message:
     location = function_location(evidence.function)
     return Message(f"Idle {percent(evidence.sleep_share)}: {location} sleeps")
+
+
+@template(summary.BriefChildren)
+def _brief_children(evidence: summary.BriefChildren) -> Message:
+    headline = f"Short-lived child processes use {percent(evidence.cpu_share)} of CPU time"
+    detail = f"They run {listing([safe_text(command) for command in evidence.commands])}."
+    if evidence.function is not None:
+        detail += f" The hottest function is {function_location(evidence.function)}."
+    return Message(headline, detail)
 
 
 @template(summary.Busy)

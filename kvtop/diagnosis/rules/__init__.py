@@ -158,6 +158,7 @@ SUMMARIES: tuple[type[summary.Summary], ...] = (
     summary.RequestsUnknown,
     summary.LongPolling,
     summary.Sleeping,
+    summary.BriefChildren,
     summary.Idle,
     summary.Busy,
 )

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import ClassVar, Self
 
 from kvtop.analysis.hot_path import HotPath
-from kvtop.analysis.interpreters import Interpreter
 from kvtop.analysis.native_work import (
     COMPILING_PHP,
     REGEX_MATCHING,
@@ -28,6 +27,7 @@ from kvtop.diagnosis.units import Unit
 from kvtop.diagnosis.unnamed_code import busiest_jvm_threads, identify_unnamed_code
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import CpuSamples
+from kvtop.profile.interpreters import Interpreter
 from kvtop.profile.modules import module_name
 from kvtop.symbols.runtimes import Runtime
 
@@ -348,7 +348,7 @@ class JitSymbolsMissing(BottleneckRule):
 
 @dataclass(frozen=True)
 class InterpretedCode(BottleneckRule):
-    """The hot code is PHP or Ruby, whose functions kvtop cannot name."""
+    """The hot code is PHP, Ruby, Perl or R, whose functions kvtop cannot name."""
 
     id = "interpreted-code"
     kind = Kind.CPU
@@ -364,7 +364,7 @@ class InterpretedCode(BottleneckRule):
         if not checks.holds("no function stands out", bottleneck.function is None):
             return None
         interpreter = identify_unnamed_code(snapshot).interpreter
-        if not checks.exists(interpreter, "the code is PHP or Ruby"):
+        if not checks.exists(interpreter, "the code is PHP, Ruby, Perl or R"):
             return None
         return cls(interpreter, recognize(snapshot.profile))
 

@@ -85,6 +85,19 @@ class Sleeping(Summary):
 
 
 @dataclass(frozen=True)
+class BriefChildren(Summary):
+    """Child processes use most of the CPU time, and exit before their threads can be measured."""
+
+    id = "brief-children"
+    has_own_headline = True
+
+    commands: tuple[str, ...]
+    cpu_share: float
+    """Their share of the program's CPU samples."""
+    function: AppFunction | None
+
+
+@dataclass(frozen=True)
 class Idle(Summary):
     """No thread does a measurable amount of work."""
 

@@ -153,6 +153,13 @@ def test_missing_jit_symbols_are_blamed_on_a_full_tmp(
     assert "restart the program" in issue.hint
 
 
+def test_symbols_are_not_recommended_for_an_interpreter() -> None:
+    (issue,) = issues_of(["1 [unknown] (/lib/libruby-3.1.so.3.1.2)", "2 _start (/bin/ruby)"])
+
+    assert "would not name Ruby functions" in issue.cause
+    assert "rbspy" in issue.hint
+
+
 def test_a_full_disk_is_not_blamed_for_code_that_is_in_a_file() -> None:
     frames = ["1 write (/lib/libc.so.6)", "2 work (/bin/x)"]
     (issue,) = on_machine(FULL_TMP, lambda: issues_of(frames))

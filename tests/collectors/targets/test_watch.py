@@ -93,6 +93,28 @@ async def test_children_are_added_and_removed_under_their_parent(parent: Process
         assert not of_kind(watched.events, Marker)
 
 
+async def test_a_selected_process_gets_its_new_name_after_exec() -> None:
+    with processes(["sh", "-c", "echo; read line; exec sleep 60"]) as (process,):
+        read_line(process)
+        watched = Watched([target_of(process.pid)])
+        async with watched.running():
+            send_line(process, b"go")
+            (target,) = await until(lambda: watched.targets)
+
+    assert (target.label, target.parent) == (f"sleep({process.pid})", None)
+
+
+def test_a_script_keeps_its_name_when_env_executes_its_interpreter(tmp_path: Path) -> None:
+    script = tmp_path / "a-tool-with-a-long-name"
+    script.write_text("#!/usr/bin/env sh\necho; read line\n")
+    script.chmod(0o755)
+    with processes([script]) as (process,):
+        read_line(process)
+        target = replace(target_of(process.pid), label=f"{script.name}({process.pid})")
+
+        assert not watch._has_new_name(target)
+
+
 def test_the_pid_of_an_exited_parent_can_be_reused_by_a_grandchild(tmp_path: Path) -> None:
     # Real PIDs wrap around only after thousands of processes, so /proc is faked.
     def start(pid: int, parent: int) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.interpreters import PHP, RUBY, Interpreter
 from kvtop.analysis.jvm_threads import JIT_COMPILER
 from kvtop.diagnosis.context import Calls
 from kvtop.diagnosis.rules.cpu import (
@@ -29,6 +28,7 @@ from kvtop.events import (
     StackIssue,
     StackIssueKind,
 )
+from kvtop.profile.interpreters import PERL, PHP, RUBY, Interpreter, R
 from kvtop.symbols.runtimes import RUNTIMES
 from tests.diagnosis.scenario import (
     IN_EPOLL,
@@ -244,7 +244,14 @@ RUBY_VM = "rb_vm_exec libruby-3.1.so.3.1.2"
 
 @pytest.mark.parametrize(
     ("file", "interpreter"),
-    [("libruby-3.1.so.3.1.2", RUBY), ("ruby", RUBY), ("php-fpm8.2", PHP), ("libphp8.2.so", PHP)],
+    [
+        ("libruby-3.1.so.3.1.2", RUBY),
+        ("ruby", RUBY),
+        ("php-fpm8.2", PHP),
+        ("libphp8.2.so", PHP),
+        ("perl", PERL),
+        ("libR.so", R),
+    ],
 )
 def test_an_interpreter_is_named_instead_of_its_missing_symbols(
     file: str, interpreter: Interpreter
