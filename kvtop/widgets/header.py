@@ -8,8 +8,9 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis.cluster_health import ClusterCondition, assess_cluster
-from kvtop.diagnosis.model import Severity
+from kvtop.diagnosis.model import Diagnosis, Severity
 from kvtop.diagnosis.rules.cluster import Overloaded
+from kvtop.diagnosis.rules.summary import ClusterHealthy
 from kvtop.util.formatting import moment
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.time_labels import time_text
@@ -19,6 +20,7 @@ from kvtop.widgets.viewer import RunViewer
 
 _BRAND = " kvtop "
 _GAP = 3
+_SLOW_BADGE = "▲ slow", "warn bold"
 _CLUSTER_BADGES = {
     ClusterCondition.STARTING: ("○ starting", "dim"),
     ClusterCondition.HEALTHY: ("● healthy", "good bold"),
@@ -76,16 +78,13 @@ class Header(Pane, can_focus=False):
         """Return the badge for the present state. Nothing is called healthy on a guess."""
         session = self._viewer.session
         health = assess_cluster(self.state)
-        findings = session.diagnosis(self._viewer.scope).findings
+        diagnosis = session.diagnosis(self._viewer.scope)
         if health is not None:
-            is_overloaded = any(finding.rule_id == Overloaded.id for finding in findings)
-            if is_overloaded and health.condition is ClusterCondition.HEALTHY:
-                return [_Item("▲ overloaded", "warn bold")]
-            return [_Item(*_CLUSTER_BADGES[health.condition])]
+            return [_Item(*cluster_badge(health.condition, diagnosis))]
         if session.ended:
             return [_Item(f" {safe_text(session.epilogue) or 'exited'} ", "loud")]
-        if any(finding.severity is not Severity.INFO for finding in findings):
-            return [_Item("▲ slow", "warn bold")]
+        if any(finding.severity is not Severity.INFO for finding in diagnosis.findings):
+            return [_Item(*_SLOW_BADGE)]
         return []
 
     @override
@@ -102,6 +101,18 @@ class Header(Pane, can_focus=False):
         for item in items:
             spans += [(" " * _GAP, ""), (item.text, item.style)]
         return [self.line_of(*spans)]
+
+
+def cluster_badge(condition: ClusterCondition, diagnosis: Diagnosis) -> tuple[str, str]:
+    """Return the text and style of a cluster's badge, which agrees with the diagnosis's verdict."""
+    if condition is not ClusterCondition.HEALTHY:
+        return _CLUSTER_BADGES[condition]
+    if any(finding.rule_id == Overloaded.id for finding in diagnosis.findings):
+        return "▲ overloaded", "warn bold"
+    evidence = diagnosis.summary.evidence if diagnosis.summary else None
+    if isinstance(evidence, ClusterHealthy) and evidence.is_slow:
+        return _SLOW_BADGE
+    return _CLUSTER_BADGES[condition]
 
 
 def _width_of(items: list[_Item]) -> int:

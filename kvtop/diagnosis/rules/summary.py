@@ -35,6 +35,11 @@ class ClusterHealthy(Summary):
     health: ClusterHealth = field(compare=False)
     load: LoadSummary | None
 
+    @property
+    def is_slow(self) -> bool:
+        """Whether it keeps up only with a high latency."""
+        return self.load is not None and self.load.is_slow
+
 
 @dataclass(frozen=True)
 class Serving(Summary):

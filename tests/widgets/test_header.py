@@ -1,0 +1,26 @@
+"""The badge in the header."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.analysis.client_load import MIN_SLOW_BOUND
+from kvtop.analysis.cluster_health import ClusterCondition
+from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.profile.scope import Scope
+from kvtop.widgets.header import cluster_badge
+from tests.factories.cluster import FakeCluster
+
+
+@pytest.mark.parametrize(("p99", "verdict"), [(0.003, "healthy"), (MIN_SLOW_BOUND, "slow")])
+def test_the_badge_of_a_cluster_has_the_verdict_of_its_summary(p99: float, verdict: str) -> None:
+    cluster = FakeCluster()
+    cluster.p99 = p99
+    cluster.run(30)
+    diagnosis = Diagnoser(cluster.state).diagnosis(Scope(30))
+
+    text, _ = cluster_badge(ClusterCondition.HEALTHY, diagnosis)
+
+    assert diagnosis.summary is not None
+    assert diagnosis.summary.headline.lower().startswith(verdict)
+    assert text.endswith(verdict)
