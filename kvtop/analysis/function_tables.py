@@ -42,6 +42,8 @@ class CpuFunctions:
     """The share of samples whose stacks come from a runtime's sampler."""
     runtime_samples: int = 0
     """How many stacks that sampler really read for them."""
+    missed_share: float = 0.0
+    """The share of samples from times that the sampler missed. They keep their native stacks."""
 
     def find(self, frame: Frame) -> AppFunction | None:
         """Return the row of a function."""
@@ -103,7 +105,12 @@ def cpu_functions(
     functions = locator.locate(listed_functions(stacks, hot_paths, merged.counts), merged.counts)
     sample_count = sum(merged.counts.values())
     return CpuFunctions(
-        tuple(functions), sample_count, merged.counts, merged.replaced_share, merged.runtime_samples
+        tuple(functions),
+        sample_count,
+        merged.counts,
+        merged.replaced_share,
+        merged.runtime_samples,
+        merged.missed_share,
     )
 
 

@@ -60,6 +60,8 @@ class MergedStacks:
     """perf's original stacks for the replaced weight, and for the JVM's own threads."""
     runtime_samples: int = 0
     """The number of runtime samples that the replaced weight is based on."""
+    missed: int = 0
+    """The weight from times at which a process's runtime sampler took no samples."""
 
     @cached_property
     def counts(self) -> dict[int, int]:
@@ -70,6 +72,11 @@ class MergedStacks:
     def replaced_share(self) -> float:
         """The share of the weight, from 0 to 1, that has the runtime sampler's stacks."""
         return self.replaced / (sum(self.counts.values()) or 1)
+
+    @property
+    def missed_share(self) -> float:
+        """The share of the weight, from 0 to 1, that the runtime sampler missed."""
+        return self.missed / (sum(self.counts.values()) or 1)
 
 
 class _Replacement(NamedTuple):
@@ -107,6 +114,7 @@ def merged_stacks(
         return merged
 
     uncovered = uncovered_samples(perf_samples, runtime_samples, samples, weight)
+    merged.missed = sum(counts.total() for counts in uncovered.values())
     covered = dict(merged.threads)
     for origin in uncovered.keys() & measured.keys():
         remaining = {origin: dict(Counter(measured[origin]) - uncovered[origin])}

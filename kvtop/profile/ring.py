@@ -322,6 +322,12 @@ class SampleRing:
             spans[pid] = min(first, first_times[origin_id]), max(last, last_time)
         return spans
 
+    def periods(self, filter: SampleFilter = ALL_SAMPLES) -> Iterator[tuple[Origin, float, int]]:
+        """Return the origin, time and period of each selected sample, oldest first."""
+        origins = map(self._origins.__getitem__, self._select(filter, self._origin_column))
+        times, periods = self._select(filter, self._times), self._select(filter, self._periods)
+        return zip(origins, times, periods, strict=True)
+
     def stack_counts_by(
         self, filter: SampleFilter, key: GroupKey, weight: Weight = "samples"
     ) -> dict[str, dict[int, int]]:

@@ -16,11 +16,13 @@ from kvtop.analysis.wall_time.breakdown import Breakdown, BreakdownBuilder
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, sum_intervals
 from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
 from kvtop.analysis.wall_time.slices import total_seconds
+from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.analysis.wall_time.thread_time import divide_waits
+from kvtop.analysis.wall_time.thread_time import ThreadSlicer, divide_waits
 from kvtop.events import WaitChannel
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
+from tests.diagnosis.scenario import Scenario
 
 CHANNELS = st.sampled_from(
     [WaitChannel.SLEEP, WaitChannel.PEER, WaitChannel.FUTEX, WaitChannel.DISK]
@@ -51,6 +53,21 @@ def test_dividing_waits_preserves_the_totals_of_channels_and_stacks(
         seconds = sum(wait.seconds for wait in waits if wait.stack == stack)
         share = weight / sum(stack_weights.values())
         assert seconds == pytest.approx(share * sum(seconds_by_channel.values()))
+
+
+def test_blocked_time_in_a_gap_of_the_runtime_sampler_has_no_stack() -> None:
+    scenario = Scenario().process({WaitChannel.SLEEP: 20}, cpu=0.0)
+    [intervals] = scenario.state.activity.processes.values()
+    process = sum_intervals(intervals, 0, scenario.seconds)
+    assert process is not None
+    [thread] = process.threads.values()
+    stack, gap = 1, thread.seconds / 4
+    sampled = {stack: round(1e9 * (thread.seconds - gap))}
+
+    slices = ThreadSlicer(process, thread, {}, sampled, lambda _: StackTraits(), gap).slices()
+
+    assert total_seconds(piece for piece in slices if piece.stack is None) == pytest.approx(gap)
+    assert total_seconds(slices) == pytest.approx(thread.seconds)
 
 
 PROGRAM = """

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.analysis.runtime_coverage import gap_seconds
 from kvtop.events import ON_CPU, WALL_CLOCK, Role, StackSample
 from kvtop.profile.frames import NO_PYTHON_FRAME, Frame, make_frame, managed_frame
 from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, SampleRing
@@ -30,6 +33,13 @@ class Run:
 
     def blocked(self, frame: Frame, start: int, end: int) -> None:
         self._add(self.runtime, WALL_CLOCK, frame, range(start, end), rate=10)
+
+    def batch(self, frame: Frame, time: float, count: int, seconds_each: float) -> None:
+        """Add samples of a running thread that all have the same time."""
+        stack = self.table.stack_id([self.table.intern(frame)])
+        for _ in range(count):
+            sample = StackSample(time, 1, 1, "app", ON_CPU, round(1e9 * seconds_each), stack)
+            self.runtime.append(sample, "app", Role.OTHER)
 
     def counts(self, selection: SampleFilter = ALL_SAMPLES) -> dict[str, int]:
         counts = merged_stacks(self.perf, self.runtime, selection).counts
@@ -105,3 +115,50 @@ def test_the_time_without_a_python_frame_is_described_by_perf() -> None:
     run.running(NO_PYTHON_FRAME, 3, 4)
 
     assert run.counts() == {"parse": 30, FINALIZE.symbol: 10}
+
+
+def run_with_a_gap() -> Run:
+    """Return six seconds of work, of which the runtime sampler missed the middle two."""
+    run = Run()
+    run.perf_samples(BYTECODE_LOOP, 0, 6)
+    run.running(PARSE, 0, 2, rate=50)
+    run.running(RENDER, 4, 6, rate=50)
+    return run
+
+
+def test_a_gap_in_the_middle_of_a_run_keeps_perfs_stacks() -> None:
+    run = run_with_a_gap()
+
+    assert run.counts() == {"parse": 20, BYTECODE_LOOP.symbol: 20, "render": 20}
+    assert merged_stacks(run.perf, run.runtime).missed_share == pytest.approx(1 / 3)
+
+
+def test_a_window_inside_a_gap_has_no_names() -> None:
+    assert run_with_a_gap().counts(SampleFilter(2.45, 3.45)) == {BYTECODE_LOOP.symbol: 10}
+
+
+def test_only_the_part_of_a_gap_within_the_window_counts() -> None:
+    assert gap_seconds(run_with_a_gap().runtime, SampleFilter(2.5, 3.5)) == {1: pytest.approx(1.0)}
+
+
+def test_the_time_in_which_a_thread_was_seen_blocked_is_no_gap() -> None:
+    run = run_with_a_gap()
+    run.blocked(SLEEP, 2, 4)
+
+    assert not any(gap_seconds(run.runtime, ALL_SAMPLES).values())
+
+
+def test_samples_that_are_stamped_in_batches_leave_no_gaps() -> None:
+    run = Run()
+    run.perf_samples(BYTECODE_LOOP, 0, 6)
+    for time in (0.0, 1.2, 3.5, 5.9):
+        run.batch(PARSE, time, count=100, seconds_each=0.02)
+
+    assert run.counts() == {"parse": 60}
+
+
+def test_a_pause_that_a_sample_stands_for_is_no_gap() -> None:
+    run = run_with_a_gap()
+    run.batch(PARSE, 2.0, count=1, seconds_each=2.0)
+
+    assert BYTECODE_LOOP.symbol not in run.counts()

@@ -14,6 +14,7 @@ from kvtop.analysis.merge_stacks import (
     merged_stacks,
     runtime_threads,
 )
+from kvtop.analysis.runtime_coverage import gap_seconds
 from kvtop.analysis.stack_cache import StackCache
 from kvtop.analysis.wall_time.hidden_waits import reveal_hidden_waits
 from kvtop.analysis.wall_time.library_calls import name_calls_below
@@ -69,11 +70,12 @@ class BreakdownBuilder:
         listed = {(process.pid, tid) for process in processes for tid in process.threads}
         running = self._running_stacks(samples, listed)
         blocked = self._blocked_stacks(samples, listed, native)
+        gaps = {} if native else gap_seconds(self._state.runtime_samples, samples)
         longest_lifetime = max((process.seconds for process in processes), default=0.0)
 
         slices: list[Slice] = []
         for process in processes:
-            measured = self._slice_threads(process, running, blocked)
+            measured = self._slice_threads(process, running, blocked, gaps.get(process.pid, 0.0))
             loop_slices, other_slices = reveal_hidden_waits(process, measured)
             if loop_slices:
                 task_stacks = self._task_stacks(process, samples)
@@ -152,7 +154,11 @@ class BreakdownBuilder:
         return processes, self.build(processes, start, end, native)
 
     def _slice_threads(
-        self, process: ProcessTotals, running: StacksByThread, blocked: StacksByThread
+        self,
+        process: ProcessTotals,
+        running: StacksByThread,
+        blocked: StacksByThread,
+        seconds_in_gaps: float,
     ) -> list[Slice]:
         others = process.pid, OTHER_THREADS
         blocked = blocked | {others: _blocked_stacks_of_other_threads(process, blocked)}
@@ -163,7 +169,9 @@ class BreakdownBuilder:
             fallback = others if thread.seconds < process.seconds else thread_id
             running_stacks = running.get(thread_id) or running.get(fallback) or Counter()
             blocked_stacks = blocked.get(thread_id) or blocked.get(fallback) or Counter()
-            slicer = ThreadSlicer(process, thread, running_stacks, blocked_stacks, self.traits)
+            slicer = ThreadSlicer(
+                process, thread, running_stacks, blocked_stacks, self.traits, seconds_in_gaps
+            )
             slices += slicer.slices()
         return slices
 

@@ -84,6 +84,8 @@ class ThreadSlicer:
     blocked_stacks: Mapping[int, int]
     """The weights of its off-CPU samples. Empty if none were recorded."""
     traits: Callable[[int | None], StackTraits]
+    gap_seconds: float = 0.0
+    """For how long the runtime sampler, whose weights are nanoseconds, missed the process."""
 
     def slices(self) -> list[Slice]:
         """Return slices that add up to the thread's lifetime."""
@@ -125,9 +127,22 @@ class ThreadSlicer:
             channel: blocked_seconds * count / polls.total() for channel, count in polls.items()
         }
         stacks = self.blocked_stacks or self._running_stacks_near_a_wait()
+        missed_share = self._missed_share(blocked_seconds)
         for matched in divide_waits(seconds_by_channel, stacks, self._possible_waits):
             wait = self._reconcile(matched)
-            yield self._slice(self._classify(wait), wait.seconds, wait.stack, wait.channel)
+            state = self._classify(wait)
+            if missed_share < 1:
+                yield self._slice(
+                    state, (1 - missed_share) * wait.seconds, wait.stack, wait.channel
+                )
+            if missed_share > 0:
+                yield self._slice(state, missed_share * wait.seconds, None, wait.channel)
+
+    def _missed_share(self, blocked_seconds: float) -> float:
+        """Return the share of the blocked time that fell into gaps, and so has no known stack."""
+        sampled_seconds = sum(self.blocked_stacks.values()) / 1e9
+        unsampled_seconds = max(0.0, blocked_seconds - sampled_seconds)
+        return min(self.gap_seconds, unsampled_seconds) / blocked_seconds
 
     def _possible_waits(self, stack: int | None) -> Channels:
         return self.traits(stack).possible_waits

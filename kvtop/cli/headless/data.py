@@ -138,6 +138,7 @@ def _profile(session: Session, window: float) -> dict[str, Any]:
         "functions": [_function_row(state, function) for function in functions],
         "runtime_sampled_percent": 100 * cpu.runtime_sampled_share,
         "runtime_samples": cpu.runtime_samples,
+        "runtime_missed_percent": 100 * cpu.missed_share,
         "hot_symbols": [_symbol_row(state, symbol, samples) for symbol in symbols],
     }
 

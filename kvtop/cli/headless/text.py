@@ -34,6 +34,8 @@ _MIN_ROW_SHARE = 0.005
 """Smaller rows of the wall-time table would be printed as 0%."""
 _MAX_HIDDEN_WAIT_SHARE = 0.2
 """If more of the active time is spent waiting, the wall-time table replaces the CPU table."""
+_MIN_MISSED_PERCENT = 2.0
+"""Less than this is the start-up of the runtime itself, in all but the shortest runs."""
 _MIN_STACK_ISSUE_SHARE = 0.05
 
 _Json = dict[str, Any]
@@ -214,6 +216,8 @@ def _sample_count(profile: _Json) -> str:
     if profile["runtime_sampled_percent"]:
         source = plural(profile["runtime_samples"], "runtime stack sample")
         text = f"{text.removesuffix('.')}; function names from {source}"
+        if profile["runtime_missed_percent"] >= _MIN_MISSED_PERCENT:
+            text += f", which missed {profile['runtime_missed_percent']:.0f}% of the CPU time"
     return text
 
 
