@@ -73,6 +73,10 @@ class StressStats:
     total_errors: int
     target_rate: float | None = None
     """Operations per second that the clients aim for: 0 for unlimited, None if unknown."""
+    buckets: tuple[tuple[int, int], ...] = ()
+    """A histogram: (N, operations that took 2**N to 2**(N+1) microseconds)."""
+    latency_seconds: float | None = None
+    """The sum of the latencies in ``buckets``, or None if they are not kvtop's own clients'."""
 
     @property
     def rate(self) -> float:

@@ -236,7 +236,8 @@ class SupervisorProcess:
     def _handle(self, event: protocol.Event) -> None:
         match event:
             case protocol.Stress():
-                self._emit(StressStats(**asdict(event)))
+                buckets = tuple((exponent, count) for exponent, count in event.buckets)
+                self._emit(replace(StressStats(**asdict(event)), buckets=buckets))
             case protocol.Trace():
                 self._on_trace(event)
             case protocol.LoadChanged():

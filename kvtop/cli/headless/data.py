@@ -89,7 +89,9 @@ def _command(ending: CommandExit | None) -> dict[str, Any] | None:
 def _stress(state: RunState) -> dict[str, Any] | None:
     if state.stress.last is None or state.serves_requests:
         return None
-    return asdict(state.stress.last)
+    stats = asdict(state.stress.last)
+    del stats["buckets"], stats["latency_seconds"]  # Only --metrics needs the histogram.
+    return stats
 
 
 def _requests(state: RunState, start: float) -> dict[str, Any] | None:

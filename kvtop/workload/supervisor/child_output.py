@@ -133,6 +133,8 @@ class ChildOutputParser:
                 p50=latency.quantile(0.5),
                 p99=latency.quantile(0.99),
                 p999=latency.quantile(0.999),
+                buckets=tuple(sorted(latency.log2_buckets().items())),
+                latency_seconds=latency.total_seconds(),
                 target_rate=reports[-1].get("target_rate"),
                 total_operations=self._total_operations,
                 total_errors=self._total_errors,

@@ -228,6 +228,10 @@ class Stress:
     p99: float | None = None
     p999: float | None = None
     target_rate: float | None = None
+    buckets: tuple[Sequence[int], ...] = ()
+    """Pairs of N and the number of operations that took 2**N to 2**(N+1) microseconds."""
+    latency_seconds: float | None = None
+    """The sum of their latencies."""
 
 
 @dataclass(frozen=True, slots=True)

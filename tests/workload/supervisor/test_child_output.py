@@ -57,6 +57,16 @@ def test_an_interval_is_emitted_once_all_processes_have_reported(
     assert stress.p99 == pytest.approx(0.1, rel=0.02)
 
 
+def test_an_interval_has_the_histogram_of_all_processes(
+    parser: ChildOutputParser, events: list[Stress]
+) -> None:
+    parser.output("client0", report(1.5, [1.5 * 2**9 / 1e6] * 90))
+    parser.output("client1", report(1.5, [1.5 * 2**16 / 1e6] * 10))
+    (stress,) = events
+    assert stress.buckets == ((9, 90), (16, 10))
+    assert stress.latency_seconds == pytest.approx(1.5 * (90 * 2**9 + 10 * 2**16) / 1e6, rel=0.02)
+
+
 def test_totals_accumulate_across_intervals(
     parser: ChildOutputParser, events: list[Stress]
 ) -> None:
