@@ -8,6 +8,7 @@
 set -u
 mode=${1:-run}
 missing=""
+optional=""
 
 # Usage: want COMMAND APT_PACKAGE DNF_PACKAGE PACMAN_PACKAGE
 want() {
@@ -18,6 +19,13 @@ want() {
     pacman) missing="$missing $4" ;;
     *) missing="$missing $1" ;;
     esac
+}
+
+# Usage: want_if_packaged COMMAND APT_PACKAGE
+# For a program that some releases lack. Its tests are skipped there.
+want_if_packaged() {
+    command -v "$1" >/dev/null 2>&1 && return
+    [ "$manager" = apt-get ] && optional="$optional $2"
 }
 
 manager=""
@@ -45,6 +53,7 @@ if [ "$mode" = test ]; then
     want debuginfod-find debuginfod elfutils-debuginfod-client debuginfod
     want redis-cli redis-tools redis redis
     want etcd etcd-server etcd etcd
+    want_if_packaged promtool promtool # Before Debian 13, it is part of prometheus.
     want zsh zsh zsh zsh
     want fish fish fish fish
     # Under systemd these packages would start a server, so their tests are skipped there instead.
@@ -52,8 +61,22 @@ if [ "$mode" = test ]; then
     if ! [ -d /run/systemd/system ]; then
         want sshd openssh-server openssh-server openssh
         want redis-server redis-server redis redis
+        want_if_packaged prometheus prometheus
     fi
 fi
+# Fresh images have no package lists yet, so the optional packages are looked up again below.
+add_packaged() {
+    unknown=""
+    for package in $optional; do
+        if LC_ALL=C apt-cache policy "$package" 2>/dev/null | grep -q 'Candidate: [0-9]'; then
+            missing="$missing $package"
+        else
+            unknown="$unknown $package"
+        fi
+    done
+    optional=$unknown
+}
+add_packaged
 [ -z "$missing" ] && exit 0
 
 case $manager in
@@ -73,6 +96,7 @@ fi
 [ -z "$install" ] && { echo "To use all features of kvtop, install:$missing." >&2; exit 0; }
 echo "Installing:$missing" >&2
 [ "$manager" = apt-get ] && $sudo apt-get update -qq
+add_packaged
 # shellcheck disable=SC2086 # a list of packages
 DEBIAN_FRONTEND=noninteractive $sudo $install $missing >/dev/null ||
     echo "Could not install:$missing. kvtop still runs, and reports which features are unavailable." >&2

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import os
-import shlex
 import signal
 import sys
 
 from kvtop.cli.main import build_parser, main
+from kvtop.config.extras import missing_extra
 from kvtop.config.settings import UsageError, load
 from kvtop.config.values import MAX_PORT, integer
 
@@ -37,17 +36,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Serve until interrupted."""
     # Check the options here, so that a mistake does not appear in every window.
-    if load(build_parser().parse_args(arguments.arguments)).headless:
+    config = load(build_parser().parse_args(arguments.arguments))
+    if config.headless:
         raise UsageError("kvtop serve shows the UI; remove --batch, --json and --once.")
+    if config.metrics is not None:
+        raise UsageError("the windows of kvtop serve cannot share one port; remove --metrics.")
     try:
         from kvtop.cli.web_server import WebServer
     except ModuleNotFoundError as error:
-        sudo = "" if os.access(sys.prefix, os.W_OK) else "sudo "
-        python = shlex.quote(sys.executable)
-        raise UsageError(
-            "kvtop serve needs the optional serve extra. In the kvtop source directory, run: "
-            f"{sudo}{python} -P -m pip install '.[serve]'"
-        ) from error
+        raise missing_extra("kvtop serve", "serve") from error
     try:
         WebServer(arguments.arguments, arguments.port).serve()
     except OSError as error:

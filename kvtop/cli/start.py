@@ -18,6 +18,7 @@ from contextlib import contextmanager, redirect_stdout
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from kvtop.cli.metrics import serving_metrics
 from kvtop.cli.shutdown import Shutdown, print_saved_paths, run_event_loop
 from kvtop.cli.streams import open_stdout_substitute
 from kvtop.config.settings import Config, UsageError
@@ -29,6 +30,7 @@ from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from kvtop.app.app import KvtopApp
+    from kvtop.fleet.prometheus.exporter import Exporter
 
 _log = logging.getLogger("kvtop.run")
 _SWITCH_INTERVAL = 0.0005
@@ -37,13 +39,21 @@ Reporter = Callable[[Session, Config], Coroutine[None, None, int]]
 """Produces the output of a headless run, and returns the exit code."""
 
 
-def run(config: Config, reporter: Reporter | None = None, reconnect: bool = False) -> int:
-    """Run a session to its end, with ``reporter`` or as configured. Returns the exit code.
+def run(config: Config, reporter: Reporter | None = None) -> int:
+    """Run a command's only session, with ``reporter`` or as configured. Returns the exit code."""
+    with serving_metrics(config) as exporter:
+        return run_session(config, reporter, exporter)
+
+
+def run_session(
+    config: Config, reporter: Reporter | None, exporter: Exporter | None, reconnect: bool = False
+) -> int:
+    """Run a session to its end, while ``exporter`` publishes its metrics. Returns the exit code.
 
     A headless run restores a broken ssh connection only if ``reconnect`` is set.
     """
     with _printing_reports(config):
-        return run_event_loop(_run(config, reporter, reconnect))
+        return run_event_loop(_run(config, reporter, exporter, reconnect))
 
 
 @contextmanager
@@ -81,7 +91,9 @@ async def show(session: Session, make_app: Callable[[Session], KvtopApp]) -> int
         print_saved_paths(session.saved_paths)
 
 
-async def _run(config: Config, reporter: Reporter | None, reconnect: bool) -> int:
+async def _run(
+    config: Config, reporter: Reporter | None, exporter: Exporter | None, reconnect: bool
+) -> int:
     shutdown = Shutdown()
     if config.pick:
         pids = await _pick(config, shutdown)
@@ -91,8 +103,9 @@ async def _run(config: Config, reporter: Reporter | None, reconnect: bool) -> in
     if reporter is None and config.headless:
         reporter = report_headless
     session = _make_session(config, reconnect=reconnect or reporter is None)
+    start = asyncio.create_task(session.start())
+    exporting = asyncio.create_task(_export_metrics(session, start, exporter))
     try:
-        start = asyncio.create_task(session.start())
         shutdown.cancel_on_signal(start)
         progress = asyncio.create_task(_print_slow_start(session))
         start.add_done_callback(lambda _: progress.cancel())
@@ -120,9 +133,20 @@ async def _run(config: Config, reporter: Reporter | None, reconnect: bool) -> in
         raise
     finally:
         shutdown.ignore_signals()
+        await cancel(exporting)
         await session.stop()
         _print_epilogue(session)
         _log.info("ended")
+
+
+async def _export_metrics(
+    session: Session, start: asyncio.Task[None], exporter: Exporter | None
+) -> None:
+    """Publish the session's metrics from when it has started, until cancelled."""
+    if exporter is None:
+        return
+    await asyncio.shield(start)
+    await exporter.follow(session)
 
 
 def _command_status(session: Session) -> int:

@@ -19,8 +19,10 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from kvtop.cli.global_options import apply_global_options
+from kvtop.cli.metrics import serving_metrics
 from kvtop.cli.streams import OutputError
 from kvtop.collectors.base import ALL_EXITED
 from kvtop.collectors.perf.record import PerfRecord
@@ -58,6 +60,9 @@ from kvtop.session.incidents import (
 from kvtop.util.formatting import clock, span_text
 from kvtop.util.sanitize import safe_text
 
+if TYPE_CHECKING:
+    from kvtop.fleet.prometheus.exporter import Exporter
+
 TAKES_COMMAND = True  # The command line may end in -- COMMAND.
 _UNSUPPORTED_OPTIONS = (
     "pick", "theme", "no_mouse", "layers", "output", "window", "refresh",
@@ -70,6 +75,7 @@ condition is met, save the minute around it with a report, and print its cause o
 
   kvtop watch --attach-name redis --on 'cpu-wait>30%' --on 'memory>2GB'
   kvtop watch --attach-name nginx --on 'p99>200ms'
+  kvtop watch --attach-name nginx --metrics 9464
   kvtop watch --list                             list the incidents so far
   kvtop replay DIR --at 03:12                    replay any time in the UI
 
@@ -148,7 +154,9 @@ def run(arguments: argparse.Namespace) -> int:
         raise UsageError(f"another kvtop watch is recording into {name}; use --output.") from None
     except OSError as error:
         raise UsageError(f"--output {name}: {error.strerror}.") from None
-    return _watch_service(config, Watch(files, conditions))
+    # The port stays open between sessions, so that Prometheus sees that the service is gone.
+    with serving_metrics(config) as exporter:
+        return _watch_service(config, Watch(files, conditions), exporter)
 
 
 def _reject_unmeasurable(conditions: Iterable[Condition], config: Config) -> None:
@@ -215,10 +223,10 @@ def _list_incidents(directory: Path) -> int:
     return 0
 
 
-def _watch_service(config: Config, watch: Watch) -> int:
+def _watch_service(config: Config, watch: Watch, exporter: Exporter | None) -> int:
     """Watch the service until it exits. If a rule selects it, wait for its restart and go on."""
     # --list does not need these slow imports.
-    from kvtop.cli.start import run as run_config
+    from kvtop.cli.start import run_session
     from kvtop.session.local import selection
 
     targets = selection(config)
@@ -229,7 +237,7 @@ def _watch_service(config: Config, watch: Watch) -> int:
             _wait_for_targets(targets)
         started_at = time.monotonic()
         try:
-            exit_code = run_config(config, watch.run, reconnect=True)
+            exit_code = run_session(config, watch.run, exporter, reconnect=True)
         except UsageError as error:
             is_bad_usage = exit_code is None and not isinstance(error, NoTargetError)
             if is_bad_usage or not targets.is_rule:

@@ -16,7 +16,7 @@ from typing import Annotated, Any
 
 from kvtop.config import values
 from kvtop.config.options import THEMES, Group, JoinWithCommas, Option, declared_options
-from kvtop.config.values import Address
+from kvtop.config.values import Address, ListenAddress
 from kvtop.linux.output_files import prepare_data_directory
 from kvtop.util import redact
 
@@ -230,6 +230,10 @@ class Config:
     record: Annotated[Path | None, Option(
         Group.OUTPUT, "record the run to a file, for kvtop replay, report and diff",
         "FILE", values.recording_path, short="-o",
+    )] = None
+    metrics: Annotated[ListenAddress | None, Option(
+        Group.OUTPUT, "serve Prometheus metrics on this port (default address: 127.0.0.1)",
+        "[ADDRESS:]PORT", values.listen_address,
     )] = None
     no_redact: Annotated[bool, Option(
         Group.OUTPUT, "keep secrets in command lines and URLs, and literals in SQL",

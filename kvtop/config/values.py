@@ -12,6 +12,7 @@ import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, time, timedelta
+from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -307,6 +308,27 @@ def _split_port(location: str) -> tuple[str, str | None]:
         host, _, port = location.partition(":")
         return host, port
     return location, None
+
+
+class ListenAddress(NamedTuple):
+    """The IP address and port on which a server listens."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def listen_address(text: str) -> ListenAddress:
+    """Parse ``[ADDRESS:]PORT``. The default is loopback, and IPv6 needs brackets."""
+    host, port = _split_port(text) if ":" in text else ("127.0.0.1", text)
+    if port is None or not _is_port(port):
+        raise InvalidValue(f"must be a port from 1 to {MAX_PORT}, as in 9464 or 10.0.0.7:9464")
+    try:
+        return ListenAddress(str(ip_address(host)), int(port))
+    except ValueError:
+        raise InvalidValue("must have an IP address before the colon; 0.0.0.0 means all") from None
 
 
 def hosts(text: str) -> tuple[Address, ...]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from math import ceil, exp, log, sqrt
 from typing import Any
 
@@ -56,14 +56,18 @@ class Histogram:
                 return min(_bucket_seconds(bucket), self.maximum)
         return self.maximum
 
+    def durations(self) -> Iterator[tuple[float, int]]:
+        """Yield the seconds that each bucket stands for, and its count."""
+        for bucket, count in self.buckets.items():
+            yield _bucket_seconds(bucket), count
+
     def count_from(self, seconds: float) -> int:
         """Return the number of durations that are at least this long."""
         return sum(n for bucket, n in self.buckets.items() if _bucket_seconds(bucket) >= seconds)
 
     def total_seconds(self, min_seconds: float = 0.0) -> float:
         """Return the sum of the durations that are at least this long."""
-        durations = ((_bucket_seconds(bucket), count) for bucket, count in self.buckets.items())
-        return sum(seconds * count for seconds, count in durations if seconds >= min_seconds)
+        return sum(seconds * count for seconds, count in self.durations() if seconds >= min_seconds)
 
     def log2_buckets(self) -> dict[int, int]:
         """Return coarser counts: key N covers 2**N to 2**(N+1) microseconds, and 0 also less."""

@@ -1,0 +1,1 @@
+"""Sends measurements to the systems that watch many machines: ClickHouse and Prometheus."""

@@ -1,0 +1,174 @@
+"""Reads the state of live sessions, and publishes snapshots for the server.
+
+The counters belong to the `Exporter`, and not to a session: ``kvtop watch`` starts a new session
+whenever its service restarts, and the counters then continue where they were.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from dataclasses import dataclass, field
+from itertools import islice
+from math import inf
+from typing import Generic, TypeVar
+
+from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.config.crash_log import report_crash
+from kvtop.diagnosis.diagnoser import SECONDS_BETWEEN_ANALYSES
+from kvtop.diagnosis.model import Severity
+from kvtop.events import REQUEST_TRACER, Health, LogLine, NodeStatus
+from kvtop.fleet.prometheus.raft import RaftCounters
+from kvtop.fleet.prometheus.requests import RequestCounters
+from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, Snapshot
+from kvtop.fleet.prometheus.stress import StressCounters
+from kvtop.fleet.prometheus.wall_time import BreakdownReader
+from kvtop.profile.scope import Scope
+from kvtop.session.base import Session
+from kvtop.util.async_tasks import aligned_delay
+
+_UPDATE_SECONDS = 1.0
+STACK_DELAY_SECONDS = 2.0
+"""Stacks arrive later than the scheduler's counters, and tell an idle thread from a waiting one."""
+
+_T = TypeVar("_T")
+
+
+@dataclass(slots=True)
+class Counters:
+    """Everything that has been counted since kvtop started."""
+
+    requests: RequestCounters = field(default_factory=RequestCounters)
+    stress: StressCounters = field(default_factory=StressCounters)
+    raft: RaftCounters = field(default_factory=RaftCounters)
+    thread_seconds: dict[ThreadState, float] = field(default_factory=dict)
+
+
+class Exporter:
+    """Follows one session at a time."""
+
+    def __init__(self) -> None:
+        self.snapshot = Snapshot()
+        """It is replaced and never changed, so another thread may read it."""
+        self._counters = Counters()
+
+    async def follow(self, session: Session) -> None:
+        """Publish snapshots of a started session until cancelled.
+
+        An internal error is logged, and the run goes on. If it persists, scrapes fail.
+        """
+        reader = SessionReader(session, self._counters)
+        last_error = ""
+        try:
+            while True:
+                try:
+                    self.snapshot = reader.read()
+                except Exception as error:
+                    self.snapshot = Snapshot(expires_at=-inf)
+                    if repr(error) != last_error:
+                        last_error = repr(error)
+                        text = f"Internal error in the metrics: {report_crash(error)}"
+                        session.emit(LogLine(session.now, "metrics", "error", text))
+                await asyncio.sleep(aligned_delay(_UPDATE_SECONDS))
+        finally:
+            self.snapshot = Snapshot()
+
+
+class _Cursor(Generic[_T]):
+    """Returns each event of a bounded history once."""
+
+    def __init__(self, events: deque[_T]) -> None:
+        self._events = events
+        self._revision = 0
+
+    def unread(self, revision: int) -> list[_T]:
+        """Return the new events, oldest first. ``revision`` counts all that were ever added."""
+        count, self._revision = revision - self._revision, revision
+        return list(islice(reversed(self._events), count))[::-1]
+
+
+class SessionReader:
+    """Adds a session's measurements to the counters."""
+
+    def __init__(self, session: Session, counters: Counters) -> None:
+        self._session = session
+        self._state = session.state
+        self._counters = counters
+        self._served = _Cursor(session.state.served.items)
+        self._stress = _Cursor(session.state.stress.intervals)
+        self._markers = _Cursor(session.state.markers.items)
+        self._breakdowns = BreakdownReader(session.state)
+        self._analyzed_at = -inf
+        self._findings: dict[str, Severity] | None = None
+
+    def read(self) -> Snapshot:
+        """Count what is new, and return the values of all that is still being measured.
+
+        A counter that nothing feeds is left out, because it would read as a rate of 0.
+        """
+        state, counters, now = self._state, self._counters, self._session.now
+        for served in self._served.unread(state.served.revision):
+            counters.requests.add(served)
+        for stats in self._stress.unread(state.stress.revision):
+            counters.stress.add(stats)
+        for marker in self._markers.unread(state.markers.revision):
+            counters.raft.add_marker(marker)
+        if now - self._analyzed_at >= SECONDS_BETWEEN_ANALYSES:
+            self._analyzed_at = now
+            self._count_thread_time(now - STACK_DELAY_SECONDS)
+            self._findings = self._diagnose()
+
+        raft = counters.raft.update(self._current_nodes())
+        measures_threads = self._measures_threads()
+        return Snapshot(
+            targets=len(state.targets),
+            requests=counters.requests.totals() if self._measures_requests() else None,
+            stress=counters.stress.totals() if self._measures_stress() else None,
+            thread_seconds=dict(counters.thread_seconds) if measures_threads else {},
+            findings=self._findings if measures_threads or raft is not None else None,
+            raft=raft,
+            expires_at=time.monotonic() + MAX_AGE_SECONDS,
+        )
+
+    def _count_thread_time(self, end: float) -> None:
+        slices = self._breakdowns.read(end).slices
+        seconds = self._counters.thread_seconds
+        if slices and not seconds:
+            # From now on, 0 is a measurement: no thread was in that state.
+            seconds.update(dict.fromkeys(ThreadState, 0.0))
+        for piece in slices:
+            seconds[piece.state] += max(0.0, piece.seconds)
+
+    def _diagnose(self) -> dict[str, Severity] | None:
+        """Return the highest severity of each rule that matches; None without a diagnosis."""
+        diagnosis = self._session.diagnosis(Scope(self._session.config.window))
+        if diagnosis.pending:
+            return None
+        mildest_first = sorted(diagnosis.findings, key=lambda finding: finding.severity)
+        return {finding.rule_id: finding.severity for finding in mildest_first}
+
+    def _is_recent(self, measured_at: float) -> bool:
+        return self._session.now - measured_at <= MAX_AGE_SECONDS
+
+    def _measures_threads(self) -> bool:
+        if not self._state.targets:
+            return False
+        histories = self._state.activity.processes.values()
+        return any(self._is_recent(history[-1].time) for history in histories)
+
+    def _measures_requests(self) -> bool:
+        state = self._state
+        if not state.targets or not state.served.items:
+            return False
+        if state.health(REQUEST_TRACER).health is Health.UNAVAILABLE:
+            return False
+        return self._is_recent(state.served.items[-1].time)
+
+    def _measures_stress(self) -> bool:
+        last = self._state.stress.last
+        return last is not None and self._is_recent(last.time)
+
+    def _current_nodes(self) -> list[NodeStatus]:
+        nodes = self._state.cluster.nodes.values()
+        return [status for status in nodes if self._is_recent(status.time)]

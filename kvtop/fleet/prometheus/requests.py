@@ -1,0 +1,107 @@
+"""Adds up the requests that the kernel has measured, in a bounded number of histograms."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from itertools import accumulate
+from math import inf
+
+from kvtop.events import OTHER_ROUTES, RouteStats, ServedRequests
+from kvtop.fleet.prometheus.snapshot import Latencies, Requests, RouteTotals
+from kvtop.util.sanitize import safe_text
+from kvtop.workload.histogram import Histogram
+
+BUCKET_BOUNDS = (
+    0.00001, 0.000025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01,
+    0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, inf,
+)  # fmt: skip
+"""Seconds: from a Redis command to a proxy's timeout. They include Prometheus's usual bounds."""
+MAX_ROUTES = 100
+"""Clients choose the names of routes, and each costs Prometheus 24 series."""
+MAX_ROUTE_LENGTH = 120
+MIN_INTERVALS_FOR_OWN_SERIES = 3
+"""A scanner tries each path once, and would otherwise use up `MAX_ROUTES` within seconds."""
+MAX_CANDIDATES = 2000
+"""A scanner needs over a minute to push a real route out, at 30 routes per interval."""
+
+
+class RouteLabels:
+    """Decides which routes get a label value of their own. A route never loses it."""
+
+    def __init__(self) -> None:
+        self._admitted: set[str] = set()
+        self._intervals_by_candidate = Counter[str]()
+
+    def label(self, route: str) -> str:
+        """Note that a route had requests in one more interval, and return its label value."""
+        name = safe_text(route, MAX_ROUTE_LENGTH)
+        if name in self._admitted:
+            return name
+        if len(self._admitted) >= MAX_ROUTES:
+            return OTHER_ROUTES
+        candidates = self._intervals_by_candidate
+        intervals = candidates.pop(name, 0) + 1
+        if intervals >= MIN_INTERVALS_FOR_OWN_SERIES:
+            self._admitted.add(name)
+            return name
+        candidates[name] = intervals
+        if len(candidates) > MAX_CANDIDATES:
+            del candidates[next(iter(candidates))]
+        return OTHER_ROUTES
+
+
+class _RouteCounter:
+    """The requests of one label value. Counts are fractional, because some are extrapolated."""
+
+    def __init__(self) -> None:
+        self._counts = [0.0] * len(BUCKET_BOUNDS)
+        self._seconds = 0.0
+        self._abandoned = 0.0
+
+    def add(self, route: RouteStats, scale: float) -> None:
+        histogram = Histogram.from_buckets(route.latencies, route.max_seconds)
+        for seconds, count in histogram.durations():
+            estimate = count * scale
+            self._counts[bisect_left(BUCKET_BOUNDS, seconds)] += estimate
+            self._seconds += estimate * seconds
+        self._abandoned += route.abandoned * scale
+
+    def totals(self) -> RouteTotals:
+        cumulative = map(round, accumulate(self._counts))
+        buckets = tuple(zip(BUCKET_BOUNDS, cumulative, strict=True))
+        return RouteTotals(Latencies(buckets, self._seconds), round(self._abandoned))
+
+
+class RequestCounters:
+    """The totals of all intervals so far. Long polls are left out, as on the dashboard."""
+
+    def __init__(self) -> None:
+        self._labels = RouteLabels()
+        self._counters = defaultdict[str, _RouteCounter](_RouteCounter)
+        self._lost_records = 0
+        self._latest: ServedRequests | None = None
+
+    def add(self, served: ServedRequests) -> None:
+        """Count the requests of one interval."""
+        for route in _without_long_polls(served):
+            self._counters[self._labels.label(route.name)].add(route, served.scale)
+        self._lost_records += served.lost_records
+        self._latest = served
+
+    def totals(self) -> Requests | None:
+        """Return the totals, or None if no request has been measured yet."""
+        if self._latest is None or not self._counters:
+            return None
+        routes = _without_long_polls(self._latest)
+        ages = (age for route in routes for age in route.unanswered_seconds)
+        return Requests(
+            routes={label: counter.totals() for label, counter in self._counters.items()},
+            oldest_unanswered_seconds=max(ages, default=None),
+            traced_share=1 / self._latest.scale,
+            lost_records=self._lost_records,
+        )
+
+
+def _without_long_polls(served: ServedRequests) -> list[RouteStats]:
+    return [route for route in served.routes if not route.is_long_poll]

@@ -1,0 +1,76 @@
+"""The values of all metrics at one moment. A part that is not being measured is None or empty."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from math import inf
+
+from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.diagnosis.model import Severity
+from kvtop.events import NodeStatus
+
+MAX_AGE_SECONDS = 30.0
+"""Collectors report every second or two. One that is silent for this long has stopped measuring."""
+
+
+@dataclass(frozen=True, slots=True)
+class Latencies:
+    """A histogram of durations, in Prometheus's form."""
+
+    buckets: tuple[tuple[float, int], ...]
+    """Pairs of an upper bound in seconds and the count up to it. The last bound is infinite."""
+    total_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class RouteTotals:
+    """All requests of one route so far."""
+
+    latencies: Latencies
+    abandoned: int
+
+
+@dataclass(frozen=True, slots=True)
+class Requests:
+    """The requests that the targets have served."""
+
+    routes: Mapping[str, RouteTotals]
+    oldest_unanswered_seconds: float | None
+    traced_share: float
+    lost_records: int
+
+
+@dataclass(frozen=True, slots=True)
+class StressTotals:
+    """All operations of kvtop's stress clients so far."""
+
+    latencies: Latencies
+    """These leave out the failed operations."""
+    errors: int
+
+
+@dataclass(frozen=True, slots=True)
+class Raft:
+    """The state of a cluster. The mappings are keyed by node name."""
+
+    nodes: Mapping[str, NodeStatus]
+    fdatasyncs: Mapping[str, tuple[float, float]]
+    """The number of calls so far, and their total seconds."""
+    elections: int | None
+    """None until a first leader has been seen."""
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """Everything that a scrape returns. The default describes a kvtop without a target."""
+
+    targets: int = 0
+    requests: Requests | None = None
+    stress: StressTotals | None = None
+    thread_seconds: Mapping[ThreadState, float] = field(default_factory=dict)
+    findings: Mapping[str, Severity] | None = None
+    """By rule ID. It is empty for a healthy program, and None without a diagnosis."""
+    raft: Raft | None = None
+    expires_at: float = inf
+    """The monotonic time after which these values no longer describe the present."""

@@ -1,0 +1,175 @@
+"""The port of ``--metrics`` serves Prometheus, whatever other clients do."""
+
+from __future__ import annotations
+
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+import pytest
+
+from kvtop.cli.main import main
+from kvtop.cli.metrics import serving_metrics
+from kvtop.config.settings import Config, UsageError
+from kvtop.config.values import InvalidValue, ListenAddress, listen_address
+from kvtop.fleet.prometheus import server as server_module
+from kvtop.fleet.prometheus.server import MAX_CONNECTIONS, MetricsServer
+from kvtop.fleet.prometheus.snapshot import Snapshot
+from tests.collectors.helpers import kvtop
+
+ANY_PORT = ListenAddress("127.0.0.1", 0)
+SCRAPE = b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[MetricsServer]:
+    """Provide a server that never closes a connection just because of its age."""
+    monkeypatch.setattr(server_module, "_CONNECTION_SECONDS", 3600)
+    snapshot = Snapshot(targets=3)
+    with closing(MetricsServer(ANY_PORT, lambda: snapshot)) as server:
+        yield server
+
+
+def connect(server: MetricsServer) -> socket.socket:
+    return socket.create_connection(("127.0.0.1", server.port), timeout=60)
+
+
+def read_to_end(connection: socket.socket) -> bytes:
+    response = b""
+    with suppress(ConnectionResetError):
+        while data := connection.recv(1 << 16):
+            response += data
+    return response
+
+
+def exchange(server: MetricsServer, request: bytes) -> bytes:
+    with connect(server) as connection:
+        connection.sendall(request)
+        return read_to_end(connection)
+
+
+def test_a_scrape_gets_the_latest_snapshot() -> None:
+    snapshots = [Snapshot(targets=1)]
+    with closing(MetricsServer(ANY_PORT, lambda: snapshots[-1])) as server:
+        exchange(server, SCRAPE)
+        snapshots.append(Snapshot(targets=2))
+
+        response = exchange(server, SCRAPE)
+
+    assert response.startswith(b"HTTP/1.1 200 ")
+    assert b"\nkvtop_targets 2.0\n" in response
+
+
+def test_outdated_values_are_not_served() -> None:
+    snapshot = Snapshot(expires_at=time.monotonic())
+    with closing(MetricsServer(ANY_PORT, lambda: snapshot)) as server:
+        assert exchange(server, SCRAPE).startswith(b"HTTP/1.1 503 ")
+
+
+@pytest.mark.parametrize(
+    ("request_head", "status"),
+    [
+        (b"GET /metrics HTTP/1.1\r\nHost: evil.example:9464", 403),
+        (b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\nOrigin: http://evil.example", 403),
+        (b"GET /etc/passwd HTTP/1.1\r\nHost: localhost", 404),
+        (b"POST /metrics HTTP/1.1\r\nHost: localhost", 400),
+        (b"\x16\x03\x01\x02", 400),
+    ],
+)
+def test_other_requests_are_refused(
+    server: MetricsServer, request_head: bytes, status: int
+) -> None:
+    assert exchange(server, request_head + b"\r\n\r\n").startswith(b"HTTP/1.1 %d " % status)
+
+
+def test_an_endless_request_is_cut_off(server: MetricsServer) -> None:
+    with connect(server) as connection, pytest.raises(ConnectionError):
+        connection.sendall(b"GET /metrics HTTP/1.1\r\nCookie: ")
+        while True:
+            connection.sendall(b"a" * 4096)
+
+
+def test_idle_connections_cannot_lock_a_scraper_out(server: MetricsServer) -> None:
+    with ExitStack() as stack:
+        idle = [stack.enter_context(connect(server)) for _ in range(MAX_CONNECTIONS)]
+
+        assert exchange(server, SCRAPE).startswith(b"HTTP/1.1 200 ")
+        assert read_to_end(idle[0]) == b""
+
+
+def test_a_client_that_does_not_read_blocks_nobody(
+    server: MetricsServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    more_than_socket_buffers = b"#" * (32 << 20)
+    monkeypatch.setattr(server_module, "render", lambda snapshot: more_than_socket_buffers)
+    with connect(server) as stalled:
+        stalled.sendall(SCRAPE)
+        stalled.recv(1)
+
+        assert exchange(server, b"GET / HTTP/1.0\r\n\r\n").startswith(b"HTTP/1.1 404 ")
+
+
+def test_an_idle_connection_times_out(
+    server: MetricsServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server_module, "_CONNECTION_SECONDS", 0.01)
+
+    assert exchange(server, b"GET /metr") == b""
+
+
+def test_closing_does_not_wait_for_clients() -> None:
+    server = MetricsServer(ANY_PORT, Snapshot)
+    with connect(server) as idle:
+        exchange(server, SCRAPE)  # Connections are accepted in order.
+
+        server.close()
+
+        assert read_to_end(idle) == b""
+
+
+@pytest.mark.parametrize(
+    ("text", "host"), [("9464", "127.0.0.1"), ("0.0.0.0:9464", "0.0.0.0"), ("[::1]:9464", "::1")]
+)
+def test_the_address_is_loopback_unless_one_is_given(text: str, host: str) -> None:
+    assert listen_address(text) == (host, 9464)
+
+
+@pytest.mark.parametrize("text", ["", "0", "65536", ":9464", "::1", "web1:9464", "10.0.0.7", "²"])
+def test_a_bad_address_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidValue):
+        listen_address(text)
+
+
+@pytest.mark.parametrize("command", [["--once"], ["run"], ["watch"]])
+def test_a_port_in_use_is_one_error(
+    server: MetricsServer, command: list[str], tmp_path: Path
+) -> None:
+    directory = ["--output", str(tmp_path)] if command == ["watch"] else []
+
+    result = kvtop(*command, *directory, "--metrics", str(server.port))
+
+    assert result.returncode == 2
+    (line,) = result.stderr.splitlines()
+    assert f"127.0.0.1:{server.port}: the port is in use; choose another one" in line
+
+
+def test_without_the_extra_the_error_says_how_to_install_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delitem(sys.modules, "kvtop.fleet.prometheus.server")
+    monkeypatch.delitem(sys.modules, "kvtop.fleet.prometheus.exposition")
+    monkeypatch.setitem(sys.modules, "prometheus_client", None)
+
+    with (
+        pytest.raises(UsageError, match=r"pip install '\.\[fleet\]'"),
+        serving_metrics(Config(metrics=ANY_PORT)),
+    ):
+        pass
+
+
+def test_serve_refuses_metrics(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["serve", "--", "--metrics", "9464"]) == 2
+    assert "remove --metrics" in capsys.readouterr().err
