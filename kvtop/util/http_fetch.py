@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 MAX_JSON_RESPONSE_BYTES = 1 << 20
 """Includes the headers."""
 _CHUNK_BYTES = 64 << 10
+_MAX_ERROR_BYTES = 16 << 10
 _tls_context = cache(ssl.create_default_context)
 """Cached, because creating one loads all certificates."""
 
@@ -32,9 +33,11 @@ _tls_context = cache(ssl.create_default_context)
 class StatusError(HTTPException):
     """The server responded with a status other than 200."""
 
-    def __init__(self, status: int) -> None:
+    def __init__(self, status: int, body: bytes = b"") -> None:
         super().__init__(f"HTTP status {status}")
         self.status = status
+        self.body = body
+        """For a POST, the start of the server's explanation. It may echo the request."""
 
 
 class ResponseTooLargeError(HTTPException):
@@ -53,9 +56,11 @@ def fetch(
     *,
     connect_timeout: float,
     headers: Mapping[str, str] | None = None,
+    body: bytes | None = None,
 ) -> bytes:
-    """GET an http or https URL, without proxies or redirects, and return the body.
+    """GET an http or https URL, or POST a ``body``, and return the body of the response.
 
+    No proxy is used, and no redirect is followed.
     ``timeout`` and ``max_bytes`` apply to the whole response. Raises OSError or HTTPException.
     """
     parts = urlsplit(url)
@@ -64,12 +69,15 @@ def fetch(
         connection = HTTPSConnection(parts.netloc, timeout=connect_timeout, context=_tls_context())
     with closing(connection):
         target = urlunsplit(("", "", parts.path or "/", parts.query, ""))
-        connection.request("GET", target, headers=headers or {})
+        connection.connect()
+        connection.sock.settimeout(timeout)
+        connection.request("GET" if body is None else "POST", target, body, dict(headers or {}))
         limited = _LimitedSocket(connection.sock, time.monotonic() + timeout, max_bytes)
         with HTTPResponse(cast(socket.socket, limited)) as response:
             response.begin()
             if response.status != 200:
-                raise StatusError(response.status)
+                explanation = b"" if body is None else response.read(_MAX_ERROR_BYTES)
+                raise StatusError(response.status, explanation)
             # In chunks: read() would allocate whatever length the server claims.
             return b"".join(iter(lambda: response.read1(_CHUNK_BYTES), b""))
 
