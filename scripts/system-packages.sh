@@ -62,6 +62,7 @@ if [ "$mode" = test ]; then
         want sshd openssh-server openssh-server openssh
         want redis-server redis-server redis redis
         want_if_packaged prometheus prometheus
+        want_if_packaged clickhouse-server clickhouse-server
     fi
 fi
 # Fresh images have no package lists yet, so the optional packages are looked up again below.

@@ -27,7 +27,7 @@ from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.read import STDIN, public_name
 from kvtop.formats.svg.diff import DiffMeta, Rates, write_svg_diff
 from kvtop.formats.svg.write import SvgMeta
-from kvtop.formats.url import is_url
+from kvtop.formats.url import URL_SCHEME, is_url
 from kvtop.util.sanitize import safe_text
 
 _DEFAULT_ROWS = 15
@@ -177,7 +177,7 @@ def _explain_inconclusive(comparison: Comparison) -> None:
 def _split_paths(argument: str) -> list[str]:
     """Split a list of inputs at its commas. A URL extends to the next URL: it may have commas."""
     paths: list[str] = []
-    for part in re.split(r"(?i),(?=https?://)", argument):
+    for part in re.split(f"(?i),(?={URL_SCHEME.pattern})", argument):
         paths += [part] if is_url(part) else part.split(",")
     shown = ",".join(map(public_name, paths))
     if not all(paths):

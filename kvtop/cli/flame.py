@@ -19,7 +19,7 @@ from kvtop.formats.read import STDIN, open_profile
 from kvtop.formats.run import recorded_samples
 from kvtop.formats.svg.write import SvgView
 from kvtop.formats.units import SAMPLES_UNIT, parse_unit, split_unit
-from kvtop.formats.url import is_url
+from kvtop.formats.url import is_clickhouse_url, is_url
 from kvtop.formats.write import KNOWN_SUFFIXES, OutputFormat, format_for_filename, render
 from kvtop.profile.ring import SampleRing
 from kvtop.recording.reader import Recording
@@ -130,7 +130,7 @@ def open_input(arguments: argparse.Namespace, sink: SampleSink | None = None) ->
         )
     if arguments.start >= arguments.end:
         raise UsageError("--start must be before --end.")
-    profile = open_profile(arguments.file, _read_options(arguments), sink)
+    profile = _read_profile(arguments.file, _read_options(arguments), sink)
     if arguments.title:
         profile.meta = replace(profile.meta, title=arguments.title)
     if arguments.only is not None:
@@ -140,6 +140,14 @@ def open_input(arguments: argparse.Namespace, sink: SampleSink | None = None) ->
         others = profile.stacks - _matching_stacks(profile, arguments.exclude)
         _keep_stacks(profile, others, f"--exclude {arguments.exclude.pattern!r}")
     return profile
+
+
+def _read_profile(name: str, options: ReadOptions, sink: SampleSink | None) -> Profile:
+    if not is_clickhouse_url(name):
+        return open_profile(name, options, sink)
+    from kvtop.fleet.clickhouse.read import open_fleet  # slower to import than most files to read
+
+    return open_fleet(name, options).profile()
 
 
 def _pattern(text: str) -> UserPattern:

@@ -13,7 +13,7 @@ from kvtop.cli.streams import STDOUT, write_output
 from kvtop.config.layer_rules import load_rules
 from kvtop.config.settings import UsageError
 from kvtop.formats.read import STDIN
-from kvtop.formats.url import endpoint_name, is_url
+from kvtop.formats.url import endpoint_name, is_clickhouse_url, is_url
 from kvtop.linux.output_files import unused_path
 from kvtop.report.blocks import Report
 from kvtop.report.compose import compose
@@ -85,6 +85,8 @@ def _format_from_suffix(output: str | None) -> _Format:
 def _default_output(input_path: str, report_format: _Format) -> str:
     if input_path == STDIN:
         return STDOUT
+    if is_clickhouse_url(input_path):
+        return str(unused_path(Path("fleet"), report_format.suffixes[0]))
     if is_url(input_path):
         return str(unused_path(Path(endpoint_name(input_path)), report_format.suffixes[0]))
     stem, suffix = input_path.removesuffix(Path(input_path).suffix), report_format.suffixes[0]

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 
 from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.metrics import serving_metrics
+from kvtop.cli.push import add_push_arguments, pushing
 from kvtop.cli.streams import OutputError
 from kvtop.collectors.base import ALL_EXITED
 from kvtop.collectors.perf.record import PerfRecord
@@ -61,6 +62,7 @@ from kvtop.util.formatting import clock, span_text
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
+    from kvtop.fleet.clickhouse.pusher import Pusher
     from kvtop.fleet.prometheus.exporter import Exporter
 
 TAKES_COMMAND = True  # The command line may end in -- COMMAND.
@@ -76,6 +78,7 @@ condition is met, save the minute around it with a report, and print its cause o
   kvtop watch --attach-name redis --on 'cpu-wait>30%' --on 'memory>2GB'
   kvtop watch --attach-name nginx --on 'p99>200ms'
   kvtop watch --attach-name nginx --metrics 9464
+  kvtop watch --attach-name nginx --push 'clickhouse://db1/kvtop?service=shop&env=prod'
   kvtop watch --list                             list the incidents so far
   kvtop replay DIR --at 03:12                    replay any time in the UI
 
@@ -128,6 +131,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="data directory (default: /var/lib/kvtop for root, else ~/.local/state/kvtop/watch)",
     )
     add("--list", action="store_true", help="print the incidents so far")
+    add_push_arguments(parser)
     add_options(parser, without=_UNSUPPORTED_OPTIONS)
 
 
@@ -155,8 +159,8 @@ def run(arguments: argparse.Namespace) -> int:
     except OSError as error:
         raise UsageError(f"--output {name}: {error.strerror}.") from None
     # The port stays open between sessions, so that Prometheus sees that the service is gone.
-    with serving_metrics(config) as exporter:
-        return _watch_service(config, Watch(files, conditions), exporter)
+    with serving_metrics(config) as exporter, pushing(arguments, config, directory, _say) as pusher:
+        return _watch_service(config, Watch(files, conditions, pusher=pusher), exporter)
 
 
 def _reject_unmeasurable(conditions: Iterable[Condition], config: Config) -> None:
@@ -293,6 +297,7 @@ class Watch:
     recent_saves: deque[float] = field(default_factory=lambda: deque(maxlen=_MAX_SAVES_PER_HOUR))
     """The times of the latest saved incidents, for rate limiting."""
     sleep: Callable[[float], Awaitable[object]] = asyncio.sleep
+    pusher: Pusher | None = None
 
     async def run(self, session: Session, config: Config) -> int:
         """Record one session and save its incidents. Returns the exit code."""
@@ -303,6 +308,8 @@ class Watch:
         end = session.now + (config.duration or float("inf"))
         _say(f"Watching {session.state.info.title}. Recordings are in {self.files.directory}.")
         problem = tracer_problem = ""
+        if self.pusher is not None:
+            self.pusher.begin_session(session.state)
         try:
             while not (session.ended or session.failed or self.is_finished):
                 await flight_recorder.poll(session.now)
@@ -317,6 +324,8 @@ class Watch:
                 await self.sleep(_POLL_SECONDS)
                 self.is_finished = session.now >= end
                 await self._check_conditions(session, incidents)
+                if self.pusher is not None:
+                    self.pusher.poll(session.now)
             await session.finish()
             if (incident := incidents.poll(session.now) or incidents.end()) is not None:
                 await self._save_incident(session, incident)
@@ -324,6 +333,9 @@ class Watch:
             if (incident := incidents.end()) is not None:
                 await self._save_incident(session, incident, report=False)
             raise
+        finally:
+            if self.pusher is not None:
+                self.pusher.end_session(session.now)
         return 0
 
     def _warn_of_unmeasured_conditions(self, reason: str) -> None:
@@ -379,8 +391,10 @@ class Watch:
         return now - self.recent_saves[0] < _SECONDS_PER_HOUR
 
     def _log(self, unix_time: float, text: str) -> None:
-        """Print a line, and add it to the index."""
+        """Print a line, add it to the index, and push it."""
         _say(f"{clock(unix_time)} {text}")
+        if self.pusher is not None:
+            self.pusher.add_incident(unix_time, text)
         index = self.files.directory / INDEX
         date = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_time))
         with suppress(OSError):

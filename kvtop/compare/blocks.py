@@ -48,7 +48,7 @@ _MIN_PROCESS_COVERAGE = 0.8
 """The share of processes that must have runtime stack samples in each block of stacks."""
 _MIN_SHARE_WITH_RESPONSES = 0.5
 """Requests in fewer intervals, such as health checks, are not what the program spends time on."""
-_QUANTILES = 0.5, 0.99, 0.999
+QUANTILES = 0.5, 0.99, 0.999
 """Those of `LATENCIES`."""
 
 
@@ -224,7 +224,7 @@ class BlockReader:
         if traffic is None:
             return
         histogram = traffic.total.histogram
-        for name, share in zip(LATENCIES, _QUANTILES, strict=True):
+        for name, share in zip(LATENCIES, QUANTILES, strict=True):
             if latency := histogram.quantile(share):
                 block.gauges[name] = latency * histogram.count, histogram.count
 

@@ -21,6 +21,7 @@ from kvtop.compare.blocks import (
     why_requests_are_ignored,
 )
 from kvtop.compare.command_time import command_timing, profile_timing
+from kvtop.compare.fleet import load_fleet_run
 from kvtop.compare.model import NOT_SAMPLED, OPS, Block, Pair, Run, Selection, Timing, total_counts
 from kvtop.config.settings import UsageError
 from kvtop.diagnosis.messages import requests as request_messages
@@ -28,6 +29,7 @@ from kvtop.events import MarkerKind, SampleBatch, StackSample
 from kvtop.formats.model import Profile, ReadOptions, Split
 from kvtop.formats.read import open_run, public_name, short_name
 from kvtop.formats.units import SAMPLES_UNIT, common_unit
+from kvtop.formats.url import is_clickhouse_url
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_compiled_python, is_package_code
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.matching import match_stacks, move_stacks
@@ -187,6 +189,8 @@ def _is_unsymbolized(table: StackTable, stack: int) -> bool:
 
 
 def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
+    if is_clickhouse_url(path):
+        return load_fleet_run(path, table, selection)
     samples: list[StackSample] = []
     profile = open_run(path, ReadOptions(event=selection.event), samples.extend)
     shown_path = safe_text(public_name(path), 200)

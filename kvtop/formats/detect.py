@@ -27,7 +27,8 @@ _SUPPORTED_FORMATS = (
 )
 INPUT_FORMATS_HELP = fill(
     f"Reads {_SUPPORTED_FORMATS}. The format is detected from the content, which may be gzipped. "
-    "FILE may also be the http(s) URL of a Go program's /debug/pprof/ endpoint.",
+    "FILE may also be the http(s) URL of a Go program's /debug/pprof/ endpoint, or "
+    "clickhouse://HOST/DB?service=NAME&from=1h for the hosts of kvtop watch --push.",
     96,
 )
 """A paragraph for the ``--help`` of the commands that read profiles."""

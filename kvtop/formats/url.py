@@ -24,7 +24,8 @@ DEFAULT_CPU_PROFILE_SECONDS = 30
 """For how long ``/debug/pprof/profile`` records without a ``seconds`` parameter."""
 MAX_RECORDING_SECONDS = 86_400
 
-_SCHEME = re.compile(r"https?://", re.IGNORECASE)
+URL_SCHEME = re.compile(r"(?:https?|clickhouses?)://", re.IGNORECASE)
+_CLICKHOUSE_SCHEME = re.compile(r"clickhouses?://", re.IGNORECASE)
 _PUBLIC_PARAMETERS = ("seconds", "gc", "debug")
 """The parameters that net/http/pprof defines. Any other one may be a token for a proxy."""
 _SAFE_IN_TARGET = "/?&=%:+,;@!$'()*"
@@ -39,8 +40,13 @@ _ADVICE_BY_STATUS: dict[int, str] = {
 
 
 def is_url(name: str) -> bool:
-    """Return whether the name of an input is an http or https URL."""
-    return _SCHEME.match(name) is not None
+    """Return whether the name of an input is a URL: of a pprof endpoint, or of ClickHouse."""
+    return URL_SCHEME.match(name) is not None
+
+
+def is_clickhouse_url(name: str) -> bool:
+    """Return whether an input is for `kvtop.fleet.clickhouse.read`, and not for this package."""
+    return _CLICKHOUSE_SCHEME.match(name) is not None
 
 
 def public_url(url: str) -> str:

@@ -16,6 +16,7 @@ from kvtop.report.blocks import Report, Section
 from kvtop.report.sections import (
     environment,
     flamegraphs,
+    fleet,
     functions,
     methodology,
     metrics,
@@ -53,6 +54,9 @@ def _sections(source: ReportInput, with_flamegraphs: bool) -> Iterator[Section]:
     recorded = source.recorded
     if recorded is not None:
         yield Section("endpoints", "Endpoints", requests.endpoints(recorded), collapsed=False)
+    if source.fleet is not None:
+        yield Section("endpoints", "Endpoints", fleet.endpoints(source.fleet), collapsed=False)
+        yield Section("incidents", "Incidents", fleet.incidents(source.fleet), collapsed=False)
     if with_flamegraphs:
         yield Section("flamegraph", "Flamegraph", flamegraphs.application(source), collapsed=False)
     if recorded is not None:
@@ -104,6 +108,9 @@ def _hotspot(source: ReportInput) -> str:
 
 def _subtitle(source: ReportInput) -> str:
     recorded = source.recorded
+    if source.fleet is not None:
+        start = environment.utc_text(source.profile.start)
+        return f"{span_text(source.seconds)} recorded on {source.profile.meta.host}, from {start}"
     if recorded is None:
         return f"Profile of {span_text(source.seconds)}" if source.seconds else "Profile"
     host = f" on {recorded.meta.host}" if recorded.meta.host else ""
@@ -113,6 +120,8 @@ def _subtitle(source: ReportInput) -> str:
 
 def _caveats(source: ReportInput) -> list[str]:
     caveats = [f"{note}." for note in source.notes]
+    if source.fleet is not None:
+        return caveats
     if source.recorded is None:
         caveats.append(
             "This file contains only stacks. For throughput, latency, counters, events and "

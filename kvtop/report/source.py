@@ -8,9 +8,11 @@ from functools import cached_property
 
 from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.events import WALL_CLOCK
+from kvtop.fleet.clickhouse.read import FleetDetails, open_fleet
 from kvtop.formats.model import Profile, Split, measures_cpu_time
 from kvtop.formats.read import open_run, public_name, short_name
 from kvtop.formats.units import SAMPLES_UNIT
+from kvtop.formats.url import is_clickhouse_url
 from kvtop.profile.layers import Rule
 from kvtop.profile.ring import ALL_SAMPLES, GroupKey, group_counts
 from kvtop.profile.stacks import StackTable, merge_counts
@@ -51,6 +53,7 @@ class ReportInput:
     groups: Groups
     """The on-CPU stack counts of each target or command."""
     recorded: RecordedRun | None = None
+    fleet: FleetDetails | None = None
 
     @property
     def table(self) -> StackTable:
@@ -104,6 +107,8 @@ class ReportInput:
 
 def open_input(path: str, rules: Sequence[Rule]) -> ReportInput:
     """Read the file. Raises ProfileError if it is not a usable profile."""
+    if is_clickhouse_url(path):
+        return _open_fleet(path, rules)
     profile = open_run(path)
     groups = profile.positive_groups(Split.COMMAND)
     source = ReportInput(public_name(path), short_name(path), profile, rules, groups)
@@ -115,3 +120,11 @@ def open_input(path: str, rules: Sequence[Rule]) -> ReportInput:
         source.groups = state.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)
         source.recorded = RecordedRun(recording.meta, state, *recording.span)
     return source
+
+
+def _open_fleet(url: str, rules: Sequence[Rule]) -> ReportInput:
+    """Read from ClickHouse. The URL can be shown, because one with credentials is refused."""
+    reader = open_fleet(url)
+    profile = reader.profile()
+    groups = profile.groups(Split.COMMAND)
+    return ReportInput(url, reader.query.title, profile, rules, groups, fleet=reader.details())

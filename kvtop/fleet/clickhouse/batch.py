@@ -1,0 +1,120 @@
+"""The unit of delivery: the rows for one interval of one host, or for one incident."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import secrets
+import zlib
+from collections.abc import Sequence
+from dataclasses import dataclass, field, fields
+from datetime import UTC, date, datetime, timedelta
+from hashlib import blake2b
+
+from kvtop.fleet.clickhouse.address import Destination
+from kvtop.fleet.clickhouse.client import Row
+from kvtop.profile.frames import FRAME_KINDS_BY_NAME, Frame
+from kvtop.util.bounded import to_counter
+from kvtop.util.sanitize import safe_text
+
+CPU_EVENT = "cpu"
+OFF_CPU_EVENT = "off-cpu"
+"""The waits that perf records in short bursts, in processes without a Python sampler."""
+WALL_EVENT = "wall"
+"""A runtime's samples of all threads, whether they run or wait."""
+EVENTS = CPU_EVENT, OFF_CPU_EVENT, WALL_EVENT
+_SEPARATOR = "\t"
+"""The strings of a frame are sanitized, so they contain no tab."""
+_MAX_LINE = 2**31 - 1
+
+
+def frame_text(frame: Frame) -> str:
+    """Return a frame as it is stored: its symbol, object, kind, file and line."""
+    parts = frame.symbol, frame.object, frame.kind.name.lower(), frame.file, str(frame.line)
+    return _SEPARATOR.join(parts)
+
+
+def parse_frame(text: str) -> Frame:
+    """Invert `frame_text` for an untrusted text. Raises ValueError."""
+    symbol, object_name, kind, file, line = text.split(_SEPARATOR)
+    if kind not in FRAME_KINDS_BY_NAME:
+        raise ValueError("a frame is of an unknown kind")
+    return Frame(
+        safe_text(symbol),
+        safe_text(object_name),
+        FRAME_KINDS_BY_NAME[kind],
+        safe_text(file),
+        to_counter(line, _MAX_LINE),
+    )
+
+
+def utc_day(unix_time: float) -> date:
+    """Return the day under which the stacks of a time are stored."""
+    return datetime.fromtimestamp(unix_time, UTC).date()
+
+
+@dataclass
+class Batch:
+    """Rows without the columns in `common_columns`. It includes all stacks that it refers to."""
+
+    service: str
+    host: str
+    labels: Sequence[str]
+    time: int
+    """The Unix time at which the interval or the incident began."""
+    retention_days: int
+    id: int = field(default_factory=lambda: secrets.randbits(64))
+    """Tells a retry from the data of another kvtop with the same labels."""
+    stacks: list[Row] = field(default_factory=list)
+    profiles: list[Row] = field(default_factory=list)
+    requests: list[Row] = field(default_factory=list)
+    incidents: list[Row] = field(default_factory=list)
+
+    @classmethod
+    def empty(cls, destination: Destination, host: str, unix_time: float) -> Batch:
+        """Return a batch with the destination's labels, whose host overrides ``host``."""
+        host = destination.host or safe_text(host)
+        labels, days = list(destination.labels), destination.retention_days
+        return cls(destination.service, host, labels, int(unix_time), days)
+
+    @property
+    def day(self) -> str:
+        """The date of ``time`` in UTC."""
+        return utc_day(self.time).isoformat()
+
+    @property
+    def expires(self) -> str:
+        """The first date on which all data of `day` is older than the retention time."""
+        return (utc_day(self.time) + timedelta(days=self.retention_days + 1)).isoformat()
+
+    @property
+    def common_columns(self) -> Row:
+        """The columns that all its profiles, requests and incidents share."""
+        return {
+            "service": self.service,
+            "host": self.host,
+            "labels": self.labels,
+            "time": self.time,
+            "batch": self.id,
+            "expires": self.expires,
+        }
+
+    def add_stack(self, program: str, frames: Sequence[str]) -> int:
+        """Add a stack of `frame_text`, root first. Return its hash, the same on every host."""
+        digest = blake2b("\n".join([program, *frames]).encode(), digest_size=8).digest()
+        stack_hash = int.from_bytes(digest)
+        self.stacks.append({"hash": stack_hash, "program": program, "frames": frames})
+        return stack_hash
+
+    def to_bytes(self) -> bytes:
+        """Return the contents of its file in the spool."""
+        values = {entry.name: getattr(self, entry.name) for entry in fields(self)}
+        return gzip.compress(json.dumps(values).encode(), compresslevel=3)
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> Batch:
+        """Invert `to_bytes`. Raises ValueError if the data is damaged."""
+        try:
+            return cls(**json.loads(gzip.decompress(data)))
+        except (OSError, EOFError, zlib.error, TypeError) as error:
+            raise ValueError("it is damaged") from error

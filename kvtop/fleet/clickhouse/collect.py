@@ -1,0 +1,211 @@
+"""Cuts a running session into batches: profiles as samples and time, and request statistics."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from functools import cache
+from math import floor, inf, nextafter
+from typing import NamedTuple
+
+from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.analysis.requests.routes import Route, measure_traffic
+from kvtop.events import ON_CPU, OTHER_ROUTES, TASK_CLOCK, WALL_CLOCK, is_cpu_time, pid_on_host
+from kvtop.fleet.clickhouse.address import Destination
+from kvtop.fleet.clickhouse.batch import CPU_EVENT, OFF_CPU_EVENT, WALL_EVENT, Batch, frame_text
+from kvtop.fleet.clickhouse.client import Row
+from kvtop.profile.ring import Origin, SampleFilter
+from kvtop.profile.scope import is_clock_event, shown_event
+from kvtop.state.run_state import RunState
+from kvtop.util.sanitize import safe_text
+
+MAX_ROUTES = 100
+"""The routes of a batch beyond these are stored as one, because clients can invent any number."""
+_SECONDS_OUT_OF_ORDER = 3.0
+"""Samples from other CPUs and collectors arrive up to this long after a newer one."""
+_MAX_SAMPLE_DELAY_SECONDS = 30.0
+"""Without newer samples, the target is taken to have been idle after this long."""
+_ROUNDING_SECONDS = 0.001
+"""Converting a boundary between the clocks may move it to just before its second."""
+_NS_PER_SECOND = 1e9
+
+_Weights = Mapping[Origin, Mapping[int, int]]
+
+
+class _Measured(NamedTuple):
+    """The stacks of one event, and for how many seconds they were recorded."""
+
+    samples: _Weights
+    nanoseconds: _Weights
+    seconds: float
+
+
+class BatchCutter:
+    """Divides a run into intervals that end at multiples of ``interval`` on the wall clock.
+
+    Every sample is in exactly one interval. An interval is cut once its samples have arrived.
+    """
+
+    def __init__(self, state: RunState, destination: Destination, interval: float) -> None:
+        self._state = state
+        self._destination = destination
+        self._interval = interval
+        self._start = state.info.started
+
+    def complete_batches(self, now: float) -> Iterator[Batch]:
+        """Yield the intervals that have become complete since the last call."""
+        newest_sample = self._state.ring.last_time or -inf
+        complete_until = max(newest_sample - _SECONDS_OUT_OF_ORDER, now - _MAX_SAMPLE_DELAY_SECONDS)
+        while (end := self._next_boundary()) <= complete_until:
+            yield from self._cut(end)
+
+    def remaining_batches(self, now: float) -> Iterator[Batch]:
+        """Yield all that is left, at the end of the run."""
+        while self._start < now:
+            yield from self._cut(min(self._next_boundary(), now))
+
+    def _unix_start(self) -> float:
+        return self._state.wall_time(self._start) + _ROUNDING_SECONDS
+
+    def _next_boundary(self) -> float:
+        unix_end = (floor(self._unix_start() / self._interval) + 1) * self._interval
+        return unix_end - self._state.info.wall_offset
+
+    def _cut(self, end: float) -> Iterator[Batch]:
+        batch = Batch.empty(self._destination, self._state.info.host, self._unix_start())
+        start, self._start = self._start, end
+        fill_batch(batch, self._state, start, nextafter(end, -inf))
+        if batch.profiles:
+            yield batch
+
+
+def fill_batch(batch: Batch, state: RunState, start: float, last: float) -> None:
+    """Add what was measured between two monotonic times, both inclusive."""
+    request_seconds = 0.0
+    if (traffic := measure_traffic(state, start, last)) is not None:
+        intervals = (served for served in state.served.items if start <= served.time <= last)
+        request_seconds = sum(served.interval for served in intervals)
+        batch.requests = _request_rows(traffic.routes, request_seconds)
+    cpu = _cpu(state, start, last)
+    if cpu.seconds or request_seconds:
+        row = _profile_row(batch, state, cpu)
+        row["is_multiplexed"] = int(traffic is not None and bool(traffic.multiplexed))
+        batch.profiles.append(row | {"event": CPU_EVENT, "request_seconds": request_seconds})
+    waits = {
+        OFF_CPU_EVENT: _off_cpu(state, start, last),
+        WALL_EVENT: _runtime_samples(state, WALL_CLOCK, start, last),
+    }
+    for event, measured in waits.items():
+        if measured.nanoseconds:
+            batch.profiles.append(_profile_row(batch, state, measured) | {"event": event})
+
+
+def _runtime_samples(state: RunState, event: str, start: float, last: float) -> _Measured:
+    ring, selection = state.runtime_samples, SampleFilter(start, last, events=frozenset((event,)))
+    samples = ring.stack_counts_by_origin(selection)
+    seconds = state.sampled_seconds(start, last) or (last - start if samples else 0.0)
+    return _Measured(samples, ring.stack_counts_by_origin(selection, "period"), seconds)
+
+
+def _cpu(state: RunState, start: float, last: float) -> _Measured:
+    selection = SampleFilter(start, last)
+    if not len(state.ring):
+        # Without permission to use perf, a runtime's samples of running threads stand for it.
+        return _runtime_samples(state, ON_CPU, start, last)
+    if not is_cpu_time(shown_event(state.ring)):
+        return _Measured({}, {}, 0.0)
+    samples = merged_stacks(state.ring, state.runtime_samples, selection).threads
+    periods = merged_stacks(state.ring, state.runtime_samples, selection, "period").threads
+    seconds = state.sampled_seconds(start, last) or (last - start if samples else 0.0)
+    if is_clock_event(shown_event(state.ring)):
+        return _Measured(samples, periods, seconds)
+    cpu_seconds = _cpu_seconds(state, start, last, _total(samples))
+    return _Measured(samples, _scaled(periods, cpu_seconds * _NS_PER_SECOND), seconds)
+
+
+def _cpu_seconds(state: RunState, start: float, last: float, samples: int) -> float:
+    """Return the CPU time behind samples of cycles: as counted, or else from the sampling rate."""
+    clocks = (state.counters.total(label, TASK_CLOCK) for label in state.counters.labels)
+    if milliseconds := sum(clock.known(start, last)[0] for clock in clocks if clock):
+        return milliseconds / 1000
+    pipeline = state.pipeline
+    if pipeline is None or not pipeline.frequency:
+        return 0.0
+    return samples / pipeline.frequency
+
+
+def _total(weights: _Weights) -> int:
+    return sum(sum(counts.values()) for counts in weights.values())
+
+
+def _scaled(weights: _Weights, new_total: float) -> _Weights:
+    factor = new_total / (_total(weights) or 1)
+    return {
+        origin: {stack: round(weight * factor) for stack, weight in counts.items()}
+        for origin, counts in weights.items()
+    }
+
+
+def _off_cpu(state: RunState, start: float, last: float) -> _Measured:
+    ring, selection = state.waits.ring, SampleFilter(start, last)
+    times = ring.times(selection)
+    return _Measured(
+        ring.stack_counts_by_origin(selection),
+        ring.stack_counts_by_origin(selection, "period"),
+        seconds=times[-1] - times[0] if times else 0.0,  # A burst reports no span of its own.
+    )
+
+
+def _profile_row(batch: Batch, state: RunState, measured: _Measured) -> Row:
+    """Add the stacks to the batch, and return their weights. PIDs and threads are not stored."""
+    table = state.table
+
+    @cache
+    def text_of(frame_id: int) -> str:
+        return frame_text(table.display_frame(table.frame(frame_id)))
+
+    @cache
+    def hash_of(program: str, stack: int) -> int:
+        frames = [text_of(frame_id) for frame_id in table.frames(stack)]
+        return batch.add_stack(safe_text(program), frames)
+
+    def by_hash(weights: _Weights) -> Counter[int]:
+        totals = Counter[int]()
+        for origin, counts in weights.items():
+            program = origin.label.removesuffix(f"({pid_on_host(origin.pid)})")
+            for stack, weight in counts.items():
+                totals[hash_of(program, stack)] += weight
+        return totals
+
+    samples, nanoseconds = by_hash(measured.samples), by_hash(measured.nanoseconds)
+    hashes = sorted(samples.keys() | nanoseconds.keys())  # The same order compresses better.
+    return {
+        "seconds": measured.seconds,
+        "stacks": hashes,
+        "samples": [samples[stack_hash] for stack_hash in hashes],
+        "nanoseconds": [nanoseconds[stack_hash] for stack_hash in hashes],
+    }
+
+
+def _request_rows(routes: tuple[Route, ...], seconds: float) -> list[Row]:
+    """Return a row for each route. A busy host traces part of the time, so counts are scaled."""
+    rows: dict[tuple[str, bool], Row] = {}
+    histograms: dict[tuple[str, bool], Counter[int]] = {}
+    for rank, route in enumerate(routes):
+        name = safe_text(route.name) if rank < MAX_ROUTES else OTHER_ROUTES
+        key = name, route.is_long_poll
+        row = rows.setdefault(key, {"responses": 0.0, "abandoned": 0.0, "max_seconds": 0.0})
+        responses = route.rate * seconds
+        scale = responses / route.count if route.count else 1.0
+        row["responses"] += responses
+        row["abandoned"] += route.abandoned * scale
+        row["max_seconds"] = max(row["max_seconds"], route.histogram.maximum)
+        histogram = histograms.setdefault(key, Counter())
+        for bucket, count in route.histogram.buckets.items():
+            histogram[bucket] += round(count * scale)
+    for (name, is_long_poll), row in rows.items():
+        histogram = histograms[name, is_long_poll]
+        buckets = sorted(histogram)
+        row.update(route=name, is_long_poll=int(is_long_poll), buckets=buckets)
+        row["counts"] = [histogram[bucket] for bucket in buckets]
+    return list(rows.values())

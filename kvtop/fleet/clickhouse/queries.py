@@ -1,0 +1,245 @@
+"""The SELECT statements that merge a fleet, and the validation of their results.
+
+A malformed result raises KeyError, TypeError or ValueError.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from kvtop.analysis.requests.routes import ALL_ROUTES, Route
+from kvtop.fleet.clickhouse.address import HOST_LABEL, LabelFilter, Query
+from kvtop.fleet.clickhouse.batch import utc_day
+from kvtop.fleet.clickhouse.client import MAX_HASHES_PER_QUERY, Client, Row, quote
+from kvtop.fleet.clickhouse.schema import INCIDENTS, PROFILES, REQUESTS, STACKS, Table
+from kvtop.util.bounded import MAX_COUNTER, to_counter
+from kvtop.util.sanitize import safe_text
+from kvtop.workload.histogram import Histogram
+
+MAX_STACKS = 100_000
+"""The lighter stacks of a time range are merged into one, to bound time and memory."""
+MAX_ROUTES = 40
+MAX_INCIDENTS = 100
+_MAX_SERVICES = 10
+_MAX_HASH = 2**64 - 1
+_MAX_UNIX_TIME = 2**32 - 1
+_MAX_BUCKET = 2000
+"""Far beyond any real latency, and still far from overflowing a float."""
+
+
+class Coverage(NamedTuple):
+    """How much data a query matches. The seconds are summed over all hosts."""
+
+    batches: int
+    hosts: int
+    first: int
+    last: int
+    """The Unix times at which the first and the last batch began."""
+    end: float
+    """About when the last batch ended."""
+    seconds: float
+    request_seconds: float
+    is_multiplexed: bool
+    """Whether some requests could not be counted."""
+
+
+class Weight(NamedTuple):
+    """The samples of a stack, and the time that they stand for."""
+
+    samples: int
+    nanoseconds: int
+
+
+class StoredStack(NamedTuple):
+    """A stack, whose frames are as `kvtop.fleet.clickhouse.batch.frame_text` wrote them."""
+
+    hash: int
+    program: str
+    frames: list[str]
+
+
+class Incident(NamedTuple):
+    """A line of a host's incident log."""
+
+    unix_time: int
+    host: str
+    text: str
+
+
+def coverage(client: Client, query: Query, event: str) -> Coverage:
+    """Return how much data there is of an event."""
+    rows = client.select(
+        "SELECT count() AS batches, uniqExact(host) AS hosts, min(toUInt32(time)) AS first_time, "
+        "max(toUInt32(time)) AS last_time, max(toUInt32(time) + seconds) AS end_time, "
+        "sum(seconds) AS all_seconds, sum(request_seconds) AS all_request_seconds, "
+        f"max(is_multiplexed) AS any_multiplexed {_from_profiles(client, query, event)}"
+    )
+    if not rows:
+        return Coverage(0, 0, 0, 0, 0.0, 0.0, 0.0, False)
+    row = rows[0]
+    return Coverage(
+        to_counter(row["batches"]),
+        to_counter(row["hosts"]),
+        to_counter(row["first_time"], _MAX_UNIX_TIME),
+        to_counter(row["last_time"], _MAX_UNIX_TIME),
+        _amount(row["end_time"], _MAX_UNIX_TIME),
+        _amount(row["all_seconds"]),
+        _amount(row["all_request_seconds"]),
+        bool(row["any_multiplexed"]),
+    )
+
+
+def stack_weights(client: Client, query: Query, event: str) -> dict[int | None, Weight]:
+    """Return the weight of each stack hash. The key None has those beyond `MAX_STACKS`."""
+    rows = client.select(
+        "SELECT stack, sum(stack_samples) AS all_samples, sum(stack_ns) AS all_ns "
+        f"FROM {client.table(PROFILES.name)} FINAL "
+        "ARRAY JOIN stacks AS stack, samples AS stack_samples, nanoseconds AS stack_ns "
+        f"WHERE {_conditions(query)} AND event = {quote(event)} "
+        f"GROUP BY stack ORDER BY all_ns DESC, stack LIMIT {MAX_STACKS}"
+    )
+    weights: dict[int | None, Weight] = {
+        to_counter(row["stack"], _MAX_HASH): _weight(row) for row in rows
+    }
+    if len(rows) >= MAX_STACKS:
+        [row] = client.select(
+            "SELECT sum(arraySum(samples)) AS all_samples, sum(arraySum(nanoseconds)) AS all_ns "
+            f"{_from_profiles(client, query, event)}"
+        )
+        total = _weight(row)
+        samples, nanoseconds = map(sum, zip(*weights.values(), strict=True))
+        weights[None] = Weight(
+            max(0, total.samples - samples), max(0, total.nanoseconds - nanoseconds)
+        )
+    return weights
+
+
+def stacks(client: Client, query: Query, hashes: Collection[int]) -> Iterator[StoredStack]:
+    """Yield the stacks with these hashes. Each query covers another range of the sorting key."""
+    first_day, last_day = (quote(utc_day(time).isoformat()) for time in (query.start, query.end))
+    ordered = sorted(hashes)
+    for first in range(0, len(ordered), MAX_HASHES_PER_QUERY):
+        wanted = ordered[first : first + MAX_HASHES_PER_QUERY]
+        for row in client.select(
+            f"SELECT hash, program, frames FROM {client.table(STACKS.name)} "
+            f"WHERE service = {quote(query.service)} "
+            f"AND day >= toDate({first_day}) AND day <= toDate({last_day}) "
+            f"AND hash IN ({','.join(map(str, wanted))}) LIMIT 1 BY hash"
+        ):
+            yield StoredStack(
+                to_counter(row["hash"], _MAX_HASH), _text(row["program"]), row["frames"]
+            )
+
+
+def routes(client: Client, query: Query, seconds: float) -> list[Route]:
+    """Return the routes with the most responses. Their rates are responses per ``seconds``."""
+    rows = client.select(
+        f"SELECT route, is_long_poll, {_ROUTE_TOTALS} {_from(client, REQUESTS, query)} "
+        "GROUP BY route, is_long_poll "
+        f"ORDER BY is_long_poll, all_responses DESC, route LIMIT {MAX_ROUTES}"
+    )
+    return [
+        replace(_route(_text(row["route"]), row, seconds), is_long_poll=bool(row["is_long_poll"]))
+        for row in rows[:MAX_ROUTES]
+    ]
+
+
+def all_requests(client: Client, query: Query, seconds: float) -> Route:
+    """Return all routes together, without long polls."""
+    source = _from(client, REQUESTS, query)
+    rows = client.select(f"SELECT {_ROUTE_TOTALS} {source} AND is_long_poll = 0")
+    return _route(ALL_ROUTES, rows[0], seconds) if rows else Route(ALL_ROUTES)
+
+
+def incidents(client: Client, query: Query) -> list[Incident]:
+    """Return the latest incidents, newest first."""
+    rows = client.select(
+        f"SELECT toUInt32(time) AS unix_time, host, text {_from(client, INCIDENTS, query)} "
+        f"ORDER BY unix_time DESC, host LIMIT {MAX_INCIDENTS}"
+    )
+    return [
+        Incident(
+            to_counter(row["unix_time"], _MAX_UNIX_TIME), _text(row["host"]), _text(row["text"])
+        )
+        for row in rows[:MAX_INCIDENTS]
+    ]
+
+
+def services(client: Client) -> list[str]:
+    """Return the names of some services, for an error message."""
+    rows = client.select(
+        f"SELECT DISTINCT service FROM {client.table(PROFILES.name)} "
+        f"ORDER BY service LIMIT {_MAX_SERVICES}"
+    )
+    return [_text(row["service"]) for row in rows[:_MAX_SERVICES]]
+
+
+_ROUTE_TOTALS = (
+    "sum(responses) AS all_responses, sum(abandoned) AS all_abandoned, "
+    "max(max_seconds) AS longest, sumMap(buckets, counts) AS latencies"
+)
+
+
+def _route(name: str, row: Row, seconds: float) -> Route:
+    buckets, counts = row["latencies"]
+    pairs = [
+        (to_counter(bucket, _MAX_BUCKET), to_counter(count))
+        for bucket, count in zip(buckets, counts, strict=True)
+    ]
+    histogram = Histogram.from_buckets(pairs, _amount(row["longest"]))
+    responses = _amount(row["all_responses"])
+    return Route(
+        name,
+        rate=responses / seconds if seconds else 0.0,
+        count=round(responses),
+        p50=histogram.quantile(0.5),
+        p99=histogram.quantile(0.99),
+        max=histogram.maximum if histogram.count else None,
+        abandoned=round(_amount(row["all_abandoned"])),
+        histogram=histogram,
+    )
+
+
+def _from(client: Client, table: Table, query: Query) -> str:
+    return f"FROM {client.table(table.name)} FINAL WHERE {_conditions(query)}"
+
+
+def _from_profiles(client: Client, query: Query, event: str) -> str:
+    return f"{_from(client, PROFILES, query)} AND event = {quote(event)}"
+
+
+def _conditions(query: Query) -> str:
+    conditions = [
+        f"service = {quote(query.service)}",
+        f"time >= toDateTime({query.start:d})",
+        f"time < toDateTime({query.end:d})",
+        *map(_label_condition, query.filters),
+    ]
+    return " AND ".join(conditions)
+
+
+def _label_condition(label: LabelFilter) -> str:
+    if label.name == HOST_LABEL:
+        alternatives = [f"host = {quote(value)}" for value in label.values]
+    else:
+        alternatives = [f"has(labels, {quote(f'{label.name}={value}')})" for value in label.values]
+    condition = f"({' OR '.join(alternatives)})"
+    return f"NOT {condition}" if label.is_negated else condition
+
+
+def _weight(row: Row) -> Weight:
+    return Weight(to_counter(row["all_samples"]), to_counter(row["all_ns"]))
+
+
+def _amount(value: Any, maximum: float = MAX_COUNTER) -> float:
+    if not 0 <= float(value) <= maximum:  # This also rejects NaN.
+        raise ValueError("a number is out of range")
+    return float(value)
+
+
+def _text(value: Any) -> str:
+    if not isinstance(value, str):
+        raise TypeError("a name is not a string")
+    return safe_text(value)

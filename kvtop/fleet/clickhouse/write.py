@@ -1,0 +1,49 @@
+"""Inserts batches. Doing so twice, in whole or in part, has the same effect as doing it once."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from kvtop.fleet.clickhouse.batch import Batch
+from kvtop.fleet.clickhouse.client import MAX_HASHES_PER_QUERY, Client, Row, quote
+from kvtop.fleet.clickhouse.schema import INCIDENTS, PROFILES, REQUESTS, STACKS
+
+
+def insert_batches(client: Client, batches: Sequence[Batch]) -> None:
+    """Insert the stacks first, so that a reader finds those of every profile. Raises StoreError."""
+    _insert_new_stacks(client, batches)
+    requests, profiles, incidents = list[Row](), list[Row](), list[Row]()
+    for batch in batches:
+        common = batch.common_columns
+        requests += [common | row for row in batch.requests]
+        profiles += [common | row for row in batch.profiles]
+        incidents += [common | row for row in batch.incidents]
+    client.insert(REQUESTS.name, requests)
+    client.insert(PROFILES.name, profiles)
+    client.insert(INCIDENTS.name, incidents)
+
+
+def _insert_new_stacks(client: Client, batches: Sequence[Batch]) -> None:
+    """Send only the stacks that no host of the service has sent for that day.
+
+    Asking the server is cheaper than sending them, and unlike a local cache it cannot be stale.
+    """
+    groups = defaultdict[tuple[str, str, str], dict[int, Row]](dict)
+    for batch in batches:
+        group = groups[batch.service, batch.day, batch.expires]
+        group.update((row["hash"], row) for row in batch.stacks)
+    for (service, day, expires), stacks in groups.items():
+        common = {"service": service, "day": day, "expires": expires}
+        hashes = sorted(stacks)
+        for first in range(0, len(hashes), MAX_HASHES_PER_QUERY):
+            wanted = hashes[first : first + MAX_HASHES_PER_QUERY]
+            rows = client.select(
+                f"SELECT DISTINCT hash FROM {client.table(STACKS.name)} "
+                f"WHERE service = {quote(service)} AND day = toDate({quote(day)}) "
+                f"AND expires >= toDate({quote(expires)}) "
+                f"AND hash IN ({','.join(map(str, wanted))})"
+            )
+            stored = {str(row.get("hash")) for row in rows}
+            new = (stacks[stack_hash] for stack_hash in wanted if str(stack_hash) not in stored)
+            client.insert(STACKS.name, (common | row for row in new))

@@ -1,0 +1,43 @@
+"""The sections on the requests and incidents of a fleet."""
+
+from __future__ import annotations
+
+from kvtop.analysis.requests.routes import Route
+from kvtop.fleet.clickhouse.queries import MAX_INCIDENTS, MAX_ROUTES
+from kvtop.fleet.clickhouse.read import FleetDetails
+from kvtop.report.blocks import Block, Table, code_columns, number_columns, text_columns
+from kvtop.report.sections.environment import utc_text
+from kvtop.util.formatting import duration_text, integer_text, rounded_number
+
+
+def endpoints(fleet: FleetDetails) -> list[Block]:
+    """Return the table of routes, with percentiles of all hosts' requests together."""
+    if not fleet.routes:
+        return []
+    columns = [
+        *code_columns("Endpoint"),
+        *number_columns("Requests", "req/s per host", "p50", "p99", "Max"),
+    ]
+    is_cut = len(fleet.routes) == MAX_ROUTES
+    caption = f"The {MAX_ROUTES} busiest endpoints" if is_cut else "Requests of all hosts"
+    return [Table(columns, [_cells(route) for route in fleet.routes], caption)]
+
+
+def _cells(route: Route) -> list[str]:
+    return [
+        f"{route.name} (long poll)" if route.is_long_poll else route.name,
+        integer_text(route.count),
+        rounded_number(route.rate),
+        *map(duration_text, (route.p50, route.p99, route.max)),
+    ]
+
+
+def incidents(fleet: FleetDetails) -> list[Block]:
+    """Return the table of incidents. Their recordings are on the hosts."""
+    if not fleet.incidents:
+        return []
+    rows = [
+        [utc_text(incident.unix_time), incident.host, incident.text] for incident in fleet.incidents
+    ]
+    caption = f"The latest {MAX_INCIDENTS}" if len(rows) == MAX_INCIDENTS else "Newest first"
+    return [Table(text_columns("Time", "Host", "Incident"), rows, caption)]

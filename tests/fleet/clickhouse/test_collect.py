@@ -1,0 +1,81 @@
+"""Cutting a run into batches."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.events import OTHER_ROUTES, TASK_CLOCK, CounterReading
+from kvtop.fleet.clickhouse.address import parse_destination
+from kvtop.fleet.clickhouse.batch import Batch
+from kvtop.fleet.clickhouse.collect import MAX_ROUTES, BatchCutter
+from tests.factories.run import START
+from tests.fleet.clickhouse.hosts import (
+    INTERVAL,
+    NS_PER_SECOND,
+    SECONDS,
+    batches_of,
+    busy_host,
+    serve,
+)
+
+DESTINATION = parse_destination("clickhouse://db?service=shop")
+
+
+def total(batches: list[Batch], column: str) -> int:
+    return sum(sum(row[column]) for batch in batches for row in batch.profiles)
+
+
+def test_every_sample_is_in_exactly_one_batch() -> None:
+    """Some samples are exactly on a boundary."""
+    state = busy_host(["parse", "render"])
+    cutter = BatchCutter(state, DESTINATION, INTERVAL)
+
+    batches = [
+        *cutter.complete_batches(START + SECONDS),
+        *cutter.remaining_batches(START + SECONDS),
+    ]
+
+    assert total(batches, "samples") == len(state.ring)
+
+
+def test_batches_begin_at_multiples_of_the_interval() -> None:
+    cutter = BatchCutter(busy_host(["parse"]), DESTINATION, 7)
+
+    _, *later = cutter.remaining_batches(START + SECONDS)
+
+    assert {batch.time % 7 for batch in later} == {0}
+
+
+def test_an_interval_waits_for_samples_that_are_late() -> None:
+    state = busy_host(["parse"])
+    cutter = BatchCutter(state, DESTINATION, INTERVAL)
+
+    batches = list(cutter.complete_batches(START + SECONDS + 2 * INTERVAL))
+
+    assert batches[-1].time + INTERVAL < state.wall_time(START + SECONDS)
+
+
+def test_samples_of_cycles_get_the_cpu_time_that_was_counted() -> None:
+    state, cores = busy_host(["parse"], event="cycles"), 0.25
+    for second in range(1, SECONDS + 1):
+        state.apply(CounterReading(START + second, 1.0, "shop", TASK_CLOCK, 1000 * cores, "msec"))
+
+    seconds = total(batches_of(state), "nanoseconds") / NS_PER_SECOND
+
+    assert seconds == pytest.approx(cores * SECONDS, rel=0.01)
+
+
+def test_no_pid_is_stored() -> None:
+    batch = batches_of(busy_host(["parse"]))[0]
+
+    assert [stack["program"] for stack in batch.stacks] == ["shop"]
+
+
+def test_too_many_routes_are_stored_as_one() -> None:
+    routes = {f"GET /{number}": 0.001 for number in range(MAX_ROUTES + 20)}
+
+    batch = batches_of(serve(busy_host(["parse"]), routes, per_second=1))[0]
+
+    responses = {row["route"]: row["responses"] for row in batch.requests}
+    assert len(responses) == MAX_ROUTES + 1
+    assert responses[OTHER_ROUTES] == 20 * INTERVAL

@@ -1,0 +1,257 @@
+"""Reading a fleet from two real shards, with ``flame``, ``report`` and ``diff``."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+from kvtop.cli.main import main
+from kvtop.events import WALL_CLOCK, RuntimeSampleBatch, StackSample, WaitBatch, WaitState
+from kvtop.fleet.clickhouse import queries
+from kvtop.fleet.clickhouse.address import parse_destination
+from kvtop.fleet.clickhouse.batch import Batch
+from kvtop.fleet.clickhouse.client import USER_VARIABLE
+from kvtop.fleet.clickhouse.read import MISSING_STACK, RARE_STACKS, open_fleet
+from kvtop.formats.model import ReadOptions, Split
+from kvtop.formats.read import open_profile
+from tests.factories.run import START
+from tests.fleet.clickhouse.hosts import (
+    NS_PER_SECOND,
+    PID,
+    SECONDS,
+    batches_of,
+    busy_host,
+    leaf_shares,
+    push,
+    send,
+    serve,
+    stack_of,
+    total_samples,
+)
+from tests.fleet.clickhouse.servers import Server
+
+DAY = 86_400
+MOSTLY_PARSE = ["parse", "parse", "parse", "render"]
+MOSTLY_RENDER = ["parse", "render", "render", "render"]
+HOSTILE = "x') OR 1=1; DROP TABLE profiles -- \\' \"}{ %s {a} ` é 😀"
+
+
+def test_hosts_at_99_and_19_hz_merge_by_time(url: str, tmp_path: Path) -> None:
+    push(f"{url}&host=web1", busy_host(["parse"], hertz=99))
+    push(f"{url}&host=web2", busy_host(["render"], hertz=19))
+
+    assert main(["flame", url, "-o", str(tmp_path / "fleet.pb.gz")]) == 0
+
+    profile = open_profile(str(tmp_path / "fleet.pb.gz"), ReadOptions(event="cpu"))
+    assert leaf_shares(profile) == pytest.approx({"parse": 0.5, "render": 0.5})
+    assert total_samples(open_fleet(url).profile()) == SECONDS * (99 + 19)
+
+
+@pytest.mark.slow
+def test_rows_are_spread_over_both_shards(url: str, shards: list[Server], database: str) -> None:
+    batches = batches_of(busy_host(["parse"]))
+    for number, batch in enumerate(batches):
+        batch.id = number
+
+    send(url, batches)
+
+    sql = f"SELECT count() AS found FROM {database}.profiles_local"
+    assert [int(shard.client.select(sql)[0]["found"]) for shard in shards] == [len(batches) / 2] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("selection", "functions"),
+    [
+        ("host=web1", {"a"}),
+        ("host!=web1", {"b", "c"}),
+        ("host=web1&host=web3", {"a", "c"}),
+        ("env=prod&host!=web1", {"b"}),
+        ("env!=prod", {"c"}),
+        ("from=2d&to=1d", {"old"}),
+    ],
+)
+def test_labels_and_times_select_the_data(url: str, selection: str, functions: set[str]) -> None:
+    batches = [
+        *batches_of(busy_host(["a"], 19), f"{url}&host=web1&env=prod"),
+        *batches_of(busy_host(["b"], 19), f"{url}&host=web2&env=prod"),
+        *batches_of(busy_host(["c"], 19), f"{url}&host=web3"),
+        *batches_of(busy_host(["old"], 19, age=1.5 * DAY), f"{url}&host=web1"),
+        *batches_of(busy_host(["other"], 19), url.replace("=shop", "=mail")),
+    ]
+    send(url, batches)
+
+    assert set(leaf_shares(open_fleet(f"{url}&{selection}").profile())) == functions
+
+
+def test_names_and_labels_are_not_interpreted_as_sql(url: str) -> None:
+    encoded = quote(HOSTILE, safe="")
+    hostile_url = f"{url.replace('=shop', '=' + encoded)}&host={encoded}&team={encoded}"
+    push(url, busy_host(["innocent"]))
+    push(hostile_url, serve(busy_host([HOSTILE]), {HOSTILE: 0.01}, per_second=1))
+
+    reader = open_fleet(hostile_url)
+
+    assert leaf_shares(reader.profile()) == {HOSTILE: 1.0}
+    assert [route.name for route in reader.details().routes] == [HOSTILE]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("event", "batch_type", "sample_event"),
+    [("off-cpu", WaitBatch, WaitState.BLOCKED), ("wall", RuntimeSampleBatch, WALL_CLOCK)],
+)
+def test_waits_are_stored_as_counts_and_time(
+    url: str, event: str, batch_type: type[WaitBatch], sample_event: str
+) -> None:
+    state, period, ends = busy_host(["parse"]), NS_PER_SECOND // 4, (2, 3, 11)
+    stack = stack_of(state, "fsync")
+    waits = (
+        StackSample(START + end, PID, PID, "shop", sample_event, period, stack) for end in ends
+    )
+    state.apply(batch_type(tuple(waits)))
+    push(url, state)
+
+    profile = open_fleet(url, ReadOptions(event=event)).profile()
+
+    assert leaf_shares(profile) == {"fsync": 1.0}
+    assert total_samples(profile) == len(ends)
+    assert sum(profile.groups(Split.NONE)[""].values()) == len(ends) * period
+
+
+@pytest.mark.slow
+def test_percentiles_weigh_a_partly_traced_host_by_its_real_requests(url: str) -> None:
+    slow, fast = 0.050, 0.001
+    push(f"{url}&host=web1", serve(busy_host(["a"]), {"GET /": slow}, 300, traced_share=0.1))
+    push(f"{url}&host=web2", serve(busy_host(["a"]), {"GET /": fast}, 100))
+
+    [route] = open_fleet(url).details().routes
+
+    assert route.count == SECONDS * (300 + 100)
+    assert route.p50 == pytest.approx(slow, rel=0.02)
+
+
+def test_a_report_has_the_diagnosis_endpoints_and_incidents(url: str, tmp_path: Path) -> None:
+    batches = batches_of(serve(busy_host(MOSTLY_PARSE), {"GET /cart": 0.02}, 10), url)
+    incident = Batch.empty(parse_destination(url), "web7", batches[0].time)
+    incident.incidents.append({"text": "p99 <b>84 ms</b>"})
+    send(url, [*batches, incident])
+
+    assert main(["report", url, "-o", str(tmp_path / "fleet.html")]) == 0
+
+    report = (tmp_path / "fleet.html").read_text()
+    assert "parse (shop.py:7) uses 75%" in report
+    assert "GET /cart" in report
+    assert "web7" in report
+    assert "p99 &lt;b&gt;84 ms" in report
+
+
+def diff(before: str, after: str, *options: str) -> int:
+    return main(["diff", before, after, *options])
+
+
+def test_diff_finds_the_function_in_which_one_host_differs(url: str) -> None:
+    push(f"{url}&host=web1", busy_host(MOSTLY_RENDER, hertz=19))
+    push(f"{url}&host=web2", busy_host(MOSTLY_PARSE))
+    push(f"{url}&host=web3", busy_host(MOSTLY_PARSE))
+
+    assert diff(f"{url}&host!=web1", f"{url}&host=web1", "--fail-on", "self:render>20pp") == 1
+
+
+@pytest.mark.slow
+def test_diff_finds_no_change_between_sampling_rates_or_fleet_sizes(url: str) -> None:
+    push(f"{url}&host=web1", busy_host(MOSTLY_PARSE, hertz=19))
+    push(f"{url}&host=web2", busy_host(MOSTLY_PARSE))
+    push(f"{url}&host=web3", busy_host(MOSTLY_PARSE))
+    limits = ["--fail-on=self:parse>2pp", "--fail-on=cpu>2%", "--fail-on=cpu<-2%"]
+
+    assert diff(f"{url}&host!=web1", f"{url}&host=web1", *limits) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("condition", ["p99>50%", "cpu/req>50%"])
+def test_diff_compares_the_requests_of_today_and_yesterday(
+    url: str, condition: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    push(url, serve(busy_host(MOSTLY_PARSE, age=1.5 * DAY), {"GET /": 0.01}, 200))
+    push(url, serve(busy_host(MOSTLY_PARSE), {"GET /": 0.03}, 100))
+
+    code = diff(f"{url}&from=2d&to=1d", f"{url}&from=1d", "--fail-on", condition, "--format=json")
+
+    assert code == 1
+    assert json.loads(capsys.readouterr().out)
+
+
+@pytest.mark.slow
+def test_light_stacks_beyond_the_limit_keep_their_time(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queries, "MAX_STACKS", 1)
+    push(url, busy_host(MOSTLY_PARSE))
+
+    profile = open_fleet(url).profile()
+
+    assert leaf_shares(profile) == {"parse": 0.75, RARE_STACKS.symbol: 0.25}
+    assert RARE_STACKS.symbol in profile.notes[0]
+
+
+@pytest.mark.slow
+def test_a_deleted_stack_keeps_its_time(url: str) -> None:
+    batches = batches_of(busy_host(["parse"]))
+    for batch in batches:
+        batch.stacks.clear()
+    send(url, batches)
+
+    assert leaf_shares(open_fleet(url).profile()) == {MISSING_STACK.symbol: 1.0}
+
+
+@pytest.mark.slow
+def test_a_read_only_user_can_read_through_any_server(
+    url: str, shards: list[Server], database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state = busy_host(["parse"])
+    push(url, state)
+    monkeypatch.setenv(USER_VARIABLE, "reader")
+
+    profile = open_fleet(f"clickhouse://{shards[1].name}/{database}?service=shop").profile()
+
+    assert total_samples(profile) == len(state.ring)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("=shop", "=shpo", "its services include shop"),
+        ("&service=shop", "", "add ?service=NAME"),
+        ("/test_", "/absent_", "has no kvtop tables"),
+    ],
+)
+def test_a_query_without_data_is_an_error(
+    url: str, old: str, new: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    push(url, busy_host(["parse"], 19))
+
+    assert main(["flame", url.replace(old, new), "--to", "folded"]) == 2
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["flame", *(pytest.param(name, marks=pytest.mark.slow) for name in ("report", "diff"))],
+)
+def test_a_missing_shard_is_an_error(
+    url: str, shards: list[Server], command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    push(url, busy_host(["parse"]))
+    shards[1].kill()
+
+    code = main([command, url, *([url] if command == "diff" else []), "-o", "-"])
+
+    out, err = capsys.readouterr()
+    assert (code, out) == (2, "")
+    assert err.startswith("kvtop: a shard of ClickHouse at ")
+    assert len(err.splitlines()) == 1

@@ -1,0 +1,42 @@
+"""The queue of batches on disk."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from kvtop.fleet.clickhouse.spool import Spool
+from tests.fleet.clickhouse.hosts import batches_of, busy_host
+
+PLENTY = 1_000_000
+
+
+def test_another_process_finds_the_batches_in_order(tmp_path: Path) -> None:
+    batches, spool = batches_of(busy_host(["parse"])), Spool(tmp_path, PLENTY)
+    for batch in batches:
+        spool.add(batch)
+
+    reopened = Spool(tmp_path, PLENTY)
+
+    assert [reopened.read(name) for name in reopened.oldest(PLENTY)] == batches
+
+
+def test_the_oldest_batches_make_room_for_new_ones(tmp_path: Path) -> None:
+    batches = batches_of(busy_host(["parse"]))
+    limit = 3.5 * len(batches[0].to_bytes())
+    spool = Spool(tmp_path, limit)
+
+    evicted = sum(map(spool.add, batches))
+
+    assert [spool.read(name) for name in spool.oldest(PLENTY)] == batches[evicted:]
+    assert 0 < sum(path.stat().st_size for path in tmp_path.iterdir()) <= limit
+
+
+def test_other_files_are_neither_sent_nor_deleted(tmp_path: Path) -> None:
+    other = tmp_path / "notes.json.gz"
+    other.write_text("mine")
+    spool = Spool(tmp_path, max_bytes=1)
+
+    spool.add(batches_of(busy_host(["parse"]))[0])
+
+    assert len(spool) == 1
+    assert other.exists()
