@@ -14,11 +14,13 @@ from typing import NamedTuple
 import pytest
 
 from kvtop.collectors.requests.tracer import why_unavailable
+from tests.fleet.clickhouse.servers import PROGRAM as CLICKHOUSE_SERVER
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_SECONDS = 500
 LIBRARY_MODULES = {"cpu_clock", "tables", "store_etcd", "terminal_run"}
 PERF = ("perf",)
+CLICKHOUSE = (CLICKHOUSE_SERVER or "clickhouse-server",)
 REDIS = ("redis-server", "redis-cli", "redis-benchmark")
 
 
@@ -38,6 +40,7 @@ INVOCATIONS = [
     Invocation("first_data", ". --rounds 1", PERF),
     Invocation("first_paint", "--stacks 100 --rounds 1"),
     Invocation("flame_command", "--rounds 1 --stacks 100 --samples 100"),
+    Invocation("fleet", "--hosts 3 --minutes 2 --stacks 100 --rounds 1", CLICKHOUSE),
     Invocation("micro", "--list"),
     Invocation("observer_effect", "--rounds 1 --seconds 5", PERF + REDIS),
     Invocation("parse_script", "--rounds 1 --samples 500"),
