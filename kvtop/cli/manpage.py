@@ -34,6 +34,9 @@ _ENVIRONMENT = (
     ("KVTOP_TARGET", "The nodes that kvtop kv and kvtop stress connect to, as HOST:PORT,..."),
     ("KVTOP_SECRET", "The shared secret of a cluster. It is required across several hosts."),
     ("KVTOP_RESP_PASSWORD", "The password for the RESP port of kvtop server."),
+    ("KVTOP_CLICKHOUSE_USER", "The user for clickhouse:// URLs."),
+    ("KVTOP_CLICKHOUSE_PASSWORD", "That user's password."),
+    ("KVTOP_CLICKHOUSE_PASSWORD_FILE", "A file whose first line is that password."),
     ("NO_COLOR", "Disables colour, unless --theme is given."),
     ("XDG_CONFIG_HOME, XDG_STATE_HOME", "Override the directories of the files below."),
 )
