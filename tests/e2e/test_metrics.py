@@ -20,6 +20,7 @@ import pytest
 from kvtop.collectors.requests.tracer import why_unavailable
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import KVTOP, needs_perf
+from tests.e2e.terminal import Terminal
 from tests.e2e.test_request_chain import CLIENT, SERVER, started
 from tests.fleet.prometheus.helpers import Scrape, needs_promtool, promtool
 
@@ -126,6 +127,24 @@ def test_prometheus_sees_the_state_of_a_cluster(tmp_path: Path) -> None:
         scrape = scrape_until(port, lambda scrape: scrape.text)
 
     promtool("check", "metrics", stdin=scrape.text)
+
+
+@pytest.mark.slow
+def test_the_dashboard_exports_a_node_that_was_killed(tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    command = [*KVTOP, "--rate", "100", "--metrics", str(port)]
+    with Terminal(command, 120, 40, tmp_path) as terminal:
+        terminal.wait_for(r"node. +leader")
+        scrape_until(port, lambda scrape: scrape.total("kvtop_raft_node_up") == 3)
+
+        terminal.keys("x")
+
+        scrape = scrape_until(
+            port, lambda scrape: scrape.total("kvtop_finding_active", rule="node-down")
+        )
+        assert 0 in scrape.by("node", "kvtop_raft_node_up").values()
+        terminal.keys("q")
+        assert terminal.wait_exit() == 0
 
 
 @pytest.mark.slow
