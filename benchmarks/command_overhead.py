@@ -10,6 +10,7 @@ from the work to kvtop's exit, minus the same times of the command alone. All va
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import resource
 import subprocess
@@ -26,6 +27,10 @@ from benchmarks.tables import Line, show
 KVTOP = sys.executable, "-m", "kvtop", "--once", "--"
 CALIBRATION_UNITS = 200
 """A unit of work takes about a millisecond in each language."""
+ENVIRONMENT = {
+    name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"
+}
+"""An installed kvtop has cached bytecode. Compiling it in every run would double the start-up."""
 
 PYTHON_PROGRAM = """
 import sys, time
@@ -101,7 +106,12 @@ def time_run(command: Sequence[str]) -> Timing:
     """Run a command that prints the times of its work."""
     launched_at, cpu_before = time.monotonic(), children_cpu_seconds()
     result = subprocess.run(
-        command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=True
+        command,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=True,
+        env=ENVIRONMENT,
     )
     exited_at = time.monotonic()
     match = re.search(r"^work (\S+) (\S+)$", result.stdout, re.MULTILINE)
@@ -117,6 +127,7 @@ def measure(language: str, directory: Path, seconds: float, rounds: int) -> Line
     program = build(language, directory)
     unit_seconds = time_run([*program, str(CALIBRATION_UNITS)]).work / CALIBRATION_UNITS
     command = [*program, str(round(seconds / unit_seconds))]
+    time_run([*KVTOP, *program, str(CALIBRATION_UNITS)])  # Fills the caches.
     pairs = []
     for number in range(rounds):
         if number % 2:
