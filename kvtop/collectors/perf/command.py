@@ -27,7 +27,8 @@ def record_command(
     ``start_disabled``, perf records nothing until it receives the "enable" command.
     """
     args = ["perf", "record", "--control", "fd:0,0", "--no-buildid", "-k", "CLOCK_MONOTONIC"]
-    args += buffer_options()
+    # The thread that watches for BPF programs would delay perf's exit by up to a second.
+    args += ["--no-bpf-event", *buffer_options()]
     if call_graph:
         args += call_graph_options(DWARF if call_graph == "dwarf" else call_graph)
     if start_disabled:
@@ -72,7 +73,7 @@ def switches_command(
 
     Without ``tids``, it records all threads of ``pids`` that exist when perf attaches.
     """
-    events = ["--no-bpf-event", "--inherit", "--switch-events"]
+    events = ["--inherit", "--switch-events"]
     events += ["-e", "context-switches", "-c", str(every)]
     if every > 1 and call_graph.startswith("dwarf"):
         # A second, cheap event takes the kernel stack of every switch. --kernel-callchains affects
