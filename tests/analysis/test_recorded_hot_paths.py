@@ -1,0 +1,42 @@
+"""Hot paths in profiles of real performance bugs, whose fixes show which function was at fault.
+
+Each fixture has the folded stacks of a slow release: dateparser 1.2.1, jsonschema 4.0.1,
+pylint 2.12.2 and sqlparse 0.5.5.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from kvtop.diagnosis.model import Finding
+from kvtop.diagnosis.profile_only import diagnose_profile
+from kvtop.formats.model import Split
+from kvtop.formats.read import open_run
+
+FIXTURES = Path(__file__).parents[1] / "fixtures" / "hot_paths"
+
+
+def finding_for(package: str) -> Finding:
+    profile = open_run(str(FIXTURES / f"{package}.folded.gz"))
+    counts = profile.groups(Split.NONE)[""]
+    [finding] = diagnose_profile(profile.table, counts, samples=None, is_cpu_time=True).findings
+    return finding
+
+
+@pytest.mark.parametrize(
+    ("package", "fixed"),
+    [("jsonschema", "_finditem"), ("pylint", "check_lines"), ("dateparser", "timezone_parser")],
+)
+def test_the_headline_names_what_the_maintainers_fixed(package: str, fixed: str) -> None:
+    assert fixed in finding_for(package).headline
+
+
+@pytest.mark.parametrize(
+    ("package", "fixed"), [("sqlparse", "group_tokens"), ("dateparser", "build_tz_offsets")]
+)
+def test_a_fixed_caller_of_the_hottest_function_is_in_the_evidence(
+    package: str, fixed: str
+) -> None:
+    assert fixed in finding_for(package).detail
