@@ -11,9 +11,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from kvtop.analysis.requests.evidence import MeasuredCause
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.rules.event_loop import WorkersBusy
 from kvtop.diagnosis.rules.network import BusyUpstream, TooFewConnections
 from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.thresholds import Evaluation
@@ -50,7 +52,10 @@ def add_measured_finding(
 
 
 def _is_refuted(problem: Detection, cause: MeasuredCause) -> bool:
-    """Return whether a problem is the hottest function of a server whose requests wait instead."""
+    """Return whether a problem blames busy workers or a hot function for requests that wait."""
+    if isinstance(problem.evidence, WorkersBusy) and _is_client_of_idle_thread(problem, cause):
+        problem.evaluation.reject("the slow requests wait for an idle thread, not for a worker")
+        return True
     if problem.kind is not Kind.CPU or problem.evidence.has_own_headline:
         return False
     needs_cpu = cause.activity in (Activity.ON_CPU, Activity.RUNNABLE)
@@ -80,9 +85,22 @@ def _is_about_parked_wait(problem: Detection, cause: MeasuredCause) -> bool:
     return is_parked and problem.kind is not Kind.CPU
 
 
+def _is_client_of_idle_thread(problem: Detection, cause: MeasuredCause) -> bool:
+    """Return whether a problem is a wait for responses, while an idle thread holds the requests.
+
+    The breakdown ignores idle threads. If a program calls its own server, as a test does, the
+    breakdown therefore finds only the caller.
+    """
+    if problem.context is None or problem.context.wait.state is not ThreadState.UPSTREAM:
+        return False
+    return cause.activity is Activity.PARKED and not cause.hops and cause.function is not None
+
+
 def _says_more(problem: Detection, measured: SlowEndpoint) -> bool:
     rule = problem.evidence
     if isinstance(rule, _SUPERSEDED_BY_MEASUREMENT):
+        return False
+    if _is_client_of_idle_thread(problem, measured.cause):
         return False
     if rule.has_own_headline:
         return True

@@ -388,6 +388,7 @@ DETECTIONS = [
     slow_endpoint(Activity.CONNECTION, Statistic.P50, behind="nginx", connection_limit=4),
     slow_endpoint(Activity.PARKED, Statistic.P50),
     slow_endpoint(Activity.PARKED, Statistic.P50, hops=TO_DATABASE, other_thread="mariadbd"),
+    slow_endpoint(Activity.PARKED, Statistic.P50, function=SELL, other_thread="acceptor"),
     slow_endpoint(Activity.SLEEP, Statistic.P50, function=SELL, delays_others=True),
     about(Serving(428, 0.002, 0.0084, 0.1), Context(ON_CPU, SELL)),
     about(RequestsUnknown(0, "Requests are not measured: it needs root; run it with sudo."), None),

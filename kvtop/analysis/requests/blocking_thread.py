@@ -15,6 +15,7 @@ from statistics import median
 from typing import NamedTuple
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
+from kvtop.analysis.hot_path import HotPathFinder
 from kvtop.analysis.interpreters import find_interpreter
 from kvtop.analysis.native_work import recognize
 from kvtop.analysis.requests.evidence import MeasuredCause, SaturatedLeader
@@ -25,7 +26,7 @@ from kvtop.analysis.requests.tail_latency import Explanation, explain, find_slow
 from kvtop.analysis.run_metrics import median_of_known
 from kvtop.analysis.wall_time.process_totals import ThreadTotals, sum_intervals
 from kvtop.events import ON_CPU, WALL_CLOCK, Activity, StallCause, is_cpu_time
-from kvtop.profile.code_origin import CodeOrigin, code_origin, is_event_loop
+from kvtop.profile.code_origin import CodeOrigin, code_origin, is_event_loop, is_package_code
 from kvtop.profile.hotspots import CpuSamples
 from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.stacks import merge_counts
@@ -48,7 +49,6 @@ MIN_SHARE_OF_NATIVE_WORK = 0.3
 
 _WITHOUT_FUNCTION = (
     Activity.RUNNABLE,
-    Activity.PARKED,
     Activity.UPSTREAM,
     Activity.CONNECTION,
     Activity.STOPPED,
@@ -204,11 +204,17 @@ def _with_functions(
     """Add what the stack samples say about the periods of a measured cause."""
     if evidence.activity in _WITHOUT_FUNCTION or evidence.is_garbage_collection:
         return evidence
+    if evidence.activity is Activity.PARKED and not evidence.other_thread:
+        # The timer belongs to a task, of which the thread's stack shows nothing. The stack of
+        # another thread does show why it has not ended the wait yet.
+        return evidence
     stalls = defaultdict[int, list[Cause]](list)
     for cause in nlargest(MAX_STALLS_EXAMINED, causes, key=lambda cause: cause.seconds):
         stalls[cause.thread].append(cause)
     runtime_ring = state.upstream_samples if evidence.hops else state.runtime_samples
     sources = [_Source(runtime_ring, frozenset([WALL_CLOCK]))]
+    if evidence.activity is Activity.PARKED:
+        return replace(evidence, function=_idle_function(state, sources[0].during(stalls)))
     if evidence.activity is Activity.ON_CPU:
         perf_ring = state.upstream_samples if evidence.hops else state.ring
         perf = _Source(perf_ring, frozenset(filter(is_cpu_time, perf_ring.events)))
@@ -221,6 +227,18 @@ def _with_functions(
     if function is None or code_origin(function.frame) < CodeOrigin.LIBRARY:
         return evidence
     return replace(evidence, function=function)
+
+
+def _idle_function(state: RunState, counts: Mapping[int, int]) -> AppFunction | None:
+    """Return the function of the application or of a package in which a thread is idle."""
+    if sum(counts.values()) < MIN_SAMPLES:
+        return None
+    path = HotPathFinder(state.table).find(counts)
+    if path is None or path.is_flat:
+        return None
+    if code_origin(path.end.frame) >= CodeOrigin.ENTRY_POINT or is_package_code(path.end.frame):
+        return path.end
+    return None  # The standard library's `select` or `Queue.get` says nothing by itself.
 
 
 def _with_native_work(

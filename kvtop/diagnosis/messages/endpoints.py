@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.evidence import Latency, MeasuredCause, Statistic
 from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.diagnosis.messages.phrases import function_location, function_name
@@ -92,16 +93,20 @@ def _work(cause: MeasuredCause, with_location: bool) -> str:
     if cause.activity is Activity.CONNECTION:
         return f"queued for a connection to {cause.behind or 'another server'}"
     if cause.activity is Activity.PARKED:
-        return (
-            "waiting for a lock's idle holder"
-            if cause.other_thread
-            else "waiting for a timer or event"
-        )
+        if not cause.other_thread:
+            return "waiting for a timer or event"
+        if cause.function is None:
+            return "waiting for a lock's idle holder"
+        return f"waiting for {_name(cause.function, with_location)}"
     doing = cause.work.description if cause.work else cause.activity.value
     if cause.function is None or (cause.work is not None and not cause.function.file):
         return doing
-    name = function_location(cause.function) if with_location else function_name(cause.function)
+    name = _name(cause.function, with_location)
     return f"in {name}" if doing == Activity.ON_CPU.value else f"{doing} in {name}"
+
+
+def _name(function: AppFunction, with_location: bool) -> str:
+    return function_location(function) if with_location else function_name(function)
 
 
 def _sentences(cause: MeasuredCause, headline: str) -> Iterator[str]:
@@ -171,6 +176,8 @@ def _recommendation(cause: MeasuredCause) -> str:
     if _queues_before_server(cause):
         return f"give {cause.queued_at} more workers, or speed up {cause.hops[-1].server}"
     if cause.activity is Activity.PARKED and cause.other_thread:
+        if cause.function is not None:
+            return "shorten that wait, or do not hold a lock or a connection during it"
         return "release the lock, or commit the transaction, before waiting for anything else"
     if cause.hops and cause.function is None:
         last = cause.hops[-1]

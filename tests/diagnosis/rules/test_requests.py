@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from kvtop.analysis.requests.evidence import MeasuredCause, Statistic
@@ -12,6 +14,7 @@ from kvtop.diagnosis.rules.summary import Idle, RequestsUnknown, Serving
 from kvtop.events import (
     ON_CPU,
     REQUEST_TRACER,
+    WALL_CLOCK,
     Activity,
     CollectorStatus,
     Health,
@@ -33,9 +36,19 @@ from tests.diagnosis.scenario import (
     SLOW_CLIENTS,
     Scenario,
     async_server,
+    blocked,
 )
 from tests.diagnosis.served import SLOW_ROUTE, light_server, part, route, serve, timed
-from tests.diagnosis.stacks import AIOHTTP, EVENT_LOOP, SELECT, app, asyncio_call
+from tests.diagnosis.stacks import (
+    AIOHTTP,
+    EVENT_LOOP,
+    SELECT,
+    SOCKET_READ,
+    app,
+    asyncio_call,
+    package,
+    stdlib,
+)
 
 COMPUTING = part(Activity.ON_CPU, 0.06)
 TO_DATABASE = Hop("php-fpm", 41, SLOW_ROUTE), Hop("mariadbd", 88, "SELECT ?")
@@ -237,3 +250,40 @@ def test_the_stacks_of_tasks_explain_a_tail_in_which_no_thread_works() -> None:
 
     assert scenario.first.function is not None and scenario.first.function.symbol == "handle"
     assert SLOW_ROUTE in scenario.first.detail
+
+
+ACCEPTOR = PID + 1
+POLLING = package("next_connection", "server/loop.py"), SELECT
+
+
+def held_by_idle_thread(scenario: Scenario, *stack: Frame) -> Scenario:
+    """Let every request wait for another thread, which is idle in this stack."""
+    serve(scenario, replace(part(Activity.PARKED, 0.5, other_thread="shop"), thread=ACCEPTOR))
+    idle = (
+        sample._replace(tid=ACCEPTOR) for sample in samples(scenario, WALL_CLOCK, [0.2], *stack)
+    )
+    return scenario.event(RuntimeSampleBatch(tuple(idle)))
+
+
+def test_an_idle_thread_that_holds_up_requests_is_named_by_its_function() -> None:
+    assert "next_connection" in held_by_idle_thread(light_server(), *POLLING).first.headline
+
+
+def test_an_idle_thread_in_the_standard_library_alone_is_not_named() -> None:
+    scenario = held_by_idle_thread(light_server(), stdlib("Queue.get", "queue.py"))
+    assert cause_of(scenario).function is None
+
+
+def test_the_stack_of_an_event_loop_does_not_explain_its_own_timers() -> None:
+    scenario = serve(light_server(), part(Activity.PARKED, 0.5))
+    scenario.event(RuntimeSampleBatch(samples(scenario, WALL_CLOCK, [0.2], *POLLING)))
+    assert cause_of(scenario).function is None
+
+
+@pytest.mark.parametrize("backlog", [0, 5])
+def test_a_caller_of_the_programs_own_server_is_neither_the_cause_nor_a_worker(
+    backlog: int,
+) -> None:
+    caller = blocked(WaitChannel.PEER, SOCKET_READ, polls=5, polls_with_backlog=backlog)
+    finding = held_by_idle_thread(caller, *POLLING).first
+    assert "next_connection" in finding.headline and "worker" not in finding.detail
