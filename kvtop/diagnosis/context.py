@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from kvtop.analysis.app_frames import AppFunction, dominant_function
-from kvtop.analysis.hot_path import HotPath
+from kvtop.analysis.extension_functions import ExtensionFunction, extension_weights
+from kvtop.analysis.hot_path import MIN_SELF_SHARE, HotPath
 from kvtop.analysis.wall_time.process_totals import most_common_name
 from kvtop.analysis.wall_time.slices import (
     Slice,
@@ -35,6 +36,8 @@ MAX_CONCURRENT_HOLDERS = 1.2
 """A lock has one holder. If clearly more threads work in the function, they are outside of it."""
 MIN_OVERLAP_OF_BLOCKER = 0.7
 """A function elsewhere may hold the lock only if it runs for about as long as a waiter waits."""
+MIN_SHARE_OF_EXTENSION = 0.5
+"""A native function with less, relative to the end of the hot path, does not explain its time."""
 
 
 class Waiter(StrEnum):
@@ -76,6 +79,14 @@ class Blocker:
 
 
 @dataclass(frozen=True)
+class NativeHotspot:
+    """The hottest function below an extension module, and its share of all CPU samples."""
+
+    function: ExtensionFunction
+    share: float
+
+
+@dataclass(frozen=True)
 class Context:
     """The details that a finding's message gives about its bottleneck."""
 
@@ -96,6 +107,7 @@ class Context:
     calls: Calls = Calls()
     hot_path: HotPath | None = None
     """The calls that lead to `function`, if it uses the CPU."""
+    native: NativeHotspot | None = None
     blocker: Blocker | None = None
 
 
@@ -148,8 +160,23 @@ def _main_calls(slices: Collection[Slice]) -> Calls:
 
 def _describe_hot_path(snapshot: Snapshot, bottleneck: Bottleneck, path: HotPath) -> Context:
     slices = snapshot.stacks.within(path.end, bottleneck.slices)
-    calls = _main_calls([snapshot.stacks.with_innermost_calls(piece) for piece in slices])
-    return Context(Wait(ThreadState.ON_CPU), path.end, calls=calls, hot_path=path)
+    calls = _main_calls(snapshot.stacks.with_innermost_calls(slices))
+    native = _find_native_hotspot(snapshot, path.end) if bottleneck.is_primary else None
+    return Context(Wait(ThreadState.ON_CPU), path.end, calls=calls, hot_path=path, native=native)
+
+
+def _find_native_hotspot(snapshot: Snapshot, end: AppFunction) -> NativeHotspot | None:
+    counts = snapshot.profile.counts
+    weights = extension_weights(snapshot.stacks.app_stacks.table, counts)
+    if not weights:
+        return None
+    [(function, weight)] = weights.most_common(1)
+    share = weight / sum(counts.values())
+    if function.name == end.symbol:
+        return None
+    if share < max(MIN_SELF_SHARE, MIN_SHARE_OF_EXTENSION * end.total_share):
+        return None
+    return NativeHotspot(function, share)
 
 
 def _describe_function(

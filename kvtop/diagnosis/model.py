@@ -95,6 +95,8 @@ class Finding:
     """The instance of the rule that matched."""
     hot_path: tuple[AppFunction, ...] = ()
     """The calls that lead to the function that uses the CPU, outermost first and including it."""
+    hot_path_sentence: str = ""
+    """The sentence of `detail` that lists these calls, so that a small pane can abbreviate it."""
 
     @property
     def text(self) -> str:

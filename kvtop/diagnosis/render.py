@@ -7,7 +7,12 @@ from dataclasses import replace
 
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, Message
-from kvtop.diagnosis.messages.phrases import context_sentences, function_name, hot_path_sentences
+from kvtop.diagnosis.messages.phrases import (
+    context_sentences,
+    function_name,
+    hot_path_sentences,
+    steps_sentence,
+)
 from kvtop.diagnosis.messages.templates import message_for
 from kvtop.diagnosis.model import Finding, Kind
 from kvtop.diagnosis.rules.cpu import SlowImport
@@ -51,6 +56,7 @@ def _render_alone(detection: Detection, tables: Tables) -> Finding:
         host=detection.host,
         evidence=detection.evidence,
         hot_path=(*path.functions[:-1], function) if path and function else (),
+        hot_path_sentence=safe_text(steps_sentence(path)) if path and function else "",
     )
 
 

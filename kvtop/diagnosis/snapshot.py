@@ -51,13 +51,28 @@ class StackQueries:
         """Follows stacks into installed packages, where `functions` stops at the application."""
         return HotPathFinder(self.app_stacks.table)
 
-    def with_innermost_calls(self, piece: Slice) -> Slice:
-        """Return a slice whose calls are those of its innermost function, even one of a package."""
-        depth = None if piece.stack is None else self.hot_paths.innermost_depth(piece.stack)
-        if piece.stack is None or depth is None:
-            return piece
-        calls = self.builder.calls_below(piece.stack, depth)
-        return piece._replace(traits=piece.traits._replace(calls=calls))
+    def with_innermost_calls(self, slices: Iterable[Slice]) -> list[Slice]:
+        """Return slices whose calls are those of their innermost function, even of a package.
+
+        At the leaf of a stack, the call comes from the source line, because a C function has no
+        frame. If it names a function that does have frames, as in a recursion, the time is the
+        caller's own.
+        """
+        table = self.app_stacks.table
+        result, at_leaf, sampled_names = list[Slice](), list[Slice](), set[str]()
+        for piece in slices:
+            depth = None if piece.stack is None else self.hot_paths.innermost_depth(piece.stack)
+            if piece.stack is None or depth is None:
+                result.append(piece)
+                continue
+            frame_ids = table.frames(piece.stack)
+            sampled_names.add(_last_name(table.frame(frame_ids[depth]).symbol))
+            group = at_leaf if depth == len(frame_ids) - 1 else result
+            group.append(_with_calls(piece, self.builder.calls_below(piece.stack, depth)))
+        for piece in at_leaf:
+            calls = (call for call in piece.traits.calls if _last_name(call) not in sampled_names)
+            result.append(_with_calls(piece, tuple(calls)))
+        return result
 
     def functions(
         self, slices: Iterable[Slice], without: AppFunction | None = None
@@ -78,6 +93,14 @@ class StackQueries:
         lines = {other.frame: other.line for other in self.functions(reliable)}
         function = function._replace(line=lines.get(function.frame, function.line))
         return self.locator.locate([function], microseconds_by_stack(reliable))[0]
+
+
+def _with_calls(piece: Slice, calls: tuple[str, ...]) -> Slice:
+    return piece._replace(traits=piece.traits._replace(calls=calls))
+
+
+def _last_name(qualified_name: str) -> str:
+    return qualified_name.rpartition(".")[2]
 
 
 @dataclass(frozen=True)
@@ -111,6 +134,8 @@ class Snapshot:
     """Every second of every thread, by state and stack."""
     profile: CpuSamples
     """The CPU samples, with native and kernel frames."""
+    profile_of: Callable[[Collection[int]], CpuSamples]
+    """Selects the part of ``profile`` that belongs to some PIDs."""
     children: ShortLivedChildren
     stack_issues: Sequence[StackIssue]
     stacks: StackQueries
@@ -194,6 +219,12 @@ def take_snapshot(
         named = merged_stacks(state.ring, state.runtime_samples, own_samples).counts
         profile, other_event = CpuSamples(state.table, {}), EventSamples(event, profile, named)
 
+    def profile_of(selected: Collection[int]) -> CpuSamples:
+        if event or not selected:
+            return CpuSamples(state.table, {})
+        samples = replace(span, pids=frozenset(selected))
+        return CpuSamples(state.table, state.ring.stack_counts(samples))
+
     def page_faults(pid: int) -> FaultStacks:
         return fault_stacks(state.ring, state.runtime_samples, replace(span, pids=frozenset([pid])))
 
@@ -204,6 +235,7 @@ def take_snapshot(
         ),
         breakdown=stacks.builder.build(processes, start, end),
         profile=profile,
+        profile_of=profile_of,
         children=children,
         stack_issues=state.pipeline.stack_issues if state.pipeline else (),
         stacks=stacks,

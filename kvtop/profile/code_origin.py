@@ -153,6 +153,11 @@ def is_compiled_python(frame: Frame) -> bool:
     return has_python_name and not is_runtime_frame(frame)
 
 
+def is_in_extension_module(frame: Frame) -> bool:
+    """Return whether a frame is in a native module of Python, or in an addon of Node.js."""
+    return frame.object.endswith(".node") or _EXTENSION_MODULE.fullmatch(frame.object) is not None
+
+
 def is_placeholder(frame: Frame) -> bool:
     """Return whether a frame stands for many functions, as ``[libc]`` does.
 

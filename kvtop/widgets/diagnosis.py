@@ -9,14 +9,16 @@ from textual import events
 from textual.strip import Strip
 from typing_extensions import override
 
+from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.diagnosis.messages.phrases import abbreviated_paths
 from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
 from kvtop.widgets.profile_quality import ProfileQuality
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
-from kvtop.widgets.toolkit.line import Piece, width_of, wrap
+from kvtop.widgets.toolkit.line import Piece, clip_middle, width_of, wrap
 from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.toolkit.syntax import highlight_line
 from kvtop.widgets.viewer import RunViewer
@@ -29,7 +31,16 @@ _SYMBOL_AND_STYLE = {
     Severity.CRITICAL: ("✕", "bad bold"),
 }
 # If there are more lines than fit, those with the highest rank are left out.
-_HEADLINE, _QUALITY, _SOURCE, _DETAIL, _RECOMMENDATION, _CONTINUATION, _OTHER_FINDING = range(7)
+(
+    _HEADLINE,
+    _QUALITY,
+    _SOURCE,
+    _DETAIL,
+    _RECOMMENDATION,
+    _REST_OF_DETAIL,
+    _CONTINUATION,
+    _OTHER_FINDING,
+) = range(8)
 
 
 class _Line(NamedTuple):
@@ -98,17 +109,23 @@ class DiagnosisPane(Pane):
     def draw(self, width: int, height: int) -> list[Strip]:
         lines = self._all_lines(width, expand_all=True)
         if len(lines) > height:
-            lines = self._all_lines(width, expand_all=False)
-        while len(lines) > height:
-            _drop_least_important(lines)
+            lines = _fitted(self._all_lines(width, expand_all=False), height)
+            if self._cuts_hot_path(lines):
+                lines = _fitted(self._all_lines(width, expand_all=False, path_first=True), height)
         self._finding_of_line = [line.finding for line in lines]
         return [self.line(line.pieces) for line in lines]
 
-    def _all_lines(self, width: int, expand_all: bool) -> list[_Line]:
+    def _cuts_hot_path(self, lines: Sequence[_Line]) -> bool:
+        if not self.findings:
+            return False
+        shown = " ".join(text.strip() for line in lines for text, _ in line.pieces if text.strip())
+        return self.findings[self._cursor].hot_path_sentence not in shown
+
+    def _all_lines(self, width: int, expand_all: bool, path_first: bool = False) -> list[_Line]:
         lines = []
         for index, finding in enumerate(self.findings):
             if expand_all or index == self._cursor:
-                lines += self._finding_lines(index, width)
+                lines += self._finding_lines(index, width, path_first)
             else:
                 symbol, _ = _SYMBOL_AND_STYLE[finding.severity]
                 headline = [(f"{symbol} {safe_text(finding.headline)}", self.style("dim"))]
@@ -117,7 +134,7 @@ class DiagnosisPane(Pane):
             lines += self._paragraph("○ ", self._pending, "dim", _HEADLINE, width)
         return lines + self._paragraph("! ", self._quality_problem, "warn", _QUALITY, width)
 
-    def _finding_lines(self, index: int, width: int) -> list[_Line]:
+    def _finding_lines(self, index: int, width: int, path_first: bool) -> list[_Line]:
         finding = self.findings[index]
         symbol, style = _SYMBOL_AND_STYLE[finding.severity]
         if self.has_focus and len(self.findings) > 1 and index == self._cursor:
@@ -125,7 +142,11 @@ class DiagnosisPane(Pane):
         lines = self._paragraph(f"{symbol} ", finding.headline, style, _HEADLINE, width)
         detail = safe_text(finding.detail, _MAX_TEXT_LENGTH)
         headline_width = sum(width_of(text) for text, _ in lines[-1].pieces)
-        if detail and headline_width + 2 + width_of(detail) <= width:
+        if path_first:
+            lines.append(self._hot_path_line(finding, width))
+            rest = finding.detail.replace(finding.hot_path_sentence, "")
+            lines += self._paragraph(_INDENT, rest, "", _REST_OF_DETAIL, width)
+        elif detail and headline_width + 2 + width_of(detail) <= width:
             lines[-1].pieces.append((f"  {detail}", self.plain))
         else:
             lines += self._paragraph(_INDENT, detail, "", _DETAIL, width)
@@ -133,6 +154,14 @@ class DiagnosisPane(Pane):
         prefix = f"{_INDENT}Try: "
         lines += self._paragraph(prefix, finding.recommendation, "", _RECOMMENDATION, width)
         return [line._replace(finding=index) for line in lines]
+
+    def _hot_path_line(self, finding: Finding, width: int) -> _Line:
+        """Abbreviate the hot path to one line. Its last calls matter most."""
+        prefix = f"{_INDENT}Hot path: "
+        room = width - len(prefix)
+        forms = [safe_text(form) for form in abbreviated_paths(HotPath(finding.hot_path))]
+        path = next((form for form in forms if width_of(form) <= room), forms[-1])
+        return _Line([(prefix + clip_middle(path, room), self.plain)], _DETAIL)
 
     def _paragraph(self, prefix: str, text: str, style: str, rank: int, width: int) -> list[_Line]:
         """Wrap a text after a prefix. Its later lines are the first to be left out."""
@@ -190,6 +219,13 @@ def _unsymbolized_share(diagnosis: Diagnosis) -> float:
     on_cpu = [piece for piece in diagnosis.breakdown.active if piece.state is ThreadState.ON_CPU]
     unnamed = [piece for piece in on_cpu if piece.traits.function is None]
     return total_seconds(unnamed) / (total_seconds(on_cpu) or 1.0)
+
+
+def _fitted(lines: Sequence[_Line], height: int) -> list[_Line]:
+    kept = list(lines)
+    while len(kept) > height:
+        _drop_least_important(kept)
+    return kept
 
 
 def _drop_least_important(lines: list[_Line]) -> None:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
+from kvtop.diagnosis.context import Calls
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.rules.cpu import CpuHotspot, FlatProfile, SlowImport
 from kvtop.diagnosis.rules.host import HostCpuSaturated
-from kvtop.events import CommandExit, TargetsChanged
+from kvtop.events import CommandExit, SourceExcerpt, TargetsChanged
 from kvtop.profile.frames import managed_frame
 from tests.diagnosis.scenario import RUNNING, SCOPE, Scenario, cpu_bound
 from tests.diagnosis.stacks import app, package
@@ -74,3 +77,25 @@ def test_host_saturation_comes_after_the_function_of_a_command() -> None:
 def test_a_command_that_exits_before_the_first_poll_is_diagnosed_from_its_samples() -> None:
     finding = exited(Scenario(seconds=1).cpu_samples(30, app("check", 4), FIND)).first
     assert "find" in finding.headline and "30 samples" in finding.detail
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [("yield from child.find()", Calls()), ("pattern.search(text)", Calls(("pattern.search",)))],
+    ids=["recursion", "C function"],
+)
+def test_the_call_in_the_hot_line_is_named_unless_it_has_frames_itself(
+    line: str, expected: Calls
+) -> None:
+    scenario = in_package().event(SourceExcerpt(0.0, FIND.file, ((FIND.line, line),), ()))
+    assert scenario.context.calls == expected
+
+
+@pytest.mark.parametrize(("samples", "expected"), [(510, True), (490, False)])
+def test_an_extensions_function_is_named_if_it_has_most_of_the_time(
+    samples: int, expected: bool
+) -> None:
+    scenario = cpu_bound().cpu_samples(samples, app("check", 4), FIND, "scan _fast.abi3.so")
+    finding = scenario.cpu_samples(1000 - samples, app("check", 4), FIND).first
+    assert finding.headline.startswith("find ")
+    assert ("native function scan (_fast.abi3.so)" in finding.detail) is expected

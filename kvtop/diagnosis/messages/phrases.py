@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import dropwhile
 
 from kvtop.analysis.app_frames import AppFunction
@@ -97,6 +98,9 @@ def context_sentences(context: Context) -> list[str]:
     elif place:
         subject = "It" if context.waiter is Waiter.THREAD else f"One {context.waiter}"
         sentences.append(f"{subject} waits in {place}.")
+    if context.native is not None:
+        (name, file), share = context.native.function, percent(context.native.share)
+        sentences.append(f"{share} of all samples are in the native function {name} ({file}).")
     if context.blocker is not None:
         sentences.append(_blocker_sentence(context.blocker))
     return sentences
@@ -105,18 +109,43 @@ def context_sentences(context: Context) -> list[str]:
 def hot_path_sentences(path: HotPath) -> list[str]:
     """Return the last calls of a hot path, and what lies below its end."""
     sentences = []
-    package = installed_package(path.end.frame)
-    place = f" in the package {package}" if package else ""
-    if steps := _last_steps(path):
-        sentences.append(f"Hot path{place}: {' → '.join(steps)}.")
-    elif package:
-        sentences.append(f"It is{place}.")
+    if steps := steps_sentence(path):
+        sentences.append(steps)
+    elif package := installed_package(path.end.frame):
+        sentences.append(f"It is in the package {package}.")
     if path.is_recursive:
         sentences.append("It is recursive.")
     if path.hottest_callee is not None:
         callee, share = function_location(path.hottest_callee), path.hottest_callee.self_share
         sentences.append(f"Its hottest callee is {callee}, with {percent(share)} self time.")
     return sentences
+
+
+def steps_sentence(path: HotPath) -> str:
+    """Return the sentence that lists the last calls of a hot path, or "" if it has none."""
+    steps = _last_steps(path)
+    if not steps:
+        return ""
+    package = installed_package(path.end.frame)
+    place = f" in the package {package}" if package else ""
+    return f"Hot path{place}: {' → '.join(steps)}."
+
+
+def abbreviated_paths(path: HotPath) -> Iterator[str]:
+    """Yield a hot path as one line, from the most detailed form to the shortest.
+
+    Source locations go first, and then the outer calls. The application's calling line stays.
+    """
+    callers, start = path.functions[:-1], []
+    if path.application_caller is not None:
+        callers = callers[callers.index(path.application_caller) + 1 :]
+        start = [function_location(path.application_caller)]
+    callers = tuple(dropwhile(_is_entry_point, callers))
+    for count in reversed(range(min(len(callers) + 1, MAX_HOT_PATH_FUNCTIONS))):
+        gap = ["…"] if count < len(callers) else []
+        for describe in function_location, function_name:
+            shown = map(describe, callers[len(callers) - count :])
+            yield " → ".join([*start, *gap, *shown, function_name(path.end)])
 
 
 def _last_steps(path: HotPath) -> list[str]:

@@ -15,6 +15,8 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 from kvtop.events import WaitChannel
+from kvtop.profile.hotspots import CpuSamples
+from kvtop.profile.stacks import merge_counts
 
 
 @dataclass(frozen=True)
@@ -83,9 +85,12 @@ class SlowImports(BottleneckRule):
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Measure the samples in Python's import machinery."""
-        profiles = snapshot.profile, snapshot.children.profile
-        share = max(profile.share(cls.IMPORT_FUNCTIONS) for profile in profiles)
+        """Measure the samples in Python's import machinery, except in the processes that wait."""
+        others = {process.pid for process in snapshot.program.processes} - bottleneck.pids
+        profiles = snapshot.profile_of(others), snapshot.children.profile
+        counts = (profile.counts for profile in profiles)
+        children = CpuSamples(snapshot.stacks.app_stacks.table, merge_counts(counts))
+        share = children.share(cls.IMPORT_FUNCTIONS)
         if not checks.passes(cls.MIN_CPU_SHARE, share):
             return None
         rate = bottleneck.program.processes_started_per_second

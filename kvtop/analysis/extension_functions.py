@@ -1,0 +1,67 @@
+"""Finds the native functions that run on behalf of extension modules, in perf's own stacks.
+
+A runtime's sampler stops at the Python or JavaScript function that calls an extension. perf sees
+what runs below it, but not that caller. So these functions are reported beside the hot path, with
+perf's own measurement, and not as a part of it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import NamedTuple
+
+from kvtop.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    is_compiled_python,
+    is_in_extension_module,
+    library_name,
+)
+from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.stacks import StackTable
+
+_C_LIBRARIES = "libc.so", "libc-", "libm.so", "libm-", "libpthread", "libstdc++", "ld-", "[vdso]"
+"""``malloc`` and ``memcpy`` count for the function that calls them."""
+
+
+class ExtensionFunction(NamedTuple):
+    """A function of an extension module, or of a library that one calls."""
+
+    name: str
+    object: str
+
+
+def extension_weights(table: StackTable, counts: Mapping[int, int]) -> Counter[ExtensionFunction]:
+    """Return the weight of the stacks in which each such function is the innermost one."""
+    weights = Counter[ExtensionFunction]()
+    for stack, weight in counts.items():
+        frame = _innermost_function(table, stack)
+        if frame is not None:
+            weights[ExtensionFunction(library_name(frame), frame.object)] += weight
+    return weights
+
+
+def _innermost_function(table: StackTable, stack: int) -> Frame | None:
+    innermost = None
+    is_in_extension = False
+    for frame in map(table.frame, reversed(table.frames(stack))):
+        if frame.kind is FrameKind.MANAGED or "PyEval_EvalFrame" in frame.symbol:
+            break  # An extension further out has only called back, as an event loop does.
+        if is_compiled_python(frame):
+            return None  # It is on the hot path itself.
+        if innermost is None and _is_worth_naming(frame):
+            innermost = frame
+        if is_in_extension_module(frame):
+            is_in_extension = True
+    return innermost if is_in_extension else None
+
+
+@lru_cache(maxsize=16384)
+def _is_worth_naming(frame: Frame) -> bool:
+    if frame.kind is not FrameKind.NATIVE or frame.symbol.endswith("@plt"):
+        return False
+    if frame.object.startswith(_C_LIBRARIES):
+        return False
+    return code_origin(frame) is not CodeOrigin.RUNTIME
