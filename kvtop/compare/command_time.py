@@ -9,11 +9,15 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from math import inf
 from signal import Signals
 
+from kvtop.analysis.extension_functions import extension_weights
 from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.analysis.requests.blocking_thread import explain_slow_requests
+from kvtop.analysis.requests.evidence import MeasuredCause
+from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, sum_intervals
 from kvtop.analysis.wall_time.thread_state import ThreadState
@@ -44,6 +48,29 @@ _Seconds = dict[int, float]
 """By stack ID."""
 
 
+@dataclass(slots=True)
+class _Window:
+    """A thread's runtime samples in one window of time, in seconds by stack ID."""
+
+    wall_clock: defaultdict[int, float] = field(default_factory=lambda: defaultdict(float))
+    """It includes the time on a CPU."""
+    on_cpu: defaultdict[int, float] = field(default_factory=lambda: defaultdict(float))
+
+    def blocked(self, on_cpu_factor: float) -> _Seconds:
+        """Return the time off the CPU, if each on-CPU second stands for this many active ones.
+
+        The two kinds of samples may be taken at different moments, as in Node.js. A stack's
+        surplus of wall-clock time is then often just another stack's deficit.
+        """
+        surplus = {
+            stack: difference
+            for stack, seconds in self.wall_clock.items()
+            if (difference := seconds - on_cpu_factor * self.on_cpu.get(stack, 0.0)) > 0
+        }
+        net_seconds = sum(self.wall_clock.values()) - on_cpu_factor * sum(self.on_cpu.values())
+        return _limited(surplus, net_seconds)
+
+
 def command_timing(state: RunState, native_stacks_only: bool) -> Timing | None:
     """Return the time of a recorded command; None unless it ran until it ended by itself."""
     command = state.command_exit
@@ -57,7 +84,9 @@ def command_timing(state: RunState, native_stacks_only: bool) -> Timing | None:
     ]
     by_origin, samples = _cpu_by_origin(state, cpu_seconds, native_stacks_only)
     tools = set() if native_stacks_only else _system_tools(state, by_origin)
-    waits = {} if native_stacks_only else _waits(state, processes, tools)
+    waits: _Seconds = {}
+    if not native_stacks_only:
+        waits = _waits(state, processes, tools, _off_cpu_seconds(command, by_origin, processes))
 
     on_cpu = defaultdict[int, float](float)
     tool_seconds = 0.0
@@ -82,6 +111,8 @@ def command_timing(state: RunState, native_stacks_only: bool) -> Timing | None:
         cpu_seconds=cpu_seconds,
         run_queue_seconds=_run_queue_seconds(processes, command),
         exit_status=command.exit_status,
+        extension_seconds={} if native_stacks_only else _extension_seconds(state, cpu_seconds),
+        slow_requests=_slow_requests(state, command),
     )
 
 
@@ -124,10 +155,25 @@ def _cpu_by_origin(
         merged = merged_stacks(ring, runtime, ALL_SAMPLES, "period")
         weights = merged.threads
         samples = round(samples * (1 - merged.replaced_share)) + merged.effective_samples
-    if is_clock_event(shown_event(ring)):
-        return _scaled(weights, _unit_seconds("ns")), samples
-    total_cycles = sum(sum(counts.values()) for counts in weights.values())
-    return _scaled(weights, cpu_seconds / max(total_cycles, 1)), samples
+    return _scaled(weights, _seconds_per_event(state, cpu_seconds)), samples
+
+
+def _seconds_per_event(state: RunState, cpu_seconds: float) -> float:
+    """Return the CPU time that a period of 1 stands for in perf's samples."""
+    if is_clock_event(shown_event(state.ring)):
+        return _unit_seconds("ns")
+    total_cycles = sum(state.ring.stack_counts(weight="period").values())
+    return cpu_seconds / max(total_cycles, 1)
+
+
+def _extension_seconds(state: RunState, cpu_seconds: float) -> dict[str, float]:
+    """Return the CPU time of extension modules' functions. File names change between versions."""
+    weights = extension_weights(state.table, state.ring.stack_counts(weight="period"))
+    factor = _seconds_per_event(state, cpu_seconds)
+    seconds = defaultdict[str, float](float)
+    for function, weight in weights.items():
+        seconds[function.name] += weight * factor
+    return seconds
 
 
 def _scaled(weights: Mapping[Origin, Mapping[int, int]], factor: float) -> dict[Origin, _Seconds]:
@@ -161,12 +207,28 @@ def _has_named_function(table: StackTable, stack: int) -> bool:
     return any(code_origin(frame) >= CodeOrigin.LIBRARY for frame in frames)
 
 
+def _off_cpu_seconds(
+    command: CommandExit, by_origin: Mapping[Origin, _Seconds], processes: Collection[ProcessTotals]
+) -> defaultdict[int, float]:
+    """Return, by TID, the part of the run in which a thread neither ran nor waited for a CPU."""
+    seconds = defaultdict[int, float](lambda: command.wall_seconds)
+    for origin, stacks in by_origin.items():
+        seconds[origin.tid] -= sum(stacks.values())
+    for process in processes:
+        for tid, thread in process.threads.items():
+            seconds[tid] -= thread.run_queue_seconds
+    return seconds
+
+
 def _waits(
-    state: RunState, processes: Collection[ProcessTotals], tools: Collection[int]
+    state: RunState,
+    processes: Collection[ProcessTotals],
+    tools: Collection[int],
+    off_cpu_seconds: defaultdict[int, float],
 ) -> _Seconds:
     """Return the seconds in which the command was blocked, by the stack of its main thread."""
-    windows = _blocked_by_window(state)
-    if not windows:
+    main_threads = _windows_of_main_threads(state)
+    if not main_threads:
         return _native_waits(state, processes)
     working = defaultdict[int, Counter[int]](Counter)
     sample_seconds = _seconds_per_sample(state)
@@ -175,13 +237,41 @@ def _waits(
             working[_window(sample.time)][sample.tid] += 1
 
     waits = defaultdict[int, float](float)
-    for window, (main_thread, nanoseconds) in windows.items():
-        samples_of_others = working[window].total() - working[window][main_thread]
-        if samples_of_others * sample_seconds >= _MIN_WORKING_SHARE * _WINDOW_SECONDS:
-            continue
-        for stack, weight in nanoseconds.items():
-            waits[stack] += weight * _unit_seconds("ns")
+    for tid, windows in main_threads.items():
+        alone = []
+        for index, window in windows.items():
+            samples_of_others = working[index].total() - working[index][tid]
+            if samples_of_others * sample_seconds < _MIN_WORKING_SHARE * _WINDOW_SECONDS:
+                alone.append(window)
+        for stack, seconds in _thread_waits(alone, max(off_cpu_seconds[tid], 0.0)).items():
+            waits[stack] += seconds
     return waits
+
+
+def _thread_waits(windows: Collection[_Window], max_seconds: float) -> _Seconds:
+    """Return a thread's waits, which together take no more than the time that is left for them.
+
+    Any excess is run-queue delay or on-CPU samples that were lost, so it is taken from the stacks
+    that ran.
+    """
+    wall_clock = sum(sum(window.wall_clock.values()) for window in windows)
+    on_cpu = sum(sum(window.on_cpu.values()) for window in windows)
+    on_cpu_factor = max(1.0, (wall_clock - max_seconds) / on_cpu) if on_cpu else 1.0
+    waits = defaultdict[int, float](float)
+    for window in windows:
+        for stack, seconds in window.blocked(on_cpu_factor).items():
+            waits[stack] += seconds
+    return _limited(waits, max_seconds)
+
+
+def _limited(seconds_by_stack: _Seconds, max_seconds: float) -> _Seconds:
+    """Scale all stacks down, if that is needed to keep their sum within a limit."""
+    if max_seconds <= 0:
+        return {}
+    total = sum(seconds_by_stack.values())
+    if total <= max_seconds:
+        return seconds_by_stack
+    return {stack: seconds * max_seconds / total for stack, seconds in seconds_by_stack.items()}
 
 
 def _window(time: float) -> int:
@@ -196,21 +286,21 @@ def _seconds_per_sample(state: RunState) -> float:
     return 1 / frequency if frequency else _WINDOW_SECONDS
 
 
-def _blocked_by_window(state: RunState) -> dict[int, tuple[int, Counter[int]]]:
-    """Return each window's oldest sampled main thread, and its blocked nanoseconds by stack."""
-    signs = {WALL_CLOCK: 1, ON_CPU: -1}  # Wall-clock samples include the time on a CPU.
+def _windows_of_main_threads(state: RunState) -> dict[int, dict[int, _Window]]:
+    """Return, by TID and window, the samples of each window's oldest sampled main thread."""
     order_of_start: dict[int, int] = {}
-    windows = defaultdict[int, defaultdict[int, Counter[int]]](lambda: defaultdict(Counter))
+    windows = defaultdict[int, defaultdict[int, _Window]](lambda: defaultdict(_Window))
     for sample, _, _ in state.runtime_samples.iter_samples():
-        if sample.tid == sample.pid and sample.event in signs:
+        if sample.tid == sample.pid and sample.event in (WALL_CLOCK, ON_CPU):
             order_of_start.setdefault(sample.tid, len(order_of_start))
-            stacks = windows[_window(sample.time)][sample.tid]
-            stacks[sample.stack] += signs[sample.event] * sample.period
-    blocked = {}
-    for window, threads in windows.items():
+            window = windows[_window(sample.time)][sample.tid]
+            stacks = window.on_cpu if sample.event == ON_CPU else window.wall_clock
+            stacks[sample.stack] += sample.period * _unit_seconds("ns")
+    by_thread = defaultdict[int, dict[int, _Window]](dict)
+    for index, threads in windows.items():
         oldest = min(threads, key=order_of_start.__getitem__)
-        blocked[window] = oldest, +threads[oldest]
-    return blocked
+        by_thread[oldest][index] = threads[oldest]
+    return by_thread
 
 
 def _native_waits(state: RunState, processes: Collection[ProcessTotals]) -> _Seconds:
@@ -240,6 +330,14 @@ def _count_blocked_samples(state: RunState, stacks: Collection[int]) -> int:
         return sum(counts.get(stack, 0) for stack in stacks)
 
     return max(count(WALL_CLOCK) - count(ON_CPU), 0)
+
+
+def _slow_requests(state: RunState, command: CommandExit) -> MeasuredCause | None:
+    traffic = measure_traffic(state, command.started_at, inf)
+    if traffic is None:
+        return None
+    evidence = explain_slow_requests(state, command.started_at, inf, traffic).evidence
+    return evidence if isinstance(evidence, MeasuredCause) else None
 
 
 def _run_queue_seconds(processes: Collection[ProcessTotals], command: CommandExit) -> float:

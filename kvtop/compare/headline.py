@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.culprit import Culprit
@@ -83,7 +85,8 @@ def _causes(comparison: Comparison, change: RunTimeChange) -> list[str]:
         return [f"cannot compare functions: {pair.symbol_mismatch}"]
     off_cpu = _describe_time_off_cpu(change)
     if culprit is not None and culprit.is_established:
-        return [_describe_added_time(pair, culprit), off_cpu]
+        below = _describe_extension(pair, culprit), _describe_own_requests(pair, culprit)
+        return [_describe_added_time(pair, culprit), *below, off_cpu]
     if not change.elapsed.is_notable and not change.is_established:
         return ["no significant change"]
     if off_cpu and not change.is_established and not change.work.is_notable:
@@ -123,9 +126,43 @@ def _added(seconds: float) -> str:
 
 def _describe_added_time(pair: Pair, culprit: Culprit) -> str:
     delta = culprit.function.total_time.delta
-    is_waiting = _added_waiting(pair, culprit.function) / delta >= _MAJOR_SHARE
-    added = f"{_added(delta)} of waiting" if is_waiting else _added(delta)
+    added = f"{_added(delta)} of waiting" if _is_waiting(pair, culprit) else _added(delta)
     return f"{_location(pair, culprit.function)} {added}{_path_suffix(pair, culprit)}"
+
+
+def _is_waiting(pair: Pair, culprit: Culprit) -> bool:
+    delta = culprit.function.total_time.delta
+    return _added_waiting(pair, culprit.function) / delta >= _MAJOR_SHARE
+
+
+def _describe_extension(pair: Pair, culprit: Culprit) -> str:
+    """Name the function below an extension module that changed about as much as the culprit."""
+    changes = defaultdict[str, float](float)
+    for sign, side in (-1, pair.before), (1, pair.after):
+        for timing in (run.timing for run in side if run.timing is not None):
+            for name, seconds in timing.extension_seconds.items():
+                changes[name] += sign * seconds / len(side)
+    changes.pop(culprit.function.frame.symbol, None)
+    delta = culprit.function.total_time.delta
+    largest = max(changes, key=lambda name: changes[name] / delta, default=None)
+    if largest is None or changes[largest] / delta < _MAJOR_SHARE:
+        return ""
+    return f"in native code, {safe_text(largest)} {_added(changes[largest])}"
+
+
+def _describe_own_requests(pair: Pair, culprit: Culprit) -> str:
+    """Say where the command's own server held its requests, if that can explain added waiting."""
+    delta = culprit.function.total_time.delta
+    timing = pair.after[0].timing
+    cause = None if timing is None else timing.slow_requests
+    if cause is None or cause.function is None:
+        return ""
+    if delta < 0 or not _is_waiting(pair, culprit):
+        return ""
+    if cause.slow_requests * cause.latency.seconds * cause.share < _MAJOR_SHARE * delta:
+        return ""
+    place = function_location(cause.function)
+    return f"requests to its own server wait for {place}"
 
 
 def _added_waiting(pair: Pair, function: FunctionChange) -> float:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from math import sqrt
 from statistics import fmean
 
+from kvtop.analysis.requests.evidence import MeasuredCause
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.events import TASK_CLOCK, FunctionLocation
 from kvtop.formats.units import SAMPLES_UNIT
@@ -112,6 +113,10 @@ class Timing:
     exit_status: int | None = None
     is_cpu_only: bool = False
     """Whether the elapsed time is unknown, so that CPU time takes its place."""
+    extension_seconds: Mapping[str, float] = field(default_factory=dict)
+    """The CPU time of the native functions below extension modules, by name."""
+    slow_requests: MeasuredCause | None = None
+    """Set if the command runs a server of its own, whose requests were measured."""
 
 
 @dataclass(slots=True)

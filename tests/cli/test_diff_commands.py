@@ -18,15 +18,20 @@ from kvtop.compare.model import Selection
 from kvtop.events import (
     ON_CPU,
     WALL_CLOCK,
+    Activity,
     CommandExit,
     Event,
+    RequestTrace,
     RuntimeSampleBatch,
     SampleBatch,
+    ServedRequests,
     StackSample,
+    Step,
 )
 from kvtop.formats.schemas import DIFF
 from kvtop.profile.frames import managed_frame
 from kvtop.profile.stacks import StackTable
+from tests.diagnosis.served import route, timed
 from tests.factories.recordings import STARTED, write
 from tests.schemas import parse_valid
 
@@ -51,10 +56,17 @@ class Command:
     exit_status: int = 0
     signal: str = ""
     environment: str = "/venv"
+    extension: str = ""
+    """The function of a C extension in which perf sees all CPU time."""
+    acceptor: str = ""
+    """The stack of an idle thread that holds up a request, throughout ``waits``."""
 
     def write(self, path: Path) -> str:
         table, times = StackTable(), (STARTED + PERIOD * step for step in count(1))
-        interpreter = table.stack_id([table.frame_id("_PyEval_EvalFrameDefault", "/bin/python3")])
+        native = [table.frame_id("_PyEval_EvalFrameDefault", "/bin/python3")]
+        if self.extension:
+            native.append(table.frame_id(self.extension, "/venv/_fast.abi3.so"))
+        interpreter = table.stack_id(native)
         perf, runtime = list[StackSample](), list[StackSample]()
 
         def add(samples: list[StackSample], time: float, tid: int, event: str, stack: int) -> None:
@@ -69,6 +81,8 @@ class Command:
                     if is_running:
                         add(runtime, time, tid, ON_CPU, stack)
                         add(perf, time, tid, "cpu-clock", interpreter)
+                    elif self.acceptor:
+                        add(runtime, time, WORKER, WALL_CLOCK, self._stack(table, self.acceptor))
                     if tid == WORKER:
                         add(runtime, time, PID, WALL_CLOCK, self._stack(table, "join"))
         cpu_seconds = sum(self.cpu.values()) + sum(self.worker.values())
@@ -76,9 +90,21 @@ class Command:
         events: list[Event] = [
             SampleBatch(tuple(perf)),
             RuntimeSampleBatch(tuple(runtime)),
+            *self._requests(end),
             CommandExit(end, STARTED, self.exit_status, cpu_seconds, 0.0, self.signal),
         ]
         return str(write(path, events, table))
+
+    def _requests(self, end: float) -> list[Event]:
+        if not self.acceptor:
+            return []
+        seconds = sum(self.waits.values())
+        step = Step("idle", 0.0, seconds, WORKER, Activity.PARKED, other_thread="python")
+        request = timed("GET /", [step], STARTED + sum(self.cpu.values()))
+        return [
+            RequestTrace(end, "python", timed=(request,), is_measured=True),
+            ServedRequests(end, seconds, seconds, (route("GET /", seconds, 1),)),
+        ]
 
     def _stack(self, table: StackTable, names: str) -> int:
         files = {
@@ -161,6 +187,74 @@ def test_a_thread_that_joins_a_worker_is_not_blamed_for_its_time(diff: Diff) -> 
     added = {row["symbol"]: row["total"]["after_rate"] for row in result["functions"]}
     assert result["culprit"]["symbol"] == "compress"
     assert added.get("join", 0) < 0.1
+
+
+def test_the_function_of_an_extension_is_named_beside_its_caller(diff: Diff) -> None:
+    before, after = (Command({"parse": seconds}, extension="scan") for seconds in (0.5, 2.0))
+
+    assert first_line(diff(before, after)).endswith(
+        "parse (app.py:7) added 1.5 s; in native code, scan added 1.5 s."
+    )
+
+
+def test_an_extension_that_did_not_change_is_not_named(diff: Diff) -> None:
+    before = Command({"parse": 0.5}, extension="scan")
+
+    assert "scan" not in first_line(diff(before, replace(before, waits={"retry": 1.5})))
+
+
+def test_a_wait_for_the_commands_own_server_names_the_servers_function(diff: Diff) -> None:
+    after = replace(GOOD, waits={"fetch": 1.5}, acceptor="pkg.next_connection;std.select")
+
+    assert first_line(diff(GOOD, after)).endswith(
+        "added 1.5 s of waiting; requests to its own server wait for next_connection (core.py:7)."
+    )
+
+
+def nodejs_waits(path: Path, on_cpu_share: float) -> dict[str, float]:
+    """Return the waits, by function, of a command that computes for 2 s and then sleeps for 1 s.
+
+    As in Node.js, wall-clock and on-CPU samples find different stacks of the same recursion.
+    """
+    table, samples = StackTable(), list[StackSample]()
+    match, sleep = (table.intern(managed_frame(name, "/srv/a.js")) for name in ("match", "sleep"))
+
+    def add(step: int, event: str, seconds: float, *frames: int) -> None:
+        time, stack = STARTED + PERIOD * (step + 0.5), table.stack_id(frames)
+        samples.append(StackSample(time, PID, PID, "node", event, round(1e9 * seconds), stack))
+
+    for step in range(200):
+        add(step, WALL_CLOCK, PERIOD, match)
+        add(step, ON_CPU, on_cpu_share * PERIOD, *[match] * (1 + step % 2))
+    for step in range(200, 300):
+        add(step, WALL_CLOCK, PERIOD, sleep)
+    native = table.stack_id([table.frame_id("[unknown]", "/tmp/perf-100.map")])
+    perf = tuple(
+        sample._replace(event="cpu-clock", period=round(1e9 * PERIOD), stack=native)
+        for sample in samples
+        if sample.event == ON_CPU
+    )
+    events: list[Event] = [
+        SampleBatch(perf),
+        RuntimeSampleBatch(tuple(samples)),
+        CommandExit(STARTED + 3, STARTED, 0, 2.0, 0.0),
+    ]
+    name = str(write(path / "node.kvtop", events, table))
+    pair = open_pair([name], [name], Selection())
+    timing = pair.after[0].timing
+    assert timing is not None
+    return {
+        pair.table.frame(pair.table.frames(stack)[-1]).symbol: microseconds / 1e6
+        for stack, microseconds in timing.waits.items()
+    }
+
+
+@pytest.mark.parametrize("on_cpu_share", [1.0, 0.6], ids=["different moments", "lost samples"])
+def test_time_on_a_cpu_is_not_counted_again_as_waiting(tmp_path: Path, on_cpu_share: float) -> None:
+    waits = nodejs_waits(tmp_path, on_cpu_share)
+
+    assert waits["sleep"] == pytest.approx(1.0, abs=PERIOD)
+    assert waits.get("match", 0.0) < PERIOD
 
 
 def test_a_renamed_function_is_not_blamed(diff: Diff) -> None:
