@@ -18,7 +18,12 @@ from kvtop.analysis.runtime_coverage import gap_seconds
 from kvtop.analysis.stack_cache import StackCache
 from kvtop.analysis.wall_time.hidden_waits import reveal_hidden_waits
 from kvtop.analysis.wall_time.library_calls import name_calls_below
-from kvtop.analysis.wall_time.process_totals import OTHER_THREADS, ProcessTotals, sum_intervals
+from kvtop.analysis.wall_time.process_totals import (
+    OTHER_THREADS,
+    ProcessTotals,
+    ThreadTotals,
+    sum_intervals,
+)
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
 from kvtop.analysis.wall_time.task_waits import TaskStack, attribute_to_tasks
@@ -67,7 +72,11 @@ class BreakdownBuilder:
         instead of the runtime sampler's Python or Java stacks.
         """
         samples = SampleFilter(start, end, pids=frozenset(process.pid for process in processes))
-        listed = {(process.pid, tid) for process in processes for tid in process.threads}
+        listed = {
+            (process.pid, tid): thread
+            for process in processes
+            for tid, thread in process.threads.items()
+        }
         running = self._running_stacks(samples, listed)
         blocked = self._blocked_stacks(samples, listed, native)
         gaps = {} if native else gap_seconds(self._state.runtime_samples, samples)
@@ -189,14 +198,10 @@ class BreakdownBuilder:
         return _group_by_thread(from_runtime, listed) | _group_by_thread(from_perf, listed)
 
     def _blocked_stacks(
-        self, samples: SampleFilter, listed: Collection[ThreadId], native: bool
+        self, samples: SampleFilter, listed: Mapping[ThreadId, ThreadTotals], native: bool
     ) -> StacksByThread:
         """Return off-CPU stacks. The weights of different threads may have different units."""
-        # perf records waits only in occasional bursts, so older ones are used as well.
-        waits = replace(samples, start=None, events=frozenset([WaitState.BLOCKED]))
-        from_perf = self._state.waits.ring.stack_counts_by_origin(waits, "period")
-        blocked = _group_by_thread(with_inlined(self._table, from_perf), listed)
-
+        blocked = self._current_perf_waits(samples, listed)
         on_cpu = runtime_threads(self._state.runtime_samples, samples, ON_CPU)
         wall_clock = runtime_threads(self._state.runtime_samples, samples, WALL_CLOCK)
         running = _group_by_thread(on_cpu, listed)
@@ -206,6 +211,37 @@ class BreakdownBuilder:
             # Wall-clock samples include the time on a CPU.
             blocked[thread_id] = (counts - running.get(thread_id, Counter())) or counts
         return blocked
+
+    def _current_perf_waits(
+        self, samples: SampleFilter, listed: Mapping[ThreadId, ThreadTotals]
+    ) -> StacksByThread:
+        """Return the off-CPU stacks from perf that can describe a time range.
+
+        perf records waits only in occasional bursts, so stacks from before the range are used as
+        well, unless they show a kind of wait in which the thread is no longer found.
+        """
+        of_any_age = self._perf_waits(replace(samples, start=None), listed)
+        in_range = self._perf_waits(samples, listed)
+        current: StacksByThread = {}
+        for thread_id, weights in of_any_age.items():
+            for stack, weight in weights.items():
+                is_old = stack not in in_range.get(thread_id, ())
+                if is_old and self._has_stopped_waiting_in(stack, listed.get(thread_id)):
+                    continue
+                current.setdefault(thread_id, Counter())[stack] = weight
+        return current
+
+    def _perf_waits(self, samples: SampleFilter, listed: Collection[ThreadId]) -> StacksByThread:
+        waits = replace(samples, events=frozenset([WaitState.BLOCKED]))
+        weights = self._state.waits.ring.stack_counts_by_origin(waits, "period")
+        return _group_by_thread(with_inlined(self._table, weights), listed)
+
+    def _has_stopped_waiting_in(self, stack: int, thread: ThreadTotals | None) -> bool:
+        """Return whether no poll found a thread in the kind of wait that a stack shows."""
+        traits = self.traits(stack)
+        if thread is None or not traits.identifies_wait:
+            return False
+        return not any(channel in thread.wait_channels for channel in traits.possible_waits)
 
     def _task_stacks(self, process: ProcessTotals, samples: SampleFilter) -> list[TaskStack]:
         tasks = replace(samples, pids=frozenset([process.pid]), events=frozenset([TASKS]))
