@@ -77,7 +77,7 @@ async def test_a_process_without_its_main_thread_can_be_attached_to(pid: int) ->
 
 @pytest.mark.slow
 def test_a_command_runs_on_after_its_main_thread_has_exited(program: Path) -> None:
-    report = json.loads(kvtop("--once", "--json", "--", program, "2").stdout)
+    report = json.loads(kvtop("--once", "--json", "--full", "--", program, "2").stdout)
 
     assert hottest_function(report) == "fold_keys"
     assert report["command"]["user_seconds"] + report["command"]["system_seconds"] > 1.9
