@@ -32,7 +32,7 @@ from tests.schemas import parse_valid
 Capture = pytest.CaptureFixture[str]
 RUNS = sorted((Path(__file__).parents[1] / "fixtures" / "runs").glob("*.kvtop"))
 MAX_SHORT_BYTES = 5000
-"""The documentation promises a few kB."""
+"""A few kB, so that a coding agent can afford to read it after every run."""
 
 for_each_schema = pytest.mark.parametrize("schema", SCHEMAS.values(), ids=list(SCHEMAS))
 for_each_run = pytest.mark.parametrize("path", RUNS, ids=lambda path: path.stem)
@@ -40,7 +40,9 @@ for_both_forms = pytest.mark.parametrize("options", [(), ("--full",)], ids=["sho
 
 
 def leaves(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
-    """Yield each value that is not an object, with the keys that lead to it."""
+    """Yield each value that is not an object or array, with the keys that lead to it."""
+    if isinstance(value, list):
+        value = {str(index): item for index, item in enumerate(value)}
     if not isinstance(value, dict):
         yield path, value
         return
@@ -88,10 +90,20 @@ def test_the_finding_of_every_rule_is_valid(
 ) -> None:
     finding = render(detection, tables(SELL, NATIVE))
 
-    text = format_json(empty_report | {"findings": [finding_row(finding)]}, is_full=False)
+    text = format_json(empty_report | {"findings": [finding_row(finding)]}, is_full=True)
 
     [printed] = parse_valid(REPORT, text)["findings"]
     assert (printed["rule"], printed["evidence"]) == (detection.evidence.id, finding.detail)
+
+
+def test_the_short_form_has_no_hot_paths(empty_report: dict[str, Any]) -> None:
+    findings = [render(detection, tables(SELL, NATIVE)) for detection in DETECTIONS]
+    row = finding_row(max(findings, key=lambda finding: len(finding.hot_path)))
+
+    text = format_json(empty_report | {"findings": [row], "summary": row}, is_full=False)
+
+    assert row["hot_path"]
+    assert "hot_path" not in text
 
 
 def with_all_kinds_of_routes() -> RunState:

@@ -39,10 +39,18 @@ def format_json(report: dict[str, Any], is_full: bool) -> str:
 
 def _short_form(report: dict[str, Any]) -> dict[str, Any]:
     short = _only(report, _SHORT_KEYS)
+    short["findings"] = [_short_finding(finding) for finding in report["findings"]]
+    if report["summary"] is not None:
+        short["summary"] = _short_finding(report["summary"])
     short["profile"] = _only(report["profile"], _SHORT_PROFILE_KEYS)
     if report["requests"] is not None:
         short["requests"] = _only(report["requests"], _SHORT_REQUESTS_KEYS)
     return short
+
+
+def _short_finding(finding: dict[str, Any]) -> dict[str, Any]:
+    """Leave out the hot path, which can take several kB. The evidence names its last calls."""
+    return {key: value for key, value in finding.items() if key != "hot_path"}
 
 
 def _only(content: dict[str, Any], keys: Sequence[str]) -> dict[str, Any]:
