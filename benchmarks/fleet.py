@@ -105,7 +105,8 @@ def measure_space(servers: list[Server], hosts: int, minutes: int) -> Iterator[L
             "SELECT bytes_on_disk FROM system.parts "
             f"WHERE active AND database = '{DATABASE}' AND table = '{table.name}_local'"
         )
-        size = sum(int(row["bytes_on_disk"]) for one in servers for row in one.client.select(sql))
+        parts = [row for server in servers for row in server.client.select(sql)]
+        size = sum(int(row["bytes_on_disk"]) for row in parts)
         per_day = size if table is STACKS else size * MINUTES_PER_DAY / minutes
         yield {"table": table.name, "MB": size / 1e6, "MB_per_host_and_day": per_day / hosts / 1e6}
 

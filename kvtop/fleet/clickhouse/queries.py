@@ -22,6 +22,8 @@ MAX_STACKS = 100_000
 """The lighter stacks of a time range are merged into one, to bound time and memory."""
 MAX_ROUTES = 40
 MAX_INCIDENTS = 100
+_PROFILES_PER_BLOCK = 128
+"""A row has hundreds of stacks. ClickHouse's default of 65,536 rows takes twice the CPU time."""
 _MAX_SERVICES = 10
 _MAX_HASH = 2**64 - 1
 _MAX_UNIX_TIME = 2**32 - 1
@@ -97,8 +99,10 @@ def stack_weights(client: Client, query: Query, event: str) -> dict[int | None, 
         "SELECT stack, sum(stack_samples) AS all_samples, sum(stack_ns) AS all_ns "
         f"FROM {client.table(PROFILES.name)} FINAL "
         "ARRAY JOIN stacks AS stack, samples AS stack_samples, nanoseconds AS stack_ns "
-        f"WHERE {_conditions(query)} AND event = {quote(event)} "
-        f"GROUP BY stack ORDER BY all_ns DESC, stack LIMIT {MAX_STACKS}"
+        # This skips the arrays of other hosts. It is safe with FINAL, as repeated rows are equal.
+        f"PREWHERE {_conditions(query)} AND event = {quote(event)} "
+        f"GROUP BY stack ORDER BY all_ns DESC, stack LIMIT {MAX_STACKS} "
+        f"SETTINGS max_block_size = {_PROFILES_PER_BLOCK}"
     )
     weights: dict[int | None, Weight] = {
         to_counter(row["stack"], _MAX_HASH): _weight(row) for row in rows
