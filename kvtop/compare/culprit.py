@@ -57,6 +57,8 @@ def find_culprit(
     ``tested_alone`` are functions that failed a condition, which detects smaller changes.
     """
     named = [function for function in functions if not is_placeholder(function.frame)]
+    if not named:
+        return None
     changed = [function for function in named if _has_changed(normalizer, function, alpha)]
     changed = changed or list(tested_alone)
     direction = _direction(normalizer, changed or named)

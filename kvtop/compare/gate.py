@@ -78,7 +78,20 @@ class Gate:
                 verdicts.append(self._evaluate(condition, alpha))
             except _CannotEvaluate as error:
                 raise UsageError(f"cannot evaluate {condition.text!r}: {error}.") from None
+        if verdicts and all(verdict.status is Status.PASS for verdict in verdicts):
+            self._reject_new_failure()
         return verdicts
+
+    def _reject_new_failure(self) -> None:
+        """Raise UsageError if the command now fails: a crash would pass any limit on its time."""
+        known = {run.timing.exit_status for run in self.pair.before if run.timing is not None}
+        for run in self.pair.after:
+            status = None if run.timing is None else run.timing.exit_status
+            if status and status not in known:
+                raise UsageError(
+                    f"cannot evaluate --fail-on: the command in {safe_text(run.name)} failed with "
+                    f"exit status {status}, so it may have done less; fix it and record again."
+                )
 
     def _evaluate(self, condition: Condition, alpha: float) -> Verdict:
         if condition.pattern is None:

@@ -300,14 +300,26 @@ def _describe_speed(comparison: Comparison) -> str:
     for row in comparison.metrics:
         if row.metric.name in names and row.significant(alpha):
             verb = "rose" if row.change.delta > 0 else "fell"
-            size = abs(row.change.relative or 0.0)
-            return f"{row.metric.name} {verb} by {size:.0%}; no function changed significantly"
+            relative = row.change.relative
+            size = "from 0" if relative is None else f"by {abs(relative):.0%}"
+            functions = _describe_empty_side(comparison.pair) or "no function changed significantly"
+            return f"{row.metric.name} {verb} {size}; {functions}"
+    return ""
+
+
+def _describe_empty_side(pair: Pair) -> str:
+    """Name a side that has no samples, or return ''."""
+    for side in pair.sides:
+        if not any(run.samples for run in side):
+            return f"{safe_text(side[0].name)} has no samples"
     return ""
 
 
 def _describe_no_change(comparison: Comparison) -> str:
     """Say that nothing changed, or why a change could have been missed."""
     pair = comparison.pair
+    if reason := _describe_empty_side(pair):
+        return f"Cannot compare functions: {reason}"
     if min(pair.unsymbolized) > MAX_UNSYMBOLIZED_SHARE:
         return f"Cannot compare functions: {min(pair.unsymbolized):.0%} of samples are unsymbolized"
     if pair.sample_shortage:

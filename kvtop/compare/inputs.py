@@ -213,6 +213,8 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     meta = profile.meta
     run.unit, run.event, run.period = meta.unit, meta.event, profile.period
     run.host, run.kernel = meta.host, meta.kernel
+    if state is not None and state.command_exit is not None:
+        run.command = state.info.title
     if selection.everything:
         run.hidden_managed = _functions_missing_from(run, profile)
     run.is_recording = profile.recording is not None

@@ -136,6 +136,8 @@ class Run:
     """The mean number of events per sample, or 0 if it is unknown."""
     host: str = ""
     kernel: str = ""
+    command: str = ""
+    """The start of the command line, if the run is of a command that has exited."""
     notes: list[str] = field(default_factory=list)
     top_waiters: dict[str, str] = field(default_factory=dict)
     """The function that spends the most time in each thread state."""

@@ -48,6 +48,27 @@ def diff_as_json(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, d
     return code, parse_valid(DIFF, capsys.readouterr().out)
 
 
+@pytest.fixture
+def idle(tmp_path: Path) -> str:
+    return str(SyntheticRun(1, costs={}).write(tmp_path / "idle.kvtop"))
+
+
+def test_a_baseline_without_samples_is_compared_by_its_metrics(
+    idle: str, recordings: dict[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    code, result = diff_as_json(capsys, idle, recordings["a"])
+
+    assert (code, result["headline"]) == (0, "cpu/op rose from 0; idle.kvtop has no samples")
+
+
+def test_a_lack_of_samples_is_not_reported_as_no_change(
+    idle: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    _, result = diff_as_json(capsys, idle, idle)
+
+    assert result["headline"] == "Cannot compare functions: idle.kvtop has no samples"
+
+
 def test_folded_files_name_the_function(
     folded: tuple[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:

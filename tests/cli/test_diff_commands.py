@@ -32,7 +32,7 @@ from kvtop.formats.schemas import DIFF
 from kvtop.profile.frames import managed_frame
 from kvtop.profile.stacks import StackTable
 from tests.diagnosis.served import route, timed
-from tests.factories.recordings import STARTED, write
+from tests.factories.recordings import META, STARTED, write
 from tests.schemas import parse_valid
 
 PERIOD = 0.01
@@ -60,6 +60,7 @@ class Command:
     """The function of a C extension in which perf sees all CPU time."""
     acceptor: str = ""
     """The stack of an idle thread that holds up a request, throughout ``waits``."""
+    title: str = "python3 app.py"
 
     def write(self, path: Path) -> str:
         table, times = StackTable(), (STARTED + PERIOD * step for step in count(1))
@@ -93,7 +94,8 @@ class Command:
             *self._requests(end),
             CommandExit(end, STARTED, self.exit_status, cpu_seconds, 0.0, self.signal),
         ]
-        return str(write(path, events, table))
+        meta = replace(META, run=replace(META.run, title=self.title))
+        return str(write(path, events, table, meta))
 
     def _requests(self, end: float) -> list[Event]:
         if not self.acceptor:
@@ -295,6 +297,28 @@ def test_time_without_samples_is_not_given_to_a_function(diff: Diff) -> None:
 
 def test_different_exit_statuses_are_in_the_first_line(diff: Diff) -> None:
     assert first_line(diff(SLOW, replace(GOOD, exit_status=1))).endswith("; exit status 1, was 0.")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "code"),
+    [
+        (SLOW, replace(GOOD, exit_status=139, signal="SIGSEGV"), 2),
+        (GOOD, replace(SLOW, exit_status=1), 1),
+        (replace(SLOW, exit_status=1), replace(GOOD, exit_status=1), 0),
+        (replace(SLOW, exit_status=1), GOOD, 0),
+    ],
+    ids=["crashes early", "fails and is slower", "fails as before", "fails no longer"],
+)
+def test_a_new_failure_does_not_pass_a_condition(
+    diff: Diff, before: Command, after: Command, code: int
+) -> None:
+    assert diff(before, after, "--fail-on", "time>10%")[0] == code
+
+
+def test_different_commands_are_noted(diff: Diff) -> None:
+    _, output = diff(GOOD, replace(GOOD, title="sleep 1"))
+
+    assert "different commands: 'python3 app.py', 'sleep 1'" in output
 
 
 def test_an_interrupted_command_has_no_run_time(diff: Diff) -> None:
