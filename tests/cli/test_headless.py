@@ -17,6 +17,8 @@ from kvtop.cli.start import report_headless
 from kvtop.events import (
     REQUEST_TRACER,
     CollectorStatus,
+    CommandExit,
+    CounterReading,
     Health,
     Marker,
     MarkerKind,
@@ -147,6 +149,30 @@ def test_a_table_says_which_collector_does_not_work() -> None:
     reason = "perf is not there: install linux-perf."
     state.apply(CollectorStatus(1061.0, "perf_record", Health.UNAVAILABLE, reason))
     assert reason in report_text(session(state=state))
+
+
+def unsampled_command(seconds: float, cpu_seconds: float) -> RunState:
+    """Return a run of 4 s without samples, in which perf stat counted 1 ms of CPU time."""
+    state = make_state()
+    started = state.info.started
+    state.apply(
+        PipelineStats(started + 4, 0, 0, 0, 0, 0.0, "cpu-clock", 99, "fp", sampled_seconds=4)
+    )
+    state.apply(CounterReading(started + 3, 1.0, "program", "task-clock", 1.0, "msec"))
+    state.apply(CommandExit(started + 2 + seconds, started + 2, 0, cpu_seconds, 0.0))
+    return state
+
+
+def test_the_time_in_which_perf_waits_for_a_command_does_not_count_as_sampled() -> None:
+    state = unsampled_command(seconds=0.25, cpu_seconds=0.002)
+
+    assert "no perf samples in 250 ms: idle" in report_text(session(state=state))
+
+
+def test_a_busy_command_that_perf_could_not_follow_is_not_called_idle() -> None:
+    state = unsampled_command(seconds=2.0, cpu_seconds=2.0)
+
+    assert "idle" not in make_report(session(state=state), 10)["profile"]["no_samples"]
 
 
 def test_common_stack_issues_are_explained() -> None:

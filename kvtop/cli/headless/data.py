@@ -125,7 +125,7 @@ def _profile(session: Session, window: float) -> dict[str, Any]:
     state, stats = session.state, session.state.pipeline
     counts = session.recent_stacks(window)
     samples = sum(counts.values())
-    seconds = state.sampled_seconds(session.measured_until - window)
+    seconds = _sampled_seconds(session, window)
     cpu = session.cpu_functions(Scope(window))
     functions = _top(cpu.functions, lambda function: function.total_share)
     symbols = _top(hotspots(state.table, counts), lambda symbol: symbol.total)
@@ -143,6 +143,17 @@ def _profile(session: Session, window: float) -> dict[str, Any]:
         "runtime_missed_percent": 100 * cpu.missed_share,
         "hot_symbols": [_symbol_row(state, symbol, samples) for symbol in symbols],
     }
+
+
+def _sampled_seconds(session: Session, window: float) -> float:
+    """Return the sampled part of the window. perf also runs before a command and after it."""
+    state, start = session.state, session.measured_until - window
+    command, last_sample = state.command_exit, state.ring.last_time
+    if command is None:
+        return state.sampled_seconds(max(start, session.command_started_at))
+    # Its children may have been sampled for longer.
+    end = command.time if last_sample is None else max(command.time, last_sample)
+    return state.sampled_seconds(max(start, command.started_at), end)
 
 
 def _stream(stats: PipelineStats) -> dict[str, Any]:

@@ -23,6 +23,8 @@ _MIN_SECONDS_TO_BE_IDLE = 2.0
 """A program that exits sooner without samples was too short, rather than idle."""
 _MAX_MISSED_SAMPLES = 5
 """A thread gets its first sample only after a full period, and may run before perf attaches."""
+_MAX_UNCOUNTED_CPU_SECONDS = 0.25
+"""perf stat misses the start and the exit of a command. If it misses more, it has lost access."""
 
 
 def report_missing_samples(session: Session) -> int:
@@ -72,6 +74,9 @@ def _idle_reason(state: RunState) -> str:
         return f"no {event} occurred" if counted <= stats.period else ""
 
     cpu_seconds = counted / 1e3
+    # The kernel detaches perf from a setuid program, whose counters then stand still.
+    if _command_cpu_seconds(state) - cpu_seconds > _MAX_UNCOUNTED_CPU_SECONDS:
+        return ""
     threads = max(1, sum(usage.threads for usage in state.cluster.usage.values()))
     seconds_per_sample = stats.period / 1e9 if stats.period else 1 / stats.frequency
     if cpu_seconds > _MAX_MISSED_SAMPLES * threads * seconds_per_sample:
@@ -79,6 +84,11 @@ def _idle_reason(state: RunState) -> str:
     if not cpu_seconds:
         return "idle, no CPU was used"
     return f"idle, {duration_text(cpu_seconds)} of CPU time was used"
+
+
+def _command_cpu_seconds(state: RunState) -> float:
+    command = state.command_exit
+    return 0.0 if command is None else command.user_seconds + command.system_seconds
 
 
 def _failure_reason(state: RunState) -> str:

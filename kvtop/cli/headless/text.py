@@ -204,10 +204,11 @@ def _location(path: str, line: int | None) -> str:
 
 def _sample_count(profile: _Json) -> str:
     samples, seconds, event = profile["samples"], profile["seconds"], profile["event"]
+    span = duration_text(seconds) if seconds < 1 else f"{seconds:.1f} s"
     if samples:
-        text = f"{plural(samples, 'sample')} of {event} in {seconds:.1f} s"
+        text = f"{plural(samples, 'sample')} of {event} in {span}"
     elif seconds:
-        text = f"no perf samples in {seconds:.1f} s: {profile['no_samples']}"
+        text = f"no perf samples in {span}: {profile['no_samples']}"
     else:
         text = f"no perf samples: {profile['no_samples']}"
     others = [f"{count:,} of {name}" for name, count in profile["events"].items() if name != event]
