@@ -310,9 +310,21 @@ def load(flags: Namespace, environ: Mapping[str, str] = os.environ) -> Config:
     for option in given:
         _check_applies(option, config, has_target)
     _check_data_directory(config.dir)
+    _check_report_path(config)
     if not config.output.is_dir():
         raise UsageError(f"--output {config.output}: no such directory.")
     return config
+
+
+def _check_report_path(config: Config) -> None:
+    """Raise UsageError if the report would end up in a file in which nobody looks for it."""
+    report, record = config.report, config.record
+    if report is None:
+        return
+    if report == Path("-"):
+        raise UsageError("--report needs a file name; for standard output, use /dev/stdout.")
+    if record is not None and os.path.realpath(record) == os.path.realpath(report):
+        raise UsageError(f"--report and --record both name {report}; give each its own file.")
 
 
 def read_options(
