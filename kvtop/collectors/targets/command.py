@@ -57,6 +57,9 @@ import os, resource, signal, sys, time
 ready, gate, status = map(int, sys.argv[1:4])
 for number in signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT:
     signal.signal(number, signal.SIG_DFL)
+os.environ.pop("LC_CTYPE", None)
+if sys.argv[4]:
+    os.environ["LC_CTYPE"] = sys.argv[4]
 os.write(ready, b"r")
 os.close(ready)
 if os.read(gate, 1) != b"g":
@@ -66,7 +69,7 @@ for fd in gate, status:
 used = resource.getrusage(resource.RUSAGE_SELF)
 os.write(status, b"%f %f %f;" % (time.monotonic(), used.ru_utime, used.ru_stime))
 try:
-    os.execv(sys.argv[4], sys.argv[5:])
+    os.execv(sys.argv[5], sys.argv[6:])
 except OSError as error:
     os.write(status, str(error.errno).encode())
     os._exit(127)
@@ -74,7 +77,7 @@ except OSError as error:
 """The launcher reports that it is ready, waits for a byte, reports its `_Times`, and execs.
 
 Python ignores SIGPIPE and SIGXFSZ, which the program must not inherit, and would print a traceback
-on Ctrl-C.
+on Ctrl-C. It also sets LC_CTYPE if the locale is C (PEP 538), so the launcher restores that.
 """
 
 
@@ -109,6 +112,7 @@ class Command:
         self.pid = 0
         self._program = _find_program(argv[0])
         self._stopped = False
+        self._has_exec_failed = False
         self._foreground = foreground
         self._stdout_to_stderr = stdout_to_stderr
         self._process: subprocess.Popen[bytes] | None = None
@@ -210,7 +214,7 @@ class Command:
             # kvtop has inherited this, and the kernel would discard the exit status.
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         return subprocess.Popen(
-            [*launcher, self._program, *self.argv],
+            [*launcher, _original_lc_ctype(), self._program, *self.argv],
             stdin=None if self._foreground else subprocess.DEVNULL,
             stdout=stdout,
             stderr=stderr,
@@ -245,10 +249,13 @@ class Command:
         self._times_at_exec = _Times(*map(float, times.split()))
         if not failure:
             return
+        self._has_exec_failed = True
         number = int(failure)
         reason = os.strerror(number)
         if number == errno.ENOEXEC:
             reason = "it is neither a program nor a script with a #! line"
+        elif number == errno.ENOENT:  # The file itself has been found.
+            reason = "its interpreter does not exist; check its #! line, or its dynamic loader"
         raise AttachError(f"cannot start {safe_text(self.argv[0], 80)}: {reason}")
 
     async def run(self, emit: Emit) -> None:
@@ -310,9 +317,9 @@ class Command:
         return texts
 
     def describe_exit(self) -> str:
-        """Say how the program exited, or return "" while it is running."""
+        """Say how the program exited, or return "" if it is running or could not be started."""
         code = self.returncode
-        if code is None:
+        if code is None or self._has_exec_failed:
             return ""
         if self._stopped and code < 0:
             return f"{self.label} was stopped when kvtop exited"
@@ -377,6 +384,19 @@ def _is_still_running(process: ProcStat) -> bool:
     if now is None or now.ended:
         return False
     return now.started == process.started
+
+
+def _original_lc_ctype() -> str:
+    """Return LC_CTYPE as kvtop was given it, or "". It changes what tools such as wc -m print."""
+    try:
+        entries = Path("/proc/self/environ").read_bytes().split(b"\0")
+    except OSError:
+        return os.environ.get("LC_CTYPE", "")
+    for entry in entries:
+        name, _, value = entry.partition(b"=")
+        if name == b"LC_CTYPE":
+            return os.fsdecode(value)
+    return ""
 
 
 def _inherited_descriptors() -> list[int]:

@@ -6,6 +6,7 @@ import asyncio
 import os
 import shutil
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -169,6 +170,49 @@ async def test_an_executable_file_that_is_not_a_program_is_refused(tmp_path: Pat
     with pytest.raises(AttachError, match="neither a program nor a script"):
         await command.start_program()
     await command.stop()
+
+
+async def test_a_missing_interpreter_is_not_reported_as_a_missing_script(tmp_path: Path) -> None:
+    script = tmp_path / "script"
+    script.write_text("#!/no/such/interpreter\n")
+    script.chmod(0o755)
+    command = Command([str(script)])
+    await command.prepare()
+
+    with pytest.raises(AttachError, match="its interpreter does not exist"):
+        await command.start_program()
+    await command.stop()
+
+    assert command.describe_exit() == ""
+
+
+PRINT_LC_CTYPE_OF_COMMAND = """
+import asyncio
+from kvtop.collectors.targets.command import Command
+
+async def main():
+    command = Command(["sh", "-c", "echo ${LC_CTYPE-unset}"], foreground=True)
+    await command.prepare()
+    await command.start_program()
+    await command.ended.wait()
+    await command.stop()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}, {"LC_CTYPE": "C.UTF-8"}], ids=str)
+def test_the_program_gets_the_locale_that_kvtop_was_given(locale: dict[str, str]) -> None:
+    others = {name: value for name, value in os.environ.items() if not name.startswith("LC_")}
+
+    output = subprocess.check_output(
+        [sys.executable, "-c", PRINT_LC_CTYPE_OF_COMMAND],
+        env={**others, "LANG": "C", **locale},
+        text=True,
+        timeout=60,
+    )
+
+    assert output.strip() == locale.get("LC_CTYPE", "unset")
 
 
 async def choices_for(*argv: str | Path) -> tuple[str, str]:
