@@ -121,8 +121,8 @@ def event_rate(
 def combined_rate(
     counters: Collection[Cumulative], start: float = -inf, end: float = inf
 ) -> float | None:
-    """Return the increase of several counters per second, from the first reading to the last."""
-    seconds = _span([time for counter in counters for time in counter.ends(start, end)])
+    """Return the increase of several counters per second, over the measured part of a range."""
+    seconds = _span([time for counter in counters for time in counter.known_ends(start, end)])
     if seconds <= 0:
         return None
     increases = (counter.known(start, end) for counter in counters)

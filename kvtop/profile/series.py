@@ -153,6 +153,12 @@ class Cumulative:
         first, last = bisect_left(self._times, start), bisect_right(self._times, end) - 1
         return [self._times[first], self._times[last]] if first <= last else []
 
+    def known_ends(self, start: float, end: float) -> list[float]:
+        """Return the first and last time that `known` covers, or [] if it covers nothing."""
+        edges = [time for time in (start, end) if self._interpolate(time) is not None]
+        times = edges + self.ends(start, end)
+        return [min(times), max(times)] if times else []
+
     def _is_out_of_order(self, time: float) -> bool:
         return bool(self._times) and time <= self._times[-1]
 
