@@ -10,7 +10,6 @@ from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.hot_path import HotPathFinder
 from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.events import Role
-from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.profile.layers import Layers
@@ -71,9 +70,12 @@ def layer_breakdown(source: ReportInput) -> list[Block]:
         shares = [split.share(layer) for split in splits.values()]
         if any(shares):
             rows.append([layer, *map(percent_text, shares)])
-    rows.append([f"total {source.unit}", *(f"{split.total:,}" for split in splits.values())])
-    measure = "CPU time" if source.unit == SAMPLES_UNIT else source.unit
-    caption = f"Share of {source.counted_event or measure}"
+    totals = [split.total for split in splits.values()]
+    if source.profile.is_time:
+        rows.append(["total", *(amount(total, source.unit) for total in totals)])
+    else:
+        rows.append([f"total {source.unit}", *(f"{total:,}" for total in totals)])
+    caption = f"Share of {source.measure}"
     note = (
         "Each stack counts for one layer: that of the frame nearest the leaf that a rule matches."
     )

@@ -135,7 +135,10 @@ def _samples_tile(source: ReportInput) -> Tile:
             note = f"{percent_text(lost / (samples + lost), 2)} lost"
         elif samples:
             note = "none lost"
-    weight, _, unit = amount(sum(source.counts.values()), source.unit).partition(" ")
+    total = amount(sum(source.counts.values()), source.unit)
+    if source.profile.is_time:
+        return Tile(source.measure[0].upper() + source.measure[1:], total, note)
+    weight, _, unit = total.partition(" ")
     return Tile("Samples" if unit == SAMPLES_UNIT else unit, weight, note)
 
 

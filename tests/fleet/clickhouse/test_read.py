@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from urllib.parse import quote
 
@@ -147,6 +148,17 @@ def test_a_report_has_the_diagnosis_endpoints_and_incidents(url: str, tmp_path: 
     assert "GET /cart" in report
     assert "web7" in report
     assert "p99 &lt;b&gt;84 ms" in report
+
+
+def test_a_report_calls_nanoseconds_cpu_time(url: str, tmp_path: Path) -> None:
+    push(url, busy_host(MOSTLY_PARSE, hertz=10))
+
+    assert main(["report", url, "-o", str(tmp_path / "fleet.md")]) == 0
+
+    report = (tmp_path / "fleet.md").read_text()
+    assert "Share of CPU time" in report
+    assert "total ns" not in report
+    assert re.search(rf"CPU time\W+{SECONDS * 1000:,} ms", report)
 
 
 def diff(before: str, after: str, *options: str) -> int:
