@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from base64 import b64encode
 from http import HTTPStatus
-from http.client import HTTPException
+from http.client import HTTPException, IncompleteRead
 from urllib.parse import SplitResult, parse_qsl, quote, unquote_to_bytes, urlencode, urlsplit
 
 from kvtop.util import redact
@@ -100,6 +100,8 @@ def download(url: str) -> bytes:
         raise ValueError(f"{error}; {_advice_for(error.status)}") from None
     except ResponseTooLargeError as error:
         raise ValueError(f"{error}; if you trust it, download it and open the file") from None
+    except IncompleteRead:
+        raise ValueError("the connection was closed before the response ended; try again") from None
     except HTTPException:
         # Its message would quote the server's bytes, which may echo the request.
         raise ValueError("the response is not valid HTTP; check the scheme and the port") from None

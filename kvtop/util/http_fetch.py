@@ -13,7 +13,7 @@ import time
 from collections.abc import Mapping
 from contextlib import closing
 from functools import cache
-from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
+from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection, IncompleteRead
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import urlsplit, urlunsplit
 
@@ -79,7 +79,10 @@ def fetch(
                 explanation = b"" if body is None else response.read(_MAX_ERROR_BYTES)
                 raise StatusError(response.status, explanation)
             # In chunks: read() would allocate whatever length the server claims.
-            return b"".join(iter(lambda: response.read1(_CHUNK_BYTES), b""))
+            document = b"".join(iter(lambda: response.read1(_CHUNK_BYTES), b""))
+            if response.length:  # Unlike read(), read1() accepts less than the Content-Length.
+                raise IncompleteRead(b"", response.length)
+            return document
 
 
 class _LimitedSocket(io.RawIOBase):

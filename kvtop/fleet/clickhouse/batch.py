@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import gzip
+import io
 import json
 import secrets
-import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from datetime import UTC, date, datetime, timedelta
 from hashlib import blake2b
+from math import inf
 
 from kvtop.fleet.clickhouse.address import Destination
 from kvtop.fleet.clickhouse.client import Row
 from kvtop.profile.frames import FRAME_KINDS_BY_NAME, Frame
-from kvtop.util.bounded import to_counter
+from kvtop.util.bounded import gunzip, load_json, to_counter
 from kvtop.util.sanitize import safe_text
 
 CPU_EVENT = "cpu"
@@ -23,15 +24,22 @@ OFF_CPU_EVENT = "off-cpu"
 WALL_EVENT = "wall"
 """A runtime's samples of all threads, whether they run or wait."""
 EVENTS = CPU_EVENT, OFF_CPU_EVENT, WALL_EVENT
+MAX_HASH = 2**64 - 1
 _SEPARATOR = "\t"
-"""The strings of a frame are sanitized, so they contain no tab."""
+"""A sanitized string contains no tab."""
 _MAX_LINE = 2**31 - 1
+_MAX_UNPACKED_BYTES = 256 << 20
+"""A minute of a busy core takes about 1 MB."""
 
 
 def frame_text(frame: Frame) -> str:
-    """Return a frame as it is stored: its symbol, object, kind, file and line."""
-    parts = frame.symbol, frame.object, frame.kind.name.lower(), frame.file, str(frame.line)
-    return _SEPARATOR.join(parts)
+    """Return a frame as it is stored: its symbol, object, kind, file and line.
+
+    The target chooses these. If `parse_frame` refused one, nobody could read the whole service.
+    """
+    line = frame.line if 0 <= frame.line <= _MAX_LINE else 0
+    parts = frame.symbol, frame.object, frame.kind.name.lower(), frame.file, str(line)
+    return _SEPARATOR.join(map(safe_text, parts))
 
 
 def parse_frame(text: str) -> Frame:
@@ -114,7 +122,28 @@ class Batch:
     @classmethod
     def from_bytes(cls, data: bytes) -> Batch:
         """Invert `to_bytes`. Raises ValueError if the data is damaged."""
+        chunks = gunzip(io.BytesIO(data).read, max_ratio=inf, max_bytes=_MAX_UNPACKED_BYTES)
+        text = b"".join(chunk.data for chunk in chunks)
         try:
-            return cls(**json.loads(gzip.decompress(data)))
-        except (OSError, EOFError, zlib.error, TypeError) as error:
+            batch = cls(**load_json(text, max_values=len(text)))
+            batch._validate()
+        except (KeyError, TypeError, OverflowError, OSError) as error:
             raise ValueError("it is damaged") from error
+        return batch
+
+    def _validate(self) -> None:
+        """Check the values that kvtop computes with or puts into SQL. The server checks others."""
+        _require_type(self.service, str)
+        for rows in self.stacks, self.profiles, self.requests, self.incidents:
+            _require_type(rows, list)
+            for row in rows:
+                _require_type(row, dict)
+        for row in self.stacks:
+            _require_type(row["hash"], int)
+            to_counter(row["hash"], MAX_HASH)
+        date.fromisoformat(self.expires)  # This needs a valid time and retention.
+
+
+def _require_type(value: object, expected: type) -> None:
+    if type(value) is not expected:
+        raise TypeError(f"a value is not of the type {expected.__name__}")

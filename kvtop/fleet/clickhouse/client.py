@@ -22,7 +22,12 @@ from typing import Any
 from urllib.parse import urlencode
 
 from kvtop.fleet.clickhouse.address import Address, is_native_port
-from kvtop.fleet.clickhouse.errors import StoreError, UnavailableError
+from kvtop.fleet.clickhouse.errors import (
+    RejectedDataError,
+    ResultTooLargeError,
+    StoreError,
+    UnavailableError,
+)
 from kvtop.util import budget, redact
 from kvtop.util.bounded import load_json
 from kvtop.util.http_fetch import ResponseTooLargeError, StatusError, fetch
@@ -37,6 +42,7 @@ MAX_HASHES_PER_QUERY = 10_000
 CONNECT_SECONDS = 5.0
 _MAX_PASSWORD_BYTES = 4096
 _MAX_ERROR_LENGTH = 200
+_MAX_ERROR_BYTES = 16 << 10
 _PLAIN_BYTES = frozenset((string.ascii_letters + string.digits + " _.=-").encode())
 _SETTINGS = {
     "skip_unavailable_shards": 0,  # A user's profile may enable it, which would hide hosts.
@@ -49,6 +55,10 @@ _CREDENTIAL_CODES = frozenset((192, 193, 194, 195, 516))
 _PERMISSION_CODES = frozenset((164, 291, 497))
 _SHARD_CODES = frozenset((32, 198, 209, 210, 279, 519))
 _OVERLOAD_CODES = frozenset((159, 201, 202, 203, 236, 241, 242, 243, 252, 394, 425, 999))
+_PARSE_CODES = frozenset((6, 25, 26, 27, 38, 41, 69, 72, 117, 130, 131))
+_TRANSIENT_STATUSES = HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS
+_ERROR_START = re.compile(rb'^(?P<json>\{"exception": ?")?(?=Code: \d)', re.MULTILINE)
+"""An error is plain text, or a row of JSON with ``http_write_exception_in_output_format``."""
 _ERROR_CODE = re.compile(r"Code: (\d{1,5})\b")
 _ERROR_PREFIX = re.compile(r"^Code: \d+[.,] (e\.displayText\(\) = )?(DB::\w*Exception: )?")
 _MISSING_TABLE = re.compile(r"There is no table|Table \S+ (doesn't|does not) exist")
@@ -61,6 +71,20 @@ def quote(text: str) -> str:
     data = text.encode(errors="replace")
     escaped = (chr(byte) if byte in _PLAIN_BYTES else f"\\x{byte:02X}" for byte in data)
     return f"'{''.join(escaped)}'"
+
+
+def _error_message(body: bytes) -> bytes:
+    """Return ClickHouse's error from a response, in which it may follow rows. It may be empty."""
+    start = _ERROR_START.search(body)
+    if start is None:
+        return b""
+    error = body[start.start() : start.start() + _MAX_ERROR_BYTES]
+    if not start["json"]:
+        return error
+    try:
+        return str(load_json(error.splitlines()[0])["exception"]).encode(errors="replace")
+    except ValueError:  # It was cut off.
+        return error.removeprefix(start["json"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +132,8 @@ class Client:
     credentials: Credentials
     timeout: float
     """The seconds that one statement may take."""
+    max_response_bytes: int | None = None
+    """None for `MAX_RESPONSE_BYTES`."""
 
     @property
     def name(self) -> str:
@@ -151,10 +177,10 @@ class Client:
         scheme = "https" if self.address.uses_tls else "http"
         parameters = {**_SETTINGS, "query": statement} if statement else _SETTINGS
         try:
-            return fetch(
+            response = fetch(
                 f"{scheme}://{self.address.servers[0]}/?{urlencode(parameters)}",
                 self.timeout,
-                MAX_RESPONSE_BYTES,
+                self.max_response_bytes or MAX_RESPONSE_BYTES,
                 connect_timeout=CONNECT_SECONDS,
                 headers={
                     "Authorization": f"Basic {self.credentials.token}",
@@ -163,13 +189,17 @@ class Client:
                 body=gzip.compress(body, compresslevel=1),
             )
         except StatusError as error:
-            raise self._refusal(error) from None
+            raise self._refusal(error, is_insert=bool(statement)) from None
         except ResponseTooLargeError as error:
-            raise StoreError(f"{self.name}: {error}; select less data.") from None
+            raise ResultTooLargeError(f"{self.name}: {error}; select less data.") from None
         except (OSError, IncompleteRead) as error:
             raise self._connection_error(error) from None
         except (HTTPException, ValueError):
             raise self._not_clickhouse() from None
+        # A proxy may drop wait_end_of_query. The test with ``in`` is much faster than the search.
+        if b"Code: " in response and _ERROR_START.search(response):
+            raise self._refusal(StatusError(HTTPStatus.OK, response), is_insert=bool(statement))
+        return response
 
     def _require_empty(self, body: bytes) -> None:
         """Check an acknowledgement. Data must not be deleted because some web server said 200."""
@@ -201,9 +231,9 @@ class Client:
             f"cannot reach {self.name}: {reason}; check the URL, and that the server is running."
         )
 
-    def _refusal(self, error: StatusError) -> StoreError:
-        text = self.credentials.hide_in(error.body).decode(errors="replace")
-        match = _ERROR_CODE.match(text)
+    def _refusal(self, error: StatusError, is_insert: bool) -> StoreError:
+        message = _error_message(error.body)
+        match = _ERROR_CODE.match(message.decode(errors="replace"))
         code = int(match[1]) if match else None
         if code in _CREDENTIAL_CODES or error.status == HTTPStatus.UNAUTHORIZED:
             return StoreError(
@@ -211,14 +241,19 @@ class Client:
                 f"{PASSWORD_VARIABLE} or {PASSWORD_FILE_VARIABLE}."
             )
         if code is not None:
-            return self._server_error(code, text)
-        if error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            text = self.credentials.hide_in(message).decode(errors="replace")
+            return self._server_error(code, text, is_insert)
+        if is_insert and error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            return RejectedDataError(f"the proxy of {self.name} refused the size of a batch.")
+        if error.status >= HTTPStatus.INTERNAL_SERVER_ERROR or error.status in _TRANSIENT_STATUSES:
             return UnavailableError(f"cannot reach {self.name}: {error}; check its proxy.")
         return self._not_clickhouse()
 
-    def _server_error(self, code: int, text: str) -> StoreError:
+    def _server_error(self, code: int, text: str, is_insert: bool) -> StoreError:
         summary = " ".join(_ERROR_PREFIX.sub("", text).partition(", e.what()")[0].split())
         reason = f"error {code}: {safe_text(summary, _MAX_ERROR_LENGTH).rstrip('.')}"
+        if is_insert and code in _PARSE_CODES:
+            return RejectedDataError(f"{self.name} refused a batch ({reason}).")
         if code in _PERMISSION_CODES:
             return StoreError(
                 f"{self.name} denied access ({reason}); the user needs SELECT and readonly=2 to "

@@ -11,3 +11,11 @@ class StoreError(UsageError):
 
 class UnavailableError(StoreError):
     """A server is down or overloaded, so that the same request may succeed later."""
+
+
+class RejectedDataError(StoreError):
+    """The rows of an insert are malformed or too large. Other rows may be accepted."""
+
+
+class ResultTooLargeError(StoreError):
+    """The result of a query exceeds the client's limit. A part of it may fit."""

@@ -6,6 +6,7 @@ server has acknowledged them. The caller waits for neither the disk nor the netw
 
 from __future__ import annotations
 
+import errno
 import random
 import threading
 import time
@@ -18,7 +19,7 @@ from kvtop.fleet.clickhouse.address import Destination
 from kvtop.fleet.clickhouse.batch import Batch
 from kvtop.fleet.clickhouse.client import CONNECT_SECONDS, Client, Credentials
 from kvtop.fleet.clickhouse.collect import BatchCutter
-from kvtop.fleet.clickhouse.errors import StoreError, UnavailableError
+from kvtop.fleet.clickhouse.errors import RejectedDataError, StoreError, UnavailableError
 from kvtop.fleet.clickhouse.schema import create_tables, drop_expired
 from kvtop.fleet.clickhouse.spool import Spool
 from kvtop.fleet.clickhouse.write import insert_batches
@@ -31,6 +32,10 @@ SECONDS_TO_FLUSH = 5.0
 _STATEMENT_SECONDS = 60.0
 _MAX_SPOOLED_BYTES_PER_INSERT = 250_000
 """Batches are compressed about 20 times, so this keeps an insert's memory small."""
+_MAX_RESPONSE_BYTES = 4 << 20
+"""The largest real one is a list of hashes, of 320 kB. Parsed JSON can take 60 times its size."""
+_TRANSIENT_ERRNOS = errno.EMFILE, errno.ENFILE, errno.ENOMEM
+"""After any other error, a file of the spool is given up, so that it cannot block the rest."""
 _FIRST_RETRY_SECONDS, _MAX_RETRY_SECONDS = 1.0, 60.0
 _MAX_SPREAD_SHARE = 0.5
 """All hosts finish a batch at the same moment, so each waits up to this share of the interval."""
@@ -49,7 +54,9 @@ class Pusher:
         notify: Callable[[str], None],
     ) -> None:
         self._destination = destination
-        self._client = Client(destination.address, credentials, _STATEMENT_SECONDS)
+        self._client = Client(
+            destination.address, credentials, _STATEMENT_SECONDS, _MAX_RESPONSE_BYTES
+        )
         self._spool = spool
         self._interval = interval
         self._notify = notify
@@ -149,13 +156,25 @@ class Pusher:
             create_tables(self._client)
             self._has_tables = True
         while names := self._spool.oldest(_MAX_SPOOLED_BYTES_PER_INSERT):
-            insert_batches(self._client, self._read_batches(names))
-            for name in names:
-                self._spool.remove(name)
+            self._deliver(names)
         if time.monotonic() - self._expiry_checked_at > _SECONDS_BETWEEN_EXPIRY_CHECKS:
             self._expiry_checked_at = time.monotonic()
             drop_expired(self._client)
         self._report_success()
+
+    def _deliver(self, names: list[str]) -> None:
+        """Send batches and delete them. One that is rejected on its own is dropped."""
+        try:
+            insert_batches(self._client, self._read_batches(names))
+        except RejectedDataError as error:
+            if len(names) > 1:
+                middle = len(names) // 2
+                self._deliver(names[:middle])
+                self._deliver(names[middle:])
+                return
+            self._report_loss(1, as_sentence(str(error).removesuffix(".")).removesuffix("."))
+        for name in names:
+            self._spool.remove(name)
 
     def _read_batches(self, names: list[str]) -> list[Batch]:
         batches = []
@@ -164,7 +183,10 @@ class Pusher:
                 batches.append(self._spool.read(name))
             except FileNotFoundError:
                 continue  # It has just made room for a newer one.
-            except (PermissionError, ValueError):
+            except (OSError, ValueError) as error:
+                if isinstance(error, OSError) and error.errno in _TRANSIENT_ERRNOS:
+                    raise
+                self._spool.remove(name)
                 self._report_loss(1, f"{self._spool.directory / name} is damaged")
         return batches
 

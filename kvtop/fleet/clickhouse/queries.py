@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 
 from kvtop.analysis.requests.routes import ALL_ROUTES, Route
 from kvtop.fleet.clickhouse.address import HOST_LABEL, LabelFilter, Query
-from kvtop.fleet.clickhouse.batch import utc_day
+from kvtop.fleet.clickhouse.batch import MAX_HASH, utc_day
 from kvtop.fleet.clickhouse.client import MAX_HASHES_PER_QUERY, Client, Row, quote
+from kvtop.fleet.clickhouse.errors import ResultTooLargeError
 from kvtop.fleet.clickhouse.schema import INCIDENTS, PROFILES, REQUESTS, STACKS, Table
 from kvtop.util.bounded import MAX_COUNTER, to_counter
 from kvtop.util.sanitize import safe_text
@@ -24,8 +25,9 @@ MAX_ROUTES = 40
 MAX_INCIDENTS = 100
 _PROFILES_PER_BLOCK = 128
 """A row has hundreds of stacks. ClickHouse's default of 65,536 rows takes twice the CPU time."""
+_MIN_HASHES_PER_QUERY = 100
+"""If the frames of this few stacks exceed the limit of a response, they are not real."""
 _MAX_SERVICES = 10
-_MAX_HASH = 2**64 - 1
 _MAX_UNIX_TIME = 2**32 - 1
 _MAX_BUCKET = 2000
 """Far beyond any real latency, and still far from overflowing a float."""
@@ -105,7 +107,7 @@ def stack_weights(client: Client, query: Query, event: str) -> dict[int | None, 
         f"SETTINGS max_block_size = {_PROFILES_PER_BLOCK}"
     )
     weights: dict[int | None, Weight] = {
-        to_counter(row["stack"], _MAX_HASH): _weight(row) for row in rows
+        to_counter(row["stack"], MAX_HASH): _weight(row) for row in rows
     }
     if len(rows) >= MAX_STACKS:
         [row] = client.select(
@@ -122,19 +124,30 @@ def stack_weights(client: Client, query: Query, event: str) -> dict[int | None, 
 
 def stacks(client: Client, query: Query, hashes: Collection[int]) -> Iterator[StoredStack]:
     """Yield the stacks with these hashes. Each query covers another range of the sorting key."""
-    first_day, last_day = (quote(utc_day(time).isoformat()) for time in (query.start, query.end))
-    ordered = sorted(hashes)
-    for first in range(0, len(ordered), MAX_HASHES_PER_QUERY):
-        wanted = ordered[first : first + MAX_HASHES_PER_QUERY]
-        for row in client.select(
-            f"SELECT hash, program, frames FROM {client.table(STACKS.name)} "
-            f"WHERE service = {quote(query.service)} "
-            f"AND day >= toDate({first_day}) AND day <= toDate({last_day}) "
-            f"AND hash IN ({','.join(map(str, wanted))}) LIMIT 1 BY hash"
-        ):
+    remaining, per_query = sorted(hashes), MAX_HASHES_PER_QUERY
+    while wanted := remaining[:per_query]:
+        try:
+            rows = _stack_rows(client, query, wanted)
+        except ResultTooLargeError:  # The stacks of Java and C++ can take tens of kB each.
+            if len(wanted) <= _MIN_HASHES_PER_QUERY:
+                raise
+            per_query = len(wanted) // 2
+            continue
+        del remaining[:per_query]
+        for row in rows:
             yield StoredStack(
-                to_counter(row["hash"], _MAX_HASH), _text(row["program"]), row["frames"]
+                to_counter(row["hash"], MAX_HASH), _text(row["program"]), row["frames"]
             )
+
+
+def _stack_rows(client: Client, query: Query, hashes: Collection[int]) -> list[Row]:
+    first_day, last_day = (quote(utc_day(time).isoformat()) for time in (query.start, query.end))
+    return client.select(
+        f"SELECT hash, program, frames FROM {client.table(STACKS.name)} "
+        f"WHERE service = {quote(query.service)} "
+        f"AND day >= toDate({first_day}) AND day <= toDate({last_day}) "
+        f"AND hash IN ({','.join(map(str, hashes))}) LIMIT 1 BY hash"
+    )
 
 
 def routes(client: Client, query: Query, seconds: float) -> list[Route]:

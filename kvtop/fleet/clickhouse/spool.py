@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import threading
 from pathlib import Path
+from stat import S_ISREG
 
 from kvtop.fleet.clickhouse.batch import Batch
 from kvtop.linux.output_files import (
@@ -28,7 +29,10 @@ class Spool:
         self._max_bytes = max_bytes
         self._lock = threading.Lock()
         paths = sorted(path for path in directory.iterdir() if _FILE_NAME.fullmatch(path.name))
-        self._sizes = {path.name: path.lstat().st_size for path in paths}
+        entries = {path.name: path.lstat() for path in paths}
+        self._sizes = {
+            name: entry.st_size for name, entry in entries.items() if S_ISREG(entry.st_mode)
+        }
         """The bytes of each file, oldest first."""
 
     def __len__(self) -> int:

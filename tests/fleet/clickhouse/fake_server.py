@@ -24,8 +24,8 @@ Response = tuple[int, bytes] | None
 
 
 @contextmanager
-def fake_server(respond: Callable[[Request], Response]) -> Iterator[str]:
-    """Yield the server's ``host:port``."""
+def fake_server(respond: Callable[[Request], Response], missing_bytes: int = 0) -> Iterator[str]:
+    """Yield the server's ``host:port``. Each body ends ``missing_bytes`` before its stated end."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
@@ -36,6 +36,7 @@ def fake_server(respond: Callable[[Request], Response]) -> Iterator[str]:
             if response is not None:
                 with suppress(ConnectionError):
                     self.send_response(response[0])
+                    self.send_header("Content-Length", str(len(response[1]) + missing_bytes))
                     self.end_headers()
                     self.wfile.write(response[1])
 

@@ -6,8 +6,9 @@ import pytest
 
 from kvtop.events import OTHER_ROUTES, TASK_CLOCK, CounterReading
 from kvtop.fleet.clickhouse.address import parse_destination
-from kvtop.fleet.clickhouse.batch import Batch
+from kvtop.fleet.clickhouse.batch import Batch, frame_text, parse_frame
 from kvtop.fleet.clickhouse.collect import MAX_ROUTES, BatchCutter
+from kvtop.profile.frames import Frame, FrameKind, managed_frame
 from tests.factories.run import START
 from tests.fleet.clickhouse.hosts import (
     INTERVAL,
@@ -79,3 +80,16 @@ def test_too_many_routes_are_stored_as_one() -> None:
     responses = {row["route"]: row["responses"] for row in batch.requests}
     assert len(responses) == MAX_ROUTES + 1
     assert responses[OTHER_ROUTES] == 20 * INTERVAL
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [
+        managed_frame("parse", "shop.py", -1),
+        managed_frame("parse", "shop.py", 2**31),
+        Frame("parse", "a\tb", FrameKind.NATIVE),
+    ],
+    ids=["negative line", "huge line", "tab"],
+)
+def test_a_target_cannot_store_a_frame_that_readers_refuse(frame: Frame) -> None:
+    assert parse_frame(frame_text(frame)).symbol == frame.symbol

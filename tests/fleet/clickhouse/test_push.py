@@ -15,6 +15,7 @@ import pytest
 
 from kvtop.fleet.clickhouse.address import parse_destination
 from kvtop.fleet.clickhouse.client import PASSWORD_VARIABLE, USER_VARIABLE, Credentials
+from kvtop.fleet.clickhouse.errors import StoreError
 from kvtop.fleet.clickhouse.pusher import Pusher
 from kvtop.fleet.clickhouse.read import open_fleet
 from kvtop.fleet.clickhouse.schema import create_tables, drop_expired
@@ -174,6 +175,55 @@ def test_a_damaged_file_does_not_hold_up_the_others(url: str, tmp_path: Path) ->
 
     assert "is damaged" in lines[0]
     assert open_fleet(url).coverage.batches == len(batches) - 1
+
+
+@pytest.mark.slow
+def test_a_batch_that_the_server_cannot_parse_does_not_hold_up_the_others(
+    url: str, tmp_path: Path
+) -> None:
+    spool, lines = Spool(tmp_path, PLENTY), list[str]()
+    batches = batches_of(busy_host(["parse"]))
+    batches[1].profiles[0]["samples"] = "many"
+    for batch in batches:
+        spool.add(batch)
+
+    with running_pusher(url, spool, lines):
+        pass
+
+    assert "refused a batch" in lines[0]
+    assert open_fleet(url).coverage.batches == len(batches) - 1
+
+
+@pytest.mark.slow
+def test_an_insert_that_is_too_large_for_a_proxy_is_split(
+    url: str, shards: list[Server], database: str, tmp_path: Path
+) -> None:
+    state, spool = busy_host(["parse"]), Spool(tmp_path, PLENTY)
+    for batch in batches_of(state):
+        spool.add(batch)
+    create_tables(client_for(url))
+
+    def accept_three_rows(request: Request) -> Response:
+        if request.insert and len(request.body.splitlines()) > 3:
+            return 413, b"<html>"
+        return 200, shards[0].client.post(request.body, request.insert)
+
+    with (
+        fake_server(accept_three_rows) as proxy,
+        running_pusher(f"clickhouse://{proxy}/{database}?service=shop", spool, []),
+    ):
+        pass
+
+    assert total_samples(open_fleet(url).profile()) == len(state.ring)
+
+
+def test_a_pusher_does_not_parse_a_huge_response(tmp_path: Path) -> None:
+    with (
+        fake_server(lambda request: (200, b"{}" + b" " * (8 << 20))) as server,
+        pytest.raises(StoreError, match="larger than"),
+        running_pusher(f"clickhouse://{server}?service=shop", Spool(tmp_path, PLENTY), []),
+    ):
+        pass
 
 
 @pytest.mark.slow

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
+
+import pytest
 
 from kvtop.fleet.clickhouse.spool import Spool
 from tests.fleet.clickhouse.hosts import batches_of, busy_host
@@ -40,3 +44,33 @@ def test_other_files_are_neither_sent_nor_deleted(tmp_path: Path) -> None:
 
     assert len(spool) == 1
     assert other.exists()
+
+
+def test_directories_and_symlinks_are_not_taken_for_batches(tmp_path: Path) -> None:
+    (tmp_path / f"{1:012}-{1:016}.json.gz").mkdir()
+    (tmp_path / f"{2:012}-{2:016}.json.gz").symlink_to("/dev/zero")
+
+    assert len(Spool(tmp_path, PLENTY)) == 0
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"stacks": [{"hash": "0) OR sleep(3"}]},
+        {"stacks": [{}]},
+        {"profiles": [7]},
+        {"incidents": None},
+        {"service": 7},
+        {"time": 10**20},
+        {"retention_days": "30"},
+    ],
+    ids=str,
+)
+def test_a_batch_with_malformed_values_is_damaged(tmp_path: Path, changes: dict[str, Any]) -> None:
+    batch, spool = batches_of(busy_host(["parse"], hertz=1))[0], Spool(tmp_path, PLENTY)
+    spool.add(batch)
+    [path] = tmp_path.iterdir()
+    path.write_bytes(replace(batch, **changes).to_bytes())
+
+    with pytest.raises(ValueError, match="damaged"):
+        spool.read(path.name)

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import json
+import re
+import time
 from base64 import b64decode
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.fleet.clickhouse import client
-from kvtop.fleet.clickhouse.errors import StoreError
+from kvtop.fleet.clickhouse import client, queries
+from kvtop.fleet.clickhouse.address import parse_query
+from kvtop.fleet.clickhouse.errors import StoreError, UnavailableError
 from kvtop.fleet.clickhouse.schema import TABLES
 from tests.fleet.clickhouse.fake_server import Request, Response, fake_server
 from tests.fleet.clickhouse.hosts import client_for
@@ -130,3 +134,56 @@ def test_a_password_that_the_server_echoes_is_hidden(
 def test_a_web_page_does_not_acknowledge_an_insert() -> None:
     with fake_server(lambda request: (200, b"<html>")) as server, pytest.raises(StoreError):
         client_for(f"clickhouse://{server}?service=shop").insert("profiles", [{"batch": 1}])
+
+
+def select_from(server: str) -> list[client.Row]:
+    return client_for(f"clickhouse://{server}?service=shop").select("SELECT 1")
+
+
+def test_a_response_that_ends_early_is_not_taken_for_the_whole_result() -> None:
+    with (
+        fake_server(lambda request: (200, b'{"stack":"1"}\n'), missing_bytes=14) as server,
+        pytest.raises(UnavailableError, match="the connection was closed"),
+    ):
+        select_from(server)
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        (500, b'{"exception": "Code: 279. DB::Exception: No \\"db2\\"."}\n'),
+        (200, b'{"stack":"1"}\n{"exception": "Code: 279. DB::Exception: No \\"db2\\"."}\n'),
+        (200, b'{"stack":"1"}\nCode: 279. DB::Exception: No "db2".\n'),
+    ],
+    ids=["as JSON", "as JSON after rows", "as text after rows"],
+)
+def test_an_error_is_recognized_in_any_form(response: Response) -> None:
+    with (
+        fake_server(lambda request: response) as server,
+        pytest.raises(UnavailableError, match=r'a shard .* \(error 279: No "db2"\)'),
+    ):
+        select_from(server)
+
+
+def test_a_name_that_looks_like_an_error_is_data(flame: Flame) -> None:
+    code, _, _ = flame(answering(program='\nCode: 279. {"exception": "Code: 279'))
+
+    assert code == 0
+
+
+def test_a_rate_limit_is_an_outage_and_not_a_wrong_url() -> None:
+    with fake_server(lambda request: (429, b"")) as server, pytest.raises(UnavailableError):
+        select_from(server)
+
+
+def test_stacks_that_exceed_one_response_are_read_in_several() -> None:
+    def respond(request: Request) -> Response:
+        hashes = re.findall(r"\d+", request.body.decode().partition("hash IN")[2].split(")")[0])
+        return 200, "\n".join(json.dumps(STACK | {"hash": key}) for key in hashes).encode()
+
+    with fake_server(respond) as server:
+        url = f"clickhouse://{server}?service=shop"
+        limited = replace(client_for(url), max_response_bytes=20_000)
+        stacks = list(queries.stacks(limited, parse_query(url, time.time()), range(999)))
+
+    assert [stack.hash for stack in stacks] == list(range(999))
