@@ -137,7 +137,10 @@ def drop_expired(client: Client) -> None:
 def _checked_engines(client: Client) -> dict[str, str]:
     """Return the engine of each table in the database. Raises StoreError for a foreign one."""
     database = quote(client.address.database)
-    tables = client.select(f"SELECT name, engine FROM system.tables WHERE database = {database}")
+    tables = client.select(
+        f"SELECT name, engine, sorting_key FROM system.tables WHERE database = {database}"
+    )
+    sorting_keys = {str(row.get("name")): str(row.get("sorting_key")) for row in tables}
     engines = {str(row.get("name")): str(row.get("engine")) for row in tables}
     rows = client.select(
         f"SELECT table, name, type FROM system.columns WHERE database = {database}"
@@ -157,7 +160,18 @@ def _checked_engines(client: Client) -> dict[str, str]:
                     f"{subject} is not a {_ENGINE}, so it would count retries twice; "
                     f"{_USE_ANOTHER_DATABASE}."
                 )
+            if engines[name].endswith(_ENGINE):
+                _check_sorting_key(subject, sorting_keys[name], table)
     return engines
+
+
+def _check_sorting_key(subject: str, sorting_key: str, table: Table) -> None:
+    """Refuse a key that lacks one of our columns: rows that differ only there would be merged."""
+    if not set(re.findall(r"\w+", sorting_key)).issuperset(table.sorting_key.split(", ")):
+        raise StoreError(
+            f"{subject} is not ordered by ({table.sorting_key}), so it would lose rows; "
+            f"{_USE_ANOTHER_DATABASE}."
+        )
 
 
 def _require_distributed(client: Client, engines: Mapping[str, str]) -> None:

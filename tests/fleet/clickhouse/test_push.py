@@ -18,7 +18,7 @@ from kvtop.fleet.clickhouse.client import PASSWORD_VARIABLE, USER_VARIABLE, Cred
 from kvtop.fleet.clickhouse.errors import StoreError
 from kvtop.fleet.clickhouse.pusher import Pusher
 from kvtop.fleet.clickhouse.read import open_fleet
-from kvtop.fleet.clickhouse.schema import create_tables, drop_expired
+from kvtop.fleet.clickhouse.schema import INCIDENTS, create_tables, drop_expired
 from kvtop.fleet.clickhouse.spool import Spool
 from tests.fleet.clickhouse.fake_server import Request, Response, fake_server
 from tests.fleet.clickhouse.hosts import (
@@ -281,6 +281,21 @@ def test_a_foreign_table_is_an_error(
     shards[0].client.execute(f"CREATE TABLE {database}.requests (path String) ENGINE = Log")
 
     assert "lacks the column service String" in watch_error(url, tmp_path)
+
+
+@pytest.mark.slow
+def test_a_table_that_would_merge_the_rows_of_different_hosts_is_an_error(
+    shards: list[Server], database: str, tmp_path: Path
+) -> None:
+    columns = ", ".join(map(" ".join, INCIDENTS.columns.items()))
+    shards[0].client.execute(f"CREATE DATABASE {database}")
+    shards[0].client.execute(
+        f"CREATE TABLE {database}.incidents ({columns}) "
+        "ENGINE = ReplacingMergeTree ORDER BY (service, time)"
+    )
+    url = f"clickhouse://{shards[0].name}/{database}?service=shop"
+
+    assert "would lose rows" in watch_error(url, tmp_path)
 
 
 @pytest.mark.slow
