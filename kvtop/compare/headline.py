@@ -7,7 +7,7 @@ from collections import defaultdict
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.culprit import Culprit
-from kvtop.compare.functions import Basis, FunctionChange
+from kvtop.compare.functions import Attribution, Basis, FunctionChange
 from kvtop.compare.gate import MAX_UNSYMBOLIZED_SHARE
 from kvtop.compare.metrics import MIN_WAIT_SHARE, MetricChange
 from kvtop.compare.model import MICROSECONDS_PER_SECOND, RUN_TIME, Pair, Run
@@ -88,7 +88,7 @@ def _causes(comparison: Comparison, change: RunTimeChange) -> list[str]:
         below = _describe_extension(pair, culprit), _describe_own_requests(pair, culprit)
         return [_describe_added_time(pair, culprit), *below, off_cpu]
     if not change.elapsed.is_notable and not change.is_established:
-        return ["no significant change"]
+        return [_describe_other_metric(comparison) or "no significant change"]
     if off_cpu and not change.is_established and not change.work.is_notable:
         return [off_cpu]
 
@@ -299,12 +299,44 @@ def _describe_speed(comparison: Comparison) -> str:
     names = [comparison.pair.term_for(name) for name in _SPEED_METRICS]
     for row in comparison.metrics:
         if row.metric.name in names and row.significant(alpha):
-            verb = "rose" if row.change.delta > 0 else "fell"
-            relative = row.change.relative
-            size = "from 0" if relative is None else f"by {abs(relative):.0%}"
-            functions = _describe_empty_side(comparison.pair) or "no function changed significantly"
-            return f"{row.metric.name} {verb} {size}; {functions}"
+            return f"{_describe_metric(row)}; {_describe_functions(comparison)}"
     return ""
+
+
+def _describe_metric(row: MetricChange) -> str:
+    verb = "rose" if row.change.delta > 0 else "fell"
+    relative = row.change.relative
+    size = "from 0" if relative is None else f"by {abs(relative):.0%}"
+    return f"{safe_text(row.metric.name)} {verb} {size}"
+
+
+def _describe_other_metric(comparison: Comparison) -> str:
+    """Describe the most certain change among those that the table does not call noise."""
+    changed = [row for row in comparison.metrics if row.significant(comparison.alpha)]
+    if not changed:
+        return ""
+    row = min(changed, key=lambda row: row.change.p or 0.0)
+    tested = len(comparison.metrics)
+    if row.significant(comparison.alpha / tested):  # Bonferroni correction
+        return _describe_metric(row)
+    return f"{_describe_metric(row)}, which may be chance among {tested} metrics"
+
+
+def _describe_functions(comparison: Comparison) -> str:
+    """Say why no function is named as the cause."""
+    if reason := _describe_empty_side(comparison.pair):
+        return reason
+    if _has_changed_function(comparison):
+        return "no function stands out"
+    return "no function changed significantly"
+
+
+def _has_changed_function(comparison: Comparison) -> bool:
+    return any(
+        function.by(attribution).significant(comparison.alpha)
+        for function in comparison.functions
+        for attribution in Attribution
+    )
 
 
 def _describe_empty_side(pair: Pair) -> str:
@@ -331,4 +363,8 @@ def _describe_no_change(comparison: Comparison) -> str:
             return (
                 f"Run time is {after}, was {before}; pass several runs per side to rule out noise"
             )
+    if metric := _describe_other_metric(comparison):
+        return f"{metric}; {_describe_functions(comparison)}"
+    if _has_changed_function(comparison):
+        return "Some functions changed, but none stands out"
     return "No significant change"

@@ -316,6 +316,10 @@ def test_hostile_names_do_no_harm(tmp_path: Path, capsys: pytest.CaptureFixture[
 
 
 RECORDED_PAIRS = Path(__file__).parents[1] / "fixtures" / "pairs"
+CHANCE_HEADLINE = (
+    "cpu rose by 67%, which may be chance among 6 metrics; no function changed significantly."
+)
+"""Two runs of one program, whose table calls the CPU use worse."""
 
 
 @pytest.mark.parametrize(
@@ -325,8 +329,8 @@ RECORDED_PAIRS = Path(__file__).parents[1] / "fixtures" / "pairs"
         ("after", "before", "load (before.py:2) uses 43% of CPU time, was 27%", "build>2pp", 0),
         ("go-qa", "go-qb", "main.buildPage uses 41% of", "buildPage>2pp", 1),
         ("awake", "asleep", "charge sleeps 33% of the time, was 5%", "charge>2pp", 0),
-        ("awake", "awake-again", "No significant change.", "price>10pp", 0),
-        ("awake", "awake-again", "No significant change.", "price>2pp", 2),
+        ("awake", "awake-again", CHANCE_HEADLINE, "price>10pp", 0),
+        ("awake", "awake-again", CHANCE_HEADLINE, "price>2pp", 2),
         # Interpreter functions need --everything.
         ("before", "after", "", "PyObject>2pp", 2),
         ("before", "after", "", ".*>2pp", 2),

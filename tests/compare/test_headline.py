@@ -1,0 +1,52 @@
+"""The headline of a comparison agrees with its table of metrics."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvtop.compare.comparison import Comparison, compare
+from kvtop.compare.functions import Basis
+from kvtop.compare.headline import headline
+from kvtop.compare.model import CPU, Block, Pair, Run
+from kvtop.compare.text import assessment
+from kvtop.profile.frames import managed_frame
+from kvtop.profile.stacks import StackTable, merge_counts
+
+BLOCKS = 10
+
+
+def cpu_comparison(before: float, after: float) -> Comparison:
+    """Compare runs that have the same samples, and differ only in their cores."""
+    table = StackTable()
+    counts = {table.stack_id([table.intern(managed_frame("parse", "/srv/shop.py", 7))]): 1000}
+
+    def run(cores: float) -> Run:
+        blocks = [Block(1.0, counts, {CPU: cores + 0.01 * (n % 2)}) for n in range(BLOCKS)]
+        total = sum(block.totals[CPU] for block in blocks)
+        return Run(
+            "shop", Block(BLOCKS, merge_counts([counts] * BLOCKS), {CPU: total}), blocks, blocks
+        )
+
+    return compare(Pair([run(before)], [run(after)], table), basis=Basis.SHARE)
+
+
+def test_a_metric_that_the_table_calls_worse_is_the_headline() -> None:
+    comparison = cpu_comparison(0.495, 0.995)
+
+    assert [assessment(row, comparison.alpha) for row in comparison.metrics] == ["worse"]
+    assert headline(comparison) == "cpu rose by 100%; no function changed significantly"
+
+
+def test_a_barely_significant_metric_among_several_may_be_chance() -> None:
+    comparison = cpu_comparison(0.495, 0.995)
+    [row] = comparison.metrics
+    barely = replace(row, change=replace(row.change, p=0.9 * comparison.alpha))
+    [unchanged] = cpu_comparison(0.5, 0.5).metrics
+
+    text = headline(replace(comparison, metrics=(unchanged, barely)))
+
+    assert text.startswith("cpu rose by 100%, which may be chance among 2 metrics")
+
+
+def test_a_table_of_noise_has_no_significant_change() -> None:
+    assert headline(cpu_comparison(0.5, 0.5)) == "No significant change"
