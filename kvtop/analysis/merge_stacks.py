@@ -27,7 +27,7 @@ from kvtop.analysis import jvm_threads
 from kvtop.analysis.compiled_python import with_compiled_functions
 from kvtop.analysis.page_faults import fault_stacks, is_page_fault_event
 from kvtop.analysis.runtime_coverage import uncovered_samples
-from kvtop.events import ON_CPU, is_cpu_time
+from kvtop.events import ON_CPU, WALL_CLOCK, is_cpu_time
 from kvtop.profile.frames import NO_PYTHON_FRAME, Frame
 from kvtop.profile.inlined import with_inlined
 from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter, SampleRing, Weight
@@ -91,8 +91,13 @@ def merged_stacks(
     runtime_samples: SampleRing,
     samples: SampleFilter = ALL_SAMPLES,
     weight: Weight = "samples",
+    fallback: SampleFilter | None = None,
 ) -> MergedStacks:
-    """Count the stacks that match a filter, with weights from perf and names from the runtime."""
+    """Count the stacks that match a filter, with weights from perf and names from the runtime.
+
+    In a short time range, the runtime sampler may see a thread only while it waits. The runtime
+    samples that match ``fallback`` then name that thread's CPU time.
+    """
     if not len(perf_samples):
         # Without permission to use perf, the samples of running threads stand for CPU time.
         threads = runtime_samples.time_weighted_counts(replace(samples, events=None, comms=None))
@@ -119,7 +124,7 @@ def merged_stacks(
     for origin in uncovered.keys() & measured.keys():
         remaining = {origin: dict(Counter(measured[origin]) - uncovered[origin])}
         covered[origin] = with_inlined(table, remaining).get(origin, {})
-    _name_stacks(merged, table, covered, runtime_samples, samples)
+    _name_stacks(merged, table, covered, runtime_samples, samples, fallback)
     return merged
 
 
@@ -141,10 +146,20 @@ def _name_stacks(
     candidates: _StacksByOrigin,
     runtime_samples: SampleRing,
     samples: SampleFilter,
+    fallback: SampleFilter | None,
 ) -> None:
     """Replace those of the ``candidates`` in ``merged`` that lack names."""
     nanoseconds = runtime_threads(runtime_samples, samples, ON_CPU)
     counts = runtime_threads(runtime_samples, samples, ON_CPU, "samples")
+    if fallback is not None:
+        ran = {(origin.pid, origin.tid) for origin in candidates}
+        seen = runtime_threads(runtime_samples, samples, WALL_CLOCK)
+        if only_seen_waiting := (ran & seen.keys()) - counts.keys():
+            other_nanoseconds = runtime_threads(runtime_samples, fallback, ON_CPU)
+            other_counts = runtime_threads(runtime_samples, fallback, ON_CPU, "samples")
+            for thread in only_seen_waiting & other_counts.keys() & other_nanoseconds.keys():
+                nanoseconds[thread] = other_nanoseconds[thread]
+                counts[thread] = other_counts[thread]
     sample_counts = {thread: stacks.total() for thread, stacks in counts.items()}
     jvm_frames = _find_jvm_threads(table, candidates)
     _label_jvm_threads(merged, table, jvm_frames, nanoseconds)

@@ -25,6 +25,8 @@ _SECONDS_OUT_OF_ORDER = 3.0
 """Samples from other CPUs and collectors arrive up to this long after a newer one."""
 _MAX_SAMPLE_DELAY_SECONDS = 30.0
 """Without newer samples, the target is taken to have been idle after this long."""
+_EARLIER_STACKS_SECONDS = 300.0
+"""Even at one runtime sample a second, a thread that uses 1% of a CPU gets about three."""
 _ROUNDING_SECONDS = 0.001
 """Converting a boundary between the clocks may move it to just before its second."""
 _NS_PER_SECOND = 1e9
@@ -114,8 +116,11 @@ def _cpu(state: RunState, start: float, last: float) -> _Measured:
         return _runtime_samples(state, ON_CPU, start, last)
     if not is_cpu_time(shown_event(state.ring)):
         return _Measured({}, {}, 0.0)
-    samples = merged_stacks(state.ring, state.runtime_samples, selection).threads
-    periods = merged_stacks(state.ring, state.runtime_samples, selection, "period").threads
+    earlier = SampleFilter(start - _EARLIER_STACKS_SECONDS, start)
+    samples = merged_stacks(
+        state.ring, state.runtime_samples, selection, "samples", earlier
+    ).threads
+    periods = merged_stacks(state.ring, state.runtime_samples, selection, "period", earlier).threads
     seconds = state.sampled_seconds(start, last) or (last - start if samples else 0.0)
     if is_clock_event(shown_event(state.ring)):
         return _Measured(samples, periods, seconds)

@@ -2,21 +2,35 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from kvtop.events import OTHER_ROUTES, TASK_CLOCK, CounterReading
+from kvtop.events import (
+    ON_CPU,
+    OTHER_ROUTES,
+    TASK_CLOCK,
+    WALL_CLOCK,
+    CounterReading,
+    RuntimeSampleBatch,
+    SampleBatch,
+    StackSample,
+)
 from kvtop.fleet.clickhouse.address import parse_destination
-from kvtop.fleet.clickhouse.batch import Batch, frame_text, parse_frame
+from kvtop.fleet.clickhouse.batch import CPU_EVENT, Batch, frame_text, parse_frame
 from kvtop.fleet.clickhouse.collect import MAX_ROUTES, BatchCutter
 from kvtop.profile.frames import Frame, FrameKind, managed_frame
-from tests.factories.run import START
+from kvtop.state.run_state import RunState
+from tests.factories.run import START, make_state
 from tests.fleet.clickhouse.hosts import (
     INTERVAL,
     NS_PER_SECOND,
+    PID,
     SECONDS,
     batches_of,
     busy_host,
     serve,
+    stack_of,
 )
 
 DESTINATION = parse_destination("clickhouse://db?service=shop")
@@ -93,3 +107,40 @@ def test_too_many_routes_are_stored_as_one() -> None:
 )
 def test_a_target_cannot_store_a_frame_that_readers_refuse(frame: Frame) -> None:
     assert parse_frame(frame_text(frame)).symbol == frame.symbol
+
+
+def python_host(running_at: float, waiting_at: float) -> RunState:
+    """Return a run with one perf sample in its second interval, and two runtime samples."""
+    state = make_state(has_cluster=False)
+    state.info = replace(state.info, wall_offset=-START)
+    native = state.table.stack_id(
+        [state.table.intern(Frame("PyEval_EvalCode", "python3.11", FrameKind.UNKNOWN))]
+    )
+    sample = StackSample(START + INTERVAL + 1, PID, PID, "shop", "cpu-clock", 1000, native)
+    state.apply(SampleBatch((sample,)))
+    running = sample._replace(time=running_at, event=ON_CPU, stack=stack_of(state, "audit_log"))
+    waiting = sample._replace(time=waiting_at, event=WALL_CLOCK, stack=stack_of(state, "sleep"))
+    state.apply(RuntimeSampleBatch((running, waiting)))
+    return state
+
+
+def cpu_leaves(state: RunState) -> list[str]:
+    return [
+        parse_frame(stack["frames"][-1]).symbol
+        for batch in batches_of(state)
+        for row in batch.profiles
+        for stack in batch.stacks
+        if row["event"] == CPU_EVENT and stack["hash"] in row["stacks"]
+    ]
+
+
+def test_a_thread_that_was_only_seen_waiting_gets_its_earlier_python_stacks() -> None:
+    state = python_host(running_at=START + INTERVAL - 1, waiting_at=START + INTERVAL + 1)
+
+    assert cpu_leaves(state) == ["audit_log"]
+
+
+def test_a_thread_that_the_sampler_did_not_see_keeps_its_native_stacks() -> None:
+    state = python_host(running_at=START + INTERVAL - 0.5, waiting_at=START + INTERVAL - 0.1)
+
+    assert cpu_leaves(state) == ["PyEval_EvalCode"]
