@@ -107,6 +107,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 @with_input_limits
 def run(arguments: argparse.Namespace) -> int:
     """Convert a profile and return the exit code. Raises UsageError for bad input."""
+    if arguments.split is Split.HOST and is_clickhouse_url(arguments.file):
+        raise UsageError(
+            "--split host does not apply to ClickHouse, which merges the hosts; select one with "
+            "&host=NAME in the URL. kvtop report lists the busiest."
+        )
     outputs = _outputs(arguments)
     traces = [output for output in outputs if output.format is OutputFormat.TRACE]
     profiles = [output for output in outputs if output.format is not OutputFormat.TRACE]

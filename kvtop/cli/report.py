@@ -25,11 +25,12 @@ from kvtop.util.sanitize import safe_text
 _DESCRIPTION = """\
 Write a report: a self-contained HTML page, or Markdown for a pull request.
 FILE is a recording (kvtop run --record FILE) or, with less detail, any profile that kvtop flame
-reads.
+reads. A clickhouse:// URL reports on the hosts of kvtop watch --push.
 
   kvtop report out.kvtop                  writes out.html, or out_2.html if that exists
   kvtop report out.kvtop -o out.md
   kvtop report perf.data -o - > perf.html
+  kvtop report 'clickhouse://db1/kvtop?service=shop&from=22:00&to=06:00' -o night.html
 """
 
 
@@ -48,7 +49,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     parser.description = _DESCRIPTION
     add = parser.add_argument
-    add("file", metavar="FILE", help="the recording or profile")
+    add("file", metavar="FILE", help="the recording, profile or clickhouse:// URL")
     add("-o", "--output", metavar="FILE", help="output file, or - (default: named after the input)")
     add("--format", choices=list(_FORMATS), help="output format (default: from -o, or html)")
     add("--title", help="title of the report")

@@ -57,6 +57,7 @@ def fleet_run(reader: FleetReader, table: StackTable) -> Run:
     blocks = [block([part]) for part in slices]
     run = Run(reader.query.title, block(slices), blocks, blocks, "ns", reader.event, notes=notes)
     run.counts_requests = not reason
+    run.host_count = reader.coverage.hosts
     run.remap(move_stacks(profile.table, table, run.stacks))
     return run
 

@@ -135,6 +135,8 @@ class Run:
     period: float = 0.0
     """The mean number of events per sample, or 0 if it is unknown."""
     host: str = ""
+    host_count: int = 0
+    """The number of hosts that were merged, or 0 if the run is not of a fleet."""
     kernel: str = ""
     command: str = ""
     """The start of the command line, if the run is of a command that has exited."""

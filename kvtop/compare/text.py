@@ -16,7 +16,7 @@ from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
 from kvtop.compare.statistics import Difference
 from kvtop.formats.units import SAMPLES_UNIT
-from kvtop.util.formatting import MISSING, amount, duration_text, number
+from kvtop.util.formatting import MISSING, amount, duration_text, number, plural
 from kvtop.util.sanitize import safe_text
 
 _COLUMNS = 100
@@ -132,6 +132,8 @@ def _detail_lines(comparison: Comparison, max_functions: int) -> Iterator[str]:
 def _side_text(runs: Sequence[Run], per_run: bool) -> str:
     names = ", ".join(safe_text(run.name, 80) for run in runs)
     sizes = []
+    if hosts := max(run.host_count for run in runs):
+        sizes.append(plural(hosts, "host"))
     if seconds := sum(run.seconds for run in runs):
         sizes.append(f"{seconds:,.1f} s")
     if per_run:

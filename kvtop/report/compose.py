@@ -55,6 +55,7 @@ def _sections(source: ReportInput, with_flamegraphs: bool) -> Iterator[Section]:
     if recorded is not None:
         yield Section("endpoints", "Endpoints", requests.endpoints(recorded), collapsed=False)
     if source.fleet is not None:
+        yield Section("hosts", "Hosts", fleet.hosts(source.fleet), collapsed=False)
         yield Section("endpoints", "Endpoints", fleet.endpoints(source.fleet), collapsed=False)
         yield Section("incidents", "Incidents", fleet.incidents(source.fleet), collapsed=False)
     if with_flamegraphs:

@@ -14,7 +14,7 @@ from math import ceil
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from kvtop.config.values import MAX_PORT, UNIT_SECONDS, InvalidValue, duration
+from kvtop.config.values import MAX_PORT, UNIT_SECONDS, InvalidValue, duration, time_of_day
 from kvtop.fleet.clickhouse.errors import StoreError
 from kvtop.util import redact
 
@@ -25,7 +25,7 @@ DEFAULT_RETENTION_DAYS = 30
 DEFAULT_RANGE_SECONDS = 3600
 MAX_RETENTION_DAYS = 3650
 MAX_LABEL_LENGTH = 200
-_MAX_UNIX_TIME = 2**31 - 1
+MAX_UNIX_TIME = 2**31 - 1
 """ClickHouse 18 cannot represent much later times."""
 _HTTP_PORT, _HTTPS_PORT = 8123, 8443
 _NATIVE_PORTS = 9000, 9440
@@ -41,6 +41,7 @@ _SERVER = re.compile(
 _IDENTIFIER = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,63}")
 _CLUSTER = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _PARAMETER = re.compile(r"(?P<name>[A-Za-z_][A-Za-z0-9_.-]{0,63})(?P<not>!?)=(?P<value>.*)")
+_TIME_OF_DAY = re.compile(r"[0-9]{2}:[0-9]{2}(?::[0-9]{2})?")
 _SETTINGS = "service", "cluster", "retention", "from", "to"
 """All other parameters are labels."""
 _CREDENTIAL_PARAMETERS = "user", "username", "password"
@@ -128,10 +129,10 @@ def parse_destination(url: str) -> Destination:
 def parse_query(url: str, now: float) -> Query:
     """Parse a URL to read from. The service is empty if it is missing. Raises StoreError."""
     address, settings, filters = _parse(url)
-    end = _unix_time("to", settings.get("to", "now"), now)
+    end = _unix_time("to", settings.get("to", "now"), now, latest=now)
     start = max(0, end - DEFAULT_RANGE_SECONDS)
     if "from" in settings:
-        start = _unix_time("from", settings["from"], now)
+        start = _unix_time("from", settings["from"], now, latest=end - 1)
     if start >= end:
         raise StoreError("from= must be before to=, as in from=2h&to=1h.")
     service = settings.get("service", "")
@@ -219,18 +220,23 @@ def _retention_days(settings: dict[str, str]) -> int:
     return days
 
 
-def _unix_time(name: str, text: str, now: float) -> int:
+def _unix_time(name: str, text: str, now: float, latest: float) -> int:
     try:
-        return min(max(0, ceil(_parse_time(text, now))), _MAX_UNIX_TIME)
-    except (ValueError, OverflowError):
+        return min(max(0, ceil(_parse_time(text, now, latest))), MAX_UNIX_TIME)
+    except (InvalidValue, ValueError, OverflowError):
         raise StoreError(
-            f"{name}= must be an age such as 2h, a time such as 2026-12-20T03:00, or one of now, "
-            "today and yesterday."
+            f"{name}= must be an age such as 2h, a time such as 03:00 or 2026-12-20T03:00, or one "
+            "of now, today and yesterday."
         ) from None
 
 
-def _parse_time(text: str, now: float) -> float:
-    """Return the Unix time of an age, a day's local midnight or an ISO 8601 time."""
+def _parse_time(text: str, now: float, latest: float) -> float:
+    """Return the Unix time of an age, a day's local midnight or an ISO 8601 time.
+
+    A time of day means its last occurrence up to ``latest``.
+    """
+    if _TIME_OF_DAY.fullmatch(text):
+        return time_of_day(text)(latest)
     midnight = datetime.fromtimestamp(now).replace(hour=0, minute=0, second=0, microsecond=0)
     named_times = {
         "now": now,

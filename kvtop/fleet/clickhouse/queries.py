@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from kvtop.analysis.requests.routes import ALL_ROUTES, Route
 from kvtop.fleet.clickhouse.address import HOST_LABEL, LabelFilter, Query
-from kvtop.fleet.clickhouse.batch import MAX_HASH, utc_day
+from kvtop.fleet.clickhouse.batch import CPU_EVENT, EVENTS, MAX_HASH, utc_day
 from kvtop.fleet.clickhouse.client import MAX_HASHES_PER_QUERY, Client, Row, quote
 from kvtop.fleet.clickhouse.errors import ResultTooLargeError
 from kvtop.fleet.clickhouse.schema import INCIDENTS, PROFILES, REQUESTS, STACKS, Table
@@ -23,11 +23,13 @@ MAX_STACKS = 100_000
 """The lighter stacks of a time range are merged into one, to bound time and memory."""
 MAX_ROUTES = 40
 MAX_INCIDENTS = 100
+MAX_HOSTS = 20
 _PROFILES_PER_BLOCK = 128
 """A row has hundreds of stacks. ClickHouse's default of 65,536 rows takes twice the CPU time."""
 _MIN_HASHES_PER_QUERY = 100
 """If the frames of this few stacks exceed the limit of a response, they are not real."""
-_MAX_SERVICES = 10
+_MAX_NAMES = 10
+"""A message lists this many services, hosts or labels."""
 _MAX_UNIX_TIME = 2**32 - 1
 _MAX_BUCKET = 2000
 """Far beyond any real latency, and still far from overflowing a float."""
@@ -70,6 +72,21 @@ class Incident(NamedTuple):
     unix_time: int
     host: str
     text: str
+
+
+class HostUsage(NamedTuple):
+    """The CPU time of a host, and for how long it was recorded."""
+
+    host: str
+    cpu_seconds: float
+    seconds: float
+
+
+class TimeSpan(NamedTuple):
+    """The Unix times at which the first and the last batch began."""
+
+    first: int
+    last: int
 
 
 def coverage(client: Client, query: Query, event: str) -> Coverage:
@@ -184,13 +201,67 @@ def incidents(client: Client, query: Query) -> list[Incident]:
     ]
 
 
+def busiest_hosts(client: Client, query: Query) -> list[HostUsage]:
+    """Return the hosts that used the most cores while they were recorded."""
+    rows = client.select(
+        "SELECT host, sum(arraySum(nanoseconds)) / 1e9 AS cpu_seconds, sum(seconds) AS all_seconds "
+        f"{_from_profiles(client, query, CPU_EVENT)} GROUP BY host HAVING all_seconds > 0 "
+        f"ORDER BY cpu_seconds / all_seconds DESC, host LIMIT {MAX_HOSTS} "
+        f"SETTINGS max_block_size = {_PROFILES_PER_BLOCK}"
+    )
+    return [
+        HostUsage(_text(row["host"]), _amount(row["cpu_seconds"]), _amount(row["all_seconds"]))
+        for row in rows[:MAX_HOSTS]
+    ]
+
+
+def has_profiles(client: Client, query: Query) -> bool:
+    """Return whether a query matches a profile of any event."""
+    return bool(client.select(f"SELECT host {_from_with_repeats(client, query)} LIMIT 1"))
+
+
+def event_spans(client: Client, query: Query) -> dict[str, TimeSpan]:
+    """Return the events that a query matches, and when they were recorded."""
+    rows = client.select(
+        "SELECT event, min(toUInt32(time)) AS first_time, max(toUInt32(time)) AS last_time "
+        f"{_from_with_repeats(client, query)} GROUP BY event"
+    )
+    return {
+        row["event"]: TimeSpan(
+            to_counter(row["first_time"], _MAX_UNIX_TIME),
+            to_counter(row["last_time"], _MAX_UNIX_TIME),
+        )
+        for row in rows
+        if row["event"] in EVENTS
+    }
+
+
+def label_names(client: Client, query: Query) -> list[str]:
+    """Return the names of some labels, for a message."""
+    name = "splitByChar('=', arrayJoin(labels))[1]"
+    return [HOST_LABEL, *_names(client, name, _from_with_repeats(client, query))]
+
+
+def label_values(client: Client, query: Query, label: str) -> list[str]:
+    """Return some values of a label, for a message."""
+    source = _from_with_repeats(client, query)
+    if label == HOST_LABEL:
+        return _names(client, "host", source)
+    prefix = f"{label}="
+    pair = f"arrayJoin(arrayFilter(pair -> position(pair, {quote(prefix)}) = 1, labels))"
+    return [text.removeprefix(prefix) for text in _names(client, pair, source)]
+
+
 def services(client: Client) -> list[str]:
     """Return the names of some services, for an error message."""
+    return _names(client, "service", f"FROM {client.table(PROFILES.name)}")
+
+
+def _names(client: Client, expression: str, source: str) -> list[str]:
     rows = client.select(
-        f"SELECT DISTINCT service FROM {client.table(PROFILES.name)} "
-        f"ORDER BY service LIMIT {_MAX_SERVICES}"
+        f"SELECT DISTINCT {expression} AS name {source} ORDER BY name LIMIT {_MAX_NAMES}"
     )
-    return [_text(row["service"]) for row in rows[:_MAX_SERVICES]]
+    return [_text(row["name"]) for row in rows[:_MAX_NAMES]]
 
 
 _ROUTE_TOTALS = (
@@ -225,6 +296,11 @@ def _from(client: Client, table: Table, query: Query) -> str:
 
 def _from_profiles(client: Client, query: Query, event: str) -> str:
     return f"{_from(client, PROFILES, query)} AND event = {quote(event)}"
+
+
+def _from_with_repeats(client: Client, query: Query) -> str:
+    """Select profiles without the cost of FINAL, for results that repeated rows do not change."""
+    return f"FROM {client.table(PROFILES.name)} WHERE {_conditions(query)}"
 
 
 def _conditions(query: Query) -> str:

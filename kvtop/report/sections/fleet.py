@@ -1,4 +1,4 @@
-"""The sections on the requests and incidents of a fleet."""
+"""The sections on the hosts, requests and incidents of a fleet."""
 
 from __future__ import annotations
 
@@ -7,7 +7,22 @@ from kvtop.fleet.clickhouse.queries import MAX_INCIDENTS, MAX_ROUTES
 from kvtop.fleet.clickhouse.read import FleetDetails
 from kvtop.report.blocks import Block, Table, code_columns, number_columns, text_columns
 from kvtop.report.sections.environment import utc_text
-from kvtop.util.formatting import duration_text, integer_text, rounded_number
+from kvtop.util.formatting import duration_text, integer_text, number, rounded_number, span_text
+
+
+def hosts(fleet: FleetDetails) -> list[Block]:
+    """Return the table of the hosts with the most CPU use."""
+    rows = [
+        [usage.host, number(usage.cpu_seconds / usage.seconds), span_text(usage.seconds)]
+        for usage in fleet.hosts
+        if usage.seconds
+    ]
+    if not rows:
+        return []
+    columns = [*code_columns("Host"), *number_columns("CPU (cores)", "Recorded")]
+    is_cut = len(rows) < fleet.coverage.hosts
+    caption = f"The busiest {len(rows)} of {fleet.coverage.hosts:,}" if is_cut else "Busiest first"
+    return [Table(columns, rows, caption)]
 
 
 def endpoints(fleet: FleetDetails) -> list[Block]:

@@ -47,6 +47,17 @@ def test_a_repeated_label_selects_any_of_its_values() -> None:
     [
         ("", NOW - 3600, NOW),
         ("from=2d&to=-1d", NOW - 2 * 86400, NOW - 86400),
+        (
+            "from=22:00&to=06:00",
+            datetime(2026, 6, 19, 22).timestamp(),
+            datetime(2026, 6, 20, 6).timestamp(),
+        ),
+        (
+            "from=14:00&to=16:00",
+            datetime(2026, 6, 19, 14).timestamp(),
+            datetime(2026, 6, 19, 16).timestamp(),
+        ),
+        ("from=15:00", NOW - 1800, NOW),
         ("to=2h", NOW - 3 * 3600, NOW - 2 * 3600),
         (
             "from=yesterday&to=today",
@@ -101,7 +112,9 @@ def test_a_bad_destination_says_what_is_wrong(url: str, message: str) -> None:
         parse_destination(url)
 
 
-@pytest.mark.parametrize("times", ["from=1h&to=2h", "from=noon", "from=0001-01-01&to=0001-01-02"])
+@pytest.mark.parametrize(
+    "times", ["from=1h&to=2h", "from=noon", "from=25:00", "from=0001-01-01&to=0001-01-02"]
+)
 def test_a_bad_time_range_is_refused(times: str) -> None:
     with pytest.raises(StoreError, match="from= must be"):
         parse_query(f"{URL}&{times}", NOW)

@@ -26,7 +26,14 @@ from tests.fleet.clickhouse.hosts import (
     serve,
     total_samples,
 )
-from tests.fleet.clickhouse.test_read import DAY, HOSTILE, MOSTLY_PARSE, MOSTLY_RENDER
+from tests.fleet.clickhouse.test_read import (
+    DAY,
+    HOSTILE,
+    MISTAKES,
+    MOSTLY_PARSE,
+    MOSTLY_RENDER,
+    push_two_hosts,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -78,7 +85,8 @@ def test_repeated_batches_of_two_hosts_merge_by_time(url: str) -> None:
 
     assert leaf_shares(reader.profile()) == pytest.approx({"parse": 0.5, HOSTILE: 0.5})
     assert total_samples(reader.profile()) == SECONDS * (99 + 19)
-    _, [route], [incident] = reader.details()
+    _, [route], [incident], hosts = reader.details()
+    assert {usage.host for usage in hosts} == {"web1", "web2"}
     assert (route.name, route.count, incident.host) == (HOSTILE, 10 * SECONDS, "web1")
 
 
@@ -112,3 +120,11 @@ def test_an_unknown_service_lists_the_known_ones(url: str) -> None:
 
     with pytest.raises(StoreError, match="its services include shop"):
         open_fleet(url.replace("=shop", "=mail"))
+
+
+@pytest.mark.parametrize(("selection", "advice"), MISTAKES)
+def test_each_mistake_gets_its_own_advice(url: str, selection: str, advice: str) -> None:
+    push_two_hosts(url)
+
+    with pytest.raises(StoreError, match=advice):
+        open_fleet(f"{url}&{selection}")

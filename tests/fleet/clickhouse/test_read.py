@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from datetime import datetime
 from pathlib import Path
 from urllib.parse import quote
 
@@ -15,6 +16,7 @@ from kvtop.fleet.clickhouse import queries
 from kvtop.fleet.clickhouse.address import parse_destination
 from kvtop.fleet.clickhouse.batch import Batch
 from kvtop.fleet.clickhouse.client import USER_VARIABLE
+from kvtop.fleet.clickhouse.errors import StoreError
 from kvtop.fleet.clickhouse.read import MISSING_STACK, RARE_STACKS, open_fleet
 from kvtop.formats.model import ReadOptions, Split
 from kvtop.formats.read import open_profile
@@ -38,6 +40,13 @@ DAY = 86_400
 MOSTLY_PARSE = ["parse", "parse", "parse", "render"]
 MOSTLY_RENDER = ["parse", "render", "render", "render"]
 HOSTILE = "x') OR 1=1; DROP TABLE profiles -- \\' \"}{ %s {a} ` é 😀"
+MISTAKES = [
+    ("host=web9", "no data with host=web9; the values of host include web1, web2"),
+    ("env=prd", "the values of env include prod, test"),
+    ("form=8h", "form is an unknown label, so use from, to or one of the labels: host, env"),
+    ("host=web1&env=test", "host=web1 and env=test together"),
+    ("from=3h&to=2h", "its first is from"),
+]
 
 
 def test_hosts_at_99_and_19_hz_merge_by_time(url: str, tmp_path: Path) -> None:
@@ -267,3 +276,102 @@ def test_a_missing_shard_is_an_error(
     assert (code, out) == (2, "")
     assert err.startswith("kvtop: a shard of ClickHouse at ")
     assert len(err.splitlines()) == 1
+
+
+def push_two_hosts(url: str) -> None:
+    batches = [
+        *batches_of(busy_host(["parse"], 19), f"{url}&host=web1&env=prod"),
+        *batches_of(busy_host(["parse"], 19), f"{url}&host=web2&env=test"),
+    ]
+    send(url, batches)
+
+
+def push_with_twice_the_cpu_on_web3(url: str) -> None:
+    batches = batches_of(busy_host(MOSTLY_PARSE, 20), f"{url}&host=web3")
+    for batch in batches:
+        for row in batch.profiles:
+            row["nanoseconds"] = [2 * weight for weight in row["nanoseconds"]]
+    for host in "web1", "web2":
+        batches += batches_of(busy_host(MOSTLY_PARSE, 20), f"{url}&host={host}")
+    send(url, batches)
+
+
+def test_diff_warns_of_an_exclusion_that_matches_nothing(
+    url: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    push_two_hosts(url)
+
+    assert diff(f"{url}&host!=web22", f"{url}&host=web2") == 0
+
+    out = " ".join(capsys.readouterr().out.split())
+    assert "host!=web22 excludes nothing in this time range; the values of host include web1" in out
+    assert "before shop host!=web22 (2 hosts, " in out
+    assert "after shop host=web2 (1 host, " in out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("selection", "warnings"),
+    [
+        ("host!=web2", []),
+        ("host=web1&host=web9", ["host=web9 selects nothing"]),
+        ("evn!=test", ["evn!=test excludes nothing"]),
+    ],
+)
+def test_only_values_without_effect_get_a_warning(
+    url: str, selection: str, warnings: list[str]
+) -> None:
+    push_two_hosts(url)
+
+    notes = open_fleet(f"{url}&{selection}").profile().notes
+
+    assert [note.partition(" in this time range")[0] for note in notes] == warnings
+
+
+def test_a_report_lists_the_busiest_hosts(
+    url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(queries, "MAX_HOSTS", 2)
+    push_with_twice_the_cpu_on_web3(url)
+
+    assert main(["report", url, "--format=markdown", "-o", "-"]) == 0
+
+    report = capsys.readouterr().out
+    rows = re.findall(r"(web\d)`? *\| *([\d.]+)", report)
+    assert [(host, round(float(cores))) for host, cores in rows] == [("web3", 2), ("web1", 1)]
+    assert "The busiest 2 of 3" in report
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("selection", "advice"), MISTAKES)
+def test_each_mistake_gets_its_own_advice(url: str, selection: str, advice: str) -> None:
+    push_two_hosts(url)
+
+    with pytest.raises(StoreError, match=advice):
+        open_fleet(f"{url}&{selection}")
+
+
+@pytest.mark.slow
+def test_an_empty_range_is_answered_with_the_times_that_have_data(url: str) -> None:
+    batches = batches_of(busy_host(["parse"], 19, age=1.5 * DAY))
+    send(url, batches)
+    first, last = (datetime.fromtimestamp(batches[n].time).isoformat() for n in (0, -1))
+
+    with pytest.raises(StoreError, match=f"first is from {first} and its last from {last}"):
+        open_fleet(url)
+
+
+@pytest.mark.slow
+def test_asking_python_for_off_cpu_stacks_suggests_the_wall_clock(url: str) -> None:
+    state = busy_host(["parse"], 19)
+    sample = StackSample(START + 1, PID, PID, "shop", WALL_CLOCK, 1000, stack_of(state, "sleep"))
+    state.apply(RuntimeSampleBatch((sample,)))
+    push(url, state)
+
+    with pytest.raises(StoreError, match="Python programs, use --event wall"):
+        open_fleet(url, ReadOptions(event="off-cpu"))
+
+
+def test_splitting_by_host_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["flame", "clickhouse://db1?service=shop", "--split", "host"]) == 2
+    assert "--split host does not apply" in capsys.readouterr().err
