@@ -63,7 +63,7 @@ def _prepare_child(
 ) -> None:
     """Set up the child between fork and exec."""
     if mount_tracefs:
-        # If this is not permitted, perf reports the missing tracefs when it needs it.
+        # If this fails, perf reports the missing tracefs when it needs it.
         with suppress(OSError):
             tracefs.mount_privately()
     if is_punctual:
@@ -134,6 +134,10 @@ class Child:
             executable = _find_program(args[0])
             environment = {"LC_ALL": "C"}
         mount_tracefs = _needs_private_tracefs(args)
+        if mount_tracefs and not tracefs.private_mount_keeps_paths():
+            mount_tracefs = False
+            # perf takes this for the mount point, and so does not mount tracefs itself.
+            environment["TRACEFS_PATH"] = str(tracefs.MOUNT_POINT)
         prepare = partial(
             _prepare_child, os.getpid(), graceful, mount_tracefs, confinement, is_punctual
         )

@@ -16,6 +16,7 @@ from pathlib import Path
 
 MOUNT_POINT = Path("/sys/kernel/tracing")
 _LEGACY_MOUNT_POINT = Path("/sys/kernel/debug/tracing")
+_OWN_EXECUTABLE = Path("/proc/self/exe")
 
 # From linux/sched.h and linux/mount.h.
 _CLONE_NEWNS = 0x20000
@@ -76,6 +77,24 @@ def is_available() -> bool:
     """Return whether tracefs is mounted, or can be mounted privately."""
     with open_root() as root:
         return root is not None
+
+
+def private_mount_keeps_paths() -> bool:
+    """Return whether a private mount works, and /proc shows the same paths from its namespace.
+
+    In a chroot it does not: the kernel shows the files of a process in another mount namespace
+    with their paths outside the chroot. perf could not open them, and would find no symbols.
+    """
+    with ThreadPoolExecutor(max_workers=1) as thread:
+        return thread.submit(_executable_after_private_mount).result() == _OWN_EXECUTABLE.readlink()
+
+
+def _executable_after_private_mount() -> Path | None:
+    try:
+        mount_privately()
+        return _OWN_EXECUTABLE.readlink()
+    except OSError:
+        return None
 
 
 def _open_private_mount() -> int | None:

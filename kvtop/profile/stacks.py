@@ -316,12 +316,17 @@ _NO_USER_STACK = re.compile(
     r"do_exit|do_group_exit|(__)?(do_sys|__x64_sys|__arm64_sys|do)_?(exit|exit_group|execve\w*)"
     r"|begin_new_exec|load_elf_binary|bprm_execve|schedule_tail"
 )
+_CALLER_OF_MAIN = "__libc_start_call_main"
+"""glibc may keep data in the frame pointer register here, which adds any number of bogus frames."""
 _MUSL_OBJECT = re.compile(r"ld-musl-.*|libc\.so|libc\.musl-.*")
 
 
 def _reaches_thread_entry(frames: Sequence[Frame]) -> bool:
     if not frames:
         return False
+    symbols = (frame.symbol for frame in frames if frame.kind is not FrameKind.UNKNOWN)
+    if next(symbols, "") == _CALLER_OF_MAIN:
+        return True
     root = frames[0]
     if root.kind is FrameKind.UNKNOWN and len(frames) > 1:
         root = frames[1]

@@ -21,6 +21,7 @@ from kvtop.events import Event
 from kvtop.events.trace import SyscallRow, TraceReading
 from kvtop.linux import tracefs
 from kvtop.linux.permissions import read_permissions
+from kvtop.linux.subprocesses import Child
 from tests.collectors.helpers import collect, needs_perf, of_kind, processes
 from tests.machine import NOBODY, on_machine
 
@@ -31,6 +32,14 @@ pytestmark = pytest.mark.skipif(
     "SYS_ADMIN" not in read_permissions().capabilities or not tracefs.MOUNT_POINT.is_dir(),
     reason="needs CAP_SYS_ADMIN and a kernel with tracefs",
 )
+
+
+def hiding_tracefs(tmp_path: Path) -> dict[str, Path]:
+    """Return the bind mounts that cover tracefs with an empty directory."""
+    empty = tmp_path / "empty"
+    empty.mkdir()
+    mount_points = str(tracefs.MOUNT_POINT), "/sys/kernel/debug"
+    return {path: empty for path in mount_points if Path(path).is_dir()}
 
 
 def without_tracefs(tmp_path: Path, function: Callable[[], T]) -> T:
@@ -44,12 +53,7 @@ def without_tracefs(tmp_path: Path, function: Callable[[], T]) -> T:
         before = mounts.read_text()
         return function(), mounts.read_text() == before
 
-    empty = tmp_path / "empty"
-    empty.mkdir()
-    hidden = {str(tracefs.MOUNT_POINT): empty, "/sys/kernel/debug": empty}
-    result, mounts_are_unchanged = on_machine(
-        {path: source for path, source in hidden.items() if Path(path).is_dir()}, call
-    )
+    result, mounts_are_unchanged = on_machine(hiding_tracefs(tmp_path), call)
     assert mounts_are_unchanged
     return result
 
@@ -97,3 +101,26 @@ def test_an_ordinary_user_gets_no_private_mount(tmp_path: Path) -> None:
         return tracefs.is_available()
 
     assert not without_tracefs(tmp_path, is_available_to_nobody)
+
+
+@needs_perf
+def test_in_a_chroot_perf_sees_the_same_paths_as_kvtop(tmp_path: Path) -> None:
+    root, output = tmp_path / "root", tmp_path / "output"
+    root.mkdir()
+
+    async def read_link_under_perf(link: str) -> None:
+        command = ["perf", "stat", "-e", "task-clock", "--", "readlink", link]
+        with output.open("w") as file:
+            async with await Child.spawn(command, stdout=file.fileno()) as perf:
+                await perf.wait()
+
+    def in_chroot() -> Path:
+        subprocess.run(["mount", "--rbind", "/", root], check=True)
+        os.chroot(root)
+        executable = Path(f"/proc/{os.getpid()}/exe")
+        asyncio.run(read_link_under_perf(str(executable)))
+        return executable.readlink()
+
+    expected = on_machine(hiding_tracefs(tmp_path), in_chroot)
+
+    assert output.read_text() == f"{expected}\n"

@@ -73,6 +73,7 @@ def test_the_table_stays_bounded_over_a_long_run() -> None:
 
 
 COMPLETE = [
+    ("[unknown]", "[unknown]", "__libc_start_call_main", "main"),
     ("_start", "__libc_start_main", "main"),
     ("__libc_start_call_main", "heavy"),
     ("__libc_start_main@@GLIBC_2.34", "main"),

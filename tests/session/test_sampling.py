@@ -38,6 +38,10 @@ def test_perf_record_runs_without_the_thread_that_delays_its_exit() -> None:
     assert "--no-bpf-event" in Sampling((1,), 99).command()
 
 
+def test_perf_record_identifies_files_by_inode() -> None:
+    assert "--no-buildid-mmap" in Sampling((1,), 99).command()
+
+
 @pytest.mark.parametrize(
     ("option", "value"), [("-c", "1000"), ("-D", "-1"), ("-e", "{a,b}"), ("--call-graph", "lbr")]
 )

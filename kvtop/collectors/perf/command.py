@@ -29,6 +29,8 @@ def record_command(
     args = ["perf", "record", "--control", "fd:0,0", "--no-buildid", "-k", "CLOCK_MONOTONIC"]
     # The thread that watches for BPF programs would delay perf's exit by up to a second.
     args += ["--no-bpf-event", *buffer_options()]
+    # To read build IDs, perf 7 would enter the mount namespace of every process that it samples.
+    args += ["--no-buildid-mmap"]
     if call_graph:
         args += call_graph_options(DWARF if call_graph == "dwarf" else call_graph)
     if start_disabled:
