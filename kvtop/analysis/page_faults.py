@@ -9,22 +9,34 @@ from __future__ import annotations
 import re
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache
+from itertools import groupby
 from typing import NamedTuple
 
-from kvtop.events import ON_CPU, StackSample, is_cpu_time
+from kvtop.events import ON_CPU, WALL_CLOCK, StackSample, is_cpu_time
 from kvtop.profile.frames import FrameKind
 from kvtop.profile.ring import Origin, SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
 
 MAX_SECONDS_TO_RUNTIME_SAMPLE = 0.005
 """Half of the runtime samplers' usual interval."""
+MAX_SECONDS_OF_INTERRUPTION = 0.025
+"""Two of those intervals and their jitter, so that one sample lies in between."""
+MAX_INTERRUPTIONS_PER_SAMPLE = 0.005
+"""It is low because a function can cause all faults in very little of the CPU time."""
+MIN_MATCHES_PER_SIDE = 2
+"""A single sample on one side of the faults may just have been late."""
+MIN_SHARE_PER_SIDE = 0.2
+"""A function that causes the faults is sampled about as often before them as after them."""
 _PAGE_FAULT_EVENTS = ("page-faults", "faults", "minor-faults")
 _FAULT_HANDLER = re.compile(r"(asm_)?exc_page_fault|do_page_fault|(__)?handle_mm_fault")
 _FILE_FAULT_HANDLER = re.compile(r"filemap_(fault|map_pages)|do_(read|shared)_fault|do_swap_page")
 """These bring in the page cache or swapped pages, which is not new memory."""
+
+_Function = tuple[str, str]
+"""A file and a name."""
 
 
 class FaultStacks(NamedTuple):
@@ -34,6 +46,8 @@ class FaultStacks(NamedTuple):
     """The number of samples of each stack."""
     matched_by_time: int = 0
     """How many of the samples have the stack of a runtime's sampler instead of perf's."""
+    unmatched: int = 0
+    """How many are in a runtime, but could not be matched to one of its functions."""
 
 
 def is_page_fault_event(event: str) -> bool:
@@ -47,26 +61,86 @@ def fault_stacks(
     """Count the stacks of the page faults that match a filter, whichever event was sampled.
 
     perf sees only the interpreter of a Python, Java or Node.js program. A fault there gets the
-    stack that the runtime's sampler read from the same thread at nearly the same time, if there is
-    one. That is right for functions that run for milliseconds, and blurs shorter ones.
+    stack that the runtime's sampler read from the same thread at nearly the same time, but only
+    if that match is reliable. Otherwise it keeps perf's stack.
     """
     table = perf_samples.table
     timelines = defaultdict[tuple[int, int], list[StackSample]](list)
-    running = replace(samples, events=frozenset([ON_CPU]), comms=None)
-    for sample, _, _ in runtime_samples.iter_samples(running):
+    of_threads = replace(samples, events=frozenset([ON_CPU, WALL_CLOCK]), comms=None)
+    for sample, _, _ in runtime_samples.iter_samples(of_threads):
         timelines[sample.pid, sample.tid].append(sample)
 
     by_origin = defaultdict[Origin, Counter[int]](Counter)
-    matched_by_time = 0
+    to_match = defaultdict[Origin, list[StackSample]](list)
     for fault, origin in _faults(perf_samples, samples):
-        stack = fault.stack
-        if not table.has_managed_frames(stack):
-            nearest = _nearest(timelines[fault.pid, fault.tid], fault.time)
-            if nearest is not None:
-                stack = nearest.stack
-                matched_by_time += 1
-        by_origin[origin][stack] += 1
-    return FaultStacks(dict(by_origin), matched_by_time)
+        has_timeline = (fault.pid, fault.tid) in timelines
+        if has_timeline and not table.has_managed_frames(fault.stack):
+            to_match[origin].append(fault)
+        else:
+            by_origin[origin][fault.stack] += 1
+
+    function_of = cache(lambda stack: _innermost_function(table, stack))
+    matched_by_time = unmatched = 0
+    for origin, faults in to_match.items():
+        timeline = sorted(timelines[origin.pid, origin.tid], key=lambda sample: sample.time)
+        matches = _reliable_matches(faults, timeline, function_of)
+        for index, fault in enumerate(faults):
+            by_origin[origin][matches.get(index, fault).stack] += 1
+        matched_by_time += len(matches)
+        unmatched += len(faults) - len(matches)
+    return FaultStacks(dict(by_origin), matched_by_time, unmatched)
+
+
+def _innermost_function(table: StackTable, stack: int) -> _Function:
+    """Identify a stack's last function. A comprehension counts as the function around it."""
+    frames = table.frames(stack)
+    if not frames:
+        return "", ""
+    frame = table.frame(frames[-1])
+    return frame.file, frame.symbol.partition(".<locals>.<")[0]
+
+
+def _reliable_matches(
+    faults: Sequence[StackSample],
+    timeline: Sequence[StackSample],
+    function_of: Callable[[int], _Function],
+) -> dict[int, StackSample]:
+    """Return the runtime sample for each fault of a thread that has a reliable one, by index."""
+    if _switches_too_quickly(timeline, function_of):
+        return {}
+    running = [sample for sample in timeline if sample.event == ON_CPU]
+    by_function = defaultdict[_Function, dict[int, StackSample]](dict)
+    for index, fault in enumerate(faults):
+        if (nearest := _nearest(running, fault.time)) is not None:
+            by_function[function_of(nearest.stack)][index] = nearest
+
+    reliable: dict[int, StackSample] = {}
+    for matches in by_function.values():
+        before = sum(sample.time < faults[index].time for index, sample in matches.items())
+        # A function that runs only just before the faults, or only after them, is a neighbor.
+        rarer_side = min(before, len(matches) - before)
+        if rarer_side >= max(MIN_MATCHES_PER_SIDE, MIN_SHARE_PER_SIDE * len(matches)):
+            reliable |= matches
+    return reliable
+
+
+def _switches_too_quickly(
+    timeline: Sequence[StackSample], function_of: Callable[[int], _Function]
+) -> bool:
+    """Return whether a thread's work is often interrupted by a brief function or a brief wait.
+
+    The sample next to a fault then shows what uses the most CPU time, whatever caused the fault.
+    """
+    running_times = [
+        [sample.time for sample in stretch if sample.event == ON_CPU]
+        for _, stretch in groupby(timeline, key=lambda sample: function_of(sample.stack))
+    ]
+    interruptions = sum(
+        after[0] - before[-1] <= MAX_SECONDS_OF_INTERRUPTION
+        for before, after in zip(running_times, running_times[2:], strict=False)
+        if before and after
+    )
+    return interruptions > MAX_INTERRUPTIONS_PER_SAMPLE * sum(map(len, running_times))
 
 
 def _faults(ring: SampleRing, samples: SampleFilter) -> Iterator[tuple[StackSample, Origin]]:

@@ -654,9 +654,23 @@ def _memory_growth(evidence: memory.MemoryGrowth) -> Message:
         headline += f": {_MEMORY_LIMITS[evidence.limit]} lasts about {time_left}"
     detail = f"RSS has reached {size_text(evidence.rss)}. This may be a leak."
     advice = "release what is no longer needed, and bound caches and queues"
-    if not evidence.allocators.functions:
-        return Message(headline, detail, f"{advice}; -e page-faults shows what touches new memory")
-    return Message(headline, f"{detail} {_allocator_sentences(evidence.allocators)}", advice)
+    allocators = evidence.allocators
+    if allocators.functions:
+        detail += f" {_allocator_sentences(allocators)}"
+    if allocators.unmatched_share >= _MIN_UNNAMED_SHARE_TO_MENTION:
+        detail += f" {_unmatched_faults_sentence(allocators)}"
+        advice += "; in Python, tracemalloc or python -X perf (3.12+) shows what allocates"
+    elif not allocators.functions:
+        advice += "; -e page-faults shows what touches new memory"
+    return Message(headline, detail, advice)
+
+
+def _unmatched_faults_sentence(allocators: memory.Allocators) -> str:
+    reason = "the runtime's stack samples are too far apart"
+    if not allocators.functions:
+        return f"Which function touches new memory is unknown: {reason}."
+    share = percent(allocators.unmatched_share)
+    return f"The function is unknown for {share} of the samples: {reason}."
 
 
 def _rough_span(seconds: float) -> str:
@@ -672,7 +686,9 @@ def _allocator_sentences(allocators: memory.Allocators) -> str:
         f"{function_location(function)} at {percent(function.self_share)}"
         for function in allocators.functions
     ]
-    method = " matched to functions by time" if allocators.is_matched_by_time else ""
+    method = ""
+    if allocators.is_matched_by_time:
+        method = " matched to functions by time, which can miss a brief call nearby"
     return (
         f"New memory is touched in {listing(shares)}, by {allocators.samples:,} page-fault samples"
         f"{method}. That is allocation, not retention: it includes memory that is freed again."
@@ -841,6 +857,11 @@ def _event_hotspot(evidence: summary.EventHotspot) -> Message:
     share = f"{percent(evidence.share)} of {evidence.event}"
     if evidence.unnamed_share < _MIN_UNNAMED_SHARE_TO_MENTION:
         return Message(f"{location} causes {share}")
+    if evidence.unnamed_share == 1:
+        return Message(
+            f"Which function of the program causes {evidence.event} is unknown",
+            f"{location} has {percent(evidence.share)} of the samples.",
+        )
     return Message(
         f"{location} causes at least {share}",
         f"No function of the program is known for {percent(evidence.unnamed_share)} of them.",

@@ -32,12 +32,14 @@ COST_OF_FUTURE_PROBLEM = 0.01
 
 
 class Allocators(NamedTuple):
-    """The functions that touch new memory. Self shares are of the page faults that have a name."""
+    """The functions that touch new memory. Self shares are of all sampled page faults."""
 
     functions: tuple[AppFunction, ...] = ()
     samples: int = 0
     is_matched_by_time: bool = False
     """Whether names come from a runtime's sampler, which fires at other moments than perf."""
+    unmatched_share: float = 0.0
+    """The share of the samples that are in a runtime, in none of its functions that is known."""
 
 
 @dataclass(frozen=True)
@@ -142,14 +144,20 @@ class MemoryGrowth(ProcessRule):
 def _find_allocators(snapshot: Snapshot, pid: int) -> Allocators:
     faults = snapshot.page_faults(pid)
     counts = merge_counts(faults.by_origin.values())
-    named = with_application_names(snapshot.stacks.app_stacks.functions(counts))
-    samples = sum(function.samples for function in named)
+    samples = sum(counts.values())
     if samples < MIN_FAULT_SAMPLES:
         return Allocators()
+    named = with_application_names(snapshot.stacks.app_stacks.functions(counts))
+    named_samples = sum(function.samples for function in named)
+    # perf names some unmatched faults by itself, as it does in extension modules.
+    unmatched_share = min(faults.unmatched, samples - named_samples) / samples
+    if named_samples < MIN_FAULT_SAMPLES:
+        return Allocators(samples=samples, unmatched_share=unmatched_share)
+    min_samples = max(MIN_SAMPLES_OF_ALLOCATOR, MIN_SHARE_OF_ALLOCATOR * named_samples)
     functions = [
         function._replace(self_share=function.samples / samples)
         for function in named
-        if function.samples >= max(MIN_SAMPLES_OF_ALLOCATOR, MIN_SHARE_OF_ALLOCATOR * samples)
+        if function.samples >= min_samples
     ]
     located = snapshot.stacks.locator.locate(functions[:MAX_ALLOCATORS], counts)
-    return Allocators(tuple(located), samples, faults.matched_by_time > 0)
+    return Allocators(tuple(located), samples, faults.matched_by_time > 0, unmatched_share)

@@ -138,6 +138,6 @@ class EventHotspot(Summary):
         """Pick the first of some functions, highest self share first, that has a useful name."""
         named = with_application_names(functions)
         if not named:
-            return cls(event, functions[0], functions[0].self_share)
+            return cls(event, functions[0], functions[0].self_share, unnamed_share=1.0)
         unnamed_share = 1 - sum(function.self_share for function in named)
         return cls(event, named[0], named[0].self_share, unnamed_share)

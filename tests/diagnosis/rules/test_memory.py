@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Callable, Sequence
+from itertools import accumulate
 from math import exp
+from random import Random
 
 import pytest
 
@@ -14,6 +17,7 @@ from kvtop.diagnosis.rules.memory import MemoryGrowth
 from kvtop.diagnosis.rules.summary import EventHotspot
 from kvtop.events import (
     ON_CPU,
+    WALL_CLOCK,
     MemoryLimit,
     RuntimeSampleBatch,
     SampleBatch,
@@ -133,13 +137,45 @@ def test_cpu_samples_in_the_fault_handler_name_the_allocators() -> None:
 def test_a_fault_in_the_interpreter_gets_the_python_function_of_that_moment() -> None:
     scenario, seconds = sleeper(growth=LEAK), range(1, SECONDS)
     for name, offset in ("remember", 0.001), ("compute", 0.01), ("compute", 0.5):
-        times = [second + offset for second in seconds]
+        times = [second + offset * (-1) ** second for second in seconds]
         scenario.event(RuntimeSampleBatch(samples(scenario, ON_CPU, times, app(name))))
     far_from_any_sample = [second + 0.25 for second in seconds]
     faults = samples(scenario, "page-faults", [*seconds, *far_from_any_sample], MEMSET)
     scenario.event(SampleBatch(faults))
 
-    assert allocators_of(scenario) == {"remember": 1.0}
+    assert allocators_of(scenario) == {"remember": 0.5}
+
+
+def python_loop(**milliseconds: float) -> Scenario:
+    """Return a leaking loop of some functions. Only ``remember`` faults, and ``sleep`` waits."""
+    scenario, random = sleeper(growth=LEAK), Random(1)
+    names, ends = list(milliseconds), list(accumulate(milliseconds.values()))
+
+    def moments(count: int) -> list[tuple[float, str]]:
+        times = ((index + random.uniform(0.4, 0.6)) * SECONDS / count for index in range(count))
+        return [(time, names[bisect(ends, 1000 * time % ends[-1])]) for time in times]
+
+    runtime: list[StackSample] = []
+    for time, name in moments(100 * SECONDS):
+        for event in (WALL_CLOCK,) if name == "sleep" else (WALL_CLOCK, ON_CPU):
+            runtime += samples(scenario, event, [time], app(name))
+    in_remember = [time for time, name in moments(1009 * SECONDS) if name == "remember"]
+    faults = samples(scenario, "page-faults", sorted(random.sample(in_remember, 50)), MEMSET)
+    return scenario.event(RuntimeSampleBatch(tuple(runtime))).event(SampleBatch(faults))
+
+
+@pytest.mark.parametrize("sleep", [0.0, 2.03, 10.07, 50.3])
+def test_faults_of_a_brief_function_are_not_blamed_on_its_neighbor(sleep: float) -> None:
+    scenario = python_loop(work=4.01, remember=0.13, sleep=sleep)
+    evidence = scenario.evidence(MemoryGrowth)
+
+    assert evidence is not None
+    assert evidence.allocators.functions == ()
+    assert evidence.allocators.unmatched_share > 0.9
+
+
+def test_a_function_that_outlasts_the_sampling_interval_is_named() -> None:
+    assert set(allocators_of(python_loop(work=2.1, remember=20.3, sleep=40.7))) == {"remember"}
 
 
 def faulting_program() -> Scenario:
