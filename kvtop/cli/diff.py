@@ -123,7 +123,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--everything",
         action="store_true",
-        help="also compare standard library, kernel and interpreter functions",
+        help="compare perf's native stacks, with system libraries, the kernel and the "
+        "interpreter, instead of Python, Java or JavaScript functions",
     )
     add(
         "--rows",

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from math import ceil, inf
 
 from kvtop.compare.conditions import Condition
-from kvtop.compare.functions import Basis, FunctionChange, Normalizer, group_change
+from kvtop.compare.functions import (
+    Basis,
+    FunctionChange,
+    Normalizer,
+    function_changes,
+    group_change,
+)
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import CPU_TIME, RUN_TIME, Pair
 from kvtop.compare.run_time import RunTimeChange
@@ -75,7 +81,7 @@ class Gate:
         verdicts = []
         for condition in conditions:
             try:
-                verdicts.append(self._evaluate(condition, alpha))
+                verdicts.append(self._gate_for(condition)._evaluate(condition, alpha))
             except _CannotEvaluate as error:
                 raise UsageError(f"cannot evaluate {condition.text!r}: {error}.") from None
         if verdicts and all(verdict.status is Status.PASS for verdict in verdicts):
@@ -93,6 +99,19 @@ class Gate:
                     f"exit status {status}, so it may have done less; fix it and record again."
                 )
 
+    def _gate_for(self, condition: Condition) -> Gate:
+        """Return a gate that knows the condition's functions, even if they count for callers."""
+        pattern, detailed = condition.pattern, self.pair.detailed
+        if pattern is None or detailed is None:
+            return self
+        if not self.functions or _matches(pattern, self.functions):
+            return self
+        normalizer = Normalizer(detailed, self.normalizer.basis)
+        functions = function_changes(normalizer)
+        if not _matches(pattern, functions):
+            return self
+        return replace(self, pair=detailed, functions=functions, normalizer=normalizer)
+
     def _evaluate(self, condition: Condition, alpha: float) -> Verdict:
         if condition.pattern is None:
             suspects = self.functions
@@ -104,10 +123,26 @@ class Gate:
             return Verdict(condition, Status.PASS, change, p)
         if p is None:
             return self._untested_verdict(condition, change, suspects)
+        if condition.subject == RUN_TIME and p >= alpha:
+            p = min(p, self._p_of_cpu_time(condition))
         if p < alpha:
             return Verdict(condition, Status.FAIL, change, p, self._culprits(condition, suspects))
         advice = _recording_advice(self.pair, sample_size_factor(p, alpha))
         return Verdict(condition, Status.INCONCLUSIVE, change, p, advice=advice)
+
+    def _p_of_cpu_time(self, condition: Condition) -> float:
+        """Return the p-value of the CPU time if it alone takes a run past the limit, or else 1.
+
+        A busy host makes run times vary so much that a few runs cannot show even a large change.
+        """
+        changes = {row.metric.name: row.change for row in self.metrics}
+        cpu, elapsed = changes.get(CPU_TIME), changes[RUN_TIME]
+        if cpu is None or cpu.p is None:
+            return 1.0
+        if not elapsed.before.value:
+            return 1.0
+        added = cpu.delta if condition.in_seconds else cpu.delta / elapsed.before.value
+        return cpu.p if condition.is_exceeded_by(added) else 1.0
 
     def _untested_verdict(
         self, condition: Condition, change: float, suspects: Sequence[FunctionChange]
@@ -187,7 +222,7 @@ class Gate:
                 f"{safe_text(hidden_matches[0], _MAX_NAME_LENGTH)} is a Python function, but "
                 "--everything compares the interpreter's functions; remove that option"
             )
-        matches = [function for function in self.functions if pattern.search(function.frame.symbol)]
+        matches = _matches(pattern, self.functions)
         if not matches:
             raise _CannotEvaluate(self._explain_no_match())
         matches_all = len(matches) > 1 and len(matches) == len(self.functions)
@@ -241,6 +276,10 @@ class Gate:
                 if function.by(condition.attribution).significant(self.alpha)
             ]
         return tuple(sorted(culprits, key=size, reverse=True)[:_MAX_LISTED_FUNCTIONS])
+
+
+def _matches(pattern: Pattern, functions: Sequence[FunctionChange]) -> list[FunctionChange]:
+    return [function for function in functions if pattern.search(function.frame.symbol)]
 
 
 def _combined_self_share(function: FunctionChange) -> float:

@@ -275,7 +275,12 @@ def _name(pair: Pair, function: FunctionChange) -> str:
 
 
 def _location(pair: Pair, function: FunctionChange) -> str:
-    return function_location(as_app_function(pair, function), _import_name(function))
+    located = as_app_function(pair, function)
+    _, is_in_npm_package, path = located.file.rpartition("/node_modules/")
+    if is_in_npm_package:  # Most packages have an index.js, so the file's name says little.
+        line = f":{located.line}" if located.line else ""
+        return f"{function_name(located)} ({safe_text(path, MAX_NAME_LENGTH)}{line})"
+    return function_location(located, _import_name(function))
 
 
 def _p_text(p: float | None) -> str:

@@ -6,6 +6,7 @@ same ID in all of them.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
@@ -42,6 +43,8 @@ from kvtop.util.sanitize import safe_text
 
 _MAX_PERIOD_SPREAD = 1.05
 """Runs whose mean sampling periods differ by less than this factor have the same rate."""
+_MIN_DOMINANT_PACKAGE_SHARE = 0.5
+"""As self time of its callers, such a package would hide where most of the time goes."""
 
 
 def open_pair(
@@ -67,9 +70,24 @@ def open_pair(
     if selection.everything:
         return Pair(before, after, table, hottest_lines, everything=True, per_run=per_run)
 
-    _remap(runs, _attributed_stacks(table, finder, before, after))
+    attributed = _attributed_stacks(table, finder, before, after)
+    detailed = {stack: _detailed_stack(table, stack, new) for stack, new in attributed.items()}
+    detailed_sides = [[run.remapped(detailed) for run in side] for side in (before, after)]
+    _remap(runs, attributed)
     unsymbolized = _unsymbolized_share(table, before), _unsymbolized_share(table, after)
-    return Pair(before, after, table, hottest_lines, unsymbolized=unsymbolized, per_run=per_run)
+    pair = Pair(before, after, table, hottest_lines, unsymbolized=unsymbolized, per_run=per_run)
+    return replace(pair, detailed=replace(pair, before=detailed_sides[0], after=detailed_sides[1]))
+
+
+def _detailed_stack(table: StackTable, stack: int, attributed: int) -> int:
+    """Reduce a stack to the runtime's and packages' functions; without any, to ``attributed``."""
+    frames = map(table.frame, table.frames(stack))
+    function_ids = [
+        table.intern(frame.function)
+        for frame in frames
+        if frame.kind is FrameKind.MANAGED or is_package_code(frame)
+    ]
+    return table.stack_id(function_ids) if function_ids else attributed
 
 
 def _is_per_run(runs: Sequence[Run], selection: Selection) -> bool:
@@ -98,19 +116,30 @@ def _attributed_stacks(
         for side in (before, after)
         for function in finder.hot_functions(total_counts(side))
     }
+    hot_packages = {installed_package(frame) for frame in hot if is_package_code(frame)}
+    hot_packages |= _dominant_packages(finder, before) | _dominant_packages(finder, after)
     weights = dict.fromkeys(_stacks(before + after), 0) | total_counts(before + after)
     reduced = AppStacks(table).map_stacks(weights)
     for stack in weights:
         if function_ids := finder.function_ids(stack):
-            reduced[stack] = table.stack_id(_without_cold_libraries(table, function_ids, hot))
+            kept = _without_cold_libraries(table, function_ids, hot, hot_packages)
+            reduced[stack] = table.stack_id(kept)
     return reduced
 
 
+def _dominant_packages(finder: HotPathFinder, side: Sequence[Run]) -> set[str]:
+    """Return the packages that have most of a side's time, even if spread over many functions."""
+    shares = defaultdict[str, float](float)
+    for function in finder.functions(total_counts(side)):
+        if package := installed_package(function.frame):
+            shares[package] += function.self_share
+    return {package for package, share in shares.items() if share >= _MIN_DOMINANT_PACKAGE_SHARE}
+
+
 def _without_cold_libraries(
-    table: StackTable, function_ids: list[int], hot: set[Frame]
+    table: StackTable, function_ids: list[int], hot: set[Frame], hot_packages: set[str]
 ) -> list[int]:
     """Let time in a library without a hot function count for its caller, as the other views do."""
-    hot_packages = {installed_package(frame) for frame in hot if is_package_code(frame)}
     for depth in reversed(range(len(function_ids))):
         frame = table.frame(function_ids[depth])
         is_in_application = code_origin(frame) >= CodeOrigin.ENTRY_POINT

@@ -188,6 +188,17 @@ class Run:
         if self.timing is not None:
             self.timing.waits = remap_counts(self.timing.waits, new_ids)
 
+    def remapped(self, new_ids: Mapping[int, int]) -> Run:
+        """Return a copy with other stack IDs."""
+        copy = replace(
+            self,
+            whole=replace(self.whole),
+            stack_blocks=[replace(block) for block in self.stack_blocks],
+            timing=None if self.timing is None else replace(self.timing),
+        )
+        copy.remap(new_ids)
+        return copy
+
     def use_timing(self) -> None:
         """Replace the CPU samples by the time of the whole run, which includes waiting."""
         assert self.timing is not None
@@ -195,6 +206,8 @@ class Run:
         self.unit = "us"
         self.whole.seconds, self.whole.counts = timed.seconds, timed.counts
         self.whole.samples_per_weight = timed.samples_per_weight
+        if self.timing.cpu_seconds is not None:  # Counters cover only a part of the run.
+            self.whole.totals[CPU] = self.timing.cpu_seconds
         self.stack_blocks = [replace(self.whole)]
         for block in (self.whole, *self.blocks):
             block.gauges[RUN_TIME] = timed.seconds, 1.0
@@ -220,6 +233,8 @@ class Pair:
     """The share (0..1) of each side's samples that has no function name."""
     per_run: bool = False
     """Whether the weights are the microseconds of whole runs."""
+    detailed: Pair | None = None
+    """The same runs, with the functions of all packages and of the standard library."""
 
     @property
     def sides(self) -> tuple[Sequence[Run], Sequence[Run]]:

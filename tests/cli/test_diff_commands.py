@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import marshal
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import count
@@ -111,6 +112,7 @@ class Command:
     def _stack(self, table: StackTable, names: str) -> int:
         files = {
             "pkg": f"{self.environment}/lib/python3.11/site-packages/pkg/core.py",
+            "npm": "/srv/node_modules/tables/index.js",
             "std": "/usr/lib/python3.11/re.py",
             "": "/srv/app.py",
         }
@@ -156,6 +158,54 @@ def test_added_time_is_followed_into_a_package_but_not_the_standard_library(diff
     assert first_line(diff(GOOD, SLOW)) == (
         "2.2 s instead of 600 ms; resolve (core.py:7) added 1.6 s, via check → validate."
     )
+
+
+def test_a_package_whose_time_is_spread_over_many_functions_is_compared(diff: Diff) -> None:
+    spread = {f"select;pkg.step{number}": 0.2 for number in range(8)}
+
+    _, output = diff(Command({"load": 0.4}), Command({"load": 0.4, **spread}))
+
+    assert "step7" in output
+
+
+@pytest.mark.parametrize("function", ["pkg.contains", "std.match"])
+@pytest.mark.parametrize(("limit", "code"), [("100ms", 1), ("900ms", 0)])
+def test_a_condition_may_name_a_function_that_counts_for_its_caller(
+    diff: Diff, function: str, limit: str, code: int
+) -> None:
+    before, after = Command({"load": 3.0}), Command({"load": 3.0, f"select;{function}": 0.6})
+    condition = f"total:{function.partition('.')[2]}>{limit}"
+
+    assert diff(before, after, "--fail-on", condition)[0] == code
+
+
+def test_a_function_of_an_npm_package_is_named_with_its_package(diff: Diff) -> None:
+    line = first_line(diff(Command({"load": 0.4}), Command({"load": 0.4, "npm.build": 2.0})))
+
+    assert "build (tables/index.js:7) added 2.0 s" in line
+
+
+def test_cores_are_the_cpu_time_over_the_run_time(diff: Diff) -> None:
+    _, output = diff(Command({"load": 1.0}, off_cpu=3.0), Command({"load": 1.0}, off_cpu=1.0))
+
+    assert re.search(r"^cpu +0.250? cores +0.50* cores", output, re.MULTILINE)
+
+
+def on_a_busy_host(cpu_seconds: float, *delays: float) -> list[Command]:
+    """Return runs that differ a little in their CPU time, and much in their waits for a CPU."""
+    return [
+        Command({"load": cpu_seconds + 0.02 * index}, off_cpu=delay)
+        for index, delay in enumerate(delays)
+    ]
+
+
+@pytest.mark.parametrize(("cpu_seconds", "code"), [(2.2, 1), (0.7, 2)])
+def test_noisy_run_times_fail_if_the_cpu_time_alone_is_past_the_limit(
+    diff: Diff, cpu_seconds: float, code: int
+) -> None:
+    before, after = on_a_busy_host(0.5, 0.8, 0.6, 1.9), on_a_busy_host(cpu_seconds, 2.3, 4.2, 4.4)
+
+    assert diff(before, after, "--fail-on", "time>20%")[0] == code
 
 
 def test_a_faster_run_is_described_in_the_same_way(diff: Diff) -> None:
