@@ -68,6 +68,8 @@ class CommandExit:
     system_seconds: float
     signal: str = ""
     """The name of the signal that killed the command, or "" if it exited by itself."""
+    peak_rss: int | None = None
+    """In bytes, of the largest process. None if it is below kvtop's own, which then hides it."""
 
     @property
     def wall_seconds(self) -> float:

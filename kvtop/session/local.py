@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from heapq import nlargest
+from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from kvtop.collectors.perf.errors import PerfSupport, probe, system_wide_denied
@@ -269,6 +270,9 @@ class AttachedSession(LocalSession):
 
     def emit(self, event: Event) -> None:
         """Apply an event. Samples also reveal new child processes."""
+        if isinstance(event, SampleBatch) and self._command is not None:
+            own = filterfalse(self._command.is_of_launcher, event.samples)
+            event = replace(event, samples=tuple(own))
         if isinstance(event, SampleBatch) and self._watch is not None:
             self._watch.add_sampled(event.samples)
         super().emit(event)

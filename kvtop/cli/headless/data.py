@@ -83,6 +83,7 @@ def _command(ending: CommandExit | None) -> dict[str, Any] | None:
         "wall_seconds": ending.wall_seconds,
         "user_seconds": ending.user_seconds,
         "system_seconds": ending.system_seconds,
+        "peak_rss": ending.peak_rss,
     }
 
 

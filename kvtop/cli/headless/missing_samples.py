@@ -38,7 +38,8 @@ def report_missing_samples(session: Session) -> int:
     exited_early = session.ended and sampled_seconds < _MIN_SECONDS_TO_BE_IDLE
     is_nearly_empty = len(state.ring) < _MAX_MISSED_SAMPLES and not len(state.runtime_samples)
     if exited_early and is_nearly_empty and not _has_perf_failed(state):
-        print("kvtop: no samples: the program ended too soon.", file=sys.stderr)
+        amount = "too few" if len(state.ring) else "no"
+        print(f"kvtop: {amount} samples: the program ended too soon.", file=sys.stderr)
         return 0 if session.config.command else 1
     has_samples = state.ring.last_time is not None or state.runtime_samples.last_time is not None
     if has_samples or _idle_reason(state):

@@ -20,6 +20,7 @@ from kvtop.util.formatting import (
     integer_text,
     plural,
     rounded_number,
+    size_text,
 )
 from kvtop.util.sanitize import safe_text
 
@@ -85,7 +86,8 @@ def _command_lines(command: _Json | None) -> Iterator[str]:
     )
     cause = f" ({command['signal']})" if command["signal"] else ""
     status = f"exit status {command['exit_status']}{cause}"
-    yield f"ran {wall}, {status}; CPU time: {user} user, {system} system"
+    memory = f"; peak RSS: {size_text(command['peak_rss'])}" if command["peak_rss"] else ""
+    yield f"ran {wall}, {status}; CPU time: {user} user, {system} system{memory}"
 
 
 def _host_line(host: _Json) -> str:

@@ -23,6 +23,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 from resource import struct_rusage
 from typing import NamedTuple
@@ -30,7 +31,7 @@ from typing import NamedTuple
 from kvtop.collectors.cluster.etcd_log import to_trace
 from kvtop.collectors.perf.unwinding import has_unwind_tables
 from kvtop.collectors.targets.attach import AttachError, program_names
-from kvtop.events import CommandExit, Emit, LogLine, Role, Target
+from kvtop.events import CommandExit, Emit, LogLine, Role, StackSample, Target
 from kvtop.linux import gateway
 from kvtop.linux.output_files import open_for_append
 from kvtop.linux.procfs import ProcStat, descendants, read_stat
@@ -52,8 +53,14 @@ _CHUNK_BYTES = 1 << 16
 _MAX_CHUNKS_PER_READ = 16
 _PYTHON = re.compile(r"(^|/)(python|pypy)[\d.]*[a-z]*$")
 _PERF_OPTION = re.compile(r" -X ?perf(_jit)?( |$)")
-_LAUNCHER = """
+_LAUNCHER_COMM = "kvtop-launcher"
+_LAUNCHER = f"""
 import os, resource, signal, sys, time
+try:
+    with open("/proc/self/comm", "wb") as comm:
+        comm.write(b"{_LAUNCHER_COMM}")
+except OSError:
+    pass
 ready, gate, status = map(int, sys.argv[1:4])
 for number in signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT:
     signal.signal(number, signal.SIG_DFL)
@@ -67,7 +74,7 @@ if os.read(gate, 1) != b"g":
 for fd in gate, status:
     os.set_inheritable(fd, False)
 used = resource.getrusage(resource.RUSAGE_SELF)
-os.write(status, b"%f %f %f;" % (time.monotonic(), used.ru_utime, used.ru_stime))
+os.write(status, b"%f %f %f %d;" % (time.monotonic(), *used[:3]))
 try:
     os.execv(sys.argv[5], sys.argv[6:])
 except OSError as error:
@@ -82,11 +89,13 @@ on Ctrl-C. It also sets LC_CTYPE if the locale is C (PEP 538), so the launcher r
 
 
 class _Times(NamedTuple):
-    """The monotonic clock, and the CPU seconds that the process had used by then."""
+    """The monotonic clock, and the CPU seconds and memory that the process had used by then."""
 
     clock: float
     user: float
     system: float
+    max_rss_kib: float
+    """The peak so far. It survives fork and exec, so it starts at the size of kvtop itself."""
 
 
 class Command:
@@ -118,6 +127,7 @@ class Command:
         self._process: subprocess.Popen[bytes] | None = None
         self._times_at_exec: _Times | None = None
         self._times_at_exit: _Times | None = None
+        self._exec_seen_at = inf
         self._output = self._writer = -1
         self._partial_line = b""
         self._secrets = redact.secret_values(argv)
@@ -235,7 +245,7 @@ class Command:
     def _note_exit(self, exited_at: float, status: int, usage: struct_rusage) -> None:
         assert self._process is not None
         self.returncode = self._process.returncode = os.waitstatus_to_exitcode(status)
-        self._times_at_exit = _Times(exited_at, usage.ru_utime, usage.ru_stime)
+        self._times_at_exit = _Times(exited_at, usage.ru_utime, usage.ru_stime, usage.ru_maxrss)
         self.ended.set()
 
     async def start_program(self) -> None:
@@ -244,6 +254,7 @@ class Command:
             os.write(self._start_pipe, b"g")
         # The pipe is close-on-exec, so end of file without an error number means success.
         times, _, failure = (await read_to_end(self._status)).partition(b";")
+        self._exec_seen_at = time.monotonic()
         if not times:
             raise AttachError(f"cannot start {self.name}: its process was killed before it began")
         self._times_at_exec = _Times(*map(float, times.split()))
@@ -257,6 +268,12 @@ class Command:
         elif number == errno.ENOENT:  # The file itself has been found.
             reason = "its interpreter does not exist; check its #! line, or its dynamic loader"
         raise AttachError(f"cannot start {safe_text(self.argv[0], 80)}: {reason}")
+
+    def is_of_launcher(self, sample: StackSample) -> bool:
+        """Return whether a sample is from before the exec, which also replaces the thread name."""
+        if sample.pid != self.pid or sample.time > self._exec_seen_at:
+            return False
+        return sample.comm == _LAUNCHER_COMM
 
     async def run(self, emit: Emit) -> None:
         """Emit the program's output as log lines, and its exit."""
@@ -272,6 +289,7 @@ class Command:
     def _exit_event(self) -> CommandExit:
         start, end, code = self._times_at_exec, self._times_at_exit, self.returncode
         assert start is not None and end is not None and code is not None
+        has_own_peak = end.max_rss_kib > start.max_rss_kib
         return CommandExit(
             end.clock,
             started_at=start.clock,
@@ -280,6 +298,7 @@ class Command:
             user_seconds=max(0.0, end.user - start.user),
             system_seconds=max(0.0, end.system - start.system),
             signal="" if code >= 0 else signal_name(-code),
+            peak_rss=round(end.max_rss_kib) * 1024 if has_own_peak else None,
         )
 
     async def follow(self, emit: Emit) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import shutil
 import signal
 import subprocess
@@ -16,7 +17,7 @@ import pytest
 
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.command import Command
-from kvtop.events import CommandExit, Event, LogLine
+from kvtop.events import CommandExit, Event, LogLine, StackSample
 from tests.collectors.helpers import compiled, of_kind, until
 
 
@@ -91,6 +92,40 @@ async def test_the_cpu_time_includes_children() -> None:
 
     assert ending.user_seconds + ending.system_seconds >= 0.29
     assert (ending.exit_status, ending.signal) == (3, "")
+
+
+async def test_the_peak_rss_is_that_of_the_program() -> None:
+    # The program inherits the peak of this process, so it must use more.
+    size = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss + 20_000_000
+
+    ending, _ = await exit_of(sys.executable, "-c", f"b'x' * {size}")
+
+    assert ending.peak_rss is not None
+    assert size < ending.peak_rss < 2 * size
+
+
+async def test_the_memory_of_kvtop_is_not_reported_as_the_programs() -> None:
+    ending, _ = await exit_of("true")
+
+    assert ending.peak_rss is None
+
+
+async def test_samples_from_before_the_exec_are_the_launchers() -> None:
+    command = Command([sys.executable, "-c", "import time; time.sleep(60)"])
+
+    def sample_now() -> StackSample:
+        name = Path(f"/proc/{command.pid}/comm").read_text().strip()
+        return StackSample(time.monotonic(), command.pid, command.pid, name, "cpu-clock", 1, 0)
+
+    try:
+        await command.prepare()
+        before = sample_now()
+        await command.start_program()
+        after = sample_now()
+    finally:
+        await command.stop()
+
+    assert (command.is_of_launcher(before), command.is_of_launcher(after)) == (True, False)
 
 
 async def test_a_flood_of_output_does_not_block_the_program() -> None:
