@@ -113,11 +113,12 @@ async def _run(
             await _import_ui(session, start)
             progress.cancel()
             return await _run_ui(session, shutdown, start=start) or await _stop_recording(session)
+        if config.runs_foreground_command:
+            # Before the start has finished, the command may already be asking for a key.
+            shutdown.leave_keys_to_command(lambda: session.has_run_command and not session.ended)
         await start
         main = asyncio.create_task(reporter(session, config))
         shutdown.cancel_on_signal(main)
-        if config.runs_foreground_command:
-            shutdown.leave_keys_to_command(lambda: not session.ended)
         exit_code = await main
         return _command_status(session) or exit_code
     except asyncio.CancelledError:

@@ -122,6 +122,8 @@ class Session(ABC):
     """What `start` is currently waiting for, to be shown to the user."""
     ended = False
     """Whether every target has exited, or a command that runs without the UI has."""
+    has_run_command = False
+    """Whether ``-- COMMAND`` has been told to start. It waits for perf until then."""
     command_started_at = -inf
     """When the command began to run, which is after perf began to sample; -inf without one."""
     nodes_share_launcher = False

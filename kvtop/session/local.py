@@ -190,6 +190,7 @@ class AttachedSession(LocalSession):
         # Launched only now: a command that still waits for perf would count as an idle process.
         self.collectors.launch_process_monitors()
         if command is not None:
+            self.has_run_command = True
             try:
                 await command.start_program()
             except AttachError as error:
