@@ -175,6 +175,12 @@ def test_an_svg_does_not_go_to_a_terminal(tmp_path: Path) -> None:
     assert "-o out.svg" in result.stderr
 
 
+def self_samples_by_symbol(stacks: Counter[str]) -> Counter[str]:
+    """Return the samples of each leaf function, without the unsymbolized ones."""
+    leaves = (stack.rpartition(";")[2] for stack in stacks.elements())
+    return Counter(leaf for leaf in leaves if not leaf.startswith("[unknown"))
+
+
 @pytest.mark.e2e
 def test_perf_data_as_a_file_and_through_a_pipe(tmp_path: Path) -> None:
     data = tmp_path / "perf.data"
@@ -202,7 +208,12 @@ def test_perf_data_as_a_file_and_through_a_pipe(tmp_path: Path) -> None:
         assert conversion.returncode == 0, conversion.stderr
         assert weights(conversion).total() == samples
         assert all(stack.startswith("python") for stack in weights(conversion))
-    assert weights(flame("--to", "folded", stdin=script.stdout)) == weights(conversion)
+    from_text = weights(flame("--to", "folded", stdin=script.stdout))
+    assert from_text.total() == samples
+    # Only in perf.data does kvtop name the functions of a stripped libc, which perf leaves unknown.
+    assert (
+        Counter() < self_samples_by_symbol(from_text) <= self_samples_by_symbol(weights(conversion))
+    )
     damaged = tmp_path / "damaged"
     damaged.write_bytes(data.read_bytes()[:200])
     result = flame(damaged)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import subprocess
 import sys
@@ -15,6 +16,7 @@ import psutil
 import pytest
 
 from kvtop.events import CollectorStatus, Emit, Event, SampleBatch, StackSample
+from kvtop.linux import tracefs
 from kvtop.linux.permissions import may_sample_kernel, may_sample_machine
 from kvtop.profile.stacks import StackTable
 from kvtop.util.async_tasks import cancel
@@ -26,6 +28,10 @@ KVTOP = (sys.executable, "-m", "kvtop")
 needs_perf = pytest.mark.skipif(shutil.which("perf") is None, reason="needs perf")
 needs_all_cpus = pytest.mark.skipif(
     not may_sample_machine(), reason="needs permission to sample all CPUs"
+)
+needs_tracepoints = pytest.mark.skipif(
+    shutil.which("perf") is None or os.geteuid() != 0 or not tracefs.is_available(),
+    reason="needs perf, root and tracefs",
 )
 needs_perf_jit = pytest.mark.skipif(sys.version_info < (3, 13), reason="needs Python 3.13")
 needs_etcd = pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd (Debian: etcd-server)")

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.collectors.helpers import KVTOP, needs_perf, processes
+from tests.collectors.helpers import KVTOP, needs_perf, needs_tracepoints, processes
 from tests.e2e.terminal import Terminal
 
 pytestmark = [
@@ -66,6 +66,7 @@ def test_off_cpu_flamegraph_is_shown_and_saved_in_milliseconds(tmp_path: Path) -
     assert re.search(r"&lt;module&gt; \([\d,]+ ms", saved.read_text())
 
 
+@needs_tracepoints
 def test_system_call_trace_counts_the_calls_of_the_target(tmp_path: Path) -> None:
     with (
         processes([sys.executable, "-c", SYNCS_AND_SLEEPS]) as (program,),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import struct
 import sys
 from pathlib import Path
@@ -17,7 +16,7 @@ from kvtop.collectors.trace.block_io import BlockIo, bucket_of, operation
 from kvtop.collectors.trace.tracepoints import parse_format
 from kvtop.events import Event
 from kvtop.events.trace import BlockRow, TraceReading
-from tests.collectors.helpers import SPIN, processes, running, until
+from tests.collectors.helpers import SPIN, needs_tracepoints, processes, running, until
 from tests.collectors.trace.test_tracepoints import RECORDED
 
 ISSUE, COMPLETE = 2104, 2107
@@ -143,7 +142,7 @@ def disk(tmp_path: Path) -> None:
 
 
 @pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("perf") is None or os.geteuid() != 0, reason="needs perf and root")
+@needs_tracepoints
 async def test_writes_to_a_disk_are_seen_with_their_writer(tmp_path: Path, disk: None) -> None:
     events: list[Event] = []
 

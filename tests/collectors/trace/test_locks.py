@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 import struct
 import sys
 from pathlib import Path
@@ -20,7 +18,7 @@ from kvtop.events import Event
 from kvtop.events.trace import LockRow, TraceReading
 from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.stacks import StackTable
-from tests.collectors.helpers import processes, running, until
+from tests.collectors.helpers import needs_tracepoints, processes, running, until
 
 BEGIN, END, ENTER, EXIT = 408, 407, 522, 521
 FIELDS = 1 << 16 | 1 | 2 | 4 | 1 << 7 | 1 << 8 | 1 << 10
@@ -151,7 +149,7 @@ for _ in range(2): threading.Thread(target=hold).start()
 
 
 @pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("perf") is None or os.geteuid() != 0, reason="needs perf and root")
+@needs_tracepoints
 async def test_a_contended_lock_shows_long_waits() -> None:
     events: list[Event] = []
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import struct
 import sys
 
@@ -14,7 +13,7 @@ from hypothesis import strategies as st
 from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.trace.run_queue import SchedLatency, filters_for
 from kvtop.collectors.trace.tracepoints import Field, TracepointFormat
-from tests.collectors.helpers import processes, running, until
+from tests.collectors.helpers import needs_tracepoints, processes, running, until
 
 WAKE, NEW, SWITCH = 374, 375, 376
 MS = 1_000_000
@@ -102,7 +101,7 @@ SPIN = "import os\nos.sched_setaffinity(0, {CPU})\nwhile True: pass"
 
 
 @pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("perf") is None or os.geteuid() != 0, reason="needs perf and root")
+@needs_tracepoints
 async def test_traced_delays_match_schedstat() -> None:
     cpu = min(os.sched_getaffinity(0))
     command = [sys.executable, "-c", SPIN.replace("CPU", str(cpu))]

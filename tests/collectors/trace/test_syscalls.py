@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import re
-import shutil
 import socket
 import struct
 import sys
@@ -21,7 +20,7 @@ from kvtop.collectors.trace.tracepoints import Field, TracepointFormat
 from kvtop.events import Event
 from kvtop.events.trace import SyscallRow, TraceReading
 from kvtop.linux.syscall_names import names
-from tests.collectors.helpers import processes, running, send_line, until
+from tests.collectors.helpers import needs_tracepoints, processes, running, send_line, until
 
 ENTER, EXIT = 443, 442
 MS = 1_000_000
@@ -149,7 +148,7 @@ sys.stdin.readline()
 
 
 @pytest.mark.e2e
-@pytest.mark.skipif(shutil.which("perf") is None or os.geteuid() != 0, reason="needs perf and root")
+@needs_tracepoints
 async def test_every_call_of_a_known_program_is_counted(tmp_path: Path) -> None:
     path = tmp_path / "written"
     events: list[Event] = []
