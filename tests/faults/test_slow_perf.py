@@ -12,6 +12,7 @@ import pytest
 from kvtop.collectors.perf import errors
 from kvtop.events import Health
 from kvtop.events.trace import TraceView
+from kvtop.linux import tracefs
 from kvtop.session import make_session
 from tests.collectors.helpers import needs_perf, until
 from tests.factories.session import config
@@ -70,7 +71,7 @@ async def test_a_command_waits_for_a_slow_perf(
         # perf has recorded all of the program's mappings, or these symbols would be missing.
         await until(lambda: {"getppid", "_PyEval_EvalFrameDefault"} & symbols_of(session))
         assert "[unknown]" not in symbols_of(session)
-        if os.geteuid() == 0:
+        if os.geteuid() == 0 and tracefs.is_available():
             session.collectors.follow_tool(TraceView.SYSCALLS)
             await until(lambda: session.state.traces.reading(TraceView.SYSCALLS))
             assert session.state.health(TraceView.SYSCALLS).health is Health.OK
