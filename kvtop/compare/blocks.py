@@ -48,8 +48,6 @@ _MIN_PROCESS_COVERAGE = 0.8
 """The share of processes that must have runtime stack samples in each block of stacks."""
 _MIN_SHARE_WITH_RESPONSES = 0.5
 """Requests in fewer intervals, such as health checks, are not what the program spends time on."""
-QUANTILES = 0.5, 0.99, 0.999
-"""Those of `LATENCIES`."""
 
 
 def why_requests_are_ignored(state: RunState) -> str:
@@ -223,10 +221,7 @@ class BlockReader:
         traffic = measure_traffic(self._state, start, end)
         if traffic is None:
             return
-        histogram = traffic.total.histogram
-        for name, share in zip(LATENCIES, QUANTILES, strict=True):
-            if latency := histogram.quantile(share):
-                block.gauges[name] = latency * histogram.count, histogram.count
+        block.set_latencies(traffic.total.histogram)
 
     def _add_client_latencies(self, block: Block, start: float, end: float) -> None:
         """Add the mean of each percentile over the clients' intervals, weighted by operations."""

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvtop.compare.blocks import QUANTILES
-from kvtop.compare.model import CPU, ERRORS, LATENCIES, OPS, Block, Run, Selection
+from kvtop.compare.model import CPU, ERRORS, OPS, Block, Run, Selection
 from kvtop.config.settings import UsageError
 from kvtop.fleet.clickhouse.batch import CPU_EVENT
 from kvtop.fleet.clickhouse.read import FleetReader, TimeSlice, open_fleet
@@ -84,6 +83,4 @@ def _add_requests(block: Block, slices: Sequence[TimeSlice]) -> None:
     histogram = Histogram()
     for part in slices:
         histogram.merge(part.requests.histogram)
-    for name, share in zip(LATENCIES, QUANTILES, strict=True):
-        if latency := histogram.quantile(share):
-            block.gauges[name] = latency * histogram.count, histogram.count
+    block.set_latencies(histogram)

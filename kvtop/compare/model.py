@@ -19,6 +19,7 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable, merge_counts, remap_counts
 from kvtop.state.sources import SourceIndex
 from kvtop.util.sanitize import safe_text
+from kvtop.workload.histogram import Histogram
 
 # Keys of `Block.totals`, besides the names of perf events.
 OPS = "ops"
@@ -26,6 +27,9 @@ ERRORS = "errors"
 FDATASYNC = "fdatasync"
 CPU = TASK_CLOCK
 """CPU time, converted from perf's milliseconds to seconds."""
+
+_QUANTILES = 0.5, 0.99, 0.999
+"""The quantiles that `LATENCIES` names."""
 
 # Keys of `Block.gauges`.
 LATENCIES = ("p50", "p99", "p99.9")
@@ -97,6 +101,12 @@ class Block:
     def samples(self) -> int:
         """The total weight of all stacks."""
         return sum(self.counts.values())
+
+    def set_latencies(self, histogram: Histogram) -> None:
+        """Set the gauges of `LATENCIES` to the percentiles of some requests."""
+        for name, share in zip(LATENCIES, _QUANTILES, strict=True):
+            if latency := histogram.quantile(share):
+                self.gauges[name] = latency * histogram.count, histogram.count
 
 
 @dataclass(slots=True)
