@@ -32,6 +32,8 @@ _STATES = {
 _READ_BYTES = 65536
 MAX_FILE_BYTES = 16 << 20
 """Enough for 200,000 ordinary mappings. With long paths, /proc/PID/maps can have gigabytes."""
+MAX_COMM_LENGTH = 15
+"""The kernel truncates the name of a thread to this many bytes (TASK_COMM_LEN - 1)."""
 MAX_COMMAND_LINE_BYTES = 128 << 10
 """The kernel's limit for one argument. PR_SET_MM_MAP makes a command line as long as memory."""
 _NAMESPACE_PIDS = re.compile(r"^NSpid:.*\s(\d+)$", re.MULTILINE)

@@ -16,7 +16,14 @@ from pathlib import Path
 
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, attachable
-from kvtop.linux.procfs import all_pids, ancestors, arguments, proc_lines, read_stat
+from kvtop.linux.procfs import (
+    MAX_COMM_LENGTH,
+    all_pids,
+    ancestors,
+    arguments,
+    proc_lines,
+    read_stat,
+)
 from kvtop.util.sanitize import safe_text
 from kvtop.util.timed_regex import SIMPLIFY, search
 
@@ -29,7 +36,6 @@ _TOOLS_THAT_REFER_TO_PROGRAMS = _PROFILERS | {
     *("man", "journalctl", "systemctl", "service", "strace", "gdb"),
     *("sudo", "su", "ssh", "tmux", "screen", "timeout"),
 }
-_MAX_COMM_LENGTH = 15
 _CONTAINER_ID = re.compile(r"[0-9a-f]{12,64}")
 _PODMAN = (
     Path("/var/lib/containers/storage/overlay-containers/containers.json"),
@@ -165,7 +171,7 @@ def _full_name(comm: str, command: Sequence[str]) -> str:
     The kernel names a shell after the script that it runs, but here the shell's name is used.
     """
     program = Path(command[0]).name
-    is_truncated = len(comm) >= _MAX_COMM_LENGTH and program.startswith(comm)
+    is_truncated = len(comm) >= MAX_COMM_LENGTH and program.startswith(comm)
     use_program_name = program in _SHELLS or is_truncated
     return program if use_program_name else comm
 

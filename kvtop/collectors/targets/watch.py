@@ -18,14 +18,20 @@ from dataclasses import replace
 from kvtop.collectors.targets.attach import AttachError, comm_of, target_of
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.events import Emit, LogLine, Marker, MarkerKind, StackSample, Target, TargetsChanged
-from kvtop.linux.procfs import all_pids, arguments, proc_text, process_exists, read_stat
+from kvtop.linux.procfs import (
+    MAX_COMM_LENGTH,
+    all_pids,
+    arguments,
+    proc_text,
+    process_exists,
+    read_stat,
+)
 from kvtop.util.async_tasks import poll_delay
 from kvtop.util.sanitize import safe_text
 
 _POLL_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
 _FIRST_POLL_DELAYS = (0.05, 0.15)
 """A wrapper script starts the real program at once, and that may run for only a second."""
-_MAX_COMM_LENGTH = 15  # TASK_COMM_LEN - 1
 _POLLS_PER_SEARCH = 4
 _MAX_CHANGES_LISTED = 3
 """More processes that start or exit in one poll are logged as a single line."""
@@ -174,11 +180,11 @@ def _has_new_name(target: Target) -> bool:
         return False
     if target.parent is not None:
         return True
-    name = target.label.rpartition("(")[0][:_MAX_COMM_LENGTH]
+    name = target.label.rpartition("(")[0][:MAX_COMM_LENGTH]
     files = [argument.rpartition("/")[2] for argument in arguments(target.pid)]
     if not files:
         return False  # It is exiting, or in the middle of exec.
-    return all(file[:_MAX_COMM_LENGTH] != name for file in files)
+    return all(file[:MAX_COMM_LENGTH] != name for file in files)
 
 
 class _ProcessTree:
