@@ -27,7 +27,7 @@ _MARGIN_SECONDS = 5.0
 _MIN_GAP_SECONDS = 0.25
 """On a busy machine, shorter delays are normal, and they hit all functions alike."""
 _MIN_GAP_SPACINGS = 10
-"""Of samples at random times, only one in 1,000 is this many median spacings from the next."""
+"""With random sample times, only one interval in 1,000 exceeds this multiple of the median."""
 _NEIGHBORS_FOR_SPACING = 10
 """Rates change during a run, so the usual spacing is that of this many samples on either side."""
 _NS_PER_SECOND = 1e9

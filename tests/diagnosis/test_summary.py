@@ -155,7 +155,7 @@ def test_a_few_samples_of_a_child_leave_a_program_idle() -> None:
 
 
 def sleeping_functions(cpu_samples: int, blocked_samples: int) -> set[str]:
-    """Return where a loop is said to sleep, given the samples of its line that builds a list."""
+    """Return the location reported for a loop's sleep, given the samples of its busy line."""
     lines = (3, "rows.append(make_row())"), (9, "time.sleep(0.04)")
     scenario = (
         Scenario()

@@ -137,7 +137,7 @@ class Client:
 
     @property
     def name(self) -> str:
-        """What messages call the server."""
+        """The server's name in messages."""
         return f"ClickHouse at {self.address.servers[0]}"
 
     def for_each_server(self) -> list[Client]:
