@@ -1,21 +1,26 @@
 """Ends the process with an error after some CPU time, even inside a call that holds the GIL.
 
 Python runs signal handlers only between bytecodes, and ``re`` looks for signals only every few
-thousand steps, each of which may scan megabytes. So this uses two POSIX timers whose callbacks are
-C functions, which libc calls in a thread of its own (SIGEV_THREAD in sigevent(7)): ``warnx`` prints
-the message, and ``_exit`` follows a moment later. No ``finally`` block runs.
+thousand steps, each of which may scan megabytes. So this uses a POSIX timer whose callback is
+exit(3), which libc calls in a thread of its own (SIGEV_THREAD in sigevent(7)). The message waits in
+the buffer of a C stream, which exit(3) flushes. No ``finally`` block runs.
 """
 
 from __future__ import annotations
 
 import ctypes
+import os
 import time
 from functools import cache
+from math import inf
 
 _SIGEV_THREAD = 2
-_SECONDS_TO_PRINT = 0.05
+_IOFBF = 0
+_STDERR = 2
+_RETRY_NANOSECONDS = 50_000_000
+"""The timer repeats, because libc cannot start the thread while the process is out of memory."""
 _libc = ctypes.CDLL(None)
-_PROGRAM_NAME = ctypes.create_string_buffer(b"kvtop")
+_libc.fdopen.restype = ctypes.c_void_p
 
 
 class _SigEvent(ctypes.Structure):
@@ -44,12 +49,11 @@ def _timer_library() -> ctypes.CDLL:
     return _libc if hasattr(_libc, "timer_create") else ctypes.CDLL("librt.so.1")
 
 
-class _CpuTimer:
-    """Calls a libc function with one argument when the process has used some more CPU time."""
+class _ExitTimer:
+    """Calls exit(3) when the process has used some more CPU time."""
 
-    def __init__(self, function: str, argument: int) -> None:
-        address = ctypes.cast(getattr(_libc, function), ctypes.c_void_p)
-        event = _SigEvent(argument, 0, _SIGEV_THREAD, address)
+    def __init__(self, exit_code: int) -> None:
+        event = _SigEvent(exit_code, 0, _SIGEV_THREAD, ctypes.cast(_libc.exit, ctypes.c_void_p))
         self._id = ctypes.c_void_p()
         clock = time.CLOCK_PROCESS_CPUTIME_ID
         status = _timer_library().timer_create(clock, ctypes.byref(event), ctypes.byref(self._id))
@@ -58,7 +62,7 @@ class _CpuTimer:
 
     def set(self, seconds: float) -> None:
         if self._exists:
-            setting = _ITimerSpec(0, 0, int(seconds), int(seconds % 1 * 1e9))
+            setting = _ITimerSpec(0, _RETRY_NANOSECONDS, int(seconds), int(seconds % 1 * 1e9))
             _timer_library().timer_settime(self._id, 0, ctypes.byref(setting), None)
 
     def close(self) -> None:
@@ -67,22 +71,65 @@ class _CpuTimer:
             _timer_library().timer_delete(self._id)
 
 
+class _BufferedMessage:
+    """A message in the buffer of a C stream on standard error. It is printed at most once."""
+
+    def __init__(self, text: bytes) -> None:
+        self._stream = ctypes.c_void_p()
+        try:
+            descriptor = os.dup(_STDERR)
+        except OSError:  # Standard error is closed.
+            return
+        self._stream = ctypes.c_void_p(_libc.fdopen(descriptor, b"w"))
+        if not self._stream:  # Standard error is not writable.
+            os.close(descriptor)
+            return
+        # On a terminal, the stream would otherwise be flushed by the newline.
+        _libc.setvbuf(self._stream, None, _IOFBF, ctypes.c_size_t(0))
+        _libc.fputs(text, self._stream)
+
+    def flush(self) -> None:
+        if self._stream:
+            _libc.fflush(self._stream)
+
+    def discard(self) -> None:
+        stream, self._stream = self._stream, ctypes.c_void_p()
+        if stream:
+            _libc["__fpurge"](stream)
+            _libc.fclose(stream)
+
+
 class KillSwitch:
-    """Prints ``kvtop: message`` and exits with ``exit_code``, unless it is set again in time."""
+    """Prints ``kvtop: message`` and exits with ``exit_code``, unless it is set again in time.
+
+    The message must be shorter than a stdio buffer, which holds at least 1,024 bytes.
+    """
 
     def __init__(self, message: str, exit_code: int) -> None:
-        program_name = ctypes.c_void_p.in_dll(_libc, "program_invocation_short_name")
-        program_name.value = ctypes.addressof(_PROGRAM_NAME)  # warnx's prefix
-        self._format = ctypes.create_string_buffer(message.replace("%", "%%").encode())
-        self._print = _CpuTimer("warnx", ctypes.addressof(self._format))
-        self._exit = _CpuTimer("_exit", exit_code)
+        self._exit_code = exit_code
+        self._message = _BufferedMessage(f"kvtop: {message}\n".encode())
+        self._timer = _ExitTimer(exit_code)
+        self._deadline = inf
 
     def set(self, cpu_seconds: float) -> None:
         """Go off after ``cpu_seconds`` from now, which must be positive."""
-        self._print.set(cpu_seconds)
-        self._exit.set(cpu_seconds + _SECONDS_TO_PRINT)
+        deadline = time.process_time() + cpu_seconds
+        self._timer.set(cpu_seconds)
+        self._exit_if_too_late()
+        self._deadline = deadline
 
     def close(self) -> None:
         """Disarm the switch for good."""
-        self._print.close()
-        self._exit.close()
+        self._timer.close()
+        self._exit_if_too_late()
+        self._deadline = inf
+        self._message.discard()
+
+    def _exit_if_too_late(self) -> None:
+        """Exit now if the timer may have expired, because its thread may be about to do so.
+
+        To go on would be a race, in which the message is lost or a second one is printed.
+        """
+        if time.process_time() >= self._deadline:
+            self._message.flush()
+            os._exit(self._exit_code)
