@@ -110,7 +110,6 @@ def command_timing(state: RunState, native_stacks_only: bool) -> Timing | None:
         wait_weights,
         cpu_seconds=cpu_seconds,
         run_queue_seconds=_run_queue_seconds(processes, command),
-        exit_status=command.exit_status,
         extension_seconds={} if native_stacks_only else _extension_seconds(state, cpu_seconds),
         slow_requests=_slow_requests(state, command),
     )

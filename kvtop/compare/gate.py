@@ -90,9 +90,11 @@ class Gate:
 
     def _reject_new_failure(self) -> None:
         """Raise UsageError if the command now fails: a crash would pass any limit on its time."""
-        known = {run.timing.exit_status for run in self.pair.before if run.timing is not None}
+        known = {run.exit_status for run in self.pair.before}
         for run in self.pair.after:
-            status = None if run.timing is None else run.timing.exit_status
+            if run.timing is None and None in known:
+                continue  # Neither side ran to its end, which is normal for a server.
+            status = run.exit_status
             if status and status not in known:
                 raise UsageError(
                     f"cannot evaluate --fail-on: the command in {safe_text(run.name)} failed with "

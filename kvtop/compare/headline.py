@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.compare.comparison import Comparison
@@ -81,6 +82,8 @@ def _run_time_text(seconds: float) -> str:
 def _causes(comparison: Comparison, change: RunTimeChange) -> list[str]:
     """Return what explains the run time, as far as it is known."""
     pair, culprit = comparison.pair, comparison.culprit
+    if _has_only_shorter_side_failed(pair, change):
+        return ["the shorter run failed"]
     if pair.symbol_mismatch:
         return [f"cannot compare functions: {pair.symbol_mismatch}"]
     off_cpu = _describe_time_off_cpu(change)
@@ -193,14 +196,24 @@ def _path_suffix(pair: Pair, culprit: Culprit) -> str:
 
 def exit_status_change(pair: Pair) -> str:
     """Say so if the exit statuses differ, because a run that failed may have done less."""
-    before, after = (
-        {run.timing.exit_status for run in side if run.timing is not None} - {None}
-        for side in pair.sides
-    )
+    before, after = map(_exit_statuses, pair.sides)
     if not before or not after or len(before | after) == 1:
         return ""
     old, new = (listing(sorted(map(str, statuses))) for statuses in (before, after))
     return f"exit status {new}, was {old}"
+
+
+def _exit_statuses(side: Sequence[Run]) -> set[int]:
+    return {run.exit_status for run in side if run.exit_status is not None}
+
+
+def _has_only_shorter_side_failed(pair: Pair, change: RunTimeChange) -> bool:
+    """Return whether a failure may be the reason that one side took less time."""
+    if not change.elapsed.is_notable:
+        return False
+    before, after = map(_exit_statuses, pair.sides)
+    shorter, longer = (after, before) if change.elapsed.delta < 0 else (before, after)
+    return longer == {0} and any(shorter)
 
 
 def _describe_operations(comparison: Comparison, culprit: Culprit) -> str:

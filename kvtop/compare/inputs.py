@@ -244,6 +244,7 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     run.host, run.kernel = meta.host, meta.kernel
     if state is not None and state.command_exit is not None:
         run.command = state.info.title
+        run.exit_status = state.command_exit.exit_status
     if selection.everything:
         run.hidden_managed = _functions_missing_from(run, profile)
     run.is_recording = profile.recording is not None

@@ -114,7 +114,7 @@ def _run(run: Run) -> dict[str, Any]:
         "event": run.event,
         "host": run.host,
         "kernel": run.kernel,
-        "exit_status": None if run.timing is None else run.timing.exit_status,
+        "exit_status": run.exit_status,
     }
 
 

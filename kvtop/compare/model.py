@@ -120,7 +120,6 @@ class Timing:
     cpu_seconds: float | None = None
     run_queue_seconds: float = 0.0
     """A lower bound of the time in which it waited for a CPU."""
-    exit_status: int | None = None
     is_cpu_only: bool = False
     """Whether the elapsed time is unknown, so that CPU time takes its place."""
     extension_seconds: Mapping[str, float] = field(default_factory=dict)
@@ -150,6 +149,8 @@ class Run:
     kernel: str = ""
     command: str = ""
     """The start of the command line, if the run is of a command that has exited."""
+    exit_status: int | None = None
+    """That command's status, as a shell reports it."""
     notes: list[str] = field(default_factory=list)
     top_waiters: dict[str, str] = field(default_factory=dict)
     """The function that spends the most time in each thread state."""

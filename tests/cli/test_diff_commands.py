@@ -365,6 +365,25 @@ def test_a_new_failure_does_not_pass_a_condition(
     assert diff(before, after, "--fail-on", "time>10%")[0] == code
 
 
+def test_a_run_that_failed_early_is_not_said_to_save_time(diff: Diff) -> None:
+    line = first_line(diff(SLOW, replace(GOOD, exit_status=139, signal="SIGSEGV")))
+
+    assert line.endswith("; the shorter run failed; exit status 139, was 0.")
+    assert "saved" not in line
+
+
+def test_a_killed_run_does_not_pass_a_condition_on_a_function(diff: Diff) -> None:
+    killed = replace(SLOW, exit_status=137, signal="SIGKILL")
+
+    assert diff(SLOW, killed, "--fail-on", "self:resolve>50%")[0] == 2
+
+
+def test_servers_that_were_both_interrupted_can_pass_a_condition(diff: Diff) -> None:
+    interrupted = replace(SLOW, exit_status=130, signal="SIGINT")
+
+    assert diff(interrupted, interrupted, "--fail-on", "self:resolve>50%")[0] == 0
+
+
 def test_different_commands_are_noted(diff: Diff) -> None:
     _, output = diff(GOOD, replace(GOOD, title="sleep 1"))
 
