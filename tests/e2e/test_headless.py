@@ -172,6 +172,13 @@ def test_a_command_that_is_too_short_to_be_sampled_is_not_a_failure() -> None:
     assert "exited with code 0" in error
 
 
+def test_a_command_that_only_sleeps_is_not_called_too_short() -> None:
+    code, _, error = run_kvtop("--once", "--json", "--", "sleep", "1")
+
+    assert code == 0
+    assert "ended too soon" not in error
+
+
 @pytest.mark.flaky(reason="on an overloaded machine, the exit may be noticed seconds late")
 @pytest.mark.slow
 def test_a_program_that_exits_immediately_is_not_called_idle_by_a_late_report() -> None:

@@ -21,6 +21,8 @@ from kvtop.util.formatting import duration_text
 START_TIMEOUT_SECONDS = 60.0
 _MIN_SECONDS_TO_BE_IDLE = 2.0
 """A program that exits sooner without samples was too short, rather than idle."""
+_MIN_SECONDS_TO_BE_SAMPLED = 0.5
+"""A busy program has dozens of samples by then, so one without any was waiting."""
 _MAX_MISSED_SAMPLES = 5
 """A thread gets its first sample only after a full period, and may run before perf attaches."""
 _MAX_UNCOUNTED_CPU_SECONDS = 0.25
@@ -39,13 +41,24 @@ def report_missing_samples(session: Session) -> int:
     is_nearly_empty = len(state.ring) < _MAX_MISSED_SAMPLES and not len(state.runtime_samples)
     if exited_early and is_nearly_empty and not _has_perf_failed(state):
         amount = "too few" if len(state.ring) else "no"
-        print(f"kvtop: {amount} samples: the program ended too soon.", file=sys.stderr)
+        print(f"kvtop: {amount} samples: {_early_exit_reason(state)}", file=sys.stderr)
         return 0 if session.config.command else 1
     has_samples = state.ring.last_time is not None or state.runtime_samples.last_time is not None
     if has_samples or _idle_reason(state):
         return 0
     print(f"kvtop: no samples: {_failure_reason(state)}", file=sys.stderr)
     return 1
+
+
+def _early_exit_reason(state: RunState) -> str:
+    """Say why a program that exited after a short time has few samples."""
+    if reason := _lost_access_reason(state):
+        return reason
+    command = state.command_exit
+    if command is None or command.wall_seconds < _MIN_SECONDS_TO_BE_SAMPLED:
+        return "the program ended too soon."
+    cpu_time = duration_text(_command_cpu_seconds(state))
+    return f"the program used {cpu_time} of CPU time in {duration_text(command.wall_seconds)}."
 
 
 def _has_perf_failed(state: RunState) -> bool:
@@ -69,15 +82,13 @@ def _idle_reason(state: RunState) -> str:
     counter = TASK_CLOCK if is_cpu_time(event) else event
     if counter not in state.counters.events:
         return ""
-    totals = (state.counters.total(label, counter) for label in state.counters.labels)
-    counted = sum(total.since(since) for total in totals if total is not None)
+    counted = _counted(state, counter, since)
     if not is_cpu_time(event):
         return f"no {event} occurred" if counted <= stats.period else ""
 
-    cpu_seconds = counted / 1e3
-    # The kernel detaches perf from a setuid program, whose counters then stand still.
-    if _command_cpu_seconds(state) - cpu_seconds > _MAX_UNCOUNTED_CPU_SECONDS:
+    if _lost_access_reason(state):
         return ""
+    cpu_seconds = counted / 1e3
     threads = max(1, sum(usage.threads for usage in state.cluster.usage.values()))
     seconds_per_sample = stats.period / 1e9 if stats.period else 1 / stats.frequency
     if cpu_seconds > _MAX_MISSED_SAMPLES * threads * seconds_per_sample:
@@ -85,6 +96,27 @@ def _idle_reason(state: RunState) -> str:
     if not cpu_seconds:
         return "idle, no CPU was used"
     return f"idle, {duration_text(cpu_seconds)} of CPU time was used"
+
+
+def _counted(state: RunState, counter: str, since: float) -> float:
+    """Return perf stat's sum over all targets. The task clock is in milliseconds."""
+    totals = (state.counters.total(label, counter) for label in state.counters.labels)
+    return sum(total.since(since) for total in totals if total is not None)
+
+
+def _lost_access_reason(state: RunState) -> str:
+    """Explain why perf stat saw little of a command's CPU time; '' if it saw about all of it."""
+    since = state.sampled_spans.first
+    if since is None or TASK_CLOCK not in state.counters.events:
+        return ""
+    # The kernel detaches perf from a setuid program, whose counters then stand still.
+    used = _command_cpu_seconds(state)
+    if used - _counted(state, TASK_CLOCK, since) / 1e3 <= _MAX_UNCOUNTED_CPU_SECONDS:
+        return ""
+    return (
+        f"perf did not see the {duration_text(used)} of CPU time that the command used. "
+        "If it is a setuid program, run kvtop with sudo."
+    )
 
 
 def _command_cpu_seconds(state: RunState) -> float:
@@ -108,6 +140,8 @@ def _reason_while_sampling(state: RunState, stats: PipelineStats) -> str:
     for issue in stats.stack_issues:
         if issue.kind is StackIssueKind.LOST:
             return f"{issue.cause}: {issue.hint}."
+    if reason := _lost_access_reason(state):
+        return reason
     if not state.targets:
         return "all targets exited before perf took a sample."
     if is_cpu_time(stats.event) and stats.event.endswith(":u"):
