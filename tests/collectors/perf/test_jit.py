@@ -32,6 +32,8 @@ from kvtop.collectors.perf.pipe import (
 from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2
 
 ATTR = EventAttr(1, 0, 6, True, False)
+PID = os.getpid()
+"""A process that is in our mount namespace, also in a container."""
 HEADER = struct.pack("=IIIIIIQQ", 0x4A695444, 1, 40, 0, 0, 7, 0, 0)
 CODE = bytes.fromhex("4883ec08ffd14883c408c3")
 TABLES = bytes.fromhex(
@@ -189,29 +191,29 @@ def public_dir() -> Iterator[Path]:
 
 
 def test_a_dump_seen_in_the_stream_is_followed_until_the_process_exits(public_dir: Path) -> None:
-    dump = public_dir / "jit-7.dump"
+    dump = public_dir / f"jit-{PID}.dump"
     dump.write_bytes(HEADER + load(b"py::early:/x.py"))
     objects = JitObjects()
     dumps = JitDumps(objects)
-    assert dumps.passes(mmap2(7, b"/usr/lib/libc.so.6")) and not dumps.pids
-    assert dumps.passes(mmap2(7, b"//anon"))
-    assert dumps.passes(mmap2(7, os.fsencode(dump)))
+    assert dumps.passes(mmap2(PID, b"/usr/lib/libc.so.6")) and not dumps.pids
+    assert dumps.passes(mmap2(PID, b"//anon"))
+    assert dumps.passes(mmap2(PID, os.fsencode(dump)))
     # From now on, anonymous mappings are dropped, because they would hide the functions.
-    assert not dumps.passes(mmap2(7, b"//anon"))
+    assert not dumps.passes(mmap2(PID, b"//anon"))
     assert dumps.passes(mmap2(8, b"//anon"))
     ((time_ns, early),) = dumps.poll(ATTR)
     mapped = read_mmap2(early)
-    assert mapped is not None and (mapped.pid, mapped.address) == (7, 0x1000)
+    assert mapped is not None and (mapped.pid, mapped.address) == (PID, 0x1000)
     assert time_ns == ATTR.time_of(as_record(early)) == 5
     assert b"py::early:/x.py" in Path(mapped.filename.decode()).read_bytes()
     assert dumps.poll(ATTR) == []
     with dump.open("ab") as file:
         file.write(load(b"py::late:/x.py", 0x800))
     dump.unlink()
-    dumps.passes(event(EXIT, struct.pack("=IIIIQ", 7, 1, 9, 1, 0)))
-    assert len(dumps.poll(ATTR)) == 1 and dumps.pids == {7}
-    assert dumps.code_of(7) == [0x800, 0x1000] and not dumps.code_of(8)
-    dumps.passes(event(EXIT, struct.pack("=IIIIQ", 7, 1, 7, 1, 0)))
+    dumps.passes(event(EXIT, struct.pack("=IIIIQ", PID, 1, 9, 1, 0)))
+    assert len(dumps.poll(ATTR)) == 1 and dumps.pids == {PID}
+    assert dumps.code_of(PID) == [0x800, 0x1000] and not dumps.code_of(8)
+    dumps.passes(event(EXIT, struct.pack("=IIIIQ", PID, 1, PID, 1, 0)))
     assert dumps.poll(ATTR) == [] and not dumps.pids
     objects.close()
 
@@ -246,19 +248,19 @@ def test_only_regular_files_are_opened_as_dumps(public_dir: Path) -> None:
 
 
 def test_two_streams_of_a_process_read_its_dump_once(public_dir: Path) -> None:
-    path = public_dir / "jit-7.dump"
+    path = public_dir / f"jit-{PID}.dump"
     path.write_bytes(HEADER + load(b"py::a") + load(b"py::b", 0x9000))
     objects = JitObjects()
     first, second = JitDumps(objects), JitDumps(objects)
-    assert first.passes(mmap2(7, os.fsencode(path)))
+    assert first.passes(mmap2(PID, os.fsencode(path)))
     assert len(first.poll(ATTR)) == 2
     # The second stream reuses what the first has read, even if the file has shrunk since.
     os.truncate(path, len(HEADER))
-    assert second.passes(mmap2(7, os.fsencode(path)))
+    assert second.passes(mmap2(PID, os.fsencode(path)))
     assert [index for index, _ in second.poll(ATTR)] == [5, 5]
     assert len(objects) == 2
     first.close()
-    assert second.poll(ATTR) == [] and second.pids == {7}
+    assert second.poll(ATTR) == [] and second.pids == {PID}
     second.close()
     open_files = [fd.readlink() for fd in Path("/proc/self/fd").iterdir() if fd.exists()]
     assert path not in open_files
