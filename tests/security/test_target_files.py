@@ -186,6 +186,19 @@ def test_own_perf_map_names_functions(jit_program: tuple[subprocess.Popen[bytes]
     assert "named_by_the_program" in function_names(profile(process.pid, seconds=2))
 
 
+def test_anonymous_code_is_the_leaf_exactly_once_with_dwarf(
+    jit_program: tuple[subprocess.Popen[bytes], Path], tmp_path: Path
+) -> None:
+    process, perf_map = jit_program
+    perf_map.write_text("10000000 1000 compiled\n")
+    recording = tmp_path / "run.kvtop"
+    profile(process.pid, "--call-graph", "dwarf", "--record", recording, seconds=2)
+
+    folded = kvtop("flame", "--to", "folded", str(recording)).stdout
+
+    assert max(line.count("compiled") for line in folded.splitlines()) == 1
+
+
 def test_strangers_perf_map_is_ignored(jit_program: tuple[subprocess.Popen[bytes], Path]) -> None:
     process, perf_map = jit_program
     perf_map.write_text("10000000 1000 planted_by_a_stranger\n")

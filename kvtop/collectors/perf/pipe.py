@@ -62,8 +62,9 @@ PID_TID_TIME = struct.Struct("=IIQ")
 """PID, TID and time of a SAMPLE."""
 _U64 = struct.Struct("=Q")
 _SP_BIT = {"x86_64": 7, "aarch64": 31}.get(platform.machine())
-"""The stack pointer's bit in the mask of sampled registers (asm/perf_regs.h)."""
-_MAX_RECORD_BYTES = 1 << 16
+_IP_BIT = {"x86_64": 8, "aarch64": 32}.get(platform.machine())
+"""The bits of two pointers in the mask of sampled registers (asm/perf_regs.h)."""
+MAX_RECORD_BYTES = 1 << 16
 _REGS_ABI_32, _REGS_ABI_64 = 1, 2
 _HEADER_VERSION = 5
 
@@ -113,7 +114,7 @@ class PipeReader:
             start = len(PIPE_HEADER)
         elif self._unfinished:
             # Most reads end inside a sample. Join only its two parts, to avoid copying the chunk.
-            first = self._unfinished + chunk[:_MAX_RECORD_BYTES]
+            first = self._unfinished + chunk[:MAX_RECORD_BYTES]
             start = self._split_records(first, 0, records) - len(self._unfinished)
             if start < 0:
                 chunk, start = self._unfinished + chunk, 0
@@ -369,15 +370,28 @@ def _bytes_until_jit_code(
     data: bytes | memoryview, stack_offset: int, attr: EventAttr, functions: Sequence[int]
 ) -> int:
     """Return the distance from the stack pointer to the next JIT-compiled function above it."""
+    pointer = _user_register(data, stack_offset, attr, _SP_BIT)
+    if pointer is None:
+        return attr.stack_size
+    above = bisect_right(functions, pointer)
+    return attr.stack_size if above == len(functions) else functions[above] - pointer
+
+
+def user_instruction_pointer(sample: bytes, attr: EventAttr) -> int | None:
+    """Return where a sample with a stack copy was in user space; None for any other sample."""
+    return _user_register(sample, _find_stack(sample, attr)[0], attr, _IP_BIT)
+
+
+def _user_register(
+    data: bytes | memoryview, stack_offset: int, attr: EventAttr, bit: int | None
+) -> int | None:
+    """Return one of the registers that precede the stack copy, or None if it was not sampled."""
     regs_offset = stack_offset - 8 - 8 * attr.user_regs.bit_count()
-    unlimited = attr.stack_size
-    if _SP_BIT is None or not attr.sample_type & REGS_USER or regs_offset < 16:
-        return unlimited
+    if bit is None or not attr.sample_type & REGS_USER or regs_offset < 16:
+        return None
     # The registers are preceded by their ABI, which is 0 if the sample has none.
     has_registers = _U64.unpack_from(data, regs_offset - 8)[0] in (_REGS_ABI_32, _REGS_ABI_64)
-    if not has_registers or not attr.user_regs >> _SP_BIT & 1:
-        return unlimited
-    stack_pointer_offset = regs_offset + 8 * (attr.user_regs & (1 << _SP_BIT) - 1).bit_count()
-    (pointer,) = _U64.unpack_from(data, stack_pointer_offset)
-    above = bisect_right(functions, pointer)
-    return unlimited if above == len(functions) else functions[above] - pointer
+    if not has_registers or not attr.user_regs >> bit & 1:
+        return None
+    offset = regs_offset + 8 * (attr.user_regs & (1 << bit) - 1).bit_count()
+    return int(_U64.unpack_from(data, offset)[0])

@@ -17,11 +17,12 @@ import os
 import struct
 from bisect import bisect_right
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from heapq import heappop, heappush
 from random import randrange
 
 from kvtop.collectors.perf import pipe
+from kvtop.collectors.perf.jit.anonymous_code import AnonymousCode
 from kvtop.collectors.perf.jit.injector import JitDumps, mappings
 from kvtop.collectors.perf.pipe import EventAttr, Record, trim_stack
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
@@ -74,6 +75,7 @@ class Rewriter:
         self._held: deque[tuple[float, Record]] = deque()
         """Records that have not been forwarded yet, with their arrival times."""
         self.dumps = JitDumps(substitutes.jit)
+        self._anonymous_code = AnonymousCode()
         self._known_dumps = 0
         self._next_poll_at = 0.0
         self._compiling_until = 0.0
@@ -212,6 +214,7 @@ class Rewriter:
         elif record.type == pipe.COMM and attr is not None:
             self._forget_mappings_at_exec(record, attr, now, parts)
         self._buffer(record, now)
+        self._anonymous_code.update(record, attr)
         if record.type == pipe.MMAP2 and attr is not None:
             record = self._substitutes.substitute(record, attr)
         elif record.type == pipe.EVENT_UPDATE:
@@ -228,15 +231,20 @@ class Rewriter:
 
     def _forward_sample(self, record: Record, now: float, parts: list[bytes]) -> None:
         self._newest_sample = record
+        code: Sequence[int] = ()
         if self.attr is not None and self.dumps.pids:
             code = self.dumps.code_of(self.attr.pid_and_time(record.data)[0])
             if code:
                 record = record._replace(data=trim_stack(record.data, self.attr, code))
         self.copied += len(record.data)
         self._buffer(record, now)
-        if self.downsampler.passes():
-            self.forwarded += 1
+        if not self.downsampler.passes():
+            return
+        self.forwarded += 1
+        if self.attr is None or code:  # The functions of a JIT dump have ELF files.
             parts.append(record.data)
+        else:
+            parts.append(self._anonymous_code.keep_leaf(record.data, self.attr))
 
     def _is_fork_before_exec(self, fork: Record) -> bool:
         """Count a new thread or process, and return whether its exec has already been seen.

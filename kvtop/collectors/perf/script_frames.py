@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
 
+from kvtop.collectors.perf.jit.anonymous_code import without_repeated_leaf
 from kvtop.collectors.perf.stack_quality import JIT_CODE, KERNEL_OBJECT, KERNEL_SPACE
 from kvtop.collectors.perf.unwinding import keeps_frame_pointers
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind, unsymbolized_address
@@ -86,6 +87,8 @@ class FrameParser:
 
     def parse(self, lines: list[str], pid: int) -> list[int]:
         """Return the frame IDs of these lines from process ``pid``, skipping malformed ones."""
+        if not self.by_frame_pointers:
+            lines = without_repeated_leaf(lines)
         lookup = self._frames.get
         frames = [lookup(line[_SYMBOL_COLUMN:]) for line in lines]
         if None not in frames:

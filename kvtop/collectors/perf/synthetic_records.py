@@ -54,6 +54,13 @@ _ANONYMOUS_MEMORY = b"//anon", b"/dev/zero", b"/anon_hugepage", b"[stack", b"/SY
 _PERF_MAP_PREFIX = b"/tmp/perf-"
 
 
+def is_anonymous_code(mapping: Record) -> bool:
+    """Return whether a complete MMAP2 record is about executable memory without a file."""
+    *_, protection, _ = MMAP2_BODY.unpack_from(mapping.data, 8)
+    is_anonymous = mapping.data.startswith(_ANONYMOUS_MEMORY, pipe.MMAP2_NAME_AT)
+    return is_anonymous and bool(protection & mmap.PROT_EXEC)
+
+
 def hide_perf_map(record: Record, attr: EventAttr) -> Record | None:
     """Rename a mapping for which perf would open a perf map; return None for any other record.
 
@@ -66,12 +73,32 @@ def hide_perf_map(record: Record, attr: EventAttr) -> Record | None:
         # perf would take this file for a map, by its name alone.
         same_file = mapped.filename.replace(b"/tmp/", b"/tmp/./", 1)
         return record._replace(data=rename_mmap2(record.data, attr, same_file, mapped.offset))
-    *_, protection, _ = MMAP2_BODY.unpack_from(record.data, 8)
-    if not protection & mmap.PROT_EXEC or not mapped.filename.startswith(_ANONYMOUS_MEMORY):
+    if not is_anonymous_code(record):
         return None
     name = f"{UNREADABLE_DIRECTORY}/perf-{mapped.pid}.map".encode()
     # With its address as the file offset, a mapping has the same addresses in both forms.
     return record._replace(data=rename_mmap2(record.data, attr, name, mapped.address))
+
+
+_CONTEXT_USER = 2**64 - 512
+"""PERF_CONTEXT_USER: the addresses after it in a call chain are in user space."""
+
+
+def add_user_frame(sample: bytes, attr: EventAttr, address: int) -> bytes:
+    """Append a user address to a sample's call chain, unless there is none or no room."""
+    added = struct.pack("=QQ", _CONTEXT_USER, address)
+    size = len(sample) + len(added)
+    has_plain_chain = attr.sample_type & (pipe.READ | pipe.CALLCHAIN) == pipe.CALLCHAIN
+    if not has_plain_chain or size >= pipe.MAX_RECORD_BYTES:
+        return sample
+    length_at = attr.period_offset + (8 if attr.sample_type & pipe.PERIOD else 0)
+    length = int.from_bytes(sample[length_at : length_at + 8], "little")
+    end = length_at + 8 + 8 * length
+    if end > len(sample):
+        return sample
+    kind, misc, _ = HEAD.unpack_from(sample)
+    chain = struct.pack("=Q", length + 2) + sample[length_at + 8 : end] + added
+    return HEAD.pack(kind, misc, size) + sample[HEAD.size : length_at] + chain + sample[end:]
 
 
 def map_into_own_process(data: bytes, attr: EventAttr) -> bytes:
