@@ -83,6 +83,9 @@ def dead_mount(directory: Path, unkillable: bool = False) -> Iterator[Path]:
     """Mount a FUSE file system that never answers, as an unreachable NFS server does.
 
     With ``unkillable`` it accepts each request first. Not even SIGKILL ends the wait then.
+
+    Mark the test ``alone``: when perf 7 starts, it calls stat(2) on the open files of all
+    processes, so this mount would block the perf of other tests.
     """
     directory.mkdir(exist_ok=True)
     try:

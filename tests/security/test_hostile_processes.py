@@ -13,6 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from kvtop.cli.headless.missing_samples import START_TIMEOUT_SECONDS
 from kvtop.collectors.perf import substitute_files
 from kvtop.collectors.perf.jit import injector
 from kvtop.collectors.perf.jit.injector import JitDumps, JitObjects
@@ -230,6 +231,7 @@ def start_in_directory(sandbox: Sandbox) -> tuple[int, Path]:
 
 
 @needs_perf
+@pytest.mark.alone
 async def test_perf_on_a_dead_mount_does_not_outlive_kvtop(sandbox: Sandbox) -> None:
     pid, directory = start_in_directory(sandbox)
     with dead_mount(directory):
@@ -242,11 +244,13 @@ async def test_perf_on_a_dead_mount_does_not_outlive_kvtop(sandbox: Sandbox) -> 
 
 
 @needs_perf
+@pytest.mark.alone
 def test_kvtop_exits_although_perf_cannot_be_killed(sandbox: Sandbox) -> None:
     pid, directory = start_in_directory(sandbox)
     with dead_mount(directory, unkillable=True):
         parent = sandbox.start(*KVTOP, "--once", "--duration", "1", str(pid), user=0, group=0)
 
-        exit_code = parent.wait(timeout=60)
+        # perf 7 blocks before its first sample, so kvtop ends only when it gives up on that.
+        exit_code = parent.wait(timeout=START_TIMEOUT_SECONDS + 60)
 
     assert exit_code == 1  # no samples

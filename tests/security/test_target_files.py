@@ -144,6 +144,7 @@ async def test_replay_opens_no_path_that_the_recording_names(tmp_path: Path) -> 
     assert source.stat().st_atime == 0
 
 
+@pytest.mark.alone
 def test_source_on_a_dead_mount_does_not_block_the_run(sandbox: Sandbox) -> None:
     with dead_mount(sandbox.directory / "dead") as mount:
         target = sandbox.start_python(forge_file_name(mount / "app.py"))
@@ -153,6 +154,7 @@ def test_source_on_a_dead_mount_does_not_block_the_run(sandbox: Sandbox) -> None
     assert "<module>" in function_names(report)
 
 
+@pytest.mark.alone
 async def test_library_on_a_dead_mount_does_not_block_the_event_loop(sandbox: Sandbox) -> None:
     target = sandbox.start("sleep", "60", user=ATTACKER + 1)
     parser = ScriptParser(StackTable(), symbols=ObjectSymbols())
