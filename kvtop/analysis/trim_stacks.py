@@ -124,8 +124,11 @@ def trimmer_for(table: StackTable) -> StackTrimmer:
 def _is_interpreter_call(frame: Frame) -> bool:
     """Return whether a frame is CPython's call machinery.
 
-    The table stores such frames as native code in stacks that have no Python frames.
+    The table stores such frames as native code in stacks that have no Python frames. That
+    includes the nameless ones of a stripped CPython, such as ``[python3.14]``.
     """
+    if frame.symbol == f"[{frame.object}]" and _CPYTHON.fullmatch(frame.object):
+        return True
     if frame.kind is FrameKind.NATIVE:
         return make_frame(frame.symbol, frame.object).kind is FrameKind.INTERPRETER
     return frame.kind is FrameKind.INTERPRETER

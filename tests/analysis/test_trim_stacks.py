@@ -69,6 +69,12 @@ def test_bytecode_work_is_the_self_time_of_the_python_function() -> None:
     assert trimmed(f"app:handle {EVAL} cpython:PyObject_GetAttr") == "handle"
 
 
+def test_nameless_frames_of_a_stripped_interpreter_are_removed() -> None:
+    stack = "cpython:Py_RunMain cpython:[unknown] cpython:[unknown] c:memmove"
+
+    assert trimmed(stack) == "Py_RunMain memmove"
+
+
 def test_a_built_in_function_stays_below_its_python_caller() -> None:
     assert trimmed(f"app:handle {EVAL} cpython:list_sort") == "handle list_sort"
 
