@@ -139,11 +139,16 @@ def prefix_event_name(record: Record, prefix: bytes) -> Record | None:
     name_at = HEAD.size + _EVENT_UPDATE_BODY.size
     if len(record.data) <= name_at:
         return None
-    if _EVENT_UPDATE_BODY.unpack_from(record.data, HEAD.size)[0] != _UPDATES_NAME:
+    updated, event_id = _EVENT_UPDATE_BODY.unpack_from(record.data, HEAD.size)
+    if updated != _UPDATES_NAME:
         return None
-    name = prefix + record.data[name_at:].partition(b"\0")[0]
-    body = record.data[HEAD.size : name_at] + name + bytes(8 - len(name) % 8)
-    return record._replace(data=HEAD.pack(record.type, record.misc, HEAD.size + len(body)) + body)
+    return name_event(event_id, prefix + record.data[name_at:].partition(b"\0")[0])
+
+
+def name_event(event_id: int, name: bytes) -> Record:
+    """Return an EVENT_UPDATE record that names the event with this ID."""
+    body = _EVENT_UPDATE_BODY.pack(_UPDATES_NAME, event_id) + name + bytes(8 - len(name) % 8)
+    return as_record(HEAD.pack(pipe.EVENT_UPDATE, 0, HEAD.size + len(body)) + body)
 
 
 PADDING_MARK = b"PERF_RECORD_CGROUP cgroup: 1 /kvtop-padding/"
