@@ -7,7 +7,8 @@ without perf, with perf attached (as with ``--attach``), launched by perf (as kv
 ``kvtop -- COMMAND`` are), and with a system-wide perf.
 
 Each line shows the median CPU time of a switch and how much of it perf added. The kernel charges
-this time to the program, on top of kvtop's own overhead. Other load barely affects it.
+this time to the program, on top of kvtop's own overhead. Other load barely affects it. It needs
+root.
 """
 
 from __future__ import annotations
@@ -108,6 +109,8 @@ def main() -> None:
     if options.ping_pong:
         ping_pong()
         return
+    if os.geteuid() != 0:
+        parser.error("the system-wide perf needs root; run it with sudo")
     results: dict[str, list[float]] = {name: [] for name in SETUPS}
     for _ in range(options.rounds):
         for name, setup in SETUPS.items():

@@ -1,4 +1,4 @@
-"""Measure the cost of kvtop's periodic bursts of off-CPU sampling. Requires Redis.
+"""Measure the cost of kvtop's periodic bursts of off-CPU sampling. Requires root and Redis.
 
     python -m benchmarks.wait_bursts [--rounds 5]
 
@@ -88,6 +88,8 @@ async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     rounds = parser.parse_args().rounds
+    if os.geteuid() != 0:
+        parser.error("sampling context switches needs root; run it with sudo")
     server = ("redis-server", "--port", PORT, "--bind", "127.0.0.1", "--save", "")
     client = ("redis-benchmark", "-p", PORT, "-c", "1", "-n", "100000000", "-t", "get", "-q")
     with running(*server) as redis:

@@ -30,6 +30,7 @@ class Invocation(NamedTuple):
     needs: tuple[str, ...] = ()
     exit_codes: tuple[int, ...] = (0,)
     traces_requests: bool = False
+    needs_root: bool = False
 
 
 INVOCATIONS = [
@@ -62,9 +63,9 @@ INVOCATIONS = [
     ),
     Invocation("store_scaling", "--quick keys memory"),
     Invocation("store_vs_etcd", "--rounds 1 --seconds 0.1 --connections shared", ("etcd",)),
-    Invocation("switch_cost", "--rounds 1", PERF),
+    Invocation("switch_cost", "--rounds 1", PERF, needs_root=True),
     Invocation("two_versions", ". --settle 0 --seconds 1", PERF),
-    Invocation("wait_bursts", "--rounds 1", PERF + REDIS),
+    Invocation("wait_bursts", "--rounds 1", PERF + REDIS, needs_root=True),
     Invocation("whole_stacks", "--seconds 6 --every 4 --rate 100", PERF),
 ]
 
@@ -74,6 +75,8 @@ def run(invocation: Invocation, *extra_arguments: str) -> str:
     missing = [program for program in invocation.needs if not shutil.which(program)]
     if missing:
         pytest.skip(f"not installed: {', '.join(missing)}")
+    if invocation.needs_root and os.geteuid() != 0:
+        pytest.skip("needs root")
     if invocation.traces_requests and (obstacle := why_unavailable()):
         pytest.skip(obstacle[0])
     module = f"benchmarks.{invocation.script}"
