@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from kvtop.collectors.requests.tracer import why_unavailable
 from tests.collectors.helpers import KVTOP, processes, read_line
 from tests.e2e.leftovers import Footprint
 from tests.e2e.terminal import Terminal
@@ -68,11 +69,13 @@ def test_the_profile_stays_on_screen_after_the_target_exits(
 
 def test_an_idle_program_shows_no_percentages(tmp_path: Path) -> None:
     code = "import socket; socket.create_server(('127.0.0.1', 0)).accept()"
+    # A server is only called idle if its requests can be measured.
+    headline = "Busy 0%" if why_unavailable() else "Idle: all threads are waiting for work"
     with (
         processes([sys.executable, "-c", code]) as (program,),
         Terminal([*KVTOP, "--attach", str(program.pid)], 80, 24, tmp_path) as terminal,
     ):
-        terminal.wait_for("Idle: all threads are waiting for work")
+        terminal.wait_for(headline)
 
         assert "100%" not in terminal.text().partition("4 perf top")[2]
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from kvtop.events import SampleBatch
+from kvtop.linux.permissions import may_sample_kernel
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.reader import Recording
 from tests.collectors.helpers import needs_perf_jit, of_kind
@@ -46,7 +47,9 @@ def test_stacks_are_complete_and_have_python_native_and_kernel_frames(tmp_path: 
 
     assert increase_of("truncated", reports) <= 0.05 * increase_of("samples", reports)
     profile = reports[-1]["profile"]
-    assert {"managed", "native", "kernel"} <= {symbol["kind"] for symbol in profile["hot_symbols"]}
+    kinds = {symbol["kind"] for symbol in profile["hot_symbols"]}
+    assert {"managed", "native"} <= kinds
+    assert "kernel" in kinds or not may_sample_kernel()
     assert sum(symbol["samples"] for symbol in profile["hot_symbols"]) <= profile["samples"]
     # A report lists only the hottest functions, whereas the recording has every stack.
     raft_functions = {
