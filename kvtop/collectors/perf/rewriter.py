@@ -152,7 +152,8 @@ class Rewriter:
             _, record = self._held.popleft()
             self._insert_jit_mappings(record, now, parts)
             self._forward(record, now, parts)
-            parts.append(self._default_name(record))
+            if record.type == pipe.HEADER_ATTR:
+                parts.append(self._default_name(record))
             for mapping in _mappings_that_perf_misses(record, self.attr):
                 self._forward(mapping, now, parts)
             if self._notice_new_dump(now):
@@ -224,12 +225,12 @@ class Rewriter:
         parts.append(record.data)
 
     def _default_name(self, record: Record) -> bytes:
-        """Return a record that names and marks the event of a HEADER_ATTR record; else b"".
+        """Return a record that names and marks the event of a HEADER_ATTR record, if it can.
 
         perf's own name replaces it later. But perf 7 sends none for the event that it falls back
         to on a machine without hardware counters, whose samples would then lack the marker.
         """
-        attr = pipe.read_attr(record.data) if record.type == pipe.HEADER_ATTR else None
+        attr = pipe.read_attr(record.data)
         if attr is None or not attr.name:
             return b""
         event_ids = pipe.event_ids(record.data)
