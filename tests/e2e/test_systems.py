@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import platform
 import sys
 from collections.abc import Callable
@@ -26,6 +27,17 @@ def serve():
     while True:
         hash_keys(20000)
         # The interpreter buffers its jitdump file, which has the functions' names.
+        ctypes.CDLL(None).fflush(None)
+serve()
+"""
+MIGRATING_SERVICE = """
+import ctypes, os, sys
+def serve():
+    os.sched_setaffinity(0, {int(sys.argv[1])})
+    for number in range(600):  # more trampolines than fit into their first mapping
+        exec(f"x = {number}")
+    while True:
+        sum(range(20000))
         ctypes.CDLL(None).fflush(None)
 serve()
 """
@@ -74,7 +86,11 @@ def is_store_code(frame: Frame) -> bool:
 def profile_python_service(directory: Path, *python_options: str) -> Profile:
     script = directory / "service.py"
     script.write_text(SERVICE)
-    profile = Profile(directory, "--", sys.executable, *python_options, str(script))
+    return profile_command(directory, sys.executable, *python_options, str(script))
+
+
+def profile_command(directory: Path, *command: str) -> Profile:
+    profile = Profile(directory, "--", *command)
     for pid in {sample.pid for sample in profile.perf_samples}:
         Path(f"/tmp/jit-{pid}.dump").unlink(missing_ok=True)
     return profile
@@ -120,3 +136,18 @@ def test_python_functions_come_from_perf_with_perf_jit(tmp_path: Path) -> None:
 
     assert profile.complete_share >= 0.95
     assert "hash_keys" in profile.symbols(profile.perf_samples)
+
+
+@needs_perf_jit
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two CPUs")
+def test_early_python_functions_survive_a_move_to_another_cpu(tmp_path: Path) -> None:
+    """perf reads the lowest CPU's buffer first, so later mappings overtake that of the dump."""
+    lowest, *_, highest = sorted(os.sched_getaffinity(0))
+    script = tmp_path / "service.py"
+    script.write_text(MIGRATING_SERVICE)
+    python = sys.executable, "-X", "perf_jit", str(script), str(lowest)
+
+    profile = profile_command(tmp_path, "taskset", "--cpu-list", str(highest), *python)
+
+    second_half = profile.perf_samples[len(profile.perf_samples) // 2 :]
+    assert "serve" in profile.symbols(second_half)

@@ -142,7 +142,7 @@ def test_a_mapping_cannot_pass_for_a_descriptor_of_kvtop() -> None:
     name = f"{JIT_OBJECT_DIRECTORY}0".encode()
     mapping = MmapRecord(1, 1, 0x1000, 0x1000, 0, name, bytes(16))
 
-    assert not JitDumps(JitObjects()).passes(as_record(make_mmap2(mapping, ATTR, 0)))
+    assert not JitDumps(JitObjects()).passes(as_record(make_mmap2(mapping, ATTR, 0)), ATTR)
 
 
 REUSES_A_PID = """

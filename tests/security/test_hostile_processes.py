@@ -120,7 +120,7 @@ def dumps() -> Iterator[JitDumps]:
 def map_dump(dumps: JitDumps, directory: Path, content: bytes) -> None:
     path = directory / "jit-1.dump"
     path.write_bytes(HEADER + content)
-    dumps.passes(mapping_record(os.getpid(), str(path)))
+    dumps.passes(mapping_record(os.getpid(), str(path)), ATTR)
 
 
 def test_a_jit_dump_is_not_opened_again_and_again(dumps: JitDumps, tmp_path: Path) -> None:

@@ -201,7 +201,7 @@ class Rewriter:
         if record.type == pipe.SAMPLE:
             self._forward_sample(record, now, parts)
             return
-        if not self.dumps.passes(record):
+        if not self.dumps.passes(record, attr):
             return
         if record.type == pipe.HEADER_ATTR:
             self.attr = attr or pipe.read_attr(record.data)

@@ -174,8 +174,9 @@ def test_objects_are_shared_between_processes_but_not_within_one() -> None:
         os.fstat(shared.fd)
 
 
-def mmap2(pid: int, name: bytes) -> Record:
-    return as_record(make_mmap2(MmapRecord(pid, pid, 0x9000, 4096, 0, name, bytes(16)), ATTR, 1))
+def mmap2(pid: int, name: bytes, time_ns: int = 1) -> Record:
+    mapped = MmapRecord(pid, pid, 0x9000, 4096, 0, name, bytes(16))
+    return as_record(make_mmap2(mapped, ATTR, time_ns))
 
 
 def event(kind: int, body: bytes, misc: int = 0) -> Record:
@@ -195,12 +196,12 @@ def test_a_dump_seen_in_the_stream_is_followed_until_the_process_exits(public_di
     dump.write_bytes(HEADER + load(b"py::early:/x.py"))
     objects = JitObjects()
     dumps = JitDumps(objects)
-    assert dumps.passes(mmap2(PID, b"/usr/lib/libc.so.6")) and not dumps.pids
-    assert dumps.passes(mmap2(PID, b"//anon"))
-    assert dumps.passes(mmap2(PID, os.fsencode(dump)))
+    assert dumps.passes(mmap2(PID, b"/usr/lib/libc.so.6"), ATTR) and not dumps.pids
+    assert dumps.passes(mmap2(PID, b"//anon"), ATTR)
+    assert dumps.passes(mmap2(PID, os.fsencode(dump)), ATTR)
     # From now on, anonymous mappings are dropped, because they would hide the functions.
-    assert not dumps.passes(mmap2(PID, b"//anon"))
-    assert dumps.passes(mmap2(8, b"//anon"))
+    assert not dumps.passes(mmap2(PID, b"//anon"), ATTR)
+    assert dumps.passes(mmap2(8, b"//anon"), ATTR)
     ((time_ns, early),) = dumps.poll(ATTR)
     mapped = read_mmap2(early)
     assert mapped is not None and (mapped.pid, mapped.address) == (PID, 0x1000)
@@ -210,12 +211,28 @@ def test_a_dump_seen_in_the_stream_is_followed_until_the_process_exits(public_di
     with dump.open("ab") as file:
         file.write(load(b"py::late:/x.py", 0x800))
     dump.unlink()
-    dumps.passes(event(EXIT, struct.pack("=IIIIQ", PID, 1, 9, 1, 0)))
+    dumps.passes(event(EXIT, struct.pack("=IIIIQ", PID, 1, 9, 1, 0)), ATTR)
     assert len(dumps.poll(ATTR)) == 1 and dumps.pids == {PID}
     assert dumps.code_of(PID) == [0x800, 0x1000] and not dumps.code_of(8)
-    dumps.passes(event(EXIT, struct.pack("=IIIIQ", PID, 1, PID, 1, 0)))
+    dumps.passes(event(EXIT, struct.pack("=IIIIQ", PID, 1, PID, 1, 0)), ATTR)
     assert dumps.poll(ATTR) == [] and not dumps.pids
     objects.close()
+
+
+def test_functions_are_mapped_after_anonymous_memory_that_overtook_the_dump(
+    public_dir: Path,
+) -> None:
+    dump = public_dir / f"jit-{PID}.dump"
+    functions = load(b"a", 0x1000, time=5), load(b"b", 0x4000, time=6), load(b"c", 0x8000, time=90)
+    dump.write_bytes(HEADER + b"".join(functions))
+    dumps = JitDumps(JitObjects())
+    dumps.passes(mmap2(PID, b"//anon", time_ns=50), ATTR)
+    dumps.passes(mmap2(PID, b"//anon", time_ns=3), ATTR)
+    dumps.passes(mmap2(PID, os.fsencode(dump), time_ns=2), ATTR)
+
+    assert [time_ns for time_ns, _ in dumps.poll(ATTR)] == [51, 52, 90]
+    dumps.close()
+    dumps.objects.close()
 
 
 def test_a_forked_child_inherits_jit_code_until_it_execs(public_dir: Path) -> None:
@@ -223,15 +240,15 @@ def test_a_forked_child_inherits_jit_code_until_it_execs(public_dir: Path) -> No
         (public_dir / f"jit-{pid}.dump").write_bytes(HEADER + load(b"py::f:/x.py"))
     objects = JitObjects()
     dumps = JitDumps(objects)
-    dumps.passes(mmap2(7, os.fsencode(public_dir / "jit-7.dump")))
+    dumps.passes(mmap2(7, os.fsencode(public_dir / "jit-7.dump")), ATTR)
     dumps.poll(ATTR)
     for child in (8, 9):
-        dumps.passes(event(FORK, struct.pack("=IIIIQ", child, 7, child, 7, 0)))
-    dumps.passes(event(COMM, struct.pack("=II16s", 9, 9, b"python"), MISC_EXEC))
+        dumps.passes(event(FORK, struct.pack("=IIIIQ", child, 7, child, 7, 0)), ATTR)
+    dumps.passes(event(COMM, struct.pack("=II16s", 9, 9, b"python"), MISC_EXEC), ATTR)
     assert list(dumps.code_of(8)) == [0x1000] and not dumps.code_of(9)
     names = set()
     for child in (8, 9):
-        dumps.passes(mmap2(child, os.fsencode(public_dir / f"jit-{child}.dump")))
+        dumps.passes(mmap2(child, os.fsencode(public_dir / f"jit-{child}.dump")), ATTR)
         names |= {read_mmap2(r).filename for _, r in dumps.poll(ATTR)}  # type: ignore[union-attr]
     assert len(names) == len(objects) == 2
     dumps.close()
@@ -243,7 +260,7 @@ def test_only_regular_files_are_opened_as_dumps(public_dir: Path) -> None:
     os.mkfifo(public_dir / "jit-7.dump")
     (public_dir / "jit-8.dump").symlink_to("/etc/passwd")
     for pid in (7, 8, 9):
-        dumps.passes(mmap2(pid, os.fsencode(public_dir / f"jit-{pid}.dump")))
+        dumps.passes(mmap2(pid, os.fsencode(public_dir / f"jit-{pid}.dump")), ATTR)
     assert not dumps.pids
 
 
@@ -252,11 +269,11 @@ def test_two_streams_of_a_process_read_its_dump_once(public_dir: Path) -> None:
     path.write_bytes(HEADER + load(b"py::a") + load(b"py::b", 0x9000))
     objects = JitObjects()
     first, second = JitDumps(objects), JitDumps(objects)
-    assert first.passes(mmap2(PID, os.fsencode(path)))
+    assert first.passes(mmap2(PID, os.fsencode(path)), ATTR)
     assert len(first.poll(ATTR)) == 2
     # The second stream reuses what the first has read, even if the file has shrunk since.
     os.truncate(path, len(HEADER))
-    assert second.passes(mmap2(PID, os.fsencode(path)))
+    assert second.passes(mmap2(PID, os.fsencode(path)), ATTR)
     assert [index for index, _ in second.poll(ATTR)] == [5, 5]
     assert len(objects) == 2
     first.close()

@@ -63,6 +63,8 @@ class JitDumps:
         self._processes: dict[int, _Process] = {}
         self._inherited: dict[int, _MappedCode] = {}
         """The JIT code that forked children have inherited, until they exec. Never mutated."""
+        self._anonymous_ns: dict[int, int] = {}
+        """The time of the newest anonymous mapping of each process whose dump is not known."""
         self._opens: Counter[int] = Counter()
         self._next_poll_at = 0.0
 
@@ -77,11 +79,12 @@ class JitDumps:
         mapped = self._inherited.get(pid) if process is None else process.mapped
         return () if mapped is None else mapped.addresses
 
-    def passes(self, record: Record) -> bool:
+    def passes(self, record: Record, attr: EventAttr | None) -> bool:
         """Update the state from a record, and return False if it must not reach perf script."""
         if record.type == pipe.MMAP2:
             mapped = pipe.read_mmap2(record.data)
-            return mapped is None or self._on_mapping(mapped)
+            time_ns = 0 if attr is None else attr.time_of(record)
+            return mapped is None or self._on_mapping(mapped, time_ns)
         if record.type == pipe.FORK:
             self._on_fork(pipe.record_pid(record.data), pipe.parent_pid(record))
         elif record.type == pipe.COMM and record.misc & pipe.MISC_EXEC:
@@ -90,16 +93,22 @@ class JitDumps:
             self._on_exit(pipe.record_pid(record.data))
         return True
 
-    def _on_mapping(self, mapped: MmapRecord) -> bool:
+    def _on_mapping(self, mapped: MmapRecord, time_ns: int) -> bool:
         """Open the mapped file if it is a dump, and return whether to forward the record."""
         if mapped.filename.startswith(b"/proc/"):
             # Only a mount over /proc gives such a name. It could impersonate one of kvtop's files.
             return False
         if _DUMP_NAME.search(mapped.filename):
             self._open(mapped.pid, mapped.filename)
+        if mapped.filename != b"//anon":
+            return True
         # The kernel reports a JIT's anonymous memory as a whole, and again whenever it grows. In
         # perf, that mapping would replace those of the individual functions.
-        return mapped.filename != b"//anon" or mapped.pid not in self._processes
+        if mapped.pid in self._processes:
+            return False
+        # The dump's record may be older and still arrive later, from another CPU's buffer.
+        self._anonymous_ns[mapped.pid] = max(time_ns, self._anonymous_ns.get(mapped.pid, 0))
+        return True
 
     def _on_fork(self, pid: int, parent_pid: int) -> None:
         if pid == parent_pid:  # a new thread
@@ -113,6 +122,7 @@ class JitDumps:
 
     def _on_exit(self, pid: int) -> None:
         self._inherited.pop(pid, None)
+        self._anonymous_ns.pop(pid, None)
         self._opens.pop(pid, None)
         if pid in self._processes:
             self._processes[pid].exited = True
@@ -162,7 +172,10 @@ class JitDumps:
             return
         dump = self.objects.share(descriptor)
         mapped = self._inherited.pop(pid, _MappedCode()).copy()
-        self._processes[pid] = _Process(pid, dump, mapped, shares_mount_namespace(pid))
+        anonymous_ns = self._anonymous_ns.pop(pid, 0)
+        self._processes[pid] = _Process(
+            pid, dump, mapped, shares_mount_namespace(pid), postponed_to_ns=anonymous_ns
+        )
         self.opened += 1
 
     def _close(self, process: _Process) -> None:
@@ -176,7 +189,8 @@ class JitDumps:
         process.runs_forwarded += len(new_runs)
         now_ns = time.monotonic_ns()
         for tid, claimed_ns, address, run in new_runs:
-            time_ns = min(claimed_ns, now_ns)  # a record dated in the future would be held forever
+            # A record dated in the future would be held forever.
+            time_ns = process.after_anonymous_mappings(min(claimed_ns, now_ns))
             process.snapshot = None
             insort(process.mapped.addresses, address)
             jit_object = self.objects.get(run, process.mapped.counts)
@@ -221,6 +235,15 @@ class _Process:
     exited: bool = False
     snapshot: _MappedCode | None = None
     """A copy of ``mapped`` that children share until it changes."""
+    postponed_to_ns: int = 0
+    """The time of the last anonymous mapping that perf has seen, or of the last postponed run."""
+
+    def after_anonymous_mappings(self, time_ns: int) -> int:
+        """Postpone a run that an anonymous mapping would replace. Runs keep their order."""
+        if time_ns > self.postponed_to_ns:
+            return time_ns
+        self.postponed_to_ns += 1
+        return self.postponed_to_ns
 
     @property
     def is_finished(self) -> bool:
