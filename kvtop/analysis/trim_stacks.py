@@ -17,7 +17,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_dispatcher
-from kvtop.profile.frames import Frame, FrameKind, make_frame
+from kvtop.profile.frames import CPYTHON_OBJECT, Frame, FrameKind, make_frame
 from kvtop.profile.runtime_frames import is_runtime_frame
 from kvtop.profile.stacks import StackTable, pack
 
@@ -26,7 +26,6 @@ _KERNEL_ENTRY = re.compile(
     r"|el0t?_(64_sync(_handler)?|svc(_common.*)?)|do_el0_svc|invoke_syscall.*"
 )
 """The frames that every system call, fault or interrupt passes through on x86-64 and arm64."""
-_CPYTHON = re.compile(r"(lib)?python[\d.]*[a-z]*(\.so[\d.]*)?")
 _OBJECT_PROTOCOL = re.compile(r"_?Py\w+|slot_\w+|\w+_(dealloc|getattro)|initialize_locals")
 
 
@@ -95,7 +94,7 @@ class StackTrimmer:
         dispatches = is_dispatcher(frame)
         is_python_runtime = frame.kind is FrameKind.MANAGED and frame_owner is CodeOrigin.RUNTIME
         is_in_cpython = frame.kind is not FrameKind.MANAGED and bool(
-            _CPYTHON.fullmatch(frame.object)
+            CPYTHON_OBJECT.fullmatch(frame.object)
         )
         info = self._frame_infos[frame_id] = _FrameInfo(
             function_id=self._table.intern(frame.function),
@@ -127,7 +126,7 @@ def _is_interpreter_call(frame: Frame) -> bool:
     The table stores such frames as native code in stacks that have no Python frames. That
     includes the nameless ones of a stripped CPython, such as ``[python3.14]``.
     """
-    if frame.symbol == f"[{frame.object}]" and _CPYTHON.fullmatch(frame.object):
+    if frame.symbol == f"[{frame.object}]" and CPYTHON_OBJECT.fullmatch(frame.object):
         return True
     if frame.kind is FrameKind.NATIVE:
         return make_frame(frame.symbol, frame.object).kind is FrameKind.INTERPRETER

@@ -88,7 +88,8 @@ _KERNEL_MODULE = re.compile(
 )
 # stackcollapse-perf.pl and async-profiler mark kernel functions with this suffix.
 _KERNEL_SUFFIX = re.compile(r"(?<=.)_\[k\]$")
-_CPYTHON_OBJECT = re.compile(r"(lib)?python[\d.]*[a-z]*(\.so[\d.]*)?")
+CPYTHON_OBJECT = re.compile(r"(lib)?python[\d.]*[a-z]*(\.so[\d.]*)?")
+"""Matches the file name of CPython's executable or shared library."""
 # The call machinery of CPython 3.8 to 3.15, whichever object it is linked into.
 _INTERPRETER_FUNCTION = re.compile(
     r"_?PyEval_(Eval\w*|Vector|CallObject\w*|FrameClearAndPop)|_PyEvalFramePushAndInit\w*"
@@ -152,7 +153,7 @@ def make_frame(raw_symbol: str, raw_dso: str) -> Frame:
         return Frame(name, short_file_name(file), FrameKind.NATIVE, file, int(javascript["line"]))
     object_name = safe_text(dso if dso.startswith("[") else dso.rpartition("/")[2])
     if not symbol or _UNSYMBOLIZED.fullmatch(symbol):
-        if _CPYTHON_OBJECT.fullmatch(object_name):
+        if CPYTHON_OBJECT.fullmatch(object_name):
             return Frame(f"[{object_name}]", object_name, FrameKind.INTERPRETER)
         return Frame(safe_text(symbol) or UNKNOWN_SYMBOL, object_name, FrameKind.UNKNOWN)
     name = python_name(source_name(symbol))
