@@ -64,6 +64,7 @@ from kvtop.diagnosis.rules.cpu import (
     RegexMatching,
     SlowImport,
     SmallIo,
+    SmallRequests,
     SymbolsMissing,
     SyscallOverhead,
     TracingOverhead,
@@ -204,6 +205,7 @@ def cluster_examples() -> list[Rule]:
 EXAMPLES: list[Rule] = [
     CpuHotspot(),
     SmallIo(530_000, 1.0),
+    SmallRequests(104_000, 25.0, 2.0),
     SyscallOverhead(0.62, ("openat", "stat")),
     BusyPolling(0.45),
     UnoptimizedBuild(7),

@@ -124,6 +124,16 @@ def _small_io(evidence: cpu.SmallIo) -> Message:
     )
 
 
+@template(cpu.SmallRequests)
+def _small_requests(evidence: cpu.SmallRequests) -> Message:
+    size = plural(round(evidence.mean_bytes_per_call), "byte")
+    return Message(
+        f"Many small requests: {rounded_number(evidence.calls_per_second)} system calls per second",
+        f"Each request takes {evidence.calls_per_request:.1f} reads and writes of {size} each.",
+        "pipeline or batch requests in the clients, or spread them over more server processes",
+    )
+
+
 @template(cpu.SyscallOverhead)
 def _syscall_overhead(evidence: cpu.SyscallOverhead) -> Message:
     return Message(

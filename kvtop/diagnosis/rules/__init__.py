@@ -33,6 +33,7 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
         postgres.ExpensiveQuery,
         network.LargeResult,
         gc.GarbageCollection,
+        cpu.SmallRequests,
         cpu.SmallIo,
         subprocess.ThreadChurn,
         subprocess.ProcessChurn,

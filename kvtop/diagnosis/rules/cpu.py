@@ -124,6 +124,41 @@ class SmallIo(BottleneckRule):
 
 
 @dataclass(frozen=True)
+class SmallRequests(BottleneckRule):
+    """A server makes many small reads and writes because its clients send many small requests.
+
+    The thresholds of `small-io` apply too. A buffer cannot help, because each response must be sent
+    before its client sends the next request.
+    """
+
+    id = "small-requests"
+    kind = Kind.SYSCALLS
+
+    calls_per_second: float
+    mean_bytes_per_call: float
+    calls_per_request: float
+
+    MAX_CALLS_PER_REQUEST = AtMost(
+        4, Unit.COUNT, "A request needs a read and a write, and twice that in a proxy."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Compare the number of small reads and writes with the number of requests."""
+        program = bottleneck.program
+        if not checks.holds("the program serves requests", program.requests > 0):
+            return None
+        io = SmallIo.detect(snapshot, bottleneck, checks)
+        if io is None:
+            return None
+        requests_per_second = program.rate(lambda interval: interval.inbound.packets_received)
+        calls_per_request = io.calls_per_second / requests_per_second
+        if not checks.passes(cls.MAX_CALLS_PER_REQUEST, calls_per_request):
+            return None
+        return cls(io.calls_per_second, io.mean_bytes_per_call, calls_per_request)
+
+
+@dataclass(frozen=True)
 class SyscallOverhead(BottleneckRule):
     """System calls use most of the CPU time."""
 

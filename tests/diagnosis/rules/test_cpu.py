@@ -17,6 +17,7 @@ from kvtop.diagnosis.rules.cpu import (
     PhpRecompiling,
     RegexMatching,
     SmallIo,
+    SmallRequests,
     SymbolsMissing,
     SyscallOverhead,
     TracingOverhead,
@@ -72,6 +73,32 @@ def test_small_io_needs_small_calls(size: int, expected: bool) -> None:
 @pytest.mark.parametrize(("kernel", "expected"), [(0.31, True), (0.29, False)])
 def test_small_io_needs_time_in_the_kernel(kernel: float, expected: bool) -> None:
     assert unbuffered(kernel=kernel).matches(SmallIo) is expected
+
+
+def saturated_server(calls_per_request: float, size: int = 25) -> Scenario:
+    calls = 200_000
+    scenario = cpu_bound(
+        kernel=0.7,
+        io_calls=calls,
+        io_total_bytes=calls * size,
+        packets_received=round(calls / calls_per_request),
+        **SERVER,
+    )
+    return scenario.cpu_samples(900, *NATIVE_READ)
+
+
+def test_one_read_and_one_write_per_request_are_blamed_on_the_requests() -> None:
+    evidence = SmallRequests(calls_per_second=200_000, mean_bytes_per_call=25, calls_per_request=2)
+
+    assert saturated_server(calls_per_request=2).first.evidence == evidence
+
+
+def test_a_server_with_many_calls_per_request_is_unbuffered() -> None:
+    assert isinstance(saturated_server(calls_per_request=5).first.evidence, SmallIo)
+
+
+def test_large_requests_are_not_called_small() -> None:
+    assert not saturated_server(calls_per_request=2, size=4096).matches(SmallRequests)
 
 
 def test_syscall_overhead_names_the_calls() -> None:
