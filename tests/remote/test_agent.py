@@ -89,11 +89,11 @@ async def test_the_agent_needs_only_the_standard_library_and_leaves_no_file(
                 lambda: remote.recent_stacks(60) and state.counters.labels and state.cluster.usage
             )
             assert state.info.cpus == os.cpu_count()
-            off_cpu = state.health("off_cpu")
             if may_sample_kernel():
-                assert off_cpu.health in (Health.OK, Health.STARTING)
+                assert state.health("off_cpu").health in (Health.OK, Health.STARTING)
             else:
-                assert "perf_event_paranoid" in off_cpu.reason
+                await until(lambda: state.health("off_cpu").health is not Health.STARTING)
+                assert "perf_event_paranoid" in state.health("off_cpu").reason
             agents = [pid for pid in descendants(os.getpid()) if "-ISBc" in arguments(pid)]
             assert agents
             assert not [line for line in state.logs.items if line.level == "error"]
