@@ -46,6 +46,7 @@ _MAX_ERROR_BYTES = 16 << 10
 _PLAIN_BYTES = frozenset((string.ascii_letters + string.digits + " _.=-").encode())
 _SETTINGS = {
     "skip_unavailable_shards": 0,  # A user's profile may enable it, which would hide hosts.
+    "fallback_to_stale_replicas_for_distributed_queries": 0,  # So would a replica that lags.
     "insert_distributed_sync": 1,  # An insert is acknowledged only once the shards have it.
     "wait_end_of_query": 1,  # Otherwise an error can follow the status 200.
 }
@@ -53,7 +54,7 @@ _SETTINGS = {
 # From ClickHouse's ErrorCodes.cpp.
 _CREDENTIAL_CODES = frozenset((192, 193, 194, 195, 516))
 _PERMISSION_CODES = frozenset((164, 291, 497))
-_SHARD_CODES = frozenset((32, 198, 209, 210, 279, 519))
+_SHARD_CODES = frozenset((32, 198, 209, 210, 279, 369, 519))
 _OVERLOAD_CODES = frozenset((159, 201, 202, 203, 236, 241, 242, 243, 252, 394, 425, 999))
 _PARSE_CODES = frozenset((6, 25, 26, 27, 38, 41, 69, 72, 117, 130, 131))
 _TRANSIENT_STATUSES = HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS

@@ -27,6 +27,7 @@ from tests.fleet.clickhouse.hosts import (
     SECONDS,
     batches_of,
     busy_host,
+    client_for,
     leaf_shares,
     push,
     send,
@@ -61,6 +62,14 @@ def test_hosts_at_99_and_19_hz_merge_by_time(url: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_queries_may_not_fall_back_to_a_stale_replica(url: str) -> None:
+    name = "fallback_to_stale_replicas_for_distributed_queries"
+
+    rows = client_for(url).select(f"SELECT value FROM system.settings WHERE name = '{name}'")
+
+    assert rows == [{"value": "0"}]
+
+
 def test_rows_are_spread_over_both_shards(url: str, shards: list[Server], database: str) -> None:
     batches = batches_of(busy_host(["parse"]))
     for number, batch in enumerate(batches):
