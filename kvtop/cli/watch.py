@@ -11,6 +11,7 @@ import argparse
 import asyncio
 import fcntl
 import os
+import shlex
 import signal
 import sys
 import time
@@ -217,14 +218,22 @@ def _list_incidents(directory: Path) -> int:
             print(f"{text}  (its file was deleted)" if is_gone else line)
     except FileNotFoundError:
         print(f"No incidents in {name}.")
-        if ROOT_STATE_DIRECTORY.is_dir() and directory != ROOT_STATE_DIRECTORY:
-            print("For those recorded by root: sudo kvtop watch --list")
+        _point_to_other_incidents(directory)
     except OSError as error:
         raise UsageError(f"cannot read {name}/{INDEX}: {error.strerror}.") from None
     else:
         if sys.stdout.isatty():
             print(f"\nThe files are in {name}. For other times:\n  kvtop replay {name} --at 03:12")
     return 0
+
+
+def _point_to_other_incidents(directory: Path) -> None:
+    """Print the commands that list the incidents of root and of the systemd units."""
+    for index in sorted(directory.glob(f"*/{INDEX}")):
+        command = shlex.join(["kvtop", "watch", "--list", "--output", str(index.parent)])
+        print(safe_text(f"For those of {index.parent.name}: {command}"))
+    if ROOT_STATE_DIRECTORY.is_dir() and directory != ROOT_STATE_DIRECTORY:
+        print("For those recorded by root: sudo kvtop watch --list")
 
 
 def _watch_service(config: Config, watch: Watch, exporter: Exporter | None) -> int:

@@ -176,6 +176,21 @@ def test_a_latency_condition_without_bpf_is_rejected_with_the_fix(
     assert "it needs root; use sudo." in capsys.readouterr().err
 
 
+def test_an_empty_list_points_to_the_incidents_of_systemd_units(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "spool").mkdir()
+    (tmp_path / "redis-server").mkdir()
+    (tmp_path / "redis-server" / "incidents.txt").touch()
+
+    assert main(["watch", "--list", "--output", str(tmp_path)]) == 0
+
+    hints = [line for line in capsys.readouterr().out.splitlines() if "--output" in line]
+    assert hints == [
+        f"For those of redis-server: kvtop watch --list --output {tmp_path}/redis-server"
+    ]
+
+
 SYSTEMD_UNIT = ROOT / "examples" / "systemd" / "kvtop-watch@.service"
 
 
@@ -190,10 +205,25 @@ def test_the_systemd_unit_is_valid(tmp_path: Path) -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
+@pytest.mark.e2e
+def test_the_systemd_unit_accepts_the_exit_code_after_sigterm(tmp_path: Path) -> None:
+    (accepted,) = re.findall(r"SuccessExitStatus=(\d+)", SYSTEMD_UNIT.read_text())
+    command = [sys.executable, "-m", "kvtop", "watch", "--output", str(tmp_path), str(os.getpid())]
+
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watch:
+        assert watch.stdout is not None
+        first_line = watch.stdout.readline()
+        watch.terminate()
+        watch.communicate()
+
+    assert first_line.startswith("Watching")
+    assert watch.returncode == int(accepted)
+
+
 def test_the_systemd_unit_and_its_example_have_valid_options() -> None:
     unit = SYSTEMD_UNIT.read_text()
     (options,) = re.findall(r"ExecStart=\S+ watch (.*)", unit)
-    (example,) = re.findall(r"WATCH_OPTIONS=(.*)", unit)
+    (example,) = re.findall(r"WATCH_OPTIONS=(.+)", unit)
     options = options.replace("%i", "redis-server").replace("$WATCH_OPTIONS", example)
 
     arguments = command_parser("watch").parse_args(options.split())
