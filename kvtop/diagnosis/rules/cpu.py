@@ -141,6 +141,9 @@ class SmallRequests(BottleneckRule):
     MAX_CALLS_PER_REQUEST = AtMost(
         4, Unit.COUNT, "A request needs a read and a write, and twice that in a proxy."
     )
+    MAX_BYTES_PER_REQUEST = AtMost(
+        1024, Unit.BYTES, "Requests are counted as packets, and a bulk upload has fuller ones."
+    )
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
@@ -154,6 +157,8 @@ class SmallRequests(BottleneckRule):
         requests_per_second = program.rate(lambda interval: interval.inbound.packets_received)
         calls_per_request = io.calls_per_second / requests_per_second
         if not checks.passes(cls.MAX_CALLS_PER_REQUEST, calls_per_request):
+            return None
+        if not checks.passes(cls.MAX_BYTES_PER_REQUEST, calls_per_request * io.mean_bytes_per_call):
             return None
         return cls(io.calls_per_second, io.mean_bytes_per_call, calls_per_request)
 

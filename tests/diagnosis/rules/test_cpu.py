@@ -97,6 +97,12 @@ def test_a_server_with_many_calls_per_request_is_unbuffered() -> None:
     assert isinstance(saturated_server(calls_per_request=5).first.evidence, SmallIo)
 
 
+def test_small_reads_of_a_bulk_upload_are_unbuffered() -> None:
+    upload = saturated_server(calls_per_request=1460 / 500, size=500)
+
+    assert isinstance(upload.first.evidence, SmallIo)
+
+
 def test_large_requests_are_not_called_small() -> None:
     assert not saturated_server(calls_per_request=2, size=4096).matches(SmallRequests)
 
