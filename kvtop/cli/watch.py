@@ -214,8 +214,8 @@ def _list_incidents(directory: Path) -> int:
     try:
         for line in _read_index(directory):
             text, _, file = line.rpartition("  ")
-            is_gone = file.startswith("incident-") and not (directory / file).exists()
-            print(f"{text}  (its file was deleted)" if is_gone else line)
+            is_gone = file.startswith("incident-") and not os.access(directory / file, os.F_OK)
+            print(safe_text(f"{text}  (its file was deleted)" if is_gone else line))
     except FileNotFoundError:
         print(f"No incidents in {name}.")
         _point_to_other_incidents(directory)
@@ -229,9 +229,10 @@ def _list_incidents(directory: Path) -> int:
 
 def _point_to_other_incidents(directory: Path) -> None:
     """Print the commands that list the incidents of root and of the systemd units."""
-    for index in sorted(directory.glob(f"*/{INDEX}")):
+    for index in sorted(directory.absolute().glob(f"*/{INDEX}")):
         command = shlex.join(["kvtop", "watch", "--list", "--output", str(index.parent)])
-        print(safe_text(f"For those of {index.parent.name}: {command}"))
+        if command.isprintable():
+            print(f"For those in a subdirectory: {command}")
     if ROOT_STATE_DIRECTORY.is_dir() and directory != ROOT_STATE_DIRECTORY:
         print("For those recorded by root: sudo kvtop watch --list")
 

@@ -187,8 +187,22 @@ def test_an_empty_list_points_to_the_incidents_of_systemd_units(
 
     hints = [line for line in capsys.readouterr().out.splitlines() if "--output" in line]
     assert hints == [
-        f"For those of redis-server: kvtop watch --list --output {tmp_path}/redis-server"
+        f"For those in a subdirectory: kvtop watch --list --output {tmp_path}/redis-server"
     ]
+
+
+@pytest.mark.parametrize(
+    "line", ["title \x1b]0;new\x07  none", f"exit  incident-{'9' * 300}"], ids=["escape", "long"]
+)
+def test_a_damaged_line_of_the_list_is_printed_safely(
+    line: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "incidents.txt").write_text(f"{line}\n")
+
+    assert main(["watch", "--list", "--output", str(tmp_path)]) == 0
+
+    [printed] = capsys.readouterr().out.splitlines()
+    assert printed.isprintable()
 
 
 SYSTEMD_UNIT = ROOT / "examples" / "systemd" / "kvtop-watch@.service"
