@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, time, timedelta
 from ipaddress import ip_address
+from math import isfinite
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -218,6 +219,8 @@ def parse_comparison(text: str) -> Comparison:
         limit = float(match["number"])
     except ValueError:
         raise InvalidValue(f"{match['number']!r} in {text!r} is not a number") from None
+    if not isfinite(limit):
+        raise InvalidValue(f"the limit in {text!r} is too large")
     above = match["operator"] == ">"
     return Comparison(match["metric"].strip(), above, limit, match["unit"].strip())
 

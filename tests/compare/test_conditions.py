@@ -59,3 +59,8 @@ def test_an_invalid_condition_gets_a_one_line_error(text: str) -> None:
 def test_any_text_parses_or_raises_condition_error(text: str) -> None:
     with suppress(ConditionError):
         parse_condition(text)
+
+
+def test_a_limit_that_overflows_is_refused() -> None:
+    with pytest.raises(ConditionError, match="too large"):
+        parse_condition(f"time>{'9' * 400}%")
