@@ -48,7 +48,8 @@ jobs:
       - name: Record both versions alternately
         run: |
           mkdir results
-          for run in 1 2 3 4 5; do
+          # If the result is inconclusive, it says how many runs are needed.
+          for run in $(seq 10); do
             for side in before after; do
               (cd "$side" && kvtop --once --record "../results/$side-$run.kvtop" -- sh -c "$BENCHMARK")
             done
@@ -62,7 +63,7 @@ jobs:
           # 1 is a regression. 2 is a change past the limit that may be noise, or an error.
           status=0
           kvtop diff "$before" "$after" --fail-on "$LIMIT" --output diff.json || status=$?
-          kvtop diff "$before" "$after" --format markdown >> "$GITHUB_STEP_SUMMARY"
+          kvtop diff "$before" "$after" --fail-on "$LIMIT" --format markdown >> "$GITHUB_STEP_SUMMARY" || true
           kvtop diff "$before" "$after" --output diff.svg
 
           # Annotate the pull request with each finding, at its line if that is in the repository.

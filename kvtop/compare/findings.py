@@ -13,7 +13,7 @@ from kvtop.compare.gate import Status, Verdict
 from kvtop.compare.headline import as_app_function, exit_status_change, path_text
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import CPU_TIME, RUN_TIME
-from kvtop.compare.text import rate_unit, verdict_text
+from kvtop.compare.text import measured_change_text, rate_unit
 from kvtop.diagnosis.messages.phrases import function_location
 from kvtop.util.formatting import listing, number
 from kvtop.util.sanitize import safe_text
@@ -64,7 +64,7 @@ def diff_findings(comparison: Comparison) -> list[DiffFinding]:
 
 def _limit_exceeded(comparison: Comparison, verdict: Verdict) -> DiffFinding:
     headline = f"The condition '{safe_text(verdict.condition.text)}' failed"
-    evidence = f"The change is {verdict_text(verdict)}."
+    evidence = f"The change is {measured_change_text(verdict)}."
     if not verdict.culprits:
         recommendation = "look for the cause in the tables of the text output, or raise the limit"
         return DiffFinding(DiffRule.LIMIT_EXCEEDED, headline, evidence, recommendation)
@@ -80,7 +80,7 @@ def _limit_inconclusive(verdict: Verdict) -> DiffFinding:
     return DiffFinding(
         DiffRule.LIMIT_INCONCLUSIVE,
         f"The condition '{safe_text(verdict.condition.text)}' is inconclusive",
-        f"The change is {verdict_text(verdict)}.",
+        f"The change is {measured_change_text(verdict)}.",
         verdict.advice,
     )
 

@@ -72,12 +72,19 @@ def write_markdown(comparison: Comparison, max_functions: int) -> str:
 
 def verdict_text(verdict: Verdict) -> str:
     """Describe the change that a condition measured, with advice if it is inconclusive."""
+    if verdict.status is Status.INCONCLUSIVE:
+        return f"{measured_change_text(verdict)}; {verdict.advice}"
+    return measured_change_text(verdict)
+
+
+def measured_change_text(verdict: Verdict) -> str:
+    """Describe the change that a condition measured, and how certain it is."""
     change = _change_text(verdict)
     p_text = "" if verdict.p is None else f" (p = {verdict.p:.2g})"
     if verdict.status is Status.FAIL:
         return f"{change}{p_text}"
     if verdict.status is Status.INCONCLUSIVE:
-        return f"{change}, which may be noise{p_text}; {verdict.advice}"
+        return f"{change}, which may be noise{p_text}"
     return change
 
 

@@ -506,6 +506,7 @@ def test_a_change_that_may_be_noise_is_only_an_inconclusive_finding(diff: Diff) 
 
     assert list(findings) == ["limit-inconclusive"]
     assert "runs per side" in findings["limit-inconclusive"]["recommendation"]
+    assert "runs per side" not in findings["limit-inconclusive"]["text"]
 
 
 def test_an_improvement_has_no_findings(diff: Diff) -> None:

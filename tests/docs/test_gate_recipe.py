@@ -25,6 +25,12 @@ def test_the_commands_of_the_recipe_are_valid(command: str) -> None:
     parse_command_line(shlex.split(command))
 
 
+def test_the_job_summary_has_the_verdict() -> None:
+    [command] = [command for command in COMMANDS if "markdown" in command]
+
+    assert "--fail-on" in command
+
+
 def test_the_limit_of_the_recipe_is_a_valid_condition() -> None:
     [limit] = re.findall(r"LIMIT: (.*)", RECIPE)
 
