@@ -25,6 +25,7 @@ from kvtop.diagnosis.metrics import command_name
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.unnamed_code import busiest_jvm_threads, identify_unnamed_code
 from kvtop.profile.code_origin import CodeOrigin, code_origin
+from kvtop.profile.frames import FrameKind
 
 LOCK_STATES = (ThreadState.LOCK, ThreadState.CONNECTION, ThreadState.GIL)
 
@@ -105,6 +106,8 @@ class Context:
     waits_itself: bool = True
     """Whether the wait is in the function itself, as opposed to application functions it calls."""
     calls: Calls = Calls()
+    calls_are_from_source: bool = field(default=False, compare=False)
+    """Whether `calls` were read from source lines, whose other work may be what takes the time."""
     hot_path: HotPath | None = None
     """The calls that lead to `function`, if it uses the CPU."""
     native: NativeHotspot | None = None
@@ -162,7 +165,29 @@ def _describe_hot_path(snapshot: Snapshot, bottleneck: Bottleneck, path: HotPath
     slices = snapshot.stacks.within(path.end, bottleneck.slices)
     calls = _main_calls(snapshot.stacks.with_innermost_calls(slices))
     native = _find_native_hotspot(snapshot, path.end) if bottleneck.is_primary else None
-    return Context(Wait(ThreadState.ON_CPU), path.end, calls=calls, hot_path=path, native=native)
+    return Context(
+        Wait(ThreadState.ON_CPU),
+        path.end,
+        calls=calls,
+        calls_are_from_source=_stacks_end_in_managed(snapshot, path.end, slices),
+        hot_path=path,
+        native=native,
+    )
+
+
+def _stacks_end_in_managed(
+    snapshot: Snapshot, function: AppFunction, slices: Collection[Slice]
+) -> bool:
+    """Return whether a managed function is the leaf for most of the time, so no callee was seen."""
+    table = snapshot.stacks.app_stacks.table
+
+    def ends_in_function(piece: Slice) -> bool:
+        if piece.stack is None:
+            return False
+        leaf = table.frame(table.frames(piece.stack)[-1])
+        return leaf.kind is FrameKind.MANAGED and leaf.function == function.frame
+
+    return bool(majority(slices, ends_in_function))
 
 
 def _find_native_hotspot(snapshot: Snapshot, end: AppFunction) -> NativeHotspot | None:
@@ -185,7 +210,8 @@ def _describe_function(
     wait = _describe_wait(snapshot, bottleneck.state, bottleneck.slices)
     calls = find_calls(bottleneck)
     if bottleneck.state is ThreadState.ON_CPU:
-        return Context(wait, function, calls=calls)
+        from_source = _stacks_end_in_managed(snapshot, function, bottleneck.slices)
+        return Context(wait, function, calls=calls, calls_are_from_source=from_source)
     waiter = Waiter.THREAD
     if bottleneck.has_tasks:
         waiter = Waiter.TASK if bottleneck.stack.is_managed else Waiter.GOROUTINE

@@ -91,6 +91,15 @@ def test_the_call_in_the_hot_line_is_named_unless_it_has_frames_itself(
     assert scenario.context.calls == expected
 
 
+def test_a_call_that_only_the_source_shows_is_not_said_to_take_the_time() -> None:
+    line = "if item not in seen: seen.append(item)"
+
+    finding = in_package().event(SourceExcerpt(0.0, FIND.file, ((FIND.line, line),), ())).first
+
+    assert "Its hottest line calls seen.append." in finding.detail
+    assert "Most of that" not in finding.detail
+
+
 @pytest.mark.parametrize(("samples", "expected"), [(510, True), (490, False)])
 def test_an_extensions_function_is_named_if_it_has_most_of_the_time(
     samples: int, expected: bool

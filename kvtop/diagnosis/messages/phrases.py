@@ -93,6 +93,10 @@ def context_sentences(context: Context) -> list[str]:
     if context.waiters > 1:
         predicate = f"wait in {place}" if place else "are waiting"
         sentences.append(f"{context.waiters:,} {context.waiter}s {predicate}.")
+    elif place and context.calls_are_from_source:
+        has_one_call = len(context.calls.entry_points) == 1
+        subject = "Its hottest line calls" if has_one_call else "Its hottest lines call"
+        sentences.append(f"{subject} {place}.")
     elif place and context.wait.state is ThreadState.ON_CPU:
         sentences.append(f"Most of that is in {place}.")
     elif place:
