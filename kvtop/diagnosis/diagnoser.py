@@ -21,21 +21,22 @@ from kvtop.diagnosis.analyzer import (
     stopped_targets,
 )
 from kvtop.diagnosis.cluster_state import ClusterMonitor
-from kvtop.diagnosis.detection import Detection
+from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.engine import diagnose_cluster
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind
 from kvtop.diagnosis.profile_only import hot_path_detection
 from kvtop.diagnosis.ranking import pair_with_cpu_saturation, with_cpu_saturation_last
 from kvtop.diagnosis.render import render
+from kvtop.diagnosis.rules.resources import ProcessStopped
 from kvtop.diagnosis.snapshot import StackQueries
 from kvtop.diagnosis.statement import Tables
+from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.events import pid_on_host
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import host_of
 from kvtop.profile.scope import Scope
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import duration_text, plural
-from kvtop.util.sanitize import safe_text
 
 EARLY_SECONDS = 15.0
 """While a run is this young, every new measurement can change the diagnosis."""
@@ -192,14 +193,16 @@ class Diagnoser:
         problems = self._problems(scope, analysis)
         findings = [render(problem, tables, caveat) for problem in problems[:1]]
         findings += [render(problem, tables) for problem in problems[1:]]
+        # The current state outranks the time window, but a fixed range is history.
+        cluster = self._cluster.current_state() if scope.range is None else None
+        if scope.range is None and cluster is None:  # A cluster has a rule for paused nodes.
+            findings += [render(problem, tables) for problem in self._stopped_process()]
         pending = self._why_pending(scope, analysis)
         summary = None
         if analysis.summary is not None and (findings or not pending):
             summary = render(analysis.summary, tables, caveat)
         evaluations = analysis.evaluations
 
-        # The current state of a cluster outranks the time window, but a fixed range is history.
-        cluster = self._cluster.current_state() if scope.range is None else None
         if cluster is not None:
             result = diagnose_cluster(cluster)
             current = [render(problem, tables) for problem in result.problems]
@@ -227,12 +230,18 @@ class Diagnoser:
         path = self._stacks.hot_paths.find(self.cpu_functions(scope).counts)
         return problems if path is None else [hot_path_detection(path), *problems]
 
+    def _stopped_process(self) -> list[Detection]:
+        """Return the detection of the first target that is stopped now, if there is one."""
+        stopped = stopped_targets(self._state)
+        if not stopped:
+            return []
+        label, usage = next(iter(stopped.items()))
+        is_whole_program = len(stopped) == len(self._state.targets)
+        evidence = ProcessStopped(label, pid_on_host(usage.pid), is_whole_program)
+        return [standalone_detection(evidence, Evaluation(evidence.id))]
+
     def _why_pending(self, scope: Scope, analysis: Analysis) -> str:
         """Return why not even a summary can be shown; empty if it can."""
-        stopped = stopped_targets(self._state) if scope.range is None else {}
-        for label, usage in stopped.items():
-            command = f"kill -CONT {pid_on_host(usage.pid)}"
-            return f"{safe_text(label)} is stopped. Resume it with {command}"
         if analysis.summary is not None:
             return ""
         has_begun = bool(self._state.activity.machine)
@@ -248,7 +257,8 @@ class Diagnoser:
         if scope.range is not None or not self._analyzer.is_complete(scope):
             return ""
         seconds = analysis.seconds
-        if self._state.command_exit is not None and analysis.summary is None:
+        if self._state.command_exit is not None:
+            # perf samples a command from its start, before the first wall-time interval.
             seconds = self._state.command_exit.wall_seconds
         elif analysis.summary is None:
             return ""

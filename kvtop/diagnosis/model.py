@@ -52,6 +52,7 @@ class Kind(StrEnum):
     MEMORY = "memory"
     FILES = "files"
     THREADS = "threads"
+    STOPPED = "stopped"
     CPU_WAIT = "cpu-wait"
     STEAL = "steal"
     SWAP = "swap"

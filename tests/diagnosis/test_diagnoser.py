@@ -10,18 +10,22 @@ import pytest
 
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.diagnosis.model import Diagnosis, Finding
+from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
 )
+from kvtop.diagnosis.rules.resources import ProcessStopped
 from kvtop.diagnosis.rules.summary import Idle
 from kvtop.diagnosis.units import percent
 from kvtop.events import (
     PYTHON_SAMPLER,
     CollectorStatus,
+    CommandExit,
     FunctionSource,
     Health,
     ProcessUsage,
+    Role,
+    Target,
     TargetsChanged,
     WaitChannel,
 )
@@ -115,6 +119,12 @@ def test_a_program_that_ended_early_is_diagnosed_with_a_caveat() -> None:
     assert finding.detail == "Measured for only 3 s (300 samples)."
 
 
+def test_the_caveat_of_a_command_gives_its_whole_run_time() -> None:
+    scenario = young(3).event(TargetsChanged(3.0, ())).event(CommandExit(3.8, 0.0, 0, 3.8, 0.0))
+
+    assert "Measured for only 3.8 s" in scenario.first.detail
+
+
 def test_a_final_diagnosis_does_not_wait_for_more_data() -> None:
     summary = Scenario(2).process(SLEEPING).diagnose(is_final=True).summary
     assert summary is not None and summary.rule_id == Idle.id
@@ -132,7 +142,23 @@ def test_a_stopped_program_is_neither_accused_nor_called_healthy() -> None:
     scenario = Scenario().process(SLEEPING, polls=5, polls_with_backlog=5)
     scenario.wall_samples(900, *EVENT_LOOP, app("handle", 8), app("charge_card", 4))
     scenario.event(ProcessUsage(float(SECONDS), "shop", PID, 0.0, 10 << 20, 1, "stopped"))
-    assert scenario.diagnose() == Diagnosis(pending="shop is stopped. Resume it with kill -CONT 7")
+
+    diagnosis = scenario.diagnose()
+
+    [finding] = diagnosis.findings
+    assert finding.evidence == ProcessStopped("shop", PID, is_whole_program=True)
+    assert finding.severity is Severity.CRITICAL
+    assert diagnosis.summary is None
+
+
+def test_one_stopped_process_of_several_is_only_a_warning() -> None:
+    scenario = Scenario().process(SLEEPING).process(SLEEPING, pid=PID + 1, label="worker")
+    targets = Target("shop", PID, Role.OTHER), Target("worker", PID + 1, Role.OTHER)
+    scenario.event(TargetsChanged(0.0, targets))
+    scenario.event(ProcessUsage(float(SECONDS), "worker", PID + 1, 0.0, 10 << 20, 1, "stopped"))
+
+    assert scenario.first.evidence == ProcessStopped("worker", PID + 1, is_whole_program=False)
+    assert scenario.first.severity is Severity.WARNING
 
 
 def test_an_internal_error_is_shown_instead_of_raised(

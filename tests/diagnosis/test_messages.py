@@ -123,6 +123,7 @@ from kvtop.diagnosis.rules.resources import (
     ListenBacklogFull,
     MemoryLimitReached,
     NagleOnResponses,
+    ProcessStopped,
     ThreadLeak,
 )
 from kvtop.diagnosis.rules.subprocess import (
@@ -204,6 +205,7 @@ def cluster_examples() -> list[Rule]:
 
 EXAMPLES: list[Rule] = [
     CpuHotspot(),
+    ProcessStopped("shop(7)", 7, is_whole_program=True),
     SmallIo(530_000, 1.0),
     SmallRequests(104_000, 25.0, 2.0),
     SyscallOverhead(0.62, ("openat", "stat")),

@@ -592,6 +592,15 @@ fixed(
 )
 
 
+@template(resources.ProcessStopped)
+def _process_stopped(evidence: resources.ProcessStopped) -> Message:
+    return Message(
+        f"{evidence.label} is stopped",
+        "A signal such as SIGSTOP or Ctrl-Z has suspended it.",
+        f"resume it with kill -CONT {evidence.pid}",
+    )
+
+
 @template(resources.CpuThrottled)
 def _cpu_throttled(evidence: resources.CpuThrottled) -> Message:
     return Message(

@@ -166,6 +166,7 @@ SUMMARIES: tuple[type[summary.Summary], ...] = (
 
 ALL_RULES: tuple[type[Rule], ...] = (
     *dict.fromkeys(chain.from_iterable(BOTTLENECK_RULES.values())),
+    resources.ProcessStopped,
     *PROCESS_RULES,
     *HOST_RULES,
     requests.SlowEndpoint,

@@ -1,4 +1,4 @@
-"""Rules for a process that has reached a limit, or that is heading for one."""
+"""Rules for a process that is stopped, has reached a limit, or is heading for one."""
 
 from __future__ import annotations
 
@@ -7,10 +7,36 @@ from typing import ClassVar, Self
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.model import Kind, Severity, View
-from kvtop.diagnosis.rules.base import ProcessRule
+from kvtop.diagnosis.rules.base import ProcessRule, StandaloneRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
+
+
+@dataclass(frozen=True)
+class ProcessStopped(StandaloneRule):
+    """A signal has stopped a process. It is critical if no other process of the program runs.
+
+    This is the current state and not a measurement over time, so `Diagnoser` checks it.
+    """
+
+    id = "process-stopped"
+    kind = Kind.STOPPED
+
+    label: str
+    pid: int
+    """On the process's own host."""
+    is_whole_program: bool
+
+    @property
+    def severity(self) -> Severity:
+        """Other processes may take over its work."""
+        return Severity.CRITICAL if self.is_whole_program else Severity.WARNING
+
+    @property
+    def cost(self) -> float:
+        """It takes all of that process's time."""
+        return 1.0
 
 
 @dataclass(frozen=True)
