@@ -22,8 +22,11 @@ import psutil
 import pyte
 
 COLUMNS, ROWS = 120, 40
-SAMPLES_SHOWN = r"[1-9][0-9.,]*k? samples"
-"""Matches perf top's sample count, also in earlier versions of kvtop."""
+SAMPLES_SHOWN = r"[1-9][0-9.,]*k? samples|of non-idle time"
+"""Matches perf top's footer once the pane has data, also in earlier versions of kvtop.
+
+If the target mostly waits, the pane switches to its list of waits, which has no sample count.
+"""
 _CONTROL_SEQUENCE = re.compile(rb"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*|.)|[\x00-\x1f]")
 _SECONDS_TO_EXIT = 10.0
 
