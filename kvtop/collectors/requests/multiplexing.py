@@ -60,6 +60,8 @@ class MultiplexingDetector:
         traffic = exchange.label.traffic
         if traffic is not Traffic.OPAQUE:
             return traffic in (Traffic.REQUEST, Traffic.LONG_POLL)
+        if exchange.is_stream:  # Log shippers and replicas send without ever expecting a response.
+            return False
         evidence = self._endpoints.get(_key(exchange))
         return not exchange.is_out_of_turn and not (evidence and _is_multiplexed(evidence))
 

@@ -17,7 +17,7 @@ from kvtop.events import PORT_PREFIX, UNIX_SOCKET, Activity
 
 NS = 1e-9
 RECORD_CALL, RECORD_SLICE = 1, 2
-_OUT_OF_TURN, _ABANDONED = 1, 2
+_OUT_OF_TURN, _ABANDONED, _STREAM = 1, 2, 4
 _HEAD_CAPACITY = 64 + 512
 WAITS = (
     Activity.RUNNABLE,
@@ -70,6 +70,8 @@ class Exchange(NamedTuple):
     label: RequestLabel
     is_out_of_turn: bool = False
     is_abandoned: bool = False
+    is_stream: bool = False
+    """Whether the client was still sending long after the process had begun to read."""
     is_unanswered: bool = False
     """Whether it is still in progress. Then ``ended`` is the time at which it was seen."""
 
@@ -159,6 +161,7 @@ def decode_open_exchange(data: bytes, now: float, labeler: Labeler) -> OpenExcha
         labeler(data[_EXCHANGE.size : _EXCHANGE.size + head_bytes]),
         bool(flags & _OUT_OF_TURN),
         bool(flags & _ABANDONED),
+        bool(flags & _STREAM),
         is_unanswered,
     )
     return OpenExchange(exchange, fd, inode)

@@ -117,6 +117,9 @@ enum { TASK_INTERRUPTIBLE = 1, TASK_UNINTERRUPTIBLE = 2, TASK_STOPPED_OR_TRACED 
 #define MESSAGE_GAP_NS 1000000
 // A request with more data is an upload, which is expected to arrive in parts.
 #define MAX_SMALL_REQUEST_BYTES 1400
+// Data that still arrives this long after the first read is a stream, or a long upload. Any longer,
+// and it would be reported as unanswered (MIN_UNANSWERED_SECONDS).
+#define MIN_STREAM_NS 500000000
 // A connection that closes sooner after its last message was saying goodbye (COM_QUIT).
 #define MIN_ABANDONED_NS 100000000
 
@@ -127,6 +130,8 @@ enum exchange_flag {
 	OUT_OF_TURN = 1,
 	// The connection was closed without a response.
 	ABANDONED = 2,
+	// The client kept sending, so it may not be waiting for a response.
+	STREAM = 4,
 };
 
 enum wait {
@@ -442,6 +447,8 @@ static __always_inline void continue_exchange(struct exchange *exchange, struct 
 
 	if (is_new_message && exchange->bytes < MAX_SMALL_REQUEST_BYTES)
 		exchange->flags |= OUT_OF_TURN;
+	if (is_new_message && transfer->arrived > exchange->read + MIN_STREAM_NS)
+		exchange->flags |= STREAM;
 	// Only if no part is missing from the head so far.
 	if (exchange->bytes == exchange->head_bytes)
 		append_head(exchange, transfer);

@@ -12,6 +12,8 @@ from contextlib import suppress
 
 SLEEP_SECONDS = 0.05
 RESPONSE = b"HTTP/1.1 204 No Content\r\n\r\n"
+ONE_WAY_MESSAGE = b"\x01\x02" * 1000
+"""A message of an unknown protocol that gets no response. It is larger than a small request."""
 
 
 def call_upstream(family: socket.AddressFamily) -> None:
@@ -27,6 +29,9 @@ def call_upstream(family: socket.AddressFamily) -> None:
 
 def serve(connection: socket.socket) -> None:
     while request := connection.recv(4096):
+        if request == ONE_WAY_MESSAGE:
+            print("received", flush=True)
+            continue
         if request.startswith(b"GET /sleep "):
             time.sleep(SLEEP_SECONDS)
         if request.startswith(b"GET /call "):

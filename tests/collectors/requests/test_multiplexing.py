@@ -37,6 +37,21 @@ def test_one_message_out_of_turn_is_left_out_but_proves_nothing() -> None:
     assert not detector.is_measurable(OUT_OF_TURN)
 
 
+def test_streams_are_left_out_and_their_port_stays_measurable() -> None:
+    stream = TLS._replace(is_stream=True)
+
+    detector = after(TLS, stream, stream)
+
+    assert not detector.is_measurable(stream)
+    assert detector.is_measurable(TLS)
+
+
+def test_a_long_http_upload_is_still_a_request() -> None:
+    upload = request(1, 2, is_stream=True)
+
+    assert after(upload).is_measurable(upload)
+
+
 def test_a_tiny_share_of_suspect_records_is_tolerated() -> None:
     assert after(TLS._replace(weight=1000), *[SHORT_TLS] * 5).is_measurable(TLS)
 

@@ -35,7 +35,7 @@ from tests.collectors.requests.live import (
     serving,
     tracing,
 )
-from tests.collectors.requests.server import SLEEP_SECONDS
+from tests.collectors.requests.server import ONE_WAY_MESSAGE, SLEEP_SECONDS
 
 pytestmark = [pytest.mark.e2e, needs_bpf]
 needs_sys_admin = pytest.mark.skipif(
@@ -43,6 +43,8 @@ needs_sys_admin = pytest.mark.skipif(
 )
 SECONDS_UNTIL_ABANDONED = 0.2
 """More than MIN_ABANDONED_NS in the BPF program."""
+SECONDS_UNTIL_STREAM = 0.6
+"""More than MIN_STREAM_NS in the BPF program."""
 TCP = pytest.param(socket.AF_INET, id="TCP")
 UNIX = pytest.param(socket.AF_UNIX, id="Unix")
 SOCKET_HOOKS = pytest.param(True, id="socket hooks", marks=needs_socket_hooks)
@@ -258,6 +260,25 @@ async def test_a_call_is_not_followed_without_hops() -> None:
     hops = {hop for step in steps_of(result) for hop in step.hops}
     assert hops == {Hop(f"127.0.0.1:{upstream.address[1]}", 0, "GET /sleep")}
     assert result.upstream_pids == ()
+
+
+@pytest.mark.parametrize("use_socket_hooks", [SOCKET_HOOKS, SYSCALL_HOOKS])
+def test_a_one_way_stream_is_not_an_unanswered_request(use_socket_hooks: bool) -> None:
+    with (
+        serving() as server,
+        tracing(server, use_socket_hooks) as tracer,
+        server.connect() as client,
+    ):
+        client.sendall(ONE_WAY_MESSAGE)
+        read_line(server.process)
+        time.sleep(SECONDS_UNTIL_STREAM)
+        [route] = analyze(tracer).stats.routes
+        assert route.name == f"port {server.address[1]}"
+
+        client.sendall(ONE_WAY_MESSAGE)
+        read_line(server.process)
+
+        assert analyze(tracer).stats.routes == ()
 
 
 def test_plain_http2_is_reported_as_multiplexed() -> None:
