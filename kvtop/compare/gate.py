@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from math import ceil, inf
+from math import ceil, floor, inf
 
 from kvtop.compare.conditions import Condition
 from kvtop.compare.functions import (
@@ -189,8 +189,9 @@ class Gate:
                 "it varies from run to run; pass several runs per side, as A1,A2,A3 B1,B2,B3"
             )
         shortest = min(self.pair.runs, key=lambda run: run.observed_seconds)
+        seconds = floor(10 * shortest.observed_seconds) / 10  # 7.99 s must not read as enough.
         raise _CannotEvaluate(
-            f"{safe_text(shortest.name)} has {shortest.observed_seconds:.1f} s of samples; "
+            f"{safe_text(shortest.name)} has {seconds:.1f} s of samples; "
             "record at least 8 s, or several runs per side"
         )
 

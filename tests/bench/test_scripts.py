@@ -114,7 +114,8 @@ def test_script_runs_and_prints_a_result(invocation: Invocation) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(TIMEOUT_SECONDS + 10)
 def test_diff_alarms_evaluates_its_own_recordings(tmp_path: Path) -> None:
-    run(Invocation("diff_alarms", "record --same 2 --planted 1 --seconds 10", PERF), str(tmp_path))
+    # The evaluation skips 2 s and needs 8 s more, and sampling begins a little late.
+    run(Invocation("diff_alarms", "record --same 2 --planted 1 --seconds 14", PERF), str(tmp_path))
 
     output = run(Invocation("diff_alarms", "evaluate"), str(tmp_path))
 

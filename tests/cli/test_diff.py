@@ -283,6 +283,18 @@ def test_metrics_of_short_recordings_cannot_be_gated(
     assert main(["diff", first, second, "--fail-on", "self:encode>50%"]) == 0
 
 
+def test_a_recording_that_is_barely_too_short_is_not_rounded_up_to_the_minimum(
+    capsys: pytest.CaptureFixture[str], recordings: dict[str, str]
+) -> None:
+    files = recordings["a"], recordings["b"]
+    _, result = diff_as_json(capsys, *files, "--skip", "10")
+    skip = 10 + result["before"][0]["seconds"] - 7.99
+
+    assert main(["diff", *files, "--skip", str(skip), "--fail-on", "ops/s<-5%"]) == 2
+
+    assert "has 7.9 s of samples; record at least 8 s" in capsys.readouterr().err
+
+
 def test_the_output_suffix_selects_the_format(
     recordings: dict[str, str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
