@@ -51,6 +51,8 @@ def test_a_user_drills_down_from_the_flamegraph_to_the_hot_instruction(
         terminal.wait_for(r"\d% .*divide")
         terminal.keys("f", "l")
         terminal.wait_for(r"\A[^\n]*Flamegraph · CPU[\s\S]*left +\S* ?right")
+        # With only a few samples, frames move under the pointer, and shares are shown as counts.
+        terminal.wait_for(r"all · ([3-9]\d\d|\d,\d{3}) samples")
 
         # Hovering shows a frame's details. A click zooms in, and a second click zooms out.
         lines = terminal.text().splitlines()
@@ -61,7 +63,7 @@ def test_a_user_drills_down_from_the_flamegraph_to_the_hot_instruction(
         terminal.mouse(column, row)
         terminal.wait_for("esc zoom out")
         terminal.wait_for(rf"\A(?:[^\n]*\n){{{row}}}[^\n]{{0,4}}right(?![^\n]*left)")
-        terminal.mouse(60, row)
+        terminal.mouse(column + 10, row)  # In the same cell, it would be a double click.
         terminal.wait_for(r"left +\S* ?right")
 
         # Open the hottest function, its main caller, and then its annotated source.
