@@ -18,8 +18,6 @@ from kvtop.profile.hotspots import CpuSamples, StackTags
 
 MIN_SHARE = 0.2
 """An activity with fewer of the samples does not describe what a program is doing."""
-COLLECTOR_THREADS = re.compile(r"GC |G1 |VM Thread|ZGC|ZWorker|Shenandoah|\.NET GC")
-"""The names of garbage collectors' threads."""
 
 _MAX_NAME_LENGTH = 200
 """The target chooses its names, and some patterns take quadratic time."""

@@ -173,6 +173,11 @@ class Connection:
         return self._u32(_INODE)
 
     @property
+    def local(self) -> str:
+        """The local end as ADDRESS:PORT."""
+        return self._format_address(_SOURCE_ADDRESS, _SOURCE_PORT)
+
+    @property
     def peer(self) -> str:
         """The remote end as ADDRESS:PORT."""
         return self._format_address(_DESTINATION_ADDRESS, _DESTINATION_PORT)
@@ -181,10 +186,9 @@ class Connection:
     def name(self) -> str:
         """A description such as ``tcp 127.0.0.1:80→127.0.0.1:3456``. A listener has no peer."""
         protocol = "tcp" if self.is_tcp else "udp"
-        local = self._format_address(_SOURCE_ADDRESS, _SOURCE_PORT)
         if any(self._message[_DESTINATION_PORT]):
-            return f"{protocol} {local}→{self.peer}"
-        return f"{protocol} {local}"
+            return f"{protocol} {self.local}→{self.peer}"
+        return f"{protocol} {self.local}"
 
     @property
     def is_listening(self) -> bool:

@@ -8,6 +8,9 @@ from functools import lru_cache
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 
+COLLECTOR_THREADS = re.compile(r"GC |G1 |VM Thread|ZGC|ZWorker|Shenandoah|\.NET GC")
+"""The names of garbage collectors' threads."""
+
 _MANAGED_RUNTIME_FILE = re.compile(
     # Only the standard library's asyncio: packages have such directories too (redis/asyncio/).
     r"^(?!.*-packages/).*\basyncio/\w+\.py$|(^|/)(selectors\.py|threading\.py|concurrent/futures/\w+\.py"

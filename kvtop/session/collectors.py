@@ -29,13 +29,14 @@ from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.source_code import SourceCollector
 from kvtop.config.settings import Config
 from kvtop.events import (
-    Batch,
     CollectorStatus,
     Emit,
     Event,
     FunctionLocation,
     Health,
     LogLine,
+    RuntimeSampleBatch,
+    SampleBatch,
     Target,
     WaitBatch,
 )
@@ -184,7 +185,9 @@ class LocalCollectors(Collectors):
                 CollectorStatus(time.monotonic(), RequestCollector.name, Health.UNAVAILABLE, reason)
             )
             return
-        self._upstreams = UpstreamProfiler(self._state, config, self.launch, self._emit)
+        self._upstreams = UpstreamProfiler(
+            self._state, config, self.launch, self._emit, self._sources.note_samples
+        )
         self._requests = RequestCollector(targets, config.hops, self._upstreams.add)
         self.launch(self._requests)
 
@@ -277,8 +280,8 @@ class LocalCollectors(Collectors):
     # Source code
 
     def note_source_locations(self, event: Event) -> None:
-        """Queue the source files that an event refers to for reading."""
-        if isinstance(event, Batch):
+        """Queue the source files that an event of the targets refers to for reading."""
+        if isinstance(event, SampleBatch | RuntimeSampleBatch | WaitBatch):
             self._sources.note_samples(event.samples)
         elif isinstance(event, FunctionLocation):
             code = self.code_address(

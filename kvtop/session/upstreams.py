@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
 from kvtop.collectors.perf.record import PerfRecord
+from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.runtimes.nodejs import NodeStacks
 from kvtop.collectors.runtimes.python.collector import PythonStacks
 from kvtop.collectors.targets.attach import attachable, comm_of
 from kvtop.config.settings import Config
-from kvtop.events import Batch, Emit, Event, LogLine, UpstreamBatch
+from kvtop.events import Batch, Emit, Event, LogLine, StackSample, UpstreamBatch
 from kvtop.linux.procfs import ancestors, descendants, live_task, proc_link, process_exists
 from kvtop.session.jobs import Collector
 from kvtop.state.run_state import RunState
@@ -34,12 +35,18 @@ class UpstreamProfiler:
         config: Config,
         launch: Callable[[Collector, Emit], asyncio.Task[None]],
         emit: Emit,
+        read_sources: Callable[[Iterable[StackSample]], None],
     ) -> None:
-        """``launch`` runs a collector with the given handler for its events."""
+        """``launch`` runs a collector with the given handler for its events.
+
+        ``read_sources`` is given the samples whose source text may be shown.
+        """
         self._state = state
         self._config = config
         self._launch = launch
         self._emit = emit
+        self._read_sources = read_sources
+        self._privacy = Privacy(lambda: [target.pid for target in state.targets.values()])
         self._servers: list[int] = []
         self._pids: tuple[int, ...] = ()
         self._record: PerfRecord | None = None
@@ -86,8 +93,11 @@ class UpstreamProfiler:
 
     def _forward(self, event: Event) -> None:
         """Pass on samples only: statuses and statistics would be taken for the targets'."""
-        if isinstance(event, Batch):
-            self._emit(UpstreamBatch(event.samples))
+        if not isinstance(event, Batch):
+            return
+        samples = self._privacy.samples(self._state.table, event.samples)
+        self._read_sources(sample for sample in samples if not self._privacy.is_private(sample.pid))
+        self._emit(UpstreamBatch(samples))
 
 
 def _main_process(pid: int) -> int:

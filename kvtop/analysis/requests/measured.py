@@ -11,11 +11,11 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
-from kvtop.analysis.native_work import COLLECTOR_THREADS
 from kvtop.analysis.requests.evidence import Latency, MeasuredCause, Statistic
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.stages import Cause, Request, total_duration
 from kvtop.events import PORT_PREFIX, UNIX_SOCKET, Activity, StallCause, Step
+from kvtop.profile.runtime_frames import COLLECTOR_THREADS
 
 SLOW_SECONDS = 0.05
 """A request that takes this long is slow, even if all of them do."""

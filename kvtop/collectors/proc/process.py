@@ -331,7 +331,7 @@ def _increase(previous: int | None, current: int | None) -> int | None:
 def _lock_holder(pid: int, channels: set[WaitChannel]) -> str:
     """Describe who holds the transaction or file lock that a process waits for; "" if unknown."""
     if WaitChannel.TRANSACTION in channels:
-        return transaction_holder(pid)
+        return transaction_holder(pid, target_pid=pid)
     if WaitChannel.FILE_LOCK in channels:
         return _file_lock_holder(pid)
     return ""

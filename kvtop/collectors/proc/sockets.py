@@ -337,10 +337,10 @@ class Sockets:
         if server.name != "postgres":
             return "", ""
         if address.startswith(_UNIX_PREFIX):  # The peer of a Unix socket is the backend itself.
-            return query_and_blocker(server.pid)
+            return query_and_blocker(server.pid, pid)
         connections = self._namespace(pid).connections(inodes)
-        client_ports = {connection.port for connection in connections if connection.peer == address}
-        return query_of_client(server.pid, client_ports)
+        clients = {connection.local for connection in connections if connection.peer == address}
+        return query_of_client(server.pid, pid, clients)
 
     def _server_inodes(self, pid: int, address: str) -> list[int]:
         """Return the inodes of the server's sockets at a local address."""

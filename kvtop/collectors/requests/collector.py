@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvtop.collectors.base import StatusReporter
+from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests import pacing
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, IntervalResult, Period
 from kvtop.collectors.requests.tracer import Tracer, why_unavailable
@@ -63,7 +64,7 @@ class RequestCollector(StatusReporter):
         if (unavailable := why_unavailable()) is not None:
             self._report_unavailable(emit, *unavailable)
             return
-        session = _TracingSession(self._load, self._max_hops)
+        session = _TracingSession(self._load, self._max_hops, Privacy(lambda: self._pids))
         # One thread, so that closing waits for a step that was cancelled.
         executor = ThreadPoolExecutor(1, "requests")
 
@@ -107,7 +108,8 @@ class RequestCollector(StatusReporter):
 class _TracingSession:
     """The blocking part of the collector: it decides when to trace, and analyzes the records."""
 
-    def __init__(self, load: Callable[[], Tracer], max_hops: int) -> None:
+    def __init__(self, load: Callable[[], Tracer], max_hops: int, privacy: Privacy) -> None:
+        self._privacy = privacy
         self._load = load
         self._max_hops = max_hops
         self._tracer: Tracer | None = None
@@ -121,7 +123,7 @@ class _TracingSession:
 
     def open(self) -> None:
         self._tracer = self._load()
-        self._analyzer = IntervalAnalyzer(self._tracer.slice_in_progress)
+        self._analyzer = IntervalAnalyzer(self._tracer.slice_in_progress, self._privacy)
 
     def close(self) -> None:
         if self._tracer is not None:

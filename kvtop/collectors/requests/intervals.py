@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
+from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.attribution import Attributor
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
 from kvtop.collectors.requests.labels import Traffic
@@ -54,10 +55,12 @@ class IntervalResult(NamedTuple):
 class IntervalAnalyzer:
     """Keeps the recent history that explaining a request needs."""
 
-    def __init__(self, slice_in_progress: Callable[[int], bytes | None]) -> None:
+    def __init__(self, slice_in_progress: Callable[[int], bytes | None], privacy: Privacy) -> None:
+        self._privacy = privacy
+        self._thread_names = ThreadNames()
         self._index = ExchangeIndex()
         self._timelines = Timelines(slice_in_progress)
-        self._attributor = Attributor(self._index, self._timelines, ThreadNames().name)
+        self._attributor = Attributor(self._index, self._timelines, self._thread_name)
         self._multiplexing = MultiplexingDetector()
         self._long_polls = LongPollDetector()
 
@@ -72,6 +75,7 @@ class IntervalAnalyzer:
         everything = [*front, *others, *unanswered]
         self._multiplexing.observe(everything)
         measurable = list(filter(self._multiplexing.is_measurable, everything))
+        measurable = self._privacy.exchanges(measurable)
         forget_before = period.traced_until - HISTORY_SECONDS
         self._index.update(measurable, forget_before)
         self._timelines.update(reading.slices, period.traced_until, forget_before)
@@ -93,6 +97,9 @@ class IntervalAnalyzer:
     def counts(self, request: Exchange) -> bool:
         """Return whether a request's duration is a latency that somebody waits for."""
         return self._multiplexing.is_measurable(request) and not self._is_long_poll(request)
+
+    def _thread_name(self, pid: int, tid: int) -> str:
+        return self._privacy.thread_name(pid, tid, self._thread_names.name(pid, tid))
 
     def _is_long_poll(self, request: Exchange) -> bool:
         if request.label.traffic is Traffic.LONG_POLL:

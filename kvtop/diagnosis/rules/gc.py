@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Self
 
-from kvtop.analysis.native_work import COLLECTOR_THREADS, GARBAGE_COLLECTION, share_of
+from kvtop.analysis.native_work import GARBAGE_COLLECTION, share_of
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE, ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.model import Kind
@@ -13,6 +13,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
+from kvtop.profile.runtime_frames import COLLECTOR_THREADS
 
 
 @dataclass(frozen=True)

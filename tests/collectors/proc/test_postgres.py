@@ -16,6 +16,8 @@ from kvtop.linux.procfs import proc_bytes
 from tests.collectors.helpers import processes, until
 
 CLIENT_PORT = 55
+CLIENT = f"[::1]:{CLIENT_PORT}"
+UNKNOWN_PID = 2**22 + 1  # above the highest pid_max
 BACKEND_SOURCE = """
 #include <stdio.h>
 #include <unistd.h>
@@ -57,10 +59,24 @@ def test_a_backend_that_has_exited_has_no_query(tmp_path: Path) -> None:
     assert query_of(pid) == ""
 
 
-def test_a_backend_is_found_by_the_port_of_its_client(tmp_path: Path) -> None:
+def test_a_backend_is_found_by_the_address_of_its_client(tmp_path: Path) -> None:
     with backend(tmp_path, "select name from rooms"):
-        assert query_of_client(os.getpid(), {CLIENT_PORT}) == ("select name from rooms", "")
-        assert query_of_client(os.getpid(), {5}) == ("", "")
+        server = target = os.getpid()
+        assert query_of_client(server, target, {CLIENT}) == ("select name from rooms", "")
+        assert query_of_client(server, target, {"[::1]:5"}) == ("", "")
+        assert query_of_client(server, target, {f"127.0.0.2:{CLIENT_PORT}"}) == ("", "")
+
+
+@pytest.mark.parametrize(
+    ("has_same_owner", "clients", "detail"),
+    [(False, [], "SELECT"), (False, [CLIENT], "select pay"), (True, [], "select pay")],
+)
+def test_the_blocking_query_is_shown_only_to_its_sender_and_the_servers_owner(
+    tmp_path: Path, has_same_owner: bool, clients: list[str], detail: str
+) -> None:
+    target = os.getpid() if has_same_owner else UNKNOWN_PID
+    with backend(tmp_path, "select pay") as holder, processes(["sleep", "60"]) as (blocked,):
+        assert transaction_holder(blocked.pid, target, clients) == f"PID {holder} ({detail})"
 
 
 def test_literals_are_removed_before_the_query_is_joined_and_shortened(tmp_path: Path) -> None:
@@ -91,4 +107,4 @@ async def test_the_blocking_transaction_is_inferred_from_process_titles(
         pids = [sibling.pid for sibling in siblings]
         await until(lambda: all(proc_bytes(f"{pid}/cmdline")[:9] == b"postgres:" for pid in pids))
 
-        assert transaction_holder(blocked.pid) == expected.format(*pids)
+        assert transaction_holder(blocked.pid, blocked.pid) == expected.format(*pids)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import os
 import socket
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, IntervalResult, Period
 from kvtop.collectors.requests.tracer import (
     MIN_KERNEL_FOR_SOCKET_HOOKS,
@@ -100,7 +102,7 @@ def analyze(tracer: Tracer) -> IntervalResult:
     """Return the events for all that has not been read yet."""
     now = time.monotonic()
     period = Period(tracer.since, now, now - tracer.since)
-    analyzer = IntervalAnalyzer(tracer.slice_in_progress)
+    analyzer = IntervalAnalyzer(tracer.slice_in_progress, Privacy(lambda: [os.getpid()]))
     return analyzer.analyze(tracer.read(), tracer.open_exchanges(now, 0.0), period)
 
 

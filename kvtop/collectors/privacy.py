@@ -1,0 +1,144 @@
+"""Keeps the private data of other users' servers out of a run.
+
+kvtop follows a target's calls into servers that nobody asked it to profile, and root may hand the
+result to the target's owner. So whatever is read from such a server passes through this module
+before it becomes an event, and no output needs a filter of its own.
+
+A process is private unless it is known to have the targets' owner. Of a private process, a run
+keeps the name and PID, times and thread states, and the names and locations of functions.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
+
+from kvtop.collectors.requests.labels import RequestLabel
+from kvtop.collectors.requests.records import Exchange
+from kvtop.events import UNIX_SOCKET, StackSample
+from kvtop.linux.procfs import Owner, owner_of
+from kvtop.profile.code_origin import REGEX_PREFIX
+from kvtop.profile.frames import Frame
+from kvtop.profile.runtime_frames import COLLECTOR_THREADS
+from kvtop.profile.stacks import StackTable
+
+PRIVATE = "[private]"
+"""Stands for a name that is withheld."""
+PRIVATE_SERVER = "another server"
+RECHECK_SECONDS = 0.5
+"""A process can change its user, but reading /proc for every sample would cost too much."""
+_LOCAL_ENDPOINTS = "127.", "[::1]", UNIX_SOCKET
+_ENDED = attrgetter("ended")
+_REGEX_NAMES = REGEX_PREFIX, "RegExp.>", "RegExp.<"
+"""Newer versions of V8 use the last two."""
+_DATA_URL = re.compile(r"data:\w+/")
+"""A JavaScript module that is imported from such a URL has its source text as its file name."""
+
+
+class Privacy:
+    """Decides which processes are private, and removes their data. Use one per thread."""
+
+    def __init__(
+        self,
+        target_pids: Callable[[], Iterable[int]],
+        read_owner: Callable[[int], Owner | None] = owner_of,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._target_pids = target_pids
+        self._read_owner = read_owner
+        self._clock = clock
+        self._target_owners: set[Owner] = set()
+        """It only grows, so that a target gains nothing by exiting or by running sudo."""
+        self._is_private_by_pid: dict[int, bool] = {}
+        self._check_targets()
+
+    def is_private(self, pid: int) -> bool:
+        """Return True unless a process is a target, or has the same owner as all of them."""
+        if self._clock() - self._checked_at >= RECHECK_SECONDS:
+            self._check_targets()
+        if pid not in self._is_private_by_pid:
+            # A server such as nginx belongs to the user of its workers, though its master is root.
+            unprivileged = {owner for owner in self._target_owners if not owner.is_root}
+            owners = unprivileged or self._target_owners
+            self._is_private_by_pid[pid] = owners != {self._read_owner(pid)}
+        return self._is_private_by_pid[pid]
+
+    def _check_targets(self) -> None:
+        pids = list(self._target_pids())
+        self._target_owners.update(filter(None, map(self._read_owner, pids)))
+        self._is_private_by_pid = dict.fromkeys(pids, False)
+        self._checked_at = self._clock()
+
+    def exchanges(self, exchanges: Sequence[Exchange]) -> list[Exchange]:
+        """Return the exchanges, with no label or remote address that a private process supplied."""
+        followed = {exchange.pid for exchange in exchanges if exchange.hop}
+        private = set(filter(self.is_private, followed))
+        own_calls = defaultdict[int, list[Exchange]](list)
+        for exchange in exchanges:
+            if exchange.is_call and exchange.pid not in private:
+                own_calls[exchange.message_id].append(exchange)
+        for calls in own_calls.values():
+            calls.sort(key=_ENDED)
+
+        result = []
+        for exchange in exchanges:
+            if exchange.pid not in private:
+                result.append(exchange)
+            elif exchange.is_call:
+                result.append(_private_call(exchange))
+            else:
+                result.append(_private_request(exchange, own_calls[exchange.message_id]))
+        return result
+
+    def thread_name(self, pid: int, tid: int, name: str) -> str:
+        """Return what may be shown of a thread's name. Some servers name threads after clients."""
+        if tid == pid or not name or not self.is_private(pid):
+            return name
+        collector = COLLECTOR_THREADS.match(name)
+        return collector[0] if collector else PRIVATE
+
+    def samples(self, table: StackTable, samples: Iterable[StackSample]) -> tuple[StackSample, ...]:
+        """Return the samples, those of private processes without thread names and source text."""
+        stacks: dict[int, int] = {}
+        result = []
+        for sample in samples:
+            if not self.is_private(sample.pid):
+                result.append(sample)
+                continue
+            if sample.stack not in stacks:
+                frames = (_private_frame(table, frame) for frame in table.frames(sample.stack))
+                stacks[sample.stack] = table.stack_id(list(frames))
+            result.append(sample._replace(comm=PRIVATE, stack=stacks[sample.stack]))
+        return tuple(result)
+
+
+def _private_call(call: Exchange) -> Exchange:
+    """Hide a call: it may be for another client, and its text is part of the server's code."""
+    endpoint = call.endpoint if call.endpoint.startswith(_LOCAL_ENDPOINTS) else PRIVATE_SERVER
+    return call._replace(label=RequestLabel(call.label.traffic), endpoint=endpoint)
+
+
+def _private_request(request: Exchange, own_calls: Sequence[Exchange]) -> Exchange:
+    """Name a request only by the call that it came from, among some in the order of their end.
+
+    The label is the call's, so a forged message ID reveals nothing.
+    """
+    index = bisect_right(own_calls, request.began, key=_ENDED)
+    if index < len(own_calls) and own_calls[index].began < request.ended:
+        return request._replace(label=own_calls[index].label)
+    return request._replace(label=RequestLabel(request.label.traffic, PRIVATE))
+
+
+def _private_frame(table: StackTable, frame_id: int) -> int:
+    """Replace a frame that V8 has named after its source text."""
+    frame = table.frame(frame_id)
+    if frame.symbol.startswith(_REGEX_NAMES):
+        return table.intern(Frame(REGEX_PREFIX + PRIVATE, frame.object, frame.kind))
+    # In a perf map, the URL's first slash looks like the start of a path.
+    if _DATA_URL.search(frame.symbol + frame.file):
+        return table.intern(Frame(PRIVATE, PRIVATE, frame.kind))
+    return frame_id

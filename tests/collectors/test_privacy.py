@@ -1,0 +1,126 @@
+"""What is kept of a server that kvtop has only followed a call into."""
+
+from __future__ import annotations
+
+import os
+from itertools import count
+
+import pytest
+
+from kvtop.collectors.privacy import PRIVATE, PRIVATE_SERVER, Privacy
+from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
+from kvtop.collectors.requests.records import Exchange
+from kvtop.collectors.requests.tracer import Reading
+from kvtop.events import Activity, Hop, StackSample, Step
+from kvtop.linux.procfs import Owner, owner_of
+from kvtop.profile.frames import Frame, javascript_frame, make_frame, managed_frame
+from kvtop.profile.stacks import StackTable
+from tests.collectors.requests.synthetic import DATABASE, SERVER, call, request, running, waiting
+
+ROOT, ANNA, BO = (Owner(frozenset([uid]), "host") for uid in (0, 1000, 1001))
+ROOT_OF_CONTAINER = ROOT._replace(pid_namespace="container")
+
+
+def annas_view(database_owner: Owner = BO) -> Privacy:
+    return Privacy(lambda: [SERVER], {SERVER: ANNA, DATABASE: database_owner}.get)
+
+
+def step_in_queue(privacy: Privacy, database_slice: bytes, *others: Exchange) -> Step:
+    """Return the step in which the target's call waits until the database reads it."""
+    queued = request(1, 4, "own", pid=DATABASE, hop=1, message_id=7, read=3.9)
+    exchanges = [request(1, 4), call(1, 4, "own", message_id=7), queued, *others]
+    reading = Reading(exchanges, [waiting(SERVER, 1, 4, Activity.READ), database_slice], 1)
+    trace = IntervalAnalyzer(lambda _: None, privacy).analyze(reading, [], Period(0, 5, 5)).trace
+    assert trace is not None
+    return max(trace.timed[0].steps, key=lambda step: step.seconds)
+
+
+@pytest.mark.parametrize(
+    ("targets", "server", "is_private"),
+    [
+        ([ANNA], ANNA, False),
+        ([ROOT], ROOT, False),
+        ([ROOT, ANNA], ANNA, False),
+        ([ANNA], BO, True),
+        ([ANNA], ROOT, True),
+        ([ROOT], ANNA, True),
+        ([ROOT, ANNA], ROOT, True),
+        ([ANNA, BO], BO, True),
+        ([ROOT_OF_CONTAINER], ROOT, True),
+        ([ANNA], None, True),
+        ([None], None, True),
+    ],
+)
+def test_a_server_is_private_unless_it_has_the_targets_owner(
+    targets: list[Owner | None], server: Owner | None, is_private: bool
+) -> None:
+    owners = dict(enumerate(targets)) | {DATABASE: server}
+
+    assert Privacy(lambda: range(len(targets)), owners.get).is_private(DATABASE) is is_private
+
+
+@pytest.mark.parametrize(("first", "later"), [(ANNA, ROOT), (ROOT, ANNA)])
+def test_a_target_that_changes_its_user_does_not_count_as_root(first: Owner, later: Owner) -> None:
+    owners = {SERVER: first, DATABASE: ROOT}
+    privacy = Privacy(lambda: [SERVER], owners.get, clock=count().__next__)
+    privacy.is_private(DATABASE)
+
+    owners[SERVER] = later
+
+    assert privacy.is_private(DATABASE)
+
+
+def test_the_owner_is_read_from_proc() -> None:
+    owner = owner_of(os.getpid())
+
+    assert owner is not None and owner.uids == {os.getuid()}
+
+
+@pytest.mark.parametrize(("owner", "shown"), [(BO, PRIVATE), (ANNA, "other")])
+def test_another_clients_request_is_named_only_in_an_own_server(owner: Owner, shown: str) -> None:
+    ahead = request(0.5, 3.9, "other", pid=DATABASE, hop=1, message_id=8)
+
+    step = step_in_queue(annas_view(owner), running(DATABASE, 1, 4), ahead)
+
+    assert (step.behind, step.hops[0].request) == (shown, "own")
+
+
+def test_a_request_ahead_is_named_as_the_target_sent_it() -> None:
+    sent = call(0.5, 3.9, "as sent", message_id=8, first_thread=101, last_thread=101)
+    ahead = request(0.5, 3.9, "as received", pid=DATABASE, hop=1, message_id=8)
+
+    assert step_in_queue(annas_view(), running(DATABASE, 1, 4), sent, ahead).behind == "as sent"
+
+
+def test_a_private_servers_call_has_no_text_and_no_remote_address() -> None:
+    onward = call(1, 3.9, "GET /secret", pid=DATABASE, hop=1, endpoint="192.0.2.1:80")
+
+    step = step_in_queue(annas_view(), waiting(DATABASE, 1, 3.9, Activity.READ), onward)
+
+    assert step.hops[-1] == Hop(PRIVATE_SERVER, 0, "")
+
+
+@pytest.mark.parametrize(("name", "shown"), [("tenant-acme", PRIVATE), ("GC Thread#1", "GC ")])
+def test_only_a_garbage_collectors_thread_is_named(name: str, shown: str) -> None:
+    assert annas_view().thread_name(DATABASE, DATABASE + 1, name) == shown
+
+
+@pytest.mark.parametrize(
+    "leaf",
+    [
+        make_frame("RegExp:^secret$", "/tmp/perf-1.map"),
+        make_frame("RegExp.> src: 'secret' flags: ''", "/tmp/perf-1.map"),
+        make_frame("JS:*sign data:text/javascript,secret:1:2", "/tmp/perf-1.map"),
+        javascript_frame("sign", "data:text/javascript,secret", 1),
+    ],
+)
+def test_samples_keep_functions_but_no_source_text_or_thread_name(leaf: Frame) -> None:
+    table, caller = StackTable(), managed_frame("handle", "/srv/billing.py", 3)
+    stack = table.stack_id([table.intern(caller), table.intern(leaf)])
+    sample = StackSample(1.0, DATABASE, DATABASE, "secret", "cpu-clock", 1, stack)
+
+    [kept] = annas_view().samples(table, [sample])
+
+    frames = [table.frame(frame) for frame in table.frames(kept.stack)]
+    assert frames[0] == caller
+    assert "secret" not in repr((kept, frames))
