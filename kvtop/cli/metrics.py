@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
-from kvtop.config.extras import missing_extra
 from kvtop.config.settings import Config, UsageError
 
 if TYPE_CHECKING:
@@ -20,18 +19,16 @@ def serving_metrics(config: Config) -> Iterator[Exporter | None]:
     """Serve metrics within the block, and yield their exporter; None without ``--metrics``.
 
     Raises:
-        UsageError: The fleet extra is not installed, or the port cannot be opened.
+        UsageError: The port cannot be opened.
     """
     address = config.metrics
     if address is None:
         yield None
         return
-    try:
-        # These are slow to import, and need an extra.
-        from kvtop.fleet.prometheus.exporter import Exporter
-        from kvtop.fleet.prometheus.server import MetricsServer
-    except ModuleNotFoundError as error:
-        raise missing_extra("--metrics", "fleet") from error
+    # These are slow to import.
+    from kvtop.fleet.prometheus.exporter import Exporter
+    from kvtop.fleet.prometheus.server import MetricsServer
+
     exporter = Exporter()
     try:
         server = MetricsServer(address, lambda: exporter.snapshot)

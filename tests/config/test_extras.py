@@ -13,8 +13,8 @@ from kvtop.config.extras import missing_extra
 @pytest.mark.parametrize(
     ("marker", "command"),
     [
-        ("pipx_metadata.json", "pipx install --force '.[fleet]'"),
-        ("uv-receipt.toml", "uv tool install --force '.[fleet]'"),
+        ("pipx_metadata.json", "pipx install --force '.[serve]'"),
+        ("uv-receipt.toml", "uv tool install --force '.[serve]'"),
     ],
 )
 def test_a_tool_installer_is_recognized_by_its_file(
@@ -23,10 +23,10 @@ def test_a_tool_installer_is_recognized_by_its_file(
     (tmp_path / marker).touch()
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
 
-    assert str(missing_extra("--metrics", "fleet")).endswith(f"run: {command}")
+    assert str(missing_extra("kvtop serve", "serve")).endswith(f"run: {command}")
 
 
 def test_pip_is_not_recommended_where_it_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pip", None)
 
-    assert "uvx --from '.[fleet]' kvtop" in str(missing_extra("--metrics", "fleet"))
+    assert "uvx --from '.[serve]' kvtop" in str(missing_extra("kvtop serve", "serve"))

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import socket
-import sys
 import time
+import tomllib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
@@ -12,8 +12,6 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.cli.metrics import serving_metrics
-from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import InvalidValue, ListenAddress, listen_address
 from kvtop.fleet.prometheus import server as server_module
 from kvtop.fleet.prometheus.server import MAX_CONNECTIONS, MetricsServer
@@ -156,18 +154,10 @@ def test_a_port_in_use_is_one_error(
     assert f"127.0.0.1:{server.port}: the port is in use; choose another one" in line
 
 
-def test_without_the_extra_the_error_says_how_to_install_it(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.delitem(sys.modules, "kvtop.fleet.prometheus.server")
-    monkeypatch.delitem(sys.modules, "kvtop.fleet.prometheus.exposition")
-    monkeypatch.setitem(sys.modules, "prometheus_client", None)
+def test_metrics_need_no_extra() -> None:
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
 
-    with (
-        pytest.raises(UsageError, match=r"pip install '\.\[fleet\]'"),
-        serving_metrics(Config(metrics=ANY_PORT)),
-    ):
-        pass
+    assert any(name.startswith("prometheus-client") for name in project["dependencies"])
 
 
 def test_serve_refuses_metrics(capsys: pytest.CaptureFixture[str]) -> None:
