@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
+from stat import S_IWGRP
 
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, attachable
@@ -37,6 +38,8 @@ _TOOLS_THAT_REFER_TO_PROGRAMS = _PROFILERS | {
     *("sudo", "su", "ssh", "tmux", "screen", "timeout"),
 }
 _CONTAINER_ID = re.compile(r"[0-9a-f]{12,64}")
+_INIT_SCOPE = "/init.scope"
+_USE_CGROUP = "for one of another user, use --cgroup with its path from systemd-cgls"
 _PODMAN = (
     Path("/var/lib/containers/storage/overlay-containers/containers.json"),
     Path("~/.local/share/containers/storage/overlay-containers/containers.json"),
@@ -216,28 +219,74 @@ def _cgroup_mounts() -> list[str]:
 
 def _by_unit(text: str) -> list[int]:
     unit = text if text.endswith((".service", ".scope", ".slice")) else f"{text}.service"
-    pids = _all_members(_members(lambda path: unit in path.split("/")))
-    if not pids:
-        raise AttachError(
-            f"no process runs in the systemd unit {safe_text(unit, 80)}; "
-            f"see systemctl status {safe_text(unit, 80)}"
-        )
-    return pids
+    groups = _members(lambda path: unit in path.split("/"))
+    # In a container without a cgroup namespace, systemd's tree starts below the root.
+    scopes = (path for path in cgroups_of(1) if path.endswith(_INIT_SCOPE))
+    system = next(scopes, "").removesuffix(_INIT_SCOPE)
+    uid = os.geteuid()
+    for manager in system, f"{system}/user.slice/user-{uid}.slice/user@{uid}.service":
+        own = {path: pids for path, pids in groups.items() if unit in _units(manager, path)}
+        if own:
+            return _all_members(own)
+    hint = _USE_CGROUP if groups else f"see systemctl status {safe_text(unit, 80)}"
+    raise AttachError(f"no process runs in the systemd unit {safe_text(unit, 80)}; {hint}")
+
+
+def _units(manager: str, path: str) -> Iterator[str]:
+    """Yield the units in a cgroup path that belong to the systemd whose cgroup is ``manager``.
+
+    Only slices contain units. Names below a service or scope are chosen by whoever runs in it.
+    """
+    if not path.startswith(f"{manager}/"):
+        return
+    for name in path.removeprefix(f"{manager}/").split("/"):
+        yield name
+        if not name.endswith(".slice"):
+            return
+
+
+def _trusted_members(is_wanted: Callable[[str], bool]) -> dict[str, list[int]]:
+    """Like `_members`, but names that another user could have chosen do not count."""
+    mounts = _cgroup_mounts()
+    groups = _members(is_wanted).items()
+    return {path: pids for path, pids in groups if is_wanted(_trusted_prefix(path, mounts))}
+
+
+def _trusted_prefix(path: str, mounts: Sequence[str]) -> str:
+    """Cut a path after the first cgroup in which another user can create cgroups."""
+    prefix = ""
+    for name in path.strip("/").split("/"):
+        prefix += f"/{name}"
+        if any(_is_delegated(Path(mount + prefix)) for mount in mounts):
+            break
+    return prefix
+
+
+def _is_delegated(cgroup: Path) -> bool:
+    try:
+        status = cgroup.stat()
+    except OSError:
+        return False  # It is in another hierarchy.
+    if status.st_uid != 0:
+        return status.st_uid != os.geteuid()
+    return status.st_gid != 0 and bool(status.st_mode & S_IWGRP)  # This is how LXC delegates.
 
 
 def _by_container(text: str) -> list[int]:
     """Find a container by ID prefix, then by docker or podman name, then by LXC or machine name."""
     groups: dict[str, list[int]] = {}
     if re.fullmatch("[0-9a-f]{4,64}", text):
-        groups = _members(lambda path: any(i.startswith(text) for i in _CONTAINER_ID.findall(path)))
+        groups = _trusted_members(
+            lambda path: any(i.startswith(text) for i in _CONTAINER_ID.findall(path))
+        )
     if not groups:
         named_ids = _ids_of_name(text)
-        groups = _members(lambda path: any(known_id in path for known_id in named_ids))
+        groups = _trusted_members(lambda path: any(known_id in path for known_id in named_ids))
     if not groups:
         named = re.compile(rf"(lxc\.payload\.|machine-|lxc/)?{re.escape(text)}(\.scope|\.service)?")
-        groups = _members(lambda path: any(named.fullmatch(part) for part in _parts(path)))
+        groups = _trusted_members(lambda path: any(named.fullmatch(part) for part in _parts(path)))
     if not groups:
-        raise AttachError(f"no process runs in a container {safe_text(text, 80)}")
+        raise AttachError(f"no process runs in a container {safe_text(text, 80)}; {_USE_CGROUP}")
     ids = {i for path in groups for i in _CONTAINER_ID.findall(path) if i.startswith(text)}
     if len(ids) > 1:
         raise AttachError(

@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.targets import rules
 from kvtop.collectors.targets.attach import AttachError, children
 from kvtop.collectors.targets.rules import MAX_TARGETS, Selection, find
 from kvtop.linux.procfs import descendants
 from tests.collectors.helpers import processes, read_line
-from tests.machine import make_process, on_machine
+from tests.machine import NOBODY, make_process, on_machine
 
 MOUNTS = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd")
 CONTAINER = uuid.uuid4().hex * 2
@@ -220,6 +221,59 @@ def test_a_unit_is_found_with_and_without_its_suffix(group: Cgroup) -> None:
     assert find(Selection(unit="kvtop.slice")).pids == (group.process.pid,)
     with pytest.raises(AttachError, match=r"unit kvtop-te\.service; see systemctl status"):
         find(Selection(unit="kvtop-te"))
+
+
+def user_unit(uid: int) -> str:
+    return f"/user.slice/user-{uid}.slice/user@{uid}.service/app.slice/web.service"
+
+
+def place_in_cgroups(monkeypatch: pytest.MonkeyPatch, paths: dict[int, str]) -> None:
+    """Pretend that processes are in these cgroups, which only root could create."""
+    monkeypatch.setattr(rules, "cgroups_of", lambda pid: [paths[pid]] if pid in paths else [])
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        user_unit(os.geteuid() + 1),
+        "/system.slice/delegated.service/web.service",
+        "/machine.slice/machine-guest.scope/system.slice/web.service",
+        "/docker/abc/system.slice/web.service",
+    ],
+)
+def test_a_unit_of_somebody_else_is_not_selected(
+    monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    place_in_cgroups(monkeypatch, {os.getpid(): path})
+
+    with pytest.raises(AttachError, match="for one of another user, use --cgroup"):
+        find(Selection(unit="web"))
+
+
+@pytest.mark.parametrize("root", ["", "/docker/abc"])
+@pytest.mark.parametrize("path", ["/system.slice/web.service/workers", user_unit(os.geteuid())])
+def test_a_unit_of_the_system_or_of_our_own_is_selected(
+    monkeypatch: pytest.MonkeyPatch, root: str, path: str
+) -> None:
+    place_in_cgroups(monkeypatch, {1: f"{root}/init.scope", os.getpid(): root + path})
+
+    assert find(Selection(unit="web")).pids == (os.getpid(),)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
+@pytest.mark.parametrize("name", ["web", CONTAINER], ids=["name", "ID"])
+def test_a_container_that_another_user_has_named_is_not_selected(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, name: str
+) -> None:
+    place_in_cgroups(monkeypatch, {os.getpid(): f"/delegated/{name}.scope"})
+    monkeypatch.setattr(rules, "_cgroup_mounts", lambda: [str(tmp_path)])
+    (tmp_path / "delegated").mkdir()
+    assert find(Selection(container=name)).pids == (os.getpid(),)
+
+    os.chown(tmp_path / "delegated", NOBODY, NOBODY)
+
+    with pytest.raises(AttachError, match="no process runs in a container"):
+        find(Selection(container=name))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
