@@ -32,6 +32,7 @@ _STATES = {
 _READ_BYTES = 65536
 MAX_FILE_BYTES = 16 << 20
 """Enough for 200,000 ordinary mappings. With long paths, /proc/PID/maps can have gigabytes."""
+INITIAL_PID_NAMESPACE = 0xEFFFFFFC  # PROC_PID_INIT_INO in linux/proc_ns.h
 MAX_COMM_LENGTH = 15
 """The kernel truncates the name of a thread to this many bytes (TASK_COMM_LEN - 1)."""
 MAX_COMMAND_LINE_BYTES = 128 << 10

@@ -16,6 +16,7 @@ from kvtop.collectors.requests.records import NS, Exchange, OpenExchange
 from kvtop.events import UNIX_SOCKET
 from kvtop.linux.libbpf import BpfObject, load_library
 from kvtop.linux.permissions import may_load_bpf, read_permissions
+from kvtop.linux.procfs import INITIAL_PID_NAMESPACE
 
 OBJECT_PATH = Path(__file__).with_name("requests.bpf.o")
 KERNEL_TYPES_PATH = Path("/sys/kernel/btf/vmlinux")
@@ -26,7 +27,6 @@ SOCKET_HOOKS = ("data_ready", "received", "sent")
 SYSCALL_HOOKS = ("tcp_segment", "syscall_exit")
 _COMMON_HOOKS = ("state_changed", "switched", "waking")
 _PERMANENT_HOOKS = ("forked", "exited")
-_INITIAL_PID_NAMESPACE = 0xEFFFFFFC  # PROC_PID_INIT_INO in linux/proc_ns.h
 MAX_EXCHANGES_PER_READING = 4000
 MAX_SLICES_PER_READING = 20_000
 """Both are several times what `pacing` aims for. They bound kvtop's CPU and memory in a burst."""
@@ -104,7 +104,7 @@ class Tracer:
         self.is_paused = True
         self._hooks = (*used, *_COMMON_HOOKS)
         namespace = Path("/proc/self/ns/pid").stat().st_ino
-        self._pid_namespace = 0 if namespace == _INITIAL_PID_NAMESPACE else namespace
+        self._pid_namespace = 0 if namespace == INITIAL_PID_NAMESPACE else namespace
         self._previous_counters: list[tuple[int, ...]] = []
 
         self._object = bpf = BpfObject(OBJECT_PATH, without=unused)

@@ -10,17 +10,21 @@ rows. Their counters are included in their parent's while it lives, because perf
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 
 from kvtop.collectors.targets.attach import AttachError, comm_of, target_of
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.events import Emit, LogLine, Marker, MarkerKind, StackSample, Target, TargetsChanged
+from kvtop.linux.exit_events import FailedExits
 from kvtop.linux.procfs import (
     MAX_COMM_LENGTH,
     all_pids,
+    ancestors,
     arguments,
     proc_text,
     process_exists,
@@ -35,12 +39,19 @@ _FIRST_POLL_DELAYS = (0.05, 0.15)
 _POLLS_PER_SEARCH = 4
 _MAX_CHANGES_LISTED = 3
 """More processes that start or exit in one poll are logged as a single line."""
+_STOP_SIGNALS = signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGPIPE
+"""These end a worker that is no longer needed."""
+_SIGNAL_EXIT_BASE = 128
+"""Shells and the JVM exit with this plus the number of the signal that stopped them."""
 MAX_LISTED = 256
 """The most processes that get a row at once. The samples of others still have their names."""
 
 
 class TargetWatch:
     """Emits TargetsChanged and log lines when processes start or exit, and a marker for exits.
+
+    A worker is a target that descends from another one, and was not selected by its PID. Servers
+    replace their workers routinely, so a worker's exit gets a marker only if it is a failure.
 
     ``attach_more`` is called with all PIDs when a process appears that perf does not follow on its
     own.
@@ -60,6 +71,11 @@ class TargetWatch:
         self._tree = _ProcessTree()
         self._not_followed = set(self._tree.children(self._alive, set()))
         """Descendants that predate perf. It follows neither them nor their children."""
+        self._ancestors = {pid: set(ancestors(pid)) for pid in self._alive}
+        """Of the targets that perf was attached to, which have no `Target.parent`."""
+        self._failed_exits = FailedExits()
+        self._workers: dict[int, Target] = {}
+        """Those that were alive at the start of the previous poll."""
         self._sampled: set[int] = set()
         self._last_pid = ""
         self._is_full = self._warned_full = False
@@ -70,6 +86,11 @@ class TargetWatch:
 
     async def run(self, emit: Emit) -> None:
         """Poll for changes until all targets have exited."""
+        with closing(self._failed_exits):
+            self._failed_exits.open()
+            await self._poll(emit)
+
+    async def _poll(self, emit: Emit) -> None:
         polls, began = 0, time.monotonic()
         while self._alive:
             if polls < len(_FIRST_POLL_DELAYS):
@@ -91,6 +112,7 @@ class TargetWatch:
                 # Update it only here, so that the next search notices everything since this one.
                 self._last_pid = newest_pid
             self._remove_exited()
+            self._report_failed_workers(before, emit)
             self._rename()
             if self._alive != before:
                 self._report_changes(before, emit)
@@ -114,6 +136,8 @@ class TargetWatch:
             except AttachError:
                 continue  # It has exited, or now belongs to another user.
             self._alive[pid] = replace(target, parent=parent)
+            if parent is None:
+                self._ancestors[pid] = set(ancestors(pid))
 
     def _search(self, emit: Emit) -> None:
         try:
@@ -143,15 +167,33 @@ class TargetWatch:
             with suppress(AttachError):
                 self._alive[pid] = replace(target_of(pid), parent=target.parent)
 
+    def _is_worker(self, target: Target, targets: dict[int, Target]) -> bool:
+        if target.pid in self._selection.pids:
+            return False
+        known_ancestors = self._ancestors.get(target.pid, ())
+        return target.parent is not None or any(pid in targets for pid in known_ancestors)
+
+    def _report_failed_workers(self, before: dict[int, Target], emit: Emit) -> None:
+        # The status arrives just after /proc shows the exit, so it may be one poll late.
+        earlier = self._workers
+        self._workers = {pid: t for pid, t in before.items() if self._is_worker(t, before)}
+        for pid, status in self._failed_exits.read().items():
+            worker, failure = self._workers.get(pid, earlier.get(pid)), describe_failure(status)
+            if worker is not None and failure:
+                now = time.monotonic()
+                emit(Marker(now, MarkerKind.EXIT, f"{worker.label} {failure}", worker.label))
+                emit(LogLine(now, worker.label, "warning", f"the process {failure}"))
+
     def _report_changes(self, before: dict[int, Target], emit: Emit) -> None:
         now = time.monotonic()
         started = [t for pid, t in self._alive.items() if pid not in before]
         exited = [t for pid, t in before.items() if pid not in self._alive]
+        children = [t for t in exited if self._is_worker(t, before)]
         for target in exited:
-            if target.parent is None:
+            self._ancestors.pop(target.pid, None)
+            if target not in children:
                 emit(Marker(now, MarkerKind.EXIT, f"{target.label} exited", target.label))
                 emit(LogLine(now, target.label, "warning", "the process has exited"))
-        children = [t for t in exited if t.parent is not None]
         if len(started) > _MAX_CHANGES_LISTED:
             emit(LogLine(now, self.name, "info", f"{len(started)} processes started"))
         else:
@@ -168,6 +210,16 @@ class TargetWatch:
             text = f"more than {MAX_LISTED} processes: the others have samples, but no rows"
             emit(LogLine(now, self.name, "warning", text))
         emit(TargetsChanged(now, tuple(self._alive.values())))
+
+
+def describe_failure(wait_status: int) -> str:
+    """Say how a process failed, or return "" if it finished or was asked to stop."""
+    if os.WIFSIGNALED(wait_status):
+        number = os.WTERMSIG(wait_status)
+        return "" if number in _STOP_SIGNALS else f"was killed by signal {number}"
+    code = os.WEXITSTATUS(wait_status)
+    is_orderly = code == 0 or code - _SIGNAL_EXIT_BASE in _STOP_SIGNALS
+    return "" if is_orderly else f"exited with code {code}"
 
 
 def _has_new_name(target: Target) -> bool:
@@ -211,11 +263,11 @@ class _ProcessTree:
                 parents[pid] = stat.parent
         family = set(known)
         excluded &= parents.keys()
-        ancestors: dict[int, int | None] = {}
+        nearest: dict[int, int | None] = {}
         for pid in parents.keys() - family:
             ancestor = pid
             while ancestor not in family and ancestor not in excluded and ancestor in parents:
                 ancestor = parents[ancestor]
             if ancestor in family:
-                ancestors[pid] = ancestor
-        return ancestors
+                nearest[pid] = ancestor
+        return nearest

@@ -22,6 +22,7 @@ from kvtop.collectors.targets.attach import target_of
 from kvtop.collectors.targets.rules import Selection
 from kvtop.collectors.targets.watch import MAX_LISTED, TargetWatch
 from kvtop.events import Event, LogLine, Marker, StackSample, Target, TargetsChanged
+from kvtop.linux.procfs import INITIAL_PID_NAMESPACE
 from kvtop.session.local import MachineWatch
 from tests.collectors.helpers import SPIN, of_kind, processes, read_line, running, send_line, until
 from tests.machine import make_process, on_machine
@@ -34,7 +35,7 @@ for line in sys.stdin:
         child = subprocess.Popen(["sleep", "60"])
         print(child.pid, flush=True)
     elif line == "end\\n":
-        child.kill()
+        child.terminate()
         child.wait()
     elif line == "leave\\n":
         break
@@ -91,6 +92,52 @@ async def test_children_are_added_and_removed_under_their_parent(parent: Process
         assert any(line.text.startswith("exited") for line in lines)
         # Only the exit of a selected process gets a marker on the timelines.
         assert not of_kind(watched.events, Marker)
+
+
+@pytest.mark.parametrize("is_selected_by_pid", [False, True])
+def test_a_recycled_worker_gets_a_marker_only_if_it_was_selected_by_its_pid(
+    is_selected_by_pid: bool,
+) -> None:
+    with processes(["sleep", "60"]) as (worker,):
+        selection = Selection((worker.pid,)) if is_selected_by_pid else Selection(unit="web")
+        watched = Watched([target_of(os.getpid()), target_of(worker.pid)], selection)
+        worker.terminate()
+        worker.wait()
+
+    watched.watch.report_exits(watched.events.append)
+
+    assert len(watched.targets) == 1
+    assert bool(of_kind(watched.events, Marker)) is is_selected_by_pid
+
+
+@pytest.mark.skipif(
+    os.geteuid() != 0
+    or not Path("/proc/net/connector").exists()
+    or Path("/proc/self/ns/pid").stat().st_ino != INITIAL_PID_NAMESPACE,
+    reason="needs root outside of a container, for the kernel's process events",
+)
+async def test_a_worker_that_crashes_gets_a_marker(parent: Process) -> None:
+    watched = Watched([target_of(parent.pid)])
+    async with watched.running():
+        worker = start_child(parent)
+        await until(lambda: len(watched.targets) == 2)
+        os.kill(worker, signal.SIGKILL)
+        [marker] = await until(lambda: of_kind(watched.events, Marker))
+
+    assert marker.text == f"sleep({worker}) was killed by signal 9"
+
+
+@pytest.mark.parametrize(
+    ("wait_status", "text"),
+    [
+        (signal.SIGSEGV, "was killed by signal 11"),
+        (1 << 8, "exited with code 1"),
+        (signal.SIGTERM, ""),
+        (143 << 8, ""),
+    ],
+)
+def test_being_told_to_stop_is_no_failure(wait_status: int, text: str) -> None:
+    assert watch.describe_failure(wait_status) == text
 
 
 async def test_a_selected_process_gets_its_new_name_after_exec() -> None:
