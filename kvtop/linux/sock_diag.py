@@ -42,6 +42,8 @@ _INITIAL_RTO_MS = 1000
 _MAX_ROUND_TRIP_MS = 300
 """A round trip to the other side of the world."""
 
+_CLONE_NEWNET = 0x40000000  # systemd's RestrictNamespaces refuses setns(2) without a type.
+
 # linux/netlink.h and linux/sock_diag.h
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
@@ -471,7 +473,7 @@ def open_netlink(pid: int) -> socket.socket | None:
         with suppress(OSError), Path(f"/proc/{live_task(pid)}/ns/net").open("rb") as namespace:
             our_inode = Path("/proc/self/ns/net").stat().st_ino
             is_ours = our_inode == os.fstat(namespace.fileno()).st_ino
-            if is_ours or ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0:
+            if is_ours or ctypes.CDLL(None).setns(namespace.fileno(), _CLONE_NEWNET) == 0:
                 netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
                 netlink.settimeout(1.0)
                 opened.append(netlink)

@@ -208,6 +208,12 @@ def test_a_damaged_line_of_the_list_is_printed_safely(
 SYSTEMD_UNIT = ROOT / "examples" / "systemd" / "kvtop-watch@.service"
 
 
+def test_the_systemd_unit_limits_memory_and_privileges() -> None:
+    settings = set(re.findall(r"^(\w+)=.", SYSTEMD_UNIT.read_text(), re.MULTILINE))
+
+    assert {"MemoryMax", "NoNewPrivileges", "CapabilityBoundingSet", "SystemCallFilter"} <= settings
+
+
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
 def test_the_systemd_unit_is_valid(tmp_path: Path) -> None:
     instance = tmp_path / "kvtop-watch@redis-server.service"
