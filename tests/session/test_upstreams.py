@@ -1,0 +1,40 @@
+"""The source text of a followed server is read only if it has the targets' owner."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from kvtop.collectors.source_code import SourceCollector
+from kvtop.collectors.targets.attach import target_of
+from kvtop.config.settings import Config
+from kvtop.events import Event, RuntimeSampleBatch, StackSample, TargetsChanged
+from kvtop.profile.frames import managed_frame
+from kvtop.session.collectors import LocalCollectors
+from kvtop.session.upstreams import UpstreamProfiler
+from tests.collectors.helpers import processes, running
+from tests.factories.run import make_state
+
+
+@pytest.mark.parametrize("has_targets_owner", [True, False])
+async def test_source_text_is_read_only_from_an_own_server(has_targets_owner: bool) -> None:
+    state = make_state(has_cluster=False)
+    state.apply(TargetsChanged(1.0, (target_of(os.getpid()),) if has_targets_owner else ()))
+    collectors = LocalCollectors(Config(), state, state.apply)
+    sources: SourceCollector = collectors._sources
+
+    def emit(event: Event) -> None:
+        collectors.note_source_locations(event)
+        state.apply(event)
+
+    profiler = UpstreamProfiler(state, Config(), collectors.launch, emit, sources.note_samples)
+    stack = state.table.stack_id([state.table.intern(managed_frame("sign", __file__, 1))])
+    with processes(["sleep", "60"]) as (server,):
+        sample = StackSample(1.0, server.pid, server.pid, "server", "on-cpu", 1, stack)
+        profiler._forward(RuntimeSampleBatch((sample,)))
+        async with running(sources, state.apply):
+            await sources.wait_until_idle(within=60)
+
+    assert state.upstream_samples.last_time == sample.time
+    assert (state.sources.file(__file__) is not None) is has_targets_owner
