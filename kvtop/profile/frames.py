@@ -60,6 +60,12 @@ class Frame:
     """0 if unknown. For a managed frame, it is the line that was executing."""
 
     @property
+    def name_bytes(self) -> int:
+        """An upper bound on the size of its strings, both in memory and in UTF-8."""
+        names = self.symbol + self.object + self.file
+        return len(names) if names.isascii() else 4 * len(names)
+
+    @property
     def function(self) -> Frame:
         """The frame that all lines of a managed function have in common."""
         if self.line and self.kind is FrameKind.MANAGED:

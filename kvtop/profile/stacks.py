@@ -29,6 +29,8 @@ MAX_STACK_DEPTH = 1 << 16
 """Profilers truncate stacks long before this: perf at 127 by default, async-profiler at 2,048."""
 MAX_LIVE_FRAMES = 250_000
 """About 100 MB. A hostile program can invent any number of function names."""
+MAX_LIVE_NAME_BYTES = 32 << 20
+"""Enough for `MAX_LIVE_FRAMES` ordinary frames. Hostile ones can be 100 times as large."""
 OVERFLOW_FRAME = Frame("[too many functions]", "kvtop", FrameKind.UNKNOWN)
 FRAME_CODE: Final = "I"
 """The `array` type code of a packed frame ID."""
@@ -50,10 +52,14 @@ class StackTable:
     """Maps frames and stacks to IDs and back. A stack is a sequence of frame IDs, root first.
 
     If ``max_bytes`` is given, adding a stack raises LimitError once all stacks exceed it, or if the
-    stack is deeper than `MAX_STACK_DEPTH`. Frames beyond ``max_frames`` become `OVERFLOW_FRAME`.
+    stack is deeper than `MAX_STACK_DEPTH`. Frames beyond ``max_frames`` or ``max_name_bytes``
+    become `OVERFLOW_FRAME`.
     """
 
-    def __init__(self, max_bytes: float = inf, max_frames: float = inf) -> None:
+    def __init__(
+        self, max_bytes: float = inf, max_frames: float = inf, max_name_bytes: float = inf
+    ) -> None:
+        self._name_bytes_left = max_name_bytes
         self._max_frames = max_frames
         self._bytes_left = max_bytes
         self._max_bytes_per_stack = inf if max_bytes == inf else MAX_STACK_DEPTH * _BYTES_PER_FRAME
@@ -85,6 +91,8 @@ class StackTable:
 
         self._next_ids_at_last_compaction = 0, 0  # stack, frame
         self._new_ids_until_compaction = _MIN_NEW_IDS_PER_COMPACTION
+        self._refused_frames = 0
+        """Since the last compaction. They count as growth, or a full table would stay full."""
 
     def __len__(self) -> int:
         return len(self._stacks)
@@ -108,12 +116,14 @@ class StackTable:
     def intern(self, frame: Frame) -> int:
         """Return the ID of a frame, adding it if it is new."""
         frame_id = self._frame_ids.get(frame)
-        if frame_id is None and len(self._frames) >= self._max_frames:
+        if frame_id is None and not self._has_room_for(frame):
+            self._refused_frames += 1
             frame = OVERFLOW_FRAME
             frame_id = self._frame_ids.get(frame)
         if frame_id is None:
             frame_id = self._next_frame_id
             self._next_frame_id += 1
+            self._name_bytes_left -= frame.name_bytes
             self._frames[frame_id] = frame
             self._frame_ids[frame] = frame_id
             if frame.kind is FrameKind.INTERPRETER:
@@ -122,6 +132,9 @@ class StackTable:
                 self._managed_frames.add(frame_id)
         self._frame_last_used[frame_id] = self.generation
         return frame_id
+
+    def _has_room_for(self, frame: Frame) -> bool:
+        return len(self._frames) < self._max_frames and frame.name_bytes <= self._name_bytes_left
 
     def frame(self, frame_id: int) -> Frame:
         """Return the frame with this ID."""
@@ -152,6 +165,7 @@ class StackTable:
             # A frame has only one ID. If two functions share a name, the second stays unsymbolized.
             if frame not in self._frame_ids:
                 del self._frame_ids[old]
+                self._name_bytes_left += old.name_bytes - frame.name_bytes
                 self._frames[frame_id] = frame
                 self._frame_ids[frame] = frame_id
                 self.rename_count += 1
@@ -253,7 +267,7 @@ class StackTable:
         first_new_stack, first_new_frame = self._next_ids_at_last_compaction
         new_ids = max(
             self._next_stack_id - first_new_stack,
-            self._next_frame_id - first_new_frame,
+            self._next_frame_id - first_new_frame + self._refused_frames,
             len(self._frame_ids_by_raw_name),
         )
         if new_ids <= self._new_ids_until_compaction:
@@ -270,6 +284,7 @@ class StackTable:
         live_ids = max(len(self._retain_counts), len(self._frames))
         self._new_ids_until_compaction = live_ids // 4 + _MIN_NEW_IDS_PER_COMPACTION
         self._next_ids_at_last_compaction = self._next_stack_id, self._next_frame_id
+        self._refused_frames = 0
         self.generation += 1
 
     def _drop_unused_stacks(self) -> None:
@@ -296,6 +311,7 @@ class StackTable:
             if frame not in on_a_stack and last_used[frame] < self.generation
         ]
         for frame in unused:
+            self._name_bytes_left += self._frames[frame].name_bytes
             del self._frame_ids[self._frames.pop(frame)]
             del last_used[frame]
             self.interpreter_frames.discard(frame)

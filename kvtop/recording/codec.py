@@ -57,7 +57,9 @@ def pack(value: object) -> list[object]:
 
 def dump_line(value: object) -> bytes:
     """Return a value as one line of JSON, with dataclasses packed at any depth."""
-    return json.dumps(value, default=pack, separators=(",", ":")).encode() + b"\n"
+    text = json.dumps(value, default=pack, separators=(",", ":"), ensure_ascii=False)
+    # UTF-8 cannot hold a lone surrogate. Python's escape for one is also that of JSON.
+    return text.encode(errors="backslashreplace") + b"\n"
 
 
 class Decoder:

@@ -17,7 +17,7 @@ if all are equal) and stack nodes.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from math import inf
@@ -25,7 +25,7 @@ from typing import Any, get_args
 
 from kvtop.events import Batch, StackSample
 from kvtop.profile.frames import FRAME_KINDS_BY_NAME, Frame
-from kvtop.profile.stacks import StackTable
+from kvtop.profile.stacks import MAX_LIVE_NAME_BYTES, StackTable
 from kvtop.recording.aliases import NO_ALIASES, Aliases
 from kvtop.recording.codec import MAX_INT, DecodeError, decode_int, decode_str
 from kvtop.util.bounded import LimitError
@@ -40,6 +40,9 @@ _ORIGINS = "origins"
 _BATCH_TYPES: dict[str, type[Batch]] = {cls.__name__: cls for cls in get_args(Batch)}
 _NS_PER_SECOND = 1_000_000_000
 _MAX_STACK_DEPTH = 1 << 14
+# Readers limit the length of a line. These keep it within that, even with the longest names.
+_NAMES_PER_LINE = 64
+_NODES_PER_LINE = 100_000
 
 
 @dataclass(slots=True)
@@ -53,16 +56,18 @@ class _Definitions:
     origins: list[_Origin] = field(default_factory=list)
 
     def lines(self) -> list[Line]:
-        lines: list[Line] = []
-        if self.frames:
-            lines.append([_FRAMES, *self.frames])
-        if self.nodes:
-            numbered = enumerate(self.nodes, self.first_node)
-            distances = [node - parent for node, (parent, _) in numbered]
-            lines.append([_STACKS, distances, [frame for _, frame in self.nodes]])
-        if self.origins:
-            lines.append([_ORIGINS, *self.origins])
+        lines: list[Line] = [[_FRAMES, *part] for part in _split(self.frames, _NAMES_PER_LINE)]
+        numbered = enumerate(self.nodes, self.first_node)
+        rows = [(node - parent, frame) for node, (parent, frame) in numbered]
+        for part in _split(rows, _NODES_PER_LINE):
+            distances, frames = zip(*part, strict=True)
+            lines.append([_STACKS, list(distances), list(frames)])
+        lines += ([_ORIGINS, *part] for part in _split(self.origins, _NAMES_PER_LINE))
         return lines
+
+
+def _split(items: list[Any], size: int) -> Iterator[list[Any]]:
+    return (items[start : start + size] for start in range(0, len(items), size))
 
 
 class SampleEncoder:
@@ -73,7 +78,10 @@ class SampleEncoder:
         self._generation = table.generation
         self._node_by_stack: dict[int, int] = {}
         """A cache by the table's stack IDs, which are only valid within one generation."""
+        self._frame_count = 0
         self._frame_ids: dict[Frame, int] = {}
+        self._name_bytes = 0
+        """The size of the names in `_frame_ids`."""
         self._node_ids: dict[tuple[int, int], int] = {}
         """By parent node and frame ID."""
         self._origin_ids: dict[_Origin, int] = {}
@@ -118,9 +126,7 @@ class SampleEncoder:
             frame = self._table.frame(table_id)
             frame_id = self._frame_ids.get(frame)
             if frame_id is None:
-                frame_id = self._frame_ids[frame] = len(self._frame_ids) + 1
-                kind = frame.kind.name.lower()
-                new.frames.append([frame.symbol, frame.object, kind, frame.file, frame.line])
+                frame_id = self._define_frame(frame, new)
             parent_and_frame = node, frame_id
             if parent_and_frame not in self._node_ids:
                 self._node_ids[parent_and_frame] = len(self._node_ids) + 1
@@ -128,6 +134,18 @@ class SampleEncoder:
             node = self._node_ids[parent_and_frame]
         self._node_by_stack[stack] = node
         return node
+
+    def _define_frame(self, frame: Frame, new: _Definitions) -> int:
+        if self._name_bytes > MAX_LIVE_NAME_BYTES:
+            # The target keeps inventing names. Those that it uses again are defined again.
+            self._frame_ids.clear()
+            self._name_bytes = 0
+        self._name_bytes += frame.name_bytes
+        self._frame_count += 1
+        self._frame_ids[frame] = self._frame_count
+        kind = frame.kind.name.lower()
+        new.frames.append([frame.symbol, frame.object, kind, frame.file, frame.line])
+        return self._frame_count
 
 
 class SampleDecoder:

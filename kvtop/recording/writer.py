@@ -23,7 +23,7 @@ from kvtop.profile.stacks import StackTable
 from kvtop.recording.codec import dump_line, field_names, pack
 from kvtop.recording.meta import MAGIC, RecordingError, RecordingMeta
 from kvtop.recording.samples import SampleEncoder
-from kvtop.util.bounded import GZIP_FORMAT
+from kvtop.util.bounded import BYTES_EXEMPT_FROM_RATIO, GZIP_FORMAT, MAX_COMPRESSION_RATIO
 
 END = "end"
 """The type of the last line of a complete file."""
@@ -80,6 +80,7 @@ class RecordingWriter:
         self.path = path
         self.size = 0
         """The bytes written to the file so far."""
+        self._uncompressed_size = 0
         self._samples = SampleEncoder(table)
         self._pending_lines: list[bytes] = []
         self._member: zlib._Compress | None = None
@@ -115,13 +116,21 @@ class RecordingWriter:
 
     def flush(self, lines: bytes, end: bool = False) -> None:
         """Compress and write lines. ``end`` forces the end of the member. Raises OSError."""
+        remaining = memoryview(lines)
+        while len(remaining) > _MEMBER_BYTES:  # Readers refuse a huge member.
+            self._compress(remaining[:_MEMBER_BYTES], end=True)
+            remaining = remaining[_MEMBER_BYTES:]
+        self._compress(remaining, end)
+
+    def _compress(self, lines: memoryview, end: bool) -> None:
         now = time.monotonic()
         if self._member is None:
             if not lines:
                 return
-            self._member = zlib.compressobj(_COMPRESSION_LEVEL, zlib.DEFLATED, GZIP_FORMAT)
+            self._member = zlib.compressobj(self._next_level(), zlib.DEFLATED, GZIP_FORMAT)
             self._member_bytes, self._member_started_at = 0, now
         self._member_bytes += len(lines)
+        self._uncompressed_size += len(lines)
         data = self._member.compress(lines)
         is_full = self._member_bytes >= _MEMBER_BYTES
         is_old = now - self._member_started_at >= _MEMBER_SECONDS
@@ -131,6 +140,18 @@ class RecordingWriter:
         else:
             data += self._member.flush(zlib.Z_SYNC_FLUSH)
         self._write_all(data)
+
+    def _next_level(self) -> int:
+        """Return the compression level for a new member.
+
+        A target's names can be so repetitive that readers would take the file for a decompression
+        bomb. A member without compression restores the ratio.
+        """
+        largest_member = 2 * _MEMBER_BYTES
+        allowed = max(BYTES_EXEMPT_FROM_RATIO, MAX_COMPRESSION_RATIO * self.size)
+        if self._uncompressed_size + largest_member > allowed:
+            return zlib.Z_NO_COMPRESSION
+        return _COMPRESSION_LEVEL
 
     def _write_all(self, data: bytes) -> None:
         remaining = memoryview(data)

@@ -29,7 +29,7 @@ from kvtop.events import (
 from kvtop.linux.permissions import may_sample_machine
 from kvtop.linux.procfs import EVERY_PID, all_pids, arguments, read_stat
 from kvtop.profile.ring import SampleRing
-from kvtop.profile.stacks import MAX_LIVE_FRAMES, MAX_STACK_BYTES, StackTable
+from kvtop.profile.stacks import MAX_LIVE_FRAMES, MAX_LIVE_NAME_BYTES, MAX_STACK_BYTES, StackTable
 from kvtop.session.base import Session
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.jobs import check_options
@@ -65,7 +65,8 @@ class LocalSession(Session):
         super().__init__(config)
         reports_whole_command = config.once and bool(config.command)
         seconds = _SECONDS_KEPT_OF_COMMAND if reports_whole_command else _SECONDS_KEPT
-        self._ring = SampleRing(StackTable(MAX_STACK_BYTES, MAX_LIVE_FRAMES), seconds)
+        table = StackTable(MAX_STACK_BYTES, MAX_LIVE_FRAMES, MAX_LIVE_NAME_BYTES)
+        self._ring = SampleRing(table, seconds)
         self._owned: SupervisorProcess | Command | None = None
         """The command or cluster that kvtop started, and must therefore stop."""
 
