@@ -1,14 +1,20 @@
-"""Manages the directory of ``kvtop watch``, deleting the oldest recordings to bound its size."""
+"""Manages the directory of ``kvtop watch``, deleting the oldest recordings to bound its size.
+
+Only the limits on size and age delete anything. A full disk does not: whatever filled it would take
+the freed space too, and the recordings are what explains it afterwards.
+"""
 
 from __future__ import annotations
 
 import os
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from pathlib import Path
 
+from kvtop.config.safeguard import Safeguard
 from kvtop.linux.output_files import prepare_data_directory, remove_file, unused_path
 
 _INCIDENT_PREFIX = "incident-"
@@ -28,11 +34,13 @@ _MAX_RESERVED_BYTES = 1e9
 class RecordingFiles:
     """A continuous recording split into segments, plus one recording per incident."""
 
-    def __init__(self, directory: Path, size: float, keep: float) -> None:
+    def __init__(
+        self, directory: Path, size: float, keep: float, notify: Callable[[str], None] = print
+    ) -> None:
         """Adopt the recordings in a directory, creating it if necessary.
 
         ``size`` limits the bytes of all files, and incidents may use half of that. Segments, but
-        not incidents, also expire after ``keep`` seconds.
+        not incidents, also expire after ``keep`` seconds. ``notify`` gets a line for each deletion.
 
         Raises OSError if the directory cannot be created, or is not safe for root to write to.
         """
@@ -41,14 +49,14 @@ class RecordingFiles:
         self.max_file_size = size / _FILES_PER_DIRECTORY
         self._max_bytes = size
         self._max_age = keep
+        self._notify = notify
         # The order is tracked here, because names and times go backwards if the clock is reset.
         self._segments = deque(_oldest_first(directory, _TIMESTAMPED))
         self._incidents = deque(_oldest_first(directory, _INCIDENT_PREFIX + _TIMESTAMPED))
 
     def next_path(self, wall: float) -> Path:
         """Make room for a new segment, and return a path named after the Unix time ``wall``."""
-        while self._segments and _age(self._segments[0]) > self._max_age:
-            _remove(self._segments.popleft())
+        self._enforce_age_limit()
         self._segments.append(self._new_path("", wall))
         self._enforce_size_limit()
         return self._segments[-1]
@@ -59,45 +67,51 @@ class RecordingFiles:
         self._enforce_size_limit()
         return self._incidents[-1]
 
-    def has_room(self, times: int = 1) -> bool:
-        """Delete old segments until the disk's reserve is free, and return whether it is.
+    def enforce_limits(self) -> None:
+        """Delete what is too old or too much. Call this only while no segment is being written."""
+        self._enforce_age_limit()
+        self._enforce_size_limit()
 
-        ``times`` multiplies the reserve, so that a paused recording does not resume too early.
-        """
-        while not self._is_reserve_free(times):
-            if len(self._segments) <= 1:
-                return False
-            _remove(self._segments.popleft())
-        return True
-
-    def _is_reserve_free(self, times: int) -> bool:
+    def has_room(self) -> bool:
+        """Return whether the disk has more free space than is left to others. Raises OSError."""
+        if not self.directory.exists():  # Somebody has deleted it to free space.
+            prepare_data_directory(self.directory, hand_over=True)
         disk = os.statvfs(self.directory)
         reserve = min(_RESERVED_DISK_SHARE * disk.f_blocks * disk.f_frsize, _MAX_RESERVED_BYTES)
-        return disk.f_bavail * disk.f_frsize > times * reserve
+        return disk.f_bavail * disk.f_frsize > reserve
 
     def _new_path(self, prefix: str, wall: float) -> Path:
         timestamp = time.strftime("%Y-%m-%d_%H-%M-%S", time.localtime(wall))
         return unused_path(self.directory / (prefix + timestamp), ".kvtop")
 
+    def _enforce_age_limit(self) -> None:
+        while self._segments and _age(self._segments[0]) > self._max_age:
+            self._delete(self._segments.popleft(), "--keep")
+
     def _enforce_size_limit(self) -> None:
         incident_limit = _MAX_INCIDENT_SHARE * self._max_bytes - self.max_file_size
-        incident_bytes = _trim(self._incidents, incident_limit)
+        incident_bytes = self._trim(self._incidents, incident_limit)
         total_limit = self._max_bytes - _FILES_IN_PROGRESS * self.max_file_size
-        _trim(self._segments, total_limit - incident_bytes)
+        self._trim(self._segments, total_limit - incident_bytes)
+
+    def _trim(self, paths: deque[Path], max_bytes: float) -> int:
+        """Delete the oldest recordings, never the newest, to fit a limit. Return the size left."""
+        total = sum(map(_size, paths))
+        while len(paths) > 1 and total > max_bytes:
+            total -= _size(paths[0])
+            self._delete(paths.popleft(), "--max-size")
+        return total
+
+    def _delete(self, recording: Path, option: str) -> None:
+        for path in filter(os.path.lexists, _with_report(recording)):
+            with Safeguard(f"Cannot delete {path}", self._notify):
+                remove_file(path)
+                self._notify(f"Deleted {path} to stay within {option}.")
 
 
 def recordings_in(directory: Path) -> list[Path]:
     """Return the segments in a directory, oldest first. Incidents are not included."""
     return _oldest_first(directory, "[0-9]*.kvtop")
-
-
-def _trim(paths: deque[Path], max_bytes: float) -> int:
-    """Delete the oldest recordings, but never the newest, to fit a limit. Return the size left."""
-    total = sum(map(_size, paths))
-    while len(paths) > 1 and total > max_bytes:
-        total -= _size(paths[0])
-        _remove(paths.popleft())
-    return total
 
 
 def _oldest_first(directory: Path, pattern: str) -> list[Path]:
@@ -121,8 +135,3 @@ def _size(recording: Path) -> int:
         with suppress(OSError):
             size += path.stat().st_size
     return size
-
-
-def _remove(recording: Path) -> None:
-    for path in _with_report(recording):
-        remove_file(path)

@@ -15,14 +15,13 @@ MAX_FILE_SECONDS = 1800.0
 """``kvtop replay`` reads a whole file, so a longer one would be slow to open."""
 OVERLAP_SECONDS = 60.0
 """Each file repeats the end of the previous one, so that every moment has some history."""
-_SECONDS_UNTIL_RETRY = 60.0
+_FIRST_RETRY_SECONDS, _MAX_RETRY_SECONDS = 2.0, 60.0
+"""Each attempt writes the history again, so the delay doubles until a file has been completed."""
 _SECONDS_TO_CONFIRM_RECOVERY = 5.0
 """Recovery is announced only after recording has worked again for this long."""
-_HEADROOM_TO_RESUME = 2
-"""Resuming needs this many times the usual free space, so that recording does not flap."""
 _MAX_CLOCK_STEP_SECONDS = 1.0
 """A file has one offset to the wall clock, so a larger step of that clock starts a new file."""
-_DISK_FULL = "The disk is nearly full."
+_DISK_FULL = "The disk is nearly full; free some space, or lower --max-size."
 
 
 class FlightRecorder:
@@ -42,6 +41,7 @@ class FlightRecorder:
         self._pause_reason = ""
         """Why recording is paused; empty once it has recovered."""
         self._file_started_at = self._file_ended_at = self._retry_at = 0.0
+        self._retry_seconds = _FIRST_RETRY_SECONDS
 
     async def poll(self, now: float) -> None:
         """Start, end or rotate the file as needed. Call this about once a second."""
@@ -49,29 +49,29 @@ class FlightRecorder:
             self._start_if_possible(now)
         elif not self._files.has_room():
             await self._recorder.stop()
-            self._report_pause(_DISK_FULL, now)
+            self._pause(_DISK_FULL, now)
         elif self._should_rotate(self._recorder.current, now):
             await self._recorder.stop()
             self._file_ended_at = now
+            self._retry_seconds = _FIRST_RETRY_SECONDS
             self._start_file(now)
         elif self._pause_reason and now - self._file_started_at > _SECONDS_TO_CONFIRM_RECOVERY:
             self._pause_reason = ""
             self._notify("Disk space is available again. Recording has resumed.")
 
     def _start_if_possible(self, now: float) -> None:
-        recorder = self._recorder
-        if recorder.problem:
-            self._report_pause(recorder.problem, now)
-            recorder.problem, self._retry_at = "", now + _SECONDS_UNTIL_RETRY
-        elif not self._files.has_room(_HEADROOM_TO_RESUME if self._pause_reason else 1):
+        if self._recorder.problem:
+            self._pause(self._recorder.problem, now)
+        elif not self._files.has_room():
             self._report_pause(_DISK_FULL, now)
+            self._files.enforce_limits()
         elif now >= self._retry_at:
             self._start_file(now)
 
     def _should_rotate(self, file: SavedRecording, now: float) -> bool:
         if now - self._file_started_at >= MAX_FILE_SECONDS:
             return True
-        if file.size >= self._files.max_file_size:
+        if file.size >= self._files.max_file_size or not file.path.exists():
             return True
         return abs(_wall_offset() - self._state.info.wall_offset) > _MAX_CLOCK_STEP_SECONDS
 
@@ -82,8 +82,13 @@ class FlightRecorder:
         try:
             self._recorder.start(self._files.next_path(time.time()), history_seconds)
         except (RecordingError, OSError) as error:
-            self._report_pause(f"{error}.", now)
-            self._retry_at = now + _SECONDS_UNTIL_RETRY
+            self._pause(f"{error}.", now)
+
+    def _pause(self, reason: str, now: float) -> None:
+        self._report_pause(reason, now)
+        self._recorder.problem = ""
+        self._retry_at = now + self._retry_seconds
+        self._retry_seconds = min(2 * self._retry_seconds, _MAX_RETRY_SECONDS)
 
     def _report_pause(self, reason: str, now: float) -> None:
         if not self._pause_reason:

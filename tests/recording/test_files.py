@@ -7,8 +7,9 @@ import time
 from itertools import count
 from pathlib import Path
 
+import pytest
+
 from kvtop.recording.files import RecordingFiles, recordings_in
-from tests.machine import leave_room, on_machine
 
 SIZE = 20_000
 next_wall_time = count(10**9, -1).__next__
@@ -79,21 +80,22 @@ def test_unrelated_files_are_never_deleted(tmp_path: Path) -> None:
     assert thesis.exists() and thesis not in recordings_in(tmp_path)
 
 
-def test_old_segments_are_deleted_when_the_disk_fills_up() -> None:
-    disk = Path("/mnt")
+@pytest.mark.parametrize(("size", "keep", "option"), [(1, 1e9, "--max-size"), (SIZE, -1, "--keep")])
+def test_each_deletion_is_logged(size: int, keep: float, option: str, tmp_path: Path) -> None:
+    lines = list[str]()
+    files = RecordingFiles(tmp_path, size, keep, lines.append)
 
-    def record() -> None:
-        disk.chmod(0o755)  # root refuses a directory that others can write to
-        files = RecordingFiles(disk, 1e9, 1e9)
-        paths = [fill(files.next_path(next_wall_time()), 80_000) for _ in range(9)]
-        assert files.has_room() and paths[0].exists()
-        leave_room(disk, 4096)
-        assert files.has_room()
-        assert [path for path in paths if path.exists()] == paths[1:]
-        for path in paths[1:-1]:
-            path.unlink()
-        leave_room(disk, 4096)
-        assert not files.has_room()
-        assert recordings_in(disk) == paths[-1:]
+    *deleted, _ = (fill(files.next_path(next_wall_time())) for _ in range(3))
 
-    on_machine({"/mnt": None}, record)
+    assert lines == [f"Deleted {path} to stay within {option}." for path in deleted]
+
+
+def test_a_segment_that_cannot_be_deleted_does_not_prevent_the_next(tmp_path: Path) -> None:
+    lines = list[str]()
+    files = RecordingFiles(tmp_path, SIZE, -1, lines.append)
+    stuck = files.next_path(next_wall_time())
+    stuck.mkdir()
+
+    files.next_path(next_wall_time())
+
+    assert lines == [f"Cannot delete {stuck}: Is a directory."]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -71,3 +73,33 @@ def test_a_full_disk_and_its_recovery_are_each_reported_once(free_bytes: int, re
     paused, resumed = on_machine({"/mnt": None}, lambda: asyncio.run(record()))
     assert reason in paused
     assert resumed == "Disk space is available again. Recording has resumed."
+
+
+async def test_a_full_disk_costs_only_the_segments_that_have_expired(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state, files = make_state(), RecordingFiles(tmp_path, 1e9, keep=3600)
+    for second in range(4):
+        path = files.next_path(second)
+        path.touch()
+    expired, *recent = sorted(recordings_in(tmp_path))
+    os.utime(expired, (0, 0))
+    full_disk = os.statvfs_result((4096, 4096, 1000, 0, 0, 0, 0, 0, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda path: full_disk)
+
+    await FlightRecorder(state, Recorder(state, config()), files, print).poll(START)
+
+    assert sorted(recordings_in(tmp_path)) == recent
+
+
+async def test_recording_goes_on_after_its_directory_is_deleted(tmp_path: Path) -> None:
+    state, files = make_state(), RecordingFiles(tmp_path / "data", 1e9, 1e9)
+    recorder = Recorder(state, config())
+    recording = FlightRecorder(state, recorder, files, print)
+    await recording.poll(START)
+
+    shutil.rmtree(files.directory)
+    await recording.poll(START + 1)
+    await recorder.stop()
+
+    assert len(recordings_in(files.directory)) == 1
