@@ -91,3 +91,20 @@ groups:
           severity: warning
         annotations:
           summary: "The cluster that {{ $labels.instance }} watches had over 3 elections in 15 minutes"
+
+  - name: kvtop-push
+    rules:
+      - alert: KvtopPushFailing
+        expr: increase(kvtop_push_failures_total[10m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot push to ClickHouse; its log says why"
+
+      - alert: KvtopSpoolNearlyFull
+        expr: kvtop_push_spool_bytes / kvtop_push_spool_limit_bytes > 0.8
+        labels:
+          severity: critical
+        annotations:
+          summary: "The spool of {{ $labels.instance }} is over 80% full"

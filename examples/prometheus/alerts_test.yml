@@ -185,3 +185,35 @@ tests:
           - exp_labels: {instance: a, severity: warning}
             exp_annotations:
               summary: The cluster that a watches had over 3 elections in 15 minutes
+
+  - name: a single failed push does not alert
+    interval: 1m
+    input_series:
+      - series: 'kvtop_push_failures_total{instance="a"}'
+        values: 0+1x20
+      - series: 'kvtop_push_failures_total{instance="b"}'
+        values: 0x14 1x5
+    alert_rule_test:
+      - alertname: KvtopPushFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: a, severity: warning}
+            exp_annotations:
+              summary: a cannot push to ClickHouse; its log says why
+
+  - name: a spool alerts before it drops data
+    interval: 1m
+    input_series:
+      - series: 'kvtop_push_spool_bytes{instance="a"}'
+        values: 70 90
+      - series: 'kvtop_push_spool_limit_bytes{instance="a"}'
+        values: 100 100
+    alert_rule_test:
+      - alertname: KvtopSpoolNearlyFull
+        eval_time: 0m
+      - alertname: KvtopSpoolNearlyFull
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {instance: a, severity: critical}
+            exp_annotations:
+              summary: The spool of a is over 80% full

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import InvalidValue, duration, storage_size
 from kvtop.events import is_cpu_time
-from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from kvtop.fleet.clickhouse.pusher import Pusher
@@ -57,7 +56,7 @@ def _interval(text: str) -> float:
 def pushing(
     arguments: argparse.Namespace, config: Config, directory: Path, notify: Callable[[str], None]
 ) -> Iterator[Pusher | None]:
-    """Yield a running pusher, or None without ``--push``. Raises UsageError."""
+    """Yield a running pusher, or None without ``--push``. Raises UsageError for bad options."""
     if arguments.push is None:
         yield None
         return
@@ -71,11 +70,7 @@ def pushing(
     _reject_unpushable(config)
     credentials = Credentials.from_environment()
     os.environ.pop(PASSWORD_VARIABLE, None)  # A watched command must not inherit it.
-    spool_path = directory / SPOOL_DIRECTORY
-    try:
-        spool = Spool(spool_path, arguments.spool_size)
-    except OSError as error:
-        raise UsageError(f"cannot use {safe_text(str(spool_path))}: {error.strerror}.") from None
+    spool = Spool(directory / SPOOL_DIRECTORY, arguments.spool_size)
     pusher = Pusher(destination, credentials, spool, arguments.push_interval, notify)
     pusher.start()
     try:

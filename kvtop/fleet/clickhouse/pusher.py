@@ -10,21 +10,22 @@ import errno
 import random
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from math import inf
 
+from kvtop.config.safeguard import Safeguard
 from kvtop.fleet.clickhouse.address import Destination
 from kvtop.fleet.clickhouse.batch import Batch
-from kvtop.fleet.clickhouse.client import CONNECT_SECONDS, Client, Credentials
+from kvtop.fleet.clickhouse.client import Client, Credentials
 from kvtop.fleet.clickhouse.collect import BatchCutter
-from kvtop.fleet.clickhouse.errors import RejectedDataError, StoreError, UnavailableError
+from kvtop.fleet.clickhouse.errors import RejectedDataError
 from kvtop.fleet.clickhouse.schema import create_tables, drop_expired
 from kvtop.fleet.clickhouse.spool import Spool
 from kvtop.fleet.clickhouse.write import insert_batches
+from kvtop.fleet.push_status import PushStatus
 from kvtop.state.run_state import RunState
-from kvtop.util.formatting import as_sentence, plural
+from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 
 SECONDS_TO_FLUSH = 5.0
@@ -43,7 +44,11 @@ _SECONDS_BETWEEN_EXPIRY_CHECKS = 3600.0
 
 
 class Pusher:
-    """Pushes successive sessions. ``notify`` gets a line whenever delivery fails or recovers."""
+    """Pushes successive sessions. No failure reaches the caller.
+
+    ``notify`` gets a line when delivery fails or recovers, and for each batch that is deleted
+    without having been delivered.
+    """
 
     def __init__(
         self,
@@ -69,19 +74,22 @@ class Pusher:
         self._is_closing = threading.Event()
         self._has_tables = False
         self._expiry_checked_at = -inf
-        self._failure: type[Exception] | None = None
-        """The kind of error that was last reported; None while delivery works."""
+
+        self._cutting = Safeguard("Some data will not be pushed", notify)
+        self._storing = Safeguard(f"Cannot write to {spool.directory}, so data is lost", notify)
+        self._sending = Safeguard(f"Cannot push. Data waits in {spool.directory}", notify)
+        self._failures = 0
+        self._loss_lock = threading.Lock()
         self._lost_batches = 0
-        """Those that the spool could not keep since the last successful delivery."""
+        self._lost_before_last_delivery = 0
+
+    def status(self) -> PushStatus:
+        """Return the values for the metrics. Any thread may call this."""
+        spool = self._spool
+        return PushStatus(self._failures, self._lost_batches, spool.size, spool.max_bytes)
 
     def start(self) -> None:
-        """Create the tables and begin to send. Raises StoreError, unless a server is down."""
-        try:
-            create_tables(replace(self._client, timeout=CONNECT_SECONDS))
-            self._has_tables = True
-        except UnavailableError as error:
-            self._report_failure(error)
-        self._has_work.set()
+        """Begin to send. The first attempt is made at once, so that a bad setup is reported."""
         self._sender.start()
 
     def begin_session(self, state: RunState) -> None:
@@ -92,14 +100,12 @@ class Pusher:
     def poll(self, now: float) -> None:
         """Queue the intervals that are complete. Call this about once a second."""
         assert self._cutter is not None
-        for batch in self._cutter.complete_batches(now):
-            self.submit(batch)
+        self._submit_all(self._cutter.complete_batches(now))
 
     def end_session(self, now: float) -> None:
         """Queue the rest of the run."""
         assert self._cutter is not None
-        for batch in self._cutter.remaining_batches(now):
-            self.submit(batch)
+        self._submit_all(self._cutter.remaining_batches(now))
         self._cutter = None
 
     def add_incident(self, unix_time: float, text: str) -> None:
@@ -124,34 +130,44 @@ class Pusher:
                 f"{self._spool.directory}, which the next kvtop watch --push will send."
             )
 
+    def _submit_all(self, batches: Iterator[Batch]) -> None:
+        with self._cutting:
+            for batch in batches:
+                self.submit(batch)
+        if self._cutting.has_failed:
+            self._count_loss()
+
     def _store(self, batch: Batch) -> None:
-        try:
-            if evicted := self._spool.add(batch):
-                self._report_loss(evicted, "The spool is full (--spool-size)")
-        except OSError as error:
-            self._report_loss(1, f"Cannot write to {self._spool.directory}: {error.strerror}")
+        with self._storing:
+            # In the other order, a full disk would cost the old batches as well as the new one.
+            self._spool.add(batch)
+            for name in self._spool.excess():
+                self._discard(name, "the spool is full (--spool-size).")
+        if self._storing.has_failed:
+            self._count_loss()
         self._has_work.set()
 
     def _keep_sending(self) -> None:
         retry_seconds = _FIRST_RETRY_SECONDS
         while True:
-            self._has_work.wait()
-            self._is_closing.wait(random.uniform(0, _MAX_SPREAD_SHARE * self._interval))
             self._has_work.clear()
             is_last_attempt = self._is_closing.is_set()
-            try:
+            with self._sending:
                 self._send_all()
-                retry_seconds = _FIRST_RETRY_SECONDS
-            except (StoreError, OSError) as error:
-                self._has_tables = False  # The server may come back empty.
-                self._report_failure(error)
-                self._has_work.set()
-                self._is_closing.wait(retry_seconds)
-                retry_seconds = min(2 * retry_seconds, _MAX_RETRY_SECONDS)
             if is_last_attempt:
                 return
+            if self._sending.has_failed:
+                self._failures += 1
+                self._has_tables = False  # The server may come back empty.
+                self._is_closing.wait(retry_seconds)
+                retry_seconds = min(2 * retry_seconds, _MAX_RETRY_SECONDS)
+            else:
+                retry_seconds = _FIRST_RETRY_SECONDS
+                self._has_work.wait()
+            self._is_closing.wait(random.uniform(0, _MAX_SPREAD_SHARE * self._interval))
 
     def _send_all(self) -> None:
+        self._spool.open()
         if not self._has_tables:
             create_tables(self._client)
             self._has_tables = True
@@ -172,7 +188,7 @@ class Pusher:
                 self._deliver(names[:middle])
                 self._deliver(names[middle:])
                 return
-            self._report_loss(1, as_sentence(str(error).removesuffix(".")).removesuffix("."))
+            self._discard(names[0], str(error))
         for name in names:
             self._spool.remove(name)
 
@@ -186,24 +202,21 @@ class Pusher:
             except (OSError, ValueError) as error:
                 if isinstance(error, OSError) and error.errno in _TRANSIENT_ERRNOS:
                     raise
-                self._spool.remove(name)
-                self._report_loss(1, f"{self._spool.directory / name} is damaged")
+                self._discard(name, "it is damaged.")
         return batches
 
-    def _report_failure(self, error: Exception) -> None:
-        if type(error) is not self._failure:
-            self._failure = type(error)
-            reason = as_sentence(str(error).removesuffix("."))
-            self._notify(f"{reason} Data waits in {self._spool.directory}.")
+    def _discard(self, name: str, reason: str) -> None:
+        self._spool.remove(name)
+        self._count_loss()
+        self._notify(f"Deleted {self._spool.directory / name} without pushing it: {reason}")
 
-    def _report_loss(self, batches: int, reason: str) -> None:
-        if not self._lost_batches:
-            self._notify(f"{reason}. Some data will not be pushed.")
-        self._lost_batches += batches
+    def _count_loss(self) -> None:
+        with self._loss_lock:
+            self._lost_batches += 1
 
     def _report_success(self) -> None:
-        if self._failure is not None:
-            lost = plural(self._lost_batches, "batch was", "batches were")
-            outcome = f"{lost} lost" if self._lost_batches else "nothing was lost"
-            self._notify(f"Pushing to {self._client.name} has resumed; {outcome}.")
-        self._failure, self._lost_batches = None, 0
+        lost = self._lost_batches - self._lost_before_last_delivery
+        self._lost_before_last_delivery += lost
+        if self._sending.has_failed:
+            subject = plural(lost, "batch was", "batches were") if lost else "nothing was"
+            self._notify(f"Pushing to {self._client.name} has resumed; {subject} lost.")

@@ -23,39 +23,56 @@ class Spool:
     """Holds batches until they are removed. One thread may add while another reads and removes."""
 
     def __init__(self, directory: Path, max_bytes: float) -> None:
-        """Adopt the batches that an earlier process left. Raises OSError."""
-        prepare_data_directory(directory, hand_over=True)
         self.directory = directory
-        self._max_bytes = max_bytes
+        self.max_bytes = max_bytes
         self._lock = threading.Lock()
-        paths = sorted(path for path in directory.iterdir() if _FILE_NAME.fullmatch(path.name))
-        entries = {path.name: path.lstat() for path in paths}
-        self._sizes = {
-            name: entry.st_size for name, entry in entries.items() if S_ISREG(entry.st_mode)
-        }
+        self._is_open = False
+        self._sizes: dict[str, int] = {}
         """The bytes of each file, oldest first."""
 
     def __len__(self) -> int:
         return len(self._sizes)
 
-    def add(self, batch: Batch) -> int:
-        """Store a batch durably. Return how many old ones had to make room. Raises OSError."""
-        name, data = f"{batch.time:012}-{batch.id:016x}.json.gz", batch.to_bytes()
+    @property
+    def size(self) -> int:
+        """The bytes of all batches."""
         with self._lock:
-            excess = sum(self._sizes.values()) + len(data) - self._max_bytes
-            evicted = []
-            for old_name, size in self._sizes.items():
-                if excess <= 0:
-                    break
-                evicted.append(old_name)
-                excess -= size
-        for old_name in evicted:
-            self.remove(old_name)
+            return sum(self._sizes.values())
+
+    def open(self) -> None:
+        """Create the directory if it is missing. The first time, adopt its batches.
+
+        Raises OSError, and may then be called again.
+        """
+        with self._lock:
+            prepare_data_directory(self.directory, hand_over=True)
+            if self._is_open:
+                return
+            for path in sorted(self.directory.iterdir()):
+                if _FILE_NAME.fullmatch(path.name) and S_ISREG((entry := path.lstat()).st_mode):
+                    self._sizes[path.name] = entry.st_size
+            self._is_open = True
+
+    def add(self, batch: Batch) -> None:
+        """Store a batch durably, even if that exceeds the limit. Raises OSError."""
+        self.open()
+        name, data = f"{batch.time:012}-{batch.id:016x}.json.gz", batch.to_bytes()
         with replace_durably(self.directory / name) as file:
             file.write(data)
         with self._lock:
             self._sizes[name] = len(data)
-        return len(evicted)
+
+    def excess(self) -> list[str]:
+        """Return the oldest batches that must go for the rest to fit the limit; never the last."""
+        with self._lock:
+            sizes = dict(self._sizes)
+        names, total = [], sum(sizes.values())
+        for name in list(sizes)[:-1]:
+            if total <= self.max_bytes:
+                break
+            names.append(name)
+            total -= sizes[name]
+        return names
 
     def oldest(self, max_bytes: int) -> list[str]:
         """Return the names of the oldest batches that fit a size; at least one, if there is any."""

@@ -15,7 +15,7 @@ from math import inf
 from typing import Generic, TypeVar
 
 from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.config.crash_log import report_crash
+from kvtop.config.safeguard import Safeguard
 from kvtop.diagnosis.diagnoser import SECONDS_BETWEEN_ANALYSES
 from kvtop.diagnosis.model import Severity
 from kvtop.events import REQUEST_TRACER, Health, LogLine, NodeStatus
@@ -59,17 +59,16 @@ class Exporter:
         An internal error is logged, and the run goes on. If it persists, scrapes fail.
         """
         reader = SessionReader(session, self._counters)
-        last_error = ""
+        reading = Safeguard(
+            "The metrics are unavailable",
+            lambda text: session.emit(LogLine(session.now, "metrics", "error", text)),
+        )
         try:
             while True:
-                try:
+                with reading:
                     self.snapshot = reader.read()
-                except Exception as error:
+                if reading.has_failed:
                     self.snapshot = Snapshot(expires_at=-inf)
-                    if repr(error) != last_error:
-                        last_error = repr(error)
-                        text = f"Internal error in the metrics: {report_crash(error)}"
-                        session.emit(LogLine(session.now, "metrics", "error", text))
                 await asyncio.sleep(aligned_delay(_UPDATE_SECONDS))
         finally:
             self.snapshot = Snapshot()

@@ -26,6 +26,7 @@ from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.model import Severity
 from kvtop.events import NodeState, NodeStatus, Role
 from kvtop.fleet.prometheus.snapshot import Latencies, Raft, Requests, Snapshot, StressTotals
+from kvtop.fleet.push_status import PushStatus
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 """Every version of Prometheus reads this format."""
@@ -57,6 +58,23 @@ def _families(snapshot: Snapshot) -> Iterator[Metric]:
         yield from _stress(snapshot.stress)
     if snapshot.raft is not None:
         yield from _raft(snapshot.raft)
+    if snapshot.push is not None:
+        yield from _push(snapshot.push)
+
+
+def _push(push: PushStatus) -> Iterator[Metric]:
+    yield CounterMetricFamily(
+        "kvtop_push_failures", "Failed attempts to deliver the spool to ClickHouse.", push.failures
+    )
+    yield CounterMetricFamily(
+        "kvtop_push_lost_batches", "Batches that will never be delivered.", push.lost_batches
+    )
+    yield GaugeMetricFamily(
+        "kvtop_push_spool_bytes", "Size of the batches that wait on disk.", push.spool_bytes
+    )
+    yield GaugeMetricFamily(
+        "kvtop_push_spool_limit_bytes", "The value of --spool-size.", push.spool_limit_bytes
+    )
 
 
 def _thread_seconds(seconds_by_state: Mapping[ThreadState, float]) -> Metric:

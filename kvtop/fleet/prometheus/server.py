@@ -127,7 +127,7 @@ class MetricsServer:
         snapshot = self._latest()
         if time.monotonic() > snapshot.expires_at:
             return _text_response(HTTPStatus.SERVICE_UNAVAILABLE, "kvtop has no current values.")
-        if snapshot is not self._rendered:
+        if snapshot != self._rendered:
             self._response = encode_response(HTTPStatus.OK, CONTENT_TYPE, render(snapshot))
             self._rendered = snapshot
         return self._response

@@ -9,6 +9,7 @@ from math import inf
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.model import Severity
 from kvtop.events import NodeStatus
+from kvtop.fleet.push_status import PushStatus
 
 MAX_AGE_SECONDS = 30.0
 """Collectors report every second or two. One that is silent for this long has stopped measuring."""
@@ -72,5 +73,6 @@ class Snapshot:
     findings: Mapping[str, Severity] | None = None
     """By rule ID. It is empty for a healthy program, and None without a diagnosis."""
     raft: Raft | None = None
+    push: PushStatus | None = None
     expires_at: float = inf
     """The monotonic time after which these values no longer describe the present."""

@@ -15,7 +15,6 @@ import pytest
 
 from kvtop.fleet.clickhouse.address import parse_destination
 from kvtop.fleet.clickhouse.client import PASSWORD_VARIABLE, USER_VARIABLE, Credentials
-from kvtop.fleet.clickhouse.errors import StoreError
 from kvtop.fleet.clickhouse.pusher import Pusher
 from kvtop.fleet.clickhouse.read import open_fleet
 from kvtop.fleet.clickhouse.schema import INCIDENTS, create_tables, drop_expired
@@ -48,7 +47,9 @@ PLENTY = 1e9
 
 @contextmanager
 def running_pusher(url: str, spool: Spool, lines: list[str]) -> Iterator[Pusher]:
-    pusher = Pusher(parse_destination(url), Credentials(), spool, 0.01, lines.append)
+    pusher = Pusher(
+        parse_destination(url), Credentials.from_environment(), spool, 0.01, lines.append
+    )
     pusher.start()
     try:
         yield pusher
@@ -56,14 +57,12 @@ def running_pusher(url: str, spool: Spool, lines: list[str]) -> Iterator[Pusher]
         pusher.close(TIMEOUT_SECONDS)
 
 
-def watch_error(url: str, directory: Path) -> str:
-    """Run ``kvtop watch`` in a process of its own, and return its one line of error."""
-    command = [sys.executable, "-m", "kvtop", "watch", "--output", str(directory), "--push", url]
-    result = subprocess.run(
-        [*command, "--", "true"], capture_output=True, text=True, timeout=TIMEOUT_SECONDS
-    )
-    assert (result.returncode, result.stdout) == (2, "")
-    [line] = result.stderr.splitlines()
+def first_error(url: str, directory: Path) -> str:
+    """Start a pusher without any data, and return the one line that it logs."""
+    lines = list[str]()
+    with running_pusher(url, Spool(directory, PLENTY), lines):
+        wait_until(lambda: lines)
+    [line] = lines
     return line
 
 
@@ -218,12 +217,8 @@ def test_an_insert_that_is_too_large_for_a_proxy_is_split(
 
 
 def test_a_pusher_does_not_parse_a_huge_response(tmp_path: Path) -> None:
-    with (
-        fake_server(lambda request: (200, b"{}" + b" " * (8 << 20))) as server,
-        pytest.raises(StoreError, match="larger than"),
-        running_pusher(f"clickhouse://{server}?service=shop", Spool(tmp_path, PLENTY), []),
-    ):
-        pass
+    with fake_server(lambda request: (200, b"{}" + b" " * (8 << 20))) as server:
+        assert "larger than" in first_error(f"clickhouse://{server}?service=shop", tmp_path)
 
 
 @pytest.mark.slow
@@ -258,7 +253,7 @@ def test_a_wrong_password_is_an_error_that_does_not_show_it(
     monkeypatch.setenv(USER_VARIABLE, USER)
     monkeypatch.setenv(PASSWORD_VARIABLE, "hunter22")
 
-    error = watch_error(url, tmp_path)
+    error = first_error(url, tmp_path)
 
     assert "rejected the credentials" in error
     assert "hunter22" not in error
@@ -270,7 +265,7 @@ def test_a_user_who_may_not_create_tables_is_told_so(
 ) -> None:
     monkeypatch.setenv(USER_VARIABLE, "reader")
 
-    assert "denied access" in watch_error(url, tmp_path)
+    assert "denied access" in first_error(url, tmp_path)
 
 
 @pytest.mark.slow
@@ -280,7 +275,7 @@ def test_a_foreign_table_is_an_error(
     shards[0].client.execute(f"CREATE DATABASE {database}")
     shards[0].client.execute(f"CREATE TABLE {database}.requests (path String) ENGINE = Log")
 
-    assert "lacks the column service String" in watch_error(url, tmp_path)
+    assert "lacks the column service String" in first_error(url, tmp_path)
 
 
 @pytest.mark.slow
@@ -295,31 +290,31 @@ def test_a_table_that_would_merge_the_rows_of_different_hosts_is_an_error(
     )
     url = f"clickhouse://{shards[0].name}/{database}?service=shop"
 
-    assert "would lose rows" in watch_error(url, tmp_path)
+    assert "would lose rows" in first_error(url, tmp_path)
 
 
 @pytest.mark.slow
 def test_an_unknown_cluster_is_an_error(url: str, tmp_path: Path) -> None:
-    assert "has no cluster flet" in watch_error(url.replace("=fleet", "=flet"), tmp_path)
+    assert "has no cluster flet" in first_error(url.replace("=fleet", "=flet"), tmp_path)
 
 
 @pytest.mark.slow
 def test_a_shard_that_the_url_omits_is_an_error(
     url: str, shards: list[Server], tmp_path: Path
 ) -> None:
-    assert "list all servers" in watch_error(url.replace(f",{shards[1].name}", ""), tmp_path)
+    assert "list all servers" in first_error(url.replace(f",{shards[1].name}", ""), tmp_path)
 
 
 @pytest.mark.slow
 def test_the_native_port_is_an_error(shards: list[Server], tmp_path: Path) -> None:
     url = f"clickhouse://127.0.0.1:{shards[0].tcp_port}?service=shop"
 
-    assert "does not respond like ClickHouse over HTTP" in watch_error(url, tmp_path)
+    assert "does not respond like ClickHouse over HTTP" in first_error(url, tmp_path)
 
 
 @pytest.mark.slow
 def test_tls_to_a_plain_port_is_an_error(url: str, tmp_path: Path) -> None:
-    assert "only for TLS" in watch_error(url.replace("clickhouse:", "clickhouses:"), tmp_path)
+    assert "only for TLS" in first_error(url.replace("clickhouse:", "clickhouses:"), tmp_path)
 
 
 @pytest.mark.slow

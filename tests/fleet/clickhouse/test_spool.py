@@ -20,6 +20,7 @@ def test_another_process_finds_the_batches_in_order(tmp_path: Path) -> None:
         spool.add(batch)
 
     reopened = Spool(tmp_path, PLENTY)
+    reopened.open()
 
     assert [reopened.read(name) for name in reopened.oldest(PLENTY)] == batches
 
@@ -28,10 +29,14 @@ def test_the_oldest_batches_make_room_for_new_ones(tmp_path: Path) -> None:
     batches = batches_of(busy_host(["parse"]))
     limit = 3.5 * len(batches[0].to_bytes())
     spool = Spool(tmp_path, limit)
+    for batch in batches:
+        spool.add(batch)
 
-    evicted = sum(map(spool.add, batches))
+    excess = spool.excess()
+    for name in excess:
+        spool.remove(name)
 
-    assert [spool.read(name) for name in spool.oldest(PLENTY)] == batches[evicted:]
+    assert [spool.read(name) for name in spool.oldest(PLENTY)] == batches[len(excess) :]
     assert 0 < sum(path.stat().st_size for path in tmp_path.iterdir()) <= limit
 
 
@@ -49,8 +54,11 @@ def test_other_files_are_neither_sent_nor_deleted(tmp_path: Path) -> None:
 def test_directories_and_symlinks_are_not_taken_for_batches(tmp_path: Path) -> None:
     (tmp_path / f"{1:012}-{1:016}.json.gz").mkdir()
     (tmp_path / f"{2:012}-{2:016}.json.gz").symlink_to("/dev/zero")
+    spool = Spool(tmp_path, PLENTY)
 
-    assert len(Spool(tmp_path, PLENTY)) == 0
+    spool.open()
+
+    assert len(spool) == 0
 
 
 @pytest.mark.parametrize(

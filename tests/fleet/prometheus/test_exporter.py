@@ -37,6 +37,7 @@ from kvtop.fleet.prometheus.requests import (
     MIN_INTERVALS_FOR_OWN_SERIES,
 )
 from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, Snapshot
+from kvtop.fleet.push_status import PushStatus
 from kvtop.state.run_state import RunState
 from tests.collectors.helpers import until
 from tests.diagnosis.scenario import IN_EPOLL, RUNNING, Scenario
@@ -49,6 +50,7 @@ from tests.fleet.prometheus.helpers import Scrape, needs_promtool, promtool
 REQUESTS = "kvtop_request_duration_seconds"
 STRESS = "kvtop_stress_operation_duration_seconds"
 THREAD_SECONDS = "kvtop_thread_seconds_total"
+PUSH = PushStatus(failures=1, lost_batches=2, spool_bytes=3, spool_limit_bytes=4)
 ALWAYS_PRESENT = {"kvtop_build_info", "kvtop_targets"}
 
 
@@ -70,10 +72,10 @@ class Run:
             self.state.apply(ServedRequests(self.session.now, 1.0, traced_share, routes))
         return self
 
-    def scrape(self, at: float | None = None) -> Scrape:
+    def scrape(self, at: float | None = None, push: PushStatus | None = None) -> Scrape:
         if at is not None:
             self.session.now = at
-        return Scrape(render(self._reader.read()).decode())
+        return Scrape(render(replace(self._reader.read(), push=push)).decode())
 
 
 def scrape_cluster(cluster: FakeCluster) -> Scrape:
@@ -355,13 +357,16 @@ def test_all_measurements_disappear_when_the_collectors_fall_silent(full_run: Ru
 
 @needs_promtool
 def test_promtool_accepts_all_metrics(full_run: Run) -> None:
-    promtool("check", "metrics", stdin=full_run.scrape().text)
+    promtool("check", "metrics", stdin=full_run.scrape(push=PUSH).text)
 
 
 def test_the_documentation_lists_exactly_the_metrics(full_run: Run) -> None:
     page = (ROOT / "docs/metrics.md").read_text()
 
-    assert set(re.findall(r"^\| `(kvtop_\w+)`", page, re.MULTILINE)) == full_run.scrape().names
+    assert (
+        set(re.findall(r"^\| `(kvtop_\w+)`", page, re.MULTILINE))
+        == full_run.scrape(push=PUSH).names
+    )
 
 
 @pytest.mark.parametrize("state", ThreadState)
@@ -373,7 +378,7 @@ def test_the_documentation_explains_each_thread_state(state: ThreadState) -> Non
 def test_example_queries_use_only_metrics_that_exist(full_run: Run, path: str) -> None:
     used = re.findall(r"\b(kvtop_\w+?)(?:_bucket|_count|_sum)?\b", (ROOT / path).read_text())
 
-    assert set(used) <= full_run.scrape().names
+    assert set(used) <= full_run.scrape(push=PUSH).names
 
 
 async def test_the_metrics_of_a_finished_session_are_withdrawn(full_run: Run) -> None:

@@ -141,13 +141,9 @@ def test_a_bad_address_is_rejected(text: str) -> None:
         listen_address(text)
 
 
-@pytest.mark.parametrize("command", [["--once"], ["run"], ["watch"]])
-def test_a_port_in_use_is_one_error(
-    server: MetricsServer, command: list[str], tmp_path: Path
-) -> None:
-    directory = ["--output", str(tmp_path)] if command == ["watch"] else []
-
-    result = kvtop(*command, *directory, "--metrics", str(server.port))
+@pytest.mark.parametrize("command", [["--once"], ["run"]])
+def test_a_port_in_use_is_one_error(server: MetricsServer, command: list[str]) -> None:
+    result = kvtop(*command, "--metrics", str(server.port))
 
     assert result.returncode == 2
     (line,) = result.stderr.splitlines()

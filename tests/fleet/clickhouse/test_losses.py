@@ -1,0 +1,78 @@
+"""A pusher loses as little as it can, and logs and counts the rest."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+from kvtop.fleet.clickhouse.spool import Spool
+from tests.fleet.clickhouse.fake_server import fake_server
+from tests.fleet.clickhouse.hosts import batches_of, busy_host
+from tests.fleet.clickhouse.servers import wait_until
+from tests.fleet.clickhouse.test_push import PLENTY, running_pusher
+
+
+@pytest.fixture(scope="module")
+def wrong_url() -> Iterator[str]:
+    with fake_server(lambda request: (404, b"")) as server:
+        yield f"clickhouse://{server}?service=shop"
+
+
+def fail(*arguments: object) -> NoReturn:
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+def test_each_batch_that_makes_room_is_logged(wrong_url: str, tmp_path: Path) -> None:
+    lines = list[str]()
+
+    with running_pusher(wrong_url, Spool(tmp_path, max_bytes=1), lines) as pusher:
+        for second in range(4):
+            pusher.add_incident(second, "exit")
+
+    assert sum(line.startswith(f"Deleted {tmp_path}/") for line in lines) == 3
+    [kept] = tmp_path.iterdir()
+    assert (pusher.status().lost_batches, pusher.status().spool_bytes) == (3, kept.stat().st_size)
+
+
+def test_a_full_disk_costs_no_older_batch(
+    wrong_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new, *_ = batches_of(busy_host(["parse"], hertz=1))
+    spool = Spool(tmp_path, len(old.to_bytes()))
+    spool.add(old)
+    monkeypatch.setattr("kvtop.fleet.clickhouse.spool.replace_durably", fail)
+
+    with running_pusher(wrong_url, spool, []) as pusher:
+        pusher.submit(new)
+
+    assert [spool.read(path.name) for path in tmp_path.iterdir()] == [old]
+    assert pusher.status().lost_batches == 1
+
+
+def test_a_spool_that_cannot_be_created_is_tried_again(wrong_url: str, tmp_path: Path) -> None:
+    spool, lines = Spool(tmp_path / "spool", PLENTY), list[str]()
+    spool.directory.touch()
+
+    with running_pusher(wrong_url, spool, lines) as pusher:
+        wait_until(lambda: lines)
+        spool.directory.unlink()
+        pusher.add_incident(0, "exit")
+
+    assert len(spool) == 1
+
+
+def test_a_batch_that_cannot_be_built_is_counted(
+    wrong_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvtop.fleet.clickhouse.collect.fill_batch", fail)
+    state = busy_host(["parse"], hertz=1)
+
+    with running_pusher(wrong_url, Spool(tmp_path, PLENTY), []) as pusher:
+        pusher.begin_session(state)
+        pusher.poll(state.newest)
+
+    assert pusher.status().lost_batches == 1
