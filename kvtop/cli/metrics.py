@@ -4,19 +4,32 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from kvtop.config.safeguard import Safeguard
 from kvtop.config.settings import Config, UsageError
 
 if TYPE_CHECKING:
+    from kvtop.fleet.clickhouse.pusher import Pusher
     from kvtop.fleet.prometheus.exporter import Exporter
+    from kvtop.fleet.prometheus.server import MetricsServer
+    from kvtop.fleet.prometheus.snapshot import Snapshot
+
+_RETRY_SECONDS = 2.0
+"""An attempt costs three system calls, so it can be much more frequent than scrapes."""
 
 
 @contextmanager
-def serving_metrics(config: Config) -> Iterator[Exporter | None]:
+def serving_metrics(
+    config: Config, notify: Callable[[str], None] | None = None, pusher: Pusher | None = None
+) -> Iterator[Exporter | None]:
     """Serve metrics within the block, and yield their exporter; None without ``--metrics``.
+
+    With ``notify``, a port that cannot be opened is no error: it is reported, and tried again.
 
     Raises:
         UsageError: The port cannot be opened.
@@ -30,12 +43,49 @@ def serving_metrics(config: Config) -> Iterator[Exporter | None]:
     from kvtop.fleet.prometheus.server import MetricsServer
 
     exporter = Exporter()
-    try:
-        server = MetricsServer(address, lambda: exporter.snapshot)
-    except OSError as error:
-        raise UsageError(f"--metrics: cannot listen on {address}: {_explain(error)}.") from None
-    with closing(server):
+
+    def latest() -> Snapshot:
+        # Pushing goes on between sessions, when the exporter publishes nothing.
+        return replace(exporter.snapshot, push=None if pusher is None else pusher.status())
+
+    def listen() -> MetricsServer:
+        try:
+            return MetricsServer(address, latest)
+        except OSError as error:
+            raise UsageError(f"--metrics: cannot listen on {address}: {_explain(error)}.") from None
+
+    with closing(listen()) if notify is None else closing(_RetryingListener(listen, notify)):
         yield exporter
+
+
+class _RetryingListener:
+    """Opens the port now if it can, and otherwise keeps trying in the background."""
+
+    def __init__(self, listen: Callable[[], MetricsServer], notify: Callable[[str], None]) -> None:
+        self._listen = listen
+        self._notify = notify
+        self._safeguard = Safeguard("Recording without metrics until their port opens", notify)
+        self._server: MetricsServer | None = None
+        self._is_closing = threading.Event()
+        self._try_to_listen()
+        self._thread = threading.Thread(target=self._retry, name="metrics-port", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        self._is_closing.set()
+        self._thread.join()
+        if self._server is not None:
+            self._server.close()
+
+    def _try_to_listen(self) -> None:
+        with self._safeguard:
+            self._server = self._listen()
+            if self._safeguard.has_failed:
+                self._notify(f"Metrics are now served on port {self._server.port}.")
+
+    def _retry(self) -> None:
+        while self._server is None and not self._is_closing.wait(_RETRY_SECONDS):
+            self._try_to_listen()
 
 
 def _explain(error: OSError) -> str:

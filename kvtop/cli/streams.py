@@ -5,12 +5,16 @@ from __future__ import annotations
 import errno
 import io
 import os
+import select
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.linux.output_files import UnsafePathError, open_replacement, write_file, write_new_file
 from kvtop.util import ascii_fallback
+from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
@@ -18,6 +22,8 @@ if TYPE_CHECKING:
 
 STDOUT = "-"
 """The file name that stands for standard output."""
+_MAX_LOG_WAIT_SECONDS = 1.0
+"""A log's reader that takes longer is stuck. Waiting for it would lose samples."""
 
 
 class OutputError(Exception):
@@ -52,6 +58,46 @@ class _RawStderr(io.FileIO):
             return super().write(data)
         except OSError:
             return memoryview(data).nbytes
+
+
+class _RawLog(io.FileIO):
+    """A raw file that drops what it cannot write promptly, and says so when it can write again."""
+
+    _lost_lines = 0
+
+    def write(self, data: ReadableBuffer) -> int:
+        piece = bytes(data)[: select.PIPE_BUF]  # A pipe that is ready takes this much at once.
+        if self._lost_lines:
+            notice = f"{plural(self._lost_lines, 'line')} of this log could not be written.\n"
+            if self._write_within(notice.encode(), seconds=0):
+                self._lost_lines = 0
+        if not self._lost_lines and (written := self._write_within(piece, _MAX_LOG_WAIT_SECONDS)):
+            return written
+        self._lost_lines += piece.count(b"\n")
+        return len(piece)
+
+    def _write_within(self, data: bytes, seconds: float) -> int:
+        with suppress(OSError):
+            if select.select([], [self], [], seconds)[1]:
+                return os.write(self.fileno(), data)
+        return 0
+
+
+@contextmanager
+def lossy_output() -> Iterator[None]:
+    """Within the block, printing neither fails nor hangs, whatever becomes of the output."""
+    with (
+        redirect_stdout(_open_log(1, sys.__stdout__)),
+        redirect_stderr(_open_log(2, sys.__stderr__)),
+    ):
+        yield
+
+
+def _open_log(descriptor: int, original: io.TextIOWrapper | None) -> io.TextIOWrapper:
+    stream = _wrap(_RawLog(descriptor, "w", closefd=False), original, line_buffering=True)
+    if stream.isatty():
+        ascii_fallback.use_for(stream)
+    return stream
 
 
 def prepare() -> None:

@@ -3,6 +3,8 @@
 `Watch.run` checks the conditions once per second. When one is met, it follows the incident for half
 a minute and then saves a recording and a report. A session ends when its service exits, and
 `_watch_service` starts a new one when the service is back.
+
+Only bad options end it with an error. All work besides recording runs under a `Safeguard`.
 """
 
 from __future__ import annotations
@@ -17,7 +19,6 @@ import sys
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -25,13 +26,14 @@ from typing import TYPE_CHECKING
 from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.metrics import serving_metrics
 from kvtop.cli.push import add_push_arguments, pushing
-from kvtop.cli.streams import OutputError
+from kvtop.cli.streams import lossy_output
 from kvtop.collectors.base import ALL_EXITED
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.requests.tracer import why_unavailable
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.config.layer_rules import load_rules
+from kvtop.config.safeguard import Safeguard, describe_failure
 from kvtop.config.settings import (
     DEFAULT_WATCH_FREQUENCY,
     Config,
@@ -47,7 +49,6 @@ from kvtop.events import REQUEST_TRACER, Health
 from kvtop.linux.output_files import ROOT_STATE_DIRECTORY, open_own_file, write_file, write_new_file
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.recording.files import RecordingFiles
-from kvtop.recording.meta import RecordingError
 from kvtop.session.base import Session
 from kvtop.session.flight_recorder import FlightRecorder
 from kvtop.session.incidents import (
@@ -89,6 +90,8 @@ A service that is selected by name, cgroup, container or unit is watched again a
 _USE_SPANS = "use --otlp with --on 'request>50ms'"
 INDEX = "incidents.txt"
 _MAX_INCIDENTS_IN_INDEX = 1000
+_MAX_INCIDENT_LENGTH = 900
+"""In characters. Long names must not push the file's name off the end of the line."""
 _SECONDS_SAVED_BEFORE, _SECONDS_DIAGNOSED_BEFORE = 30.0, 10.0
 _MAX_SAVES_PER_HOUR = 10
 """Each report costs CPU time and disk space."""
@@ -153,14 +156,18 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.on:
         _reject_unmeasurable(conditions, config)
     try:
-        files = RecordingFiles(directory, arguments.max_size, arguments.keep)
+        files = RecordingFiles(directory, arguments.max_size, arguments.keep, _say)
         _lock(directory)
     except BlockingIOError:
         raise UsageError(f"another kvtop watch is recording into {name}; use --output.") from None
     except OSError as error:
         raise UsageError(f"--output {name}: {error.strerror}.") from None
     # The port stays open between sessions, so that Prometheus sees that the service is gone.
-    with serving_metrics(config) as exporter, pushing(arguments, config, directory, _say) as pusher:
+    with (
+        lossy_output(),
+        pushing(arguments, config, directory, _say) as pusher,
+        serving_metrics(config, _say, pusher) as exporter,
+    ):
         return _watch_service(config, Watch(files, conditions, pusher=pusher), exporter)
 
 
@@ -260,6 +267,10 @@ def _watch_service(config: Config, watch: Watch, exporter: Exporter | None) -> i
             if str(error) != last_error:
                 last_error = str(error)
                 _say(f"{last_error} Waiting for it.")
+        except Exception as error:
+            if not targets.is_rule:
+                raise
+            _say(f"The session failed, and starts again: {describe_failure(error)}")
         else:
             last_error = ""
         if exit_code or watch.is_finished or not targets.is_rule:
@@ -291,9 +302,8 @@ def _wait_for_targets(targets: Selection) -> None:
 
 
 def _say(text: str) -> None:
-    """Print a line for the journal. A full disk must not stop the recording."""
-    with suppress(OutputError):
-        print(safe_text(text), flush=True)
+    """Print a line for the journal, in one piece, because several threads call this."""
+    sys.stdout.write(f"{safe_text(text)}\n")
 
 
 @dataclass(slots=True)
@@ -318,11 +328,14 @@ class Watch:
         end = session.now + (config.duration or float("inf"))
         _say(f"Watching {session.state.info.title}. Recordings are in {self.files.directory}.")
         problem = tracer_problem = ""
+        rotating = Safeguard(f"Cannot manage the recordings in {self.files.directory}", _say)
+        checking = Safeguard("Cannot check for incidents", _say)
         if self.pusher is not None:
             self.pusher.begin_session(session.state)
         try:
             while not (session.ended or session.failed or self.is_finished):
-                await flight_recorder.poll(session.now)
+                with rotating:
+                    await flight_recorder.poll(session.now)
                 perf = session.state.health(PerfRecord.name)
                 if perf.health is Health.UNAVAILABLE and perf.reason not in (problem, ALL_EXITED):
                     problem = perf.reason
@@ -333,12 +346,14 @@ class Watch:
                     self._warn_of_unmeasured_conditions(tracer_problem)
                 await self.sleep(_POLL_SECONDS)
                 self.is_finished = session.now >= end
-                await self._check_conditions(session, incidents)
+                with checking:
+                    await self._check_conditions(session, incidents)
                 if self.pusher is not None:
                     self.pusher.poll(session.now)
             await session.finish()
-            if (incident := incidents.poll(session.now) or incidents.end()) is not None:
-                await self._save_incident(session, incident)
+            with checking:
+                if (incident := incidents.poll(session.now) or incidents.end()) is not None:
+                    await self._save_incident(session, incident)
         except asyncio.CancelledError:
             if (incident := incidents.end()) is not None:
                 await self._save_incident(session, incident, report=False)
@@ -367,7 +382,7 @@ class Watch:
     async def _save_incident(
         self, session: Session, incident: Incident, report: bool = True
     ) -> None:
-        """Save the minute around an incident, and report it."""
+        """Save the minute around an incident, and report it. It is logged, whatever fails."""
         now, unix_time = session.now, session.state.wall_time(incident.time)
         if self._is_rate_limited(now):
             reason = f"over {_MAX_SAVES_PER_HOUR} incidents in an hour"
@@ -375,25 +390,25 @@ class Watch:
             return
         self.recent_saves.append(now)
         scope = Scope(range=TimeRange(incident.time - _SECONDS_DIAGNOSED_BEFORE, now))
-        diagnosis = await session.final_diagnosis(scope)
-        summary = (diagnosis.summary,) if diagnosis.summary is not None else ()
-        text = incident.text + _describe_cause(incident, diagnosis.findings or summary)
         assert session.recorder is not None
+        text, diagnosis, outcome = incident.text, None, " (not saved)"
         try:
-            path = self.files.next_incident_path(unix_time)
-            await session.recorder.save(path, now - incident.time + _SECONDS_SAVED_BEFORE)
-        except (OSError, RecordingError) as error:
-            self._log(unix_time, f"{text} (not saved: {error})")
-            return
-        try:
-            if report:
-                path = await asyncio.to_thread(
-                    _write_report, path, f"{clock(unix_time)} {text}", diagnosis
-                )
-        except OSError as error:
-            text += f" (no report: {error.strerror})"
+            with Safeguard("Cannot diagnose the incident", _say):
+                diagnosis = await session.final_diagnosis(scope)
+                summary = (diagnosis.summary,) if diagnosis.summary is not None else ()
+                text += _describe_cause(incident, diagnosis.findings or summary)
+            text = safe_text(text, _MAX_INCIDENT_LENGTH)
+            with Safeguard("Cannot save the incident", _say):
+                path = self.files.next_incident_path(unix_time)
+                await session.recorder.save(path, now - incident.time + _SECONDS_SAVED_BEFORE)
+                outcome = f"  {path.name}"
+                if report:
+                    with Safeguard("Cannot write the incident's report", _say):
+                        title = f"{clock(unix_time)} {text}"
+                        path = await asyncio.to_thread(_write_report, path, title, diagnosis)
+                        outcome = f"  {path.name}"
         finally:
-            self._log(unix_time, f"{text}  {path.name}")
+            self._log(unix_time, text + outcome)
 
     def _is_rate_limited(self, now: float) -> bool:
         if len(self.recent_saves) < _MAX_SAVES_PER_HOUR:
@@ -407,7 +422,7 @@ class Watch:
             self.pusher.add_incident(unix_time, text)
         index = self.files.directory / INDEX
         date = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_time))
-        with suppress(OSError):
+        with Safeguard(f"Cannot add the incident to {index}", _say):
             before = _read_index(index.parent) if index.exists() else []
             lines = [*before[1 - _MAX_INCIDENTS_IN_INDEX :], safe_text(f"{date} {text}")]
             write_file(index, "".join(f"{line}\n" for line in lines).encode())
@@ -422,7 +437,7 @@ def _describe_cause(incident: Incident, findings: Sequence[Finding]) -> str:
     return f"; meanwhile: {findings[0].text}" if findings else "; nothing else stands out"
 
 
-def _write_report(recording: Path, title: str, diagnosis: Diagnosis) -> Path:
+def _write_report(recording: Path, title: str, diagnosis: Diagnosis | None) -> Path:
     """Write the incident's HTML report next to its recording."""
     # These take several MB, so they are imported only after an incident.
     from kvtop.report.compose import compose

@@ -19,6 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvtop import __version__
+from kvtop.config.crash_log import report_crash
+from kvtop.config.safeguard import Safeguard
 from kvtop.config.settings import Config, UsageError
 from kvtop.events import CollectorStatus, Event, FunctionSource, Health, LogLine
 from kvtop.linux.output_files import open_own_file, rename_file
@@ -123,11 +125,18 @@ class Recorder:
         try:
             await _write_in_batches(writer, self._history.events(self._state, past_seconds))
             await _write_in_batches(writer, self._state.sources.excerpts(self._state.newest))
-            for source in _hot_function_sources(self._state):
-                writer.write(source)
+            self._write_function_sources(writer)
             await asyncio.to_thread(writer.close, time.monotonic())
         finally:
             writer.abandon()
+
+    def _write_function_sources(self, writer: RecordingWriter) -> None:
+        def warn(text: str) -> None:
+            writer.write(LogLine(time.monotonic(), RECORDING, "error", text))
+
+        with Safeguard("The source of the hottest functions is missing", warn):
+            for source in _hot_function_sources(self._state):
+                writer.write(source)
 
     def _on_event(self, event: Event) -> None:
         self._history.add(event)
@@ -146,11 +155,12 @@ class Recorder:
                 await set_within(self._stop, FLUSH_SECONDS)
                 await asyncio.to_thread(writer.flush, writer.take())
             self._sink = None
-            for source in _hot_function_sources(self._state):
-                writer.write(source)
+            self._write_function_sources(writer)
             await asyncio.to_thread(writer.close, time.monotonic())
         except OSError as error:
             self._report_write_error(writer, error.strerror or str(error))
+        except Exception as error:
+            self._report_write_error(writer, report_crash(error).removesuffix("."))
         finally:
             self._sink = None
             self._writer = self._task = None
