@@ -21,7 +21,7 @@ from kvtop.recording.aliases import aliases_for
 from kvtop.recording.codec import DecodeError, Decoder, Schema, decode_int
 from kvtop.recording.meta import MAGIC, VERSION, RecordingError, RecordingMeta
 from kvtop.recording.samples import SampleDecoder
-from kvtop.recording.writer import END
+from kvtop.recording.writer import END, MAX_VALUES_PER_LINE
 from kvtop.state.run_state import RunState
 from kvtop.util import budget
 from kvtop.util.bounded import (
@@ -40,8 +40,6 @@ _MAX_POINTS = 1 << 20
 _MAX_SECONDS_FROM_START = 1e8
 """Three years. An event that is further from the start of the run is corrupt."""
 _MAX_MEMBER_BYTES = 64 << 20
-_MAX_VALUES_PER_LINE = 4 << 20
-"""Enough for a batch of a million samples."""
 
 
 class Recording:
@@ -204,7 +202,7 @@ class _EventParser:
         """Yield the events. Skip lines that cannot be decoded, but stop at invalid JSON."""
         for raw_line in lines:
             try:
-                line = load_json(raw_line, _MAX_VALUES_PER_LINE)
+                line = load_json(raw_line, MAX_VALUES_PER_LINE)
             except LimitError:
                 raise
             except ValueError:

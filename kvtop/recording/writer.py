@@ -27,6 +27,10 @@ from kvtop.util.bounded import BYTES_EXEMPT_FROM_RATIO, GZIP_FORMAT, MAX_COMPRES
 
 END = "end"
 """The type of the last line of a complete file."""
+MAX_VALUES_PER_LINE = 4 << 20
+"""Enough for a batch of a million samples. A value takes at least a byte."""
+_OVERSIZED = b'["oversized"]\n'
+"""Replaces an event for which readers might refuse the file. They count it as skipped."""
 _COMPRESSION_LEVEL = 6
 
 # A member ends when it reaches either limit.
@@ -105,9 +109,10 @@ class RecordingWriter:
         """Encode an event and buffer it. Its stacks must still be in the stack table."""
         if isinstance(event, Batch):
             lines = self._samples.lines(type(event).__name__, event.samples)
+            self._pending_lines += map(dump_line, lines)
         else:
-            lines = [pack(event)]
-        self._pending_lines += map(dump_line, lines)
+            line = dump_line(pack(event))
+            self._pending_lines.append(line if len(line) <= MAX_VALUES_PER_LINE else _OVERSIZED)
 
     def take(self) -> bytes:
         """Return the buffered lines, to be passed to `flush`, and clear the buffer."""

@@ -63,6 +63,18 @@ def test_a_name_that_is_not_unicode_is_read_back_escaped(tmp_path: Path) -> None
     assert list(Recording.open(writer.path).events()) == [LogLine(STARTED, r"\udcff", "info", "")]
 
 
+def test_an_oversized_event_does_not_cost_the_others(tmp_path: Path) -> None:
+    ordinary = LogLine(STARTED, "app", "info", "ready")
+    writer = RecordingWriter(tmp_path / "a.kvtop", META, StackTable())
+    writer.write(LogLine(STARTED, "app", "info", "," * (5 << 20)))
+    writer.write(ordinary)
+    writer.close(STARTED)
+    recording = Recording.open(writer.path)
+
+    assert list(recording.events()) == [ordinary]
+    assert recording.skipped == 1
+
+
 def test_a_table_refuses_names_beyond_its_size() -> None:
     first, second = long_frames(2)
     table = StackTable(max_name_bytes=first.name_bytes)
