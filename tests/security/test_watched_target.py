@@ -7,7 +7,7 @@ import pytest
 from kvtop.recording.files import recordings_in
 from kvtop.recording.reader import Recording
 from tests.cli.test_watch import wait_until
-from tests.collectors.helpers import KVTOP, kvtop, processes, read_line
+from tests.collectors.helpers import KVTOP, processes, read_line
 from tests.security.attacker import Sandbox
 
 DEPTH = 2000
@@ -39,4 +39,4 @@ def test_the_exit_of_a_python_with_huge_names_is_reported(sandbox: Sandbox) -> N
         assert watch.wait() == 0
 
     assert len(list(data.glob("incident-*.html"))) == 1
-    assert kvtop("report", *recordings_in(data), "-o", "-").returncode == 0
+    assert has_the_stack()
