@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from kvtop.collectors.requests.tracer import why_unavailable
+from tests.environment import HAS_BPF
 from tests.fleet.clickhouse.servers import PROGRAM as CLICKHOUSE_SERVER
 
 ROOT = Path(__file__).parents[2]
@@ -77,8 +77,8 @@ def run(invocation: Invocation, *extra_arguments: str) -> str:
         pytest.skip(f"not installed: {', '.join(missing)}")
     if invocation.needs_root and os.geteuid() != 0:
         pytest.skip("needs root")
-    if invocation.traces_requests and (obstacle := why_unavailable()):
-        pytest.skip(obstacle[0])
+    if invocation.traces_requests and not HAS_BPF:
+        pytest.skip("needs BPF")
     module = f"benchmarks.{invocation.script}"
     command = [sys.executable, "-m", module, *invocation.arguments.split(), *extra_arguments]
     pipe = subprocess.PIPE

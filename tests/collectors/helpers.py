@@ -16,24 +16,19 @@ import psutil
 import pytest
 
 from kvtop.events import CollectorStatus, Emit, Event, SampleBatch, StackSample
-from kvtop.linux import tracefs
-from kvtop.linux.permissions import may_sample_kernel, may_sample_machine
 from kvtop.profile.stacks import StackTable
 from kvtop.util.async_tasks import cancel
+from tests.environment import HAS_TRACEFS, MAY_SAMPLE_KERNEL
 
 T = TypeVar("T")
 FIXTURES = Path(__file__).parent.parent / "fixtures"
 SPIN = (sys.executable, "-c", "while True: pass")
 KVTOP = (sys.executable, "-m", "kvtop")
 needs_perf = pytest.mark.skipif(shutil.which("perf") is None, reason="needs perf")
-needs_all_cpus = pytest.mark.skipif(
-    not may_sample_machine(), reason="needs permission to sample all CPUs"
-)
 needs_tracepoints = pytest.mark.skipif(
-    shutil.which("perf") is None or os.geteuid() != 0 or not tracefs.is_available(),
+    shutil.which("perf") is None or os.geteuid() != 0 or not HAS_TRACEFS,
     reason="needs perf, root and tracefs",
 )
-needs_perf_jit = pytest.mark.skipif(sys.version_info < (3, 13), reason="needs Python 3.13")
 needs_etcd = pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd (Debian: etcd-server)")
 
 
@@ -68,7 +63,7 @@ def kvtop(*argv: str | Path, **options: Any) -> subprocess.CompletedProcess[str]
 
 def sampled_name(event: str) -> str:
     """Return the name that perf gives to an event: ``:u`` is added if the kernel is off limits."""
-    return event if may_sample_kernel() else f"{event}:u"
+    return event if MAY_SAMPLE_KERNEL else f"{event}:u"
 
 
 def send_line(process: subprocess.Popen[bytes], line: bytes) -> None:

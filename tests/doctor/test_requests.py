@@ -5,11 +5,10 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 
-import pytest
-
-from kvtop.collectors.requests.tracer import Tracer, why_unavailable
+from kvtop.collectors.requests.tracer import Tracer
 from kvtop.doctor.check import CheckState
 from kvtop.doctor.requests import check_request_tracer
+from tests.environment import needs_bpf
 
 
 def refuse() -> Tracer:
@@ -37,7 +36,7 @@ def test_a_program_that_the_kernel_refuses_is_reported() -> None:
     assert (check.state, check.detail) == (CheckState.DEGRADED, "kvtop cannot load the BPF program")
 
 
-@pytest.mark.skipif(why_unavailable() is not None, reason="needs permission to load BPF programs")
+@needs_bpf
 def test_the_real_program_loads_and_is_unloaded_again() -> None:
     before = bpf_descriptors()
 

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from kvtop.events import SampleBatch
-from kvtop.linux.permissions import may_sample_kernel
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.reader import Recording
-from tests.collectors.helpers import needs_perf_jit, of_kind
+from tests.collectors.helpers import of_kind
 from tests.e2e.reports import Report, reports_until
+from tests.environment import MAY_SAMPLE_KERNEL, needs_perf_jit
 
 pytestmark = pytest.mark.e2e
 
@@ -49,7 +49,7 @@ def test_stacks_are_complete_and_have_python_native_and_kernel_frames(tmp_path: 
     profile = reports[-1]["profile"]
     kinds = {symbol["kind"] for symbol in profile["hot_symbols"]}
     assert {"managed", "native"} <= kinds
-    assert "kernel" in kinds or not may_sample_kernel()
+    assert "kernel" in kinds or not MAY_SAMPLE_KERNEL
     assert sum(symbol["samples"] for symbol in profile["hot_symbols"]) <= profile["samples"]
     # A report lists only the hottest functions, whereas the recording has every stack.
     raft_functions = {

@@ -17,11 +17,11 @@ from urllib.parse import quote
 
 import pytest
 
-from kvtop.collectors.requests.tracer import why_unavailable
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import KVTOP, needs_perf
 from tests.e2e.terminal import Terminal
 from tests.e2e.test_request_chain import CLIENT, SERVER, started
+from tests.environment import needs_bpf
 from tests.fleet.prometheus.helpers import Scrape, needs_promtool, promtool
 from tests.remote.sshd import sshd
 
@@ -89,7 +89,7 @@ def prometheus(directory: Path, port: int, target: int) -> Iterator[Callable[[st
 
 @needs_prometheus
 @needs_promtool
-@pytest.mark.skipif(why_unavailable() is not None, reason=f"{why_unavailable()}")
+@needs_bpf
 def test_prometheus_computes_the_latency_of_a_watched_server(tmp_path: Path) -> None:
     server, client = tmp_path / "shop.py", tmp_path / "client.py"
     server.write_text(SERVER)

@@ -15,9 +15,9 @@ from typing import IO
 
 import pytest
 
-from kvtop.linux.permissions import may_sample_kernel
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import needs_perf
+from tests.environment import needs_kernel_samples
 
 # Slow, because make install downloads the dependencies.
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(900), needs_perf]
@@ -144,7 +144,7 @@ def gate_a_regression(shell: Shell) -> None:
     assert last_section.startswith("Recommendations")
 
 
-@pytest.mark.skipif(not may_sample_kernel(), reason="the guide's perf record -g samples the kernel")
+@needs_kernel_samples
 def test_the_commands_of_the_guide_work_after_make_install(tmp_path: Path) -> None:
     prefix = tmp_path / "install prefix"
     make("install", prefix)

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.requests.tracer import why_unavailable
 from tests.collectors.helpers import kvtop
+from tests.environment import needs_bpf
 
 pytestmark = [
     pytest.mark.e2e,
-    pytest.mark.skipif(why_unavailable() is not None, reason=f"{why_unavailable()}"),
+    needs_bpf,
 ]
 
 SERVER = """

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.doctor.environment import has_perf_jit
 from kvtop.events import RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.reader import Recording
-from tests.collectors.helpers import compiled, kvtop, needs_perf_jit, of_kind
+from tests.collectors.helpers import compiled, kvtop, of_kind
+from tests.environment import HAS_PERF_JIT, needs_perf_jit
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -101,7 +101,7 @@ def test_the_cluster_has_complete_stacks_with_its_python_functions(
 ) -> None:
     profile = Profile(tmp_path)
 
-    if has_perf_jit():
+    if HAS_PERF_JIT:
         source, samples = "perf", profile.perf_samples
     else:
         source, samples = "the Python sampler", profile.runtime_samples

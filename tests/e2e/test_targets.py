@@ -12,9 +12,10 @@ import psutil
 import pytest
 
 from kvtop.cli.main import main
-from tests.collectors.helpers import KVTOP, compiled, kvtop, needs_all_cpus, processes
+from tests.collectors.helpers import KVTOP, compiled, kvtop, processes
 from tests.e2e.leftovers import Footprint
 from tests.e2e.terminal import Terminal
+from tests.environment import needs_all_cpus
 
 pytestmark = pytest.mark.e2e
 

@@ -17,12 +17,12 @@ from tests.collectors.helpers import (
     SPIN,
     compiled,
     needs_perf,
-    needs_perf_jit,
     processes,
     read_line,
     send_line,
     until,
 )
+from tests.environment import needs_perf_jit
 from tests.faults.helpers import attached, samples_of, symbols_of
 from tests.widgets.render import screen_text
 

@@ -12,17 +12,14 @@ from unittest.mock import DEFAULT, Mock
 import pytest
 
 from kvtop.linux import scheduling
-from kvtop.linux.permissions import read_permissions
 from kvtop.linux.scheduling import PriorityLadder, yielding_cpu
 from kvtop.linux.subprocesses import Child
 from tests.collectors.helpers import SPIN, processes, until
+from tests.environment import Capability, needs_capability
 
 STARVED = [(0.05, 0.45)]
 """A thread that ran for a tenth of half a second, and waited for the rest."""
-needs_nice = pytest.mark.skipif(
-    "SYS_NICE" not in read_permissions().capabilities,
-    reason="needs CAP_SYS_NICE, to restore priority",
-)
+needs_nice = needs_capability(Capability.SYS_NICE)  # to restore the priority
 needs_autogroups = pytest.mark.skipif(
     not Path("/proc/self/autogroup").exists(), reason="needs autogroups"
 )

@@ -17,8 +17,7 @@ SocketPair = tuple[socket.socket, socket.socket]
 @pytest.fixture
 def netlink() -> Iterator[socket.socket]:
     opened = open_netlink(os.getpid())
-    if opened is None:
-        pytest.skip("needs the sock_diag interface")
+    assert opened is not None
     with opened:
         yield opened
 

@@ -23,15 +23,16 @@ from kvtop.linux import tracefs
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.subprocesses import Child
 from tests.collectors.helpers import collect, needs_perf, of_kind, processes
+from tests.environment import HAS_TRACEFS, Capability, needs_capability
 from tests.machine import NOBODY, on_machine
 
 T = TypeVar("T")
 CALLS_GETPPID = "import os, time\nwhile True: os.getppid(); time.sleep(0.01)"
 
-pytestmark = pytest.mark.skipif(
-    "SYS_ADMIN" not in read_permissions().capabilities or not tracefs.MOUNT_POINT.is_dir(),
-    reason="needs CAP_SYS_ADMIN and a kernel with tracefs",
-)
+pytestmark = [
+    needs_capability(Capability.SYS_ADMIN),
+    pytest.mark.skipif(not HAS_TRACEFS, reason="needs a kernel with tracefs"),
+]
 
 
 def hiding_tracefs(tmp_path: Path) -> dict[str, Path]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
+from ctypes.util import find_library
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvtop.profile.demangle import MANGLED_PREFIXES, _cxx_runtime, demangle
+from kvtop.profile.demangle import MANGLED_PREFIXES, demangle
 from kvtop.profile.rust_v0 import _BASE62_DIGITS
 
 RUST_NAMES = {
@@ -35,7 +36,7 @@ RUST_NAMES = {
         "<[u8]>::copy_within::<core::ops::range::RangeInclusive<usize>>"
     ),
 }
-needs_cxx_runtime = pytest.mark.skipif(_cxx_runtime() is None, reason="needs a C++ runtime library")
+needs_cxx_runtime = pytest.mark.skipif(find_library("stdc++") is None, reason="needs libstdc++")
 
 
 @pytest.mark.parametrize("mangled", RUST_NAMES)

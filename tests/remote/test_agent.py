@@ -16,11 +16,11 @@ from kvtop.config.settings import Config, NoTargetError
 from kvtop.config.values import Address
 from kvtop.events import Health, LogLine
 from kvtop.events.trace import TraceView
-from kvtop.linux.permissions import may_sample_kernel
 from kvtop.linux.procfs import arguments, descendants
 from kvtop.remote.session import RemoteSession
 from kvtop.session.errors import StartError
 from tests.collectors.helpers import SPIN, needs_perf, processes, until
+from tests.environment import MAY_SAMPLE_KERNEL
 from tests.faults.helpers import started
 
 _SSH = """\
@@ -89,7 +89,7 @@ async def test_the_agent_needs_only_the_standard_library_and_leaves_no_file(
                 lambda: remote.recent_stacks(60) and state.counters.labels and state.cluster.usage
             )
             assert state.info.cpus == os.cpu_count()
-            if may_sample_kernel():
+            if MAY_SAMPLE_KERNEL:
                 assert state.health("off_cpu").health in (Health.OK, Health.STARTING)
             else:
                 await until(lambda: state.health("off_cpu").health is not Health.STARTING)

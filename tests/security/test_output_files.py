@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from kvtop.config.crash_log import report_crash
-from kvtop.doctor.environment import has_perf_jit
 from kvtop.linux import output_files
 from kvtop.linux.output_files import (
     UnsafePathError,
@@ -32,6 +31,7 @@ from kvtop.workload.supervisor.children import SupervisedChild, claim_jit_dump, 
 from kvtop.workload.supervisor.plan import PYTHON_WITH_JIT
 from tests.collectors.helpers import KVTOP, compiled, kvtop, needs_perf, processes
 from tests.e2e.terminal import Terminal
+from tests.environment import needs_perf_jit
 from tests.security.attacker import ATTACKER, Sandbox
 
 SUDO_USER = 54322
@@ -556,7 +556,7 @@ def test_watch_prunes_only_files_with_its_own_names(tmp_path: Path) -> None:
 # --- /tmp/jit-PID.dump ---------------------------------------------------------------------------
 
 
-@pytest.mark.skipif(not has_perf_jit(), reason="needs Python's -X perf_jit")
+@needs_perf_jit
 def test_node_does_not_write_its_jitdump_through_a_planted_symlink(
     sandbox: Sandbox, victim: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -36,8 +36,9 @@ from kvtop.session.errors import FaultError
 from kvtop.session.local import AttachedSession
 from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
-from tests.collectors.helpers import needs_perf, needs_perf_jit, processes, until
+from tests.collectors.helpers import needs_perf, processes, until
 from tests.collectors.perf.test_record import remove_dump
+from tests.environment import needs_perf_jit
 from tests.factories.run import make_state
 from tests.factories.session import config
 from tests.faults.helpers import attached, started

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 import time
 from collections import Counter
@@ -14,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.off_cpu.collector import OffCpu
-from kvtop.collectors.perf.errors import read_paranoid
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.events import Health, StackSample, WaitBatch, WaitState, WaitStats
 from tests.collectors.helpers import (
@@ -22,7 +20,6 @@ from tests.collectors.helpers import (
     CollectedEvents,
     compiled,
     needs_perf,
-    needs_perf_jit,
     of_kind,
     processes,
     read_line,
@@ -30,12 +27,9 @@ from tests.collectors.helpers import (
     send_line,
     until,
 )
+from tests.environment import needs_kernel_samples, needs_perf_jit
 
 pytestmark = [pytest.mark.e2e, needs_perf]
-needs_kernel_stacks = pytest.mark.skipif(
-    os.geteuid() != 0 and (read_paranoid() or 0) > 1,
-    reason="kernel stacks need root or a perf_event_paranoid of 1",
-)
 
 
 class Live(CollectedEvents):
@@ -102,7 +96,7 @@ def on_cpu(pid: int) -> float:
     return int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0]) / 1e9
 
 
-@needs_kernel_stacks
+@needs_kernel_samples
 async def test_waits_match_the_programs_own_log_and_add_up_to_wall_time(
     waits_program: str, tmp_path: Path
 ) -> None:
@@ -139,7 +133,7 @@ async def test_waits_match_the_programs_own_log_and_add_up_to_wall_time(
     assert run.statuses[0].health is Health.OK
 
 
-@needs_kernel_stacks
+@needs_kernel_samples
 async def test_threads_that_exit_while_perf_attaches_do_not_break_the_recording() -> None:
     with processes([sys.executable, "-c", THREAD_PER_REQUEST]) as (program,):
         async with live(program.pid) as run:
@@ -147,7 +141,7 @@ async def test_threads_that_exit_while_perf_attaches_do_not_break_the_recording(
     assert run.statuses[0].health is Health.OK
 
 
-@needs_kernel_stacks
+@needs_kernel_samples
 @needs_perf_jit
 async def test_waiting_python_functions_have_symbols() -> None:
     command = [sys.executable, "-X", "perf_jit", str(FIXTURES / "python_waits.py")]
@@ -167,7 +161,7 @@ async def test_waiting_python_functions_have_symbols() -> None:
             assert all(run.symbols(s)[0] in ("_start", "clone3") for s in whole)
 
 
-@needs_kernel_stacks
+@needs_kernel_samples
 async def test_an_ongoing_wait_is_reported_before_it_ends() -> None:
     with processes([sys.executable, "-c", SLEEP_UNTIL_INPUT.format(0.02, "time.sleep(100)")]) as (
         program,
@@ -185,7 +179,7 @@ async def test_an_ongoing_wait_is_reported_before_it_ends() -> None:
             assert "clock_nanosleep" in " ".join(run.symbols(long))
 
 
-@needs_kernel_stacks
+@needs_kernel_samples
 async def test_retargeting_follows_the_new_process() -> None:
     code = "import time\nwhile True: time.sleep(0.01)"
     naps = [sys.executable, "-c", code]
@@ -197,7 +191,7 @@ async def test_retargeting_follows_the_new_process() -> None:
             await until(lambda: run.seconds(second_process.pid) > 0.5)
 
 
-@needs_kernel_stacks
+@needs_kernel_samples
 async def test_a_target_that_exits_does_not_restart_perf() -> None:
     naps = [sys.executable, "-c", "import time\nwhile True: time.sleep(0.01)"]
     with processes(naps, naps) as (first_process, second_process):
@@ -215,7 +209,7 @@ async def test_a_target_that_exits_does_not_restart_perf() -> None:
             assert run.collector.child_pids == perf
 
 
-@needs_kernel_stacks
+@needs_kernel_samples
 async def test_too_many_context_switches_are_refused_with_a_message() -> None:
     code = "import time\nprint(flush=True)\nwhile True: time.sleep(0.002)"
     with processes([sys.executable, "-c", code]) as (program,):
@@ -228,7 +222,7 @@ async def test_too_many_context_switches_are_refused_with_a_message() -> None:
             assert not run.collector.child_pids
 
 
-@needs_kernel_stacks
+@needs_kernel_samples
 async def test_recording_stops_when_the_switch_rate_exceeds_the_limit() -> None:
     code = SLEEP_UNTIL_INPUT.format(0.1, "while True: time.sleep(0.002)")
     with processes([sys.executable, "-c", code]) as (program,):
@@ -241,7 +235,7 @@ async def test_recording_stops_when_the_switch_rate_exceeds_the_limit() -> None:
             assert not run.collector.child_pids
 
 
-@needs_kernel_stacks
+@needs_kernel_samples
 async def test_busy_threads_are_sampled_and_quiet_ones_fully_recorded() -> None:
     code = SLEEP_UNTIL_INPUT.format(0.001, "while True: time.sleep(0.3)")
     with processes([sys.executable, "-c", code]) as (program,):
@@ -255,7 +249,7 @@ async def test_busy_threads_are_sampled_and_quiet_ones_fully_recorded() -> None:
             assert run.stats[-1].since > first.since, "the recording was restarted"
 
 
-@needs_kernel_stacks
+@needs_kernel_samples
 async def test_a_long_wait_of_a_busy_thread_has_at_least_its_kernel_stack() -> None:
     code = "import time\nwhile True:\n for _ in range(200): time.sleep(0.001)\n time.sleep(0.25)"
     with processes([sys.executable, "-c", code]) as (program,):

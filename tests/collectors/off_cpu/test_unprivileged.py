@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from kvtop.linux.permissions import read_paranoid
 from tests.collectors.helpers import needs_perf
+from tests.environment import PERF_EVENT_PARANOID
 
 PRINT_STATUS_AS_NOBODY = """
 import asyncio, os
@@ -40,7 +40,7 @@ asyncio.run(main())
 @pytest.mark.e2e
 @needs_perf
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
-@pytest.mark.skipif((read_paranoid() or 0) < 2, reason="this kernel lets every user record it")
+@pytest.mark.skipif(PERF_EVENT_PARANOID < 2, reason="this kernel lets every user record it")
 def test_status_says_how_to_get_the_permission() -> None:
     result = subprocess.run(
         [sys.executable, "-c", PRINT_STATUS_AS_NOBODY],

@@ -26,11 +26,11 @@ from tests.collectors.helpers import (
     collect,
     compiled,
     needs_perf,
-    needs_perf_jit,
     processes,
     read_line,
     until,
 )
+from tests.environment import needs_perf_jit
 
 pytestmark = [pytest.mark.e2e, needs_perf]
 NODE_SOURCE = """

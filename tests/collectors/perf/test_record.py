@@ -22,20 +22,20 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.stream import write_script_text
 from kvtop.events import Health, Marker, StackSample
 from kvtop.linux.output_files import existing_directory
-from kvtop.linux.permissions import call_graph_options, read_paranoid
+from kvtop.linux.permissions import call_graph_options
 from kvtop.linux.subprocesses import output_of
 from tests.collectors.helpers import (
     FIXTURES,
     CollectedEvents,
     compiled,
     needs_perf,
-    needs_perf_jit,
     processes,
     read_line,
     running,
     send_line,
     until,
 )
+from tests.environment import PERF_EVENT_PARANOID, needs_perf_jit
 from tests.faults.helpers import put_before_perf
 from tests.machine import NOBODY, on_machine
 
@@ -323,6 +323,6 @@ def test_an_ordinary_user_may_record_stacks(mode: str) -> None:
         done = subprocess.run(command, capture_output=True, text=True, cwd="/", check=False)
         return done.stderr if done.returncode else ""
 
-    if (read_paranoid() or 0) > 2:
+    if PERF_EVENT_PARANOID > 2:
         pytest.skip("ordinary users may not use perf here")
     assert not on_machine({}, record, user=NOBODY)

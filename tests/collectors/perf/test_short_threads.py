@@ -14,7 +14,6 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.short_threads import Coverage, ProcessTreeFilter
 from kvtop.collectors.perf.synthetic_records import ROUND
 from kvtop.events import Health
-from kvtop.linux.permissions import has_unlimited_mlock, may_sample_machine
 from tests.collectors.helpers import (
     SPIN,
     CollectedEvents,
@@ -25,12 +24,8 @@ from tests.collectors.helpers import (
     until,
 )
 from tests.collectors.perf.test_jit import ATTR, event
+from tests.environment import Capability, needs_all_cpus, needs_capability
 from tests.faults.helpers import put_before_perf
-
-needs_all_cpus = pytest.mark.skipif(
-    not (may_sample_machine() and has_unlimited_mlock()),
-    reason="needs permission to sample all CPUs",
-)
 
 
 def test_coverage_is_poor_only_after_two_undersampled_intervals() -> None:
@@ -76,6 +71,7 @@ def test_records_of_other_processes_are_dropped() -> None:
 @pytest.mark.e2e
 @needs_perf
 @needs_all_cpus
+@needs_capability(Capability.IPC_LOCK)
 async def test_short_lived_threads_switch_perf_to_all_cpus(tmp_path: Path) -> None:
     """Each thread runs for less than one sampling period, in two functions in turn."""
     output = CollectedEvents()
@@ -108,6 +104,7 @@ os.execv(REAL, ["perf", *sys.argv[1:]])
 @pytest.mark.e2e
 @needs_perf
 @needs_all_cpus
+@needs_capability(Capability.IPC_LOCK)
 async def test_a_refusal_to_sample_all_cpus_falls_back_to_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,12 +21,12 @@ from tests.collectors.helpers import (
     CollectedEvents,
     compiled,
     needs_perf,
-    needs_perf_jit,
     of_kind,
     processes,
     running,
     until,
 )
+from tests.environment import needs_perf_jit
 
 SLEEP = "sleep", "60"
 

@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.runtimes.python.layout_table import LAYOUT_TABLE
+SUPPORTED_VERSIONS = ["2.7", *(f"3.{minor}" for minor in range(5, 16)), "3.13t", "3.14t"]
 
 
 def installed_pythons() -> list[str]:
     """Return this interpreter, those on the PATH and of pyenv, and ``$KVTOP_TEST_PYTHONS``."""
-    on_path = (shutil.which(f"python{version}") for version in LAYOUT_TABLE)
+    on_path = (shutil.which(f"python{version}") for version in SUPPORTED_VERSIONS)
     paths = [sys.executable, *(path for path in on_path if path and "/shims/" not in path)]
-    for version in LAYOUT_TABLE:
+    for version in SUPPORTED_VERSIONS:
         paths += map(str, Path.home().glob(f".pyenv/versions/{version}.*/bin/python"))
     paths += filter(None, os.environ.get("KVTOP_TEST_PYTHONS", "").split(os.pathsep))
     return sorted({os.path.realpath(path) for path in paths})

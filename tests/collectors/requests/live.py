@@ -17,19 +17,13 @@ import pytest
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, IntervalResult, Period
 from kvtop.collectors.requests.tracer import (
-    MIN_KERNEL_FOR_SOCKET_HOOKS,
     Tracer,
-    kernel_version,
-    why_unavailable,
 )
 from tests.collectors.helpers import processes, read_line, send_line
 from tests.collectors.requests.server import RESPONSE
+from tests.environment import KERNEL_VERSION
 
-_UNAVAILABLE = why_unavailable()
-needs_bpf = pytest.mark.skipif(_UNAVAILABLE is not None, reason="; ".join(_UNAVAILABLE or ()))
-needs_socket_hooks = pytest.mark.skipif(
-    kernel_version() < MIN_KERNEL_FOR_SOCKET_HOOKS, reason="needs Linux 6.3"
-)
+needs_socket_hooks = pytest.mark.skipif(KERNEL_VERSION < (6, 3), reason="needs Linux 6.3")
 
 
 class Server:

@@ -12,7 +12,6 @@ from unittest.mock import Mock
 import pytest
 
 from kvtop.collectors.requests.collector import RequestCollector
-from kvtop.collectors.requests.tracer import why_unavailable
 from kvtop.events import (
     CollectorStatus,
     Event,
@@ -23,7 +22,8 @@ from kvtop.events import (
     Target,
 )
 from tests.collectors.helpers import collect, of_kind, running, until
-from tests.collectors.requests.live import get, needs_bpf, serving
+from tests.collectors.requests.live import get, serving
+from tests.environment import KERNEL_SUPPORTS_BPF, MAY_LOAD_BPF, needs_bpf
 from tests.machine import NOBODY, on_machine
 
 
@@ -61,15 +61,11 @@ async def test_a_program_that_the_kernel_rejects_is_reported() -> None:
     assert status.reason.endswith("kvtop cannot load the BPF program; run kvtop doctor.")
 
 
+@pytest.mark.skipif(not KERNEL_SUPPORTS_BPF, reason="needs Linux 5.15 with BTF on x86-64")
+@pytest.mark.skipif(MAY_LOAD_BPF and os.geteuid() != 0, reason="this user may load BPF programs")
 def test_an_ordinary_user_is_told_how_to_enable_measuring() -> None:
     """Under root, the target is a process whose descriptors that user may not see."""
     user = NOBODY if os.geteuid() == 0 else 0
-    unavailable = on_machine({}, why_unavailable, user)
-    if unavailable is None:
-        pytest.skip("this user may load BPF programs")
-    reason, fix = unavailable
-    if not fix:
-        pytest.skip(reason)
     collector = RequestCollector(targets(os.getpid()), max_hops=0)
 
     with socket.socket():

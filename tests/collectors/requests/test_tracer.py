@@ -21,7 +21,6 @@ from kvtop.collectors.requests.records import decode_slice
 from kvtop.collectors.requests.tracer import Tracer
 from kvtop.events import Activity, Hop, Step
 from kvtop.linux.libbpf import load_library
-from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import proc_text
 from tests.collectors.helpers import processes, read_line, send_line, until
 from tests.collectors.requests.live import (
@@ -30,17 +29,15 @@ from tests.collectors.requests.live import (
     counts,
     finish,
     get,
-    needs_bpf,
     needs_socket_hooks,
     serving,
     tracing,
 )
 from tests.collectors.requests.server import ONE_WAY_MESSAGE, SLEEP_SECONDS
+from tests.environment import Capability, needs_bpf, needs_capability
 
 pytestmark = [pytest.mark.e2e, needs_bpf]
-needs_sys_admin = pytest.mark.skipif(
-    "SYS_ADMIN" not in read_permissions().capabilities, reason="needs CAP_SYS_ADMIN"
-)
+needs_sys_admin = needs_capability(Capability.SYS_ADMIN)
 SECONDS_UNTIL_ABANDONED = 0.2
 """More than MIN_ABANDONED_NS in the BPF program."""
 SECONDS_UNTIL_STREAM = 0.6

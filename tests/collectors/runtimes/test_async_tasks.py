@@ -91,11 +91,12 @@ async def worker_stacks(pid: int) -> list[TaskStack]:
     return await until(read_if_complete)
 
 
-@pytest.mark.parametrize("python", installed_pythons())
-async def test_a_task_is_a_chain_of_coroutines_with_lines(python: str) -> None:
-    if version_of(python) < (3, 11) or is_free_threaded(python):
-        pytest.skip("tasks are read in Python 3.11 and newer, with the GIL")
+def has_readable_tasks(python: str) -> bool:
+    return version_of(python) >= (3, 11) and not is_free_threaded(python)
 
+
+@pytest.mark.parametrize("python", list(filter(has_readable_tasks, installed_pythons())))
+async def test_a_task_is_a_chain_of_coroutines_with_lines(python: str) -> None:
     with started(python, "-c", PYTHON_PROGRAM) as pid:
         stacks = await worker_stacks(pid)
 

@@ -15,7 +15,8 @@ from kvtop.collectors.perf.unwinding import choose_call_graph
 from kvtop.collectors.targets.attach import AttachError, python_support, resolve
 from kvtop.events import Role
 from kvtop.linux.procfs import arguments
-from tests.collectors.helpers import needs_perf_jit, processes, read_line, until
+from tests.collectors.helpers import processes, read_line, until
+from tests.environment import needs_perf_jit
 
 
 async def test_an_ordinary_process_becomes_a_target() -> None:
