@@ -22,6 +22,7 @@ from kvtop.util.async_tasks import cancel
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.channel import CallFailed, Channel, DeadlineExceeded, NotConnected, RpcError
 from kvtop.workload.rpc.peers import NodeAddress, read_addresses
+from kvtop.workload.rpc.results import EXECUTED_STATUSES, parse_result
 
 ATTEMPT_SECONDS = 1.0
 """The timeout of one attempt. It doubles after each timeout, since the response may be large."""
@@ -30,8 +31,6 @@ _MIN_BYTES_PER_SECOND = 1 << 20
 _CONNECT_SECONDS = 0.1
 _MIN_BACKOFF_SECONDS = 0.01
 _MAX_BACKOFF_SECONDS = 0.3
-_SERVED_STATUSES = (kv.OK, kv.NO_KEY, kv.MISMATCH)
-"""The statuses of a request that the leader has executed."""
 _OPEN_SESSION = kv.Batch(commands=(kv.Command(operation=kv.OPEN_SESSION),)).SerializeToString()
 
 T = TypeVar("T")
@@ -124,7 +123,7 @@ class Cluster:
     async def learn_address(self, new_node: int, known_node: int) -> None:
         """Ask ``known_node`` for the address of a node that has joined the cluster."""
         body = await self.channel(known_node).call("members", b"", ATTEMPT_SECONDS)
-        address = read_addresses(kv.Members.FromString(body)).get(new_node)
+        address = read_addresses(_parse_members(body)).get(new_node)
         if address is not None and new_node not in self._channels:
             self._channels[new_node] = Channel(address.host, address.port)
             self.nodes = tuple(sorted(self._channels))
@@ -158,11 +157,19 @@ async def _fetch_members(target: NodeAddress, deadline: float) -> kv.Members:
     try:
         if not await channel.wait_connected(deadline):
             raise DeadlinePassed(f"{target} {channel.problem}")
-        return kv.Members.FromString(await channel.call("members", b"", deadline))
+        return _parse_members(await channel.call("members", b"", deadline))
     except (RpcError, DecodeError) as error:
         raise DeadlinePassed(f"{target} did not list its cluster's members: {error}") from None
     finally:
         channel.close()
+
+
+def _parse_members(body: bytes) -> kv.Members:
+    """Raises DecodeError if the response is malformed, empty or truncated."""
+    members = kv.Members.FromString(body)
+    if not members.HasField("cluster"):
+        raise DecodeError("the response has no cluster ID")
+    return members
 
 
 class Clerk:
@@ -195,7 +202,7 @@ class Clerk:
     async def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None if it does not exist."""
         result = await self._call("get", kv.Get(key=key).SerializeToString(), retryable=True)
-        return result.value if result.present else None
+        return None if result.status == kv.NO_KEY else result.value
 
     async def scan(
         self, start: bytes = b"", end: bytes | None = None, limit: int = 0
@@ -236,7 +243,7 @@ class Clerk:
         result = await self._write(
             kv.SET, key=key, value=value, expected=expected, condition=condition
         )
-        return result.status != kv.MISMATCH
+        return result.status == kv.OK
 
     async def change(self, kind: kv.Change.Kind, node: int = 0) -> None:
         """Request a membership change or a leadership transfer."""
@@ -250,7 +257,7 @@ class Clerk:
         while result.more:
             token = result.pairs[0].key
             # A retry would skip a chunk, because the node sends each only once.
-            result = await self._call("backup", token, retryable=False)
+            result = await self._call("backup chunk", token, retryable=False)
             yield result.value
 
     async def _write(self, operation: kv.Operation, **fields: Any) -> kv.Result:
@@ -306,7 +313,7 @@ class Clerk:
             if isinstance(error, DeadlineExceeded):
                 request.timeout *= 2
             return None
-        if result.status in _SERVED_STATUSES:
+        if result.status in EXECUTED_STATUSES:
             self._cluster.leader = node
             return result
         self._handle_error_status(node, request, result)
@@ -321,7 +328,7 @@ class Clerk:
             self.retried_at, self.retry_reason = time.monotonic(), request.last_error
         response = channel.call(request.method, request.body, min(request.timeout, seconds_left))
         self._last_channel, self.request_number = channel, channel.last_number
-        result = kv.Result.FromString(await response)
+        result = parse_result(await response)
         if result.HasField("leader") and result.leader not in self._cluster.nodes:
             await self._cluster.learn_address(result.leader, node)
         return result
@@ -336,6 +343,9 @@ class Clerk:
                 request.last_error = f"node {node} is not the leader"
             case kv.OVERLOADED:
                 request.last_error = f"node {node} is overloaded"
+            case kv.OVERDUE:
+                request.last_error = f"node {node} could not serve the read in time"
+                request.timeout *= 2
             case kv.UNAVAILABLE | kv.UNKNOWN_OUTCOME:
                 self._cluster.mark_not_leader(node)
                 request.last_error = f"node {node}: {result.message}"

@@ -42,10 +42,10 @@ class _OpenBackup:
 
 
 class Backups:
-    """The handler of the "backup" RPC.
+    """The handlers of the RPCs "backup" and "backup chunk".
 
-    An empty request starts a backup. Each response holds a chunk in ``value`` and a token in
-    ``pairs[0].key``. While ``more`` is set, a request with that token fetches the next chunk.
+    The first starts a backup. Each response holds a chunk in ``value`` and a token in
+    ``pairs[0].key``. While ``more`` is set, the second takes that token and fetches the next chunk.
     """
 
     def __init__(self, server: KvServer) -> None:
@@ -53,13 +53,14 @@ class Backups:
         self._open: dict[bytes, _OpenBackup] = {}
         """By token, least recently used first."""
 
-    def serve(self, call: Call) -> None:
-        """Start a backup or continue one."""
-        if call.body:
-            call.reply(self._next_chunk(call.body))
-        else:
-            # A linearizable read, so that the backup has every acknowledged write.
-            self._server.read(self._start, call.connection, call.reply, call.reply)
+    def start(self, call: Call) -> None:
+        """Start a backup, and reply with its first chunk."""
+        # A linearizable read, so that the backup has every acknowledged write.
+        self._server.read(self._start, call.connection, call.reply, call.reply)
+
+    def send_chunk(self, call: Call) -> None:
+        """Reply with the next chunk of the backup whose token is the call's body."""
+        call.reply(self._next_chunk(call.body))
 
     def _start(self, max_bytes: int) -> bytes:
         if len(self._open) >= MAX_OPEN_BACKUPS:

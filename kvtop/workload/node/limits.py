@@ -65,6 +65,8 @@ def keys_of(command: kv.Command) -> list[bytes]:
 
 def _session_error(command: kv.Command) -> str:
     if not command.client:
+        if not command.HasField("operation"):
+            return "the command has no operation"
         if command.operation not in _SESSIONLESS_OPERATIONS:
             return "clients may not use this operation"
         return ""
@@ -87,6 +89,8 @@ def _size_error(command: kv.Command, size: int) -> str:
             return "transactions cannot be nested"
     if sum(len(step.keys) or 1 for step in steps) > MAX_KEYS:
         return TOO_MANY_KEYS
+    if any(step.operation == kv.PUT_MANY and len(step.keys) != len(step.values) for step in steps):
+        return "each key needs exactly one value"
     if size > MAX_KEY_BYTES and any(len(key) > MAX_KEY_BYTES for key in keys_of(command)):
         return f"a key may have at most {MAX_KEY_BYTES} bytes"
     return ""

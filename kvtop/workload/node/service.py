@@ -28,6 +28,7 @@ MAX_MISSING_ENTRIES = 1000
 """A learner that lags further is not promoted: commits could wait for it (dissertation, 4.2.1)."""
 
 _NO_KEY = kv.Result(status=kv.NO_KEY).SerializeToString()
+_OVERDUE = error_result(kv.OVERDUE)
 _CHANGES = {
     kv.Change.ADD_VOTER: ChangeKind.ADD_VOTER,
     kv.Change.ADD_LEARNER: ChangeKind.ADD_LEARNER,
@@ -52,7 +53,8 @@ class KvService:
         provider.register("change", self._change)
         provider.register("members", self._members)
         provider.register("status", self._status)
-        provider.register("backup", self._backups.serve)
+        provider.register("backup", self._backups.start)
+        provider.register("backup chunk", self._backups.send_chunk)
 
     def _raft_message(self, body: bytes) -> None:
         if self._server.peers.partitioned:
@@ -82,24 +84,24 @@ class KvService:
                 self._write(single_call)
 
     def _get(self, call: Call) -> None:
-        key = parse(kv.Get, call.body).key
+        key = parse(kv.Get, call.body, required=("key",)).key
         self._read(lambda max_bytes: self.read_key(key, max_bytes), call)
 
     def _scan(self, call: Call) -> None:
-        request = parse(kv.Scan, call.body)
+        request = parse(kv.Scan, call.body, required=("limit",))
         self._read(lambda max_bytes: self.scan(request, max_bytes), call)
 
     def _read(self, read: Read, call: Call) -> None:
         deadline = time.monotonic() + (call.timeout or math.inf)
 
         def read_in_time(max_bytes: int) -> bytes:
-            # After its timeout the client has retried, and will ignore this response.
-            return read(max_bytes) if time.monotonic() < deadline else b""
+            # The client has probably given up, so save the work. It may still see the response.
+            return read(max_bytes) if time.monotonic() < deadline else _OVERDUE
 
         self._server.read(read_in_time, call.connection, respond=call.reply, fail=call.reply)
 
     def _change(self, call: Call) -> None:
-        request = parse(kv.Change, call.body)
+        request = parse(kv.Change, call.body, required=("kind", "node"))
         try:
             if request.kind == kv.Change.TRANSFER:
                 self._server.transfer_leadership(request.node)

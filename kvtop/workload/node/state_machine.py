@@ -18,6 +18,7 @@ from typing import ClassVar, NamedTuple
 from kvtop.workload.node.expiries import MAX_TIME, Expiries
 from kvtop.workload.node.limits import MAX_READ_BYTES, MAX_VALUE_BYTES, READ_TOO_LARGE, keys_of
 from kvtop.workload.rpc import kv_pb2 as kv
+from kvtop.workload.rpc.results import from_saved_result, to_saved_result
 from kvtop.workload.storage.pairs import decode_pairs, encode_pairs
 from kvtop.workload.storage.skiplist import SkipList
 
@@ -155,7 +156,8 @@ class StateMachine:
         pairs = decode_pairs(memoryview(data)[_SNAPSHOT_HEADER.size :])
         for client, session in islice(pairs, session_count):
             sequence = int.from_bytes(session[:_U64_BYTES])
-            machine._sessions[int.from_bytes(client)] = sequence, session[_U64_BYTES:]
+            result = from_saved_result(session[_U64_BYTES:])
+            machine._sessions[int.from_bytes(client)] = sequence, result
         machine._last_client_id = max(machine._sessions, default=0)
         times = {key: int.from_bytes(expires_at) for key, expires_at in islice(pairs, expiry_count)}
         machine.expiries = Expiries(times, log_time)
@@ -237,8 +239,8 @@ class StateMachine:
         else:
             result = self._set(command, is_present=old_value is not None)
         if command.return_old and old_value is not None:
-            # Concatenating two protobuf messages merges their fields.
-            result += kv.Result(value=old_value, present=True).SerializeToString()
+            # Concatenating two protobuf messages merges their fields. The status stays last.
+            result = kv.Result(value=old_value, present=True).SerializeToString() + result
         return result
 
     def _set(self, command: kv.Command, is_present: bool) -> bytes:
@@ -393,7 +395,7 @@ def _encode_snapshot(
         values.pop(key, None)
     yield _SNAPSHOT_HEADER.pack(log_time, len(sessions), len(expiry_times))
     session_pairs = (
-        (client.to_bytes(_U64_BYTES), sequence.to_bytes(_U64_BYTES) + result)
+        (client.to_bytes(_U64_BYTES), sequence.to_bytes(_U64_BYTES) + to_saved_result(result))
         for client, (sequence, result) in sessions
     )
     expiry_pairs = ((key, time.to_bytes(_U64_BYTES)) for key, time in expiry_times.items())

@@ -38,6 +38,7 @@ from kvtop.workload.resp.types import (
 from kvtop.workload.resp.writes import WRITE_COMMANDS, WriteCommand, parse_integer
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.results import EXECUTED_STATUSES
 from kvtop.workload.status import NodeReport
 
 MAX_CURSORS = 10_000
@@ -58,7 +59,8 @@ _CONFIG = {b"save": b"", b"appendonly": b"yes", b"appendfsync": b"always"}
 """The store's durability in Redis's terms: no timed snapshots, and every write is synced."""
 _TTL_NO_KEY = -2
 _TTL_NO_EXPIRY = -1
-_EMPTY_RESULT = kv.Result()
+_OK_RESULT = kv.Result(status=kv.OK)
+_SERIALIZED_OK_RESULT = _OK_RESULT.SerializeToString()
 
 _Values = list[bytes | None]
 """The value of each requested key, or None if the key does not exist."""
@@ -135,7 +137,7 @@ class RespCommands:
             return array(replies)
 
         if not planned:
-            reply(encode(_EMPTY_RESULT))
+            reply(encode(_OK_RESULT))
             return
         command = kv.Command(operation=kv.TRANSACTION, steps=[step.command for step in planned])
         self._write(CommandStep(planned[0].key, command, encode), reply)
@@ -419,15 +421,16 @@ class RespCommands:
                 return
 
         def respond(body: bytes) -> None:
-            # An empty body is the most common result, and needs no parsing.
-            reply(self._encode_result(step, body) if body else step.encode(_EMPTY_RESULT))
+            reply(self._encode_result(step, body))
 
         batch = kv.Batch(commands=(command,))
         self._server.write(batch.SerializeToString(), batch.commands, respond)
 
     def _encode_result(self, step: CommandStep, serialized_result: bytes) -> bytes:
+        if serialized_result == _SERIALIZED_OK_RESULT:  # The most common result needs no parsing.
+            return step.encode(_OK_RESULT)
         result = kv.Result.FromString(serialized_result)
-        if result.status in (kv.OK, kv.NO_KEY, kv.MISMATCH):
+        if result.status in EXECUTED_STATUSES:
             return step.encode(result)
         return self._encode_failure(result, step.key)
 
@@ -439,7 +442,7 @@ class RespCommands:
             return error(f"ERR {result.message}")
         if status == kv.OVERLOADED:
             return error("BUSY too many pending requests; this one was not executed")
-        if status == kv.UNKNOWN_OUTCOME:
+        if status in (kv.UNKNOWN_OUTCOME, kv.NO_STATUS):
             return error(f"UNKNOWN the write may have been applied: {result.message}")
         return error(f"UNAVAILABLE {result.message}")
 

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from google.protobuf.message import DecodeError
 
 from kvtop.util.async_tasks import set_within
-from kvtop.workload.rpc.envelope_pb2 import NONE, Failure, Reply, Request
-from kvtop.workload.rpc.frames import MAX_CALLS, ONE_WAY_ID, FrameConnection
+from kvtop.workload.rpc.envelope_pb2 import NONE, UNKNOWN_METHOD, Failure, Reply, Request
+from kvtop.workload.rpc.frames import MAX_CALLS, ONE_WAY_ID, VERSION_PREFIX, FrameConnection
 from kvtop.workload.rpc.secret import (
     HELLO,
     NONCE_SIZE,
@@ -56,6 +56,8 @@ class CallFailed(RpcError):
     """The server replied with an error, whose code is ``failure``."""
 
     def __init__(self, failure: Failure, message: str) -> None:
+        if failure == UNKNOWN_METHOD:
+            message += ": use the same version of kvtop for the client and the nodes"
         super().__init__(message)
         self.failure = failure
 
@@ -153,7 +155,7 @@ class Channel:
             future: asyncio.Future[bytes] = self._loop.create_future()
             future.set_exception(NotConnected(f"no connection to {self.host}:{self.port}"))
             return future
-        return self._call_on(self._connection, method, body, timeout)
+        return self._call_on(self._connection, VERSION_PREFIX + method, body, timeout)
 
     def close(self) -> None:
         """Close the connection for good. Calls in flight fail with `ConnectionLost`."""
@@ -193,6 +195,9 @@ class Channel:
             future, _ = pending.pop(first_number, (None, 0.0))
             if future is not None and not future.done():
                 future.set_exception(CallFailed(reply.failure, reply.message))
+            return
+        if not reply.bodies:
+            raise ValueError("empty reply")
         for number, body in enumerate(reply.bodies, first_number):
             future, _ = pending.pop(number, (None, 0.0))
             if future is not None and not future.done():

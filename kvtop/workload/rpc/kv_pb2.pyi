@@ -31,7 +31,7 @@ class Condition(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
 
 class Status(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
-    OK: _ClassVar[Status]
+    NO_STATUS: _ClassVar[Status]
     NO_KEY: _ClassVar[Status]
     MISMATCH: _ClassVar[Status]
     NOT_LEADER: _ClassVar[Status]
@@ -40,6 +40,8 @@ class Status(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     UNKNOWN_OUTCOME: _ClassVar[Status]
     UNAVAILABLE: _ClassVar[Status]
     INVALID: _ClassVar[Status]
+    OK: _ClassVar[Status]
+    OVERDUE: _ClassVar[Status]
 OPEN_SESSION: Operation
 SET: Operation
 APPEND: Operation
@@ -56,7 +58,7 @@ CLEAR: Operation
 ALWAYS: Condition
 IF_ABSENT: Condition
 IF_PRESENT: Condition
-OK: Status
+NO_STATUS: Status
 NO_KEY: Status
 MISMATCH: Status
 NOT_LEADER: Status
@@ -65,6 +67,8 @@ OVERLOADED: Status
 UNKNOWN_OUTCOME: Status
 UNAVAILABLE: Status
 INVALID: Status
+OK: Status
+OVERDUE: Status
 
 class Command(_message.Message):
     __slots__ = ("operation", "key", "value", "expected", "client", "sequence", "delta", "keys", "steps", "expires", "condition", "keep_expiry", "values", "return_old")
@@ -105,8 +109,7 @@ class Batch(_message.Message):
     def __init__(self, commands: _Optional[_Iterable[_Union[Command, _Mapping]]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("status", "value", "leader", "message", "present", "number", "pairs", "more", "results", "client")
-    STATUS_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("value", "leader", "message", "present", "number", "pairs", "more", "results", "client", "status")
     VALUE_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
@@ -116,7 +119,7 @@ class Result(_message.Message):
     MORE_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
-    status: Status
+    STATUS_FIELD_NUMBER: _ClassVar[int]
     value: bytes
     leader: int
     message: str
@@ -126,7 +129,18 @@ class Result(_message.Message):
     more: bool
     results: _containers.RepeatedScalarFieldContainer[bytes]
     client: int
-    def __init__(self, status: _Optional[_Union[Status, str]] = ..., value: _Optional[bytes] = ..., leader: _Optional[int] = ..., message: _Optional[str] = ..., present: bool = ..., number: _Optional[int] = ..., pairs: _Optional[_Iterable[_Union[Pair, _Mapping]]] = ..., more: bool = ..., results: _Optional[_Iterable[bytes]] = ..., client: _Optional[int] = ...) -> None: ...
+    status: Status
+    def __init__(self, value: _Optional[bytes] = ..., leader: _Optional[int] = ..., message: _Optional[str] = ..., present: bool = ..., number: _Optional[int] = ..., pairs: _Optional[_Iterable[_Union[Pair, _Mapping]]] = ..., more: bool = ..., results: _Optional[_Iterable[bytes]] = ..., client: _Optional[int] = ..., status: _Optional[_Union[Status, str]] = ...) -> None: ...
+
+class SavedResult(_message.Message):
+    __slots__ = ("error", "message", "number")
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    error: Status
+    message: str
+    number: int
+    def __init__(self, error: _Optional[_Union[Status, str]] = ..., message: _Optional[str] = ..., number: _Optional[int] = ...) -> None: ...
 
 class Pair(_message.Message):
     __slots__ = ("key", "value")

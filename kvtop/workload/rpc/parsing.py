@@ -37,15 +37,22 @@ class BadRequest(ValueError):
     """A request is malformed or too large. The message is sent back to the client."""
 
 
-def parse(message_type: type[M], data: bytes) -> M:
-    """Parse an untrusted message. Raises BadRequest if it is malformed or has too many fields."""
+def parse(message_type: type[M], data: bytes, required: tuple[str, ...] = ()) -> M:
+    """Parse an untrusted message.
+
+    Raises BadRequest if it is malformed, has too many fields or lacks a ``required`` one.
+    """
     descriptor = message_type.DESCRIPTOR
     try:
         if len(data) > MAX_FIELDS * _MIN_FIELD_BYTES:
             _check_field_count(descriptor, data)  # type: ignore[arg-type]
-        return message_type.FromString(data)
+        message = message_type.FromString(data)
     except (DecodeError, IndexError):
         raise BadRequest(f"malformed {descriptor.name} message") from None
+    for name in required:
+        if not message.HasField(name):
+            raise BadRequest(f"incomplete {descriptor.name} message: it has no {name}")
+    return message
 
 
 def _check_field_count(descriptor: Descriptor, data: bytes) -> None:

@@ -23,7 +23,13 @@ from kvtop.workload.rpc.envelope_pb2 import (
     Request,
 )
 from kvtop.workload.rpc.flow import FlowControlled
-from kvtop.workload.rpc.frames import MAX_CALLS, MAX_FRAME, ONE_WAY_ID, FrameConnection
+from kvtop.workload.rpc.frames import (
+    MAX_CALLS,
+    MAX_FRAME,
+    ONE_WAY_ID,
+    VERSION_PREFIX,
+    FrameConnection,
+)
 from kvtop.workload.rpc.parsing import BadRequest, parse
 from kvtop.workload.rpc.secret import (
     HELLO,
@@ -49,6 +55,10 @@ _MAX_EXCESS_CONNECTIONS = 32
 """Connections that are accepted on probation above the limit, so that peers can get through."""
 _PROBATION_SECONDS = 5.0
 _MAX_QUOTED_METHOD_LENGTH = 100
+_OTHER_VERSION = (
+    "the node speaks another protocol version: use the same version of kvtop for the client and "
+    "the nodes"
+)
 
 
 @dataclass(slots=True, eq=False)
@@ -238,8 +248,10 @@ class _ServerConnection(FrameConnection):
         elif self._is_over_limit:
             limit = self._provider.max_connections
             call.fail(BAD_REQUEST, f"the node has reached its limit of {limit} connections")
+        elif not method.startswith(VERSION_PREFIX):
+            call.fail(BAD_REQUEST, _OTHER_VERSION)
         else:
-            self._provider.dispatch(method, call)
+            self._provider.dispatch(method.removeprefix(VERSION_PREFIX), call)
 
     def _handle_one_way(self, payload: bytes) -> None:
         if not self._authenticated:

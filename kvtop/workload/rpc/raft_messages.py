@@ -97,6 +97,8 @@ class MessageCodec:
         elif message_type is raft.InstallSnapshot:
             *leading, index, term, config_size, offset, total = fields
             config_end = layout.size + config_size
+            if config_end > len(data):
+                raise ValueError("truncated configuration")
             config = decode_configuration(data[layout.size : config_end])
             meta = raft.SnapshotMeta(index, term, config)
             fields = [*leading, meta, offset, total, data[config_end:]]
