@@ -165,7 +165,7 @@ async def _fetch_members(target: NodeAddress, deadline: float) -> kv.Members:
 
 
 def _parse_members(body: bytes) -> kv.Members:
-    """Raises DecodeError if the response is malformed, empty or truncated."""
+    """Parse a node's response. Raises DecodeError if it is malformed, empty or truncated."""
     members = kv.Members.FromString(body)
     if not members.HasField("cluster"):
         raise DecodeError("the response has no cluster ID")

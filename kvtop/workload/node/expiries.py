@@ -38,6 +38,9 @@ class Expiries:
             (_sort_key(expires_at, key), b"") for key, expires_at in self.times.items()
         )
 
+    def __len__(self) -> int:
+        return len(self.times)
+
     def set(self, key: bytes, expires_at: int) -> None:
         """Set or replace the expiry time of ``key``."""
         self.discard(key)
@@ -68,10 +71,14 @@ class Expiries:
             if int.from_bytes(sort_key[:_TIME_BYTES]) > self.log_time:
                 break
             expired.append(sort_key[_TIME_BYTES:])
-        self._by_time.delete_first(len(expired))
-        for key in expired:
-            del self.times[key]
+        self.delete_first(len(expired))
         return expired
+
+    def delete_first(self, count: int) -> None:
+        """Forget the ``count`` earliest expiry times, or all if there are fewer."""
+        for sort_key, _ in islice(self._by_time.scan(), count):
+            del self.times[sort_key[_TIME_BYTES:]]
+        self._by_time.delete_first(count)
 
 
 def _sort_key(expires_at: int, key: bytes) -> bytes:

@@ -14,8 +14,11 @@ MAX_KEY_BYTES = 64 << 10
 MAX_VALUE_BYTES = 8 << 20
 MAX_COMMAND_BYTES = MAX_VALUE_BYTES + MAX_KEY_BYTES + 1024
 """One key and one value of the largest size, plus room for the other fields."""
-MAX_KEYS = 20_000
-"""Keys per command. Each step of a transaction counts as at least one."""
+MAX_KEYS = 2_000
+"""Keys per command. Each step of a transaction counts as at least one.
+
+The costliest key, a SET with an expiry that is rolled back, takes up to 30 us. The largest command
+then takes 60 ms, which is a quarter of the shortest election timeout."""
 MAX_READ_BYTES = 12 << 20
 """Bytes of values that one command may read or copy. The response must fit in an RPC frame."""
 MAX_SHARED_WRITE_BYTES = MAX_KEY_BYTES

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from kvtop.workload.node.limits import MAX_READ_BYTES
+from kvtop.workload.node.limits import MAX_KEYS, MAX_READ_BYTES
 from kvtop.workload.raft.types import ReadState
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.flow import FlowControlled
@@ -17,7 +17,7 @@ from kvtop.workload.rpc.flow import FlowControlled
 MAX_PROPOSED_BYTES_PER_BATCH = 1 << 20
 """Proposing twenty large values at once would block the loop for a whole election timeout."""
 MAX_READ_BYTES_PER_BATCH = 1 << 20
-MAX_COMMANDS_PER_ENTRY = 2_000
+MAX_COMMANDS_PER_ENTRY = MAX_KEYS
 """An entry is applied without yielding to the event loop."""
 
 OK = kv.Result(status=kv.OK).SerializeToString()

@@ -51,8 +51,8 @@ class KvService:
         provider.register("get", self._get)
         provider.register("scan", self._scan)
         provider.register("change", self._change)
-        provider.register("members", self._members)
-        provider.register("status", self._status)
+        provider.register("members", self._members, batched=True)
+        provider.register("status", self._status, batched=True)
         provider.register("backup", self._backups.start)
         provider.register("backup chunk", self._backups.send_chunk)
 
@@ -116,10 +116,10 @@ class KvService:
             call.reply(error_result(kv.INVALID, str(error)))
 
     def _members(self, call: Call) -> None:
-        call.reply(self._server.peers.members().SerializeToString())
+        call.reply_to_all(self._server.peers.members().SerializeToString())
 
     def _status(self, call: Call) -> None:
-        call.reply(json.dumps(self._report().to_json()).encode())
+        call.reply_to_all(json.dumps(self._report().to_json()).encode())
 
     def read_key(self, key: bytes, max_bytes: int) -> bytes:
         """Return the serialized result of a get. Raises ResponseBufferFull."""

@@ -77,7 +77,7 @@ class StateMachine:
         self._sessions: OrderedDict[int, _Session] = OrderedDict()
         """Sessions by client ID, least recently used first."""
         self._last_client_id = 0
-        self._maps_to_free: list[SkipList] = []
+        self._maps_to_free: list[SkipList | Expiries] = []
         self._read_budget = MAX_READ_BYTES
         """Bytes of values that the current command may still read or copy."""
 
@@ -318,7 +318,7 @@ class StateMachine:
 
     def _clear(self, command: kv.Command) -> bytes:
         if len(self.map) > KEYS_FREED_PER_TICK:
-            self._maps_to_free.append(self.map)
+            self._maps_to_free += (self.expiries, self.map)
         self.map = SkipList()
         self.expiries = Expiries(log_time=self.expiries.log_time)
         return _OK

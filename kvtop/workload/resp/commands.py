@@ -19,7 +19,7 @@ from kvtop.workload.node.kvserver import KvServer
 from kvtop.workload.node.limits import keys_of
 from kvtop.workload.node.pending import Read
 from kvtop.workload.resp.cluster import Topology, describe_command, hash_slot
-from kvtop.workload.resp.glob import matcher
+from kvtop.workload.resp.glob import MAX_PATTERN_BYTES, matcher
 from kvtop.workload.resp.lock_scripts import ScriptCache
 from kvtop.workload.resp.types import (
     OK,
@@ -195,6 +195,10 @@ class RespCommands:
         subcommand, *patterns = args
         if subcommand.upper() != b"GET":
             raise CommandError("ERR only CONFIG GET is supported")
+        if len(b" ".join(patterns)) > MAX_PATTERN_BYTES:  # Compiling a pattern is slow.
+            raise CommandError(
+                f"ERR the patterns may total at most {MAX_PATTERN_BYTES} bytes"
+            )
         matchers = [matcher(pattern.lower()) for pattern in patterns]
         names = [name for name in _CONFIG if any(matches(name) for matches in matchers)]
         reply(_encode_map({name: bulk(_CONFIG[name]) for name in names}))

@@ -19,6 +19,8 @@ from kvtop.workload.rpc import kv_pb2 as kv
 
 MAX_SCRIPTS = 1000
 """The size of the script cache. Variations in whitespace give one script unlimited digests."""
+MAX_SCRIPT_BYTES = 16 << 10
+"""Far more than any known script. Normalizing megabytes would block the event loop for seconds."""
 _ADD_TO_TTL = [b"0"]
 """The last argument of redis-py's extend script, if the time is added instead of replaced."""
 
@@ -94,7 +96,7 @@ class ScriptCache:
 
     def load(self, source: bytes) -> bytes:
         """Cache a script and return its digest. Raises CommandError if it is not a known one."""
-        script = _KNOWN_SCRIPTS.get(_normalize(source))
+        script = _KNOWN_SCRIPTS.get(_normalize(source)) if len(source) <= MAX_SCRIPT_BYTES else None
         if script is None:
             raise CommandError("ERR Lua is not supported, except for common lock scripts")
         digest = hashlib.sha1(source, usedforsecurity=False).hexdigest().encode()

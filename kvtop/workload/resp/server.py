@@ -38,8 +38,8 @@ MAX_PENDING_BYTES = 32 << 20
 MAX_TRANSACTION_BYTES = 8 << 20
 """Counts the arguments, the replies that are already known, and an overhead per command."""
 _COMMAND_OVERHEAD_BYTES = 64
-_MAX_COMMAND_ARGS = 2 * MAX_KEYS
-"""Enough for an MSET of the largest allowed number of keys."""
+_MAX_COMMAND_ARGS = 40_000
+"""Bounds reads such as MGET, at about 1 us per key. Writes have the lower limit `MAX_KEYS`."""
 _PARSE_CHUNK_BYTES = 16 << 10
 """Input is parsed in chunks of this size, which bounds the queue of parsed commands."""
 _TIME_SLICE_SECONDS = 0.02
@@ -277,7 +277,7 @@ class _Connection(FlowControlled):
             raise _unknown_command(request)
         arg_count = len(request) - 1
         if arg_count > _MAX_COMMAND_ARGS:
-            raise CommandError(f"ERR {TOO_MANY_KEYS}")
+            raise CommandError(f"ERR a command may have at most {_MAX_COMMAND_ARGS} arguments")
         if arg_count < spec.min_args:
             raise _WrongArgumentCount(name)
         if spec.max_args is not None and arg_count > spec.max_args:
@@ -348,6 +348,7 @@ class Transaction:
         """Whether a command was rejected, in which case EXEC executes none of them."""
         self._steps: list[TransactionStep] = []
         self._size = 0
+        self._key_count = 0
 
     def add(self, spec: CommandSpec, request: list[bytes], reply: Reply) -> None:
         """Queue a command. Raises CommandError if it cannot be part of this transaction.
@@ -367,7 +368,9 @@ class Transaction:
             return
         try:
             if spec.plan is not None:
-                self._steps.append(spec.plan(request[1:]))
+                step = spec.plan(request[1:])
+                self._steps.append(step)
+                self._key_count += len(step.command.keys) or 1
             elif spec.run is not None:
                 spec.run(request[1:], reply)
                 encoded = reply.encoded or b""
@@ -380,6 +383,9 @@ class Transaction:
         """Return the steps for EXEC. Raises CommandError if the transaction was aborted."""
         if self.aborted:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+        if self._key_count > MAX_KEYS:
+            # The node would reject it too, but only after all keys had been copied and looked up.
+            raise CommandError(f"ERR {TOO_MANY_KEYS}")
         return self._steps
 
 

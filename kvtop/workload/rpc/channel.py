@@ -17,7 +17,13 @@ from google.protobuf.message import DecodeError
 
 from kvtop.util.async_tasks import set_within
 from kvtop.workload.rpc.envelope_pb2 import NONE, UNKNOWN_METHOD, Failure, Reply, Request
-from kvtop.workload.rpc.frames import MAX_CALLS, ONE_WAY_ID, VERSION_PREFIX, FrameConnection
+from kvtop.workload.rpc.frames import (
+    MAX_BATCH_BYTES,
+    MAX_CALLS,
+    ONE_WAY_ID,
+    VERSION_PREFIX,
+    FrameConnection,
+)
 from kvtop.workload.rpc.secret import (
     HELLO,
     NONCE_SIZE,
@@ -31,7 +37,6 @@ from kvtop.workload.rpc.secret import (
 _DEADLINE_CHECK_SECONDS = 0.02
 """One periodic timer checks all deadlines, which is cheaper than a timer for each call."""
 _CONNECT_TIMEOUT_SECONDS = 2.0
-_MAX_BATCH_BYTES = 64 << 10
 _MAX_KERNEL_UNSENT_BYTES = 128 << 10
 """Further unsent data stays in this process, where `Channel.unsent` can count it."""
 
@@ -321,7 +326,7 @@ class _ClientConnection(FrameConnection):
             if not self._batches:
                 self._loop.call_soon(self.flush)
             batch = self._start_batch(method)
-        elif len(batch.bodies) == MAX_CALLS or batch.total_bytes + len(body) > _MAX_BATCH_BYTES:
+        elif len(batch.bodies) == MAX_CALLS or batch.total_bytes + len(body) > MAX_BATCH_BYTES:
             self._send_batch(batch)
             batch = self._start_batch(method)
         batch.bodies.append(body)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import struct
 import time
+from collections import deque
 from math import inf
 from typing import ClassVar
 
@@ -28,6 +29,10 @@ MAX_FRAME = 16 << 20
 """The largest value of the length field. A longer frame closes the connection."""
 MAX_CALLS = 256
 """The largest number of calls that are batched into one request."""
+MAX_BATCH_BYTES = 64 << 10
+"""The total size of batched calls. A larger call is sent alone, so a request holds at most one."""
+TIME_SLICE_SECONDS = 0.02
+"""After handling frames for this long, half a heartbeat interval, a connection yields."""
 _LARGE_FRAME_BYTES = 1280 << 10
 """No batch of small entries is this long, so a longer frame must contain a large value."""
 _YIELD_AFTER_READ_BYTES = 64 << 10
@@ -108,6 +113,7 @@ class FrameConnection(FlowControlled):
         """The client's port, which identifies the connection on both ends; 0 until connected."""
         self._loop = asyncio.get_running_loop()
         self._queued_frames: list[bytes] = []
+        self._received_frames: deque[tuple[int, bytes]] = deque()
 
     @property
     def unsent(self) -> int:
@@ -146,26 +152,50 @@ class FrameConnection(FlowControlled):
     def connection_lost(self, exc: Exception | None) -> None:
         """Discard the queued frames."""
         super().connection_lost(exc)
+        self._received_frames.clear()
         self._queued_frames.clear()
 
     def data_received(self, data: bytes) -> None:
         """Pass each complete frame to `frame_received`."""
         try:
             frames = self.reader.feed(data)
-            if not frames:
-                self.add_partial_bytes(len(data))
-            elif self._partial_bytes:
-                self.clear_partial_bytes()
-            for request_id, payload in frames:
-                self.frame_received(request_id, payload)
         except ValueError as error:
-            self.error = error
-            self.abort()
-        if len(data) > _YIELD_AFTER_READ_BYTES and self.transport is not None:
-            # More data is likely. Without a pause, the loop would read it all before other work.
+            self._abort_because(error)
+            return
+        if not frames:
+            self.add_partial_bytes(len(data))
+        elif self._partial_bytes:
+            self.clear_partial_bytes()
+        self._received_frames += frames
+        self._handle_frames()
+        # After a long read, more data is likely. The loop would read it all before other work.
+        must_yield = self._received_frames or len(data) > _YIELD_AFTER_READ_BYTES
+        if must_yield and self.transport is not None:
             self.transport.pause_reading()
-            self._loop.call_soon(self._resume_reading)
+            self._loop.call_soon(self._resume)
 
-    def _resume_reading(self) -> None:
-        if self.transport is not None and not self.transport.is_closing():
+    def _handle_frames(self) -> None:
+        """Handle received frames for one time slice. One read can hold seconds of work."""
+        deadline = time.monotonic() + TIME_SLICE_SECONDS
+        frames = self._received_frames
+        try:
+            while frames:
+                self.frame_received(*frames.popleft())
+                if frames and time.monotonic() > deadline:
+                    break
+        except ValueError as error:
+            self._abort_because(error)
+
+    def _resume(self) -> None:
+        if self.transport is None or self.transport.is_closing():
+            return
+        if self._received_frames:
+            self._handle_frames()
+            self._loop.call_soon(self._resume)
+        else:
             self.transport.resume_reading()
+
+    def _abort_because(self, error: ValueError) -> None:
+        self.error = error
+        self._received_frames.clear()
+        self.abort()

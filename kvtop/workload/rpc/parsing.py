@@ -15,11 +15,12 @@ from typing import TypeVar
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
 
-MAX_FIELDS = 160_000
-"""Fields per message, nested ones included: eight per step of the largest allowed transaction."""
-MAX_NESTED_MESSAGES = 25_000
+MAX_FIELDS = 20_000
+"""Fields per message, nested ones included: ten per step of the largest allowed transaction."""
+MAX_NESTED_MESSAGES = 2_500
 """More than the steps of the largest allowed transaction, which has its own error message."""
-_MIN_FIELD_BYTES = 2  # a tag and a value or length
+MAX_UNCOUNTED_BYTES = 72 << 10
+"""Any shorter message parses in a few milliseconds. This covers every batch of small calls."""
 _CONTINUATION_BIT = 0x80
 _WIRE_TYPE_BITS = 3
 _WIRE_TYPE_MASK = 0b111
@@ -44,7 +45,7 @@ def parse(message_type: type[M], data: bytes, required: tuple[str, ...] = ()) ->
     """
     descriptor = message_type.DESCRIPTOR
     try:
-        if len(data) > MAX_FIELDS * _MIN_FIELD_BYTES:
+        if len(data) > MAX_UNCOUNTED_BYTES:
             _check_field_count(descriptor, data)  # type: ignore[arg-type]
         message = message_type.FromString(data)
     except (DecodeError, IndexError):

@@ -24,6 +24,7 @@ from kvtop.workload.rpc.envelope_pb2 import (
 )
 from kvtop.workload.rpc.flow import FlowControlled
 from kvtop.workload.rpc.frames import (
+    MAX_BATCH_BYTES,
     MAX_CALLS,
     MAX_FRAME,
     ONE_WAY_ID,
@@ -98,6 +99,10 @@ class Call:
             return
         send = self.connection.queue_frame if self.is_split else self.connection.send_frame
         send(self.number, Reply(bodies=bodies).SerializeToString())
+
+    def reply_to_all(self, body: bytes) -> None:
+        """Reply to each call with the same body, which then has to be built only once."""
+        self.reply(*[body] * len(self.bodies))
 
     def fail(self, failure: Failure, message: str) -> None:
         """Reply to each call with the same error."""
@@ -267,6 +272,9 @@ class _ServerConnection(FrameConnection):
         request = parse(Request, payload)
         if not 0 < len(request.bodies) <= MAX_CALLS:
             raise ValueError(f"a request must have 1 to {MAX_CALLS} bodies")
+        is_large_batch = len(request.bodies) > 1 and len(payload) > MAX_BATCH_BYTES
+        if is_large_batch and sum(map(len, request.bodies)) > MAX_BATCH_BYTES:
+            raise ValueError(f"batched calls may have at most {MAX_BATCH_BYTES} bytes")
         if self.congested and self.unsent > MAX_UNSENT:
             raise ValueError("the client does not read its replies")
         return request.method, Call(self, number, request.bodies, request.timeout_ms / 1000)

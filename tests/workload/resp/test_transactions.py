@@ -52,8 +52,8 @@ async def test_number_of_commands_is_limited(node: Node) -> None:
         return await exchange(node, b"MULTI\r\n" + count * b"INCR n\r\n" + b"EXEC\r\nQUIT\r\n")
 
     assert (await execute(MAX_KEYS)).endswith(b"\r\n:%d\r\n+OK\r\n" % MAX_KEYS)
-    assert b"a transaction may have 20000 commands" in await execute(MAX_KEYS + 1)
-    assert b"$5\r\n20000\r\n" in await exchange(node, b"GET n\r\nQUIT\r\n")
+    assert b"a transaction may have 2000 commands" in await execute(MAX_KEYS + 1)
+    assert b"$4\r\n2000\r\n" in await exchange(node, b"GET n\r\nQUIT\r\n")
 
 
 async def test_total_size_of_arguments_is_limited(client: redis.asyncio.Redis) -> None:

@@ -10,19 +10,21 @@ from hypothesis import strategies as st
 from kvtop.workload.node.limits import MAX_KEYS
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.envelope_pb2 import Request
-from kvtop.workload.rpc.parsing import MAX_FIELDS, BadRequest, parse
+from kvtop.workload.rpc.parsing import MAX_FIELDS, MAX_UNCOUNTED_BYTES, BadRequest, parse
 
-LARGE_COMMAND = kv.Command(value=bytes(4 * MAX_FIELDS)).SerializeToString()
+LARGE_COMMAND = kv.Command(value=bytes(MAX_UNCOUNTED_BYTES)).SerializeToString()
 """Any message that starts with this is large enough to have its fields counted."""
+TOO_MANY = MAX_UNCOUNTED_BYTES // 2 + 1
+"""The fewest empty fields, of two bytes each, that are counted."""
 
 
 @pytest.mark.parametrize(
     "message",
     [
-        kv.Batch(commands=[kv.Command()] * (MAX_FIELDS + 1)),
-        kv.Batch(commands=[kv.Command(steps=[kv.Command()] * MAX_FIELDS)]),
-        kv.Batch(commands=[kv.Command(steps=[kv.Command(keys=[b""] * MAX_FIELDS)])]),
-        Request(bodies=[b""] * (MAX_FIELDS + 1)),
+        kv.Batch(commands=[kv.Command()] * TOO_MANY),
+        kv.Batch(commands=[kv.Command(steps=[kv.Command()] * TOO_MANY)]),
+        kv.Batch(commands=[kv.Command(steps=[kv.Command(keys=[b""] * TOO_MANY)])]),
+        Request(bodies=[b""] * TOO_MANY),
     ],
     ids=["commands", "steps", "keys of a step", "bodies"],
 )
