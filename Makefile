@@ -55,6 +55,7 @@ explore: .venv/test.stamp
 
 sim: .venv/test.stamp
 	$(BIN)/python -m tests.sim --seeds 10000
+	$(BIN)/python -m tests.sim.full_stack --seeds 200
 
 torture: .venv/run.stamp
 	$(BIN)/python -m tests.torture.main --seconds 600

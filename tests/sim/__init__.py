@@ -7,4 +7,6 @@ state machine and clients. One seed determines the whole run, so every failure c
 history must be linearizable. `planted` shows that the simulator detects known Raft bugs.
 
 All times are microseconds of virtual time. Start reading at `runner`.
+
+None of this runs the code between a client and the core. `full_stack` is the simulation that does.
 """

@@ -7,9 +7,11 @@ import math
 import random
 import time
 from collections import Counter
-from typing import ClassVar
+from collections.abc import Mapping
+from typing import ClassVar, Protocol
 
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
+from kvtop.workload.rpc.peers import NodeAddress
 from tests.torture.cluster import TortureCluster
 from tests.torture.linearizability import Operation, OpKind, Result, State
 from tests.torture.redis_connection import RedisConnection
@@ -18,6 +20,15 @@ _KEY_LIFETIME_SECONDS = 2.0
 """Clients move on to fresh keys this often, which keeps the history of each key short."""
 _DEADLINE_SECONDS = 3.0
 _MAX_THINK_SECONDS = 0.01
+_SHORT_DEADLINES_SECONDS = (0.001, 0.002, 0.005, 0.02, 0.1)
+"""From less than a read takes on an idle machine to more than it takes on a busy one."""
+
+
+class Reachable(Protocol):
+    """A cluster, real or simulated."""
+
+    @property
+    def addresses(self) -> Mapping[int, NodeAddress]: ...
 
 
 class RecordingClient:
@@ -32,7 +43,7 @@ class RecordingClient:
     }
 
     def __init__(
-        self, client_id: int, cluster: TortureCluster, history: list[Operation], seed: int
+        self, client_id: int, cluster: Reachable, history: list[Operation], seed: int
     ) -> None:
         self.errors: Counter[str] = Counter()
         self._id = client_id
@@ -100,6 +111,21 @@ class RecordingClient:
             case OpKind.DELETE:
                 await clerk.delete(raw_key)
         return None
+
+
+class ImpatientReader(RecordingClient):
+    """Reads with deadlines that often pass while the leader is working on the read.
+
+    With the usual deadline, only a fault makes a read overdue, and such a fault also deposes the
+    leader, which then rejects the read. This client does not write, because each write without a
+    response multiplies the checker's work.
+    """
+
+    weights: ClassVar = {OpKind.GET: 1}
+
+    async def _execute(self, key: str, kind: OpKind, value: str, expected: State) -> Result:
+        self._clerk = Clerk(self._connections, deadline=self._rng.choice(_SHORT_DEADLINES_SECONDS))
+        return await super()._execute(key, kind, value, expected)
 
 
 class RecordingRedisClient(RecordingClient):

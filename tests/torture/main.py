@@ -31,7 +31,7 @@ import uvloop
 
 from kvtop.util.async_tasks import cancel
 from kvtop.workload.clerk.clerk import Clerk, Cluster
-from tests.torture.clients import RecordingClient, RecordingRedisClient
+from tests.torture.clients import ImpatientReader, RecordingClient, RecordingRedisClient
 from tests.torture.cluster import TortureCluster
 from tests.torture.invariant_clients import InvariantClient, InvariantLog
 from tests.torture.linearizability import Operation, check
@@ -39,6 +39,7 @@ from tests.torture.nemesis import Nemesis
 
 _DIRECTORY_PREFIX = "kvtop-torture-"
 _CLIENTS_PER_KEY = 3
+_IMPATIENT_READERS = 3
 _FINAL_READER_ID = 10_000
 _EXIT_PASSED = 0
 _EXIT_FAILED = 1
@@ -56,6 +57,7 @@ class TortureRun:
         self.invariants = InvariantLog()
         redis_count = math.ceil(options.clients / 2)
         client_types = [RecordingClient] * options.clients + [RecordingRedisClient] * redis_count
+        client_types += [ImpatientReader] * _IMPATIENT_READERS
         self.clients = [
             client_type(client_id, cluster, self.history, rng.getrandbits(32))
             for client_id, client_type in enumerate(client_types)

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import cycle, islice
 
-from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
+from kvtop.workload.clerk.clerk import ATTEMPT_SECONDS, Clerk, ClerkError, Cluster
 from kvtop.workload.resp.types import array, bulk
 from kvtop.workload.rpc.channel import RpcError
 from kvtop.workload.rpc.kv_pb2 import Change
@@ -47,6 +47,7 @@ class Nemesis:
             "kill all": self.kill_all,
             "pause": self.pause_node,
             "pause leader": self.pause_leader,
+            "pause all": self.pause_all,
             "partition": self.partition,
             "one-way partition": self.partition_one_way,
             "slow link": self.slow_link,
@@ -106,6 +107,13 @@ class Nemesis:
         """Stop the leader until it is replaced. It wakes up believing that it still leads."""
         self._cluster.pause(self._leader())
         await self._sleep(*_LONGER_THAN_AN_ELECTION)
+        return True
+
+    async def pause_all(self) -> bool:
+        """Freeze the whole cluster. The leader stays in office, and finds its requests overdue."""
+        for node in self._cluster.running:
+            self._cluster.pause(node)
+        await asyncio.sleep(ATTEMPT_SECONDS)
         return True
 
     # Network
