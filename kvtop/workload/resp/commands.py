@@ -196,9 +196,7 @@ class RespCommands:
         if subcommand.upper() != b"GET":
             raise CommandError("ERR only CONFIG GET is supported")
         if len(b" ".join(patterns)) > MAX_PATTERN_BYTES:  # Compiling a pattern is slow.
-            raise CommandError(
-                f"ERR the patterns may total at most {MAX_PATTERN_BYTES} bytes"
-            )
+            raise CommandError(f"ERR the patterns may total at most {MAX_PATTERN_BYTES} bytes")
         matchers = [matcher(pattern.lower()) for pattern in patterns]
         names = [name for name in _CONFIG if any(matches(name) for matches in matchers)]
         reply(_encode_map({name: bulk(_CONFIG[name]) for name in names}))

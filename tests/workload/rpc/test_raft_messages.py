@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -75,3 +76,14 @@ def test_message_from_a_different_cluster_is_rejected() -> None:
 def test_arbitrary_bytes_decode_or_raise_value_error(data: bytes) -> None:
     with suppress(ValueError):
         MessageCodec(0, EntryCodec()).decode(data)
+
+
+@given(messages, st.data())
+def test_truncated_message_is_rejected(message: raft.Message, data: st.DataObject) -> None:
+    if isinstance(message, raft.InstallSnapshot):
+        # A shorter chunk is a valid one: the follower counts the bytes, and asks for the rest.
+        message = replace(message, data=b"")
+    encoded = MessageCodec(7, EntryCodec()).encode(message)
+    missing = data.draw(st.integers(1, len(encoded)))
+    with pytest.raises(ValueError, match=r"not a Raft message|entries|truncated"):
+        MessageCodec(7, EntryCodec()).decode(encoded[:-missing])

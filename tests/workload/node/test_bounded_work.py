@@ -1,0 +1,93 @@
+"""No single request may keep a node from sending its heartbeats."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+import redis.asyncio
+
+from kvtop.workload.node.limits import TOO_MANY_KEYS, rejection_reason
+from kvtop.workload.node.main import Node
+from kvtop.workload.node.state_machine import KEYS_FREED_PER_TICK, StateMachine
+from kvtop.workload.resp.lock_scripts import _KNOWN_SCRIPTS, MAX_SCRIPT_BYTES
+from kvtop.workload.rpc import kv_pb2 as kv
+from kvtop.workload.rpc.envelope_pb2 import Request
+from kvtop.workload.rpc.frames import (
+    MAX_BATCH_BYTES,
+    TIME_SLICE_SECONDS,
+    VERSION_PREFIX,
+    pack_frame,
+)
+from kvtop.workload.rpc.provider import Call
+from tests.workload.node.exchange import exchange
+
+
+def request_frame(method: str, *bodies: bytes) -> bytes:
+    return pack_frame(1, Request(method=VERSION_PREFIX + method, bodies=bodies).SerializeToString())
+
+
+def test_transaction_of_20_000_clears_never_enters_the_log() -> None:
+    command = kv.Command(operation=kv.TRANSACTION, steps=[kv.Command(operation=kv.CLEAR)] * 20_000)
+
+    assert rejection_reason(command, command.ByteSize()) == TOO_MANY_KEYS
+
+
+def test_clear_frees_expiry_times_in_batches() -> None:
+    machine = StateMachine()
+    for number in range(KEYS_FREED_PER_TICK + 1):
+        machine.apply_command(kv.Command(operation=kv.SET, key=b"%d" % number, expires=9))
+    times = machine.expiries.times
+
+    machine.apply_command(kv.Command(operation=kv.CLEAR))
+    remaining = set()
+    for _ in range(10):
+        machine.free_cleared_keys()
+        remaining.add(len(times))
+
+    assert remaining == {KEYS_FREED_PER_TICK + 1, 1, 0}
+
+
+async def test_event_loop_runs_between_slow_requests_that_arrive_together(node: Node) -> None:
+    events: list[str] = []
+
+    def slow(call: Call) -> None:
+        events.append("request")
+        asyncio.get_running_loop().call_soon(events.append, "loop")
+        time.sleep(TIME_SLICE_SECONDS)
+        call.reply(call.body)
+
+    node.provider.register("slow", slow)
+    frames = request_frame("slow", b"") * 2 + request_frame("slow", b"last")
+
+    await exchange(node, frames, b"last", node.provider.port)
+
+    assert events == ["request", "loop"] * 3
+
+
+async def test_request_with_several_large_calls_closes_the_connection(node: Node) -> None:
+    body = kv.Get(key=bytes(MAX_BATCH_BYTES // 2)).SerializeToString()
+
+    assert await exchange(node, request_frame("get", body, body), port=node.provider.port) == b""
+
+
+async def test_transaction_with_too_many_keys_is_not_even_built(
+    node: Node, client: redis.asyncio.Redis
+) -> None:
+    keys = ["key"] * 1500
+
+    with pytest.raises(redis.ResponseError, match=TOO_MANY_KEYS):
+        await client.pipeline().mget(keys).mget(keys).execute()
+
+    assert node.server.requests == 0
+
+
+async def test_config_get_with_many_patterns_is_rejected(client: redis.asyncio.Redis) -> None:
+    with pytest.raises(redis.ResponseError, match="the patterns may total"):
+        await client.config_get(*["a*"] * 1000)
+
+
+async def test_long_script_is_rejected_unread(client: redis.asyncio.Redis) -> None:
+    with pytest.raises(redis.ResponseError, match="Lua is not supported"):
+        await client.script_load(next(iter(_KNOWN_SCRIPTS)) + " " * MAX_SCRIPT_BYTES)
