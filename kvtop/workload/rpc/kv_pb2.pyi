@@ -109,7 +109,8 @@ class Batch(_message.Message):
     def __init__(self, commands: _Optional[_Iterable[_Union[Command, _Mapping]]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("value", "leader", "message", "present", "number", "pairs", "more", "results", "client", "status")
+    __slots__ = ("saved_error", "value", "leader", "message", "present", "number", "pairs", "more", "results", "client", "status")
+    SAVED_ERROR_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
@@ -120,6 +121,7 @@ class Result(_message.Message):
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
+    saved_error: Status
     value: bytes
     leader: int
     message: str
@@ -130,17 +132,7 @@ class Result(_message.Message):
     results: _containers.RepeatedScalarFieldContainer[bytes]
     client: int
     status: Status
-    def __init__(self, value: _Optional[bytes] = ..., leader: _Optional[int] = ..., message: _Optional[str] = ..., present: bool = ..., number: _Optional[int] = ..., pairs: _Optional[_Iterable[_Union[Pair, _Mapping]]] = ..., more: bool = ..., results: _Optional[_Iterable[bytes]] = ..., client: _Optional[int] = ..., status: _Optional[_Union[Status, str]] = ...) -> None: ...
-
-class SavedResult(_message.Message):
-    __slots__ = ("error", "message", "number")
-    ERROR_FIELD_NUMBER: _ClassVar[int]
-    MESSAGE_FIELD_NUMBER: _ClassVar[int]
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
-    error: Status
-    message: str
-    number: int
-    def __init__(self, error: _Optional[_Union[Status, str]] = ..., message: _Optional[str] = ..., number: _Optional[int] = ...) -> None: ...
+    def __init__(self, saved_error: _Optional[_Union[Status, str]] = ..., value: _Optional[bytes] = ..., leader: _Optional[int] = ..., message: _Optional[str] = ..., present: bool = ..., number: _Optional[int] = ..., pairs: _Optional[_Iterable[_Union[Pair, _Mapping]]] = ..., more: bool = ..., results: _Optional[_Iterable[bytes]] = ..., client: _Optional[int] = ..., status: _Optional[_Union[Status, str]] = ...) -> None: ...
 
 class Pair(_message.Message):
     __slots__ = ("key", "value")

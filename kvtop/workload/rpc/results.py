@@ -19,15 +19,21 @@ def parse_result(data: bytes) -> kv.Result:
 
 
 def to_saved_result(data: bytes) -> bytes:
-    """Convert a session's serialized ``kv.Result`` to a serialized ``kv.SavedResult``."""
+    """Convert a session's last result to its form in snapshots and backups.
+
+    That is the form of protocol version 1, which omits OK. It is safe there, because a checksum
+    protects the file. It has no ``status``, so it cannot pass for a response.
+    """
     result = parse_result(data)
-    error = kv.NO_STATUS if result.status == kv.OK else result.status
-    saved = kv.SavedResult(error=error, message=result.message, number=result.number)
-    return saved.SerializeToString()
+    if result.status != kv.OK:
+        result.saved_error = result.status
+    result.ClearField("status")
+    return result.SerializeToString()
 
 
 def from_saved_result(data: bytes) -> bytes:
     """Reverse `to_saved_result`."""
-    saved = kv.SavedResult.FromString(data)
-    result = kv.Result(status=saved.error or kv.OK, message=saved.message, number=saved.number)
+    result = kv.Result.FromString(data)
+    result.status = result.saved_error or kv.OK
+    result.ClearField("saved_error")
     return result.SerializeToString()
