@@ -61,7 +61,8 @@ class CallFailed(RpcError):
     """The server replied with an error, whose code is ``failure``."""
 
     def __init__(self, failure: Failure, message: str) -> None:
-        if failure == UNKNOWN_METHOD:
+        if failure == UNKNOWN_METHOD and VERSION_PREFIX in message:
+            # Only a node of version 1 takes the prefix for a part of the name.
             message += ": use the same version of kvtop for the client and the nodes"
         super().__init__(message)
         self.failure = failure
