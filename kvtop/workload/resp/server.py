@@ -206,7 +206,7 @@ class _Connection(FlowControlled):
     def _effective_kind(
         self, name: bytes, request: list[bytes], spec: CommandSpec | None
     ) -> CommandKind:
-        if spec is None:
+        if spec is None or len(request) - 1 > _MAX_COMMAND_ARGS:
             return CommandKind.LOCAL  # It only produces an error.
         if self._transaction is not None and spec.run is not None:
             return CommandKind.LOCAL  # It is only queued until EXEC.
