@@ -54,6 +54,7 @@ def test_no_prefix_of_a_result_is_a_result(operation: str) -> None:
     result = machine.apply_command(command)
 
     assert parse_result(result).status == kv.OK
+    assert result
     for length in range(len(result)):
         with pytest.raises(DecodeError):
             parse_result(result[:length])
