@@ -179,7 +179,6 @@ def test_a_command_that_only_sleeps_is_not_called_too_short() -> None:
     assert "ended too soon" not in error
 
 
-@pytest.mark.flaky(reason="on an overloaded machine, the exit may be noticed seconds late")
 @pytest.mark.slow
 def test_a_program_that_exits_immediately_is_not_called_idle_by_a_late_report() -> None:
     code, _, error = run_kvtop("--json", "--refresh", "4", "--", "false")

@@ -41,6 +41,7 @@ _DIRECTORY_PREFIX = "kvtop-torture-"
 _CLIENTS_PER_KEY = 3
 _IMPATIENT_READERS = 3
 _FINAL_READER_ID = 10_000
+_MAX_OVERTIME_SECONDS = 60
 _EXIT_PASSED = 0
 _EXIT_FAILED = 1
 _EXIT_INTERRUPTED = 130
@@ -97,9 +98,16 @@ class TortureRun:
         crashed, _ = await asyncio.wait(
             tasks, timeout=options.seconds, return_when=asyncio.FIRST_EXCEPTION
         )
+        # On a busy machine, a short run can be over before it has tested anything.
+        deadline = time.monotonic() + _MAX_OVERTIME_SECONDS
+        while not crashed and not self._has_tested() and time.monotonic() < deadline:
+            crashed, _ = await asyncio.wait(tasks, timeout=1, return_when=asyncio.FIRST_EXCEPTION)
         await cancel(*tasks)
         for task in crashed:
             task.result()  # These tasks end only with an exception.
+
+    def _has_tested(self) -> bool:
+        return bool(self.nemesis.injected and self.invariants.completed)
 
     async def _wait_until_available(self) -> None:
         connections = Cluster(self.cluster.addresses)

@@ -35,7 +35,6 @@ async def run_torture(*arguments: str) -> tuple[int, str]:
         pytest.param("torn log,abusive clients", marks=pytest.mark.slow),
     ],
 )
-@pytest.mark.flaky(reason="on an overloaded machine, nodes may start too late for any fault")
 async def test_short_run_is_linearizable(faults: str) -> None:
     exit_code, output = await run_torture("--seconds", "8", "--seed", "11", "--faults", faults)
     assert exit_code == 0, output

@@ -34,9 +34,9 @@ def test_a_batch_is_timed_from_its_start_or_from_an_earlier_stall(
     tracer = Tracer(lambda report: None)
     tracer.slowest.threshold = 0.045
     writes = BatchTracer(tracer).writes
-    now = time.monotonic()
 
     writes.start(1, [Proposal(b"", (), True, print)])
+    now = time.monotonic()
     tracer.record_stall(Cause.GC, now + stall[0], now + stall[1])
     writes.finish(1, quorum_at=now + 0.05, now=now + 0.05, last_node=2)
 
