@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 from enum import Enum
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 
@@ -17,9 +18,14 @@ INTENTIONALLY_PARTIAL = {
 """Tables that are never indexed with a missing member, although no ``in`` check shows that."""
 PACKAGE = Path(kvtop.__file__).parent
 SOURCES = {
-    ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts): ast.parse(path.read_text())
+    ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts): path
     for path in PACKAGE.rglob("*.py")
 }
+
+
+@cache
+def parsed(module: str) -> ast.Module:
+    return ast.parse(SOURCES[module].read_text())
 
 
 def unchecked_lookups(module: str) -> set[tuple[str, str]]:
@@ -29,7 +35,7 @@ def unchecked_lookups(module: str) -> set[tuple[str, str]]:
     """
     origins: dict[str, str] = {}
     indexed, checked = set(), set()
-    for node in ast.walk(SOURCES[module]):
+    for node in ast.walk(parsed(module)):
         if isinstance(node, ast.ImportFrom):
             origins |= {alias.name: node.module or "" for alias in node.names}
         elif isinstance(node, ast.Subscript) and not is_enum_member(node.slice):
@@ -46,7 +52,7 @@ def is_enum_member(key: ast.expr) -> bool:
 
 def dict_literals(module: str) -> Iterator[tuple[str, ast.Dict]]:
     """Yield the name and the value of each assignment of a dict literal."""
-    for node in ast.walk(SOURCES[module]):
+    for node in ast.walk(parsed(module)):
         if isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(node.value, ast.Dict):
             target = node.targets[0] if isinstance(node, ast.Assign) else node.target
             yield ast.unparse(target), node.value
