@@ -16,6 +16,8 @@ WORKERS ?= 3
 PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # pytest exits with 5 if it selected no test, which is fine for one pass over the files in ARGS.
 ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
+# Without bytecode files, each test process and each of its children would compile its modules again.
+unexport PYTHONDONTWRITEBYTECODE
 COVERAGE := --cov --cov-append --cov-report=
 
 .PHONY: run install uninstall test test-all lint check explore sim torture dist bpf distros clean
@@ -37,14 +39,11 @@ lint: .venv/test.stamp
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-# Tests marked "alone" measure what other tests would disturb, so they get a pass of their own.
 check: .venv/test.stamp
-	@$(BIN)/python -m compileall -q kvtop  # or every child process would compile what changed
-	$(PYTEST) -m 'not slow and not alone' $(PARALLEL) $(ARGS) $(ALLOW_EMPTY)
-	$(PYTEST) -m 'not slow and alone' $(ARGS) $(ALLOW_EMPTY)
+	$(PYTEST) -m 'gate or not (e2e or slow)' --hypothesis-profile gate $(PARALLEL) $(ARGS)
 
-test-all: lint
-	@$(BIN)/python -m compileall -q kvtop
+# Tests marked "alone" measure what other tests would disturb, so they get a pass of their own.
+test-all: .venv/test-all.stamp lint
 	@$(BIN)/coverage erase
 	$(PYTEST) -m 'not alone' $(PARALLEL) $(COVERAGE) $(ARGS) $(ALLOW_EMPTY)
 	$(PYTEST) -m alone $(COVERAGE) $(ARGS) $(ALLOW_EMPTY)
@@ -77,9 +76,14 @@ distros:
 	@$(BIN)/python -m compileall -q kvtop  # or the first start would wait for it
 	@touch $@
 
-.venv/test.stamp: pyproject.toml .venv/run.stamp
+.venv/test.stamp: pyproject.toml scripts/system-packages.sh .venv/run.stamp
 	@scripts/system-packages.sh test
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test]'
+	@touch $@
+
+.venv/test-all.stamp: .venv/test.stamp
+	@scripts/system-packages.sh test-all
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test,test-all]'
 	@touch $@
 
 clean:

@@ -1,7 +1,7 @@
 """Record the README's animation from a real run: ``python scripts/demo_animation.py``.
 
 kvtop starts its cluster, the script presses the keys in `SCRIPT`, and each frame is the screen as
-it was. Run it on an otherwise idle machine. Needs the ``test`` extra and DejaVu Sans Mono.
+it was. Run it on an otherwise idle machine. Needs the ``dev`` extra and DejaVu Sans Mono.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 For each picture, kvtop runs headless for SECONDS (default: 60), and its screen is then rendered to
 docs/images/NAME.png. Without a NAME, all of `PICTURES` are taken. Run it from the root of the
-checkout on an otherwise idle machine. It needs the ``test`` extra and DejaVu Sans Mono.
+checkout on an otherwise idle machine. It needs the ``dev`` extra and DejaVu Sans Mono.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 #!/bin/sh
 # Installs the missing system packages that pip cannot provide.
 #
-#   scripts/system-packages.sh run    perf, libbpf and Python's venv module
-#   scripts/system-packages.sh test   also tmux, compilers, Chromium and other tools for the tests
+#   scripts/system-packages.sh run        perf, libbpf and Python's venv module
+#   scripts/system-packages.sh test       also tmux, compilers, language runtimes and ClickHouse
+#   scripts/system-packages.sh test-all   also Chromium, shells and the servers of the other tests
 #
 # Without root or sudo, it prints what to install and still succeeds.
 set -u
@@ -28,6 +29,12 @@ want_if_packaged() {
     [ "$manager" = apt-get ] && optional="$optional $2"
 }
 
+# Under systemd, installing a server also starts it. On somebody's own machine, its tests are
+# skipped instead.
+may_install_servers() {
+    [ -n "${CI:-}" ] || ! [ -d /run/systemd/system ]
+}
+
 manager=""
 for candidate in apt-get dnf pacman; do
     command -v $candidate >/dev/null 2>&1 && manager=$candidate && break
@@ -42,27 +49,34 @@ fi
 if [ "$manager" = apt-get ] && ! python3 -I -c 'import ensurepip' 2>/dev/null; then
     missing="$missing python3-venv"
 fi
-if [ "$mode" = test ]; then
+PATH="$PATH:/usr/sbin"
+if [ "$mode" != run ]; then
     want tmux tmux tmux tmux
-    want strace strace strace strace
     want gcc gcc gcc gcc
     want g++ g++ gcc-c++ gcc
     want go golang-go golang go
+    want javac default-jdk-headless java-latest-openjdk-devel jdk-openjdk
+    want node nodejs nodejs nodejs
+    may_install_servers && want_if_packaged clickhouse-server clickhouse-server
+fi
+if [ "$mode" = test-all ]; then
+    want strace strace strace strace
     want chromium chromium chromium chromium
+    want npm npm npm npm
     want ssh openssh-client openssh-clients openssh
     want debuginfod-find debuginfod elfutils-debuginfod-client debuginfod
     want redis-cli redis-tools redis redis
     want etcd etcd-server etcd etcd
     want_if_packaged promtool promtool # Before Debian 13, it is part of prometheus.
+    want groff groff-base groff-base groff
+    want tc iproute2 iproute-tc iproute2
     want zsh zsh zsh zsh
     want fish fish fish fish
-    # Under systemd these packages would start a server, so their tests are skipped there instead.
-    PATH="$PATH:/usr/sbin"
-    if ! [ -d /run/systemd/system ]; then
+    want tcsh tcsh tcsh tcsh
+    if may_install_servers; then
         want sshd openssh-server openssh-server openssh
         want redis-server redis-server redis redis
         want_if_packaged prometheus prometheus
-        want_if_packaged clickhouse-server clickhouse-server
     fi
 fi
 # Fresh images have no package lists yet, so the optional packages are looked up again below.

@@ -9,11 +9,17 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+pytest_plugins = ["pytester", "tests.skips"]
+
 # A busy machine must not fail a test, so there are no deadlines. Examples are the same on every
 # run, so that a failure is caused by the change under test. `make explore` tries new ones.
 settings.register_profile("kvtop", deadline=None, derandomize=True)
+settings.register_profile("gate", settings.get_profile("kvtop"), max_examples=30)
 settings.register_profile("explore", deadline=None, max_examples=1000, print_blob=True)
 settings.load_profile("kvtop")
+
+# As in kvtop itself: most objects live long, so frequent garbage collections only cost time.
+gc.set_threshold(50_000, 50, 100)
 
 # Some distributions set this for all users, and symbols would then come from the internet.
 os.environ.pop("DEBUGINFOD_URLS", None)
@@ -27,27 +33,19 @@ DIRECTORIES_THAT_RUN_ALONE = {"analysis", "collectors", "e2e", "faults", "sessio
 Other tests would take the CPU from the program, from perf and from the samplers. That changes
 shares of time, the quality of stacks and the diagnosis, which then rightly blames the host.
 """
-RETRIES_OF_FLAKY_TESTS = 2
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Add the ``alone`` marker, and allow retries for flaky tests that give a reason."""
+    """Add the ``alone`` marker by directory."""
     for item in items:
         is_e2e = item.get_closest_marker("e2e") is not None
         if is_e2e and item.path.relative_to(TESTS).parts[0] in DIRECTORIES_THAT_RUN_ALONE:
             item.add_marker("alone")
-        flaky = item.get_closest_marker("flaky")
-        if flaky is None:
-            continue
-        if not flaky.kwargs.get("reason"):
-            raise pytest.UsageError(f"{item.nodeid}: say why it is flaky with reason=")
-        item.add_marker(pytest.mark.flaky(reruns=RETRIES_OF_FLAKY_TESTS), append=False)
 
 
 def pytest_collection_finish() -> None:
     """Exempt everything imported so far from garbage collection, which speeds up the run."""
-    gc.collect()
     gc.freeze()
 
 

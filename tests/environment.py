@@ -43,6 +43,9 @@ def needs_capability(capability: Capability) -> pytest.MarkDecorator:
 KERNEL_VERSION = tuple(int(number) for number in re.findall(r"\d+", platform.release())[:2])
 PERF_EVENT_PARANOID = int(Path("/proc/sys/kernel/perf_event_paranoid").read_text())
 
+_PROC_PID_INIT_INO = 0xEFFFFFFC  # <linux/proc_ns.h>
+IN_PID_NAMESPACE = Path("/proc/self/ns/pid").stat().st_ino != _PROC_PID_INIT_INO
+
 _IS_ADMIN = has_capability(Capability.SYS_ADMIN)
 _MAY_MONITOR = _IS_ADMIN or has_capability(Capability.PERFMON)
 MAY_SAMPLE_KERNEL = _MAY_MONITOR or PERF_EVENT_PARANOID <= 1

@@ -4,18 +4,22 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *" # Every night, make test-all runs instead of make test.
 
 permissions:
   contents: read
 
 concurrency:
-  group: test-${{ github.ref }}
+  group: test-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 90
+    env:
+      TARGET: ${{ github.event_name == 'schedule' && 'test-all' || 'test' }}
     strategy:
       fail-fast: false
       matrix:
@@ -30,4 +34,5 @@ jobs:
           sudo sysctl kernel.perf_event_paranoid=-1 kernel.kptr_restrict=0 kernel.yama.ptrace_scope=0
           sudo apt-get update -q
           sudo apt-get install -q -y linux-tools-common "linux-tools-$(uname -r)"
-      - run: make test PYTHON="$pythonLocation/bin/python"
+      # As root, because a skipped test fails here.
+      - run: sudo --preserve-env env "PATH=$PATH" make "$TARGET" PYTHON="$pythonLocation/bin/python"

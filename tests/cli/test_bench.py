@@ -46,6 +46,7 @@ def fake_results(path: Path, means: dict[str, float], host: str = "here") -> Pat
     return path
 
 
+@pytest.mark.e2e
 def test_a_real_run_writes_a_result_that_serves_as_a_baseline(tmp_path: Path) -> None:
     first = tmp_path / "first.json"
     result = bench("codec.frame", *QUICK, "-o", first)

@@ -100,6 +100,7 @@ def _read_until(terminal: int, text: str) -> str:
 COMPLETERS = {"bash": in_bash, "zsh": in_zsh, "fish": in_fish}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("shell", [pytest.param(name, marks=needs(name)) for name in COMPLETERS])
 def test_a_shell_completes_commands_options_values_and_files(shell: str, tmp_path: Path) -> None:
     complete = COMPLETERS[shell]

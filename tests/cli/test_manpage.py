@@ -21,6 +21,7 @@ def source() -> str:
     return man_page()
 
 
+@pytest.mark.e2e
 @pytest.mark.skipif(shutil.which("groff") is None, reason="needs groff")
 def test_groff_renders_every_option_command_and_key_without_warnings(source: str) -> None:
     result = subprocess.run(

@@ -13,16 +13,19 @@ import urllib.request
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import psutil
 import pyte
 import pytest
-from playwright.sync_api import Page, WebSocket, sync_playwright
 
 from kvtop.cli.web_server import MAX_WINDOWS
 from kvtop.workload.supervisor.plan import free_ports
-from tests.browser import CHROMIUM, FLAGS, needs_chromium
+from tests.browser import needs_chromium, open_chromium
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Page, WebSocket
 
 MAIN = r"4 perf top"
 """Text of the dashboard that is visible unless a dialog covers it."""
@@ -108,8 +111,7 @@ class Window:
 
 @needs_chromium
 def test_the_ui_works_in_a_browser(served: Served) -> None:
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
+    with open_chromium() as browser:
         page = browser.new_page(viewport={"width": 1200, "height": 760})
         window = Window(page)
         page.goto(served.link)
@@ -131,14 +133,12 @@ def test_the_ui_works_in_a_browser(served: Served) -> None:
         psutil.wait_procs(family, timeout=10)
         assert [process for process in family if process.is_running()] == []
         assert window.elsewhere == []
-        browser.close()
 
 
 @needs_chromium
 @pytest.mark.slow
 def test_closing_a_window_or_the_server_leaves_no_process(served: Served) -> None:
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
+    with open_chromium() as browser:
         families = []
         for _ in range(2):
             page = browser.new_page()
@@ -156,7 +156,6 @@ def test_closing_a_window_or_the_server_leaves_no_process(served: Served) -> Non
         served.process.wait(20)
         psutil.wait_procs(other, timeout=10)
         assert [process for process in other if process.is_running()] == []
-        browser.close()
 
 
 def handshake(served: Served, host: str = "", origin: str = "") -> tuple[int, socket.socket]:

@@ -100,7 +100,6 @@ def test_incidents_over_the_hourly_limit_are_logged_but_not_saved(
 
 
 @pytest.mark.e2e
-@pytest.mark.flaky(reason="kvtop exited once on an overloaded machine; the cause is unknown")
 @pytest.mark.slow
 def test_it_waits_for_a_service_on_a_remote_host(tmp_path: Path) -> None:
     """A fake ssh runs the remote command line locally."""
@@ -214,6 +213,7 @@ def test_the_systemd_unit_limits_memory_and_privileges() -> None:
     assert {"MemoryMax", "NoNewPrivileges", "CapabilityBoundingSet", "SystemCallFilter"} <= settings
 
 
+@pytest.mark.e2e
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
 def test_the_systemd_unit_is_valid(tmp_path: Path) -> None:
     instance = tmp_path / "kvtop-watch@redis-server.service"

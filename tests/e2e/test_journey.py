@@ -16,6 +16,7 @@ pytestmark = pytest.mark.e2e
 LEADER = r"★ +(node\d) +leader"
 
 
+@pytest.mark.gate
 def test_a_new_user_kills_the_leader_opens_source_and_saves_the_svg(tmp_path: Path) -> None:
     with Terminal([*KVTOP, "--rate", "500"], 120, 40, tmp_path) as terminal:
         leader = terminal.wait_for(LEADER)[1]

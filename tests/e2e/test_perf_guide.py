@@ -1,4 +1,4 @@
-"""Walks through the commands of the perf flamegraph guide (docs/perf-guide.md) after an install."""
+"""Walks through the commands of the perf flamegraph guide (docs/perf-guide.md)."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import needs_perf
 from tests.environment import needs_kernel_samples
 
-# Slow, because make install downloads the dependencies.
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(900), needs_perf]
+pytestmark = [pytest.mark.e2e, needs_perf]
 
 ROOT = Path(__file__).parents[2]
 COMMANDS = {"kvtop", "raft_server", "kv_stress_test", "simple_stress_test"}
@@ -52,14 +51,14 @@ class Shell:
             process_group=0,
         )
 
-    def run(self, line: str, exit_codes: tuple[int, ...] = (0,)) -> str:
+    def run(self, line: str, expected_exit_code: int = 0) -> str:
         """Run a command line, check its exit code and return its output."""
         # Not a pipe: perf record would write its samples there instead of to perf.data.
         with tempfile.TemporaryFile("w+") as file:
             exit_code = self.start(line, file).wait()
             file.seek(0)
             output = file.read()
-        assert exit_code in exit_codes, f"{line}\n{output}"
+        assert exit_code == expected_exit_code, f"{line}\n{output}"
         return output
 
     @contextmanager
@@ -104,15 +103,15 @@ def draw_a_flamegraph(shell: Shell) -> None:
     assert "fill_random_list" in shell.read("simple.svg")
 
 
-def profile_the_cluster(shell: Shell) -> None:
+def profile_the_cluster(shell: Shell, operations_per_thread: int) -> None:
     """Part 3, section 5, and perf top of section 6.2."""
     with shell.background("./bin/raft_server --config=test.conf") as server:
         assert server.stdout is not None
         perf_command = next(line for line in server.stdout if "perf record" in line).strip()
 
-        output = shell.run("./bin/kv_stress_test --threads=8 --operations=10000")
+        output = shell.run(f"./bin/kv_stress_test --threads=8 --operations={operations_per_thread}")
         assert f"running cluster of {shell.directory / 'test.conf'}" in output
-        assert "80,000 operations" in output
+        assert f"{8 * operations_per_thread:,} operations" in output
         assert "key0" in shell.run("kvtop kv scan --limit 1 --config test.conf | cut -c1-13")
 
         with shell.background("./bin/kv_stress_test --operations=1000000"):
@@ -133,17 +132,32 @@ def diagnose_the_stress_test(shell: Shell) -> None:
 
 def gate_a_regression(shell: Shell) -> None:
     """Part 5, and the analysis report of part 1."""
-    record = "kvtop run --duration 10 --rate 0 --value-size 4096 --record"
+    # With values this large, the planted checksum multiplies the cost, far beyond any noise.
+    record = "kvtop run --duration 15 --rate 100 --value-size 32768 --record"
     shell.run(f"{record} clean.kvtop")
     shell.run(f"PYTHONPATH='{ROOT / 'examples/planted'}' {record} planted.kvtop")
-    # 2 means that the change is past the limit, but the recordings are too short to be sure.
-    shell.run("kvtop diff clean.kvtop planted.kvtop --fail-on 'cpu/op>5%'", exit_codes=(1, 2))
+    shell.run("kvtop diff clean.kvtop planted.kvtop --fail-on 'cpu/op>5%'", expected_exit_code=1)
 
     shell.run("kvtop report planted.kvtop -o analysis.md")
     last_section = shell.read("analysis.md").rpartition("\n## ")[2]
     assert last_section.startswith("Recommendations")
 
 
+@pytest.mark.gate
+@needs_kernel_samples  # for the guide's perf record -g
+def test_the_guide_leads_from_the_stress_tests_to_their_flamegraphs(tmp_path: Path) -> None:
+    (tmp_path / "bin").mkdir()
+    for command in COMMANDS:
+        (tmp_path / "bin" / command).symlink_to(Path(sys.executable).with_name(command))
+    copy_test_conf(tmp_path)
+    shell = Shell(tmp_path)
+
+    draw_a_flamegraph(shell)
+    profile_the_cluster(shell, operations_per_thread=200)
+
+
+@pytest.mark.slow  # make install downloads the dependencies.
+@pytest.mark.timeout(900)
 @needs_kernel_samples
 def test_the_commands_of_the_guide_work_after_make_install(tmp_path: Path) -> None:
     prefix = tmp_path / "install prefix"
@@ -153,7 +167,7 @@ def test_the_commands_of_the_guide_work_after_make_install(tmp_path: Path) -> No
     shell = Shell(prefix)
 
     draw_a_flamegraph(shell)
-    profile_the_cluster(shell)
+    profile_the_cluster(shell, operations_per_thread=10_000)
     diagnose_the_stress_test(shell)
     gate_a_regression(shell)
 

@@ -48,6 +48,7 @@ def cpuprofile(samples: list[int], deltas: list[int], **fields: object) -> bytes
     return json.dumps(document | {"samples": samples, "timeDeltas": deltas} | fields).encode()
 
 
+@pytest.mark.e2e
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
 def test_a_real_profile_has_the_function_with_its_file_and_line(tmp_path: Path) -> None:
     script = tmp_path / "my work.js"

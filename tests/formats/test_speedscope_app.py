@@ -9,9 +9,9 @@ from __future__ import annotations
 import shutil
 import subprocess
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
-from playwright.sync_api import Browser
 
 from kvtop.formats.speedscope import write_speedscope
 from kvtop.profile.stacks import StackTable
@@ -19,6 +19,9 @@ from kvtop.profile.tree import Groups
 from tests.browser import browser as browser
 from tests.browser import needs_chromium
 from tests.factories.stacks import stack
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Browser
 
 PACKAGE = "speedscope@1.25.0"
 pytestmark = pytest.mark.e2e

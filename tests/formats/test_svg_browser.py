@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
-from playwright.sync_api import Browser, Page
 
 from kvtop.formats.svg import write as svg
 from kvtop.formats.svg.static import WIDTH
@@ -19,6 +19,9 @@ from tests.browser import browser as browser
 from tests.browser import needs_chromium
 from tests.factories.stacks import stack
 from tests.formats.test_svg import HOSTILE, META
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Browser, Page
 
 LONG_NAMES = [
     "std::map<std::basic_string<char, std::allocator<char>>, int>::operator[](int const&)",

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
-from playwright.sync_api import Page
 
 from kvtop.formats.svg.diff import DiffMeta, write_svg_delta, write_svg_diff
 from kvtop.profile.stacks import StackTable
@@ -15,6 +15,9 @@ from tests.formats.test_svg import META
 from tests.formats.test_svg_browser import box, names, pytestmark, share, visit
 from tests.formats.test_svg_browser import page as page
 from tests.formats.test_svg_diff import TIMED, boxes, example
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Page
 
 __all__ = ["pytestmark"]
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
-from playwright.sync_api import Browser, Locator, Page
 
 from kvtop.formats.svg.write import SvgMeta, write_svg
 from kvtop.profile.stacks import StackTable
@@ -20,6 +20,9 @@ from tests.formats.test_svg_browser import (
     show,
     visit,
 )
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Browser, Locator, Page
 
 __all__ = ["browser", "example_shown", "page", "pytestmark"]
 

@@ -85,6 +85,7 @@ def error_of(address: str) -> str:
     return str(caught.value)
 
 
+@pytest.mark.e2e
 def test_a_cpu_profile_is_fetched_from_go(go_server: str) -> None:
     profile = open_profile(f"{go_server}/profile?seconds=2")
     assert any("main.renderPage" in line for line in folded(profile))

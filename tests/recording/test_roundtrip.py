@@ -41,7 +41,7 @@ from tests.factories.recordings import (
 
 @pytest.mark.parametrize("event_class", EVENT_CLASSES, ids=lambda event_class: event_class.__name__)
 @given(data=st.data())
-@settings(max_examples=25, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=settings().max_examples // 4, suppress_health_check=[HealthCheck.too_slow])
 def test_every_event_type_survives_a_round_trip(
     event_class: type, data: st.DataObject, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -119,6 +119,7 @@ async def test_a_missing_or_old_python_is_reported(
             pass
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("sudo", [False, True])
 async def test_a_missing_process_is_reported_with_its_host(tmp_path: Path, sudo: bool) -> None:
     ssh = fake_ssh(tmp_path, python_wrapper(sys.executable))
@@ -131,6 +132,7 @@ async def test_a_missing_process_is_reported_with_its_host(tmp_path: Path, sudo:
                 pass
 
 
+@pytest.mark.e2e
 async def test_missing_perf_is_reported_with_its_host(tmp_path: Path) -> None:
     tools = tmp_path / "tools"
     tools.mkdir()
@@ -184,6 +186,7 @@ async def test_a_missing_ssh_client_names_the_package_to_install(tmp_path: Path)
             pass
 
 
+@pytest.mark.e2e
 async def test_the_clock_error_is_logged_and_bounds_the_offset(tmp_path: Path) -> None:
     ssh = fake_ssh(tmp_path, python_wrapper(sys.executable))
     with processes(SPIN) as (spin,):

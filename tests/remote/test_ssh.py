@@ -26,6 +26,7 @@ def test_the_host_cannot_be_taken_for_an_option_and_the_command_is_one_argument(
     assert ssh_command(("ssh",), ADDRESS, "sh -c 'x'", True)[-1] == "sudo -n sh -c 'x'"
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("shell", ["sh", "bash", "zsh", "fish", "tcsh"])
 def test_the_remote_command_works_in_every_login_shell(shell: str) -> None:
     if shutil.which(shell) is None:

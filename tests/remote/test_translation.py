@@ -76,7 +76,7 @@ def leaves(value: Any, declared_type: object = None) -> list[tuple[object, Any]]
 
 
 @pytest.mark.parametrize("event_class", EVENT_CLASSES)
-@settings(max_examples=20)
+@settings(max_examples=settings().max_examples // 5)
 @given(st.data())
 def test_every_event_has_its_timestamps_shifted_and_nothing_else(
     event_class: type[Event], data: st.DataObject
@@ -108,7 +108,7 @@ def pids_in(value: Any) -> list[int]:
 
 
 @pytest.mark.parametrize("event_class", EVENT_CLASSES)
-@settings(max_examples=10)
+@settings(max_examples=settings().max_examples // 10)
 @given(st.data())
 def test_every_pid_becomes_unique_to_its_host(
     event_class: type[Event], data: st.DataObject

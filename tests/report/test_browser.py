@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
-from playwright.sync_api import Browser, FrameLocator, Page
 
 from kvtop.config.layer_rules import load_rules
 from kvtop.report.compose import compose
@@ -16,6 +16,9 @@ from kvtop.report.source import open_input
 from tests.browser import browser as browser
 from tests.browser import needs_chromium
 from tests.factories import report as factory
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Browser, FrameLocator, Page
 
 pytestmark = [pytest.mark.e2e, needs_chromium]
 

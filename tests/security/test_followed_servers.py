@@ -11,6 +11,7 @@ import pytest
 
 from kvtop.collectors.privacy import PRIVATE
 from tests.collectors.helpers import KVTOP, needs_perf, processes, read_line, until
+from tests.environment import needs_bpf
 from tests.security.attacker import Sandbox
 
 SERVER = """
@@ -46,8 +47,10 @@ def text_so_far(recording: Path) -> str:
     return text.decode(errors="replace")
 
 
+@pytest.mark.gate
 @pytest.mark.e2e
 @needs_perf
+@needs_bpf
 async def test_a_recording_has_neither_its_source_nor_its_other_clients(sandbox: Sandbox) -> None:
     secret_line = f"time.sleep(0.1)  # {sandbox.secret}"
     _, service = serve(sandbox, sandbox.root_only / "sign_bill.py", secret_line, user=0, group=0)

@@ -104,6 +104,7 @@ def test_root_opens_no_object_that_a_foreign_perf_data_names(
     assert str(secret) not in result.stderr
 
 
+@pytest.mark.e2e
 @pytest.mark.skipif(shutil.which("perf") is None, reason="needs perf")
 @pytest.mark.parametrize("data", [perf_data(), gzip.compress(perf_data())], ids=["plain", "gzip"])
 def test_the_real_perf_reads_a_foreign_file(data: bytes, sandbox: Sandbox) -> None:

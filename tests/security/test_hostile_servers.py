@@ -61,6 +61,7 @@ SSH_ATTACKS = {
 """By the error that each must cause."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", SSH_ATTACKS)
 def test_a_hostile_ssh_host_is_disconnected(error: str, tmp_path: Path) -> None:
     script = tmp_path / "ssh.py"

@@ -152,6 +152,7 @@ print(peak() - before)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OTLP_BOMBS)
 def test_an_otlp_message_takes_a_small_multiple_of_the_body_limit(name: str) -> None:
     command = [sys.executable, "-P", "-c", _PARSE_AND_PRINT_GROWTH]

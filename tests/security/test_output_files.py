@@ -212,6 +212,7 @@ while True:
 """
 
 
+@pytest.mark.e2e
 @every_writer
 def test_attacker_cannot_win_a_race_for_a_directory_on_the_way(
     sandbox: Sandbox, write: Writer
@@ -349,6 +350,7 @@ def test_bench_does_not_let_pyperf_follow_a_planted_symlink(sandbox: Sandbox, op
     assert contents(sandbox.root_only) == {}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("arguments", CONVERSIONS)
 def test_converted_file_is_private_to_the_invoking_user(
     sudo_home: Path, arguments: list[str]
@@ -359,6 +361,7 @@ def test_converted_file_is_private_to_the_invoking_user(
     assert (output.stat().st_uid, mode(output)) == (SUDO_USER, 0o600)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("output", ["-", "/dev/stdout", ">(cat)"])
 def test_output_can_go_to_a_pipe(output: str) -> None:
     script = f'"$@" -o {output}'
@@ -517,6 +520,7 @@ def test_data_directory_with_an_entry_of_the_attacker_is_refused(
         prepare_data_directory(node.parent, ["node*"], hand_over=False)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     "arguments",
     [["--once", "--dir"], ["watch", "--output"], ["server", "--config", "test.conf", "--dir"]],

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import kvtop
 from kvtop.workload.process import module_command
 
@@ -19,6 +21,7 @@ def plant_module(directory: Path, name: str) -> Path:
     return evidence
 
 
+@pytest.mark.e2e
 def test_example_cluster_ignores_modules_in_the_working_directory(tmp_path: Path) -> None:
     evidence = plant_module(tmp_path, "asyncio")
 

@@ -104,6 +104,7 @@ async def test_without_perf_the_screen_opens_and_gives_the_reason(
             assert str(busy.pid) in text
 
 
+@pytest.mark.e2e
 @pytest.mark.usefixtures("no_perf")
 async def test_a_warning_counts_the_processes_beyond_the_target_limit(tmp_path: Path) -> None:
     (worker := tmp_path / "many-workers").symlink_to("/bin/bash")
@@ -165,6 +166,7 @@ async def test_the_death_of_the_supervisor_is_reported() -> None:
             session.inject(Kill("node0"))
 
 
+@pytest.mark.e2e
 async def test_an_oversized_message_is_dropped_and_later_ones_arrive() -> None:
     events: list[Event] = []
     run = SupervisorProcess(events.append, lambda member: None, False)

@@ -14,6 +14,8 @@ from kvtop.events import Event, RequestTrace, StallCause
 from kvtop.session.supervisor import SupervisorProcess
 from tests.factories.session import config
 
+pytestmark = pytest.mark.e2e
+
 SLOW_DISK = """
 import os, time
 fdatasync = os.fdatasync

@@ -19,7 +19,7 @@ from tests.sim.planted import TermNotPersisted
 from tests.sim.runner import Report, simulate
 
 _SEEDS = 100
-_BATCH = 25
+_BATCH = 20
 
 
 @cache
@@ -27,7 +27,10 @@ def reports(first: int) -> tuple[Report, ...]:
     return tuple(simulate(seed) for seed in range(first, first + _BATCH))
 
 
-@pytest.mark.parametrize("first", range(0, _SEEDS, _BATCH))
+@pytest.mark.parametrize(
+    "first",
+    [0, *(pytest.param(first, marks=pytest.mark.slow) for first in range(_BATCH, _SEEDS, _BATCH))],
+)
 def test_seeds_pass(first: int, record_property: Callable[[str, object], None]) -> None:
     assert not any(report.undecided for report in reports(first))
     operations = sum(report.operations for report in reports(first))
@@ -37,6 +40,7 @@ def test_seeds_pass(first: int, record_property: Callable[[str, object], None]) 
     record_property("measured", f"{seeds}: {operations} operations, {faults} faults, none failed")
 
 
+@pytest.mark.slow
 def test_sample_covers_every_fault_and_message_type() -> None:
     faults: Counter[str] = Counter()
     messages: Counter[str] = Counter()

@@ -30,10 +30,13 @@ from tests.collectors.helpers import compiled, processes, running, until
 from tests.collectors.perf.test_annotate import HOT_LINE, build
 from tests.symbols.test_objects import addresses, strip
 
-pytestmark = pytest.mark.skipif(
-    not all(map(shutil.which, ("nm", "objcopy", "debuginfod-find"))),
-    reason="needs binutils and debuginfod-find",
-)
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.skipif(
+        not all(map(shutil.which, ("nm", "objcopy", "debuginfod-find"))),
+        reason="needs binutils and debuginfod-find",
+    ),
+]
 
 
 class Server(ThreadingHTTPServer):
@@ -167,7 +170,6 @@ def test_late_symbols_also_apply_to_earlier_samples(server: Server, stripped: Sp
     assert symbol(sampled("by_one", 4)) == "by_one"
 
 
-@pytest.mark.e2e
 def test_a_perf_data_is_symbolized_with_downloaded_symbols(
     server: Server, stripped: Spin, tmp_path: Path
 ) -> None:
@@ -186,7 +188,6 @@ def test_a_perf_data_is_symbolized_with_downloaded_symbols(
     assert "leaf" in {table.frame(leaf).symbol for leaf in leaves}
 
 
-@pytest.mark.e2e
 async def test_a_function_with_downloaded_symbols_can_be_annotated(
     server: Server, tmp_path: Path
 ) -> None:

@@ -181,6 +181,7 @@ def test_an_object_that_is_not_a_regular_file_has_no_symbols(tmp_path: Path, nam
     assert ObjectSymbols().name(os.getpid(), str(tmp_path / name), 0x1000) is None
 
 
+@pytest.mark.e2e
 @pytest.mark.skipif(not Path("/usr/bin/etcd").exists(), reason="needs Debian's etcd-server")
 def test_debians_stripped_etcd_is_symbolized() -> None:
     path = shutil.which("etcd")

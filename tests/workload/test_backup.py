@@ -89,6 +89,7 @@ def test_a_damaged_backup_is_refused(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert "does not match its checksum" in capsys.readouterr().err
 
 
+@pytest.mark.e2e
 async def test_kv_health_reflects_lost_and_removed_nodes(
     nodes: list[Node], capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -71,6 +71,7 @@ def test_each_installed_script_runs_its_subcommand(name: str) -> None:
     assert text.startswith(f"usage: kvtop {verbs[name]}")
 
 
+@pytest.mark.e2e
 async def test_kv_reads_and_writes(node: Node) -> None:
     target = ("kv", "--target", f"127.0.0.1:{node.provider.port}")
     assert await _run(*target, "put", "a", "hello") == (0, "", "")

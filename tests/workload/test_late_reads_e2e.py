@@ -25,6 +25,7 @@ _DEADLINES_SECONDS = (0.002, _FREEZE_SECONDS, PATIENCE) * 8
 """One per reader. They pass during a normal read, at the end of a freeze, and never."""
 
 
+@pytest.mark.gate
 async def test_reads_with_short_deadlines_find_the_key_around_freezes() -> None:
     values: Counter[bytes | None] = Counter()
 

@@ -92,6 +92,7 @@ def test_garbage_gives_no_impossible_readings(pieces: list[str]) -> None:
         assert reading.event.isprintable() and reading.unit.isprintable()
 
 
+@pytest.mark.gate
 @pytest.mark.e2e
 async def test_counts_real_processes_and_follows_a_new_pid() -> None:
     with processes(SPIN, SPIN) as (first, second):

@@ -91,6 +91,7 @@ def test_the_mode_is_kept_if_another_fix_applies() -> None:
     assert not started("auto", "fp").should_change(1.0, 99, "use java -XX:+Preserve")
 
 
+@pytest.mark.gate
 @pytest.mark.e2e
 @needs_perf
 async def test_a_program_without_frame_pointers_gets_complete_stacks(tmp_path: Path) -> None:

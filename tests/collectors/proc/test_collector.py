@@ -25,6 +25,8 @@ from kvtop.events import (
 from tests.collectors.helpers import SPIN, collect, processes, read_line
 from tests.machine import on_machine
 
+pytestmark = pytest.mark.e2e
+
 
 def python(source: str, *arguments: object) -> list[str]:
     return [sys.executable, "-uc", source, *map(str, arguments)]
@@ -85,6 +87,7 @@ def main_channel(intervals: Iterable[ProcessActivity]) -> WaitChannel:
 # Threads
 
 
+@pytest.mark.gate
 async def test_a_running_process_is_distinguished_from_a_sleeping_one() -> None:
     with processes(SPIN, ["sleep", "60"]) as (spinner, sleeper):
         intervals = await watch(spinner.pid, sleeper.pid)
@@ -185,7 +188,7 @@ async def test_a_blocked_postgres_backend_waits_for_a_transaction() -> None:
 
 
 async def test_reading_the_output_of_a_child_is_a_wait_for_that_child() -> None:
-    source = "import os; print('ready'); os.popen('sleep 60').read()"
+    source = "import os, subprocess; print('ready'); os.popen('sleep 60').read()"
 
     intervals = await watch_program(python(source))
 
@@ -279,6 +282,7 @@ client.recv(1)
 """
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("mode", ["blocking", "with timeout"])
 async def test_a_waiting_client_reports_the_address_of_its_server(mode: str) -> None:
     with processes(python(WAITING_CLIENT, mode)) as (client,):

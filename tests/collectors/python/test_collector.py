@@ -77,6 +77,7 @@ wait()
 """
 
 
+@pytest.mark.gate
 @with_every_python
 async def test_running_and_blocked_threads_have_functions_and_lines(python: str) -> None:
     async with sampling([python, "-c", TWO_THREADS]) as samples:

@@ -31,6 +31,7 @@ def targets(pid: int) -> list[Target]:
     return [Target("server", pid, Role.OTHER)]
 
 
+@pytest.mark.gate
 @pytest.mark.e2e
 @needs_bpf
 async def test_requests_are_emitted_with_their_traces() -> None:

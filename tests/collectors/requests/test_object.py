@@ -29,14 +29,19 @@ def test_the_object_was_built_from_the_current_source() -> None:
     assert digest == hashlib.sha256(SOURCE_PATH.read_bytes()).hexdigest(), "run make bpf"
 
 
+def installed_clang() -> str | None:
+    if shutil.which("clang") is None:
+        return None
+    return subprocess.check_output(["clang", "--version"], text=True).splitlines()[0]
+
+
+@pytest.mark.e2e
 def test_the_same_compiler_reproduces_the_object(tmp_path: Path) -> None:
-    if not shutil.which("clang") or not shutil.which("llvm-objcopy"):
-        pytest.skip("needs clang and llvm")
-    if not Path("/usr/include/bpf/bpf_helpers.h").exists():
-        pytest.skip("needs libbpf-dev")
     _, compiler = origin()
-    if subprocess.check_output(["clang", "--version"], text=True).splitlines()[0] != compiler:
-        pytest.skip(f"needs {compiler}")
+    if installed_clang() != compiler:
+        pytest.skip("needs the release of clang that built the object")
+    if not shutil.which("llvm-objcopy") or not Path("/usr/include/bpf/bpf_helpers.h").exists():
+        pytest.skip("needs llvm and libbpf-dev")
 
     subprocess.run([REPOSITORY / "scripts/build-bpf.sh", tmp_path / "an object"], check=True)
 

@@ -124,9 +124,12 @@ def test_an_exited_process_has_no_tasks() -> None:
     assert read_task_stacks(pid, reader) == []
 
 
+@pytest.mark.e2e
 @pytest.mark.skipif(shutil.which("go") is None, reason="needs Go")
 @pytest.mark.parametrize(
-    "options", [(), ("-buildmode=pie", "-ldflags=-s -w")], ids=["default", "stripped PIE"]
+    "options",
+    [pytest.param((), marks=pytest.mark.gate), ("-buildmode=pie", "-ldflags=-s -w")],
+    ids=["default", "stripped PIE"],
 )
 async def test_a_goroutine_has_its_own_line_where_a_lock_is_inlined(
     options: tuple[str, ...], tmp_path: Path

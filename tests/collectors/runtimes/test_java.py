@@ -69,6 +69,7 @@ def class_path(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.gate
 @pytest.mark.e2e
 @pytest.mark.parametrize(
     ("arguments", "line", "innermost"),

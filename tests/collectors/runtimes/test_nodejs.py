@@ -22,6 +22,7 @@ setTimeout(tick, 9);
 LINE_OF_WORK = 4
 
 
+@pytest.mark.gate
 @pytest.mark.e2e
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
 @pytest.mark.parametrize(

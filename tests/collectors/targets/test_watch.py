@@ -22,9 +22,9 @@ from kvtop.collectors.targets.attach import target_of
 from kvtop.collectors.targets.rules import Selection
 from kvtop.collectors.targets.watch import MAX_LISTED, TargetWatch
 from kvtop.events import Event, LogLine, Marker, StackSample, Target, TargetsChanged
-from kvtop.linux.procfs import INITIAL_PID_NAMESPACE
 from kvtop.session.local import MachineWatch
 from tests.collectors.helpers import SPIN, of_kind, processes, read_line, running, send_line, until
+from tests.environment import IN_PID_NAMESPACE
 from tests.machine import make_process, on_machine
 
 Process = subprocess.Popen[bytes]
@@ -111,9 +111,7 @@ def test_a_recycled_worker_gets_a_marker_only_if_it_was_selected_by_its_pid(
 
 
 @pytest.mark.skipif(
-    os.geteuid() != 0
-    or not Path("/proc/net/connector").exists()
-    or Path("/proc/self/ns/pid").stat().st_ino != INITIAL_PID_NAMESPACE,
+    os.geteuid() != 0 or not Path("/proc/net/connector").exists() or IN_PID_NAMESPACE,
     reason="needs root outside of a container, for the kernel's process events",
 )
 async def test_a_worker_that_crashes_gets_a_marker(parent: Process) -> None:

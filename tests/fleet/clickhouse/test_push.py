@@ -66,6 +66,7 @@ def first_error(url: str, directory: Path) -> str:
     return line
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     "victim", [0, pytest.param(1, marks=pytest.mark.slow)], ids=["first server", "other shard"]
 )
@@ -89,6 +90,7 @@ def test_a_killed_server_loses_and_doubles_nothing(
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.e2e
 def test_an_insert_whose_reply_was_lost_counts_once(
     url: str, shards: list[Server], database: str, tmp_path: Path
 ) -> None:

@@ -50,6 +50,8 @@ MISTAKES = [
 ]
 
 
+@pytest.mark.e2e
+@pytest.mark.gate
 def test_hosts_at_99_and_19_hz_merge_by_time(url: str, tmp_path: Path) -> None:
     push(f"{url}&host=web1", busy_host(["parse"], hertz=99))
     push(f"{url}&host=web2", busy_host(["render"], hertz=19))
@@ -70,6 +72,7 @@ def test_queries_may_not_fall_back_to_a_stale_replica(url: str) -> None:
     assert rows == [{"value": "0"}]
 
 
+@pytest.mark.e2e
 def test_rows_are_spread_over_both_shards(url: str, shards: list[Server], database: str) -> None:
     batches = batches_of(busy_host(["parse"]))
     for number, batch in enumerate(batches):
@@ -106,6 +109,7 @@ def test_labels_and_times_select_the_data(url: str, selection: str, functions: s
     assert set(leaf_shares(open_fleet(f"{url}&{selection}").profile())) == functions
 
 
+@pytest.mark.e2e
 def test_names_and_labels_are_not_interpreted_as_sql(url: str) -> None:
     encoded = quote(HOSTILE, safe="")
     hostile_url = f"{url.replace('=shop', '=' + encoded)}&host={encoded}&team={encoded}"
@@ -153,6 +157,7 @@ def test_percentiles_weigh_a_partly_traced_host_by_its_real_requests(url: str) -
     assert route.p50 == pytest.approx(slow, rel=0.02)
 
 
+@pytest.mark.e2e
 def test_a_report_has_the_diagnosis_endpoints_and_incidents(url: str, tmp_path: Path) -> None:
     batches = batches_of(serve(busy_host(MOSTLY_PARSE), {"GET /cart": 0.02}, 10), url)
     incident = Batch.empty(parse_destination(url), "web7", batches[0].time)
@@ -168,6 +173,7 @@ def test_a_report_has_the_diagnosis_endpoints_and_incidents(url: str, tmp_path: 
     assert "p99 &lt;b&gt;84 ms" in report
 
 
+@pytest.mark.e2e
 def test_a_report_calls_nanoseconds_cpu_time(url: str, tmp_path: Path) -> None:
     push(url, busy_host(MOSTLY_PARSE, hertz=10))
 
@@ -183,6 +189,7 @@ def diff(before: str, after: str, *options: str) -> int:
     return main(["diff", before, after, *options])
 
 
+@pytest.mark.e2e
 def test_diff_finds_the_function_in_which_one_host_differs(url: str) -> None:
     push(f"{url}&host=web1", busy_host(MOSTLY_RENDER, hertz=19))
     push(f"{url}&host=web2", busy_host(MOSTLY_PARSE))
@@ -305,6 +312,7 @@ def push_with_twice_the_cpu_on_web3(url: str) -> None:
     send(url, batches)
 
 
+@pytest.mark.e2e
 def test_diff_warns_of_an_exclusion_that_matches_nothing(
     url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -337,6 +345,7 @@ def test_only_values_without_effect_get_a_warning(
     assert [note.partition(" in this time range")[0] for note in notes] == warnings
 
 
+@pytest.mark.e2e
 def test_a_report_lists_the_busiest_hosts(
     url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -355,6 +355,7 @@ def test_all_measurements_disappear_when_the_collectors_fall_silent(full_run: Ru
     assert full_run.scrape(at=full_run.session.now + MAX_AGE_SECONDS + 1).names == ALWAYS_PRESENT
 
 
+@pytest.mark.e2e
 @needs_promtool
 def test_promtool_accepts_all_metrics(full_run: Run) -> None:
     promtool("check", "metrics", stdin=full_run.scrape(push=PUSH).text)

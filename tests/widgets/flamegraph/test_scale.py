@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from itertools import product
 
+import pytest
+
 from kvtop.profile.stacks import StackTable
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from tests.widgets.app import WidgetApp
@@ -13,6 +15,7 @@ from tests.widgets.render import widget_text
 DEPTH = 2000
 
 
+@pytest.mark.slow
 async def test_a_hundred_thousand_stacks_can_be_zoomed_and_searched() -> None:
     table = StackTable()
     main = table.frame_id("main", "/bin/x")

@@ -185,6 +185,7 @@ async def test_a_lock_extended_by_zero_or_less_still_expires(client: redis.async
         await lock.release()
 
 
+@pytest.mark.slow
 async def test_large_responses_to_clients_that_do_not_read_are_limited(
     node: Node, client: redis.asyncio.Redis
 ) -> None:
@@ -205,6 +206,7 @@ async def test_large_responses_to_clients_that_do_not_read_are_limited(
         writer.close()
 
 
+@pytest.mark.slow
 async def test_the_oldest_incomplete_requests_are_dropped_when_memory_runs_short(
     node: Node, client: redis.asyncio.Redis
 ) -> None:
@@ -220,6 +222,7 @@ async def test_the_oldest_incomplete_requests_are_dropped_when_memory_runs_short
         writer.close()
 
 
+@pytest.mark.slow
 async def test_a_transaction_with_too_large_a_response_is_rejected(
     client: redis.asyncio.Redis,
 ) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvtop.workload.clerk.clerk import Clerk, Cluster
 from kvtop.workload.node.kvserver import MAX_PENDING_WRITE_BYTES
 from kvtop.workload.node.limits import MAX_VALUE_BYTES
@@ -22,6 +24,7 @@ async def test_pending_writes_are_limited_in_bytes(node: Node) -> None:
     assert [Result.FromString(result).status for result in results] == [OVERLOADED]
 
 
+@pytest.mark.e2e
 async def test_a_leader_with_a_hung_disk_transfers_leadership(nodes: list[Node]) -> None:
     leader = await leader_of(nodes)
     addresses = {n.server.options.id: NodeAddress("127.0.0.1", n.provider.port) for n in nodes}

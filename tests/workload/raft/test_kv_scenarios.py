@@ -61,9 +61,12 @@ _SCENARIOS = {
         5, "crash_all", "partition", network=_UNRELIABLE, snapshots=True
     ),
 }
+*_EASIER, _HARDEST = _SCENARIOS
 
 
-@pytest.mark.parametrize("name", _SCENARIOS)
+@pytest.mark.parametrize(
+    "name", [*(pytest.param(name, marks=pytest.mark.slow) for name in _EASIER), _HARDEST]
+)
 def test_the_history_is_linearizable(name: str) -> None:
     """Raft paper, section 8."""
     parameters = _SCENARIOS[name]

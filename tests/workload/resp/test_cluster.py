@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import redis.asyncio
 from redis.asyncio.cluster import RedisCluster
 
@@ -18,6 +19,7 @@ def test_hash_slots_match_redis_cluster() -> None:
     assert hash_slot(b"foo{}{bar}") != hash_slot(b"bar")
 
 
+@pytest.mark.e2e
 async def test_cluster_client_continues_after_a_failover(nodes: list[Node]) -> None:
     async with RedisCluster(host="127.0.0.1", port=nodes[0].resp_server.port, protocol=2) as client:
         assert await client.incr("counter") == 1

@@ -17,6 +17,8 @@ from kvtop.workload.resp.types import array, bulk
 from kvtop.workload.supervisor.plan import free_ports
 from tests.workload.conftest import restarted
 
+pytestmark = pytest.mark.e2e
+
 PIPELINES = 150
 PIPELINE_LENGTH = 50
 TTL_TOLERANCE = 2000
