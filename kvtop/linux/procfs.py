@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from io import FileIO
@@ -331,6 +331,16 @@ def owner_of(pid: int) -> Owner | None:
     namespace = proc_link(f"{live_task(pid)}/ns/pid")
     uids = proc_text(f"{pid}/status").partition("\nUid:")[2].partition("\n")[0].split()
     return Owner(frozenset(map(int, uids)), namespace) if uids and namespace else None
+
+
+def has_socket(pid: int, inodes: Iterable[int]) -> bool:
+    """Return whether a process has any of these sockets open."""
+    links = {f"socket:[{inode}]" for inode in inodes}
+    try:
+        fds = os.listdir(f"/proc/{pid}/fd") if links else []  # noqa: PTH208
+    except OSError:
+        return False
+    return any(proc_link(f"{pid}/fd/{fd}") in links for fd in fds)
 
 
 def process_title(pid: int) -> bytes:

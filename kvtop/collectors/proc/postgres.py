@@ -12,7 +12,16 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
-from kvtop.linux.procfs import Memory, owner_of, proc_text, process_title, read_mappings, read_stat
+from kvtop.linux.procfs import (
+    Memory,
+    has_socket,
+    owner_of,
+    proc_text,
+    process_title,
+    read_mappings,
+    read_stat,
+)
+from kvtop.linux.sock_diag import Connection
 from kvtop.symbols.elf import read_object
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
@@ -26,7 +35,7 @@ _MAX_TITLE_LENGTH = 300
 """User and database names have 63 bytes at most. A longer title would only slow the regex down."""
 _LONG_COLUMN_LIST = re.compile(r"(?i)(?<=^select ).{60,}?(?= from )")
 _ACTIVE_BACKEND_TITLE = re.compile(
-    r"postgres: .* (?:\[local\]|(?P<host>\S+)\((?P<port>\d+)\)) (?!idle\s*$)(?P<activity>.+?)\s*"
+    r"postgres: .* (?:\[local\]|\S+\((?P<port>\d+)\)) (?!idle\s*$)(?P<activity>.+?)\s*"
 )
 """Matches, for example, ``postgres: 15/main: anna shop [local] idle in transaction``."""
 
@@ -35,7 +44,6 @@ class _Backend(NamedTuple):
     """A server process whose client is in a query or a transaction."""
 
     pid: int
-    client_host: str
     client_port: int
     """0 for a client on a Unix socket."""
     activity: str
@@ -45,12 +53,14 @@ class _Backend(NamedTuple):
     def is_blocked(self) -> bool:
         return self.activity.endswith(" waiting")
 
-    def serves(self, clients: Collection[str]) -> bool:
-        """Return whether its client is at one of these addresses, given as ``ADDRESS:PORT``."""
-        # With log_hostname, the title has a name instead of an address.
-        hosts = ("127.0.0.1", "::1") if self.client_host == "localhost" else (self.client_host,)
-        addresses = (f"[{host}]" if ":" in host else host for host in hosts)
-        return any(f"{address}:{self.client_port}" in clients for address in addresses)
+    def serves(self, clients: Collection[Connection]) -> bool:
+        """Return whether it holds one of these sockets.
+
+        The address in its title proves nothing: another user can have the same one, for example
+        in a network namespace. The port only saves looking at the files of every backend.
+        """
+        port = f":{self.client_port}"
+        return has_socket(self.pid, (end.inode for end in clients if end.peer.endswith(port)))
 
 
 def query_of(pid: int) -> str:
@@ -75,14 +85,18 @@ def is_running_query(pid: int) -> bool:
     return backend is not None and not backend.activity.startswith("idle")
 
 
-def query_and_blocker(pid: int, target_pid: int, clients: Collection[str] = ()) -> tuple[str, str]:
+def query_and_blocker(
+    pid: int, target_pid: int, clients: Collection[Connection] = ()
+) -> tuple[str, str]:
     """Return a backend's query, and its `transaction_holder` if it is waiting for a lock."""
     backend = _active_backend(pid)
     is_blocked = backend is not None and backend.is_blocked
     return query_of(pid), transaction_holder(pid, target_pid, clients) if is_blocked else ""
 
 
-def query_of_client(server_pid: int, target_pid: int, clients: Collection[str]) -> tuple[str, str]:
+def query_of_client(
+    server_pid: int, target_pid: int, clients: Collection[Connection]
+) -> tuple[str, str]:
     """Return `query_and_blocker` for a backend that serves one of a target's ``clients``."""
     for backend in _active_backends(server_pid):
         if backend.serves(clients):
@@ -92,14 +106,14 @@ def query_of_client(server_pid: int, target_pid: int, clients: Collection[str]) 
     return "", ""
 
 
-def transaction_holder(pid: int, target_pid: int, clients: Collection[str] = ()) -> str:
+def transaction_holder(pid: int, target_pid: int, clients: Collection[Connection] = ()) -> str:
     """Describe the transaction that a blocked backend is waiting for, or return "".
 
     Titles do not say who holds a lock, so every active backend that is not blocked itself is a
     candidate: ``PID 12 (idle in transaction)``, ``PID 12 or PID 15``, ``one of 4 transactions``.
 
     The holder's query is private (see `kvtop.collectors.privacy`), unless the server has the
-    target's owner, or the query came from ``clients``, the addresses of the target's sockets.
+    target's owner, or the query came from ``clients``, the server's ends of its connections.
     """
     stat = read_stat(pid)
     backends = [] if stat is None else _active_backends(stat.parent)
@@ -123,7 +137,7 @@ def _active_backend(pid: int) -> _Backend | None:
     match = _ACTIVE_BACKEND_TITLE.fullmatch(title[:_MAX_TITLE_LENGTH])
     if match is None:
         return None
-    return _Backend(pid, match["host"] or "", int(match["port"] or 0), match["activity"])
+    return _Backend(pid, int(match["port"] or 0), match["activity"])
 
 
 def _active_backends(server_pid: int) -> list[_Backend]:

@@ -11,7 +11,6 @@ within a CPU budget. Most methods take the same three arguments:
 
 from __future__ import annotations
 
-import os
 import re
 import socket
 import time
@@ -25,7 +24,7 @@ from typing import NamedTuple
 
 from kvtop.collectors.proc.postgres import query_and_blocker, query_of_client
 from kvtop.linux import sock_diag
-from kvtop.linux.procfs import all_pids, live_task, proc_link, proc_text, read_stat
+from kvtop.linux.procfs import all_pids, has_socket, live_task, proc_text, read_stat
 from kvtop.linux.sock_diag import CONTROL_FRAME_SECONDS, SLOW_SECONDS, Connection
 from kvtop.util.sanitize import safe_text
 
@@ -338,8 +337,7 @@ class Sockets:
             return "", ""
         if address.startswith(_UNIX_PREFIX):  # The peer of a Unix socket is the backend itself.
             return query_and_blocker(server.pid, pid)
-        connections = self._namespace(pid).connections(inodes)
-        clients = {connection.local for connection in connections if connection.peer == address}
+        clients = self._namespace(pid).server_ends(inodes, address)
         return query_of_client(server.pid, pid, clients)
 
     def _server_inodes(self, pid: int, address: str) -> list[int]:
@@ -392,6 +390,13 @@ class _Namespace:
     def connections(self, inodes: Iterable[int]) -> Iterator[Connection]:
         """Yield those of the sockets that are in the table."""
         return filter(None, map(self.table.get, inodes))
+
+    def server_ends(self, inodes: Iterable[int], address: str) -> list[Connection]:
+        """Return the other ends of those of the sockets that are connected to a local address."""
+        own = {client.local for client in self.connections(inodes) if client.peer == address}
+        port = int(address.rpartition(":")[2])
+        accepted = (end for end in self.table.values() if end.port == port)
+        return [end for end in accepted if end.peer in own and end.local == address]
 
     def clients(self, inodes: Iterable[int], ports: frozenset[int]) -> Iterator[Connection]:
         """Yield a bounded number of the open inbound connections."""
@@ -506,13 +511,11 @@ def _awaited_server_outside_table(
 
 def _find_owner(inodes: Iterable[int]) -> _Program:
     """Search all processes for one that has any of these sockets open."""
-    wanted_links = {f"socket:[{inode}]" for inode in inodes if inode}
-    if not wanted_links:
+    wanted = set(inodes) - {0}
+    if not wanted:
         return _Program()
     for pid in all_pids():
-        with suppress(OSError):
-            fds = os.listdir(f"/proc/{pid}/fd")  # noqa: PTH208
-            if any(proc_link(f"{pid}/fd/{fd}") in wanted_links for fd in fds):
-                name = safe_text(proc_text(f"{pid}/comm").strip(), MAX_PROGRAM_NAME_LENGTH)
-                return _Program(pid, "" if _GENERIC_PROGRAM_NAMES.match(name) else name)
+        if has_socket(pid, wanted):
+            name = safe_text(proc_text(f"{pid}/comm").strip(), MAX_PROGRAM_NAME_LENGTH)
+            return _Program(pid, "" if _GENERIC_PROGRAM_NAMES.match(name) else name)
     return _Program()

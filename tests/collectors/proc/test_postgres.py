@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import os
 import shutil
+import socket
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 from kvtop.collectors.proc.postgres import query_of, query_of_client, transaction_holder
+from kvtop.collectors.proc.sockets import _Namespace
 from kvtop.linux.procfs import proc_bytes
+from kvtop.linux.sock_diag import Connection, open_netlink
 from tests.collectors.helpers import processes, until
 
-CLIENT_PORT = 55
-CLIENT = f"[::1]:{CLIENT_PORT}"
 UNKNOWN_PID = 2**22 + 1  # above the highest pid_max
 BACKEND_SOURCE = """
 #include <stdio.h>
@@ -27,7 +29,9 @@ int main(void) { puts("ready"); fflush(stdout); sleep(60); }
 
 
 @contextmanager
-def backend(directory: Path, query: str, link_option: str = "-fPIE") -> Iterator[int]:
+def backend(
+    directory: Path, query: str, link_option: str = "-fPIE", port: int = 55, fds: Sequence[int] = ()
+) -> Iterator[int]:
     """Run a program that holds a query (in C syntax) as PostgreSQL does, and yield its PID."""
     compiler = shutil.which("cc") or pytest.skip("needs a C compiler")
     program = str(directory / "postgres")
@@ -35,10 +39,37 @@ def backend(directory: Path, query: str, link_option: str = "-fPIE") -> Iterator
         [compiler, "-rdynamic", link_option, "-x", "c", "-", "-o", program],
         input=BACKEND_SOURCE.replace("QUERY", query).encode(),
     )
-    title = f"postgres: anna shop ::1({CLIENT_PORT}) SELECT"
-    with processes(["bash", "-c", 'exec -a "$0" "$1"', title, program]) as (process,):
-        assert process.stdout is not None and process.stdout.readline()
-        yield process.pid
+    title = f"postgres: anna shop 127.0.0.1({port}) SELECT"
+    with subprocess.Popen(
+        [title], executable=program, stdout=subprocess.PIPE, pass_fds=fds
+    ) as process:
+        try:
+            assert process.stdout is not None and process.stdout.readline()
+            yield process.pid
+        finally:
+            process.kill()
+
+
+class Client(NamedTuple):
+    port: int
+    server_fd: int
+    server_ends: list[Connection]
+
+
+@pytest.fixture
+def client() -> Iterator[Client]:
+    """Open a TCP connection, and find its other end as kvtop does."""
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname()) as own_end,
+        listener.accept()[0] as server_end,
+        open_netlink(os.getpid()) or pytest.fail("no sock_diag") as netlink,
+    ):
+        namespace = _Namespace(netlink)
+        namespace.refresh(os.getpid(), now=0, budget=1)
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        ends = namespace.server_ends([os.fstat(own_end.fileno()).st_ino], address)
+        yield Client(own_end.getsockname()[1], server_end.fileno(), ends)
 
 
 @pytest.mark.parametrize("link_option", ["-fPIE", "-no-pie"])
@@ -59,24 +90,37 @@ def test_a_backend_that_has_exited_has_no_query(tmp_path: Path) -> None:
     assert query_of(pid) == ""
 
 
-def test_a_backend_is_found_by_the_address_of_its_client(tmp_path: Path) -> None:
-    with backend(tmp_path, "select name from rooms"):
-        server = target = os.getpid()
-        assert query_of_client(server, target, {CLIENT}) == ("select name from rooms", "")
-        assert query_of_client(server, target, {"[::1]:5"}) == ("", "")
-        assert query_of_client(server, target, {f"127.0.0.2:{CLIENT_PORT}"}) == ("", "")
+def test_a_backend_is_found_by_its_connection(tmp_path: Path, client: Client) -> None:
+    server = target = os.getpid()
+    with backend(tmp_path, "select pay", port=client.port, fds=[client.server_fd]):
+        assert query_of_client(server, target, client.server_ends) == ("select pay", "")
+
+
+def test_the_query_of_another_client_with_the_same_address_is_not_read(
+    tmp_path: Path, client: Client
+) -> None:
+    server = target = os.getpid()
+    with backend(tmp_path, "select pay", port=client.port):
+        assert query_of_client(server, target, client.server_ends) == ("", "")
 
 
 @pytest.mark.parametrize(
-    ("has_same_owner", "clients", "detail"),
-    [(False, [], "SELECT"), (False, [CLIENT], "select pay"), (True, [], "select pay")],
+    ("has_same_owner", "is_sender", "detail"),
+    [(False, False, "SELECT"), (False, True, "select pay"), (True, False, "select pay")],
 )
 def test_the_blocking_query_is_shown_only_to_its_sender_and_the_servers_owner(
-    tmp_path: Path, has_same_owner: bool, clients: list[str], detail: str
+    tmp_path: Path, client: Client, has_same_owner: bool, is_sender: bool, detail: str
 ) -> None:
     target = os.getpid() if has_same_owner else UNKNOWN_PID
-    with backend(tmp_path, "select pay") as holder, processes(["sleep", "60"]) as (blocked,):
-        assert transaction_holder(blocked.pid, target, clients) == f"PID {holder} ({detail})"
+    fds = [client.server_fd] if is_sender else []
+    with (
+        backend(tmp_path, "select pay", port=client.port, fds=fds) as holder,
+        processes(["sleep", "60"]) as (blocked,),
+    ):
+        assert (
+            transaction_holder(blocked.pid, target, client.server_ends)
+            == f"PID {holder} ({detail})"
+        )
 
 
 def test_literals_are_removed_before_the_query_is_joined_and_shortened(tmp_path: Path) -> None:
