@@ -26,6 +26,7 @@ from kvtop.linux.procfs import (
     all_pids,
     ancestors,
     arguments,
+    proc_link,
     proc_text,
     process_exists,
     read_stat,
@@ -41,6 +42,9 @@ _MAX_CHANGES_LISTED = 3
 """More processes that start or exit in one poll are logged as a single line."""
 _STOP_SIGNALS = signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGPIPE
 """These end a worker that is no longer needed."""
+_CRASH_SIGNALS = signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGILL, signal.SIGFPE
+_MAX_HELPER_SECONDS = 60.0
+"""A program that runs for longer is part of the service, like a server under a supervisor."""
 _SIGNAL_EXIT_BASE = 128
 """Shells and the JVM exit with this plus the number of the signal that stopped them."""
 MAX_LISTED = 256
@@ -52,6 +56,8 @@ class TargetWatch:
 
     A worker is a target that descends from another one, and was not selected by its PID. Servers
     replace their workers routinely, so a worker's exit gets a marker only if it is a failure.
+    A helper is a young worker that runs another program than the service, such as grep. Its exit
+    code is an answer, and SIGKILL is how its caller times out, so only a crash counts.
 
     ``attach_more`` is called with all PIDs when a process appears that perf does not follow on its
     own.
@@ -76,6 +82,7 @@ class TargetWatch:
         self._failed_exits = FailedExits()
         self._workers: dict[int, Target] = {}
         """Those that were alive at the start of the previous poll."""
+        self._helpers: set[int] = set()
         self._sampled: set[int] = set()
         self._last_pid = ""
         self._is_full = self._warned_full = False
@@ -88,6 +95,7 @@ class TargetWatch:
         """Poll for changes until all targets have exited."""
         with closing(self._failed_exits):
             self._failed_exits.open()
+            self._find_helpers()
             await self._poll(emit)
 
     async def _poll(self, emit: Emit) -> None:
@@ -113,6 +121,7 @@ class TargetWatch:
                 self._last_pid = newest_pid
             self._remove_exited()
             self._report_failed_workers(before, emit)
+            self._find_helpers()
             self._rename()
             if self._alive != before:
                 self._report_changes(before, emit)
@@ -173,11 +182,29 @@ class TargetWatch:
         known_ancestors = self._ancestors.get(target.pid, ())
         return target.parent is not None or any(pid in targets for pid in known_ancestors)
 
+    def _find_helpers(self) -> None:
+        """Classify the workers now, because /proc has nothing on those that have exited."""
+        workers = {pid for pid, t in self._alive.items() if self._is_worker(t, self._alive)}
+        programs = set(map(_program, self._alive.keys() - workers))
+        now = time.clock_gettime(time.CLOCK_BOOTTIME)
+        self._helpers &= workers | self._workers.keys()
+        for pid in workers:
+            program = _program(pid)
+            if program in programs:
+                self._helpers.discard(pid)
+            elif program and (stat := read_stat(pid)) is not None:
+                if now - stat.started < _MAX_HELPER_SECONDS:
+                    self._helpers.add(pid)
+                else:
+                    self._helpers.discard(pid)
+
     def _report_failed_workers(self, before: dict[int, Target], emit: Emit) -> None:
         # The status arrives just after /proc shows the exit, so it may be one poll late.
         earlier = self._workers
         self._workers = {pid: t for pid, t in before.items() if self._is_worker(t, before)}
         for pid, status in self._failed_exits.read().items():
+            if pid in self._helpers and os.WTERMSIG(status) not in _CRASH_SIGNALS:
+                continue
             worker, failure = self._workers.get(pid, earlier.get(pid)), describe_failure(status)
             if worker is not None and failure:
                 now = time.monotonic()
@@ -220,6 +247,10 @@ def describe_failure(wait_status: int) -> str:
     code = os.WEXITSTATUS(wait_status)
     is_orderly = code == 0 or code - _SIGNAL_EXIT_BASE in _STOP_SIGNALS
     return "" if is_orderly else f"exited with code {code}"
+
+
+def _program(pid: int) -> str:
+    return proc_link(f"{pid}/exe")
 
 
 def _has_new_name(target: Target) -> bool:

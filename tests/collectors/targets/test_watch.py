@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import shutil
 import signal
 import subprocess
@@ -110,11 +111,43 @@ def test_a_recycled_worker_gets_a_marker_only_if_it_was_selected_by_its_pid(
     assert bool(of_kind(watched.events, Marker)) is is_selected_by_pid
 
 
-@pytest.mark.skipif(
+needs_process_events = pytest.mark.skipif(
     os.geteuid() != 0 or not Path("/proc/net/connector").exists() or IN_PID_NAMESPACE,
     reason="needs root outside of a container, for the kernel's process events",
 )
-async def test_a_worker_that_crashes_gets_a_marker(parent: Process) -> None:
+
+
+@needs_process_events
+async def test_of_a_helper_only_a_crash_gets_a_marker() -> None:
+    grep, sleep = ["grep", "word"], ["sleep", "60"]
+    same_program = [sys.executable, "-c", "input()"]
+    with processes(grep, sleep, sleep, same_program) as children:
+        no_match, timed_out, crashed, worker = children
+        resource.prlimit(crashed.pid, resource.RLIMIT_CORE, (0, 0))
+        watched = Watched(
+            [target_of(os.getpid()), *(target_of(child.pid) for child in children)],
+            Selection((os.getpid(),)),
+        )
+        async with watched.running():
+            await until(lambda: watched.watch._workers)
+            no_match.communicate()
+            timed_out.kill()
+            timed_out.wait()
+            crashed.send_signal(signal.SIGSEGV)
+            worker.kill()
+            await until(lambda: len(of_kind(watched.events, Marker)) >= 2)
+
+    assert {marker.text.partition("(")[2] for marker in of_kind(watched.events, Marker)} == {
+        f"{crashed.pid}) was killed by signal 11",
+        f"{worker.pid}) was killed by signal 9",
+    }
+
+
+@needs_process_events
+async def test_a_worker_that_crashes_gets_a_marker(
+    parent: Process, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch, "_MAX_HELPER_SECONDS", 0)
     watched = Watched([target_of(parent.pid)])
     async with watched.running():
         worker = start_child(parent)
