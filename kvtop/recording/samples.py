@@ -43,6 +43,8 @@ _MAX_STACK_DEPTH = 1 << 14
 # Readers limit the length of a line. These keep it within that, even with the longest names.
 _NAMES_PER_LINE = 64
 _NODES_PER_LINE = 100_000
+_MAX_REMEMBERED_NODES = 250_000
+"""About 40 MB. A program with deep and varied recursion adds 15,000 a second on each CPU."""
 
 
 @dataclass(slots=True)
@@ -82,6 +84,7 @@ class SampleEncoder:
         self._frame_ids: dict[Frame, int] = {}
         self._name_bytes = 0
         """The size of the names in `_frame_ids`."""
+        self._node_count = 0
         self._node_ids: dict[tuple[int, int], int] = {}
         """By parent node and frame ID."""
         self._origin_ids: dict[_Origin, int] = {}
@@ -94,7 +97,7 @@ class SampleEncoder:
         if self._generation != self._table.generation:
             self._generation = self._table.generation
             self._node_by_stack.clear()
-        new = _Definitions(first_node=len(self._node_ids) + 1)
+        new = _Definitions(first_node=self._node_count + 1)
         times_ns, origins, periods, nodes = [], [], [], []
         for sample in samples:
             node = self._node_by_stack.get(sample.stack)
@@ -121,6 +124,8 @@ class SampleEncoder:
 
     def _define_stack(self, stack: int, new: _Definitions) -> int:
         """Return the node of a stack, adding the frames and nodes that it needs to ``new``."""
+        if len(self._node_ids) > _MAX_REMEMBERED_NODES:
+            self._node_ids.clear()  # Those that are needed again are defined again.
         node = 0
         for table_id in self._table.frames(stack):
             frame = self._table.frame(table_id)
@@ -129,7 +134,8 @@ class SampleEncoder:
                 frame_id = self._define_frame(frame, new)
             parent_and_frame = node, frame_id
             if parent_and_frame not in self._node_ids:
-                self._node_ids[parent_and_frame] = len(self._node_ids) + 1
+                self._node_count += 1
+                self._node_ids[parent_and_frame] = self._node_count
                 new.nodes.append(parent_and_frame)
             node = self._node_ids[parent_and_frame]
         self._node_by_stack[stack] = node

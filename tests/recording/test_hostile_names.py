@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -93,3 +94,18 @@ def test_a_full_table_accepts_names_again_once_the_old_ones_are_unused() -> None
         table.maybe_compact()
 
     assert table.frame(table.intern(new)) == new
+
+
+def test_the_writer_forgets_stacks_that_keep_changing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(samples, "_MAX_REMEMBERED_NODES", 10)
+    table = StackTable()
+    frames = [table.intern(frame) for frame in long_frames(4)]
+    encoder, decoder = samples.SampleEncoder(table), samples.SampleDecoder(table)
+
+    for stack in map(table.stack_id, permutations(frames)):
+        sample = StackSample(STARTED, 1, 1, "app", "cycles", 1, stack)
+        *definitions, batch = encoder.lines("SampleBatch", [sample])
+        assert all(map(decoder.define, definitions))
+        assert decoder.batch(batch).samples[0].stack == stack
+
+    assert len(encoder._node_ids) <= 10 + len(frames)
