@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.cli.global_options import apply_global_options
+from kvtop.cli.incident_report import write_report
 from kvtop.cli.metrics import serving_metrics
 from kvtop.cli.push import add_push_arguments, pushing
 from kvtop.cli.streams import lossy_output
@@ -32,7 +33,6 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.requests.tracer import why_unavailable
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.rules import Selection, find
-from kvtop.config.layer_rules import load_rules
 from kvtop.config.safeguard import Safeguard, describe_failure
 from kvtop.config.settings import (
     DEFAULT_WATCH_FREQUENCY,
@@ -44,9 +44,14 @@ from kvtop.config.settings import (
     log_path,
 )
 from kvtop.config.values import duration, storage_size
-from kvtop.diagnosis.model import Diagnosis, Finding
+from kvtop.diagnosis.model import Finding
 from kvtop.events import REQUEST_TRACER, Health
-from kvtop.linux.output_files import ROOT_STATE_DIRECTORY, open_own_file, write_file, write_new_file
+from kvtop.linux.output_files import (
+    ROOT_STATE_DIRECTORY,
+    open_for_append,
+    open_own_file,
+    write_file,
+)
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.recording.files import RecordingFiles
 from kvtop.session.base import Session
@@ -89,6 +94,7 @@ A service that is selected by name, cgroup, container or unit is watched again a
 """
 _USE_SPANS = "use --otlp with --on 'request>50ms'"
 INDEX = "incidents.txt"
+_LOCK_FILE = ".lock"
 _MAX_INCIDENTS_IN_INDEX = 1000
 _MAX_INCIDENT_LENGTH = 900
 """In characters. Long names must not push the file's name off the end of the line."""
@@ -205,7 +211,8 @@ def _default_directory() -> Path:
 
 def _lock(directory: Path) -> int:
     """Lock the directory until the returned descriptor is closed. Raises BlockingIOError."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
+    # Not the directory itself: any user who can read it could hold that lock.
+    descriptor = open_for_append(directory / _LOCK_FILE)
     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     return descriptor
 
@@ -405,7 +412,7 @@ class Watch:
                 if report:
                     with Safeguard("Cannot write the incident's report", _say):
                         title = f"{clock(unix_time)} {text}"
-                        path = await asyncio.to_thread(_write_report, path, title, diagnosis)
+                        path = await write_report(path, title, diagnosis)
                         outcome = f"  {path.name}"
         finally:
             self._log(unix_time, text + outcome)
@@ -435,16 +442,3 @@ def _describe_cause(incident: Incident, findings: Sequence[Finding]) -> str:
         if finding.kind in wanted:
             return f": {finding.text}"
     return f"; meanwhile: {findings[0].text}" if findings else "; nothing else stands out"
-
-
-def _write_report(recording: Path, title: str, diagnosis: Diagnosis | None) -> Path:
-    """Write the incident's HTML report next to its recording."""
-    # These take several MB, so they are imported only after an incident.
-    from kvtop.report.compose import compose
-    from kvtop.report.html import write_html
-    from kvtop.report.source import open_input
-
-    path = recording.with_suffix(".html")
-    source = open_input(str(recording), load_rules(None))
-    write_new_file(path, write_html(compose(source, title, diagnosis=diagnosis)).encode())
-    return path

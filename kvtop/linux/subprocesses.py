@@ -70,7 +70,7 @@ def _prepare_child(
         scheduling.restore_priority()
     if graceful:
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
-    _lower_limit(resource.RLIMIT_DATA, MAX_HEAP_BYTES)
+    lower_limit(resource.RLIMIT_DATA, MAX_HEAP_BYTES)
     if confinement is not None:
         _confine(confinement)
     # Last, because changing the user cancels it.
@@ -78,12 +78,13 @@ def _prepare_child(
 
 
 def _confine(confinement: Confinement) -> None:
-    _lower_limit(resource.RLIMIT_AS, MAX_ADDRESS_SPACE_BYTES)
+    lower_limit(resource.RLIMIT_AS, MAX_ADDRESS_SPACE_BYTES)
     os.chdir("/")
     drop_privileges(confinement.credentials)
 
 
-def _lower_limit(kind: int, limit: int) -> None:
+def lower_limit(kind: int, limit: int) -> None:
+    """Set a resource limit of this process for good, unless it is lower already."""
     soft, _ = resource.getrlimit(kind)
     if soft == resource.RLIM_INFINITY or soft > limit:
         resource.setrlimit(kind, (limit, limit))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import re
 import shutil
@@ -158,6 +159,15 @@ def test_bad_usage_exits_with_2(
     os.close(lock)
     error = capsys.readouterr().err
     assert reason in error and error.count("\n") == 1
+
+
+def test_a_reader_of_the_directory_cannot_hold_its_lock(tmp_path: Path) -> None:
+    reader = os.open(tmp_path, os.O_RDONLY)
+    fcntl.flock(reader, fcntl.LOCK_EX)
+
+    with os.fdopen(watch._lock(tmp_path), "wb") as lock:
+        assert os.fstat(lock.fileno()).st_mode & 0o077 == 0
+    os.close(reader)
 
 
 def test_a_latency_condition_is_accepted_for_a_server(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import pytest
 
-from kvtop.cli import metrics, start, watch
+from kvtop.cli import incident_report, metrics, start, watch
 from kvtop.cli.main import main
 from kvtop.cli.streams import lossy_output
 from kvtop.config.settings import Config
@@ -44,7 +44,7 @@ def scrape(port: int) -> Scrape:
     [
         ("kvtop.session.base.Session.final_diagnosis", ".html"),
         ("kvtop.session.recorder.Recorder.save", " (not saved)"),
-        ("kvtop.report.compose.compose", ".kvtop"),
+        ("kvtop.cli.watch.write_report", ".kvtop"),
     ],
 )
 def test_an_incident_is_logged_although_a_step_fails(
@@ -61,6 +61,27 @@ def test_an_incident_is_logged_although_a_step_fails(
     _, failure, incident = capsys.readouterr().out.splitlines()
     assert "RecursionError: too deep" in failure
     assert incident.endswith(end_of_incident)
+
+
+@pytest.mark.parametrize(
+    ("limit", "value", "reason"),
+    [("MAX_HEAP_MB", 1, "more than 1 MB of memory"), ("MAX_SECONDS", 0, "more than 0 s")],
+)
+def test_a_report_that_costs_too_much_is_given_up(
+    limit: str,
+    value: int,
+    reason: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setattr(incident_report, limit, value)
+
+    run_watch(tmp_path, "p99>1us", seconds=2)
+
+    _, failure, incident = capsys.readouterr().out.splitlines()
+    assert reason in failure
+    assert incident.endswith(".kvtop")
 
 
 @pytest.mark.parametrize("part", ["IncidentTracker.poll", "FlightRecorder._should_rotate"])

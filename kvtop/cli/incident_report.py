@@ -1,0 +1,69 @@
+"""Writes the HTML report of an incident, in a child process.
+
+The target decides how much memory and time a report takes: one minute of deep, varied stacks can
+need a gigabyte. In a child, that costs the report and not the recorder.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pickle
+import resource
+import sys
+from pathlib import Path
+
+from kvtop.config.layer_rules import load_rules
+from kvtop.config.safeguard import describe_failure
+from kvtop.config.settings import UsageError
+from kvtop.diagnosis.model import Diagnosis
+from kvtop.linux.output_files import write_new_file
+from kvtop.linux.subprocesses import Child, lower_limit
+from kvtop.workload.process import module_command
+
+MAX_HEAP_MB = 400
+"""The systemd unit allows 1 GB, which the recorder and perf need too."""
+MAX_SECONDS = 60.0
+"""No conditions are checked meanwhile. An ordinary report takes a few seconds."""
+
+
+async def write_report(recording: Path, title: str, diagnosis: Diagnosis | None) -> Path:
+    """Write the report next to its recording. Raises UsageError with the reason, or OSError."""
+    report = recording.with_suffix(".html")
+    with os.fdopen(os.memfd_create("report"), "w+b") as request:
+        pickle.dump((MAX_HEAP_MB, recording, report, title, diagnosis), request)
+        request.seek(0)
+        request.flush()
+        child = await Child.spawn(module_command(__name__), stdin=request.fileno())
+    try:
+        async with child, asyncio.timeout(MAX_SECONDS):
+            exit_code = await child.wait()
+    except TimeoutError:
+        raise UsageError(f"it takes more than {MAX_SECONDS:g} s; use kvtop report.") from None
+    if exit_code:
+        raise UsageError(child.stderr.strip().rpartition("\n")[2] or "its process was killed.")
+    return report
+
+
+def _main() -> str | None:
+    """Serve the request on standard input. Returns the reason for a failure."""
+    # These take several MB, so only the child imports them.
+    from kvtop.report.compose import compose
+    from kvtop.report.html import write_html
+    from kvtop.report.source import open_input
+
+    heap_mb, recording, report, title, diagnosis = pickle.load(sys.stdin.buffer)
+    out_of_memory = f"it needs more than {heap_mb} MB of memory; use kvtop report."
+    lower_limit(resource.RLIMIT_DATA, heap_mb << 20)
+    try:
+        source = open_input(str(recording), load_rules(None))
+        write_new_file(report, write_html(compose(source, title, diagnosis=diagnosis)).encode())
+    except MemoryError:
+        return out_of_memory
+    except Exception as error:
+        return describe_failure(error)
+    return None
+
+
+if __name__ == "__main__":
+    sys.exit(_main())
