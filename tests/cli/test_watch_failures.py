@@ -65,7 +65,10 @@ def test_an_incident_is_logged_although_a_step_fails(
 
 @pytest.mark.parametrize(
     ("limit", "value", "reason"),
-    [("MAX_HEAP_MB", 1, "more than 1 MB of memory"), ("MAX_SECONDS", 0, "more than 0 s")],
+    [
+        pytest.param("MAX_HEAP_MB", 1, "more than 1 MB of memory", marks=pytest.mark.slow),
+        ("MAX_SECONDS", 0, "more than 0 s"),
+    ],
 )
 def test_a_report_that_costs_too_much_is_given_up(
     limit: str,
