@@ -205,7 +205,7 @@ class TargetWatch:
         for pid, status in self._failed_exits.read().items():
             if pid in self._helpers and os.WTERMSIG(status) not in _CRASH_SIGNALS:
                 continue
-            worker, failure = self._workers.get(pid, earlier.get(pid)), describe_failure(status)
+            worker, failure = self._workers.get(pid, earlier.get(pid)), describe_failed_exit(status)
             if worker is not None and failure:
                 now = time.monotonic()
                 emit(Marker(now, MarkerKind.EXIT, f"{worker.label} {failure}", worker.label))
@@ -239,7 +239,7 @@ class TargetWatch:
         emit(TargetsChanged(now, tuple(self._alive.values())))
 
 
-def describe_failure(wait_status: int) -> str:
+def describe_failed_exit(wait_status: int) -> str:
     """Say how a process failed, or return "" if it finished or was asked to stop."""
     if os.WIFSIGNALED(wait_status):
         number = os.WTERMSIG(wait_status)

@@ -168,7 +168,7 @@ async def test_a_worker_that_crashes_gets_a_marker(
     ],
 )
 def test_being_told_to_stop_is_no_failure(wait_status: int, text: str) -> None:
-    assert watch.describe_failure(wait_status) == text
+    assert watch.describe_failed_exit(wait_status) == text
 
 
 async def test_a_selected_process_gets_its_new_name_after_exec() -> None:
