@@ -21,6 +21,8 @@ from kvtop.util.sanitize import safe_text
 _UI_OPTIONS = ("theme", "no_mouse", "refresh", "window", "layers", "output")
 _SLOW_FILE_BYTES = 1_000_000
 """Reading a larger recording takes long enough to deserve a message."""
+_MAX_UNWRITTEN_SECONDS = 30.0
+"""A full disk cuts off the last write, so a file's data can end before its modification time."""
 _DESCRIPTION = """\
 Replay a recording (from --record FILE or the R key) in the UI. It needs no perf, root or target.
 
@@ -90,7 +92,23 @@ def choose_recording(directory: Path, at: TimeOfDay | None) -> tuple[Path, TimeO
         return files[-1], None
     unix_time = at(files[-1].stat().st_mtime)
     earlier = (file for file in reversed(files) if _started_at(file) <= unix_time)
-    return next(earlier, files[0]), lambda recording_end: unix_time
+    chosen = next(earlier, files[0])
+    if unix_time > chosen.stat().st_mtime - _MAX_UNWRITTEN_SECONDS:
+        # If recording paused then, the next file begins with what was kept in memory meanwhile.
+        index = files.index(chosen)
+        covering = (file for file in files[index : index + 2] if _covers(file, unix_time))
+        chosen = next(covering, chosen)
+    return chosen, lambda recording_end: unix_time
+
+
+def _covers(path: Path, unix_time: float) -> bool:
+    """Return whether a recording has events around a time. This reads the whole file."""
+    try:
+        recording = Recording.open(path)
+        first, last = recording.span
+    except RecordingError:
+        return False
+    return first <= unix_time - recording.meta.run.wall_offset <= last
 
 
 def _started_at(path: Path) -> float:

@@ -232,6 +232,22 @@ def test_a_directory_opens_the_recording_that_covers_the_time(tmp_path: Path) ->
         assert path == made[number] and at is not None and clock(at(0)) == f"{text}:00"
 
 
+def test_a_time_during_a_full_disk_opens_the_recording_that_caught_up(tmp_path: Path) -> None:
+    started = META.run.started + META.run.wall_offset
+
+    def segment(created: int, last_event: int) -> Path:
+        events = [LogLine(META.run.started + at, "app", "info", "") for at in (0, last_event)]
+        meta = replace(META, wall=started + created)
+        path = write(tmp_path / f"{created}.kvtop", events, StackTable(), meta)
+        os.utime(path, (started + last_event,) * 2)
+        return path
+
+    segment(created=0, last_event=100)
+    resumed = segment(created=200, last_event=300)
+
+    assert choose_recording(tmp_path, lambda end: started + 150)[0] == resumed
+
+
 @pytest.mark.parametrize("size", [(80, 24), (120, 40)])
 async def test_the_screen_matches_its_snapshot(
     size: tuple[int, int], file: Path, tmp_path: Path
