@@ -64,7 +64,7 @@ class _RetryingListener:
     def __init__(self, listen: Callable[[], MetricsServer], notify: Callable[[str], None]) -> None:
         self._listen = listen
         self._notify = notify
-        self._safeguard = Safeguard("Recording without metrics until their port opens", notify)
+        self._safeguard = Safeguard("Recording without metrics, and retrying", notify)
         self._server: MetricsServer | None = None
         self._is_closing = threading.Event()
         self._try_to_listen()
@@ -92,7 +92,7 @@ def _explain(error: OSError) -> str:
     """Return why a port could not be opened, and the fix."""
     match error.errno:
         case errno.EADDRINUSE:
-            return "the port is in use; choose another one"
+            return "the port is in use; choose another one, or free it"
         case errno.EACCES:
             return "permission denied; choose a port above 1023"
         case errno.EADDRNOTAVAIL | errno.EAFNOSUPPORT:

@@ -304,7 +304,7 @@ def _wait_for_targets(targets: Selection) -> None:
         except AttachError as error:
             if str(error) != last_error:
                 last_error = str(error)
-                _say(f"{last_error}. Waiting for it.")
+                _say(f"Nothing to watch: {last_error}. Waiting for it.")
             time.sleep(_TARGET_POLL_SECONDS)
 
 

@@ -21,7 +21,6 @@ _SECONDS_TO_CONFIRM_RECOVERY = 5.0
 """Recovery is announced only after recording has worked again for this long."""
 _MAX_CLOCK_STEP_SECONDS = 1.0
 """A file has one offset to the wall clock, so a larger step of that clock starts a new file."""
-_DISK_FULL = "The disk is nearly full; free some space, or lower --max-size."
 
 
 class FlightRecorder:
@@ -38,6 +37,10 @@ class FlightRecorder:
         self._recorder = recorder
         self._files = files
         self._notify = notify
+        self._disk_full = (
+            f"The disk is nearly full; free some space. If {files.directory} has filled it, "
+            "lower --max-size."
+        )
         self._pause_reason = ""
         """Why recording is paused; empty once it has recovered."""
         self._file_started_at = self._file_ended_at = self._retry_at = 0.0
@@ -49,7 +52,7 @@ class FlightRecorder:
             self._start_if_possible(now)
         elif not self._files.has_room():
             await self._recorder.stop()
-            self._pause(_DISK_FULL, now)
+            self._pause(self._disk_full, now)
         elif self._should_rotate(self._recorder.current, now):
             await self._recorder.stop()
             self._file_ended_at = now
@@ -63,7 +66,7 @@ class FlightRecorder:
         if self._recorder.problem:
             self._pause(self._recorder.problem, now)
         elif not self._files.has_room():
-            self._report_pause(_DISK_FULL, now)
+            self._report_pause(self._disk_full, now)
             self._files.enforce_limits()
         elif now >= self._retry_at:
             self._start_file(now)

@@ -207,9 +207,11 @@ class Client:
         if body.strip():
             raise self._not_clickhouse()
 
-    def _not_clickhouse(self) -> StoreError:
+    def _not_clickhouse(self, status: int | None = None) -> StoreError:
         server = self.address.servers[0]
         advice = "check the port, and use clickhouses:// only for TLS"
+        if status is not None:
+            advice = f"it answers with status {status}, so check the port and any proxy"
         if is_native_port(server):
             advice = "use its HTTP port (8123, or 8443 with TLS), not that of its native protocol"
         return StoreError(f"{server} does not respond like ClickHouse over HTTP; {advice}.")
@@ -248,7 +250,7 @@ class Client:
             return RejectedDataError(f"the proxy of {self.name} refused the size of a batch.")
         if error.status >= HTTPStatus.INTERNAL_SERVER_ERROR or error.status in _TRANSIENT_STATUSES:
             return UnavailableError(f"cannot reach {self.name}: {error}; check its proxy.")
-        return self._not_clickhouse()
+        return self._not_clickhouse(error.status)
 
     def _server_error(self, code: int, text: str, is_insert: bool) -> StoreError:
         summary = " ".join(_ERROR_PREFIX.sub("", text).partition(", e.what()")[0].split())

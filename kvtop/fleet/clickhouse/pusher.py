@@ -76,8 +76,10 @@ class Pusher:
         self._expiry_checked_at = -inf
 
         self._cutting = Safeguard("Some data will not be pushed", notify)
-        self._storing = Safeguard(f"Cannot write to {spool.directory}, so data is lost", notify)
-        self._sending = Safeguard(f"Cannot push. Data waits in {spool.directory}", notify)
+        self._storing = Safeguard(
+            f"Cannot write to {spool.directory}, so some data will not be pushed", notify
+        )
+        self._sending = Safeguard(f"Data waits in {spool.directory}, because pushing fails", notify)
         self._failures = 0
         self._loss_lock = threading.Lock()
         self._lost_batches = 0
