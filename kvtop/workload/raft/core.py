@@ -155,8 +155,10 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
         timeout. Raises NotLeader, ChangeRefused.
         """
         self._require_leadership()
-        if to == self.id or to not in self.configuration.voters:
-            raise ChangeRefused(f"node {to} is not another voter")
+        if to == self.id:
+            raise ChangeRefused(f"node {to} is already the leader")
+        if to not in self.configuration.voters:
+            raise ChangeRefused(f"node {to} is not a voter")
         self._transferee = to
         self._transfer_elapsed = 0
         if self.peers[to].match == self.log.last_index:

@@ -359,13 +359,13 @@ class Transaction:
         if spec.plan is None and spec.kind is not CommandKind.LOCAL:
             name = _display_name(request[0])
             raise CommandError(f"ERR '{name}' is not supported in a transaction")
+        if self.aborted:
+            return
         self._size += _COMMAND_OVERHEAD_BYTES + sum(map(len, request))
         if self._size > MAX_TRANSACTION_BYTES or len(self._steps) == MAX_KEYS:
             self._steps.clear()
-            limits = f"{MAX_KEYS} commands and {MAX_TRANSACTION_BYTES} bytes"
-            raise CommandError(f"ERR a transaction may have {limits}")
-        if self.aborted:
-            return
+            limits = f"{MAX_KEYS} commands and {MAX_TRANSACTION_BYTES >> 20} MiB"
+            raise CommandError(f"ERR a transaction may have {limits} at most: split it up")
         try:
             if spec.plan is not None:
                 step = spec.plan(request[1:])

@@ -56,6 +56,16 @@ async def test_number_of_commands_is_limited(node: Node) -> None:
     assert b"$4\r\n2000\r\n" in await exchange(node, b"GET n\r\nQUIT\r\n")
 
 
+async def test_an_oversized_transaction_gets_its_error_once(node: Node) -> None:
+    value = b"x" * (MAX_TRANSACTION_BYTES // 2)
+    large_set = b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$%d\r\n%b\r\n" % (len(value), value)
+
+    replies = await exchange(node, b"MULTI\r\n" + 2 * large_set + b"INCR n\r\nEXEC\r\nQUIT\r\n")
+
+    assert replies.count(b"a transaction may have") == 1
+    assert b"EXECABORT" in replies
+
+
 async def test_total_size_of_arguments_is_limited(client: redis.asyncio.Redis) -> None:
     pipe = client.pipeline()
     for _ in range(3):
