@@ -267,6 +267,9 @@ class _Connection(FlowControlled):
 
     def _validate(self, name: bytes, request: list[bytes], spec: CommandSpec | None) -> CommandSpec:
         """Check the authentication, the name and the number of arguments. Raises CommandError."""
+        arg_count = len(request) - 1
+        if arg_count > _MAX_COMMAND_ARGS:
+            raise CommandError(f"ERR a command may have at most {_MAX_COMMAND_ARGS} arguments")
         if name == b"AUTH":
             self._authenticate(request[1:])
         elif name == b"HELLO":
@@ -275,9 +278,6 @@ class _Connection(FlowControlled):
             raise CommandError("NOAUTH Authentication required.")
         if spec is None:
             raise _unknown_command(request)
-        arg_count = len(request) - 1
-        if arg_count > _MAX_COMMAND_ARGS:
-            raise CommandError(f"ERR a command may have at most {_MAX_COMMAND_ARGS} arguments")
         if arg_count < spec.min_args:
             raise _WrongArgumentCount(name)
         if spec.max_args is not None and arg_count > spec.max_args:

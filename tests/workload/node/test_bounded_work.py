@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import closing
 
 import pytest
 import redis.asyncio
 
-from kvtop.workload.node.limits import TOO_MANY_KEYS, rejection_reason
+from kvtop.workload.clerk.clerk import Clerk, Cluster
+from kvtop.workload.node.backups import CHUNK_BYTES
+from kvtop.workload.node.limits import MAX_VALUE_BYTES, TOO_MANY_KEYS, rejection_reason
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.state_machine import KEYS_FREED_PER_TICK, StateMachine
 from kvtop.workload.resp.lock_scripts import _KNOWN_SCRIPTS, MAX_SCRIPT_BYTES
@@ -20,7 +23,10 @@ from kvtop.workload.rpc.frames import (
     VERSION_PREFIX,
     pack_frame,
 )
-from kvtop.workload.rpc.provider import Call
+from kvtop.workload.rpc.provider import MAX_UNSENT, Call
+from kvtop.workload.rpc.results import parse_result
+from tests.collectors.helpers import until
+from tests.workload.harness import PATIENCE
 from tests.workload.node.exchange import exchange
 
 
@@ -91,3 +97,8 @@ async def test_config_get_with_many_patterns_is_rejected(client: redis.asyncio.R
 async def test_long_script_is_rejected_unread(client: redis.asyncio.Redis) -> None:
     with pytest.raises(redis.ResponseError, match="Lua is not supported"):
         await client.script_load(next(iter(_KNOWN_SCRIPTS)) + " " * MAX_SCRIPT_BYTES)
+
+
+async def test_overlong_hello_is_rejected_unread(client: redis.asyncio.Redis) -> None:
+    with pytest.raises(redis.ResponseError, match="at most 40000 arguments"):
+        await client.execute_command("HELLO", *["AUTH"] * 40_001)  # type: ignore[no-untyped-call]
