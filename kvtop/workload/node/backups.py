@@ -46,6 +46,8 @@ class Backups:
 
     The first starts a backup. Each response holds a chunk in ``value`` and a token in
     ``pairs[0].key``. While ``more`` is set, the second takes that token and fetches the next chunk.
+    A token works only once. Otherwise one request could batch the calls for hundreds of chunks,
+    and block the event loop for seconds.
     """
 
     def __init__(self, server: KvServer) -> None:
@@ -81,6 +83,7 @@ class Backups:
         chunk = backup.read(CHUNK_BYTES)
         has_more = len(chunk) == CHUNK_BYTES
         if has_more:
+            token = os.urandom(_TOKEN_BYTES)
             backup.expiry_timer = self._expire_later(token)
             self._open[token] = backup
         result = kv.Result(status=kv.OK, value=chunk, more=has_more, pairs=[kv.Pair(key=token)])

@@ -102,3 +102,15 @@ async def test_long_script_is_rejected_unread(client: redis.asyncio.Redis) -> No
 async def test_overlong_hello_is_rejected_unread(client: redis.asyncio.Redis) -> None:
     with pytest.raises(redis.ResponseError, match="at most 40000 arguments"):
         await client.execute_command("HELLO", *["AUTH"] * 40_001)  # type: ignore[no-untyped-call]
+
+
+async def test_one_request_fetches_only_one_chunk_of_a_backup(
+    cluster: Cluster, clerk: Clerk
+) -> None:
+    await clerk.put(b"key", bytes(3 * CHUNK_BYTES))
+    channel = cluster.channel(0)
+    token = parse_result(await channel.call("backup", b"", PATIENCE)).pairs[0].key
+
+    calls = [channel.call("backup chunk", token, PATIENCE) for _ in range(2)]
+
+    assert [parse_result(await call).status for call in calls] == [kv.OK, kv.INVALID]
