@@ -114,3 +114,18 @@ async def test_one_request_fetches_only_one_chunk_of_a_backup(
     calls = [channel.call("backup chunk", token, PATIENCE) for _ in range(2)]
 
     assert [parse_result(await call).status for call in calls] == [kv.OK, kv.INVALID]
+
+
+async def test_client_that_leaves_the_results_of_writes_unread_is_disconnected(node: Node) -> None:
+    node.server.machine.map.set(b"key", bytes(MAX_VALUE_BYTES))
+    read = kv.Batch(commands=[kv.Command(operation=kv.READ_MANY, keys=[b"key"])])
+    reads = [read.SerializeToString()] * (3 * MAX_UNSENT // MAX_VALUE_BYTES)
+    last = kv.Batch(commands=[kv.Command(operation=kv.PUT, key=b"last")])
+    _, writer = await asyncio.open_connection("127.0.0.1", node.provider.port)
+
+    with closing(writer):
+        writer.write(request_frame("write", *reads, last.SerializeToString()))
+        await until(lambda: b"last" in node.server.machine.map)
+        await asyncio.sleep(0)  # An aborted connection is removed in the next iteration.
+
+        assert not node.provider.connections
