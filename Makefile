@@ -4,6 +4,8 @@
 # make test-all   Run every test, including the slow ones, and report coverage.
 # make explore, make sim, make torture    Search for new bugs with random inputs; takes minutes.
 # make dist       Build the sdist and the wheel into dist/, and test the wheel.
+# make score      Print how often the diagnosis is right on the recordings in corpus/.
+# make corpus     Record them again (make corpus ARGS="ledger apps"); needs root and Debian.
 # make bpf        Compile the BPF program after a change to its C source; needs clang.
 # make distros    Follow the README on fresh Debian releases; needs root and debootstrap.
 .DEFAULT_GOAL := run
@@ -61,6 +63,13 @@ torture: .venv/run.stamp
 
 dist:
 	@scripts/build-dist.sh
+
+.PHONY: score corpus
+score: .venv/run.stamp
+	@$(BIN)/python -m corpus score $(ARGS)
+
+corpus: .venv/run.stamp
+	@$(BIN)/python -m corpus record $(ARGS)
 
 bpf:
 	@scripts/build-bpf.sh

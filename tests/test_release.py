@@ -64,7 +64,7 @@ def test_the_wheel_has_every_file_of_the_package(dist: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.e2e
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("directory", ["docs", "examples", "scripts", "tests"])
+@pytest.mark.parametrize("directory", ["corpus", "docs", "examples", "scripts", "tests"])
 def test_the_sdist_has_everything_that_the_tests_need(dist: Path, directory: str) -> None:
     with tarfile.open(dist / f"raft_kvtop-{__version__}.tar.gz") as sdist:
         names = {name.partition("/")[2] for name in sdist.getnames()}

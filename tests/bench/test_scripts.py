@@ -35,7 +35,6 @@ class Invocation(NamedTuple):
 
 INVOCATIONS = [
     Invocation("busy_machine", "--loops 0 --rounds 1 --seconds 2 attach", PERF),
-    Invocation("causes", "--seconds 3 newsletter.py", PERF),
     Invocation("command_overhead", "--rounds 1 --seconds 0.3 python", PERF),
     Invocation("diff_alarms", "simulate --pairs 1"),
     Invocation("diff_alarms", "drift --pairs 1"),

@@ -17,7 +17,7 @@ from kvtop.recording.aliases import aliases_for
 from kvtop.recording.reader import Recording
 from kvtop.recording.writer import schema
 
-# benchmarks/causes/programs/stock_check.py, as the last kvtop with format 1.2 wrote it.
+# corpus/cases/planted/stock_check.py, as the last kvtop with format 1.2 wrote it.
 FORMAT_1 = Path(__file__).parents[1] / "fixtures" / "format1" / "stock_check.kvtop"
 HEADER, *LINES = map(json.loads, gzip.decompress(FORMAT_1.read_bytes()).splitlines())
 STORED_SCHEMA: dict[str, list[str]] = HEADER["schema"]

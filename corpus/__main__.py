@@ -1,0 +1,113 @@
+"""Scores the diagnosis on the corpus, or records the corpus again."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+from collections import defaultdict
+
+from corpus.case import CORPUS, Case, read_cases
+from corpus.judge import Verdict, checks_of, judge, statements
+from corpus.record import record
+from corpus.replay import Report, replay
+from corpus.workspace import RecordError, Workspace
+
+COLUMNS = "diagnosis", "healthy", "profile", "diff", "no false claim", "all right"
+
+
+def print_score(cases: list[Case], verbose: bool) -> None:
+    """Print what is wrong with each case, and then a table of the groups."""
+    passes: dict[tuple[str, str], list[bool]] = defaultdict(list)
+    for case in cases:
+        report = replay(case.recording)
+        verdict = judge(case, report)
+        if verbose or verdict.misses or verdict.false_claims:
+            _print_verdict(case, verdict)
+        if verbose:
+            _print_statements("says", report)
+        for column, passed in _results(case, verdict).items():
+            passes[case.group, column].append(passed)
+            passes["total", column].append(passed)
+
+    print(f"\n| cases | {' | '.join(COLUMNS)} |\n|---|{'--:|' * len(COLUMNS)}")
+    for row in [*dict.fromkeys(case.group for case in cases), "total"]:
+        columns = [passes[row, column] for column in COLUMNS]
+        cells = [f"{sum(column)} of {len(column)}" if column else "-" for column in columns]
+        print(f"| {row} | {' | '.join(cells)} |")
+
+
+def _results(case: Case, verdict: Verdict) -> dict[str, bool]:
+    results = {check: check not in verdict.misses for check in checks_of(case)}
+    if case.healthy:
+        results["healthy"] = results.pop("diagnosis")
+    results["no false claim"] = not verdict.false_claims
+    return results | {"all right": all(results.values())}
+
+
+def record_cases(cases: list[Case]) -> None:
+    """Record each case, and print what its replay says. Raises RecordError."""
+    if os.geteuid() != 0:
+        raise RecordError("recording needs root; use sudo make corpus")
+    if subprocess.run([CORPUS / "install-packages.sh"]).returncode:
+        raise RecordError("cannot install the packages; recording needs Debian")
+    os.umask(0o022)  # The servers run as other users.
+    for group in dict.fromkeys(case.group for case in cases):
+        Workspace(group).set_up()
+    for case in cases:
+        live = record(case)
+        replayed = replay(case.recording)
+        verdict = judge(case, replayed)
+        _print_verdict(case, verdict)
+        _print_statements("says", replayed)
+        if _sentences(live) != _sentences(replayed):
+            _print_statements("but said live", live)
+        if _results(case, judge(case, live)) != _results(case, verdict):
+            print("  The live run got another verdict.")
+
+
+def _print_verdict(case: Case, verdict: Verdict) -> None:
+    print(f"{case.name}: {case.truth}")
+    for check, fault in verdict.misses.items():
+        print(f"  MISS ({check}): {fault}")
+    for name, words in verdict.false_claims.items():
+        print(f"  FALSE CLAIM ({name}): {words}")
+
+
+def _print_statements(label: str, report: Report) -> None:
+    for sentence in _sentences(report):
+        print(f"  {label}: {sentence}", flush=True)
+
+
+def _sentences(report: Report) -> list[str]:
+    return [
+        f"[{one['kind']}, {one['rule']}] {one['text']} {one['recommendation'] or ''}"
+        for one in statements(report)
+    ]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m corpus", description=__doc__)
+    parser.add_argument("action", choices=["score", "record"])
+    parser.add_argument("names", nargs="*", metavar="NAME", help="a case or a group (default: all)")
+    parser.add_argument("-v", "--verbose", action="store_true", help="print all that kvtop says")
+    options = parser.parse_intermixed_args()
+    cases, names = list(read_cases().values()), set(options.names)
+    if unknown := names - {name for case in cases for name in (case.name, case.group)}:
+        parser.error(f"no such case: {', '.join(sorted(unknown))}; see corpus/cases/*/cases.toml")
+    cases = [case for case in cases if not names or names & {case.name, case.group}]
+    try:
+        if options.action == "record":
+            record_cases(cases)
+        elif missing := " ".join(case.name for case in cases if not case.recording.exists()):
+            raise RecordError(f"not recorded yet; run make corpus ARGS='{missing}'")
+        else:
+            print_score(cases, options.verbose)
+    except RecordError as error:
+        print(f"corpus: {error}", file=sys.stderr)
+        sys.exit(2)
+
+
+if __name__ == "__main__":
+    main()

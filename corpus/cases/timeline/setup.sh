@@ -1,0 +1,1 @@
+g++ -g -O2 -pthread -o ../bin/stress stress.cpp

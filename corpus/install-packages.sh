@@ -1,0 +1,23 @@
+#!/bin/sh
+# Installs the Debian packages that are needed to record the corpus. Replaying it needs none.
+set -eu
+packages="
+    apache2-bin curl default-jdk-headless esbuild g++ golang-go haproxy iproute2 libhikaricp-java
+    libnginx-mod-http-echo libpostgresql-jdbc-java mariadb-server nginx nodejs openssl php-cli
+    php-fpm php-mysql php-twig postgresql puma python3-venv redis-server ruby-sinatra
+    tomcat10-common
+"
+# Some builds of nodejs include npm, and conflict with its package.
+[ -x /usr/bin/npm ] || packages="$packages npm"
+
+missing=""
+for package in $packages; do
+    status=$(dpkg-query --show --showformat '${db:Status-Status}' "$package" 2>/dev/null || true)
+    [ "$status" = installed ] || missing="$missing $package"
+done
+[ -z "$missing" ] && exit 0
+
+echo "Installing:$missing" >&2
+apt-get update -qq
+# shellcheck disable=SC2086 # a list of packages
+DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends $missing >/dev/null

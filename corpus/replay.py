@@ -1,0 +1,57 @@
+"""Asks today's kvtop about a recording. No other module of the corpus imports kvtop."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import io
+import json
+import tempfile
+from contextlib import redirect_stderr
+from math import inf
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from kvtop.cli import diff, flame
+from kvtop.cli.headless.data import make_report
+from kvtop.cli.headless.json_output import format_json
+from kvtop.config.settings import Config
+from kvtop.profile.scope import WHOLE_RUN
+from kvtop.recording.reader import Recording
+from kvtop.session.replay import ReplaySession
+
+Report = dict[str, Any]
+"""What ``kvtop --once --json --full`` prints."""
+
+
+def replay(recording: Path) -> Report:
+    """Return the report on the whole run."""
+
+    async def report() -> Report:
+        session = ReplaySession(Config(), Recording.open(recording), start=inf)
+        await session.start()
+        diagnosis = await session.final_diagnosis(WHOLE_RUN)
+        return make_report(session, WHOLE_RUN.window, diagnosis)
+
+    return json.loads(format_json(asyncio.run(report()), is_full=True))
+
+
+def folded_stacks(recording: Path) -> list[tuple[str, float]]:
+    """Return the stacks of ``kvtop flame``, with their weights."""
+    lines = _output_of(flame, str(recording), "--to", "folded")
+    return [(stack, float(weight)) for stack, weight in (line.rsplit(" ", 1) for line in lines)]
+
+
+def diff_headline(before: Path, after: Path) -> str:
+    """Return the first line of ``kvtop diff``."""
+    return _output_of(diff, str(before), str(after))[0]
+
+
+def _output_of(command: ModuleType, *arguments: str) -> list[str]:
+    parser = argparse.ArgumentParser()
+    command.add_arguments(parser)
+    with tempfile.TemporaryDirectory() as directory, redirect_stderr(io.StringIO()):
+        output = Path(directory, "output.txt")
+        command.run(parser.parse_args([*arguments, "--no-limits", "-o", str(output)]))
+        return output.read_text(encoding="utf-8").splitlines()
