@@ -1,0 +1,110 @@
+"""The judge of the corpus tells right findings from wrong ones."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from corpus.case import GROUPS, Answer, Case, read_cases
+from corpus.judge import Verdict, judge, lines_of
+from corpus.replay import Report
+
+CASES = read_cases()
+LEDGER = Case(
+    "ledger",
+    "planted",
+    "append calls fsync",
+    answer=Answer(["disk"], ["append"], "ledger.py", text=["waits", "fsync"], headline="disk"),
+    never={"idle": "Idle"},
+)
+HEALTHY = Case("night-job", "planted", "sleeps", healthy=True)
+RIGHT = {
+    "kind": "disk",
+    "headline": "append waits for the disk",
+    "text": "append waits for the disk. It calls fsync.",
+    "recommendation": None,
+    "line": lines_of(GROUPS / "planted" / "ledger.py", "append")[1],
+}
+IDLE = RIGHT | {"kind": "summary", "headline": "Idle", "text": "Idle."}
+
+
+def report(*findings: dict[str, Any], summary: dict[str, Any] | None = None) -> Report:
+    return {"findings": findings, "summary": summary, "no_findings": None}
+
+
+def test_right_finding_passes() -> None:
+    assert judge(LEDGER, report(RIGHT)) == Verdict({}, {})
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        pytest.param(report(RIGHT | {"kind": "cpu"}), id="kind"),
+        pytest.param(report(RIGHT | {"text": "payment waits in fsync"}), id="function"),
+        pytest.param(report(RIGHT | {"line": 1}), id="line"),
+        pytest.param(report(RIGHT | {"text": "append waits"}), id="one of two patterns"),
+        pytest.param(report(RIGHT | {"headline": "append waits"}), id="headline"),
+        pytest.param(report(RIGHT | {"line": 1}, RIGHT), id="only the second finding"),
+        pytest.param(report(summary=RIGHT), id="only the summary"),
+    ],
+)
+def test_other_answers_are_misses(wrong: Report) -> None:
+    assert list(judge(LEDGER, wrong).misses) == ["diagnosis"]
+
+
+def test_summary_may_answer_if_the_case_says_so() -> None:
+    assert judge(replace(LEDGER, summary_may_answer=True), report(summary=RIGHT)).misses == {}
+
+
+def test_healthy_program_may_have_a_summary() -> None:
+    assert judge(HEALTHY, report(summary=IDLE)) == Verdict({}, {})
+
+
+def test_any_finding_accuses_a_healthy_program() -> None:
+    assert "false alarm" in judge(HEALTHY, report(RIGHT, summary=IDLE)).misses["diagnosis"]
+
+
+def test_lack_of_a_diagnosis_does_not_pass_for_health() -> None:
+    assert "no diagnosis" in judge(HEALTHY, report()).misses["diagnosis"]
+
+
+@pytest.mark.parametrize(
+    ("said", "claim"),
+    [
+        pytest.param(report(RIGHT, RIGHT | {"kind": "lock"}), "lock", id="later finding"),
+        pytest.param(report(RIGHT, summary=IDLE), "idle", id="summary"),
+        pytest.param(report(RIGHT | {"recommendation": "Idle less."}), "idle", id="recommendation"),
+    ],
+)
+def test_false_claim_is_found_beside_a_right_answer(said: Report, claim: str) -> None:
+    verdict = judge(LEDGER, said)
+
+    assert (verdict.misses, list(verdict.false_claims)) == ({}, [claim])
+
+
+@pytest.mark.parametrize(("error_points", "misses"), [(9, []), (11, ["profile"])])
+def test_share_may_be_ten_points_from_the_clocks(error_points: int, misses: list[str]) -> None:
+    case = CASES["python-package"]
+    true = json.loads(case.clocks.read_text())["cpu_percent"]["tidy_queries"]
+    row = {"symbol": "tidy_queries", "total_percent": true - error_points, "self_percent": 0}
+
+    assert list(judge(case, report() | {"profile": {"functions": [row]}}).misses) == misses
+
+
+def test_diff_that_finds_no_change_is_a_miss(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Case, "baseline_recording", Case.recording)
+
+    assert "diff" in judge(CASES["marked"], report()).misses
+
+
+@pytest.mark.parametrize(
+    ("name", "function"),
+    [(name, one) for name, case in CASES.items() if case.answer for one in case.answer.function],
+)
+def test_expected_function_exists_in_its_program(name: str, function: str) -> None:
+    case = CASES[name]
+
+    assert len(lines_of(GROUPS / case.group / case.answer.source, function)) > 1
