@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -156,6 +157,8 @@ def test_debug_symbols_are_found_by_build_id(tmp_path: Path) -> None:
     assert check_debug_information("/lib/libc.so.6", "abcdef", tmp_path).state is CheckState.OK
 
 
+@pytest.mark.e2e
+@pytest.mark.skipif(shutil.which("debuginfod-find") is None, reason="needs debuginfod-find")
 async def test_debug_symbols_are_fetched_from_debuginfod(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

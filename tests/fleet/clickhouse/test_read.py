@@ -276,6 +276,7 @@ def test_a_query_without_data_is_an_error(
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     "command",
     ["flame", *(pytest.param(name, marks=pytest.mark.slow) for name in ("report", "diff"))],
