@@ -86,8 +86,9 @@ class Sandbox:
             script = pattern.sub(shorter, script)
         # On runs this short, a gate may well fail (1) or be inconclusive (2).
         script = _GATE_COMMAND.sub(r"\1 || test $? -le 2", script)
-        script = re.sub(r"\b421[12]\b", lambda match: str(self.pids[match[0]]), script)
-        return re.sub(r"\b700(\d)\b", rf"{self.port_prefix}\1", script)
+        # Ports first, because a real PID may look like an example port.
+        script = re.sub(r"\b700(\d)\b", rf"{self.port_prefix}\1", script)
+        return re.sub(r"\b421[12]\b", lambda match: str(self.pids[match[0]]), script)
 
     def start(self, script: str) -> None:
         """Start a script in the background, and wait for its first output as a reader would."""
