@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import struct
 import sys
-from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -21,7 +19,7 @@ from kvtop.collectors.off_cpu.wakers import (
 from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.events import StackSample, WaitState
 from kvtop.profile.stacks import StackTable
-from tests.collectors.helpers import needs_perf, processes, until
+from tests.collectors.helpers import needs_tracepoints, processes, until
 from tests.collectors.off_cpu.test_collector import FIXTURES, live
 
 S = 1_000_000_000
@@ -91,11 +89,7 @@ def test_the_filter_is_short_and_matches_every_thread(tids: set[int]) -> None:
 
 
 @pytest.mark.e2e
-@needs_perf
-@pytest.mark.skipif(
-    os.geteuid() != 0 or not Path("/sys/kernel/tracing/events").is_dir(),
-    reason="system-wide tracepoints need root",
-)
+@needs_tracepoints
 async def test_wakeups_by_a_thread_and_by_a_timer_are_distinguished() -> None:
     with processes([sys.executable, str(FIXTURES / "python_waits.py")]) as (program,):
         async with live(program.pid) as run:
