@@ -267,6 +267,11 @@ def _explain_silent_exit(code: int | None) -> str:
     )
 
 
+def is_attach_race(reason: str) -> bool:
+    """Return whether perf failed as it does when a thread exits while it attaches."""
+    return reason in (THREAD_EXITED, explain("", code=255))
+
+
 async def count_once(events: str, within: float = PROBE_SECONDS) -> tuple[str, list[str]]:
     """Run ``perf stat`` once, and return its error output and the unsupported events.
 

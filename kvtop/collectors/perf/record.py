@@ -21,7 +21,12 @@ from kvtop.collectors.perf.annotate import disassembly, source_lines
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.control import Control
-from kvtop.collectors.perf.errors import not_permitted, perf_missing, permission_hint
+from kvtop.collectors.perf.errors import (
+    is_attach_race,
+    not_permitted,
+    perf_missing,
+    permission_hint,
+)
 from kvtop.collectors.perf.lost_mappings import LostMappings
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.rewriter import Rewriter
@@ -55,6 +60,8 @@ _BACKOFF = (0.5, 1.0, 2.0, 4.0, 8.0)
 _ALL_CPUS_NOTE = "switched to sampling all CPUs: most threads are too short-lived to be sampled"
 _MAX_FAILURES = 3
 """Consecutive runs of perf without a sample, after which the collector gives up."""
+_MAX_ATTACH_RACES = 20
+"""This many count as one failure. With threads that live for 0.2 s, perf loses every other one."""
 _MIN_SAMPLES_TO_SWITCH_UNWINDER = 20
 _QUALITY_WINDOW_SECONDS = 5.0
 _MAX_TRUNCATED_SHARE = 0.5
@@ -173,7 +180,7 @@ class PerfRecord(StatusReporter):
                     continue
                 # perf does not follow children that started before it attached, so list them.
                 pids = tuple(dict.fromkeys((*alive, *started_since(alive, self._began_at))))
-                reason = await self._stream_once(pids, emit)
+                reason = await self._attach_and_stream(pids, emit)
                 if self._finished_at < inf:
                     if not self._parser.samples and reason not in ("", ENDED):
                         self._report(emit, Health.DEGRADED, reason)
@@ -193,6 +200,16 @@ class PerfRecord(StatusReporter):
                     await self._back_off(emit, reason, failures)
         finally:
             self.substitutes.close()
+
+    async def _attach_and_stream(self, pids: tuple[int, ...], emit: Emit) -> str:
+        """Run `_stream_once`, and repeat it at once while exiting threads keep perf out."""
+        for _ in range(_MAX_ATTACH_RACES):
+            reason = await self._stream_once(pids, emit)
+            if self.forwarded or not is_attach_race(reason):
+                break
+            if self._finished_at < inf or not all(map(process_exists, pids)):
+                break
+        return reason
 
     async def _back_off(self, emit: Emit, reason: str, failures: int) -> None:
         """Wait before the next attempt, with exponential backoff."""

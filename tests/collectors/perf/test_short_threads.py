@@ -115,3 +115,28 @@ async def test_a_refusal_to_sample_all_cpus_falls_back_to_threads(
         async with running(record, output.events.append):
             await until(lambda: output.statuses)
     assert output.statuses[0].health is Health.OK, output.statuses
+
+
+PERF_THAT_LOSES_FIVE_RACES = """
+import os, sys
+if sys.argv[1] == "record":
+    with open(__file__ + ".attempts", "ab") as attempts:
+        attempts.write(b".")
+        if attempts.tell() <= 5:
+            sys.exit(255)
+os.execv(REAL, ["perf", *sys.argv[1:]])
+"""
+
+
+@pytest.mark.e2e
+@needs_perf
+async def test_threads_that_exit_while_perf_attaches_do_not_end_the_sampling(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_before_perf(tmp_path, PERF_THAT_LOSES_FIVE_RACES, monkeypatch)
+    output = CollectedEvents()
+    with processes(SPIN) as (program,):
+        record = PerfRecord(output.table, [program.pid], 99, call_graph="fp")
+        async with running(record, output.events.append):
+            await until(lambda: output.samples or record.given_up.is_set())
+    assert output.samples, output.statuses
