@@ -70,10 +70,10 @@ def compute():
     while True: pass
 def serve():
     compute()
-def wait():
+def rest():
     time.sleep(600)
 threading.Thread(target=serve).start()
-wait()
+rest()
 """
 
 
@@ -82,7 +82,7 @@ wait()
 async def test_running_and_blocked_threads_have_functions_and_lines(python: str) -> None:
     async with sampling([python, "-c", TWO_THREADS]) as samples:
         busy, *_ = await until(lambda: samples.in_function(ON_CPU, "compute"))
-        blocked, *_ = await until(lambda: samples.in_function(WALL_CLOCK, "wait"))
+        blocked, *_ = await until(lambda: samples.in_function(WALL_CLOCK, "rest"))
 
     caller, callee = samples.frames(busy)[-2:]
     assert (caller.symbol, caller.file, caller.line) == ("serve", "<string>", 5)

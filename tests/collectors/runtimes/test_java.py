@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.runtimes.java import JavaStacks, parse_dump
 from kvtop.events import ON_CPU, WALL_CLOCK
-from tests.collectors.helpers import processes, running, until
+from tests.collectors.helpers import processes, read_line, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
 
 SPIN = """
@@ -22,6 +22,7 @@ public class Spin {
         return at;
     }
     public static void main(String[] arguments) {
+        System.out.println();
         long at = arguments.length;
         while (at != 1) at = turn(at) | 2;
         while (true) System.gc();
@@ -73,7 +74,7 @@ def class_path(tmp_path: Path) -> Path:
 @pytest.mark.e2e
 @pytest.mark.parametrize(
     ("arguments", "line", "innermost"),
-    [((), 9, ("Spin.main", "Spin.turn")), (("1",), 10, ("Runtime.gc",))],
+    [((), 10, ("Spin.main", "Spin.turn")), (("1",), 11, ("Runtime.gc",))],
     ids=["computing", "collecting garbage"],
 )
 async def test_a_running_thread_has_its_method_and_line(
@@ -82,6 +83,7 @@ async def test_a_running_thread_has_its_method_and_line(
     samples = RuntimeSamples()
 
     with processes(["java", "-cp", str(class_path), "Spin", *arguments]) as (jvm,):
+        read_line(jvm)  # Until then, the main thread runs the launcher.
         async with running(JavaStacks(samples.table, lambda: (jvm.pid,)), samples.emit):
             sample, *_ = await until(lambda: samples.of(ON_CPU))
 
