@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,18 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         is_e2e = item.get_closest_marker("e2e") is not None
         if is_e2e and item.path.relative_to(TESTS).parts[0] in DIRECTORIES_THAT_RUN_ALONE:
             item.add_marker("alone")
+
+
+@pytest.hookimpl(tryfirst=True)  # before fixtures start processes
+def pytest_runtest_setup() -> None:
+    """Let each test's children be stopped by signals, whatever came before.
+
+    A shell starts a background job with SIGINT ignored, which all its descendants inherit. And a
+    test that calls kvtop's ``main`` leaves its handlers installed, which forked children inherit.
+    """
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+        signal.signal(number, signal.SIG_DFL)
 
 
 def pytest_collection_finish() -> None:
