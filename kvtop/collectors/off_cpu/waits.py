@@ -38,8 +38,6 @@ _SEGMENT_NS_PER_THREAD = 10_000_000
 """With many waiting threads, segments get longer, to give at most 100 per second."""
 _LONG_WAIT_NS = 100_000_000
 _REPORT_INTERVAL_NS = 250_000_000
-_MAX_SAMPLE_TO_SWITCH_NS = 10_000_000
-"""Between a sample and its switch, the kernel does nothing but copy the stack."""
 _RUNNABLE, _KERNEL_ONLY, _FLAG_BITS = 1, 2, 2
 _SAMPLE_TYPE = slice(32, 40)
 """The position of ``sample_type`` in a HEADER_ATTR record."""
@@ -112,9 +110,12 @@ class _ShortWaits:
 @dataclass(slots=True)
 class _Thread:
     pid: int
-    stack: tuple[int, bytes] | None = None
-    """The time (ns) and record of a sample whose switch has not been seen yet."""
-    kernel_stack: tuple[int, bytes] | None = None
+    stack: bytes | None = None
+    """A sample whose switch has not been seen yet.
+
+    The two are paired by order and not by time, because a hypervisor can pause the CPU in between.
+    """
+    kernel_stack: bytes | None = None
     """The same for a sample of only the kernel stack."""
     wait: _Wait | None = None
     short: tuple[_ShortWaits, _ShortWaits] = field(
@@ -239,9 +240,9 @@ class WaitTracker:
         for time_ns, change, pid, tid, data in self._queue.before(horizon):
             if change == _STACK:
                 self.stacks += 1
-                self._thread(pid, tid).stack = time_ns, data
+                self._thread(pid, tid).stack = data
             elif change == _KERNEL_STACK:
-                self._thread(pid, tid).kernel_stack = time_ns, data
+                self._thread(pid, tid).kernel_stack = data
             elif change == _IN:
                 self._switched_in(time_ns, pid, tid)
             elif change in (_OUT, _OUT_READY):
@@ -266,12 +267,12 @@ class WaitTracker:
         return thread
 
     def _switched_out(self, thread: _Thread, time_ns: int, ready: bool) -> None:
-        sample = _sample_at(thread.stack, time_ns)
-        thread.wait = _Wait(time_ns, ready, sample, _sample_at(thread.kernel_stack, time_ns))
+        thread.wait = _Wait(time_ns, ready, thread.stack, thread.kernel_stack)
         thread.stack = thread.kernel_stack = None
 
     def _switched_in(self, time_ns: int, pid: int, tid: int) -> None:
         is_new, thread = tid not in self._threads, self._thread(pid, tid)
+        thread.stack = thread.kernel_stack = None
         if is_new and self._first_switch_ns is not None:
             # The thread has been asleep since before the first recorded switch.
             self._stackless.append(
@@ -331,11 +332,3 @@ class WaitTracker:
         self._exited.clear()
         segments.sort(key=lambda segment: segment.end_ns)
         return [self._make_sample(segment) for segment in segments if segment.length_ns > 0]
-
-
-def _sample_at(stack: tuple[int, bytes] | None, time_ns: int) -> bytes | None:
-    """Return the sample if it was taken at the switch at ``time_ns``."""
-    if stack is None:
-        return None
-    sampled_ns, sample = stack
-    return sample if time_ns - sampled_ns < _MAX_SAMPLE_TO_SWITCH_NS else None

@@ -161,6 +161,7 @@ async def test_waiting_python_functions_have_symbols() -> None:
             assert all(run.symbols(s)[0] in ("_start", "clone3") for s in whole)
 
 
+@pytest.mark.gate
 @needs_kernel_samples
 async def test_an_ongoing_wait_is_reported_before_it_ends() -> None:
     with processes([sys.executable, "-c", SLEEP_UNTIL_INPUT.format(0.02, "time.sleep(100)")]) as (
@@ -179,7 +180,6 @@ async def test_an_ongoing_wait_is_reported_before_it_ends() -> None:
             assert "clock_nanosleep" in " ".join(run.symbols(long))
 
 
-@pytest.mark.gate
 @needs_kernel_samples
 async def test_retargeting_follows_the_new_process() -> None:
     code = "import time\nwhile True: time.sleep(0.01)"

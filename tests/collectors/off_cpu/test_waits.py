@@ -116,6 +116,11 @@ def test_nothing_is_reported_while_earlier_records_may_still_arrive() -> None:
     assert tracked.samples == []
 
 
+def test_a_wait_keeps_its_stack_if_the_cpu_is_paused_before_the_switch() -> None:
+    records = [stack(10 * MS, 1, 7), switch_out(60 * MS, 1), switch_in(260 * MS, 1)]
+    assert Tracked(records).until(2 * S).samples == [(260 * MS, 1, 7, 200 * MS, False)]
+
+
 def test_sampled_short_waits_are_scaled_to_the_total() -> None:
     records = [switch_in(0, 1)]
     for iteration in range(12):
@@ -217,9 +222,8 @@ def test_an_exited_thread_does_not_wait() -> None:
 
 
 def test_a_stack_belongs_to_the_switch_right_after_it() -> None:
-    tracked = Tracked([stack(1 * MS, 1, 7), switch_out(50 * MS, 1), switch_in(60 * MS, 1)]).until(
-        2 * S
-    )
+    earlier_wait = [stack(1 * MS, 1, 7), switch_in(3 * MS, 1)]
+    tracked = Tracked([*earlier_wait, switch_out(5 * MS, 1), switch_in(60 * MS, 1)]).until(2 * S)
     assert tracked.samples == []
 
 
