@@ -19,7 +19,7 @@ from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 
 RELEASE_FACTOR = 0.5
 """Once a problem is shown, it stays until the measurements fall to this part of the thresholds."""
@@ -183,7 +183,7 @@ def _waits_for_next_job(piece: Slice, process: ProcessTotals) -> bool:
     thread = process.threads[piece.tid]
     if thread.dormant_seconds > thread.seconds / 2:
         return True  # It does not run at all for seconds at a time.
-    is_idle_loop = piece.channel is WaitChannel.EVENTS and not piece.task_count
+    is_idle_loop = piece.channel is KernelState.EVENTS and not piece.task_count
     return is_idle_loop and not process.total(lambda interval: interval.outbound.packets_sent)
 
 

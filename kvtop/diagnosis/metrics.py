@@ -15,7 +15,7 @@ from statistics import fmean, median, mode
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals, most_common_name
 from kvtop.analysis.wall_time.slices import Slice, concurrent_threads, total_seconds
 from kvtop.diagnosis.thresholds import ratio
-from kvtop.events import MachineActivity, ProcessActivity, WaitChannel
+from kvtop.events import KernelState, MachineActivity, ProcessActivity
 
 MIN_INTERVALS_WITH_UPSTREAM_CALLS = 5
 """A single poll often finds fewer connections in use than there usually are."""
@@ -117,7 +117,7 @@ class ProgramMetrics:
         """The threads of all processes."""
         return [thread for process in self.processes for thread in process.threads.values()]
 
-    def polls_in(self, wait: WaitChannel) -> int:
+    def polls_in(self, wait: KernelState) -> int:
         """Return how many polls found a thread in this kind of wait."""
         return sum(thread.wait_channels[wait] for thread in self.threads)
 

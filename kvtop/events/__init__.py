@@ -26,7 +26,6 @@ from kvtop.events.activity import (
     ProcessActivity,
     ProcessUsage,
     ThreadActivity,
-    WaitChannel,
 )
 from kvtop.events.cluster import NodeState, NodeStatus, StressStats
 from kvtop.events.field_types import (
@@ -79,6 +78,22 @@ from kvtop.events.samples import (
 from kvtop.events.source import FunctionLocation, FunctionSource, InlinedPath, SourceExcerpt
 from kvtop.events.status import CollectorStatus, Health, HostStatus, LogLine, Marker, MarkerKind
 from kvtop.events.targets import CommandExit, ListedProcess, Role, Target, TargetsChanged
+from kvtop.events.threads import (
+    KernelState,
+    LifeEvent,
+    OnChild,
+    OnFile,
+    OnFutex,
+    OnSocket,
+    OnTimer,
+    Precision,
+    ThreadExit,
+    ThreadInterval,
+    ThreadObservations,
+    ThreadRename,
+    ThreadStart,
+    WaitObject,
+)
 from kvtop.events.trace import TraceReading
 
 __all__ = [
@@ -113,8 +128,10 @@ __all__ = [
     "InboundActivity",
     "InlinedPath",
     "IoActivity",
+    "KernelState",
     "Label",
     "LeaderBatch",
+    "LifeEvent",
     "ListedProcess",
     "LogLine",
     "MachineActivity",
@@ -124,9 +141,15 @@ __all__ = [
     "MemoryLimit",
     "NodeState",
     "NodeStatus",
+    "OnChild",
+    "OnFile",
+    "OnFutex",
+    "OnSocket",
+    "OnTimer",
     "OutboundActivity",
     "Overhead",
     "PipelineStats",
+    "Precision",
     "ProcessActivity",
     "ProcessId",
     "ProcessUsage",
@@ -147,11 +170,16 @@ __all__ = [
     "Target",
     "TargetsChanged",
     "ThreadActivity",
+    "ThreadExit",
+    "ThreadInterval",
+    "ThreadObservations",
+    "ThreadRename",
+    "ThreadStart",
     "TimedRequest",
     "Timestamp",
     "UpstreamBatch",
     "WaitBatch",
-    "WaitChannel",
+    "WaitObject",
     "WaitState",
     "WaitStats",
     "is_cpu_time",
@@ -172,6 +200,7 @@ Event = (
     | NodeStatus
     | ProcessUsage
     | ProcessActivity
+    | ThreadObservations
     | MachineActivity
     | Overhead
     | StressStats

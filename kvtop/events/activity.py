@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from kvtop.events.field_types import HostName, Label, ProcessId, Timestamp
+from kvtop.events.threads import KernelState
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,36 +24,6 @@ class ProcessUsage:
     rss: int
     threads: int
     status: str
-
-
-class WaitChannel(StrEnum):
-    """The class of system call that a thread was blocked in when it was polled, or ``RUNNING``."""
-
-    RUNNING = "running"
-    MUTEX = "mutex"
-    """A contended pthread mutex, or a lock inside the kernel."""
-    FUTEX = "futex"
-    """A condition variable or semaphore without a timeout: idle workers, and Python's locks."""
-    FUTEX_TIMED = "futex with timeout"
-    """A condition variable with a timeout. This is how Python threads wait for the GIL."""
-    SYNC = "sync"
-    """fsync, fdatasync and similar calls."""
-    DISK = "disk"
-    """A disk read: of a file, a directory or a page of a mapped file."""
-    EVENTS = "events"
-    """epoll or select, where an idle event loop sleeps."""
-    POLL = "poll"
-    SLEEP = "sleep"
-    FILE_LOCK = "file lock"
-    CHILD = "child"
-    """The exit or the output of a child process."""
-    PEER = "peer"
-    """A response on a connection that the process opened."""
-    PIPE = "pipe"
-    """Space in a full pipe or socket whose reader is slow."""
-    TRANSACTION = "transaction"
-    """A database lock that another transaction holds."""
-    OTHER = "other"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +41,7 @@ class ThreadActivity:
     """The time spent runnable but waiting for a CPU."""
     timeslices: int
     """How many times the thread was put on a CPU."""
-    wait_channels: tuple[tuple[WaitChannel, int], ...]
+    wait_channels: tuple[tuple[KernelState, int], ...]
     """The number of polls that found the thread in each wait channel."""
     thread_count: float = 1.0
     """The mean number of live threads that this entry stands for."""

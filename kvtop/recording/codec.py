@@ -88,7 +88,10 @@ class Decoder:
     def _build(self, value_type: Any) -> Decode:
         origin, arguments = get_origin(value_type), get_args(value_type)
         if origin in (Union, UnionType):
-            return self._build_union([choice for choice in arguments if choice is not NoneType])
+            decode = self._build_union([choice for choice in arguments if choice is not NoneType])
+            if NoneType in arguments:
+                return lambda raw: None if raw is None else decode(raw)
+            return decode
         if origin is tuple:
             return self._build_tuple(arguments)
         if value_type == Mapping[int, int]:
@@ -101,10 +104,9 @@ class Decoder:
         return _SCALAR_DECODERS[value_type]
 
     def _build_union(self, choices: list[Any]) -> Decode:
-        """Build a decoder for ``X | None``, or for a union of dataclasses."""
+        """Build a decoder for a single type, or for a union of dataclasses."""
         if len(choices) == 1:
-            decode_value = self._decoder_for(choices[0])
-            return lambda raw: None if raw is None else decode_value(raw)
+            return self._decoder_for(choices[0])
         classes = {choice.__name__: choice for choice in choices}
 
         def decode(raw: object) -> Any:

@@ -11,7 +11,7 @@ from kvtop.state.run_state import RunInfo
 
 MAGIC = "kvtop-recording"
 """The first key of the header. Its value is the format version."""
-VERSION = (2, 1)
+VERSION = (2, 2)
 """Readers refuse a higher major version. With a higher minor version, they skip what is new."""
 _MAX_TIMESTAMP = 1e10
 """The year 2286. Much larger values make the standard library's date functions fail."""

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from itertools import islice, takewhile
 
-from kvtop.events import ThreadActivity, WaitChannel
+from kvtop.events import KernelState, ThreadActivity
 from kvtop.state.run_state import RunState
 
 _CONTENTION_WINDOW_SECONDS = 5.0
@@ -17,10 +17,10 @@ _MIN_RUN_QUEUE_SHARE = 0.2
 
 
 _RECENT_INTERVALS = 3
-_BLOCKING_CHANNELS = frozenset(WaitChannel) - {
-    WaitChannel.RUNNING,
-    WaitChannel.EVENTS,
-    WaitChannel.OTHER,
+_BLOCKING_CHANNELS = frozenset(KernelState) - {
+    KernelState.RUNNING,
+    KernelState.EVENTS,
+    KernelState.OTHER,
 }
 """The waits whose stacks can name a bottleneck. That of an idle event loop cannot."""
 
@@ -75,4 +75,4 @@ def _runs_and_blocks(thread: ThreadActivity) -> bool:
 
 
 def _waits_for_events(thread: ThreadActivity) -> bool:
-    return any(channel is WaitChannel.EVENTS for channel, _ in thread.wait_channels)
+    return any(channel is KernelState.EVENTS for channel, _ in thread.wait_channels)

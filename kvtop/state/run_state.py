@@ -42,6 +42,7 @@ from kvtop.events import (
     StressStats,
     Target,
     TargetsChanged,
+    ThreadObservations,
     UpstreamBatch,
     WaitBatch,
     WaitStats,
@@ -64,6 +65,7 @@ from kvtop.state.history import (
 )
 from kvtop.state.leadership import Election, describe_election
 from kvtop.state.sources import SourceIndex
+from kvtop.state.threads import ThreadHistory
 
 DEFAULT_POINTS = 2400
 """20 minutes at two readings per second."""
@@ -171,6 +173,7 @@ class RunState:
         self.requests = EventList[RequestTrace](2 * points)
         """Enough for ten minutes of a cluster with two client processes."""
         self.activity = ActivityHistory(hosts=max(1, len(info.hosts)), intervals=points // 4)
+        self.threads = ThreadHistory(ring.seconds)
         self.traces = TraceReadings()
         self.cluster = ClusterHistory(points)
         self.overhead: Overhead | None = None
@@ -338,6 +341,8 @@ class RunState:
                 self.cluster.add_usage(event)
             case ProcessActivity():
                 self.activity.add(event)
+            case ThreadObservations():
+                self.threads.add(event)
             case MachineActivity():
                 self.activity.machine.append(event)
             case StressStats():

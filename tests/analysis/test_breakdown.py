@@ -19,13 +19,13 @@ from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.analysis.wall_time.thread_time import ThreadSlicer, divide_waits
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
 from tests.diagnosis.scenario import Scenario
 
 CHANNELS = st.sampled_from(
-    [WaitChannel.SLEEP, WaitChannel.PEER, WaitChannel.FUTEX, WaitChannel.DISK]
+    [KernelState.SLEEP, KernelState.PEER, KernelState.FUTEX, KernelState.DISK]
 )
 STACK_IDS = st.integers(0, 9)
 
@@ -36,9 +36,9 @@ STACK_IDS = st.integers(0, 9)
     possible_waits=st.dictionaries(STACK_IDS, st.lists(CHANNELS, max_size=2, unique=True)),
 )
 def test_dividing_waits_preserves_the_totals_of_channels_and_stacks(
-    seconds_by_channel: dict[WaitChannel, float],
+    seconds_by_channel: dict[KernelState, float],
     stack_weights: dict[int, int],
-    possible_waits: dict[int, list[WaitChannel]],
+    possible_waits: dict[int, list[KernelState]],
 ) -> None:
     waits = list(
         divide_waits(
@@ -56,7 +56,7 @@ def test_dividing_waits_preserves_the_totals_of_channels_and_stacks(
 
 
 def test_blocked_time_in_a_gap_of_the_runtime_sampler_has_no_stack() -> None:
-    scenario = Scenario().process({WaitChannel.SLEEP: 20}, cpu=0.0)
+    scenario = Scenario().process({KernelState.SLEEP: 20}, cpu=0.0)
     [intervals] = scenario.state.activity.processes.values()
     process = sum_intervals(intervals, 0, scenario.seconds)
     assert process is not None

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvtop.analysis.wall_time.process_totals import OTHER_THREADS, ProcessTotals, sum_intervals
-from kvtop.events import ThreadActivity, WaitChannel
+from kvtop.events import KernelState, ThreadActivity
 from tests.factories.activity import process_activity
 
 
@@ -86,6 +86,6 @@ def test_only_a_steady_rise_is_growth(open_files: list[int | None], expected: fl
 
 
 def test_the_run_queue_delay_of_exited_threads_is_estimated_from_polls() -> None:
-    polls = (WaitChannel.RUNNING, 15), (WaitChannel.FUTEX, 5)
+    polls = (KernelState.RUNNING, 15), (KernelState.FUTEX, 5)
     others = ThreadActivity(OTHER_THREADS, "", 0.25, 0.0, 1, polls)
     assert totals([{"threads": (others,)}]).runnable_threads == pytest.approx(0.5)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 from kvtop.profile.frames import Frame
 from tests.analysis.profiles import python
 
@@ -42,13 +42,13 @@ def test_a_call_without_a_frame_is_read_from_the_source_line(
 @pytest.mark.parametrize(
     ("line", "channel"),
     [
-        ("time.sleep(1)", WaitChannel.SLEEP),
-        ("with self._LOCK:", WaitChannel.MUTEX),
-        ("os.fsync(descriptor)", WaitChannel.SYNC),
-        ("data = connection.recv(4096)", WaitChannel.PEER),
+        ("time.sleep(1)", KernelState.SLEEP),
+        ("with self._LOCK:", KernelState.MUTEX),
+        ("os.fsync(descriptor)", KernelState.SYNC),
+        ("data = connection.recv(4096)", KernelState.PEER),
     ],
 )
-def test_the_source_line_predicts_the_wait(line: str, channel: WaitChannel) -> None:
+def test_the_source_line_predicts_the_wait(line: str, channel: KernelState) -> None:
     assert inspect(CHECKOUT, line=line).possible_waits[0] is channel
 
 

@@ -10,7 +10,7 @@ from kvtop.analysis.wall_time.possible_waits import LOCK_WAITS, SOCKET_WAITS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import ThreadState, classify_wait
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 from kvtop.profile.code_origin import CodeOrigin
 from tests.analysis.profiles import python
 from tests.factories.activity import process_activity
@@ -18,11 +18,11 @@ from tests.factories.activity import process_activity
 IN_PYTHON = StackTraits(
     function=python("checkout"), origin=CodeOrigin.APPLICATION, is_managed=True, has_gil=True
 )
-AT_SLEEP = IN_PYTHON._replace(possible_waits=(WaitChannel.SLEEP,))
+AT_SLEEP = IN_PYTHON._replace(possible_waits=(KernelState.SLEEP,))
 
 
 def classify(
-    channel: WaitChannel, stack: StackTraits, cpu_share: float = 0.0, **counters: Any
+    channel: KernelState, stack: StackTraits, cpu_share: float = 0.0, **counters: Any
 ) -> ThreadState:
     """Classify the only thread of a process that was measured for one second."""
     thread = ThreadTotals(tid=7, cpu_seconds=cpu_share, seconds=1.0)
@@ -32,9 +32,9 @@ def classify(
 
 
 @pytest.mark.parametrize(
-    "channel", [WaitChannel.PEER, WaitChannel.SLEEP, WaitChannel.FUTEX, WaitChannel.POLL]
+    "channel", [KernelState.PEER, KernelState.SLEEP, KernelState.FUTEX, KernelState.POLL]
 )
-def test_a_worker_without_a_job_is_idle(channel: WaitChannel) -> None:
+def test_a_worker_without_a_job_is_idle(channel: KernelState) -> None:
     worker = IN_PYTHON._replace(awaits_work=True, in_library=True, possible_waits=SOCKET_WAITS)
     assert classify(channel, worker) is ThreadState.IDLE
 
@@ -46,16 +46,16 @@ def test_a_worker_without_a_job_is_idle(channel: WaitChannel) -> None:
 def test_a_servers_socket_read_is_a_wait_only_below_application_code(
     origin: CodeOrigin, expected: ThreadState
 ) -> None:
-    assert classify(WaitChannel.PEER, IN_PYTHON._replace(origin=origin), polls=5) is expected
+    assert classify(KernelState.PEER, IN_PYTHON._replace(origin=origin), polls=5) is expected
 
 
-@pytest.mark.parametrize("channel", [WaitChannel.MUTEX, WaitChannel.FUTEX_TIMED])
-def test_python_code_that_takes_no_lock_waits_for_the_gil(channel: WaitChannel) -> None:
+@pytest.mark.parametrize("channel", [KernelState.MUTEX, KernelState.FUTEX_TIMED])
+def test_python_code_that_takes_no_lock_waits_for_the_gil(channel: KernelState) -> None:
     assert classify(channel, IN_PYTHON) is ThreadState.GIL
 
 
 @pytest.mark.parametrize("channel", LOCK_WAITS)
-def test_python_code_that_takes_a_lock_waits_for_that_lock(channel: WaitChannel) -> None:
+def test_python_code_that_takes_a_lock_waits_for_that_lock(channel: KernelState) -> None:
     assert classify(channel, IN_PYTHON._replace(possible_waits=LOCK_WAITS)) is ThreadState.LOCK
 
 
@@ -63,11 +63,11 @@ def test_python_code_that_takes_a_lock_waits_for_that_lock(channel: WaitChannel)
     ("cpu_share", "expected"), [(0.31, ThreadState.SLEEP), (0.29, ThreadState.IDLE)]
 )
 def test_a_sleep_delays_only_a_busy_thread(cpu_share: float, expected: ThreadState) -> None:
-    assert classify(WaitChannel.SLEEP, AT_SLEEP, cpu_share) is expected
+    assert classify(KernelState.SLEEP, AT_SLEEP, cpu_share) is expected
 
 
 def test_a_sleep_inside_an_event_loop_always_delays_work() -> None:
-    assert classify(WaitChannel.SLEEP, AT_SLEEP._replace(in_event_loop=True)) is ThreadState.SLEEP
+    assert classify(KernelState.SLEEP, AT_SLEEP._replace(in_event_loop=True)) is ThreadState.SLEEP
 
 
 @pytest.mark.parametrize(
@@ -76,5 +76,5 @@ def test_a_sleep_inside_an_event_loop_always_delays_work() -> None:
 def test_a_parent_waits_only_for_children_that_work(
     child_cores: float, expected: ThreadState
 ) -> None:
-    state = classify(WaitChannel.CHILD, IN_PYTHON, child_processes_cpu_seconds=child_cores)
+    state = classify(KernelState.CHILD, IN_PYTHON, child_processes_cpu_seconds=child_cores)
     assert state is expected

@@ -30,6 +30,7 @@ from kvtop.events import (
     ON_CPU,
     WALL_CLOCK,
     CpuActivity,
+    KernelState,
     MachineActivity,
     PipelineStats,
     ProcessActivity,
@@ -39,7 +40,6 @@ from kvtop.events import (
     StackSample,
     TargetsChanged,
     ThreadActivity,
-    WaitChannel,
 )
 from kvtop.events.trace import TraceView
 from kvtop.profile.frames import Frame, FrameKind, make_frame
@@ -97,10 +97,10 @@ async def test_enter_leads_from_the_diagnosis_to_the_hot_line_and_its_callers(
 
 
 @pytest.mark.parametrize(
-    ("channel", "size"), [(WaitChannel.MUTEX, (80, 24)), (WaitChannel.SYNC, (200, 50))]
+    ("channel", "size"), [(KernelState.MUTEX, (80, 24)), (KernelState.SYNC, (200, 50))]
 )
 async def test_the_source_of_a_blocked_function_shows_wall_time_per_line(
-    tmp_path: Path, pid: int, channel: WaitChannel, size: tuple[int, int]
+    tmp_path: Path, pid: int, channel: KernelState, size: tuple[int, int]
 ) -> None:
     file = tmp_path / "slow.py"
     state = python_program(file, pid)

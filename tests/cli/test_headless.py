@@ -20,6 +20,7 @@ from kvtop.events import (
     CommandExit,
     CounterReading,
     Health,
+    KernelState,
     Marker,
     MarkerKind,
     NodeState,
@@ -33,7 +34,6 @@ from kvtop.events import (
     StressStats,
     Target,
     TargetsChanged,
-    WaitChannel,
 )
 from kvtop.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
@@ -115,12 +115,12 @@ def test_tables_fit_100_columns() -> None:
 
 
 def test_a_waiting_program_gets_the_wall_time_table() -> None:
-    text = report_text(session(state=blocked(WaitChannel.MUTEX, threads=3).state))
+    text = report_text(session(state=blocked(KernelState.MUTEX, threads=3).state))
     assert "95%       3  sell waits for a lock  [shop.py:4]" in text and "FUNCTION" not in text
 
 
 def test_a_finding_is_printed_as_headline_evidence_and_recommendation() -> None:
-    fake = session(state=blocked(WaitChannel.SYNC).state)
+    fake = session(state=blocked(KernelState.SYNC).state)
     [finding] = make_report(fake, fake.config.window)["findings"]
     headline, detail, *rest = report_text(fake).splitlines()[1:]
     assert headline == f"1. {finding['headline']}"
@@ -129,7 +129,7 @@ def test_a_finding_is_printed_as_headline_evidence_and_recommendation() -> None:
 
 
 def test_json_has_the_rule_the_source_line_and_the_whole_text_of_a_finding() -> None:
-    fake = session(state=blocked(WaitChannel.SYNC).state)
+    fake = session(state=blocked(KernelState.SYNC).state)
     [finding] = make_report(fake, fake.config.window)["findings"]
     assert (finding["rule"], finding["kind"], finding["severity"]) == ("fsync", "disk", "warning")
     assert (finding["function"], finding["file"], finding["line"]) == ("sell", "/srv/shop.py", 4)
@@ -137,7 +137,7 @@ def test_json_has_the_rule_the_source_line_and_the_whole_text_of_a_finding() -> 
 
 
 async def test_explain_prints_one_report_with_the_rules(capsys: pytest.CaptureFixture[str]) -> None:
-    fake = FakeSession(config("--explain", "--duration", "0.1"), blocked(WaitChannel.SYNC).state)
+    fake = FakeSession(config("--explain", "--duration", "0.1"), blocked(KernelState.SYNC).state)
     fake.ended = True
     assert fake.config.once
     await print_reports(fake, fake.config)

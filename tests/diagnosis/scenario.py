@@ -22,6 +22,7 @@ from kvtop.events import (
     WALL_CLOCK,
     Batch,
     Event,
+    KernelState,
     MachineActivity,
     Role,
     RuntimeSampleBatch,
@@ -31,7 +32,6 @@ from kvtop.events import (
     TargetsChanged,
     ThreadActivity,
     WaitBatch,
-    WaitChannel,
     WaitState,
 )
 from kvtop.profile.frames import Frame, make_frame
@@ -49,11 +49,11 @@ PEER = "10.0.0.5:5432"
 UPSTREAM = "10.0.0.5:80"
 
 # What 20 polls per second find a thread doing.
-RUNNING = {WaitChannel.RUNNING: 20}
-PARKED = {WaitChannel.FUTEX: 20}
-SLEEPING = {WaitChannel.SLEEP: 20}
-IN_EPOLL = {WaitChannel.EVENTS: 20}
-READING = {WaitChannel.PEER: 20}
+RUNNING = {KernelState.RUNNING: 20}
+PARKED = {KernelState.FUTEX: 20}
+SLEEPING = {KernelState.SLEEP: 20}
+IN_EPOLL = {KernelState.EVENTS: 20}
+READING = {KernelState.PEER: 20}
 
 # Fields of ProcessActivity.
 SERVER: dict[str, Any] = {"polls": 5}
@@ -93,7 +93,7 @@ class Scenario:
         self.state.apply(event)
         return self
 
-    def extend(self, seconds: int, *threads: Mapping[WaitChannel, int], **fields: Any) -> Self:
+    def extend(self, seconds: int, *threads: Mapping[KernelState, int], **fields: Any) -> Self:
         """Let the run go on, with a process as for `process`."""
         since, self.seconds = self.seconds, self.seconds + seconds
         for second in range(since + 1, self.seconds + 1):
@@ -102,7 +102,7 @@ class Scenario:
 
     def process(
         self,
-        *threads: Mapping[WaitChannel, int],
+        *threads: Mapping[KernelState, int],
         cpu: float = 0.0,
         runnable: float = 0.0,
         kernel: float = 0.0,
@@ -242,11 +242,11 @@ def with_share(share: float, *callees: str, cpu: float = 1.0, **fields: Any) -> 
 
 
 def blocked(
-    wait: WaitChannel, *callees: Frame, cpu: float = 0.05, threads: int = 1, **fields: Any
+    wait: KernelState, *callees: Frame, cpu: float = 0.05, threads: int = 1, **fields: Any
 ) -> Scenario:
     """Return a program whose threads nearly always wait in ``sell``, on line 4."""
     scenario = Scenario().process(
-        *[{wait: 19, WaitChannel.RUNNING: 1}] * threads, cpu=cpu, **fields
+        *[{wait: 19, KernelState.RUNNING: 1}] * threads, cpu=cpu, **fields
     )
     for tid in range(PID, PID + threads):
         scenario.wall_samples(900, app("<module>"), app("sell", 4), *callees, tid=tid)
@@ -264,7 +264,7 @@ def proxy(**fields: Any) -> Scenario:
     return Scenario().process(IN_EPOLL, **{**SLOW_CLIENTS, **CALLS_UPSTREAM, **fields})
 
 
-def stalling_server(stall: Mapping[WaitChannel, int], cpu: float = 0.0) -> Scenario:
+def stalling_server(stall: Mapping[KernelState, int], cpu: float = 0.0) -> Scenario:
     """Return a server that answers nobody for three seconds out of every ten."""
     scenario = Scenario()
     for start in range(0, SECONDS, 10):

@@ -29,8 +29,8 @@ from kvtop.diagnosis.rules.postgres import (
 from kvtop.events import (
     FunctionLocation,
     InlinedPath,
+    KernelState,
     ThreadActivity,
-    WaitChannel,
 )
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import ALL_SAMPLES
@@ -137,12 +137,12 @@ def test_module_level_code_is_named_by_its_line() -> None:
 
 def test_back_pressure_in_a_pipeline_does_not_hide_its_slow_stage() -> None:
     scenario = cpu_bound(0.9).cpu_samples(900, app("parse", 3))
-    scenario.process({WaitChannel.PIPE: 20}, pid=98).process({WaitChannel.PIPE: 20}, pid=99)
+    scenario.process({KernelState.PIPE: 20}, pid=98).process({KernelState.PIPE: 20}, pid=99)
     assert (named(scenario.first), scenario.first.cost) == (("parse", 3), 1.0)
 
 
 def test_an_event_loops_own_cpu_time_does_not_hide_the_function_that_it_calls() -> None:
-    scenario = Scenario().process({WaitChannel.SYNC: 4, WaitChannel.RUNNING: 16}, cpu=0.8, **SERVER)
+    scenario = Scenario().process({KernelState.SYNC: 4, KernelState.RUNNING: 16}, cpu=0.8, **SERVER)
     scenario.wall_samples(900, *EVENT_LOOP, app("keep", 12))
     scenario.cpu_samples(900, *EVENT_LOOP, app("keep", 12)).cpu_samples(2000, *EVENT_LOOP)
     assert (scenario.first.rule_id, named(scenario.first)) == (CpuHotspot.id, ("keep", 12))
@@ -151,7 +151,7 @@ def test_an_event_loops_own_cpu_time_does_not_hide_the_function_that_it_calls() 
 def test_the_go_scheduler_is_not_a_lock() -> None:
     stack = "main.find shop", "regexp.MustCompile shop"
     scenario = Scenario().process(
-        {WaitChannel.FUTEX: 12, WaitChannel.RUNNING: 8}, cpu=0.1, **SLOW_CLIENTS
+        {KernelState.FUTEX: 12, KernelState.RUNNING: 8}, cpu=0.1, **SLOW_CLIENTS
     )
     scenario.cpu_samples(300, *stack, "runtime.futex.abi0 shop", "futex_wait [kernel.kallsyms]")
     scenario.cpu_samples(500, *stack)
@@ -162,7 +162,7 @@ def test_the_go_scheduler_is_not_a_lock() -> None:
 def test_waiting_for_the_next_job_is_not_blamed_on_the_code_that_handles_jobs() -> None:
     stack = app("<module>"), app("sell", 4), stdlib("PrettyPrinter.format", "pprint.py")
     scenario = Scenario().process(
-        {WaitChannel.FUTEX: 12, WaitChannel.RUNNING: 8}, cpu=0.4, **SLOW_CLIENTS
+        {KernelState.FUTEX: 12, KernelState.RUNNING: 8}, cpu=0.4, **SLOW_CLIENTS
     )
     scenario.wall_samples(900, *stack).cpu_samples(900, *stack)
     assert (scenario.first.rule_id, named(scenario.first)) == (CpuHotspot.id, ("sell", 4))
@@ -210,7 +210,7 @@ def test_an_inlined_function_is_named_and_its_host_is_resolved() -> None:
 
 
 def test_waits_are_attributed_to_inlined_functions_too() -> None:
-    scenario = with_inlined_function().process({WaitChannel.MUTEX: 20})
+    scenario = with_inlined_function().process({KernelState.MUTEX: 20})
     finding = scenario.off_cpu_samples(9, "main shop", "Shop::price_of(int) shop").first
     assert (finding.kind, named(finding)) == (Kind.LOCK, ("tax_of", 8))
 
@@ -221,7 +221,7 @@ def test_waits_are_attributed_to_inlined_functions_too() -> None:
 def test_workers_that_replace_one_another_count_as_one() -> None:
     scenario = Scenario().process(IN_EPOLL)
     for start in range(0, SECONDS, 5):
-        scenario.process({WaitChannel.SYNC: 20}, pid=90 + start, since=start, until=start + 5)
+        scenario.process({KernelState.SYNC: 20}, pid=90 + start, since=start, until=start + 5)
         scenario.wall_samples(90, app("sell"), pid=90 + start)
     assert (named(scenario.first), scenario.context.waiters) == (("sell", 1), 1)
     assert breakdown_rows(scenario.diagnose().breakdown.active)[0].threads == 1
@@ -230,7 +230,7 @@ def test_workers_that_replace_one_another_count_as_one() -> None:
 def thread_per_request_server() -> Scenario:
     """Return a server with six threads at a time, none of which is sampled twice."""
     threads = ThreadActivity(
-        0, "others", 0.3, 0.0, 90, ((WaitChannel.OTHER, 110), (WaitChannel.RUNNING, 10)), 6.0
+        0, "others", 0.3, 0.0, 90, ((KernelState.OTHER, 110), (KernelState.RUNNING, 10)), 6.0
     )
     scenario = Scenario().process(
         more_threads=(threads,), thread_count=7, slow_latency=0.3, **SERVER
@@ -257,7 +257,7 @@ def test_threads_that_live_for_one_request_keep_their_stacks_in_the_off_cpu_prof
 
 def test_a_thread_keeps_its_stack_after_it_is_merged_into_the_remaining_threads() -> None:
     remaining = ThreadActivity(
-        0, "others", 0.0, 0.0, 9, ((WaitChannel.PEER, 20), (WaitChannel.FUTEX, 60)), 4.0
+        0, "others", 0.0, 0.0, 9, ((KernelState.PEER, 20), (KernelState.FUTEX, 60)), 4.0
     )
     scenario = Scenario().process(READING, until=1, **SLOW_CLIENTS)
     scenario.process(more_threads=(remaining,), since=1, **SLOW_CLIENTS)
@@ -273,7 +273,7 @@ def test_a_thread_keeps_its_stack_after_it_is_merged_into_the_remaining_threads(
 def test_idle_java_threads_are_not_blamed_for_the_jvms_locks() -> None:
     scenario = (
         Scenario()
-        .process({WaitChannel.EVENTS: 9, WaitChannel.MUTEX: 9})
+        .process({KernelState.EVENTS: 9, KernelState.MUTEX: 9})
         .wall_samples(90, java("EPoll.wait"))
     )
     assert (scenario.first.rule_id, scenario.first.function) == (LockContention.id, None)
@@ -290,7 +290,7 @@ def test_workers_that_wait_for_the_next_connection_wait_for_no_server() -> None:
     }
     scenario = Scenario()
     for pid in range(PID, PID + 4):
-        scenario.process({WaitChannel.EVENTS: 14, WaitChannel.PEER: 6}, cpu=0.01, pid=pid, **fields)
+        scenario.process({KernelState.EVENTS: 14, KernelState.PEER: 6}, cpu=0.01, pid=pid, **fields)
         scenario.wall_samples(700, accept, pid=pid)
         scenario.wall_samples(300, accept, app("fetch", 13), SOCKET_READ, pid=pid)
     assert list(map(named, scenario.diagnose().findings)) == [("fetch", 13)]
@@ -298,7 +298,7 @@ def test_workers_that_wait_for_the_next_connection_wait_for_no_server() -> None:
 
 
 def test_a_request_that_waits_for_a_lock_comes_before_the_background_thread_that_holds_it() -> None:
-    scenario = Scenario().process({WaitChannel.MUTEX: 15, WaitChannel.EVENTS: 5}, **SLOW_CLIENTS)
+    scenario = Scenario().process({KernelState.MUTEX: 15, KernelState.EVENTS: 5}, **SLOW_CLIENTS)
     scenario.wall_samples(9, FLASK, app("sell"))
     scenario.process(READING, pid=99).wall_samples(900, app("refresh", 8), HTTP_POST, pid=99)
     assert list(map(named, scenario.diagnose().findings)) == [("sell", 1), ("refresh", 8)]
@@ -307,7 +307,7 @@ def test_a_request_that_waits_for_a_lock_comes_before_the_background_thread_that
 
 def test_an_event_loop_without_stacks_waits_for_its_upstream() -> None:
     scenario = Scenario().process(
-        {WaitChannel.EVENTS: 19, WaitChannel.RUNNING: 1}, cpu=0.02, packets_sent=9, **CALLS_UPSTREAM
+        {KernelState.EVENTS: 19, KernelState.RUNNING: 1}, cpu=0.02, packets_sent=9, **CALLS_UPSTREAM
     )
     assert (scenario.first.kind, scenario.first.function) == (Kind.NETWORK, None)
     assert scenario.context.wait == Wait(ThreadState.UPSTREAM, PEER)
@@ -361,7 +361,7 @@ def test_request_handlers_are_blamed_rather_than_more_numerous_background_tasks(
 
 def test_a_rarely_sampled_thread_stack_does_not_override_the_tasks() -> None:
     scenario = Scenario().process(
-        {WaitChannel.EVENTS: 99, WaitChannel.PEER: 1},
+        {KernelState.EVENTS: 99, KernelState.PEER: 1},
         packets_received=5,
         **SLOW_CLIENTS,
         **CALLS_UPSTREAM,

@@ -13,10 +13,10 @@ from kvtop.diagnosis.rules.cpu import (
 from kvtop.diagnosis.rules.disk import FsyncWait
 from kvtop.events import (
     FunctionSource,
+    KernelState,
     Role,
     Target,
     TargetsChanged,
-    WaitChannel,
 )
 from kvtop.formats.svg.write import SvgMeta, write_svg
 from kvtop.profile.frames import Frame, FrameKind, make_frame
@@ -154,7 +154,7 @@ def test_the_flamegraph_uses_the_same_name_but_the_recording_keeps_the_real_one(
 
 def test_a_native_client_library_in_poll_waits_for_its_server() -> None:
     stack = "send shop", "curl_easy_perform libcurl.so.4", "do_sys_poll [kernel.kallsyms]"
-    scenario = Scenario().process({WaitChannel.POLL: 20}, cpu=0.01).off_cpu_samples(9, *stack)
+    scenario = Scenario().process({KernelState.POLL: 20}, cpu=0.01).off_cpu_samples(9, *stack)
     assert (scenario.context.wait, call_path(scenario)) == (
         Wait(ThreadState.UPSTREAM, PEER),
         ("curl_easy_perform",),
@@ -163,7 +163,7 @@ def test_a_native_client_library_in_poll_waits_for_its_server() -> None:
 
 def test_a_parked_java_client_waits_for_its_server() -> None:
     stack = java("LambdaForm$MH.run"), java("HttpClient.send"), *JAVA_PARK
-    context = blocked(WaitChannel.FUTEX, *stack, **CALLS_UPSTREAM).context
+    context = blocked(KernelState.FUTEX, *stack, **CALLS_UPSTREAM).context
     assert (context.wait, context.calls.entry_points) == (
         Wait(ThreadState.UPSTREAM, PEER),
         ("HttpClient.send",),
@@ -172,7 +172,7 @@ def test_a_parked_java_client_waits_for_its_server() -> None:
 
 def test_waiting_for_celery_results_is_not_waiting_for_a_job() -> None:
     scenario = blocked(
-        WaitChannel.PEER, package("ResultSet.get", "celery/a.py"), package("listen", "celery/a.py")
+        KernelState.PEER, package("ResultSet.get", "celery/a.py"), package("listen", "celery/a.py")
     )
     assert (scenario.first.kind, call_path(scenario)[0]) == (Kind.NETWORK, "celery.ResultSet.get")
 
@@ -182,7 +182,7 @@ def test_waiting_for_celery_results_is_not_waiting_for_a_job() -> None:
 )
 def test_a_packages_source_line_tells_what_it_waits_for(name: str, line: str) -> None:
     call = package("Connection.ask", f"{name}/connection.py")
-    scenario = blocked(WaitChannel.POLL, call).event(
+    scenario = blocked(KernelState.POLL, call).event(
         FunctionSource(1.0, call.symbol, call.file, 9, (line,))
     )
     assert (scenario.context.wait.state, call_path(scenario)) == (
@@ -192,7 +192,7 @@ def test_a_packages_source_line_tells_what_it_waits_for(name: str, line: str) ->
 
 
 def test_the_line_that_can_wait_is_named_even_if_another_is_sampled_more_often() -> None:
-    scenario = Scenario().process({WaitChannel.SYNC: 10, WaitChannel.RUNNING: 10}, cpu=0.5)
+    scenario = Scenario().process({KernelState.SYNC: 10, KernelState.RUNNING: 10}, cpu=0.5)
     scenario.wall_samples(600, app("sell", 4)).wall_samples(300, app("sell", 5))
     scenario.event(
         FunctionSource(
@@ -206,8 +206,8 @@ def test_the_line_that_can_wait_is_named_even_if_another_is_sampled_more_often()
 # Who holds the lock
 
 
-def contended(holder_does: WaitChannel, *holder_stack: Frame) -> Blocker:
-    scenario = blocked(WaitChannel.MUTEX, threads=3).process({holder_does: 20}, pid=99)
+def contended(holder_does: KernelState, *holder_stack: Frame) -> Blocker:
+    scenario = blocked(KernelState.MUTEX, threads=3).process({holder_does: 20}, pid=99)
     blocker = scenario.wall_samples(900, *holder_stack, pid=99).context.blocker
     assert blocker is not None
     return blocker
@@ -220,7 +220,7 @@ def location(blocker: Blocker) -> tuple[str, int]:
 
 def test_the_holder_is_described_by_its_library_call() -> None:
     emit = package("HTTPHandler.emit", "logs/handlers.py")
-    blocker = contended(WaitChannel.PEER, app("<module>"), app("sell", 4), emit)
+    blocker = contended(KernelState.PEER, app("<module>"), app("sell", 4), emit)
     assert blocker == Blocker(
         Wait(ThreadState.UPSTREAM, PEER), None, "logs.HTTPHandler.emit", holds_lock=True
     )
@@ -228,7 +228,7 @@ def test_the_holder_is_described_by_its_library_call() -> None:
 
 def test_a_holder_that_sleeps_is_not_idle() -> None:
     nanosleep = Frame("hrtimer_nanosleep", "[kernel]", FrameKind.KERNEL)
-    blocker = contended(WaitChannel.SLEEP, app("<module>"), app("sell", 4), nanosleep)
+    blocker = contended(KernelState.SLEEP, app("<module>"), app("sell", 4), nanosleep)
     assert (blocker.wait, location(blocker), blocker.holds_lock) == (
         Wait(ThreadState.SLEEP),
         ("sell", 4),
@@ -237,7 +237,7 @@ def test_a_holder_that_sleeps_is_not_idle() -> None:
 
 
 def test_the_holder_is_described_by_the_application_function_that_it_calls() -> None:
-    blocker = contended(WaitChannel.PEER, app("sell", 5), app("ask", 8), HTTP_POST)
+    blocker = contended(KernelState.PEER, app("sell", 5), app("ask", 8), HTTP_POST)
     assert (blocker.wait.state, location(blocker), blocker.holds_lock) == (
         ThreadState.UPSTREAM,
         ("ask", 8),
@@ -246,7 +246,7 @@ def test_the_holder_is_described_by_the_application_function_that_it_calls() -> 
 
 
 def test_a_function_elsewhere_is_only_said_to_run_at_the_same_time() -> None:
-    blocker = contended(WaitChannel.PEER, app("refresh", 8), HTTP_POST)
+    blocker = contended(KernelState.PEER, app("refresh", 8), HTTP_POST)
     assert (blocker.wait.state, location(blocker), blocker.holds_lock) == (
         ThreadState.UPSTREAM,
         ("refresh", 8),

@@ -23,11 +23,11 @@ from kvtop.events import (
     CommandExit,
     FunctionSource,
     Health,
+    KernelState,
     ProcessUsage,
     Role,
     Target,
     TargetsChanged,
-    WaitChannel,
 )
 from kvtop.profile.frames import Frame
 from kvtop.profile.scope import Scope, TimeRange
@@ -228,7 +228,7 @@ def test_a_few_samples_give_no_percentage(samples: int, expected: bool) -> None:
 
 
 def test_a_wait_share_is_that_of_the_table() -> None:
-    scenario = blocked(WaitChannel.PEER, HTTP_POST).process(RUNNING, cpu=0.25, pid=9)
+    scenario = blocked(KernelState.PEER, HTTP_POST).process(RUNNING, cpu=0.25, pid=9)
     [row] = Diagnoser(scenario.state).wait_functions(SCOPE)
     assert row.function is not None and (row.function.symbol, row.function.line) == ("sell", 4)
     assert (row.state, row.seconds) == (ThreadState.UPSTREAM, pytest.approx(0.95 * SECONDS))
@@ -245,7 +245,7 @@ def test_a_wait_that_is_split_among_callees_gets_no_percentage() -> None:
 
 
 def test_the_tables_can_be_limited_to_one_target() -> None:
-    scenario = blocked(WaitChannel.SYNC).process({WaitChannel.PIPE: 20}, pid=9, label="sort")
+    scenario = blocked(KernelState.SYNC).process({KernelState.PIPE: 20}, pid=9, label="sort")
     scenario.cpu_samples(50, app("sell")).cpu_samples(70, "main sort", pid=9)
     diagnoser = Diagnoser(scenario.state)
     assert [row.state for row in diagnoser.wait_functions(SCOPE, "sort")] == [ThreadState.OUTPUT]

@@ -14,7 +14,7 @@ from kvtop.diagnosis.rules.base import (
     Rule,
 )
 from kvtop.events import (
-    WaitChannel,
+    KernelState,
 )
 from tests.diagnosis.scenario import (
     Scenario,
@@ -38,7 +38,7 @@ def test_a_near_miss_shows_the_measured_value_and_the_threshold() -> None:
 
 
 def test_a_rule_that_lost_names_the_winner() -> None:
-    lines = explanation(blocked(WaitChannel.SYNC))
+    lines = explanation(blocked(KernelState.SYNC))
     assert "fsync [sell]: REPORTED" in lines
     assert "disk-wait [sell]: matched, but not reported: superseded by fsync" in lines
 
@@ -51,7 +51,7 @@ def test_a_healthy_programs_rules_are_evaluated_but_not_reported() -> None:
 
 
 def test_every_rule_is_listed() -> None:
-    listed = {re.split(r"[ :]", line)[0] for line in explanation(blocked(WaitChannel.SYNC))}
+    listed = {re.split(r"[ :]", line)[0] for line in explanation(blocked(KernelState.SYNC))}
     assert listed >= {rule.id for rule in ALL_RULES if rule not in SUMMARIES}
 
 

@@ -20,9 +20,9 @@ from kvtop.diagnosis.rules.event_loop import (
 )
 from kvtop.diagnosis.rules.summary import Busy, LongPolling, Sleeping
 from kvtop.events import (
+    KernelState,
     SourceExcerpt,
     ThreadActivity,
-    WaitChannel,
 )
 from kvtop.profile.frames import Frame
 from tests.diagnosis.scenario import (
@@ -90,7 +90,7 @@ def test_a_batch_job_must_be_busy(cpu: float, expected: bool) -> None:
 
 @pytest.mark.parametrize(("polls", "expected"), [(61, True), (59, False)])
 def test_a_job_queues_worker_must_be_busy_most_of_the_time(polls: int, expected: bool) -> None:
-    scenario = Scenario().process({WaitChannel.PEER: polls, WaitChannel.EVENTS: 100 - polls})
+    scenario = Scenario().process({KernelState.PEER: polls, KernelState.EVENTS: 100 - polls})
     scenario.wall_samples(100 - polls, CELERY_WORKER, SELECT)
     scenario.wall_samples(polls, CELERY_WORKER, app("sell"), HTTP_POST, SOCKET_READ)
     assert impact_of(scenario) is (Impact.BATCH_JOB_BUSY if expected else Impact.NONE)
@@ -134,7 +134,7 @@ def test_a_worker_that_is_never_free_is_saturated_unless_it_only_relays(
 @pytest.mark.parametrize(("computes_in", "expected"), [("sign", True), ("render", False)])
 def test_a_lock_is_saturated_if_its_holder_computes(computes_in: str, expected: bool) -> None:
     scenario = Scenario().process(
-        *[{WaitChannel.MUTEX: 8, WaitChannel.OTHER: 12}] * 4, cpu=0.1, **SERVER
+        *[{KernelState.MUTEX: 8, KernelState.OTHER: 12}] * 4, cpu=0.1, **SERVER
     )
     for tid in range(PID, PID + 4):
         scenario.cpu_samples(90, app(computes_in), tid=tid).wall_samples(
@@ -152,12 +152,12 @@ def test_periodic_cpu_stalls_make_clients_wait() -> None:
 
 
 def test_periodic_disk_stalls_make_clients_wait() -> None:
-    scenario = stalling_server({WaitChannel.SYNC: 20})
+    scenario = stalling_server({KernelState.SYNC: 20})
     assert (scenario.first.kind, scenario.detection.slow_clients) == (Kind.DISK, SlowClients(None))
 
 
 def test_one_very_long_request_makes_clients_wait() -> None:
-    scenario = blocked(WaitChannel.PEER, polls=1, **CALLS_UPSTREAM)
+    scenario = blocked(KernelState.PEER, polls=1, **CALLS_UPSTREAM)
     scenario.process(PARKED, since=29, slow_latency=20.0, polls=1, **CALLS_UPSTREAM)
     assert (scenario.first.kind, scenario.detection.slow_clients) == (
         Kind.NETWORK,
@@ -222,7 +222,7 @@ def test_clients_that_resend_immediately_are_long_polling(clients: int, expected
 # Healthy programs
 
 
-def server(polls: dict[WaitChannel, int], **fields: Any) -> Scenario:
+def server(polls: dict[KernelState, int], **fields: Any) -> Scenario:
     return Scenario().process(polls, **SERVER | fields)
 
 
@@ -233,7 +233,7 @@ def idle_tasks(count: int, *stack: Frame, **fields: Any) -> Scenario:
 def mostly_free_worker() -> Scenario:
     scenario = (
         Scenario()
-        .process({WaitChannel.PEER: 8, WaitChannel.EVENTS: 12})
+        .process({KernelState.PEER: 8, KernelState.EVENTS: 12})
         .wall_samples(9, CELERY_WORKER, SELECT)
     )
     return scenario.wall_samples(6, CELERY_WORKER, app("sell"), HTTP_POST, SOCKET_READ)
@@ -246,7 +246,7 @@ def forked_worker() -> Scenario:
 
 
 def brief_burst_of_threads() -> Scenario:
-    burst = ThreadActivity(0, "others", 0.05, 0.0, 9, ((WaitChannel.PEER, 200),), 10.0)
+    burst = ThreadActivity(0, "others", 0.05, 0.0, 9, ((KernelState.PEER, 200),), 10.0)
     scenario = (
         Scenario().process(SLEEPING, until=28).process(SLEEPING, more_threads=(burst,), since=28)
     )
@@ -263,14 +263,14 @@ HEALTHY: dict[str, Callable[[], Scenario]] = {
     "asleep": lambda: Scenario().process(SLEEPING),
     "hardly runs": lambda: (
         Scenario()
-        .process({**IN_EPOLL, WaitChannel.RUNNING: 1}, cpu=0.02)
+        .process({**IN_EPOLL, KernelState.RUNNING: 1}, cpu=0.02)
         .cpu_samples(600, app("build_csv"))
     ),
     "idle thread pool": lambda: Scenario().process(PARKED, PARKED, PARKED),
-    "supervisor": lambda: Scenario().process({WaitChannel.CHILD: 20}),
-    "quiet server": lambda: server({WaitChannel.EVENTS: 19, WaitChannel.RUNNING: 1}, cpu=0.03),
+    "supervisor": lambda: Scenario().process({KernelState.CHILD: 20}),
+    "quiet server": lambda: server({KernelState.EVENTS: 19, KernelState.RUNNING: 1}, cpu=0.03),
     "busy server": lambda: server(
-        {WaitChannel.EVENTS: 14, WaitChannel.RUNNING: 6}, cpu=0.3, polls_with_backlog=3
+        {KernelState.EVENTS: 14, KernelState.RUNNING: 6}, cpu=0.3, polls_with_backlog=3
     ),
     "worker in an event loop": lambda: Scenario().process(IN_EPOLL, **CALLS_UPSTREAM),
     "occasional calls": lambda: (
@@ -281,27 +281,27 @@ HEALTHY: dict[str, Callable[[], Scenario]] = {
     "few system calls": lambda: Scenario().process(SLEEPING, io_calls=900, io_total_bytes=900),
     "few new threads": lambda: Scenario().process(SLEEPING, threads_started=5),
     "brief burst of threads": brief_burst_of_threads,
-    "sleeps between rounds": lambda: blocked(WaitChannel.SLEEP),
+    "sleeps between rounds": lambda: blocked(KernelState.SLEEP),
     "sleeps on a saturated host": lambda: blocked(
-        WaitChannel.SLEEP, app("pause", 7), cpu=0.1, runnable=0.25
+        KernelState.SLEEP, app("pause", 7), cpu=0.1, runnable=0.25
     ),
     "little work on a saturated host": lambda: (
         Scenario()
-        .process({WaitChannel.EVENTS: 13, WaitChannel.RUNNING: 7}, cpu=0.1, runnable=0.25)
+        .process({KernelState.EVENTS: 13, KernelState.RUNNING: 7}, cpu=0.1, runnable=0.25)
         .cpu_samples(9, app("tick"))
     ),
     "redis worker": lambda: blocked(
-        WaitChannel.PEER, package("StrictRedis.brpop", "redis/client.py")
+        KernelState.PEER, package("StrictRedis.brpop", "redis/client.py")
     ),
-    "scheduler": lambda: blocked(WaitChannel.SLEEP, stdlib("scheduler.run", "sched.py")),
-    "queue consumer": lambda: blocked(WaitChannel.FUTEX, stdlib("Queue.get", "queue.py")),
+    "scheduler": lambda: blocked(KernelState.SLEEP, stdlib("scheduler.run", "sched.py")),
+    "queue consumer": lambda: blocked(KernelState.FUTEX, stdlib("Queue.get", "queue.py")),
     "Java queue consumer": lambda: blocked(
-        WaitChannel.FUTEX, java("LinkedBlockingQueue.take"), *JAVA_PARK
+        KernelState.FUTEX, java("LinkedBlockingQueue.take"), *JAVA_PARK
     ),
-    "Java sleep": lambda: blocked(WaitChannel.SLEEP, replace(JAVA_PARK[1], symbol="Thread.sleep")),
-    "awaits its process pool": lambda: blocked(WaitChannel.FUTEX, POOL_RESULT),
+    "Java sleep": lambda: blocked(KernelState.SLEEP, replace(JAVA_PARK[1], symbol="Thread.sleep")),
+    "awaits its process pool": lambda: blocked(KernelState.FUTEX, POOL_RESULT),
     "process pool worker": lambda: blocked(
-        WaitChannel.FUTEX, stdlib("SimpleQueue.get", "queues.py"), CONDITION_WAIT
+        KernelState.FUTEX, stdlib("SimpleQueue.get", "queues.py"), CONDITION_WAIT
     ),
     "forked worker": forked_worker,
     "idle celery worker": lambda: (
@@ -313,7 +313,7 @@ HEALTHY: dict[str, Callable[[], Scenario]] = {
     "wrote one log line": lambda: Scenario().process(IN_EPOLL, cpu=0.001, **CALLS_UPSTREAM),
     "serves long polls": lambda: stalling_server(IN_EPOLL),
     "polls for jobs until a timeout": lambda: blocked(
-        WaitChannel.PEER, HTTP_POST, cpu=0, unresponsive_server=PEER
+        KernelState.PEER, HTTP_POST, cpu=0, unresponsive_server=PEER
     ),
     "producer task": lambda: idle_tasks(1, app("make_ids"), asyncio_call("Queue.put")),
     "tasks at a semaphore": lambda: idle_tasks(4, app("work"), asyncio_call("Semaphore.acquire")),

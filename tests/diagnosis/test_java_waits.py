@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 from kvtop.profile.frames import Frame, managed_frame
 from tests.diagnosis.scenario import SERVER, Scenario
 from tests.diagnosis.stacks import java, java_native
@@ -13,7 +13,7 @@ from tests.diagnosis.stacks import java, java_native
 SERVE = managed_frame("Shop.serve", "Shop.java", 7)
 
 
-def states(channel: WaitChannel, *stack: Frame) -> set[ThreadState]:
+def states(channel: KernelState, *stack: Frame) -> set[ThreadState]:
     """Return the states of a thread that is always in one wait channel, with one stack."""
     scenario = Scenario().process({channel: 20}, **SERVER).wall_samples(30, *stack)
     return {piece.state for piece in scenario.diagnose().breakdown.slices}
@@ -22,29 +22,29 @@ def states(channel: WaitChannel, *stack: Frame) -> set[ThreadState]:
 @pytest.mark.parametrize(
     ("method", "channel"),
     [
-        ("Net.accept", WaitChannel.OTHER),
-        ("PlainSocketImpl.socketAccept", WaitChannel.POLL),
-        ("Native.epollWait", WaitChannel.EVENTS),
-        ("LinuxWatchService.poll", WaitChannel.POLL),
-        ("Unlisted.nextEvent", WaitChannel.OTHER),
+        ("Net.accept", KernelState.OTHER),
+        ("PlainSocketImpl.socketAccept", KernelState.POLL),
+        ("Native.epollWait", KernelState.EVENTS),
+        ("LinuxWatchService.poll", KernelState.POLL),
+        ("Unlisted.nextEvent", KernelState.OTHER),
     ],
 )
 def test_a_thread_that_awaits_connections_or_events_is_idle(
-    method: str, channel: WaitChannel
+    method: str, channel: KernelState
 ) -> None:
     assert states(channel, SERVE, java_native(method)) == {ThreadState.IDLE}
 
 
 def test_accept_with_a_timeout_is_idle() -> None:
     stack = SERVE, java("ServerSocket.accept"), java_native("Net.poll")
-    assert states(WaitChannel.POLL, *stack) == {ThreadState.IDLE}
+    assert states(KernelState.POLL, *stack) == {ThreadState.IDLE}
 
 
 def test_a_thread_that_is_blocked_on_a_monitor_waits_for_a_lock() -> None:
-    assert states(WaitChannel.FUTEX, SERVE, java_native("synchronized")) == {ThreadState.LOCK}
+    assert states(KernelState.FUTEX, SERVE, java_native("synchronized")) == {ThreadState.LOCK}
 
 
 @pytest.mark.parametrize("method", ["synchronized", "FileDispatcherImpl.write0"])
 def test_a_dump_does_not_overrule_the_kernel_about_an_idle_library_thread(method: str) -> None:
     stack = java("Thread.run"), java("Poller.run"), java_native(method)
-    assert states(WaitChannel.EVENTS, *stack) == {ThreadState.IDLE}
+    assert states(KernelState.EVENTS, *stack) == {ThreadState.IDLE}

@@ -10,10 +10,10 @@ from pathlib import Path
 DIAGNOSE_AND_LIST_ACCESSES = """
 import sys
 
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 from tests.diagnosis.scenario import blocked, with_share
 
-scenarios = [blocked(channel) for channel in (WaitChannel.SYNC, WaitChannel.PEER)]
+scenarios = [blocked(channel) for channel in (KernelState.SYNC, KernelState.PEER)]
 scenarios.append(with_share(0.9, "memcpy libc.so.6"))
 
 def print_access(event, arguments):

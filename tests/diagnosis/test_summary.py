@@ -12,8 +12,8 @@ from kvtop.diagnosis.rules.gc import GarbageCollection
 from kvtop.diagnosis.rules.summary import BriefChildren, Busy, Idle, Sleeping
 from kvtop.events import (
     CommandExit,
+    KernelState,
     SourceExcerpt,
-    WaitChannel,
 )
 from kvtop.profile.frames import Frame
 from tests.diagnosis.scenario import (
@@ -64,7 +64,7 @@ def test_a_healthy_server_is_summarized_by_its_hottest_function() -> None:
 def test_a_healthy_program_is_summarized_by_its_longest_wait() -> None:
     scenario = (
         Scenario()
-        .process({WaitChannel.EVENTS: 9, WaitChannel.DISK: 1})
+        .process({KernelState.EVENTS: 9, KernelState.DISK: 1})
         .wall_samples(9, *EVENT_LOOP, app("save", 4))
     )
     assert (scenario.summary.evidence, function_of(scenario)) == (Busy(pytest.approx(0.1)), "save")
@@ -131,7 +131,7 @@ def test_a_sleep_that_a_servers_library_calls_is_not_idle_time() -> None:
 
 
 def wrapper_with_child_samples(count: int) -> Scenario:
-    scenario = Scenario().process({WaitChannel.CHILD: 20}, child_processes_started=0.1)
+    scenario = Scenario().process({KernelState.CHILD: 20}, child_processes_started=0.1)
     return scenario.cpu_samples(count, app("main"), app("pack"), pid=PID + 50, comm="packer")
 
 
@@ -143,7 +143,7 @@ def test_a_wrapper_is_not_idle_while_a_child_that_only_perf_saw_works() -> None:
 
 
 def test_the_child_of_a_command_counts_even_if_no_poll_saw_it_start() -> None:
-    scenario = Scenario().process({WaitChannel.CHILD: 20})
+    scenario = Scenario().process({KernelState.CHILD: 20})
     scenario.cpu_samples(60, app("main"), app("pack"), pid=PID + 50, comm="packer")
     scenario.event(CommandExit(scenario.seconds, 0.0, 3, 0.6, 0.0))
 
@@ -165,7 +165,7 @@ def sleeping_functions(cpu_samples: int, blocked_samples: int) -> set[str]:
         .wall_samples(blocked_samples, app("loop", 8), app("remember", 3))
         .wall_samples(300, app("loop", 9))
     )
-    sleeps = (s for s in scenario.diagnose().breakdown.slices if s.channel is WaitChannel.SLEEP)
+    sleeps = (s for s in scenario.diagnose().breakdown.slices if s.channel is KernelState.SLEEP)
     return {piece.traits.function.symbol for piece in sleeps if piece.traits.function}
 
 

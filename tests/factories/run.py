@@ -14,6 +14,7 @@ from kvtop.events import (
     CounterReading,
     Event,
     Health,
+    KernelState,
     LeaderBatch,
     LogLine,
     MachineActivity,
@@ -34,7 +35,6 @@ from kvtop.events import (
     Target,
     TargetsChanged,
     ThreadActivity,
-    WaitChannel,
 )
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
@@ -230,9 +230,9 @@ def _tick(state: RunState, rng: random.Random, time: float, step: int) -> Iterat
     yield MachineActivity(time, 0.5, 1.9 * wave, 8)
     for target in targets()[:3]:
         thread = ThreadActivity(
-            target.pid, "python3", 0.31 * wave, 0.01, 700, ((WaitChannel.RUNNING, 9),)
+            target.pid, "python3", 0.31 * wave, 0.01, 700, ((KernelState.RUNNING, 9),)
         )
-        idle = ThreadActivity(0, "others", 0.0, 0.0, 0, ((WaitChannel.FUTEX, 27),), 3.0)
+        idle = ThreadActivity(0, "others", 0.0, 0.0, 0, ((KernelState.FUTEX, 27),), 3.0)
         yield process_activity(
             time,
             0.5,

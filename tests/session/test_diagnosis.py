@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtop.diagnosis.units import percent
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 from tests.diagnosis.scenario import RUNNING, SCOPE, Scenario, blocked, cpu_bound
 from tests.diagnosis.stacks import app
 from tests.factories.session import FakeSession, config
@@ -14,7 +14,7 @@ def session_of(scenario: Scenario) -> FakeSession:
 
 
 def test_the_diagnosis_is_kept_between_calls() -> None:
-    session = session_of(blocked(WaitChannel.SYNC))
+    session = session_of(blocked(KernelState.SYNC))
     assert session.diagnosis(SCOPE) is session.diagnosis(SCOPE)
 
 
@@ -26,7 +26,7 @@ def test_a_finding_quotes_the_table_of_cpu_functions() -> None:
 
 
 def test_a_finding_quotes_the_table_of_waits() -> None:
-    session = session_of(blocked(WaitChannel.MUTEX).process(RUNNING, cpu=0.25, pid=9))
+    session = session_of(blocked(KernelState.MUTEX).process(RUNNING, cpu=0.25, pid=9))
     longest = session.wait_functions(SCOPE)[0]
     assert percent(longest.share) in session.diagnosis(SCOPE).findings[0].headline
 

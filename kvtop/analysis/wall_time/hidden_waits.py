@@ -14,7 +14,7 @@ from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import ThreadState, spawns_frequently
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 from kvtop.profile.code_origin import CodeOrigin
 
 MIN_RELIABLE_SLOW_REQUEST_SHARE = 0.7
@@ -62,7 +62,7 @@ def reveal_hidden_waits(process: ProcessTotals, slices: Sequence[Slice]) -> Reve
             revealed.other.append(piece)
             continue
         hidden = _TRULY_IDLE if is_explained else _find_hidden_wait(piece, process)
-        group = revealed.event_loop if piece.channel is WaitChannel.EVENTS else revealed.other
+        group = revealed.event_loop if piece.channel is KernelState.EVENTS else revealed.other
         group.extend(_split(piece, hidden))
     return revealed
 
@@ -109,13 +109,13 @@ def _find_hidden_wait(idle: Slice, process: ProcessTotals) -> HiddenWait:
     thread = process.threads[idle.tid]
     share = unexplained_wait_share(process, 1 - thread.cpu_demand_seconds / thread.seconds)
     match idle.channel:
-        case WaitChannel.SLEEP if not idle.traits.awaits_work:
+        case KernelState.SLEEP if not idle.traits.awaits_work:
             return HiddenWait(ThreadState.SLEEP, share)
-        case WaitChannel.OTHER if _is_stuck_on_one_client(idle.traits, process):
+        case KernelState.OTHER if _is_stuck_on_one_client(idle.traits, process):
             return HiddenWait(ThreadState.CLIENT, share)
-        case WaitChannel.EVENTS if _is_launcher(process):
+        case KernelState.EVENTS if _is_launcher(process):
             return HiddenWait(ThreadState.CHILD, _share_with_children(process))
-        case WaitChannel.EVENTS | WaitChannel.POLL:
+        case KernelState.EVENTS | KernelState.POLL:
             return _find_hidden_wait_of_loop(idle.traits, process, thread, share)
         case _:
             return _TRULY_IDLE
@@ -125,7 +125,7 @@ def _is_stuck_on_one_client(stack: StackTraits, process: ProcessTotals) -> bool:
     """Return whether a server reads from one client while the requests of others stay unread."""
     if not process.unread_request_share:
         return False
-    return process.receives_requests or WaitChannel.PEER in stack.possible_waits
+    return process.receives_requests or KernelState.PEER in stack.possible_waits
 
 
 def _is_launcher(process: ProcessTotals) -> bool:

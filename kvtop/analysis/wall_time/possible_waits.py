@@ -12,27 +12,27 @@ from collections.abc import Sequence
 
 from kvtop.analysis.wall_time.frame_files import SourceLine, stdlib_file_name
 from kvtop.analysis.wall_time.library_calls import CLIENT_LIBRARY
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.runtime_frames import is_runtime_frame
 
-Channels = tuple[WaitChannel, ...]
+Channels = tuple[KernelState, ...]
 
-LOCK_WAITS = WaitChannel.MUTEX, WaitChannel.FUTEX, WaitChannel.FUTEX_TIMED
-CONDITION_WAITS = WaitChannel.FUTEX, WaitChannel.FUTEX_TIMED
+LOCK_WAITS = KernelState.MUTEX, KernelState.FUTEX, KernelState.FUTEX_TIMED
+CONDITION_WAITS = KernelState.FUTEX, KernelState.FUTEX_TIMED
 SOCKET_WAITS = (
-    WaitChannel.PEER,
-    WaitChannel.OTHER,
-    WaitChannel.POLL,
-    WaitChannel.EVENTS,
-    WaitChannel.PIPE,
+    KernelState.PEER,
+    KernelState.OTHER,
+    KernelState.POLL,
+    KernelState.EVENTS,
+    KernelState.PIPE,
 )
-SERVER_CALL_WAITS = WaitChannel.PEER, WaitChannel.POLL, WaitChannel.OTHER
+SERVER_CALL_WAITS = KernelState.PEER, KernelState.POLL, KernelState.OTHER
 """The waits of calls that always contact a server, such as ``connect`` and ``getaddrinfo``."""
-UNKNOWN_LINE_WAITS = WaitChannel.MUTEX, WaitChannel.FUTEX, WaitChannel.SLEEP
+UNKNOWN_LINE_WAITS = KernelState.MUTEX, KernelState.FUTEX, KernelState.SLEEP
 """The waits that have no Python frame of their own, and so may hide in an unrecorded line."""
-_FILE_SYNC_WAITS = WaitChannel.SYNC, WaitChannel.DISK
+_FILE_SYNC_WAITS = KernelState.SYNC, KernelState.DISK
 
 _MAX_FRAMES_BELOW_QUEUE_PUT = 9
 """``Queue.put`` blocks within a few calls. Further out, it is only a caller of something else."""
@@ -42,59 +42,59 @@ _MAX_FRAMES_OF_NATIVE_WAIT = 24
 _BY_STDLIB_FILE: dict[str, Channels] = {
     "threading.py": CONDITION_WAITS,
     "queue.py": CONDITION_WAITS,
-    "sched.py": (WaitChannel.SLEEP,),
+    "sched.py": (KernelState.SLEEP,),
     "socket.py": SOCKET_WAITS,
     "ssl.py": SOCKET_WAITS,
     "client.py": SOCKET_WAITS,
     "wait.py": SOCKET_WAITS,
-    "selectors.py": (WaitChannel.EVENTS, WaitChannel.POLL, WaitChannel.PEER, WaitChannel.CHILD),
-    "subprocess.py": (WaitChannel.CHILD, WaitChannel.POLL, WaitChannel.OTHER),
-    "connection.py": (WaitChannel.POLL, WaitChannel.OTHER, WaitChannel.PIPE),
+    "selectors.py": (KernelState.EVENTS, KernelState.POLL, KernelState.PEER, KernelState.CHILD),
+    "subprocess.py": (KernelState.CHILD, KernelState.POLL, KernelState.OTHER),
+    "connection.py": (KernelState.POLL, KernelState.OTHER, KernelState.PIPE),
 }
 # The native methods that block, under their names in JDK 11 to 25.
 _BY_JAVA_NATIVE_METHOD: dict[re.Pattern[str], Channels] = {
     re.compile(r"synchronized|Unsafe\.park|Object\.wait0?|Runtime\.gc"): LOCK_WAITS,
     re.compile(r"Reference\.waitForReferencePendingList"): CONDITION_WAITS,
-    re.compile(r"Thread\.sleep(Nanos)?0?"): (WaitChannel.SLEEP,),
-    re.compile(r"EPoll\.wait|Native\.epollWait0?"): (WaitChannel.EVENTS,),
-    re.compile(r"(PollSelectorImpl|LinuxWatchService)\.poll"): (WaitChannel.POLL,),
-    re.compile(r"\w+\.(accept0?|socketAccept)"): (WaitChannel.OTHER, WaitChannel.POLL),
+    re.compile(r"Thread\.sleep(Nanos)?0?"): (KernelState.SLEEP,),
+    re.compile(r"EPoll\.wait|Native\.epollWait0?"): (KernelState.EVENTS,),
+    re.compile(r"(PollSelectorImpl|LinuxWatchService)\.poll"): (KernelState.POLL,),
+    re.compile(r"\w+\.(accept0?|socketAccept)"): (KernelState.OTHER, KernelState.POLL),
     re.compile(r"\w+Dispatcher(Impl)?\.writev?0|\w+Stream\.(writeBytes|socketWrite0)"): (
-        WaitChannel.PIPE,
+        KernelState.PIPE,
     ),
     re.compile(r"SocketDispatcher\.readv?0|SocketInputStream\.socketRead0"): SOCKET_WAITS,
     re.compile(r"Net\.(poll|connect0)|PlainSocketImpl\.socketConnect"): SOCKET_WAITS,
     re.compile(r"Inet[46]AddressImpl\.(lookupAllHostAddr|getHostByAddr)"): SERVER_CALL_WAITS,
     re.compile(r"\w+DispatcherImpl\.force0|FileDescriptor\.sync0?"): _FILE_SYNC_WAITS,
-    re.compile(r"\w+DispatcherImpl\.lock0"): (WaitChannel.FILE_LOCK,),
-    re.compile(r"ProcessHandleImpl\.waitForProcessExit0"): (WaitChannel.CHILD,),
+    re.compile(r"\w+DispatcherImpl\.lock0"): (KernelState.FILE_LOCK,),
+    re.compile(r"ProcessHandleImpl\.waitForProcessExit0"): (KernelState.CHILD,),
 }
 # In the next two tables, the first pattern that matches wins.
 _BY_SOURCE_LINE: dict[str, Channels] = {
-    r"\bsleep\(": (WaitChannel.SLEEP,),
-    r"\b(select|e?poll|accept)\(": (WaitChannel.EVENTS, WaitChannel.POLL, WaitChannel.OTHER),
+    r"\bsleep\(": (KernelState.SLEEP,),
+    r"\b(select|e?poll|accept)\(": (KernelState.EVENTS, KernelState.POLL, KernelState.OTHER),
     r"(?i)\bwith\b.*lock|\bwith [\w.]+:|\bacquire\b|lock\.": LOCK_WAITS,
-    r"\b(flock|lockf)\(": (WaitChannel.FILE_LOCK,),
+    r"\b(flock|lockf)\(": (KernelState.FILE_LOCK,),
     r"\b(fsync|fdatasync|commit)\(": _FILE_SYNC_WAITS,
     r"\b(getaddrinfo|gethostby\w+|connect)\(": SERVER_CALL_WAITS,
     r"\b(recv\w*|sendall)\(": SOCKET_WAITS,
-    r"\b(wait|waitpid|system|run)\(": (WaitChannel.CHILD,),
+    r"\b(wait|waitpid|system|run)\(": (KernelState.CHILD,),
 }
 _BY_NATIVE_SYMBOL: dict[re.Pattern[str], Channels] = {
     # Go and glibc
-    re.compile(r"time\.Sleep"): (WaitChannel.SLEEP,),
+    re.compile(r"time\.Sleep"): (KernelState.SLEEP,),
     re.compile(r"_*(GI_)?_*(lll_lock_wait|pthread_(mutex|rwlock)_\w*lock\w*)"): LOCK_WAITS,
     re.compile(r"_*(GI_)?_*pthread_cond_\w+|futex_\w+"): CONDITION_WAITS,
     # The kernel, and Node.js's spawnSync
-    re.compile(r"(hrtimer|do)_nanosleep|common_nsleep\w*"): (WaitChannel.SLEEP,),
-    re.compile(r"ep_poll|do_epoll_wait|do_select|io_cqring_wait"): (WaitChannel.EVENTS,),
-    re.compile(r"do_sys_poll|do_poll"): (WaitChannel.POLL,),
-    re.compile(r"do_wait|kernel_wait4|spawnSync"): (WaitChannel.CHILD,),
-    re.compile(r"(anon_)?pipe_write|sk_stream_wait_memory"): (WaitChannel.PIPE,),
-    re.compile(r"(flock|posix)_lock_inode_wait|do_flock"): (WaitChannel.FILE_LOCK,),
+    re.compile(r"(hrtimer|do)_nanosleep|common_nsleep\w*"): (KernelState.SLEEP,),
+    re.compile(r"ep_poll|do_epoll_wait|do_select|io_cqring_wait"): (KernelState.EVENTS,),
+    re.compile(r"do_sys_poll|do_poll"): (KernelState.POLL,),
+    re.compile(r"do_wait|kernel_wait4|spawnSync"): (KernelState.CHILD,),
+    re.compile(r"(anon_)?pipe_write|sk_stream_wait_memory"): (KernelState.PIPE,),
+    re.compile(r"(flock|posix)_lock_inode_wait|do_flock"): (KernelState.FILE_LOCK,),
     re.compile(r"(tcp|inet|unix|sock)_\w*recv\w*|sk_wait_data|unix_stream_\w+"): (
-        WaitChannel.PEER,
-        WaitChannel.OTHER,
+        KernelState.PEER,
+        KernelState.OTHER,
     ),
     re.compile(r"io_schedule\w*|jbd2_\w+|ext4_sync_file|\w*f(data)?sync\w*"): _FILE_SYNC_WAITS,
 }
@@ -108,14 +108,14 @@ def predict_waits(frames: Sequence[Frame], source_line: SourceLine) -> Channels:
     if not frames:
         return ()
     if _is_in_queue_put(frames):
-        return (WaitChannel.PIPE,)  # A full queue is back pressure, like a full pipe.
+        return (KernelState.PIPE,)  # A full queue is back pressure, like a full pipe.
     leaf = frames[-1]
     if leaf.kind is not FrameKind.MANAGED:
         return _predict_for_native_code(frames)
     if leaf.file.endswith("/Native Method"):
         return _predict_for_java_native_method(leaf.symbol)
     if leaf.file.startswith("java/") or leaf.file.endswith(".java"):
-        return (WaitChannel.OTHER,)  # Only the garbage collector stops a thread in bytecode.
+        return (KernelState.OTHER,)  # Only the garbage collector stops a thread in bytecode.
     return _predict_for_python(leaf, source_line)
 
 
@@ -150,7 +150,7 @@ def _predict_for_java_native_method(method: str) -> Channels:
 def _predict_for_python(leaf: Frame, source_line: SourceLine) -> Channels:
     """Judge by the innermost function's name or file, or else by its current source line."""
     if leaf.symbol == "sleep" and is_runtime_frame(leaf):
-        return (WaitChannel.SLEEP,)
+        return (KernelState.SLEEP,)
     is_application = code_origin(leaf) >= CodeOrigin.ENTRY_POINT or leaf.file.startswith("<")
     if not is_application and (channels := _BY_STDLIB_FILE.get(stdlib_file_name(leaf))):
         return channels
@@ -158,7 +158,7 @@ def _predict_for_python(leaf: Frame, source_line: SourceLine) -> Channels:
     if line is None:
         return UNKNOWN_LINE_WAITS if is_application else ()
     channels = _predict_for_source_line(line)
-    if channels == (WaitChannel.CHILD,) and CLIENT_LIBRARY.search(leaf.file):
+    if channels == (KernelState.CHILD,) and CLIENT_LIBRARY.search(leaf.file):
         return SOCKET_WAITS  # In psycopg, for example, waiting.wait(...) waits for the server.
     return channels
 

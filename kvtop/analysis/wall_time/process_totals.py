@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate, pairwise
 
-from kvtop.events import ProcessActivity, ThreadActivity, WaitChannel
+from kvtop.events import KernelState, ProcessActivity, ThreadActivity
 
 OTHER_THREADS = 0
 """The pseudo TID under which the collector reports all short-lived and rarely active threads."""
@@ -22,7 +22,7 @@ MIN_CPU_SHARE_OF_STALL = 0.9
 MAX_STALL_SHARE = 0.9
 """A stall comes and goes. Being occupied for longer than this is steady background work."""
 _STALLING_CHANNELS = frozenset(
-    (WaitChannel.MUTEX, WaitChannel.FILE_LOCK, WaitChannel.SYNC, WaitChannel.DISK)
+    (KernelState.MUTEX, KernelState.FILE_LOCK, KernelState.SYNC, KernelState.DISK)
 )
 
 MIN_SOCKET_POLLS = 5
@@ -58,7 +58,7 @@ class ThreadTotals:
     """Its lifetime within the range. For several threads, the sum of their lifetimes."""
     present_seconds: float = 0.0
     """The same as `seconds`, but for several threads the time in which at least one existed."""
-    wait_channels: Counter[WaitChannel] = field(default_factory=Counter)
+    wait_channels: Counter[KernelState] = field(default_factory=Counter)
     """The number of polls that found it in each wait channel."""
 
     @property
@@ -226,7 +226,7 @@ class ProcessTotals:
     @property
     def is_delayed_by_nagle(self) -> bool:
         """Whether at least half of the socket polls found Nagle's algorithm holding data back."""
-        as_client = sum(thread.wait_channels[WaitChannel.PEER] for thread in self.threads.values())
+        as_client = sum(thread.wait_channels[KernelState.PEER] for thread in self.threads.values())
         as_server = self.total(lambda interval: interval.inbound.polls)
         delays = self.total(lambda interval: interval.nagle_delays)
         return delays >= max(MIN_SOCKET_POLLS, (as_server + as_client) / 2)
@@ -272,7 +272,7 @@ def most_common_name(names: Iterable[str]) -> str:
 def _estimate_run_queue_delay(threads: ThreadTotals) -> None:
     """Derive run-queue delay from polls, because the kernel discards it when a thread exits."""
     polls = max(1, threads.wait_channels.total())
-    running_or_runnable = threads.wait_channels[WaitChannel.RUNNING] / polls * threads.seconds
+    running_or_runnable = threads.wait_channels[KernelState.RUNNING] / polls * threads.seconds
     estimate = running_or_runnable - threads.cpu_seconds
     threads.run_queue_seconds = max(threads.run_queue_seconds, estimate)
 

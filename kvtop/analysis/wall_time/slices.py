@@ -8,7 +8,7 @@ from typing import NamedTuple, TypeVar
 
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 
 Key = TypeVar("Key")
 
@@ -26,7 +26,7 @@ class Slice(NamedTuple):
     stack: int | None = None
     """The stack's ID, or None if no stack was recorded."""
     traits: StackTraits = StackTraits()
-    channel: WaitChannel = WaitChannel.RUNNING
+    channel: KernelState = KernelState.RUNNING
     """The kind of system call that the thread was blocked in."""
     task_count: float = 0.0
     """If an event loop waits for its tasks: their mean number. The stack is then theirs."""

@@ -23,7 +23,7 @@ from kvtop.analysis.wall_time.possible_waits import (
     Channels,
     predict_waits,
 )
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 from kvtop.profile.code_origin import (
     CodeOrigin,
     code_origin,
@@ -34,9 +34,9 @@ from kvtop.profile.code_origin import (
 )
 from kvtop.profile.frames import Frame, FrameKind
 
-_IDLE_RUNTIME_WAITS = (*CONDITION_WAITS, WaitChannel.EVENTS, WaitChannel.POLL, WaitChannel.OTHER)
+_IDLE_RUNTIME_WAITS = (*CONDITION_WAITS, KernelState.EVENTS, KernelState.POLL, KernelState.OTHER)
 """Where an event loop or a thread pool waits while it runs no other code."""
-_NEXT_REQUEST_WAITS = WaitChannel.OTHER, WaitChannel.POLL, WaitChannel.EVENTS, WaitChannel.PEER
+_NEXT_REQUEST_WAITS = KernelState.OTHER, KernelState.POLL, KernelState.EVENTS, KernelState.PEER
 """The socket waits, reordered for a thread that most likely reads its next request."""
 _THREAD_START_FILES = "threading.py", "thread.py", "Thread.java"
 _CELERY_RESULT_WAITS = "AsyncResult.", "ResultSet."
@@ -91,7 +91,7 @@ class StackTraits(NamedTuple):
     @property
     def sleeps(self) -> bool:
         """Whether the most likely wait is a sleep."""
-        return self.possible_waits[:1] == (WaitChannel.SLEEP,)
+        return self.possible_waits[:1] == (KernelState.SLEEP,)
 
     @property
     def connects(self) -> bool:

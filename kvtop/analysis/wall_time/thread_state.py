@@ -8,12 +8,11 @@ process's counters decide between the two.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import assert_never
 
 from kvtop.analysis.wall_time.possible_waits import SERVER_CALL_WAITS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 from kvtop.profile.code_origin import CodeOrigin
 
 MIN_BUSY_SHARE = 0.3
@@ -48,35 +47,40 @@ class ThreadState(StrEnum):
     """It waits for work. All other states count as active time."""
 
 
+_UNAMBIGUOUS_STATES = {
+    KernelState.FILE_LOCK: ThreadState.FILE_LOCK,
+    KernelState.TRANSACTION: ThreadState.TRANSACTION,
+    KernelState.SYNC: ThreadState.DISK,
+    KernelState.DISK: ThreadState.DISK,
+    KernelState.GIL: ThreadState.GIL,
+    KernelState.RUNNING: ThreadState.ON_CPU,
+    KernelState.RUNNABLE: ThreadState.RUNNABLE,
+    KernelState.STOPPED: ThreadState.IDLE,
+    KernelState.UNOBSERVED: ThreadState.IDLE,
+}
+
+
 def classify_wait(
-    channel: WaitChannel, stack: StackTraits, process: ProcessTotals, thread: ThreadTotals
+    channel: KernelState, stack: StackTraits, process: ProcessTotals, thread: ThreadTotals
 ) -> ThreadState:
     """Return the state of a thread that is blocked in a wait channel with a given stack."""
     match channel:
-        case WaitChannel.FILE_LOCK:
-            return ThreadState.FILE_LOCK
-        case WaitChannel.TRANSACTION:
-            return ThreadState.TRANSACTION
-        case WaitChannel.SYNC | WaitChannel.DISK:
-            return ThreadState.DISK
-        case WaitChannel.PIPE:
+        case KernelState.PIPE:
             return ThreadState.QUEUE if "Queue.put" in stack.callee_path else ThreadState.OUTPUT
-        case WaitChannel.MUTEX:
+        case KernelState.MUTEX:
             return ThreadState.GIL if _is_inside_gil(channel, stack) else ThreadState.LOCK
-        case WaitChannel.PEER:
+        case KernelState.PEER:
             return _classify_socket_read(stack, process)
-        case WaitChannel.CHILD:
+        case KernelState.CHILD:
             return _classify_child_wait(stack, process)
-        case WaitChannel.SLEEP:
+        case KernelState.SLEEP:
             return _classify_sleep(stack, process, thread)
-        case WaitChannel.FUTEX | WaitChannel.FUTEX_TIMED:
+        case KernelState.FUTEX | KernelState.FUTEX_TIMED:
             return _classify_futex(channel, stack, process)
-        case WaitChannel.EVENTS | WaitChannel.POLL | WaitChannel.OTHER:
+        case KernelState.EVENTS | KernelState.POLL | KernelState.OTHER:
             return _classify_poll(channel, stack)
-        case WaitChannel.RUNNING:
-            raise ValueError("a running thread does not wait")
         case _:
-            assert_never(channel)
+            return _UNAMBIGUOUS_STATES[channel]
 
 
 def spawns_frequently(process: ProcessTotals) -> bool:
@@ -101,7 +105,7 @@ def _is_idle_worker(stack: StackTraits) -> bool:
     return stack.awaits_work or stack.function is None
 
 
-def _is_inside_gil(channel: WaitChannel, stack: StackTraits) -> bool:
+def _is_inside_gil(channel: KernelState, stack: StackTraits) -> bool:
     """Return whether a wait belongs to the GIL, which is a mutex and a condition variable.
 
     That is the case if the thread runs Python code that makes no such call itself.
@@ -137,7 +141,7 @@ def _classify_sleep(
     schedulable_seconds = thread.seconds - thread.run_queue_seconds
     is_busy = thread.cpu_seconds >= MIN_BUSY_SHARE * schedulable_seconds
     # If the source line has no sleep, the thread is in a C extension, such as SQLite.
-    in_extension = stack.is_managed and WaitChannel.SLEEP not in stack.possible_waits
+    in_extension = stack.is_managed and KernelState.SLEEP not in stack.possible_waits
     handles_request = process.is_server and stack.is_callback
     delays_work = any(
         (is_busy, stack.in_library, in_extension, handles_request, stack.in_event_loop)
@@ -146,7 +150,7 @@ def _classify_sleep(
 
 
 def _classify_futex(
-    channel: WaitChannel, stack: StackTraits, process: ProcessTotals
+    channel: KernelState, stack: StackTraits, process: ProcessTotals
 ) -> ThreadState:
     if _is_idle_worker(stack):
         return ThreadState.IDLE
@@ -156,13 +160,13 @@ def _classify_futex(
         return ThreadState.UPSTREAM
     if _is_inside_gil(channel, stack):
         # CPython always waits for the GIL with a timeout, the switch interval.
-        return ThreadState.GIL if channel is WaitChannel.FUTEX_TIMED else ThreadState.IDLE
-    is_lock = WaitChannel.MUTEX in stack.possible_waits or stack.in_library
+        return ThreadState.GIL if channel is KernelState.FUTEX_TIMED else ThreadState.IDLE
+    is_lock = KernelState.MUTEX in stack.possible_waits or stack.in_library
     return ThreadState.LOCK if is_lock else ThreadState.IDLE
 
 
 def _waits_for_client_thread(
-    channel: WaitChannel, stack: StackTraits, process: ProcessTotals
+    channel: KernelState, stack: StackTraits, process: ProcessTotals
 ) -> bool:
     """Return whether a client library waits on a futex while its I/O thread reads the response."""
     if not stack.is_client:
@@ -170,15 +174,15 @@ def _waits_for_client_thread(
     if not (process.upstream_wait_share or process.sends_requests):
         return False
     # A timed wait that the stack does not account for is more likely the GIL.
-    return channel is WaitChannel.FUTEX or channel in stack.possible_waits
+    return channel is KernelState.FUTEX or channel in stack.possible_waits
 
 
-def _classify_poll(channel: WaitChannel, stack: StackTraits) -> ThreadState:
+def _classify_poll(channel: KernelState, stack: StackTraits) -> ThreadState:
     """Classify epoll, poll or an unrecognized call. Sockets with a timeout read through these."""
     if _is_idle_worker(stack):
         return ThreadState.IDLE
-    is_poll = channel is WaitChannel.POLL
-    managed_code_reads = stack.is_managed and WaitChannel.PEER in stack.possible_waits
+    is_poll = channel is KernelState.POLL
+    managed_code_reads = stack.is_managed and KernelState.PEER in stack.possible_waits
     client_library_reads = stack.is_client and is_poll
     if not (managed_code_reads or client_library_reads):
         return ThreadState.IDLE

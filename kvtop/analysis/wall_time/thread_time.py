@@ -13,16 +13,16 @@ from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import ThreadState, classify_wait
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 
 _UNAMBIGUOUS_CHANNELS = frozenset(
     (
-        WaitChannel.FILE_LOCK,
-        WaitChannel.TRANSACTION,
-        WaitChannel.SYNC,
-        WaitChannel.DISK,
-        WaitChannel.PEER,
-        WaitChannel.PIPE,
+        KernelState.FILE_LOCK,
+        KernelState.TRANSACTION,
+        KernelState.SYNC,
+        KernelState.DISK,
+        KernelState.PEER,
+        KernelState.PIPE,
     )
 )
 """The kernel's word is final for these. A stack that disagrees was sampled at another moment."""
@@ -33,13 +33,13 @@ _MAX_STRAY_SLEEP_PER_CPU_SECOND = 0.5
 class StackWait(NamedTuple):
     """The time that a thread was blocked in one wait channel with one stack."""
 
-    channel: WaitChannel
+    channel: KernelState
     stack: int | None
     seconds: float
 
 
 def divide_waits(
-    seconds_by_channel: Mapping[WaitChannel, float],
+    seconds_by_channel: Mapping[KernelState, float],
     stack_weights: Mapping[int, int],
     possible_waits: Callable[[int], Channels],
 ) -> Iterator[StackWait]:
@@ -96,7 +96,7 @@ class ThreadSlicer:
         state: ThreadState,
         seconds: float,
         stack: int | None = None,
-        channel: WaitChannel = WaitChannel.RUNNING,
+        channel: KernelState = KernelState.RUNNING,
     ) -> Slice:
         pid, tid = self.process.pid, self.thread.tid
         thread_count = self.thread.seconds / self.process.seconds
@@ -119,9 +119,9 @@ class ThreadSlicer:
         if blocked_seconds <= 0:
             return
         polls = Counter(thread.wait_channels)
-        del polls[WaitChannel.RUNNING]
+        del polls[KernelState.RUNNING]
         if not polls:
-            yield self._slice(ThreadState.IDLE, blocked_seconds, channel=WaitChannel.OTHER)
+            yield self._slice(ThreadState.IDLE, blocked_seconds, channel=KernelState.OTHER)
             return
         seconds_by_channel = {
             channel: blocked_seconds * count / polls.total() for channel, count in polls.items()
@@ -171,7 +171,7 @@ class ThreadSlicer:
         if wait.channel in _UNAMBIGUOUS_CHANNELS:
             return wait._replace(stack=self._likeliest_stack(wait))
         # A mutex fits any stack, because the GIL contains one.
-        if wait.channel is WaitChannel.MUTEX or traits.function is None:
+        if wait.channel is KernelState.MUTEX or traits.function is None:
             return wait
         if _is_java_library_thread(traits):
             # Thread dumps are rare. One that catches a pool thread in a brief write or lock must
@@ -184,7 +184,7 @@ class ThreadSlicer:
 
         Such a line is now and then found blocked, as in a page fault, which polls rarely see.
         """
-        if wait.channel is not WaitChannel.SLEEP or wait.stack is None:
+        if wait.channel is not KernelState.SLEEP or wait.stack is None:
             return False
         if not self.traits(wait.stack).has_gil:
             return False
@@ -216,12 +216,12 @@ def _is_java_library_thread(traits: StackTraits) -> bool:
     return traits.awaits_work and traits.is_managed and not traits.has_gil
 
 
-def _is_runtime_mutex(channel: WaitChannel, traits: StackTraits) -> bool:
+def _is_runtime_mutex(channel: KernelState, traits: StackTraits) -> bool:
     """Return whether an idle worker waits for a mutex of its runtime, as during a JVM's GC.
 
     The function on its stack has nothing to do with that wait.
     """
-    if channel is not WaitChannel.MUTEX:
+    if channel is not KernelState.MUTEX:
         return False
     if not traits.awaits_work or traits.has_gil:
         return False

@@ -26,11 +26,11 @@ from kvtop.events import (
     ChildActivity,
     CpuActivity,
     IoActivity,
+    KernelState,
     MemoryActivity,
     MemoryLimit,
     ProcessActivity,
     ThreadActivity,
-    WaitChannel,
 )
 from kvtop.linux import procfs
 from kvtop.linux.cgroups import (
@@ -83,7 +83,7 @@ class ProcessMonitor:
         self._rss = private_memory(pid)
 
         # The results of polls since the previous reading.
-        self._wait_channels: dict[int, Counter[WaitChannel]] = {}
+        self._wait_channels: dict[int, Counter[KernelState]] = {}
         self._thread_counts: list[int] = []
 
         self._max_open_files: int | None = None
@@ -104,7 +104,7 @@ class ProcessMonitor:
         """Record how many threads a poll has found."""
         self._thread_counts.append(count)
 
-    def record_wait_channel(self, tid: int, channel: WaitChannel) -> None:
+    def record_wait_channel(self, tid: int, channel: KernelState) -> None:
         """Record the state that a poll has found a thread in."""
         self._wait_channels.setdefault(tid, Counter())[channel] += 1
 
@@ -119,7 +119,7 @@ class ProcessMonitor:
         channels = {channel for thread in threads for channel, _ in thread.wait_channels}
         is_busy = cpu_seconds > _MIN_CPU_SHARE_FOR_QUERY * interval
         query = network.query
-        if self.is_postgres and (is_busy or WaitChannel.TRANSACTION in channels):
+        if self.is_postgres and (is_busy or KernelState.TRANSACTION in channels):
             query = query_of(self.pid)
 
         return ProcessActivity(
@@ -181,7 +181,7 @@ class ProcessMonitor:
                 cpu_seconds=max(0.0, process_cpu_seconds - listed_cpu_seconds),
                 run_queue_seconds=sum(rest.queued_ns for rest in deltas.values()) / _NS_PER_SECOND,
                 timeslices=sum(rest.runs for rest in deltas.values()),
-                wait_channels=tuple(sum(wait_channels.values(), Counter[WaitChannel]()).items()),
+                wait_channels=tuple(sum(wait_channels.values(), Counter[KernelState]()).items()),
                 thread_count=unlisted_count,
             )
             threads.append(others)
@@ -328,11 +328,11 @@ def _increase(previous: int | None, current: int | None) -> int | None:
     return current - previous
 
 
-def _lock_holder(pid: int, channels: set[WaitChannel]) -> str:
+def _lock_holder(pid: int, channels: set[KernelState]) -> str:
     """Describe who holds the transaction or file lock that a process waits for; "" if unknown."""
-    if WaitChannel.TRANSACTION in channels:
+    if KernelState.TRANSACTION in channels:
         return transaction_holder(pid, target_pid=pid)
-    if WaitChannel.FILE_LOCK in channels:
+    if KernelState.FILE_LOCK in channels:
         return _file_lock_holder(pid)
     return ""
 

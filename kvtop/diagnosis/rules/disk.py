@@ -11,7 +11,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 
 
 @dataclass(frozen=True)
@@ -44,8 +44,8 @@ class FsyncWait(BottleneckRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Compare the polls that found a flush with those that found other disk I/O."""
-        syncs = bottleneck.program.polls_in(WaitChannel.SYNC)
-        others = bottleneck.program.polls_in(WaitChannel.DISK)
+        syncs = bottleneck.program.polls_in(KernelState.SYNC)
+        others = bottleneck.program.polls_in(KernelState.DISK)
         if not checks.passes(cls.MIN_SYNC_SHARE, ratio(syncs, syncs + others)):
             return None
         return cls()

@@ -14,7 +14,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 from kvtop.linux.sock_diag import DNS_PORT_SUFFIX
 
 _CALLS_UPSTREAM = "the program waits for another server"
@@ -138,7 +138,7 @@ class ChattyCallsRule(BottleneckRule):
         cls, program: ProgramMetrics, upstream: UpstreamCalls, checks: Evaluation
     ) -> int:
         # Threads that block on a socket make one call at a time. Only event loops fan out.
-        if upstream.concurrency <= 1 or program.polls_in(WaitChannel.PEER):
+        if upstream.concurrency <= 1 or program.polls_in(KernelState.PEER):
             return 0
         is_capped = checks.passes(cls.MIN_CAPPED_SHARE, upstream.capped_share)
         return upstream.concurrency if is_capped else 0

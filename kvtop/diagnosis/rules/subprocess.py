@@ -14,7 +14,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import WaitChannel
+from kvtop.events import KernelState
 from kvtop.profile.hotspots import CpuSamples
 from kvtop.profile.stacks import merge_counts
 
@@ -60,7 +60,7 @@ def _busiest_leaf_command(program: ProgramMetrics) -> tuple[str, ...]:
     leaves = [
         process
         for process in program.processes
-        if not any(WaitChannel.CHILD in thread.wait_channels for thread in process.threads.values())
+        if not any(KernelState.CHILD in thread.wait_channels for thread in process.threads.values())
     ]
     if not leaves:
         return ()

@@ -15,12 +15,12 @@ from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.events import (
     Event,
+    KernelState,
     MachineActivity,
     ProcessActivity,
     Role,
     Target,
     ThreadActivity,
-    WaitChannel,
 )
 from tests.collectors.helpers import SPIN, collect, processes, read_line
 from tests.machine import on_machine
@@ -73,14 +73,14 @@ async def watch_program(command: list[str], intervals: int = 2) -> list[ProcessA
         return await watch(program.pid, intervals=intervals)
 
 
-def most_common_channel(threads: Iterable[ThreadActivity]) -> WaitChannel:
-    polls: Counter[WaitChannel] = Counter()
+def most_common_channel(threads: Iterable[ThreadActivity]) -> KernelState:
+    polls: Counter[KernelState] = Counter()
     for thread in threads:
         polls.update(dict(thread.wait_channels))
     return polls.most_common(1)[0][0]
 
 
-def main_channel(intervals: Iterable[ProcessActivity]) -> WaitChannel:
+def main_channel(intervals: Iterable[ProcessActivity]) -> KernelState:
     return most_common_channel(thread for interval in intervals for thread in interval.threads)
 
 
@@ -94,8 +94,8 @@ async def test_a_running_process_is_distinguished_from_a_sleeping_one() -> None:
 
     busy = [interval for interval in intervals if interval.pid == spinner.pid]
     idle = [interval for interval in intervals if interval.pid == sleeper.pid]
-    assert main_channel(busy) is WaitChannel.RUNNING
-    assert main_channel(idle) is WaitChannel.SLEEP
+    assert main_channel(busy) is KernelState.RUNNING
+    assert main_channel(idle) is KernelState.SLEEP
     busy_thread, idle_thread = busy[-1].threads[0], idle[-1].threads[0]
     busy_demand = busy_thread.cpu_seconds + busy_thread.run_queue_seconds
     assert busy_demand > 10 * (idle_thread.cpu_seconds + idle_thread.run_queue_seconds)
@@ -119,7 +119,7 @@ async def test_short_lived_threads_are_aggregated() -> None:
     assert intervals[-1].threads[0].tid == intervals[-1].pid
     others = [thread for interval in intervals for thread in interval.threads if thread.tid == 0]
     assert len(others) == 3
-    assert most_common_channel(others) is WaitChannel.SLEEP
+    assert most_common_channel(others) is KernelState.SLEEP
     assert all(aggregate.thread_count <= 5 for aggregate in others)
     assert sum(aggregate.thread_count for aggregate in others) > 3
 
@@ -127,14 +127,14 @@ async def test_short_lived_threads_are_aggregated() -> None:
 @pytest.mark.parametrize(
     ("syscall", "state", "wchan", "expected"),
     [
-        ("17 0x3 0 0 0 0 0 0 0", "D", "folio_wait_bit_common", WaitChannel.DISK),
-        ("-1 0x7ffc 0x55b5", "D", "folio_wait_bit_common", WaitChannel.DISK),
-        ("-1 0x7ffc 0x55b5", "D", "madvise_do_behavior", WaitChannel.MUTEX),
-        ("17 0x3 0 0 0 0 0 0 0", "S", "0", WaitChannel.OTHER),
+        ("17 0x3 0 0 0 0 0 0 0", "D", "folio_wait_bit_common", KernelState.DISK),
+        ("-1 0x7ffc 0x55b5", "D", "folio_wait_bit_common", KernelState.DISK),
+        ("-1 0x7ffc 0x55b5", "D", "madvise_do_behavior", KernelState.MUTEX),
+        ("17 0x3 0 0 0 0 0 0 0", "S", "0", KernelState.OTHER),
     ],
 )
 def test_uninterruptible_sleep_means_a_disk_or_a_kernel_lock(
-    tmp_path: Path, syscall: str, state: str, wchan: str, expected: WaitChannel
+    tmp_path: Path, syscall: str, state: str, wchan: str, expected: KernelState
 ) -> None:
     """The thread's files are faked, because a real disk is too fast to be caught waiting."""
     (tmp_path / "syscall").write_text(syscall)
@@ -151,16 +151,16 @@ def test_uninterruptible_sleep_means_a_disk_or_a_kernel_lock(
 @pytest.mark.parametrize(
     ("blocking_call", "expected"),
     [
-        ("ends = socket.socketpair(); ends[0].recv(1)", WaitChannel.PEER),
-        ("os.write(os.pipe()[1], bytes(1 << 20))", WaitChannel.PIPE),
-        ("ends = socket.socketpair(); ends[0].sendall(bytes(1 << 20))", WaitChannel.PIPE),
-        ("os.write(os.openpty()[1], bytes(1 << 20))", WaitChannel.PIPE),
-        ("subprocess.run(['sleep', '60'], capture_output=True)", WaitChannel.CHILD),
+        ("ends = socket.socketpair(); ends[0].recv(1)", KernelState.PEER),
+        ("os.write(os.pipe()[1], bytes(1 << 20))", KernelState.PIPE),
+        ("ends = socket.socketpair(); ends[0].sendall(bytes(1 << 20))", KernelState.PIPE),
+        ("os.write(os.openpty()[1], bytes(1 << 20))", KernelState.PIPE),
+        ("subprocess.run(['sleep', '60'], capture_output=True)", KernelState.CHILD),
     ],
     ids=["unix read", "full pipe", "full unix socket", "full terminal", "child's pipes"],
 )
 async def test_waits_for_local_processes_are_classified(
-    blocking_call: str, expected: WaitChannel
+    blocking_call: str, expected: KernelState
 ) -> None:
     source = f"import os, socket, subprocess; print('ready'); {blocking_call}"
 
@@ -181,7 +181,7 @@ async def test_a_blocked_postgres_backend_waits_for_a_transaction() -> None:
         postgres = Target(f"postgres({backend.pid})", backend.pid, Role.OTHER)
         events = await collect(ActivityCollector([postgres]), has_activities(2))
 
-    assert main_channel(activities(events)) is WaitChannel.TRANSACTION
+    assert main_channel(activities(events)) is KernelState.TRANSACTION
 
 
 # Children and files
@@ -192,7 +192,7 @@ async def test_reading_the_output_of_a_child_is_a_wait_for_that_child() -> None:
 
     intervals = await watch_program(python(source))
 
-    assert main_channel(intervals) is WaitChannel.CHILD
+    assert main_channel(intervals) is KernelState.CHILD
     assert sum(interval.child_processes.started for interval in intervals) == 1
 
 
@@ -208,7 +208,7 @@ child.wait()
 async def test_the_cpu_time_of_a_live_child_is_reported() -> None:
     intervals = await watch_program(python(PARENT_OF_BUSY_CHILD), intervals=3)
 
-    assert main_channel(intervals) is WaitChannel.CHILD
+    assert main_channel(intervals) is KernelState.CHILD
     assert sum(interval.child_processes.cpu_seconds for interval in intervals) > 0
     assert intervals[-1].child_processes.present_seconds == intervals[-1].interval
 
@@ -289,14 +289,14 @@ async def test_a_waiting_client_reports_the_address_of_its_server(mode: str) -> 
         port = int(read_line(client))
         intervals = await watch(client.pid)
 
-    assert main_channel(intervals) is WaitChannel.PEER
+    assert main_channel(intervals) is KernelState.PEER
     assert intervals[-1].outbound.peer == f"127.0.0.1:{port}"
 
 
 async def test_a_subscriber_that_sent_no_request_is_idle() -> None:
     intervals = await watch_program(python(WAITING_CLIENT, "subscriber"))
 
-    assert main_channel(intervals) is WaitChannel.OTHER
+    assert main_channel(intervals) is KernelState.OTHER
 
 
 CLIENT_WITH_READ_TIMEOUT = """

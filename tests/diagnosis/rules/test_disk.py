@@ -6,7 +6,7 @@ import pytest
 
 from kvtop.diagnosis.rules.disk import DiskReads, DiskWait, FsyncWait, OutputBlocked
 from kvtop.events import (
-    WaitChannel,
+    KernelState,
 )
 from tests.diagnosis.scenario import (
     IN_EPOLL,
@@ -22,7 +22,7 @@ from tests.diagnosis.stacks import (
 
 @pytest.mark.parametrize(("sync_polls", "expected"), [(11, True), (9, False)])
 def test_fsync_must_cause_most_of_the_disk_waits(sync_polls: int, expected: bool) -> None:
-    scenario = Scenario().process({WaitChannel.SYNC: sync_polls, WaitChannel.DISK: 20 - sync_polls})
+    scenario = Scenario().process({KernelState.SYNC: sync_polls, KernelState.DISK: 20 - sync_polls})
     scenario.wall_samples(90, app("sell"))
     assert scenario.rule_ids == [FsyncWait.id if expected else DiskWait.id]
 
@@ -30,17 +30,17 @@ def test_fsync_must_cause_most_of_the_disk_waits(sync_polls: int, expected: bool
 @pytest.mark.parametrize(("rate", "expected"), [(101_000, True), (99_000, False)])
 def test_disk_reads_need_a_minimum_rate(rate: int, expected: bool) -> None:
     evidence = DiskReads(rate) if expected else DiskWait()
-    assert blocked(WaitChannel.DISK, disk_read_bytes=rate).first.evidence == evidence
+    assert blocked(KernelState.DISK, disk_read_bytes=rate).first.evidence == evidence
 
 
 def test_a_write_to_a_full_pipe_is_blocked_output() -> None:
-    assert blocked(WaitChannel.PIPE).rule_ids == [OutputBlocked.id]
+    assert blocked(KernelState.PIPE).rule_ids == [OutputBlocked.id]
 
 
 def test_blocked_output_without_stacks_names_the_common_command() -> None:
     scenario = Scenario().process(IN_EPOLL, cpu=0.001)
-    scenario.process({WaitChannel.PIPE: 20}, pid=8, label="sort(8)")
-    scenario.process({WaitChannel.PIPE: 20}, pid=9, label="sort(9)")
+    scenario.process({KernelState.PIPE: 20}, pid=8, label="sort(8)")
+    scenario.process({KernelState.PIPE: 20}, pid=9, label="sort(9)")
     assert scenario.rule_ids == [OutputBlocked.id]
     assert scenario.context.process == "sort"
 

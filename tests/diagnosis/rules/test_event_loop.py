@@ -20,7 +20,7 @@ from kvtop.diagnosis.rules.network import (
     UpstreamWait,
 )
 from kvtop.events import (
-    WaitChannel,
+    KernelState,
 )
 from tests.diagnosis.scenario import (
     IN_EPOLL,
@@ -43,7 +43,7 @@ from tests.diagnosis.stacks import (
 
 def test_a_sleep_in_a_library_names_the_outermost_and_innermost_call() -> None:
     backoff = package("Retry._sleep_backoff", "urllib3/util/retry.py")
-    scenario = blocked(WaitChannel.SLEEP, HTTP_POST, backoff)
+    scenario = blocked(KernelState.SLEEP, HTTP_POST, backoff)
     calls = scenario.context.calls
     assert scenario.rule_ids == [SleepWait.id]
     assert calls.entry_points == ("requests.Session.post",)
@@ -52,14 +52,14 @@ def test_a_sleep_in_a_library_names_the_outermost_and_innermost_call() -> None:
 
 def test_an_idle_loop_with_slow_clients_waits_for_a_task() -> None:
     scenario = Scenario().process(
-        {**IN_EPOLL, WaitChannel.MUTEX: 1}, packets_received=5, **SLOW_CLIENTS
+        {**IN_EPOLL, KernelState.MUTEX: 1}, packets_received=5, **SLOW_CLIENTS
     )
     assert scenario.cpu_samples(9).rule_ids == [TaskWait.id]
 
 
 def test_a_server_that_reads_from_one_client_while_others_queue() -> None:
     scenario = Scenario().process(
-        {WaitChannel.OTHER: 20}, polls=5, polls_with_backlog=3, packets_received=2
+        {KernelState.OTHER: 20}, polls=5, polls_with_backlog=3, packets_received=2
     )
     assert scenario.rule_ids == [SlowClientBlocksServer.id]
 
@@ -73,7 +73,7 @@ def test_the_name_of_a_process_does_not_explain_a_wait() -> None:
 
 @pytest.mark.parametrize("fields", [SLOW_CLIENTS, SERVER], ids=["clients wait", "nobody waits yet"])
 def test_a_blocking_call_stalls_the_event_loop(fields: dict[str, Any]) -> None:
-    scenario = Scenario().process({WaitChannel.PEER: 14, WaitChannel.EVENTS: 6}, cpu=0.05, **fields)
+    scenario = Scenario().process({KernelState.PEER: 14, KernelState.EVENTS: 6}, cpu=0.05, **fields)
     scenario.wall_samples(700, *EVENT_LOOP, app("handle", 8), app("charge_card", 4))
     [finding] = scenario.wall_samples(300, *EVENT_LOOP, SELECT).diagnose().findings
     assert finding.evidence == EventLoopBlocked(pytest.approx(0.665))
@@ -81,7 +81,7 @@ def test_a_blocking_call_stalls_the_event_loop(fields: dict[str, Any]) -> None:
 
 
 def test_a_wait_for_a_child_process_stalls_the_event_loop() -> None:
-    scenario = Scenario().process({WaitChannel.CHILD: 20})
+    scenario = Scenario().process({KernelState.CHILD: 20})
     scenario.wall_samples(9, *EVENT_LOOP, app("save", 4), COMMUNICATE)
     assert scenario.rule_ids == [EventLoopBlocked.id]
     assert scenario.context.wait == Wait(ThreadState.CHILD)
@@ -95,7 +95,7 @@ def test_gevent_is_an_event_loop() -> None:
 
 def test_a_blocked_event_loop_is_reported_with_its_cause() -> None:
     scenario = (
-        Scenario().process({WaitChannel.SYNC: 20}).wall_samples(9, *EVENT_LOOP, app("save", 4))
+        Scenario().process({KernelState.SYNC: 20}).wall_samples(9, *EVENT_LOOP, app("save", 4))
     )
     assert (scenario.detection.evidence.id, scenario.detection.cause) == (
         EventLoopBlocked.id,
@@ -110,11 +110,11 @@ def test_low_concurrency_is_an_effect_of_a_blocked_event_loop_and_not_its_cause(
 
 
 def test_a_blocking_call_in_an_ordinary_thread_stalls_no_event_loop() -> None:
-    assert not blocked(WaitChannel.PEER).matches(EventLoopBlocked)
+    assert not blocked(KernelState.PEER).matches(EventLoopBlocked)
 
 
 def test_busy_workers_are_counted_with_their_queue() -> None:
-    evidence = blocked(WaitChannel.PEER, threads=3, **SLOW_CLIENTS).first.evidence
+    evidence = blocked(KernelState.PEER, threads=3, **SLOW_CLIENTS).first.evidence
     assert evidence == WorkersBusy(workers=3, queued_requests=11)
 
 
@@ -132,13 +132,13 @@ def test_a_server_that_reads_every_request_at_once_has_free_workers() -> None:
 
 @pytest.mark.parametrize(("cpu", "expected"), [(0.19, True), (0.21, False)])
 def test_busy_workers_must_be_blocked_most_of_the_time(cpu: float, expected: bool) -> None:
-    assert blocked(WaitChannel.PEER, cpu=cpu, **SLOW_CLIENTS).matches(WorkersBusy) is expected
+    assert blocked(KernelState.PEER, cpu=cpu, **SLOW_CLIENTS).matches(WorkersBusy) is expected
 
 
 @pytest.mark.parametrize(("clients", "expected"), [(3, True), (2, False)])
 def test_a_queue_for_one_worker_needs_two_more_requests(clients: int, expected: bool) -> None:
     assert (
-        blocked(WaitChannel.PEER, **SLOW_CLIENTS | {"slow_clients": clients}).matches(WorkersBusy)
+        blocked(KernelState.PEER, **SLOW_CLIENTS | {"slow_clients": clients}).matches(WorkersBusy)
         is expected
     )
 
@@ -147,7 +147,7 @@ def test_a_queue_for_one_worker_needs_two_more_requests(clients: int, expected: 
 def test_a_queue_for_a_large_pool_needs_half_as_many_requests_again(
     clients: int, expected: bool
 ) -> None:
-    scenario = blocked(WaitChannel.PEER, threads=8, **SLOW_CLIENTS | {"slow_clients": clients})
+    scenario = blocked(KernelState.PEER, threads=8, **SLOW_CLIENTS | {"slow_clients": clients})
     assert scenario.matches(WorkersBusy) is expected
 
 
@@ -162,4 +162,4 @@ def test_unread_requests_show_a_backlog_if_most_polls_find_some(
         "packets_received": 12,
     }
     evidence = WorkersBusy(workers=1, queued_requests=0) if expected else UpstreamWait()
-    assert blocked(WaitChannel.PEER, **fields).first.evidence == evidence
+    assert blocked(KernelState.PEER, **fields).first.evidence == evidence

@@ -11,8 +11,8 @@ from kvtop.diagnosis.rules.cpu import (
 )
 from kvtop.diagnosis.rules.gc import GarbageCollection
 from kvtop.events import (
+    KernelState,
     ThreadActivity,
-    WaitChannel,
 )
 from kvtop.profile.frames import Frame, FrameKind
 from tests.diagnosis.scenario import (
@@ -29,14 +29,14 @@ from tests.diagnosis.stacks import (
 
 
 def collector_thread(name: str, cpu: float) -> tuple[ThreadActivity]:
-    return (ThreadActivity(99, name, cpu, 0.0, 9, ((WaitChannel.RUNNING, 20),)),)
+    return (ThreadActivity(99, name, cpu, 0.0, 9, ((KernelState.RUNNING, 20),)),)
 
 
 def stopped_workers(worker_cpu: float, collector_cpu: float) -> Scenario:
     """Return three idle Java threads that block on a JVM mutex while the VM thread collects."""
     collector = collector_thread("VM Thread", collector_cpu)
     scenario = Scenario().process(
-        *[{WaitChannel.MUTEX: 20}] * 3, cpu=worker_cpu, more_threads=collector, **SLOW_CLIENTS
+        *[{KernelState.MUTEX: 20}] * 3, cpu=worker_cpu, more_threads=collector, **SLOW_CLIENTS
     )
     for tid in range(PID, PID + 3):
         scenario.wall_samples(900, java("LinkedBlockingQueue.take"), *JAVA_PARK, tid=tid)

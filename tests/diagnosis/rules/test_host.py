@@ -12,9 +12,9 @@ from kvtop.diagnosis.rules.base import (
 from kvtop.diagnosis.rules.disk import FsyncWait
 from kvtop.diagnosis.rules.host import CpuSteal, HostCpuSaturated, PacketLoss, Swapping
 from kvtop.events import (
+    KernelState,
     MachineActivity,
     ThreadActivity,
-    WaitChannel,
 )
 from tests.diagnosis.scenario import (
     RUNNING,
@@ -34,7 +34,7 @@ def client(cpu: float = 0.9, **host: Any) -> Scenario:
     """Return a program that uses the CPU and the network."""
     scenario = Scenario(**{"busy_cores": 2.0, "segment_rate": 90.0, **host})
     return scenario.process(
-        {WaitChannel.RUNNING: 1, WaitChannel.SLEEP: 19}, cpu=cpu, packets_sent=9
+        {KernelState.RUNNING: 1, KernelState.SLEEP: 19}, cpu=cpu, packets_sent=9
     )
 
 
@@ -75,7 +75,7 @@ def test_a_neighbors_share_leaves_out_the_time_before_it_was_looked_for() -> Non
 
 
 def test_the_delay_of_short_lived_threads_is_not_saturation() -> None:
-    short_lived = ThreadActivity(0, "others", 0.01, 0.09, 9, ((WaitChannel.RUNNING, 2),), 0.1)
+    short_lived = ThreadActivity(0, "others", 0.01, 0.09, 9, ((KernelState.RUNNING, 2),), 0.1)
     scenario = Scenario(busy_cores=2.0).process(RUNNING, cpu=0.9, more_threads=(short_lived,))
     assert not scenario.cpu_samples(900, app("build_csv")).matches(HostCpuSaturated)
 
@@ -129,6 +129,6 @@ def test_the_host_is_blamed_only_if_somebody_waits_for_the_program(
 
 def test_a_disk_bound_program_needs_neither_cpus_nor_the_network() -> None:
     scenario = Scenario(segment_rate=90, retransmit_rate=12, steal_cores=0.3).process(
-        {WaitChannel.SYNC: 20}, cpu=0.05
+        {KernelState.SYNC: 20}, cpu=0.05
     )
     assert scenario.wall_samples(900, app("sell", 4)).rule_ids == [FsyncWait.id]

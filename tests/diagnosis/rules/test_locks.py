@@ -18,7 +18,7 @@ from kvtop.diagnosis.rules.locks import (
     SqliteBusy,
 )
 from kvtop.events import (
-    WaitChannel,
+    KernelState,
 )
 from kvtop.profile.frames import Frame
 from tests.diagnosis.scenario import (
@@ -39,33 +39,33 @@ from tests.diagnosis.stacks import (
 
 
 def test_threads_that_wait_for_a_mutex_are_counted() -> None:
-    scenario = blocked(WaitChannel.MUTEX, threads=3)
+    scenario = blocked(KernelState.MUTEX, threads=3)
     assert scenario.rule_ids == [LockContention.id]
     assert scenario.context.waiters == 3
 
 
 def test_a_parked_java_thread_waits_for_its_lock() -> None:
-    scenario = blocked(WaitChannel.FUTEX, java("ReentrantLock.lock"), *JAVA_PARK, threads=3)
+    scenario = blocked(KernelState.FUTEX, java("ReentrantLock.lock"), *JAVA_PARK, threads=3)
     assert scenario.rule_ids == [LockContention.id]
     assert scenario.context.calls.entry_points == ("ReentrantLock.lock",)
 
 
 def test_a_wait_inside_a_pool_checkout_is_pool_exhaustion() -> None:
     checkout = package("QueuePool._do_get", "sqlalchemy/pool.py")
-    assert blocked(WaitChannel.FUTEX, checkout, CONDITION_WAIT).rule_ids == [PoolExhausted.id]
+    assert blocked(KernelState.FUTEX, checkout, CONDITION_WAIT).rule_ids == [PoolExhausted.id]
 
 
 def test_a_file_lock_names_its_holder() -> None:
-    scenario = blocked(WaitChannel.FILE_LOCK, lock_holder="rsync (PID 12)")
+    scenario = blocked(KernelState.FILE_LOCK, lock_holder="rsync (PID 12)")
     assert scenario.rule_ids == [FileLockWait.id]
     assert scenario.context.wait == Wait(ThreadState.FILE_LOCK, "rsync (PID 12)")
 
 
 def test_a_full_queue_names_what_its_consumer_does() -> None:
     scenario = blocked(
-        WaitChannel.FUTEX, stdlib("Queue.put", "queue.py"), CONDITION_WAIT, threads=3
+        KernelState.FUTEX, stdlib("Queue.put", "queue.py"), CONDITION_WAIT, threads=3
     )
-    scenario.process({WaitChannel.SYNC: 20}, pid=9).wall_samples(90, app("save", 9), pid=9)
+    scenario.process({KernelState.SYNC: 20}, pid=9).wall_samples(90, app("save", 9), pid=9)
     blocker = scenario.context.blocker
     assert scenario.first.rule_id == QueueFull.id
     assert blocker is not None and blocker.function is not None
@@ -74,13 +74,13 @@ def test_a_full_queue_names_what_its_consumer_does() -> None:
 
 GIL_WAITS = pytest.mark.parametrize(
     ("wait", "callees"),
-    [(WaitChannel.FUTEX_TIMED, ()), (WaitChannel.MUTEX, (stdlib("SocketIO.write", "socket.py"),))],
+    [(KernelState.FUTEX_TIMED, ()), (KernelState.MUTEX, (stdlib("SocketIO.write", "socket.py"),))],
     ids=["condition", "the GIL's own mutex"],
 )
 
 
 def python_threads(
-    wait: WaitChannel = WaitChannel.FUTEX_TIMED,
+    wait: KernelState = KernelState.FUTEX_TIMED,
     callees: Sequence[Frame] = (),
     waiters: int = 2,
     cpu: float = 0.35,
@@ -99,14 +99,14 @@ def all_computing(scenario: Scenario, threads: int = 3) -> Scenario:
 
 @GIL_WAITS
 def test_a_function_that_mostly_waits_for_the_gil(
-    wait: WaitChannel, callees: Sequence[Frame]
+    wait: KernelState, callees: Sequence[Frame]
 ) -> None:
     assert python_threads(wait, callees).first.rule_id == GilWait.id
 
 
 @GIL_WAITS
 def test_threads_that_wait_for_each_other_are_cpu_bound(
-    wait: WaitChannel, callees: Sequence[Frame]
+    wait: KernelState, callees: Sequence[Frame]
 ) -> None:
     scenario = all_computing(python_threads(wait, callees))
     assert scenario.first.evidence == GilContention(threads=2, wait_share=pytest.approx(0.65))
@@ -121,18 +121,18 @@ def test_gil_contention_needs_two_waiting_threads(waiters: int, expected: bool) 
 
 @pytest.mark.parametrize(("share", "expected"), [(0.11, True), (0.09, False)])
 def test_gil_contention_needs_a_noticeable_wait(share: float, expected: bool) -> None:
-    scenario = Scenario().process(*[{WaitChannel.FUTEX_TIMED: 20}] * 2, cpu=1 - share)
+    scenario = Scenario().process(*[{KernelState.FUTEX_TIMED: 20}] * 2, cpu=1 - share)
     for tid in (PID, PID + 1):
         scenario.wall_samples(900, app("statistics", 4), tid=tid)
     assert all_computing(scenario, threads=2).matches(GilContention) is expected
 
 
 def test_a_sleep_inside_execute_is_a_locked_database_despite_other_rare_stacks() -> None:
-    scenario = blocked(WaitChannel.SLEEP, package("Cursor.execute", "db/base.py"))
+    scenario = blocked(KernelState.SLEEP, package("Cursor.execute", "db/base.py"))
     scenario.wall_samples(20, app("sell", 4), HTTP_POST, app("pause", 7))
     assert scenario.first.rule_id == SqliteBusy.id
     assert scenario.context.calls == Calls(("db.Cursor.execute",))
 
 
 def test_a_sleep_in_another_library_is_not_a_locked_database() -> None:
-    assert not blocked(WaitChannel.SLEEP, HTTP_POST).matches(SqliteBusy)
+    assert not blocked(KernelState.SLEEP, HTTP_POST).matches(SqliteBusy)

@@ -18,12 +18,12 @@ from kvtop.diagnosis.rules.summary import EventHotspot
 from kvtop.events import (
     ON_CPU,
     WALL_CLOCK,
+    KernelState,
     MemoryLimit,
     RuntimeSampleBatch,
     SampleBatch,
     StackSample,
     TargetsChanged,
-    WaitChannel,
 )
 from kvtop.profile.frames import Frame, make_frame
 from tests.diagnosis.rules.test_resources import MB, sleeper
@@ -226,6 +226,6 @@ def test_a_growing_jvm_is_not_reported() -> None:
 
 
 def test_what_makes_clients_wait_outranks_memory_growth() -> None:
-    scenario = blocked(WaitChannel.SLEEP, **SLOW_CLIENTS, growth={"rss": 20 * MB})
+    scenario = blocked(KernelState.SLEEP, **SLOW_CLIENTS, growth={"rss": 20 * MB})
     findings = scenario.process(RUNNING, cpu=0.5, pid=9).diagnose().findings
     assert [finding.kind for finding in findings] == [Kind.SLEEP, Kind.MEMORY]

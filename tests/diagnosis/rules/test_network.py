@@ -30,7 +30,7 @@ from kvtop.diagnosis.rules.network import (
     UpstreamWait,
 )
 from kvtop.events import (
-    WaitChannel,
+    KernelState,
 )
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
@@ -55,7 +55,7 @@ from tests.diagnosis.stacks import (
 
 
 def test_a_wait_for_a_server_names_the_server_and_the_call() -> None:
-    scenario = blocked(WaitChannel.PEER, HTTP_POST)
+    scenario = blocked(KernelState.PEER, HTTP_POST)
     assert scenario.rule_ids == [UpstreamWait.id]
     assert scenario.context.wait == Wait(ThreadState.UPSTREAM, PEER)
     assert scenario.context.calls == Calls(("requests.Session.post",))
@@ -63,23 +63,23 @@ def test_a_wait_for_a_server_names_the_server_and_the_call() -> None:
 
 @pytest.mark.parametrize(("delayed_polls", "expected"), [(10, True), (9, False)])
 def test_nagle_must_delay_half_of_the_requests(delayed_polls: int, expected: bool) -> None:
-    scenario = blocked(WaitChannel.PEER, nagle_delays=delayed_polls)
+    scenario = blocked(KernelState.PEER, nagle_delays=delayed_polls)
     assert (scenario.first.rule_id == NagleOnRequests.id) is expected
 
 
 def test_a_wait_for_port_53_is_slow_dns() -> None:
-    assert blocked(WaitChannel.PEER, peer="10.0.0.2:53").first.evidence == SlowDns("10.0.0.2:53")
+    assert blocked(KernelState.PEER, peer="10.0.0.2:53").first.evidence == SlowDns("10.0.0.2:53")
 
 
 def test_a_worker_that_goes_on_after_timeouts_is_held_up_by_them() -> None:
     scenario = blocked(
-        WaitChannel.PEER, HTTP_POST, cpu=0, unresponsive_server=PEER, bytes_received=99
+        KernelState.PEER, HTTP_POST, cpu=0, unresponsive_server=PEER, bytes_received=99
     )
     assert scenario.first.evidence == UpstreamTimeout(PEER, cannot_connect=False)
 
 
 def test_a_server_that_accepts_no_connection() -> None:
-    scenario = blocked(WaitChannel.PEER, DB_CONNECT, unresponsive_server=PEER, cannot_connect=True)
+    scenario = blocked(KernelState.PEER, DB_CONNECT, unresponsive_server=PEER, cannot_connect=True)
     assert scenario.first.evidence == UpstreamTimeout(PEER, cannot_connect=True)
 
 
@@ -96,7 +96,7 @@ def test_n_plus_one_counts_calls_per_request() -> None:
 
 
 def test_n_plus_one_counts_calls_per_second_in_a_batch_job() -> None:
-    scenario = blocked(WaitChannel.PEER, **CALLS_UPSTREAM, packets_sent=300, query="select 1")
+    scenario = blocked(KernelState.PEER, **CALLS_UPSTREAM, packets_sent=300, query="select 1")
     evidence = NPlusOneQueries(
         UPSTREAM, "select 1", 300, False, connection_limit=0, reconnects=False
     )
@@ -111,7 +111,7 @@ def test_n_plus_one_needs_ten_calls_per_request(calls: int, expected: bool) -> N
 @pytest.mark.parametrize(("calls", "expected"), [(100, True), (99, False)])
 def test_n_plus_one_needs_a_high_rate_in_a_batch_job(calls: int, expected: bool) -> None:
     assert (
-        blocked(WaitChannel.PEER, **CALLS_UPSTREAM, packets_sent=calls).matches(NPlusOneQueries)
+        blocked(KernelState.PEER, **CALLS_UPSTREAM, packets_sent=calls).matches(NPlusOneQueries)
         is expected
     )
 
@@ -156,7 +156,7 @@ def test_calls_reconnect_if_most_of_them_open_a_connection(
     connections: int, expected: bool
 ) -> None:
     scenario = blocked(
-        WaitChannel.PEER,
+        KernelState.PEER,
         cpu=0.2,
         **SLOW_CLIENTS,
         **CALLS_UPSTREAM,
@@ -212,7 +212,7 @@ def test_a_large_result_has_a_megabyte_per_request(size: int, expected: bool) ->
 @pytest.mark.parametrize(("cpu", "expected"), [(0.71, True), (0.69, False)])
 def test_a_busy_upstream_server_computes_most_of_the_time(cpu: float, expected: bool) -> None:
     evidence = BusyUpstream(PEER, cpu) if expected else UpstreamWait()
-    assert blocked(WaitChannel.PEER, peer_cpu_seconds=cpu).first.evidence == evidence
+    assert blocked(KernelState.PEER, peer_cpu_seconds=cpu).first.evidence == evidence
 
 
 @pytest.mark.parametrize(("share", "expected"), [(0.031, True), (0.029, False)])
@@ -234,7 +234,7 @@ def test_connections_are_refused_if_resets_are_sampled(resets: int, expected: bo
 def test_a_wait_in_connect_is_churn_if_connections_are_opened_often(
     rate: float, expected: bool
 ) -> None:
-    finding = blocked(WaitChannel.PEER, DB_CONNECT, new_connections=rate).first
+    finding = blocked(KernelState.PEER, DB_CONNECT, new_connections=rate).first
     assert finding.rule_id == (ConnectionChurn.id if expected else UpstreamWait.id)
     assert finding.kind is Kind.NETWORK
 
@@ -264,7 +264,7 @@ def test_too_few_connections_needs_twice_as_many_clients_as_calls(
 
 def test_a_batch_job_that_makes_one_call_at_a_time() -> None:
     assert blocked(
-        WaitChannel.PEER, upstream=UPSTREAM, pending_calls=1
+        KernelState.PEER, upstream=UPSTREAM, pending_calls=1
     ).first.evidence == FixedConcurrency(1)
 
 

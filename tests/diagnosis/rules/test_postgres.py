@@ -21,7 +21,7 @@ from kvtop.diagnosis.rules.postgres import (
     TransactionLockWait,
 )
 from kvtop.events import (
-    WaitChannel,
+    KernelState,
 )
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
@@ -111,24 +111,24 @@ def test_a_foreign_key_check_must_take_half_of_the_time(samples: int, expected: 
 
 
 def test_a_transaction_lock_is_a_problem_even_if_its_holder_is_unknown() -> None:
-    scenario = Scenario().process({WaitChannel.TRANSACTION: 20})
+    scenario = Scenario().process({KernelState.TRANSACTION: 20})
     assert scenario.first.evidence == TransactionLockWait(holder="", query="")
 
 
 def test_idle_backends_do_not_hide_one_that_waits_for_a_lock() -> None:
     scenario = Scenario().process(
-        {WaitChannel.TRANSACTION: 20}, label="postgres(8)", lock_holder="PID 9", query=QUERY
+        {KernelState.TRANSACTION: 20}, label="postgres(8)", lock_holder="PID 9", query=QUERY
     )
     for pid in range(PID + 1, PID + 20):
         scenario.process(SLEEPING, pid=pid, **SERVER)
-    scenario.process({WaitChannel.EVENTS: 16, WaitChannel.RUNNING: 4}, cpu=0.2, pid=PID + 20)
+    scenario.process({KernelState.EVENTS: 16, KernelState.RUNNING: 4}, cpu=0.2, pid=PID + 20)
     assert scenario.first.evidence == TransactionLockWait("PID 9", QUERY)
     assert scenario.context.process == "postgres(8)"
 
 
 def test_a_blocked_query_supersedes_the_number_of_queries() -> None:
     scenario = blocked(
-        WaitChannel.PEER, **CALLS_UPSTREAM, packets_sent=300, query=QUERY, lock_holder="PID 9"
+        KernelState.PEER, **CALLS_UPSTREAM, packets_sent=300, query=QUERY, lock_holder="PID 9"
     )
     assert scenario.first.evidence == QueryBlocked("PID 9", QUERY)
 
@@ -144,7 +144,7 @@ def test_a_query_must_be_blocked_for_half_of_the_time(seconds: int, expected: bo
 
 def test_a_client_names_the_query_that_it_waits_for() -> None:
     jdbc = map(java, ("PgStatement.execute", "PGStream.receiveChar", "Net.poll"))
-    scenario = blocked(WaitChannel.PEER, *jdbc, query=QUERY)
+    scenario = blocked(KernelState.PEER, *jdbc, query=QUERY)
     assert scenario.first.evidence == SlowQuery(QUERY)
     calls = scenario.context.calls
     assert (calls.entry_points, calls.innermost) == (("PgStatement.execute",), "Net.poll")

@@ -19,13 +19,13 @@ from kvtop.events import (
     CollectorStatus,
     Health,
     Hop,
+    KernelState,
     RequestTrace,
     RouteStats,
     RuntimeSampleBatch,
     ServedRequests,
     StackSample,
     UpstreamBatch,
-    WaitChannel,
 )
 from kvtop.profile.frames import Frame, make_frame
 from tests.diagnosis.scenario import (
@@ -172,7 +172,7 @@ def test_a_single_stall_counts_from_one_second(seconds: float, expected: bool) -
 
 
 def test_a_specific_rule_leads_and_gets_the_latency_as_evidence() -> None:
-    scenario = Scenario().process({WaitChannel.PEER: 14, WaitChannel.EVENTS: 6}, **SERVER)
+    scenario = Scenario().process({KernelState.PEER: 14, KernelState.EVENTS: 6}, **SERVER)
     scenario.wall_samples(700, *EVENT_LOOP, app("handle", 8), app("charge_card", 4))
     serve(scenario.wall_samples(300, *EVENT_LOOP, SELECT), part(Activity.READ, 0.7))
 
@@ -284,6 +284,6 @@ def test_the_stack_of_an_event_loop_does_not_explain_its_own_timers() -> None:
 def test_a_caller_of_the_programs_own_server_is_neither_the_cause_nor_a_worker(
     backlog: int,
 ) -> None:
-    caller = blocked(WaitChannel.PEER, SOCKET_READ, polls=5, polls_with_backlog=backlog)
+    caller = blocked(KernelState.PEER, SOCKET_READ, polls=5, polls_with_backlog=backlog)
     finding = held_by_idle_thread(caller, *POLLING).first
     assert "next_connection" in finding.headline and "worker" not in finding.detail

@@ -18,7 +18,7 @@ from kvtop.diagnosis.rules.subprocess import (
     ThreadChurn,
 )
 from kvtop.events import (
-    WaitChannel,
+    KernelState,
 )
 from tests.diagnosis.scenario import (
     IN_EPOLL,
@@ -37,19 +37,19 @@ from tests.diagnosis.stacks import (
 
 
 def test_a_wait_for_an_unknown_child() -> None:
-    scenario = blocked(WaitChannel.CHILD, COMMUNICATE, SELECT, child_processes_started=1)
+    scenario = blocked(KernelState.CHILD, COMMUNICATE, SELECT, child_processes_started=1)
     assert scenario.rule_ids == [ChildWait.id]
     assert scenario.context.calls == Calls(("subprocess.Popen._communicate",))
 
 
 def test_a_long_lived_child_is_named_by_its_command() -> None:
-    scenario = blocked(WaitChannel.CHILD, COMMUNICATE, SELECT, child_processes_cpu_seconds=1)
+    scenario = blocked(KernelState.CHILD, COMMUNICATE, SELECT, child_processes_cpu_seconds=1)
     scenario.process(RUNNING, pid=9, label="xz(9)")
     assert scenario.first.evidence == SlowChild(("xz",), None, 0.0)
 
 
 def test_a_short_lived_child_is_named_with_its_function() -> None:
-    scenario = Scenario().process({WaitChannel.CHILD: 20}, child_processes_started=1)
+    scenario = Scenario().process({KernelState.CHILD: 20}, child_processes_started=1)
     scenario.wall_samples(90, package("Worker.wait_for_horse", "rq/worker/base.py"))
     scenario.cpu_samples(9, "main python", pid=99, comm="python")
     evidence = scenario.wall_samples(90, app("address_of", 10), pid=99).first.evidence
@@ -71,7 +71,7 @@ def test_a_supervisor_whose_workers_keep_restarting(fields: dict[str, Any]) -> N
 
 @pytest.mark.parametrize(("rate", "expected"), [(0.51, True), (0.49, False)])
 def test_restarts_are_stated_from_a_minimum_rate(rate: float, expected: bool) -> None:
-    scenario = blocked(WaitChannel.CHILD, child_processes_started=rate).cpu_samples(
+    scenario = blocked(KernelState.CHILD, child_processes_started=rate).cpu_samples(
         9, "main xz", pid=99, comm="xz"
     )
     assert scenario.first.evidence == SlowChild(
@@ -81,7 +81,7 @@ def test_restarts_are_stated_from_a_minimum_rate(rate: float, expected: bool) ->
 
 @pytest.mark.parametrize(("samples", "expected"), [(31, True), (29, False)])
 def test_imports_must_take_a_large_share(samples: int, expected: bool) -> None:
-    scenario = blocked(WaitChannel.CHILD, child_processes_cpu_seconds=1)
+    scenario = blocked(KernelState.CHILD, child_processes_cpu_seconds=1)
     scenario.process(IN_EPOLL, pid=9, label="python(9)")
     scenario.cpu_samples(100 - samples, "main sh", pid=9)
     scenario.cpu_samples(samples, "PyImport_ImportModuleLevelObject sh", pid=9)
@@ -89,20 +89,20 @@ def test_imports_must_take_a_large_share(samples: int, expected: bool) -> None:
 
 
 def test_the_imports_of_short_lived_children_explain_a_wait() -> None:
-    scenario = blocked(WaitChannel.CHILD, child_processes_started=2)
+    scenario = blocked(KernelState.CHILD, child_processes_started=2)
     scenario.cpu_samples(90, "PyImport_ImportModuleLevelObject python", pid=99, comm="python")
     assert scenario.first.evidence == SlowImports(1.0, ("python",), 2.0)
 
 
 def test_the_imports_of_the_waiting_process_do_not_explain_its_wait() -> None:
-    scenario = blocked(WaitChannel.CHILD, child_processes_started=20)
+    scenario = blocked(KernelState.CHILD, child_processes_started=20)
     scenario.cpu_samples(90, "PyImport_ImportModuleLevelObject python")
     scenario.cpu_samples(9, "main git", pid=99, comm="git")
     assert scenario.first.evidence == ProcessChurn(20, ("git",))
 
 
 def test_process_churn_names_the_commands() -> None:
-    scenario = blocked(WaitChannel.CHILD, child_processes_started=20).cpu_samples(
+    scenario = blocked(KernelState.CHILD, child_processes_started=20).cpu_samples(
         9, "main grep", pid=99, comm="grep"
     )
     assert scenario.first.evidence == ProcessChurn(20, ("grep",))
@@ -118,7 +118,7 @@ def test_an_event_loop_that_starts_processes_waits_for_them() -> None:
 @pytest.mark.parametrize(("rate", "expected"), [(3.1, True), (2.9, False)])
 def test_process_churn_needs_a_minimum_rate(rate: float, expected: bool) -> None:
     assert (
-        blocked(WaitChannel.CHILD, child_processes_started=rate).matches(ProcessChurn) is expected
+        blocked(KernelState.CHILD, child_processes_started=rate).matches(ProcessChurn) is expected
     )
 
 
@@ -136,7 +136,7 @@ def test_thread_churn_must_explain_part_of_the_cpu_time(rate: int, expected: boo
 @pytest.mark.parametrize(("rate", "expected"), [(30, True), (29, False)])
 def test_thread_churn_needs_a_minimum_rate(rate: int, expected: bool) -> None:
     assert (
-        blocked(WaitChannel.MUTEX, cpu=0.01, threads_started=rate).matches(ThreadChurn) is expected
+        blocked(KernelState.MUTEX, cpu=0.01, threads_started=rate).matches(ThreadChurn) is expected
     )
 
 

@@ -1,0 +1,167 @@
+"""Observations of threads: when they lived, what state they were in, and what they waited for.
+
+They carry no stacks. A stack sample belongs to the interval of its thread that contains its time.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from kvtop.events.field_types import ProcessId, Timestamp
+
+
+class KernelState(StrEnum):
+    """What the kernel does with a thread, or the class of system call that it is blocked in."""
+
+    RUNNING = "running"
+    RUNNABLE = "runnable"
+    """It waits for a CPU."""
+    MUTEX = "mutex"
+    """A contended pthread mutex, or a lock inside the kernel."""
+    FUTEX = "futex"
+    """A condition variable or semaphore without a timeout: idle workers, and Python's locks."""
+    FUTEX_TIMED = "futex with timeout"
+    """A condition variable with a timeout."""
+    GIL = "gil"
+    """A futex inside CPython's global interpreter lock. Only its sampler can tell."""
+    SYNC = "sync"
+    """fsync, fdatasync and similar calls."""
+    DISK = "disk"
+    """A disk read: of a file, a directory or a page of a mapped file."""
+    EVENTS = "events"
+    """epoll or select, where an idle event loop sleeps."""
+    POLL = "poll"
+    SLEEP = "sleep"
+    FILE_LOCK = "file lock"
+    CHILD = "child"
+    """The exit or the output of a child process."""
+    PEER = "peer"
+    """A response on a connection that the process opened."""
+    PIPE = "pipe"
+    """Space in a full pipe or socket whose reader is slow."""
+    TRANSACTION = "transaction"
+    """A database lock that another transaction holds."""
+    STOPPED = "stopped"
+    """By a signal or a debugger."""
+    OTHER = "other"
+    UNOBSERVED = "unobserved"
+    """The thread existed, but nothing saw what it did."""
+
+
+class Precision(StrEnum):
+    """How the length of an interval is known."""
+
+    TRACED = "traced"
+    """The scheduler reported each change of state."""
+    SAMPLED = "sampled"
+    """The thread was seen in this state at the interval's end, which stands for all of it."""
+
+
+@dataclass(frozen=True, slots=True)
+class OnFutex:
+    """A wait on a lock, a condition variable or a semaphore."""
+
+    address: int
+
+
+@dataclass(frozen=True, slots=True)
+class OnSocket:
+    """A wait on a connection that the process opened."""
+
+    peer: str
+    """``ADDRESS:PORT`` or a path, preceded by ``PROGRAM at`` if that is known."""
+
+
+@dataclass(frozen=True, slots=True)
+class OnFile:
+    """A wait on a file, a pipe or a terminal."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class OnChild:
+    """A wait for a child process."""
+
+    pid: ProcessId
+
+
+@dataclass(frozen=True, slots=True)
+class OnTimer:
+    """A sleep."""
+
+    seconds: float
+    """The duration that the thread asked for."""
+
+
+WaitObject = OnFutex | OnSocket | OnFile | OnChild | OnTimer
+
+
+@dataclass(frozen=True, slots=True)
+class ThreadInterval:
+    """A thread spent ``seconds`` of the time from ``start`` to ``end`` in one state.
+
+    That is all of the time, unless the thread changed its state too often to report each change.
+    Then several intervals have the same range, and their ``seconds`` add up to its length. A long
+    wait is reported in consecutive parts, so that it is known before it ends.
+    """
+
+    pid: ProcessId
+    tid: ProcessId
+    start: Timestamp
+    end: Timestamp
+    seconds: float
+    state: KernelState
+    precision: Precision
+    waits_on: WaitObject | None = None
+    """None unless it was seen for this very wait."""
+    waker: ProcessId = 0
+    """The thread that ended the wait; 0 for a timer or a device, or if it was not seen."""
+
+
+@dataclass(frozen=True, slots=True)
+class ThreadStart:
+    """A thread was created, or was found alive. It is a process if ``tid`` equals ``pid``."""
+
+    time: Timestamp
+    pid: ProcessId
+    tid: ProcessId
+    name: str
+    creator: ProcessId = 0
+    """The thread that called clone(2), or 0 if that was not seen."""
+
+
+@dataclass(frozen=True, slots=True)
+class ThreadRename:
+    """A thread changed its name, or its process called execve(2)."""
+
+    time: Timestamp
+    pid: ProcessId
+    tid: ProcessId
+    name: str
+    command: str = ""
+    """The redacted command line after execve(2), if it could be read."""
+
+
+@dataclass(frozen=True, slots=True)
+class ThreadExit:
+    """A thread ended."""
+
+    time: Timestamp
+    pid: ProcessId
+    tid: ProcessId
+    wait_status: int | None = None
+    """As in waitpid(2), or None if it is unknown."""
+
+
+LifeEvent = ThreadStart | ThreadRename | ThreadExit
+
+
+@dataclass(frozen=True, slots=True)
+class ThreadObservations:
+    """What one collector has seen of some threads since its previous report."""
+
+    time: Timestamp
+    intervals: tuple[ThreadInterval, ...] = ()
+    life_events: tuple[LifeEvent, ...] = ()
