@@ -65,7 +65,7 @@ def test_every_rule_class_is_registered_under_its_own_id() -> None:
 
 
 @pytest.mark.parametrize(
-    "state", sorted(set(ThreadState) - {ThreadState.IDLE, ThreadState.RUNNABLE})
+    "state", sorted({state for state in ThreadState if state.is_active} - {ThreadState.RUNNABLE})
 )
 def test_every_thread_state_ends_with_a_rule_that_always_matches(state: ThreadState) -> None:
     assert issubclass(BOTTLENECK_RULES[state][-1], FallbackRule)

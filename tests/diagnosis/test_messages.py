@@ -410,6 +410,7 @@ def tables(*functions: AppFunction) -> Tables:
         WaitFunction(function, state, 0.95, 28.5, 1)
         for function in (SELL, None)
         for state in ThreadState
+        if state not in (ThreadState.STOPPED, ThreadState.UNOBSERVED)
     ]
     return Tables(cpu=lambda: CpuFunctions(functions, 1000, {}, 0.0), waits=lambda: waits)
 

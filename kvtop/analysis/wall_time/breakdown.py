@@ -52,7 +52,7 @@ class Breakdown:
     @property
     def active(self) -> tuple[Slice, ...]:
         """The slices that are not idle."""
-        return tuple(piece for piece in self.slices if piece.state is not ThreadState.IDLE)
+        return tuple(piece for piece in self.slices if piece.state.is_active)
 
 
 class BreakdownBuilder:

@@ -8,7 +8,7 @@ from typing import NamedTuple, TypeVar
 
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.events import KernelState
+from kvtop.events import KernelState, WaitObject
 
 Key = TypeVar("Key")
 
@@ -30,6 +30,10 @@ class Slice(NamedTuple):
     """The kind of system call that the thread was blocked in."""
     task_count: float = 0.0
     """If an event loop waits for its tasks: their mean number. The stack is then theirs."""
+    waits_on: WaitObject | None = None
+    """None unless it was seen for these very waits."""
+    waker: int = 0
+    """The thread that ended these waits; 0 for a timer or a device, or if it was not seen."""
 
     def without_stack(self) -> Slice:
         """Return a copy that is attributed to no function."""

@@ -44,7 +44,19 @@ class ThreadState(StrEnum):
     TASK = "waits for a timer or another task"
     CLIENT = "waits for one client while others queue"
     IDLE = "idle"
-    """It waits for work. All other states count as active time."""
+    """It waits for work."""
+    STOPPED = "is stopped"
+    """By a signal or a debugger."""
+    UNOBSERVED = "not observed"
+    """The thread existed, but nothing saw what it did."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the thread is known to work, or to wait for something that delays its work."""
+        return self not in _INACTIVE_STATES
+
+
+_INACTIVE_STATES = frozenset((ThreadState.IDLE, ThreadState.STOPPED, ThreadState.UNOBSERVED))
 
 
 _UNAMBIGUOUS_STATES = {
@@ -55,8 +67,8 @@ _UNAMBIGUOUS_STATES = {
     KernelState.GIL: ThreadState.GIL,
     KernelState.RUNNING: ThreadState.ON_CPU,
     KernelState.RUNNABLE: ThreadState.RUNNABLE,
-    KernelState.STOPPED: ThreadState.IDLE,
-    KernelState.UNOBSERVED: ThreadState.IDLE,
+    KernelState.STOPPED: ThreadState.STOPPED,
+    KernelState.UNOBSERVED: ThreadState.UNOBSERVED,
 }
 
 

@@ -34,6 +34,8 @@ STATE_NAMES = {
     ThreadState.TASK: "a timer or task",
     ThreadState.CLIENT: "a slow client",
     ThreadState.IDLE: "idle time",
+    ThreadState.STOPPED: "stopped time",
+    ThreadState.UNOBSERVED: "unobserved time",
 }
 """Each thread state as the name of a bottleneck."""
 _PREDICATES = {ThreadState.ON_CPU: "runs on the CPU", ThreadState.IDLE: "is idle"}

@@ -112,6 +112,8 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
     # Neither of these is ever a bottleneck.
     ThreadState.RUNNABLE: (),
     ThreadState.IDLE: (),
+    ThreadState.STOPPED: (),
+    ThreadState.UNOBSERVED: (),
 }
 """The rules that explain each thread state. The first match wins, so specific rules come first.
 The last one is the state's `FallbackRule`."""
