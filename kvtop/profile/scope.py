@@ -42,6 +42,8 @@ class Scope:
     range: TimeRange | None = None
     all_frames: bool = False
     """Whether to show library, kernel and interpreter frames as well as the application's."""
+    tids: frozenset[int] | None = None
+    """The threads whose stacks are shown; None for all. The diagnosis is always about all."""
 
     def bounds(self, newest: float | None) -> tuple[float | None, float | None]:
         """Return the inclusive start and end, given the time of the newest sample.
@@ -52,14 +54,19 @@ class Scope:
             return self.range.start, self.range.last
         if newest is None:
             return None, None
-        if self == WHOLE_RUN:
+        if self.window == inf:
             return -inf, inf
         return newest - self.window, newest
 
     def filter(self, newest: float | None, label: str | None = None) -> SampleFilter:
         """Return a filter for the samples in scope, optionally of only one target or host."""
         start, end = self.bounds(newest)
-        return SampleFilter(start, end, None if label is None else frozenset((label,)))
+        labels = None if label is None else frozenset((label,))
+        return SampleFilter(start, end, labels, tids=self.tids)
+
+    def of_threads(self, tids: frozenset[int] | None) -> Scope:
+        """Return this scope for only some threads, or for all again for None."""
+        return replace(self, tids=tids)
 
     def limited_to(self, time_range: TimeRange | None) -> Scope:
         """Return this scope with a fixed range, or with a moving window again for None."""
