@@ -16,6 +16,7 @@ from typing import Any
 from kvtop.cli import diff, flame
 from kvtop.cli.headless.data import make_report
 from kvtop.cli.headless.json_output import format_json
+from kvtop.cli.headless.model import RunReport
 from kvtop.config.settings import Config
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.recording.reader import Recording
@@ -28,7 +29,7 @@ Report = dict[str, Any]
 def replay(recording: Path) -> Report:
     """Return the report on the whole run."""
 
-    async def report() -> Report:
+    async def report() -> RunReport:
         session = ReplaySession(Config(), Recording.open(recording), start=inf)
         await session.start()
         diagnosis = await session.final_diagnosis(WHOLE_RUN)

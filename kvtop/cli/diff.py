@@ -20,7 +20,7 @@ from kvtop.compare.headline import headline
 from kvtop.compare.inputs import open_pair
 from kvtop.compare.json_output import write_json
 from kvtop.compare.model import Selection, total_counts
-from kvtop.compare.text import rate_unit, verdict_text, write_markdown, write_text
+from kvtop.compare.text import comparison_blocks, rate_unit, verdict_text
 from kvtop.config.settings import UsageError
 from kvtop.config.values import InvalidValue, integer, number
 from kvtop.formats.detect import INPUT_FORMATS_HELP
@@ -28,6 +28,8 @@ from kvtop.formats.read import STDIN, public_name
 from kvtop.formats.svg.diff import DiffMeta, Rates, write_svg_diff
 from kvtop.formats.svg.write import SvgMeta
 from kvtop.formats.url import URL_SCHEME, is_url
+from kvtop.report.markdown import write_markdown_blocks
+from kvtop.report.text import MAX_WIDTH, stdout_width, write_text
 from kvtop.util.sanitize import safe_text
 
 _DEFAULT_ROWS = 15
@@ -155,7 +157,8 @@ def run(arguments: argparse.Namespace) -> int:
     pair = open_pair(before, after, selection)
     comparison = compare(pair, conditions, arguments.confidence, arguments.by)
 
-    text = _render(comparison, output_format, arguments.rows, arguments.full)
+    width = stdout_width() if arguments.output == STDOUT else MAX_WIDTH
+    text = _render(comparison, output_format, arguments.rows, arguments.full, width)
     if arguments.output == STDOUT:
         sys.stdout.write(text)
     elif not write_output(arguments.output, text.encode()):
@@ -205,13 +208,13 @@ def _confidence(text: str) -> float:
 
 
 def _render(
-    comparison: Comparison, output_format: OutputFormat, rows: int | None, is_full: bool
+    comparison: Comparison, output_format: OutputFormat, rows: int | None, is_full: bool, width: int
 ) -> str:
     match output_format:
         case OutputFormat.TEXT:
-            return write_text(comparison, rows or _DEFAULT_ROWS)
+            return write_text(comparison_blocks(comparison, rows or _DEFAULT_ROWS), width)
         case OutputFormat.MARKDOWN:
-            return write_markdown(comparison, rows or _DEFAULT_ROWS)
+            return write_markdown_blocks(comparison_blocks(comparison, rows or _DEFAULT_ROWS))
         case OutputFormat.JSON:
             return write_json(comparison, is_full, rows)
         case OutputFormat.SVG:

@@ -21,6 +21,8 @@ from kvtop.util.sanitize import safe_text
 if TYPE_CHECKING:
     from textual.app import App
 
+    from kvtop.session.base import Session
+
 _SIGNAL_GRACE_SECONDS = 3.0
 _THREAD_JOIN_SECONDS = 4.0
 _TERMINAL_POLL_SECONDS = 1.0
@@ -133,3 +135,15 @@ def run_event_loop(main: Coroutine[None, None, int]) -> int:
     finally:
         watchdog.cancel()
     return exit_code
+
+
+async def stop_recording(session: Session) -> int:
+    """Stop the recording. If it is incomplete, print why and return 1."""
+    recorder = session.recorder
+    if recorder is None:
+        return 0
+    await recorder.stop()
+    if not recorder.problem:
+        return 0
+    print(f"kvtop: {recorder.problem}", file=sys.stderr)
+    return 1

@@ -19,7 +19,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from kvtop.cli.metrics import serving_metrics
-from kvtop.cli.shutdown import Shutdown, print_saved_paths, run_event_loop
+from kvtop.cli.shutdown import Shutdown, print_saved_paths, run_event_loop, stop_recording
 from kvtop.cli.streams import open_stdout_substitute
 from kvtop.config.settings import Config, UsageError
 from kvtop.session import load_external_store, make_session
@@ -39,10 +39,10 @@ Reporter = Callable[[Session, Config], Coroutine[None, None, int]]
 """Produces the output of a headless run, and returns the exit code."""
 
 
-def run(config: Config, reporter: Reporter | None = None) -> int:
-    """Run a command's only session, with ``reporter`` or as configured. Returns the exit code."""
+def run(config: Config) -> int:
+    """Run a command's only session. Returns the exit code."""
     with serving_metrics(config) as exporter:
-        return run_session(config, reporter, exporter)
+        return run_session(config, None, exporter)
 
 
 def run_session(
@@ -101,7 +101,9 @@ async def _run(
             return shutdown.exit_code
         config = replace(config, pick=False, attach=pids)
     if reporter is None and config.headless:
-        reporter = report_headless
+        from kvtop.cli.headless.loop import print_reports  # The UI does not need it.
+
+        reporter = print_reports
     session = _make_session(config, reconnect=reconnect or reporter is None)
     start = asyncio.create_task(session.start())
     exporting = asyncio.create_task(_export_metrics(session, start, exporter))
@@ -112,7 +114,7 @@ async def _run(
         if reporter is None:
             await _import_ui(session, start)
             progress.cancel()
-            return await _run_ui(session, shutdown, start=start) or await _stop_recording(session)
+            return await _run_ui(session, shutdown, start=start) or await stop_recording(session)
         if config.runs_foreground_command:
             # Before the start has finished, the command may already be asking for a key.
             shutdown.leave_keys_to_command(lambda: session.has_run_command and not session.ended)
@@ -207,27 +209,6 @@ async def _pick(config: Config, shutdown: Shutdown) -> tuple[int, ...]:
     app = PickerApp(config.theme)
     shutdown.on_signal(lambda code: app.exit(()))
     return await pick(app, config)
-
-
-async def report_headless(session: Session, config: Config) -> int:
-    """Print the reports of ``--once``, ``--batch`` or ``--json``, and return the exit code."""
-    from kvtop.cli.headless.loop import print_reports  # The UI does not need it.
-
-    if exit_code := await print_reports(session, config) or await _stop_recording(session):
-        return exit_code
-    return 1 if session.incomplete else 0
-
-
-async def _stop_recording(session: Session) -> int:
-    """Stop the recording. If it is incomplete, print why and return 1."""
-    recorder = session.recorder
-    if recorder is None:
-        return 0
-    await recorder.stop()
-    if not recorder.problem:
-        return 0
-    print(f"kvtop: {recorder.problem}", file=sys.stderr)
-    return 1
 
 
 async def _run_ui(

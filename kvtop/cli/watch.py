@@ -20,10 +20,12 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.cli.global_options import apply_global_options
+from kvtop.cli.headless.loop import ticks
 from kvtop.cli.incident_report import write_report
 from kvtop.cli.metrics import serving_metrics
 from kvtop.cli.push import add_push_arguments, pushing
@@ -332,31 +334,26 @@ class Watch:
         session.collectors.reduce_overhead()
         flight_recorder = FlightRecorder(session.state, session.recorder, self.files, _say)
         incidents = IncidentTracker(session.state, self.conditions, session.now)
-        end = session.now + (config.duration or float("inf"))
+        time_limit = config.duration or inf
         _say(f"Watching {session.state.info.title}. Recordings are in {self.files.directory}.")
-        problem = tracer_problem = ""
+        reported: dict[str, str] = {}
         rotating = Safeguard(f"Cannot manage the recordings in {self.files.directory}", _say)
         checking = Safeguard("Cannot check for incidents", _say)
         if self.pusher is not None:
             self.pusher.begin_session(session.state)
         try:
-            while not (session.ended or session.failed or self.is_finished):
-                with rotating:
-                    await flight_recorder.poll(session.now)
-                perf = session.state.health(PerfRecord.name)
-                if perf.health is Health.UNAVAILABLE and perf.reason not in (problem, ALL_EXITED):
-                    problem = perf.reason
-                    _say(f"Recording continues without a profile: {problem}")
-                tracer = session.state.health(REQUEST_TRACER)
-                if tracer.health is Health.UNAVAILABLE and tracer.reason != tracer_problem:
-                    tracer_problem = tracer.reason
-                    self._warn_of_unmeasured_conditions(tracer_problem)
-                await self.sleep(_POLL_SECONDS)
-                self.is_finished = session.now >= end
+            with rotating:
+                await flight_recorder.poll(session.now)
+            async for tick in ticks(session, _POLL_SECONDS, time_limit, self.sleep):
+                self.is_finished = tick.elapsed_seconds >= time_limit
+                self._warn_of_failed_collectors(session, reported)
                 with checking:
                     await self._check_conditions(session, incidents)
                 if self.pusher is not None:
                     self.pusher.poll(session.now)
+                if not tick.is_last:
+                    with rotating:
+                        await flight_recorder.poll(session.now)
             await session.finish()
             with checking:
                 if (incident := incidents.poll(session.now) or incidents.end()) is not None:
@@ -369,6 +366,19 @@ class Watch:
             if self.pusher is not None:
                 self.pusher.end_session(session.now)
         return 0
+
+    def _warn_of_failed_collectors(self, session: Session, reported: dict[str, str]) -> None:
+        """Print each new failure. ``reported`` keeps the last reason of each collector."""
+        for collector in PerfRecord.name, REQUEST_TRACER:
+            status = session.state.health(collector)
+            is_news = status.reason not in (reported.get(collector), ALL_EXITED)
+            if status.health is not Health.UNAVAILABLE or not is_news:
+                continue
+            reported[collector] = status.reason
+            if collector == REQUEST_TRACER:
+                self._warn_of_unmeasured_conditions(status.reason)
+            else:
+                _say(f"Recording continues without a profile: {status.reason}")
 
     def _warn_of_unmeasured_conditions(self, reason: str) -> None:
         """Name the latency conditions that a request tracer's failure has disabled."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from enum import StrEnum
 
 from kvtop.analysis.app_frames import AppFunction
@@ -15,6 +14,7 @@ from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import CPU_TIME, RUN_TIME
 from kvtop.compare.text import measured_change_text, rate_unit
 from kvtop.diagnosis.messages.phrases import function_location
+from kvtop.diagnosis.model import Finding, Kind, Severity
 from kvtop.util.formatting import listing, number
 from kvtop.util.sanitize import safe_text
 
@@ -29,26 +29,7 @@ class DiffRule(StrEnum):
     METRIC_REGRESSION = "metric-regression"
 
 
-@dataclass(frozen=True, slots=True)
-class DiffFinding:
-    """One thing that got worse. Its texts have the same form as those of a diagnosis."""
-
-    rule: DiffRule
-    headline: str
-    """It has no final period."""
-    evidence: str
-    """Full sentences."""
-    recommendation: str
-    """An imperative in lower case."""
-    function: AppFunction | None = None
-
-    @property
-    def text(self) -> str:
-        """The headline and the evidence on one line."""
-        return f"{self.headline}. {self.evidence}"
-
-
-def diff_findings(comparison: Comparison) -> list[DiffFinding]:
+def diff_findings(comparison: Comparison) -> list[Finding]:
     """Return the conditions that did not pass, and then the regressions that are not noise."""
     verdicts = comparison.verdicts
     failed = [verdict for verdict in verdicts if verdict.status is Status.FAIL]
@@ -62,22 +43,34 @@ def diff_findings(comparison: Comparison) -> list[DiffFinding]:
     ]
 
 
-def _limit_exceeded(comparison: Comparison, verdict: Verdict) -> DiffFinding:
+def _finding(
+    rule: DiffRule,
+    headline: str,
+    evidence: str,
+    recommendation: str,
+    function: AppFunction | None = None,
+) -> Finding:
+    return Finding(
+        rule, Kind.REGRESSION, Severity.WARNING, headline, evidence, recommendation, function
+    )
+
+
+def _limit_exceeded(comparison: Comparison, verdict: Verdict) -> Finding:
     headline = f"The condition '{safe_text(verdict.condition.text)}' failed"
     evidence = f"The change is {measured_change_text(verdict)}."
     if not verdict.culprits:
         recommendation = "look for the cause in the tables of the text output, or raise the limit"
-        return DiffFinding(DiffRule.LIMIT_EXCEEDED, headline, evidence, recommendation)
+        return _finding(DiffRule.LIMIT_EXCEEDED, headline, evidence, recommendation)
 
     largest = verdict.culprits[0]
     function = as_app_function(comparison.pair, largest)
     evidence += f" {_rate_sentence(comparison, largest, verdict.condition.attribution)}"
     recommendation = f"{_review(function)}, or raise the limit"
-    return DiffFinding(DiffRule.LIMIT_EXCEEDED, headline, evidence, recommendation, function)
+    return _finding(DiffRule.LIMIT_EXCEEDED, headline, evidence, recommendation, function)
 
 
-def _limit_inconclusive(verdict: Verdict) -> DiffFinding:
-    return DiffFinding(
+def _limit_inconclusive(verdict: Verdict) -> Finding:
+    return _finding(
         DiffRule.LIMIT_INCONCLUSIVE,
         f"The condition '{safe_text(verdict.condition.text)}' is inconclusive",
         f"The change is {measured_change_text(verdict)}.",
@@ -85,9 +78,9 @@ def _limit_inconclusive(verdict: Verdict) -> DiffFinding:
     )
 
 
-def _exit_status_changed(comparison: Comparison) -> Iterator[DiffFinding]:
+def _exit_status_changed(comparison: Comparison) -> Iterator[Finding]:
     if change := exit_status_change(comparison.pair):
-        yield DiffFinding(
+        yield _finding(
             DiffRule.EXIT_STATUS_CHANGED,
             f"The command ended with {change}",
             "A run that failed may have done less work.",
@@ -95,7 +88,7 @@ def _exit_status_changed(comparison: Comparison) -> Iterator[DiffFinding]:
         )
 
 
-def _function_regression(comparison: Comparison) -> Iterator[DiffFinding]:
+def _function_regression(comparison: Comparison) -> Iterator[Finding]:
     pair, culprit = comparison.pair, comparison.culprit
     if culprit is None or not culprit.is_established:
         return
@@ -107,7 +100,7 @@ def _function_regression(comparison: Comparison) -> Iterator[DiffFinding]:
     evidence = _rate_sentence(comparison, culprit.function, Attribution.TOTAL)
     if culprit.callers:
         evidence += f" Path: {safe_text(path_text(pair, culprit))}."
-    yield DiffFinding(
+    yield _finding(
         DiffRule.FUNCTION_REGRESSION,
         f"{function_location(function)} costs more than before",
         evidence,
@@ -116,11 +109,11 @@ def _function_regression(comparison: Comparison) -> Iterator[DiffFinding]:
     )
 
 
-def _metric_regression(comparison: Comparison) -> Iterator[DiffFinding]:
+def _metric_regression(comparison: Comparison) -> Iterator[Finding]:
     """Yield one finding for all metrics, because one cause usually changes several."""
     regressed = [row for row in comparison.metrics if _has_regressed(comparison, row)]
     if regressed:
-        yield DiffFinding(
+        yield _finding(
             DiffRule.METRIC_REGRESSION,
             f"Worse than before: {listing([safe_text(row.metric.name) for row in regressed])}",
             " ".join(map(_metric_sentence, regressed)),

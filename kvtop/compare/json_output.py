@@ -9,14 +9,14 @@ from typing import Any
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.conditions import Condition
 from kvtop.compare.culprit import Culprit
-from kvtop.compare.findings import DiffFinding, diff_findings
+from kvtop.compare.findings import diff_findings
 from kvtop.compare.functions import FunctionChange, SampleChange
 from kvtop.compare.gate import Verdict
 from kvtop.compare.headline import headline
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
 from kvtop.compare.run_time import RunTimeChange
-from kvtop.formats.schemas import DIFF, source_location
+from kvtop.formats.schemas import DIFF, finding_keys
 from kvtop.profile.frames import Frame
 
 
@@ -33,7 +33,7 @@ def _short_form(comparison: Comparison) -> dict[str, Any]:
     return {
         "headline": headline(comparison),
         "status": comparison.status,
-        "findings": [_finding(finding) for finding in diff_findings(comparison)],
+        "findings": [finding_keys(finding) for finding in diff_findings(comparison)],
         "conditions": [_verdict(verdict) for verdict in comparison.verdicts],
         "run_time": _run_time(comparison.run_time),
         "notes": list(comparison.notes),
@@ -59,17 +59,6 @@ def _details(comparison: Comparison, max_functions: int | None) -> dict[str, Any
             }
             for function in comparison.functions[:max_functions]
         ],
-    }
-
-
-def _finding(finding: DiffFinding) -> dict[str, Any]:
-    return {
-        "rule": finding.rule,
-        "text": finding.text,
-        "headline": finding.headline,
-        "evidence": finding.evidence,
-        "recommendation": finding.recommendation,
-        **source_location(finding.function),
     }
 
 

@@ -1,9 +1,7 @@
-"""Writes a comparison as text for a terminal, or as Markdown for a pull request."""
+"""Lays out a comparison as blocks, for a terminal or a pull request."""
 
 from __future__ import annotations
 
-import re
-import textwrap
 from collections.abc import Iterator, Sequence
 from math import isinf
 from typing import NamedTuple
@@ -16,18 +14,25 @@ from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
 from kvtop.compare.statistics import Difference
 from kvtop.formats.units import SAMPLES_UNIT
+from kvtop.report.blocks import (
+    Block,
+    Headline,
+    Item,
+    Items,
+    Table,
+    Text,
+    code_columns,
+    number_columns,
+    text_columns,
+)
 from kvtop.util.formatting import MISSING, amount, duration_text, number, plural
 from kvtop.util.sanitize import safe_text
 
-_COLUMNS = 100
 _MIN_SAMPLES_TO_LIST = 10
 """Counting both sides. With fewer, no change can be significant."""
 _MAX_INTERVAL_SHOWN = 10.0
-_METRIC_ROW = "{:<22}{:>13}{:>13}{:>11}{:>22}  {}"
-_FUNCTION_ROW = "{:>9}{:>9}{:>10}{:>10}  {}"
-_MARKDOWN_ICONS = {Status.PASS: "✅", Status.FAIL: "❌", Status.INCONCLUSIVE: "⚠️"}
-_MARKDOWN_SPECIAL = re.compile(r"([\\`*_{}\[\]<>#|~&@!])")
-"""Markup, and the @ that would notify a user."""
+_MAX_SYMBOL_LENGTH = 120
+_ICONS = {Status.PASS: "✅", Status.FAIL: "❌", Status.INCONCLUSIVE: "⚠️"}
 
 
 class RateUnit(NamedTuple):
@@ -50,24 +55,16 @@ _SAMPLE_UNITS = {
 }
 
 
-def write_text(comparison: Comparison, max_functions: int) -> str:
-    """Return the headline, the verdicts, and the tables of metrics and functions."""
-    lines = [f"{headline(comparison)}."]
-    for verdict in comparison.verdicts:
-        lines += _verdict_lines(comparison, verdict)
-    lines += ["", *_detail_lines(comparison, max_functions)]
-    return "".join(f"{line}\n" for line in lines)
-
-
-def write_markdown(comparison: Comparison, max_functions: int) -> str:
-    """Return the headline and the verdicts, followed by the tables in a code block."""
-    lines = [f"### {_escape_markdown(headline(comparison))}", ""]
-    for verdict in comparison.verdicts:
-        condition = _escape_markdown(safe_text(verdict.condition.text))
-        lines.append(f"- {_MARKDOWN_ICONS[verdict.status]} {condition}: {verdict_text(verdict)}")
-    # Backticks in a function's name could end the code block.
-    details = "\n".join(_detail_lines(comparison, max_functions)).replace("`", "'")
-    return "\n".join((*lines, "", "```text", details, "```", ""))
+def comparison_blocks(comparison: Comparison, max_functions: int) -> Iterator[Block]:
+    """Yield the headline, the verdicts, and the tables of metrics and functions."""
+    yield Headline(headline(comparison))
+    yield Items([_verdict(comparison, verdict) for verdict in comparison.verdicts])
+    yield Text("")
+    yield Items(list(_inputs(comparison)))
+    for note in comparison.notes:
+        yield Text(f"note: {note}.", muted=True)
+    yield _metrics_table(comparison)
+    yield from _function_tables(comparison, max_functions)
 
 
 def verdict_text(verdict: Verdict) -> str:
@@ -107,33 +104,26 @@ def assessment(row: MetricChange, alpha: float) -> str:
     return "worse" if row.is_worse else "better"
 
 
-def _escape_markdown(text: str) -> str:
-    return _MARKDOWN_SPECIAL.sub(r"\\\1", text)
-
-
-def _verdict_lines(comparison: Comparison, verdict: Verdict) -> Iterator[str]:
+def _verdict(comparison: Comparison, verdict: Verdict) -> Item:
     condition, unit = verdict.condition, rate_unit(comparison)
-    yield f"{verdict.status.upper()}  {safe_text(condition.text)}: {verdict_text(verdict)}"
+    culprits = []
     for function in verdict.culprits:
         delta = function.by(condition.attribution).delta * unit.scale
         sign = "-" if delta < 0 else "+"
-        yield f"      {_function_name(function)}: {sign}{number(abs(delta))} {unit.suffix}"
+        name = safe_text(function.frame.symbol, _MAX_SYMBOL_LENGTH)
+        if location := _location(function):
+            name += f"  [{location}]"
+        culprits.append(f"{name}: {sign}{number(abs(delta))} {unit.suffix}")
+    text = f"{condition.text}: {verdict_text(verdict)}"
+    return Item(verdict.status.upper(), text, culprits, _ICONS[verdict.status])
 
 
-def _detail_lines(comparison: Comparison, max_functions: int) -> Iterator[str]:
-    yield f"before  {_side_text(comparison.pair.before, comparison.pair.per_run)}"
-    yield f"after   {_side_text(comparison.pair.after, comparison.pair.per_run)}"
-    yield f"        {_method_text(comparison)}"
-    culprit = comparison.culprit
+def _inputs(comparison: Comparison) -> Iterator[Item]:
+    pair, culprit = comparison.pair, comparison.culprit
+    yield Item("before", _side_text(pair.before, pair.per_run))
+    yield Item("after", _side_text(pair.after, pair.per_run), [_method_text(comparison)])
     if culprit is not None and culprit.is_established and culprit.callers:
-        yield f"path    {safe_text(path_text(comparison.pair, culprit))}"
-    for note in comparison.notes:
-        yield from textwrap.wrap(safe_text(f"note: {note}."), _COLUMNS, subsequent_indent="  ")
-    if comparison.metrics:
-        yield ""
-        yield from _metrics_table(comparison)
-    if comparison.functions:
-        yield from _function_tables(comparison, max_functions)
+        yield Item("path", path_text(pair, culprit))
 
 
 def _side_text(runs: Sequence[Run], per_run: bool) -> str:
@@ -164,32 +154,38 @@ def _method_text(comparison: Comparison) -> str:
     return f"{100 * comparison.confidence:g}% confidence, from {source}"
 
 
-def _metrics_table(comparison: Comparison) -> Iterator[str]:
-    interval_heading = f"{100 * comparison.confidence:g}% INTERVAL"
-    yield _METRIC_ROW.format("METRIC", "BEFORE", "AFTER", "CHANGE", interval_heading, "").rstrip()
-    for row in comparison.metrics:
-        yield _METRIC_ROW.format(
-            safe_text(row.metric.name, 38),
+def _metrics_table(comparison: Comparison) -> Table:
+    rows = [
+        [
+            row.metric.name,
             row.metric.format(row.change.before.value),
             row.metric.format(row.change.after.value),
             _relative_text(row.change.relative),
             _interval_text(row.change),
             assessment(row, comparison.alpha),
-        )
+        ]
+        for row in comparison.metrics
+    ]
+    interval = f"{100 * comparison.confidence:g}% interval"
+    numbers = number_columns("Before", "After", "Change", interval)
+    return Table(text_columns("Metric") + numbers + text_columns(""), rows)
 
 
-def _function_tables(comparison: Comparison, max_functions: int) -> Iterator[str]:
+def _function_tables(comparison: Comparison, max_functions: int) -> Iterator[Block]:
     unit = rate_unit(comparison)
-    header = _FUNCTION_ROW.format("BEFORE", "AFTER", "CHANGE", "SHARE", "FUNCTION")
+    columns = number_columns("Before", "After", "Change", "Share", "")
+    columns += code_columns("Function") + text_columns("Location")
     self_rows = _function_rows(comparison, Attribution.SELF, max_functions)
     total_rows = _function_rows(comparison, Attribution.TOTAL, max_functions)
-    yield from ("", f"SELF TIME ({unit.heading})", header, *self_rows)
+    if self_rows:
+        yield Table(columns, self_rows, f"Self time ({unit.heading})")
     if total_rows != self_rows:  # They are equal if no function calls another.
-        yield from ("", f"TOTAL TIME ({unit.heading})", header, *total_rows)
-    yield from ("", "~ not significant")
+        yield Table(columns, total_rows, f"Total time ({unit.heading})")
+    if total_rows:
+        yield Text("~ not significant", muted=True)
 
 
-def _function_rows(comparison: Comparison, attribution: Attribution, limit: int) -> list[str]:
+def _function_rows(comparison: Comparison, attribution: Attribution, limit: int) -> list[list[str]]:
     """Return the significant changes and then the others, each ordered by size."""
 
     def rank(function: FunctionChange) -> tuple[bool, float]:
@@ -207,27 +203,27 @@ def _function_rows(comparison: Comparison, attribution: Attribution, limit: int)
     ]
 
 
-def _function_row(comparison: Comparison, function: FunctionChange, change: SampleChange) -> str:
+def _function_row(
+    comparison: Comparison, function: FunctionChange, change: SampleChange
+) -> list[str]:
     scale = rate_unit(comparison).scale
-    marker = "" if change.significant(comparison.alpha) else "~ "
-    return _FUNCTION_ROW.format(
+    return [
         number(change.before_rate * scale),
         number(change.after_rate * scale),
         _relative_text(change.relative),
         _points_text(change.after_share - change.before_share),
-        marker + _function_name(function, max_length=56),
-    )
+        "" if change.significant(comparison.alpha) else "~",
+        function.frame.symbol,
+        _location(function),
+    ]
 
 
-def _function_name(function: FunctionChange, max_length: int = 120) -> str:
+def _location(function: FunctionChange) -> str:
     frame = function.frame
     location = safe_text(frame.object.rsplit("/", 1)[-1], 24).strip("[]")
     if frame.line:
         location += f":{frame.line}"
-    if not location or location == frame.symbol.strip("[]"):
-        return safe_text(frame.symbol, max_length)
-    suffix = f"  [{location}]"
-    return safe_text(frame.symbol, max_length - len(suffix)) + suffix
+    return "" if location == frame.symbol.strip("[]") else location
 
 
 def rate_unit(comparison: Comparison) -> RateUnit:

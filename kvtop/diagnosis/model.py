@@ -30,6 +30,7 @@ class Kind(StrEnum):
     """A family of related rules. A function gets at most one finding of each kind."""
 
     SUMMARY = "summary"
+    REGRESSION = "regression"
     CPU = "cpu"
     GC = "gc"
     GIL = "gil"

@@ -1,5 +1,5 @@
-"""Builds the HTML and Markdown reports of ``kvtop report``.
+"""Lays out results for people: those of ``--once``, ``kvtop diff`` and ``kvtop report``.
 
-`source` opens the input, and `compose` assembles the `sections` into the format-neutral types of
-`blocks`. `html` and `markdown` render those.
+A result becomes the format-neutral types of `blocks`, which `text`, `markdown` and `html` write.
+For ``kvtop report``, `compose` assembles the blocks from the `sections`.
 """

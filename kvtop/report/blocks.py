@@ -16,10 +16,34 @@ Points = tuple[tuple[float, float | None], ...]
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """A paragraph. A muted one is a side note."""
+    """A paragraph. A muted one is a side note, and an empty one is a blank line in plain text."""
 
     text: str
     muted: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Headline:
+    """The result in one sentence, without a final period. Text keeps it on one line for scripts."""
+
+    text: str
+
+
+class Item(NamedTuple):
+    """An entry of a list. Its label is a rank, a status or a name: ``1.``, ``FAIL``, ``before``."""
+
+    label: str
+    text: str
+    details: Sequence[str] = ()
+    icon: str = ""
+    """An emoji that precedes the label in Markdown."""
+
+
+@dataclass(frozen=True, slots=True)
+class Items:
+    """A list."""
+
+    items: Sequence[Item]
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +137,16 @@ class Chart:
     log_scale: bool = False
     note: str = ""
 
+    @property
+    def summary(self) -> Table:
+        """The range of each line, for formats without pictures."""
+        rows = [
+            (line.name, *map(self.format, summary))
+            for line in self.lines
+            if (summary := line.summary)
+        ]
+        return Table(text_columns("") + number_columns("Min", "Median", "Max"), rows)
+
 
 @dataclass(frozen=True, slots=True)
 class Flamegraph:
@@ -123,7 +157,7 @@ class Flamegraph:
     svg: str
 
 
-Block = Text | Code | Table | Chart | Flamegraph
+Block = Headline | Text | Items | Code | Table | Chart | Flamegraph
 
 
 @dataclass(frozen=True, slots=True)

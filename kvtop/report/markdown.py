@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from html import escape
 
 from kvtop.report.blocks import (
@@ -12,6 +12,9 @@ from kvtop.report.blocks import (
     Chart,
     Code,
     Flamegraph,
+    Headline,
+    Item,
+    Items,
     Report,
     Section,
     Table,
@@ -24,12 +27,18 @@ from kvtop.util.sanitize import safe_text
 _MAX_CELL_LENGTH = 300
 _MAX_PARAGRAPH_LENGTH = 1000
 _MAX_CODE_LINE_LENGTH = 3000
-_SPECIAL = re.compile(r"([\\`*_\[\]<>|#~&!])")
+_SPECIAL = re.compile(r"([\\`*_\[\]<>|#~&@!])")
+"""Markup, and the @ that would notify a user."""
 
 
 def write_markdown(report: Report) -> str:
     """Return the Markdown document. It has no flamegraphs, and tables instead of charts."""
     return "\n\n".join(filter(None, _paragraphs(report))) + "\n"
+
+
+def write_markdown_blocks(blocks: Iterable[Block]) -> str:
+    """Return a part of a document, such as a comment on a pull request."""
+    return "\n\n".join(part for block in blocks for part in _block(block) if part) + "\n"
 
 
 def _paragraphs(report: Report) -> Iterator[str]:
@@ -76,6 +85,10 @@ def _section(section: Section) -> Iterator[str]:
 
 def _block(block: Block) -> Iterator[str]:
     match block:
+        case Headline():
+            yield f"### {_text(block.text, _MAX_PARAGRAPH_LENGTH)}"
+        case Items():
+            yield "\n".join(line for item in block.items for line in _item(item))
         case Text():
             text = _text(block.text, _MAX_PARAGRAPH_LENGTH)
             yield f"*{text}*" if block.muted else text
@@ -89,18 +102,16 @@ def _block(block: Block) -> Iterator[str]:
             yield _table(block)
         case Chart():
             yield f"**{_text(block.title)}** ({_text(block.axis_label)})"
-            yield _table(_summarize(block))
+            yield _table(block.summary)
         case Flamegraph():
             return
 
 
-def _summarize(chart: Chart) -> Table:
-    rows = [
-        (line.name, *map(chart.format, summary))
-        for line in chart.lines
-        if (summary := line.summary)
-    ]
-    return Table(text_columns("") + number_columns("Min", "Median", "Max"), rows)
+def _item(item: Item) -> Iterator[str]:
+    label = f"{item.icon} {item.label}".lstrip()
+    yield f"- **{_text(label)}** {_text(item.text, _MAX_PARAGRAPH_LENGTH)}"
+    for detail in item.details:
+        yield f"  - {_text(detail, _MAX_PARAGRAPH_LENGTH)}"
 
 
 def _table(table: Table) -> str:

@@ -321,8 +321,8 @@ def test_hostile_names_do_no_harm(tmp_path: Path, capsys: pytest.CaptureFixture[
     text = capsys.readouterr().out
     assert "\x1b" not in text
     assert text.startswith("### a\\`\\`\\`\\|\\<b\\>")
-    # Nothing but its own fence ends the block.
-    assert text.count("```") == 2
+    # Nothing but its own fence ends the code, or the cell.
+    assert r"| ````a```\|<b>\x1b[31m```` |" in text
     assert main(["diff", str(first), str(second)]) == 0
     assert "\x1b" not in capsys.readouterr().out
 

@@ -9,11 +9,10 @@ from typing import Any
 
 import pytest
 
-from kvtop.cli.headless.data import make_report
-from kvtop.cli.headless.loop import print_reports, sample_for
+from kvtop.cli.headless.data import make_report, run_outcome
+from kvtop.cli.headless.json_output import format_json
+from kvtop.cli.headless.loop import print_reports
 from kvtop.cli.headless.text import format_report
-from kvtop.cli.run import summary
-from kvtop.cli.start import report_headless
 from kvtop.events import (
     REQUEST_TRACER,
     CollectorStatus,
@@ -71,6 +70,10 @@ def report_text(fake: FakeSession) -> str:
     return format_report(make_report(fake, fake.config.window))
 
 
+def report_json(fake: FakeSession) -> Any:
+    return json.loads(format_json(make_report(fake, fake.config.window), is_full=True))
+
+
 async def test_json_lines_are_one_object_each(capsys: pytest.CaptureFixture[str]) -> None:
     fake = session("--json", "--full", "-n", "3")
     assert await print_reports(fake, fake.config) == 0
@@ -97,7 +100,8 @@ async def test_json_of_an_empty_run_has_nulls(capsys: pytest.CaptureFixture[str]
     assert report["overhead"] is None
 
 
-def test_tables_fit_100_columns() -> None:
+@pytest.mark.parametrize("width", [80, 100])
+def test_tables_fit_the_terminal(width: int) -> None:
     state = filled()
     huge = StressStats(
         1061.0, 0.5, 10**9, 10**9, 5 * 10**8, 5 * 10**8, 9.99, 99.9, 999.9, 64, 10**12, 10**12
@@ -109,19 +113,19 @@ def test_tables_fit_100_columns() -> None:
     )  # fmt: skip
     long = CollectorStatus(1061.0, "perf_stat", Health.DEGRADED, "word " * 60)
     state.apply(long)
-    text = report_text(session(state=state))
-    assert max(map(len, text.splitlines())) <= 100
+    text = format_report(make_report(session(state=state), 30.0), width)
+    assert max(map(len, text.splitlines())) <= width
     assert "candidate" in text and "node1" in text and "SkipList._find" in text
 
 
 def test_a_waiting_program_gets_the_wall_time_table() -> None:
     text = report_text(session(state=blocked(KernelState.MUTEX, threads=3).state))
-    assert "95%       3  sell waits for a lock  [shop.py:4]" in text and "FUNCTION" not in text
+    assert re.search(r"95% +3  sell waits for a lock +shop.py:4", text) and "FUNCTION" not in text
 
 
 def test_a_finding_is_printed_as_headline_evidence_and_recommendation() -> None:
     fake = session(state=blocked(KernelState.SYNC).state)
-    [finding] = make_report(fake, fake.config.window)["findings"]
+    [finding] = report_json(fake)["findings"]
     headline, detail, *rest = report_text(fake).splitlines()[1:]
     assert headline == f"1. {finding['headline']}"
     assert detail.strip() and finding["evidence"].startswith(detail.strip())
@@ -130,7 +134,7 @@ def test_a_finding_is_printed_as_headline_evidence_and_recommendation() -> None:
 
 def test_json_has_the_rule_the_source_line_and_the_whole_text_of_a_finding() -> None:
     fake = session(state=blocked(KernelState.SYNC).state)
-    [finding] = make_report(fake, fake.config.window)["findings"]
+    [finding] = report_json(fake)["findings"]
     assert (finding["rule"], finding["kind"], finding["severity"]) == ("fsync", "disk", "warning")
     assert (finding["function"], finding["file"], finding["line"]) == ("sell", "/srv/shop.py", 4)
     assert finding["text"] == f"{finding['headline']}. {finding['evidence']}"
@@ -172,7 +176,7 @@ def test_the_time_in_which_perf_waits_for_a_command_does_not_count_as_sampled() 
 def test_a_busy_command_that_perf_could_not_follow_is_not_called_idle() -> None:
     state = unsampled_command(seconds=2.0, cpu_seconds=2.0)
 
-    assert "idle" not in make_report(session(state=state), 10)["profile"]["no_samples"]
+    assert "idle" not in make_report(session(state=state), 10).profile.no_samples
 
 
 def test_common_stack_issues_are_explained() -> None:
@@ -208,8 +212,8 @@ async def test_hostile_names_are_harmless_in_json(capsys: pytest.CaptureFixture[
 async def test_the_duration_starts_with_the_first_client_data() -> None:
     complete = filled()
     state = make_state(has_cluster=True)
-    fake = session(state=state)
-    running = asyncio.create_task(sample_for(fake, 0.0))
+    fake = session("--once", "--duration", "0.1", state=state)
+    running = asyncio.create_task(print_reports(fake, fake.config))
     assert complete.pipeline is not None and complete.stress.last is not None
     state.apply(complete.pipeline)
     await asyncio.sleep(0.3)
@@ -259,19 +263,17 @@ async def test_a_failed_recording_is_reported_with_exit_code_1(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     running = session("-n", "1")
-    assert await report_headless(running, running.config) == 0
+    assert await print_reports(running, running.config) == 0
     running.recorder.problem = "The recording into x ended early: No space left on device."
-    assert await report_headless(running, running.config) == 1
+    assert await print_reports(running, running.config) == 1
     assert capsys.readouterr().err == f"kvtop: {running.recorder.problem}\n"
 
 
 # The requests of a server
 
 
-def server_report(state: RunState) -> dict[str, Any]:
-    fake = session("--attach", "1", state=state)
-    report: dict[str, Any] = json.loads(json.dumps(make_report(fake, fake.config.window)))
-    return report
+def server_report(state: RunState) -> Any:
+    return report_json(session("--attach", "1", state=state))
 
 
 def test_json_has_the_requests_of_a_server() -> None:
@@ -284,13 +286,14 @@ def test_json_has_the_requests_of_a_server() -> None:
 
 
 def test_a_server_has_no_stress_clients() -> None:
-    report = summary(session("--attach", "1", state=server_state()), 60.0, interrupted=False)
+    state = server_state()
 
-    assert (report["stress"], report["load"]) == (None, None)
+    assert server_report(state)["stress"] is None
+    assert run_outcome(state, 60.0, interrupted=False).load is None
 
 
 def test_a_cluster_has_no_requests_object() -> None:
-    assert make_report(session(), 30.0)["requests"] is None
+    assert make_report(session(), 30.0).requests is None
 
 
 def test_a_multiplexed_port_has_no_rate() -> None:
@@ -319,4 +322,4 @@ def test_json_says_why_requests_are_not_measured() -> None:
 def test_text_lists_the_requests_of_a_server(line: str) -> None:
     state = server_state([ORDERS, ITEMS, LONG_POLL, STUCK], (HTTP2_PORT,))
 
-    assert re.search(f"^{line}$", format_report(server_report(state)), re.MULTILINE)
+    assert re.search(f"^{line}$", report_text(session("--attach", "1", state=state)), re.MULTILINE)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -11,12 +12,13 @@ from typing import Any
 import pytest
 from jsonschema import Draft202012Validator, ValidationError
 
-from kvtop.cli.headless.data import finding_row, make_report
+from kvtop.cli.headless.data import make_report
 from kvtop.cli.headless.json_output import format_json
 from kvtop.cli.headless.loop import print_reports
+from kvtop.cli.headless.model import RunReport
 from kvtop.cli.main import main
-from kvtop.cli.run import sample_and_summarize
 from kvtop.diagnosis.detection import Detection
+from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.render import render
 from kvtop.events import REQUEST_TRACER, CollectorStatus, CommandExit, Health, HostStatus
 from kvtop.formats.schemas import DIFF, REPORT, SCHEMAS, Schema
@@ -68,7 +70,7 @@ def test_the_schema_command_prints_a_valid_schema(schema: Schema, capsys: Captur
 
 
 @pytest.fixture(scope="module")
-def empty_report() -> dict[str, Any]:
+def empty_report() -> RunReport:
     return make_report(FakeSession(config(), make_state()), inf)
 
 
@@ -85,24 +87,24 @@ async def test_a_real_run_gives_a_valid_report_with_a_short_form(path: Path) -> 
 
 
 @pytest.mark.parametrize("detection", DETECTIONS, ids=lambda detection: detection.evidence.id)
-def test_the_finding_of_every_rule_is_valid(
-    detection: Detection, empty_report: dict[str, Any]
-) -> None:
+def test_the_finding_of_every_rule_is_valid(detection: Detection, empty_report: RunReport) -> None:
     finding = render(detection, tables(SELL, NATIVE))
 
-    text = format_json(empty_report | {"findings": [finding_row(finding)]}, is_full=True)
+    text = format_json(replace(empty_report, diagnosis=Diagnosis((finding,))), is_full=True)
 
     [printed] = parse_valid(REPORT, text)["findings"]
     assert (printed["rule"], printed["evidence"]) == (detection.evidence.id, finding.detail)
 
 
-def test_the_short_form_has_no_hot_paths(empty_report: dict[str, Any]) -> None:
+def test_the_short_form_has_no_hot_paths(empty_report: RunReport) -> None:
     findings = [render(detection, tables(SELL, NATIVE)) for detection in DETECTIONS]
-    row = finding_row(max(findings, key=lambda finding: len(finding.hot_path)))
+    deepest = max(findings, key=lambda finding: len(finding.hot_path))
 
-    text = format_json(empty_report | {"findings": [row], "summary": row}, is_full=False)
+    text = format_json(
+        replace(empty_report, diagnosis=Diagnosis((deepest,), deepest)), is_full=False
+    )
 
-    assert row["hot_path"]
+    assert deepest.hot_path
     assert "hot_path" not in text
 
 
@@ -165,11 +167,11 @@ async def test_streamed_lines_have_the_same_form(options: tuple[str, ...], capsy
 async def test_run_prints_a_valid_report_with_its_recording(
     options: tuple[str, ...], tmp_path: Path, capsys: Capture
 ) -> None:
-    session = FakeSession(config("--json", *options), filled(30))
+    session = FakeSession(config("--once", "--json", *options), filled(30))
     session.recorder.start(tmp_path / "a.kvtop")
     session.ended = True
 
-    await sample_and_summarize(session, session.config)
+    await print_reports(session, session.config)
 
     report = parse_valid(REPORT, capsys.readouterr().out)
     assert report["run"]["recording"]["file"] == str(tmp_path / "a.kvtop")
@@ -177,7 +179,7 @@ async def test_run_prints_a_valid_report_with_its_recording(
 
 
 def test_the_schema_requires_the_measurements_of_a_full_report(
-    empty_report: dict[str, Any],
+    empty_report: RunReport,
 ) -> None:
     short = json.loads(format_json(empty_report, is_full=False))
 
@@ -185,8 +187,8 @@ def test_the_schema_requires_the_measurements_of_a_full_report(
         parse_valid(REPORT, json.dumps(short | {"full": True}))
 
 
-def test_the_published_schema_accepts_keys_of_a_later_release(empty_report: dict[str, Any]) -> None:
-    report = json.loads(format_json(empty_report | {"added_later": 1}, is_full=True))
+def test_the_published_schema_accepts_keys_of_a_later_release(empty_report: RunReport) -> None:
+    report = json.loads(format_json(empty_report, is_full=True)) | {"added_later": 1}
 
     assert Draft202012Validator(json.loads(REPORT.text())).is_valid(report)
 

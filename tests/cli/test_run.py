@@ -9,30 +9,45 @@ import signal
 import subprocess
 import sys
 import time
+from math import inf
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from kvtop.cli.headless.loop import print_reports
 from kvtop.cli.main import main
-from kvtop.cli.run import recording_fields, sample_and_summarize, summary, summary_lines
 from kvtop.config.settings import Config
 from kvtop.recording.reader import Recording
+from kvtop.util.formatting import size_text
 from tests.collectors.helpers import KVTOP, SPIN, kvtop
 from tests.factories.run import filled
 from tests.factories.session import FakeSession, config
 
 
 def make_session(*argv: str) -> tuple[FakeSession, Config]:
-    settings = config(*argv)
+    settings = config("--once", *argv)
     return FakeSession(settings, filled(30)), settings
 
 
-def test_the_summary_adds_up() -> None:
-    session, _ = make_session()
+@pytest.mark.parametrize(("options", "seconds"), [((), inf), (("--duration", "3"), 3)])
+def test_run_is_once_without_a_default_time_limit(
+    options: tuple[str, ...], seconds: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started: list[Config] = []
+    monkeypatch.setattr("kvtop.cli.start.run", lambda settings: started.append(settings) or 0)
+
+    assert main(["run", *options]) == 0
+
+    assert [(settings.once, settings.duration) for settings in started] == [(True, seconds)]
+
+
+async def test_the_summary_adds_up(capsys: pytest.CaptureFixture[str]) -> None:
+    session, settings = make_session("--json", "--full")
+    session.ended = True
     stress = session.state.stress
-    report = json.loads(json.dumps(summary(session, 30.0, False)))
-    report["run"] |= recording_fields(None, "")
+    await print_reports(session, settings)
+    report = json.loads(capsys.readouterr().out)
     load = report["load"]
     assert load["operations"] == round(stress.operations.amount)
     assert load["rate"] == pytest.approx(load["operations"] / load["seconds"])
@@ -44,9 +59,21 @@ def test_the_summary_adds_up() -> None:
     label = session.state.counters.labels[0]
     total = session.state.counters.total(label, "task-clock")
     assert totals[label, "task-clock"] == total.amount
-    assert any(f"{load['operations']:,} operations" in line for line in summary_lines(report))
-    report["run"]["recording"] = {"file": "a.kvtop", "bytes": 2315}
-    assert summary_lines(report)[-1] == "recorded 2.3 kB in a.kvtop"
+
+
+async def test_the_text_ends_with_the_load_and_the_recording(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    session, settings = make_session()
+    session.recorder.start(file := tmp_path / "a.kvtop")
+    session.ended = True
+
+    await print_reports(session, settings)
+
+    text = capsys.readouterr().out
+    assert f"load: {round(session.state.stress.operations.amount):,} operations" in text
+    assert f"recorded {size_text(file.stat().st_size)} in" in text
+    assert "".join(text.split()).endswith(str(file))
 
 
 async def test_it_ends_when_the_time_is_over(
@@ -54,7 +81,7 @@ async def test_it_ends_when_the_time_is_over(
 ) -> None:
     session, settings = make_session("--duration", "0.3", "--json")
     session.recorder.start(tmp_path / "a.kvtop")
-    assert await sample_and_summarize(session, settings) == 0
+    assert await print_reports(session, settings) == 0
     out = capsys.readouterr()
     report = json.loads(out.out)
     assert report["run"]["recording"]["file"] == str(tmp_path / "a.kvtop")
@@ -66,21 +93,21 @@ async def test_it_ends_when_the_time_is_over(
 async def test_it_ends_with_its_targets(capsys: pytest.CaptureFixture[str]) -> None:
     session, settings = make_session()
     session.ended = True
-    assert await sample_and_summarize(session, settings) == 0
+    assert await print_reports(session, settings) == 0
     assert "ran for 0.0 s" in capsys.readouterr().out
 
 
 async def test_a_recording_that_fails_is_exit_code_1(capsys: pytest.CaptureFixture[str]) -> None:
     session, settings = make_session()
     assert session.recorder is not None
-    interrupted = asyncio.create_task(sample_and_summarize(session, settings))
+    interrupted = asyncio.create_task(print_reports(session, settings))
     await asyncio.sleep(0)
     session.recorder.problem = "The recording into x ended early: No space left on device."
     interrupted.cancel()
     with pytest.raises(asyncio.CancelledError):
         await interrupted
     assert "No space left on device." in capsys.readouterr().err
-    assert await sample_and_summarize(session, settings) == 1
+    assert await print_reports(session, settings) == 1
     assert "No space left on device." in capsys.readouterr().err
 
 

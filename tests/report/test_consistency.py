@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvtop.cli.headless.data import make_report
+from kvtop.cli.headless.json_output import format_json
 from kvtop.cli.headless.text import format_report
 from kvtop.cli.main import main
 from kvtop.recording.reader import Recording
@@ -104,7 +105,7 @@ def in_text(text: str) -> Iterator[tuple[Key, str]]:
     for line in text.splitlines():
         if line.split()[:3] == ["SELF", "TOTAL", "SAMPLES"]:
             head = "everything " if "SYMBOL" in line else ""
-        elif match := re.match(r" *([\d.]+)% *([\d.]+)% +([\d,]+)  (.+?)  \[", line):
+        elif match := re.match(r" *([\d.]+)% *([\d.]+)% +([\d,]+)  (.+?)(?:  |$)", line):
             for name, cell in zip(("self", "total", "samples"), match.groups(), strict=False):
                 yield (head + match[4], words(name)), cell
 
@@ -114,7 +115,10 @@ async def outputs(path: Path, capsys: pytest.CaptureFixture[str]) -> dict[str, A
     session = ReplaySession(config(), Recording.open(path), inf)
     await session.start()
     report = make_report(session, inf)
-    result: dict[str, Any] = {"--json": report, "--once": format_report(report)}
+    result: dict[str, Any] = {
+        "--json": json.loads(format_json(report, is_full=True)),
+        "--once": format_report(report),
+    }
     for name, argv in {
         "report": ["report", str(path), "-o", "-", "--format", "markdown"],
         "diff": ["diff", str(path), str(path), "--format", "json", "--full"],

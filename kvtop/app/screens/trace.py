@@ -14,11 +14,11 @@ from typing_extensions import override
 from kvtop.app.screens.base import PaneScreen
 from kvtop.events import Health
 from kvtop.events.trace import TraceCoverage, TraceView
+from kvtop.formats.trace_tables import LAYOUTS, METRICS, TEXT_COLUMNS, TraceLine, merged
 from kvtop.util.formatting import count, duration_text, percent_text, size_text, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell, widened
-from kvtop.widgets.trace_tables import LAYOUTS, METRICS, TEXT_COLUMNS, TraceLine, merged
 from kvtop.widgets.viewer import RunViewer
 
 _FULL_COVERAGE = 0.995  # would be shown as 100%

@@ -1,5 +1,5 @@
-"""Output without the UI: ``--once``, ``--batch``, ``--json`` and ``kvtop run``.
+"""Runs without the UI: ``--once``, ``--batch``, ``--json`` and ``kvtop watch``.
 
-`loop` decides when to print. `data` builds the report as one object, and both `text` and
-`json_output` format that object, so the two outputs cannot disagree.
+`loop` decides when to print. `data` reads a session into a `model.RunReport`, which `json_output`
+writes as JSON and `text` lays out as blocks, so the two outputs cannot disagree.
 """

@@ -1,57 +1,156 @@
-"""Formats the object that `data.make_report` builds as JSON, in the schema ``kvtop-report``.
+"""Writes a `RunReport` as JSON, in the schema ``kvtop-report``.
 
-The short form leaves keys out, but never renames one or shortens a list. So a script that reads
-it also works with ``--full``.
+The short form has the diagnosis, and what is needed to judge whether it can be trusted. It leaves
+keys out, but never renames one or shortens a list, so a script also works with ``--full``.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from dataclasses import asdict
 from typing import Any
 
-from kvtop.formats.schemas import REPORT
-
-_SHORT_KEYS = (
-    "time",
-    "target",
-    "command",
-    "findings",
-    "no_findings",
-    "summary",
-    "requests",
-    "profile",
-    "collectors",
-    "hosts",
-    "explain",
-    "run",
-)
-"""The diagnosis, and what is needed to judge whether it can be trusted."""
-_SHORT_PROFILE_KEYS = "seconds", "samples", "event", "no_samples"
-_SHORT_REQUESTS_KEYS = "total", "not_measurable", "traced_share", "not_measured"
+from kvtop import __version__
+from kvtop.analysis.wall_time.rows import BreakdownRow
+from kvtop.cli.headless.model import ProfileSummary, RequestSummary, RunOutcome, RunReport
+from kvtop.diagnosis.model import Finding
+from kvtop.events import CommandExit, PipelineStats, StressStats
+from kvtop.formats.routes import RouteRow
+from kvtop.formats.schemas import REPORT, finding_keys, source_location
 
 
-def format_json(report: dict[str, Any], is_full: bool) -> str:
+def format_json(report: RunReport, is_full: bool) -> str:
     """Return the report as one line of ASCII."""
-    content = report if is_full else _short_form(report)
+    diagnosis = report.diagnosis
+    content = {
+        "time": report.unix_time,
+        "target": report.target,
+        "command": _command(report.command),
+        "findings": [_finding(finding, is_full) for finding in diagnosis.findings],
+        "no_findings": report.no_findings,
+        "summary": _finding(diagnosis.summary, is_full) if diagnosis.summary else None,
+        "requests": _requests(report.requests, is_full) if report.requests else None,
+        "profile": _profile(report.profile, is_full),
+        "collectors": {
+            name: {"health": status.health, "reason": status.reason}
+            for name, status in report.collectors.items()
+        },
+        "hosts": [asdict(host) for host in report.hosts],
+        "explain": report.explain,
+    }
+    if report.outcome is not None:
+        content["run"] = _run(report.outcome)
+    if is_full:
+        content |= _measurements(report)
     return json.dumps(REPORT.document(content, is_full))
 
 
-def _short_form(report: dict[str, Any]) -> dict[str, Any]:
-    short = _only(report, _SHORT_KEYS)
-    short["findings"] = [_short_finding(finding) for finding in report["findings"]]
-    if report["summary"] is not None:
-        short["summary"] = _short_finding(report["summary"])
-    short["profile"] = _only(report["profile"], _SHORT_PROFILE_KEYS)
-    if report["requests"] is not None:
-        short["requests"] = _only(report["requests"], _SHORT_REQUESTS_KEYS)
-    return short
+def _measurements(report: RunReport) -> dict[str, Any]:
+    content = {
+        "leader": report.leader,
+        "nodes": [asdict(node) for node in report.nodes],
+        "usage": [asdict(usage) for usage in report.usage],
+        "stress": _stress(report.stress) if report.stress else None,
+        "counters": [asdict(reading) for reading in report.counters],
+        "wall_time": [_wall_time_row(row) for row in report.wall_time],
+        "overhead": asdict(report.overhead) if report.overhead else None,
+    }
+    if outcome := report.outcome:
+        content["load"] = asdict(outcome.load) if outcome.load else None
+        content["totals"] = [asdict(total) for total in outcome.totals]
+    return content
 
 
-def _short_finding(finding: dict[str, Any]) -> dict[str, Any]:
-    """Leave out the hot path, which can take several kB. The evidence names its last calls."""
-    return {key: value for key, value in finding.items() if key != "hot_path"}
+def _run(outcome: RunOutcome) -> dict[str, Any]:
+    recording = outcome.recording
+    return {
+        "kvtop": __version__,
+        "host": outcome.info.host,
+        "kernel": outcome.info.kernel,
+        "perf": outcome.info.perf_version,
+        "seconds": outcome.seconds,
+        "interrupted": outcome.interrupted,
+        "recording": {"file": str(recording.path), "bytes": recording.size} if recording else None,
+        "recording_error": outcome.recording_error or None,
+    }
 
 
-def _only(content: dict[str, Any], keys: Sequence[str]) -> dict[str, Any]:
-    return {key: content[key] for key in keys if key in content}
+def _command(ending: CommandExit | None) -> dict[str, Any] | None:
+    if ending is None:
+        return None
+    return {
+        "exit_status": ending.exit_status,
+        "signal": ending.signal or None,
+        "wall_seconds": ending.wall_seconds,
+        "user_seconds": ending.user_seconds,
+        "system_seconds": ending.system_seconds,
+        "peak_rss": ending.peak_rss,
+    }
+
+
+def _finding(finding: Finding, is_full: bool) -> dict[str, Any]:
+    content = finding_keys(finding) | {
+        "kind": finding.kind,
+        "severity": finding.severity.name.lower(),
+        "host": finding.host or None,
+        "cost": finding.cost,
+    }
+    if is_full:  # The hot path can take several kB, and the evidence names its last calls.
+        content["hot_path"] = [
+            source_location(function) | {"share": function.total_share}
+            for function in finding.hot_path
+        ]
+    return content
+
+
+def _stress(stats: StressStats) -> dict[str, Any]:
+    content = asdict(stats)
+    del content["buckets"], content["latency_seconds"]  # Only --metrics needs the histogram.
+    return content
+
+
+def _requests(requests: RequestSummary, is_full: bool) -> dict[str, Any]:
+    content: dict[str, Any] = {
+        "total": _route(requests.total) if requests.total else None,
+        "not_measurable": requests.not_measurable,
+        "traced_share": requests.traced_share,
+        "not_measured": requests.not_measured,
+    }
+    if is_full:
+        content["routes"] = [_route(route) for route in requests.routes]
+    return content
+
+
+def _route(row: RouteRow) -> dict[str, Any]:
+    return asdict(row) | {"time_shares": dict(row.time_shares)}
+
+
+def _profile(profile: ProfileSummary, is_full: bool) -> dict[str, Any]:
+    if is_full:
+        return asdict(profile) | {"stream": _stream(profile.stream) if profile.stream else None}
+    return {
+        "seconds": profile.seconds,
+        "samples": profile.samples,
+        "event": profile.event,
+        "no_samples": profile.no_samples,
+    }
+
+
+def _stream(stats: PipelineStats) -> dict[str, Any]:
+    # The enum's values are the older terms that recordings store.
+    issues = [asdict(issue) | {"kind": issue.kind.name.lower()} for issue in stats.stack_issues]
+    return asdict(stats) | {"stack_issues": issues}
+
+
+def _wall_time_row(row: BreakdownRow) -> dict[str, Any]:
+    function = row.function
+    return {
+        "function": function.symbol if function else None,
+        "file": function.file if function else None,
+        "line": function.line if function else None,
+        "other": row.other,
+        "state": row.state,
+        "threads": row.threads,
+        "seconds": row.seconds,
+        "share": row.share,
+    }

@@ -1,86 +1,136 @@
-"""Waits for data and prints reports, once or at every refresh."""
+"""The loop of every run without the UI.
+
+``--once`` reports when the `ticks` end, and ``--batch`` at each of them. ``kvtop watch`` uses them
+to rotate its recordings and to look for incidents.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
 from math import inf
-from typing import Any
+from typing import NamedTuple
 
-from kvtop.cli.headless.data import make_report
+from kvtop.cli.headless.data import make_report, run_outcome
 from kvtop.cli.headless.json_output import format_json
 from kvtop.cli.headless.missing_samples import START_TIMEOUT_SECONDS, report_missing_samples
+from kvtop.cli.headless.model import RunReport
+from kvtop.cli.headless.progress import ProgressLine
 from kvtop.cli.headless.text import format_report
+from kvtop.cli.shutdown import stop_recording
 from kvtop.config.settings import DEFAULT_ONCE_SECONDS, Config
+from kvtop.diagnosis.model import Diagnosis
 from kvtop.events import Health
 from kvtop.profile.scope import WHOLE_RUN
+from kvtop.report.text import stdout_width
 from kvtop.session.base import Session
 from kvtop.state.run_state import RunState
 
-FLUSH_SECONDS_AFTER_SIGNAL = 1.0
+_FLUSH_SECONDS_AFTER_SIGNAL = 1.0
 _POLL_SECONDS = 0.1
 _MIN_TEXT_INTERVAL_SECONDS = 1.0
 """Nobody reads more than one table per second. Scripts may ask for JSON more often."""
 
 
-async def print_reports(session: Session, config: Config) -> int:
-    """Print the reports that the options ask for, and return the exit code."""
-    if config.once:
-        await _print_once(session, config)
-    else:
-        await _print_periodically(session, config)
-    return report_missing_samples(session)
+class Tick(NamedTuple):
+    """The end of one interval. The first has the number 1."""
+
+    number: int
+    elapsed_seconds: float
+    is_last: bool
 
 
-async def _print_once(session: Session, config: Config) -> None:
-    """Report on the whole run. A command's run, which cannot be resumed, survives a signal."""
-    default_seconds = None if config.command else DEFAULT_ONCE_SECONDS
-    try:
-        await sample_for(session, config.duration or default_seconds)
-        await session.finish()
-        diagnosis = await session.final_diagnosis(WHOLE_RUN)
-    except asyncio.CancelledError:
-        if config.command:
-            await session.finish(FLUSH_SECONDS_AFTER_SIGNAL)
-            _print(make_report(session, WHOLE_RUN.window), config)
-        raise
-    _print(make_report(session, WHOLE_RUN.window, diagnosis), config)
-
-
-async def sample_for(
+async def ticks(
     session: Session,
-    seconds: float | None,
-    show_progress: Callable[[float], None] = lambda elapsed_seconds: None,
-) -> float:
-    """Wait for this long, or until the session or its recording ends. Returns the elapsed seconds.
+    interval: float,
+    duration: float,
+    sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
+) -> AsyncIterator[Tick]:
+    """Yield after each interval, until the duration or the session is over. Both are seconds."""
+    started_at = session.now
+    number, is_last = 0, _is_over(session)
+    while not is_last:
+        await sleep(min(interval, started_at + duration - session.now))
+        number += 1
+        elapsed_seconds = session.now - started_at
+        is_last = _is_over(session) or elapsed_seconds >= duration
+        yield Tick(number, elapsed_seconds, is_last)
+
+
+async def print_reports(session: Session, config: Config) -> int:
+    """Print the reports that the options ask for, and return the exit code.
+
+    A run cannot be resumed, so ``--once`` also reports if a signal cancels it.
+    """
+    started_at = session.now
+    try:
+        seconds = await _sample(session, config)
+        # perf may still have samples in its buffer.
+        if config.once or session.state.ring.last_time is None:
+            await session.finish()
+        diagnosis = await session.final_diagnosis(WHOLE_RUN) if config.once else None
+    except asyncio.CancelledError:
+        if config.once:
+            seconds = session.now - started_at
+            await session.finish(_FLUSH_SECONDS_AFTER_SIGNAL)
+            _print(await _whole_run(session, seconds, interrupted=True), config)
+            await stop_recording(session)
+        raise
+    if config.once:
+        _print(await _whole_run(session, seconds, diagnosis), config)
+    else:
+        _print(make_report(session, config.window), config)
+    failures = await stop_recording(session), report_missing_samples(session), session.incomplete
+    return 1 if any(failures) else 0
+
+
+async def _sample(session: Session, config: Config) -> float:
+    """Wait until the last report is due, and print the others. Returns the elapsed seconds.
 
     The time starts with the first data, because a cluster starts slowly on a busy machine.
     """
-    show_progress(0.0)
-    await _wait_for_first_data(session)
-    started_at = time.monotonic()
-    deadline = inf if seconds is None else started_at + seconds
-    while not _is_over(session) and (remaining := deadline - time.monotonic()) > 0:
-        if _has_recording_failed(session):
-            break
-        show_progress(time.monotonic() - started_at)
-        await asyncio.sleep(min(_POLL_SECONDS, remaining))
-    return time.monotonic() - started_at
+    has_default_limit = config.once and not config.command
+    duration = config.duration or (DEFAULT_ONCE_SECONDS if has_default_limit else inf)
+    progress = ProgressLine(session, config, duration)
+    try:
+        progress.show(0.0)
+        await _wait_for_first_data(session)
+        async for tick in ticks(session, _interval(config), duration):
+            ends_early = (
+                _has_recording_failed(session) if config.once else tick.number == config.count
+            )
+            if tick.is_last or ends_early:
+                return tick.elapsed_seconds
+            if config.once:
+                progress.show(tick.elapsed_seconds)
+            else:
+                _print(make_report(session, config.window), config)
+        return 0.0
+    finally:
+        progress.clear()
 
 
-async def _print_periodically(session: Session, config: Config) -> None:
-    await _wait_for_first_data(session)
-    interval = config.refresh if config.json else max(config.refresh, _MIN_TEXT_INTERVAL_SECONDS)
-    deadline = inf if config.duration is None else time.monotonic() + config.duration
-    printed, is_last = 0, False
-    while not is_last:
-        await asyncio.sleep(interval)
-        printed += 1
-        is_last = printed == config.count or session.ended or time.monotonic() >= deadline
-        if is_last and session.state.ring.last_time is None:
-            await session.finish()  # perf may still have samples in its buffer.
-        _print(make_report(session, config.window), config)
+def _interval(config: Config) -> float:
+    if config.once:
+        return _POLL_SECONDS
+    return config.refresh if config.json else max(config.refresh, _MIN_TEXT_INTERVAL_SECONDS)
+
+
+async def _whole_run(
+    session: Session, seconds: float, diagnosis: Diagnosis | None = None, interrupted: bool = False
+) -> RunReport:
+    """Report on the whole run, and end its recording at once, so that both hold the same samples.
+
+    The profile covers only what the sample ring still holds: ten minutes, or an hour of a command.
+    """
+    report = make_report(session, WHOLE_RUN.window, diagnosis)
+    outcome = run_outcome(session.state, seconds, interrupted)
+    if (recorder := session.recorder) is not None:
+        recording = await recorder.stop()
+        outcome = replace(outcome, recording=recording, recording_error=recorder.problem)
+    return replace(report, outcome=outcome)
 
 
 async def _wait_for_first_data(session: Session) -> None:
@@ -113,6 +163,8 @@ def _is_over(session: Session) -> bool:
     return bool(session.ended or session.failed)
 
 
-def _print(report: dict[str, Any], config: Config) -> None:
-    text = format_json(report, config.full) if config.json else format_report(report)
-    print(text, flush=True)
+def _print(report: RunReport, config: Config) -> None:
+    if config.json:
+        print(format_json(report, config.full), flush=True)
+    else:
+        print(format_report(report, stdout_width()), end="" if config.once else "\n", flush=True)

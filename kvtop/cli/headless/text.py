@@ -1,18 +1,35 @@
-"""Formats the object that `data.make_report` builds as text, for ``--once`` and ``--batch``."""
+"""Lays out a `RunReport` as blocks, for ``--once`` and ``--batch``."""
 
 from __future__ import annotations
 
-import textwrap
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
 
-from kvtop.analysis.wall_time.rows import UNSYMBOLIZED_CODE
+from kvtop.analysis.wall_time.rows import UNSYMBOLIZED_CODE, BreakdownRow
 from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.cli.headless.model import (
+    ProfileSummary,
+    ReportedFunction,
+    RequestSummary,
+    RunOutcome,
+    RunReport,
+)
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
-from kvtop.events import Health
-from kvtop.formats.routes import NOT_MEASURABLE, method_text, shares_text
+from kvtop.events import CommandExit, Health, HostStatus, NodeStatus, StressStats
+from kvtop.formats.routes import NOT_MEASURABLE, RouteRow, method_text, shares_text
 from kvtop.profile.labels import shorten
+from kvtop.report.blocks import (
+    Block,
+    Code,
+    Item,
+    Items,
+    Table,
+    Text,
+    code_columns,
+    number_columns,
+    text_columns,
+)
+from kvtop.report.text import MAX_WIDTH, write_text
 from kvtop.util.formatting import (
     MISSING,
     clock,
@@ -24,13 +41,12 @@ from kvtop.util.formatting import (
 )
 from kvtop.util.sanitize import safe_text
 
-_COLUMNS = 100
 _MAX_FUNCTION_ROWS = 20
 _MAX_SYMBOL_ROWS = 8
 _MAX_ROUTE_ROWS = 10
 _MAX_ROUTE_LENGTH = 64
 _MAX_SHARES_PER_ROUTE = 2
-_ROUTE_ROW = "{:>7}{:>8}{:>8}{:>8}  {}"
+_MAX_SYMBOL_LENGTH = 44
 _MIN_ROW_SHARE = 0.005
 """Smaller rows of the wall-time table would be printed as 0%."""
 _MAX_HIDDEN_WAIT_SHARE = 0.2
@@ -39,206 +55,230 @@ _MIN_MISSED_PERCENT = 2.0
 """Less than this is the start-up of the runtime itself, in all but the shortest runs."""
 _MIN_STACK_ISSUE_SHARE = 0.05
 
-_Json = dict[str, Any]
+
+def format_report(report: RunReport, width: int = MAX_WIDTH) -> str:
+    """Return the report as printable lines."""
+    return write_text(report_blocks(report), width)
 
 
-def format_report(report: _Json) -> str:
-    """Return the report as printable lines of at most 100 columns."""
-    lines = [
-        f"{clock(report['time'])}  {report['target']}",
-        *_diagnosis_lines(report),
-        *_command_lines(report["command"]),
-        *map(_host_line, report["hosts"]),
-        *_node_table(report["nodes"]),
-        *_stress_lines(report["stress"]),
-        *_request_lines(report["requests"]),
-        *_profile_lines(report),
-        *_collector_problems(report),
-    ]
-    lines += list(_stack_issues(report["profile"]["stream"], already_printed="\n".join(lines)))
-    if report["explain"]:
-        lines += ["", "RULES", *report["explain"]]
-    return "".join(f"{part}\n" for line in lines for part in _wrap(safe_text(line)))
+def report_blocks(report: RunReport) -> Iterator[Block]:
+    """Yield the diagnosis, the measurements, and then what limits them."""
+    yield Text(f"{clock(report.unix_time)}  {report.target}")
+    yield _diagnosis(report)
+    if report.command is not None:
+        yield _command(report.command)
+    yield from map(_host, report.hosts)
+    if report.stress is not None:
+        yield _stress(report.stress)
+    yield _node_table(report.nodes)
+    if report.requests is not None:
+        yield from _requests(report.requests)
+    yield from _profile(report)
+    yield from map(Text, _collector_problems(report))
+    yield from map(Text, _stack_issues(report))
+    if report.outcome is not None:
+        yield from _outcome(report.outcome, has_run_time=report.command is not None)
+    if report.explain:
+        yield Code(["RULES", *report.explain])
 
 
-def _wrap(line: str) -> list[str]:
-    if len(line) <= _COLUMNS:
-        return [line]
-    return textwrap.wrap(line, _COLUMNS, subsequent_indent="  ")
+def _diagnosis(report: RunReport) -> Block:
+    if report.no_findings:
+        return Text(report.no_findings)
+    items = []
+    for number, finding in enumerate(report.diagnosis.findings[:MAX_FINDINGS_SHOWN], 1):
+        details = [finding.detail] if finding.detail else []
+        if finding.recommendation:
+            details.append(f"Try: {finding.recommendation}")
+        items.append(Item(f"{number}.", finding.headline, details))
+    return Items(items)
 
 
-def _diagnosis_lines(report: _Json) -> Iterator[str]:
-    indented = textwrap.TextWrapper(_COLUMNS, initial_indent="   ", subsequent_indent="   ")
-    for number, finding in enumerate(report["findings"][:MAX_FINDINGS_SHOWN], 1):
-        yield f"{number}. {finding['headline']}"
-        yield from indented.wrap(finding["evidence"])
-        if finding["recommendation"]:
-            yield from indented.wrap(f"Try: {finding['recommendation']}")
-    if report["no_findings"]:
-        yield report["no_findings"]
-
-
-def _command_lines(command: _Json | None) -> Iterator[str]:
-    if command is None:
-        return
-    wall, user, system = (
-        duration_text(command[f"{kind}_seconds"]) for kind in ("wall", "user", "system")
+def _command(command: CommandExit) -> Text:
+    wall, user, system = map(
+        duration_text, (command.wall_seconds, command.user_seconds, command.system_seconds)
     )
-    cause = f" ({command['signal']})" if command["signal"] else ""
-    status = f"exit status {command['exit_status']}{cause}"
-    memory = f"; peak RSS: {size_text(command['peak_rss'])}" if command["peak_rss"] else ""
-    yield f"ran {wall}, {status}; CPU time: {user} user, {system} system{memory}"
+    cause = f" ({command.signal})" if command.signal else ""
+    status = f"exit status {command.exit_status}{cause}"
+    memory = f"; peak RSS: {size_text(command.peak_rss)}" if command.peak_rss else ""
+    return Text(f"ran {wall}, {status}; CPU time: {user} user, {system} system{memory}")
 
 
-def _host_line(host: _Json) -> str:
-    if not host["connected"]:
-        return f"{host['host']} IS DISCONNECTED: {host['reason']}"
-    return f"{host['host']}: clock error at most {duration_text(host['clock_error'])}"
+def _host(host: HostStatus) -> Text:
+    if not host.connected:
+        return Text(f"{host.host} IS DISCONNECTED: {host.reason}")
+    return Text(f"{host.host}: clock error at most {duration_text(host.clock_error)}")
 
 
-def _node_table(nodes: list[_Json]) -> Iterator[str]:
-    if not nodes:
-        return
-    name_width = max(8, *(len(node["name"]) + 1 for node in nodes))
-    row = "{:<{name_width}}{:>8}  {:<10}{:>5}{:>11}{:>7}  {}"
-    yield row.format("NODE", "PID", "ROLE", "TERM", "COMMIT", "LAG", "STATE", name_width=name_width)
+def _node_table(nodes: Sequence[NodeStatus]) -> Table:
+    rows = []
     for node in nodes:
-        states = [node["state"]]
-        if node["partitioned"]:
+        states = [str(node.state)]
+        if node.partitioned:
             states.append("partitioned")
-        if node["disk_delay"]:
+        if node.disk_delay:
             states.append("slow disk")
-        numbers = (integer_text(node[key]) for key in ("term", "commit", "lag"))
-        pid = node["pid"] or MISSING
-        yield row.format(
-            node["name"], pid, node["role"], *numbers, ", ".join(states), name_width=name_width
-        )
+        numbers = map(integer_text, (node.term, node.commit, node.lag))
+        rows.append([node.name, str(node.pid or MISSING), node.role, *numbers, ", ".join(states)])
+    columns = [
+        *text_columns("Node"),
+        *number_columns("PID"),
+        *text_columns("Role"),
+        *number_columns("Term", "Commit", "Lag"),
+        *text_columns("State"),
+    ]
+    return Table(columns, rows)
 
 
-def _stress_lines(stress: _Json | None) -> Iterator[str]:
-    if stress is None:
-        return
-    rate = stress["operations"] / stress["interval"] if stress["interval"] else 0.0
-    p50, p99, p999 = (duration_text(stress[key]) for key in ("p50", "p99", "p999"))
-    errors = stress["total_errors"]
-    yield f"stress: {rate:,.0f} ops/s  p50 {p50}  p99 {p99}  p99.9 {p999}  errors {errors:,}"
+def _stress(stress: StressStats) -> Text:
+    p50, p99, p999 = map(duration_text, (stress.p50, stress.p99, stress.p999))
+    latencies = f"p50 {p50}  p99 {p99}  p99.9 {p999}"
+    return Text(f"stress: {stress.rate:,.0f} ops/s  {latencies}  errors {stress.total_errors:,}")
 
 
-def _request_lines(requests: _Json | None) -> Iterator[str]:
+def _requests(requests: RequestSummary) -> Iterator[Block]:
     """Yield a server's totals and routes. `_collector_problems` says why there are none."""
-    if requests is None or requests["total"] is None:
+    total = requests.total
+    if total is None or requests.traced_share is None:
         return
-    total, routes = requests["total"], requests["routes"]
-    if total["rate"] is not None:
-        latencies = (f"{key} {duration_text(total[key])}" for key in ("p50", "p99", "max"))
-        parts = f"{rounded_number(total['rate'])} req/s", *latencies, total["remark"]
-        method = method_text(requests["traced_share"])
-        yield f"requests: {'  '.join(filter(None, parts))}  ({method})"
-    for port in requests["not_measurable"]:
-        yield f"requests on {port} are {NOT_MEASURABLE}"
-    if routes:
-        yield _ROUTE_ROW.format(
-            "REQ/S", "P50", "P99", "MAX", "ENDPOINT [where slow requests spend time]"
-        )
-    yield from map(_route_line, routes[:_MAX_ROUTE_ROWS])
+    if total.rate is not None:
+        rate, p50, p99, longest = _route_numbers(total)
+        parts = f"{rate} req/s  p50 {p50}  p99 {p99}  max {longest}", total.remark
+        method = method_text(requests.traced_share)
+        yield Text(f"requests: {'  '.join(filter(None, parts))}  ({method})")
+    for port in requests.not_measurable:
+        yield Text(f"requests on {port} are {NOT_MEASURABLE}")
+    yield _route_table(requests.routes)
+
+
+def _route_table(routes: Sequence[RouteRow]) -> Table:
+    rows = [[*_route_numbers(route), _route_text(route)] for route in routes[:_MAX_ROUTE_ROWS]]
     if omitted := routes[_MAX_ROUTE_ROWS:]:
-        yield _ROUTE_ROW.format("", "", "", "", f"and {len(omitted):,} more")
+        rows.append(["", "", "", "", f"and {len(omitted):,} more"])
+    columns = number_columns("Req/s", "p50", "p99", "Max")
+    return Table(columns + text_columns("Endpoint [where slow requests spend time]"), rows)
 
 
-def _route_line(route: _Json) -> str:
-    latencies = (duration_text(route[key]) for key in ("p50", "p99", "max"))
-    text = safe_text(route["name"], _MAX_ROUTE_LENGTH)
-    largest_shares = list(route["time_shares"].items())[:_MAX_SHARES_PER_ROUTE]
-    notes = route["remark"], shares_text(largest_shares)
-    if any(notes):
-        text += f"  [{'; '.join(filter(None, notes))}]"
-    return _ROUTE_ROW.format(rounded_number(route["rate"]), *latencies, text)
+def _route_numbers(route: RouteRow) -> list[str]:
+    rate = MISSING if route.rate is None else rounded_number(route.rate)
+    return [rate, *map(duration_text, (route.p50, route.p99, route.max))]
 
 
-def _profile_lines(report: _Json) -> Iterator[str]:
-    profile = report["profile"]
+def _route_text(route: RouteRow) -> str:
+    name = safe_text(route.name, _MAX_ROUTE_LENGTH)
+    notes = route.remark, shares_text(route.time_shares[:_MAX_SHARES_PER_ROUTE])
+    return f"{name}  [{'; '.join(filter(None, notes))}]" if any(notes) else name
+
+
+def _profile(report: RunReport) -> Iterator[Block]:
+    profile = report.profile
     # As in the UI, run-queue delay is not attributed to functions.
-    wall_time = [row for row in report["wall_time"] if row["state"] != ThreadState.RUNNABLE]
-    mostly_waits = _has_relevant_waits(wall_time, profile["seconds"])
-    if mostly_waits:
-        yield from _wall_time_table(wall_time)
-    yield _sample_count(profile)
-    if not mostly_waits:
-        yield from _function_table("FUNCTION", profile["functions"][:_MAX_FUNCTION_ROWS])
-    symbols = profile["hot_symbols"][:_MAX_SYMBOL_ROWS]
-    yield from _function_table("SYMBOL (including libraries and kernel)", symbols)
+    wall_time = [row for row in report.wall_time if row.state is not ThreadState.RUNNABLE]
+    if _has_relevant_waits(wall_time, profile.seconds):
+        yield _wall_time_table(wall_time)
+    else:
+        yield _function_table("Function", profile.functions[:_MAX_FUNCTION_ROWS])
+    symbols = profile.hot_symbols[:_MAX_SYMBOL_ROWS]
+    yield _function_table("Symbol (with libraries, kernel)", symbols)
+    yield Text(_sample_count(profile))
 
 
-def _has_relevant_waits(wall_time: list[_Json], sampled_seconds: float) -> bool:
-    active: float = sum(row["seconds"] for row in wall_time)
-    waiting: float = sum(row["seconds"] for row in wall_time if row["state"] != ThreadState.ON_CPU)
+def _has_relevant_waits(wall_time: Sequence[BreakdownRow], sampled_seconds: float) -> bool:
+    active = sum(row.seconds for row in wall_time)
+    waiting = sum(row.seconds for row in wall_time if row.state is not ThreadState.ON_CPU)
     return waiting > max(_MAX_HIDDEN_WAIT_SHARE * active, MIN_RELEVANT_SHARE * sampled_seconds)
 
 
-def _wall_time_table(rows: list[_Json]) -> Iterator[str]:
-    yield f"{'TIME':>7}{'THREADS':>8}  WALL TIME (excluding idle)"
-    total_seconds = sum(row["seconds"] for row in rows)
-    for row in rows[:_MAX_FUNCTION_ROWS]:
-        share = row["seconds"] / total_seconds
+def _wall_time_table(wall_time: Sequence[BreakdownRow]) -> Table:
+    total_seconds = sum(row.seconds for row in wall_time)
+    rows = []
+    for row in wall_time[:_MAX_FUNCTION_ROWS]:
+        share, function = row.seconds / total_seconds, row.function
         if share < _MIN_ROW_SHARE:
             continue
-        name = shorten(row["function"] or row["other"] or UNSYMBOLIZED_CODE, 30)
-        location = _location(row["file"] or "", row["line"])
-        yield f"{share:>7.0%}{row['threads']:>8}  {name} {row['state']}{location}"
+        name = shorten(function.symbol if function else row.other or UNSYMBOLIZED_CODE, 30)
+        location = _location(function.file, function.line) if function else ""
+        rows.append([f"{share:.0%}", str(row.threads), f"{name} {row.state}", location])
+    columns = number_columns("Time", "Threads")
+    return Table(columns + text_columns("Wall time (excluding idle)", "Location"), rows)
 
 
-def _function_table(heading: str, rows: list[_Json]) -> Iterator[str]:
-    if rows:
-        yield f"{'SELF':>7}{'TOTAL':>8}{'SAMPLES':>9}  {heading}"
-    for row in rows:
-        yield (
-            f"{row['self_percent']:>6.2f}%{row['total_percent']:>7.2f}%{row['samples']:>9}  "
-            f"{shorten(row['symbol'], 44)}{_location(row['object'], row['line'])}"
-        )
+def _function_table(heading: str, functions: Sequence[ReportedFunction]) -> Table:
+    rows = [
+        [
+            f"{function.self_percent:.2f}%",
+            f"{function.total_percent:.2f}%",
+            str(function.samples),
+            shorten(function.symbol, _MAX_SYMBOL_LENGTH),
+            _location(function.object, function.line),
+        ]
+        for function in functions
+    ]
+    columns = number_columns("Self", "Total", "Samples")
+    return Table(columns + code_columns(heading) + text_columns("Location"), rows)
 
 
-def _location(path: str, line: int | None) -> str:
+def _location(path: str, line: int) -> str:
     name = path.rpartition("/")[2].strip("[]")
-    if not name:
-        return ""
-    return f"  [{safe_text(name, 20)}:{line}]" if line else f"  [{safe_text(name, 26)}]"
+    return f"{safe_text(name, 20)}:{line}" if name and line else safe_text(name, 26)
 
 
-def _sample_count(profile: _Json) -> str:
-    samples, seconds, event = profile["samples"], profile["seconds"], profile["event"]
+def _sample_count(profile: ProfileSummary) -> str:
+    samples, seconds, event = profile.samples, profile.seconds, profile.event
     span = duration_text(seconds) if seconds < 1 else f"{seconds:.1f} s"
     if samples:
         text = f"{plural(samples, 'sample')} of {event} in {span}"
     elif seconds:
-        text = f"no perf samples in {span}: {profile['no_samples']}"
+        text = f"no perf samples in {span}: {profile.no_samples}"
     else:
-        text = f"no perf samples: {profile['no_samples']}"
-    others = [f"{count:,} of {name}" for name, count in profile["events"].items() if name != event]
+        text = f"no perf samples: {profile.no_samples}"
+    others = [f"{count:,} of {name}" for name, count in profile.events.items() if name != event]
     if others:
         text += f" (also {', '.join(others)})"
-    if profile["runtime_sampled_percent"]:
-        source = plural(profile["runtime_samples"], "runtime stack sample")
+    if profile.runtime_sampled_percent:
+        source = plural(profile.runtime_samples, "runtime stack sample")
         text = f"{text.removesuffix('.')}; function names from {source}"
-        if profile["runtime_missed_percent"] >= _MIN_MISSED_PERCENT:
-            text += f", which missed {profile['runtime_missed_percent']:.0f}% of the CPU time"
+        if profile.runtime_missed_percent >= _MIN_MISSED_PERCENT:
+            text += f", which missed {profile.runtime_missed_percent:.0f}% of the CPU time"
     return text
 
 
-def _collector_problems(report: _Json) -> Iterator[str]:
+def _collector_problems(report: RunReport) -> Iterator[str]:
     """Yield each distinct reason for which a collector does not work."""
-    printed = {report["profile"]["no_samples"]}
-    for name, status in report["collectors"].items():
-        has_problem = status["health"] in (Health.DEGRADED, Health.UNAVAILABLE)
-        if has_problem and status["reason"] not in printed:
-            printed.add(status["reason"])
-            yield f"{name}: {status['reason']}"
+    printed = {report.profile.no_samples}
+    for name, status in report.collectors.items():
+        has_problem = status.health in (Health.DEGRADED, Health.UNAVAILABLE)
+        if has_problem and status.reason not in printed:
+            printed.add(status.reason)
+            yield f"{name}: {status.reason}"
 
 
-def _stack_issues(stream: _Json | None, already_printed: str) -> Iterator[str]:
+def _stack_issues(report: RunReport) -> Iterator[str]:
+    """Yield the common defects of stacks, unless another part of the report names their cause."""
+    stream = report.profile.stream
     if stream is None:
         return
-    for issue in stream["stack_issues"]:
-        is_common = issue["samples"] > _MIN_STACK_ISSUE_SHARE * stream["samples"]
-        if is_common and issue["cause"] not in already_printed:
-            kind, samples = issue["kind"].replace("_", " "), plural(issue["samples"], "sample")
-            yield f"{kind} ({samples}): {issue['cause']}; {issue['hint']}"
+    findings = report.diagnosis.findings[:MAX_FINDINGS_SHOWN]
+    printed = [
+        *(f"{finding.text} {finding.recommendation}" for finding in findings),
+        *filter(None, (report.no_findings, report.profile.no_samples)),
+        *_collector_problems(report),
+    ]
+    for issue in stream.stack_issues:
+        is_common = issue.samples > _MIN_STACK_ISSUE_SHARE * stream.samples
+        if is_common and not any(issue.cause in text for text in printed):
+            kind = issue.kind.name.lower().replace("_", " ")
+            yield f"{kind} ({plural(issue.samples, 'sample')}): {issue.cause}; {issue.hint}"
+
+
+def _outcome(outcome: RunOutcome, has_run_time: bool) -> Iterator[Text]:
+    info, load = outcome.info, outcome.load
+    if not has_run_time:
+        ended = "interrupted after" if outcome.interrupted else "ran for"
+        yield Text(f"{ended} {outcome.seconds:.1f} s on {info.host}, Linux {info.kernel}")
+    if load is not None and load.rate is not None:
+        yield Text(
+            f"load: {load.operations:,} operations, {load.rate:,.0f} ops/s, {load.errors:,} errors"
+        )
+    if recording := outcome.recording:
+        yield Text(f"recorded {size_text(recording.size)} in {recording.path}")

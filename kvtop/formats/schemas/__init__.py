@@ -13,6 +13,7 @@ from typing import Any
 
 from kvtop import __version__
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.diagnosis.model import Finding
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,18 @@ REPORT = Schema("report", 1)
 DIFF = Schema("diff", 4)
 """The output of ``kvtop diff --format json``."""
 SCHEMAS = {schema.name: schema for schema in (REPORT, DIFF)}
+
+
+def finding_keys(finding: Finding) -> dict[str, Any]:
+    """Return the keys that a finding has in both schemas."""
+    return {
+        "rule": finding.rule_id,
+        "text": finding.text,
+        "headline": finding.headline,
+        "evidence": finding.detail,
+        "recommendation": finding.recommendation,
+        **source_location(finding.function),
+    }
 
 
 def source_location(function: AppFunction | None) -> dict[str, Any]:

@@ -6,6 +6,14 @@ from collections.abc import Callable, Iterator, Mapping
 
 from kvtop.events import pid_on_host
 from kvtop.events.trace import TraceCoverage, TraceReading
+from kvtop.formats.trace_tables import (
+    LAYOUTS,
+    METRICS,
+    TEXT_COLUMNS,
+    TraceLayout,
+    TraceLine,
+    merged,
+)
 from kvtop.report.blocks import Section, Table, Text, code_columns, number_columns
 from kvtop.report.source import RecordedRun
 from kvtop.util.formatting import (
@@ -16,14 +24,6 @@ from kvtop.util.formatting import (
     plural,
     size_text,
     span_text,
-)
-from kvtop.widgets.trace_tables import (
-    LAYOUTS,
-    METRICS,
-    TEXT_COLUMNS,
-    TraceLayout,
-    TraceLine,
-    merged,
 )
 
 _MAX_ROWS = 8

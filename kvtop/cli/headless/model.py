@@ -1,0 +1,144 @@
+"""What a run without the UI reports. Values that were not measured are None."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from kvtop.analysis.wall_time.rows import BreakdownRow
+from kvtop.diagnosis.model import Diagnosis
+from kvtop.events import (
+    CollectorStatus,
+    CommandExit,
+    CounterReading,
+    HostStatus,
+    NodeStatus,
+    Overhead,
+    PipelineStats,
+    ProcessUsage,
+    StressStats,
+)
+from kvtop.formats.routes import RouteRow
+from kvtop.session.recorder import SavedRecording
+from kvtop.state.run_state import RunInfo
+
+
+@dataclass(frozen=True, slots=True)
+class ReportedFunction:
+    """A function's part of the CPU time. The fields are keys of ``--json``."""
+
+    symbol: str
+    object: str
+    file: str
+    line: int
+    kind: str
+    samples: int
+    self_percent: float
+    total_percent: float
+
+
+@dataclass(frozen=True, slots=True)
+class ProfileSummary:
+    """The top functions, and how they were sampled. The fields are keys of ``--json``."""
+
+    window: float
+    seconds: float
+    samples: int
+    no_samples: str | None
+    """Why there are none."""
+    event: str | None
+    events: dict[str, int]
+    """The number of samples of each event."""
+    stream: PipelineStats | None
+    functions: Sequence[ReportedFunction]
+    runtime_sampled_percent: float
+    runtime_samples: int
+    runtime_missed_percent: float
+    hot_symbols: Sequence[ReportedFunction]
+
+
+@dataclass(frozen=True, slots=True)
+class RequestSummary:
+    """A server's requests, or why they are unknown."""
+
+    total: RouteRow | None = None
+    routes: Sequence[RouteRow] = ()
+    not_measurable: Sequence[str] = ()
+    """The ports whose requests are multiplexed."""
+    traced_share: float | None = None
+    not_measured: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class PercentileRange:
+    """One latency percentile over all intervals of a run, in seconds."""
+
+    median: float
+    worst: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class LoadSummary:
+    """The stress clients over the whole run. The fields are keys of ``--json``."""
+
+    operations: float
+    errors: int
+    seconds: float
+    rate: float | None
+    p50: PercentileRange | None
+    p99: PercentileRange | None
+    p999: PercentileRange | None
+
+
+@dataclass(frozen=True, slots=True)
+class CounterTotal:
+    """One perf counter of one target over the whole run. The fields are keys of ``--json``."""
+
+    label: str
+    event: str
+    value: float
+    multiplexed: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RunOutcome:
+    """What is known only when a run has ended."""
+
+    info: RunInfo
+    seconds: float
+    interrupted: bool
+    load: LoadSummary | None
+    totals: Sequence[CounterTotal]
+    recording: SavedRecording | None = None
+    recording_error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RunReport:
+    """What the UI would show at one moment. PIDs are those on each process's own host."""
+
+    unix_time: float
+    target: str
+    diagnosis: Diagnosis
+    command: CommandExit | None
+    leader: str | None
+    nodes: Sequence[NodeStatus]
+    hosts: Sequence[HostStatus]
+    usage: Sequence[ProcessUsage]
+    stress: StressStats | None
+    requests: RequestSummary | None
+    counters: Sequence[CounterReading]
+    profile: ProfileSummary
+    explain: Sequence[str] | None
+    wall_time: Sequence[BreakdownRow]
+    overhead: Overhead | None
+    collectors: Mapping[str, CollectorStatus]
+    outcome: RunOutcome | None = None
+
+    @property
+    def no_findings(self) -> str | None:
+        """Without findings: where the time goes, or why that is unknown."""
+        diagnosis = self.diagnosis
+        if diagnosis.findings:
+            return None
+        return diagnosis.summary.text if diagnosis.summary else diagnosis.pending

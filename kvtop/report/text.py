@@ -1,0 +1,160 @@
+"""Writes blocks as plain text, for a terminal or a log.
+
+Rich's tables would cut a long symbol at its end, which is the part that names the function.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import textwrap
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import zip_longest
+
+from kvtop.profile.labels import shorten
+from kvtop.report.blocks import (
+    Block,
+    CellStyle,
+    Chart,
+    Code,
+    Flamegraph,
+    Headline,
+    Items,
+    Table,
+    Text,
+)
+from kvtop.util.sanitize import safe_text
+
+MAX_WIDTH = 100
+"""In columns. Longer lines are hard to read, and files and pipes have no width of their own."""
+_MIN_WIDTH = 40
+_MIN_COLUMN_WIDTH = 12
+"""Narrower names mean nothing, so the table overflows instead."""
+_MAX_WORD_LENGTH = 30
+"""A file name with its line fits. Longer words may be broken to leave room for other columns."""
+_GAP = "  "
+_BEFORE_REMARK = re.compile(r"^[^(\[]*")
+
+
+def stdout_width() -> int:
+    """Return the width for text on standard output."""
+    columns = os.get_terminal_size(sys.stdout.fileno()).columns if sys.stdout.isatty() else 0
+    return min(max(columns, _MIN_WIDTH), MAX_WIDTH) if columns else MAX_WIDTH
+
+
+def write_text(blocks: Iterable[Block], width: int = MAX_WIDTH) -> str:
+    """Return printable lines that fit the width. Blank lines set tables and code apart."""
+    lines: list[str] = []
+    was_set_apart = False
+    for block in blocks:
+        if block_lines := list(_lines(block, width)):
+            is_set_apart = isinstance(block, Table | Chart | Code)
+            if lines and (is_set_apart or was_set_apart):
+                lines.append("")
+            lines += block_lines
+            was_set_apart = is_set_apart
+    return "".join(f"{line.rstrip()}\n" for line in lines)
+
+
+def _lines(block: Block, width: int) -> Iterator[str]:
+    match block:
+        case Headline():
+            yield f"{safe_text(block.text)}."
+        case Text():
+            yield from _wrap(block.text, width)
+        case Items():
+            yield from _items(block, width)
+        case Code():
+            for line in block.lines:
+                yield from _wrap(line, width)
+        case Table():
+            yield from _table(block, width)
+        case Chart():
+            yield from _wrap(f"{block.title} ({block.axis_label})", width)
+            yield from _table(block.summary, width)
+        case Flamegraph():
+            return
+
+
+def _wrap(raw: str, width: int, first: str = "", rest: str = _GAP) -> list[str]:
+    """Break a text into lines, which start with ``first`` and then with ``rest``."""
+    text = safe_text(raw)
+    if len(first) + len(text) <= width:
+        return [first + text]
+    # Options such as --call-graph must stay in one piece.
+    return textwrap.wrap(
+        text, width, initial_indent=first, subsequent_indent=rest, break_on_hyphens=False
+    )
+
+
+def _items(block: Items, width: int) -> Iterator[str]:
+    labels = [safe_text(item.label, width // 2) for item in block.items]
+    labels = [label + (" " if label.endswith(".") else _GAP) for label in labels]
+    indent = " " * max(map(len, labels), default=0)
+    for label, item in zip(labels, block.items, strict=True):
+        yield from _wrap(item.text, width, label.ljust(len(indent)), indent)
+        for detail in item.details:
+            yield from _wrap(detail, width, indent, indent)
+
+
+def _table(table: Table, width: int) -> Iterator[str]:
+    """Yield the caption, the header if any column has a heading, and the rows."""
+    if not table.rows:
+        return
+    if table.caption:
+        yield from _wrap(_heading(table.caption), width)
+    rows = [[safe_text(cell) for cell in row] for row in table.rows]
+    if any(column.heading for column in table.columns):
+        rows.insert(0, [_heading(column.heading) for column in table.columns])
+    styles = [column.style for column in table.columns]
+    widths = _column_widths(rows, styles, width)
+    for row in rows:
+        for parts in zip_longest(*map(_cell_lines, row, styles, widths), fillvalue=""):
+            yield _GAP.join(filter(None, map(str.ljust, parts, widths)))
+
+
+def _heading(raw: str) -> str:
+    """Capitalize all but a remark in brackets, which may have a unit: SELF TIME (µs/op)."""
+    return _BEFORE_REMARK.sub(lambda match: match[0].upper(), safe_text(raw))
+
+
+def _column_widths(
+    rows: Sequence[Sequence[str]], styles: Sequence[CellStyle], width: int
+) -> list[int]:
+    """Fit each column to its cells, and narrow the widest until all fit."""
+    columns = list(zip(*rows, strict=True))
+    widths = [max(map(len, cells)) for cells in columns]
+    available = width - len(_GAP) * (len(widths) - widths.count(0) - 1)
+    for longest_word in _MAX_WORD_LENGTH, _MIN_COLUMN_WIDTH:
+        minimums = [
+            _min_width(cells, style, longest_word)
+            for cells, style in zip(columns, styles, strict=True)
+        ]
+        while sum(widths) > available:
+            flexible = [index for index, minimum in enumerate(minimums) if widths[index] > minimum]
+            if not flexible:
+                break
+            widths[max(flexible, key=widths.__getitem__)] -= 1
+    return widths
+
+
+def _min_width(cells: Sequence[str], style: CellStyle, longest_word: int) -> int:
+    """Return the width that cuts no number, and no word of up to ``longest_word`` characters."""
+    match style:
+        case CellStyle.NUMBER:
+            return max(map(len, cells))
+        case CellStyle.CODE:
+            return _MIN_COLUMN_WIDTH
+        case CellStyle.TEXT:
+            return min(max(map(len, " ".join(cells).split()), default=1), longest_word)
+
+
+def _cell_lines(cell: str, style: CellStyle, width: int) -> list[str]:
+    match style:
+        case CellStyle.NUMBER:
+            return [cell.rjust(width)]
+        case CellStyle.CODE:
+            return [shorten(cell, width)]
+        case CellStyle.TEXT:
+            return _wrap(cell, width, rest="")
