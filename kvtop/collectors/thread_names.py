@@ -7,14 +7,22 @@ import time
 from math import inf
 
 from kvtop.collectors.perf.pipe import COMM, FORK, Record
-from kvtop.linux.procfs import proc_text
+from kvtop.linux.procfs import arguments, proc_text
+from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
 _NAME_OFFSET_IN_COMM = 16
 _MAX_THREADS = 20_000
 _MAX_NAME_LENGTH = 40
+_MAX_COMMAND_LENGTH = 1000
+"""A compiler's command line names its source file only after many options."""
 _FORK_RECORD = struct.Struct("=8xIIII")
 """PID, parent's PID, TID, parent's TID."""
+
+
+def read_command(pid: int) -> str:
+    """Return a process's command line, redacted and sanitized; "" once it has exited."""
+    return safe_text(redact.command_line(arguments(pid), _MAX_COMMAND_LENGTH), _MAX_COMMAND_LENGTH)
 
 
 class ThreadNames:

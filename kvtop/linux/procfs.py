@@ -40,6 +40,7 @@ MAX_COMMAND_LINE_BYTES = 128 << 10
 _NAMESPACE_PIDS = re.compile(r"^NSpid:.*\s(\d+)$", re.MULTILINE)
 _STAT_FIELDS_USED = 22
 """The fields of /proc/PID/stat after the command name, up to and including rss."""
+_STAT_EXIT_CODE = 49  # counted from the state
 EVERY_PID = 0
 """Stands for all processes in a list of PIDs: perf is then started with -a instead of -p."""
 
@@ -160,6 +161,13 @@ def _parse_stat(pid: int, task: str) -> ProcStat | None:
     )
 
 
+def read_wait_status(pid: int) -> int | None:
+    """Return the wait status (wait(2)) of a zombie, or None for any other process."""
+    fields = proc_bytes(f"{pid}/stat").rpartition(b")")[2].split()
+    is_zombie = len(fields) > _STAT_EXIT_CODE and fields[0] == b"Z"
+    return int(fields[_STAT_EXIT_CODE]) if is_zombie and not process_exists(pid) else None
+
+
 def private_memory(pid: int) -> int:
     """Return the resident bytes that are neither shared with other processes nor file-backed."""
     fields = proc_bytes(f"{live_task(pid)}/statm").split()
@@ -218,6 +226,11 @@ class Memory(FileIO):
     def __init__(self, pid: int, descriptor: int | None = None) -> None:
         """Open /proc/PID/mem, or take over a ``descriptor`` of it."""
         super().__init__(f"/proc/{live_task(pid)}/mem" if descriptor is None else descriptor)
+
+    @classmethod
+    def of_thread(cls, tid: int) -> Memory:
+        """Open the memory through a thread that is known to be alive, which is quicker."""
+        return cls(tid, os.open(f"/proc/{tid}/mem", os.O_RDONLY))
 
     def at(self, address: int, size: int) -> bytes:
         """Return up to ``size`` bytes at ``address``."""

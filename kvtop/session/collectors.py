@@ -38,6 +38,7 @@ from kvtop.events import (
     RuntimeSampleBatch,
     SampleBatch,
     Target,
+    ThreadObservations,
     WaitBatch,
 )
 from kvtop.events.trace import TraceView
@@ -99,6 +100,7 @@ class LocalCollectors(Collectors):
         self._activity = ActivityCollector(
             started=self._count_started, overhead_meter=overhead_meter
         )
+        self._activity.threads.is_gil = self._is_gil
         self._etcd_logs = EtcdLogs()
         self._spans: SpanListener | None = None
         self._sources = SourceCollector(state.table, state.sources)
@@ -196,12 +198,26 @@ class LocalCollectors(Collectors):
         from kvtop.session.python_sampling import PythonSampling
 
         if self._python is None:
-            self._python = PythonSampling(self._state.runtime_samples, self.launch)
+            self._python = PythonSampling(self._state.runtime_samples, self._launch_sampler)
         return self._python
 
     @property
     def _python_sampler(self) -> PythonStacks | None:
         return None if self._python is None else self._python.sampler
+
+    def _is_gil(self, pid: int, address: int) -> bool:
+        sampler = self._python_sampler
+        return sampler is not None and sampler.is_gil(pid, address)
+
+    def _launch_sampler(self, sampler: Collector) -> asyncio.Task[None]:
+        """Run a runtime's sampler, which takes over its threads from the /proc poller."""
+
+        def emit(event: Event) -> None:
+            if isinstance(event, ThreadObservations):
+                event = self._activity.threads.from_runtime(event)
+            self._emit(event)
+
+        return self.launch(sampler, emit)
 
     async def prepare_runtime_samplers(self, command_pid: int) -> None:
         """Get ready to sample a command's Python and JavaScript code from its first instruction."""
@@ -215,7 +231,7 @@ class LocalCollectors(Collectors):
 
         if self._node is None:
             self._node = NodeStacks(self._state.table, lambda: self._pids)
-            self.launch(self._node)
+            self._launch_sampler(self._node)
 
     def launch_runtime_samplers(self) -> None:
         """Start sampling Python, Java and Node.js stacks, and the tasks of event loops."""
@@ -245,6 +261,7 @@ class LocalCollectors(Collectors):
             await sampler.finish(within)
         if self._node is not None:
             await self._node.finish(within)
+        self._activity.threads.report(self._emit)
         if self._perf_tasks:
             await asyncio.wait(self._perf_tasks, timeout=within)
 

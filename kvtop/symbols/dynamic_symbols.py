@@ -12,10 +12,10 @@ from kvtop.linux.procfs import Memory
 
 _MAGIC = b"\x7fELF\x02\x01"  # 64 bits, little-endian
 _HEADER = struct.Struct("<6s26xQ16xH")  # magic, e_phoff, e_phnum
-_SEGMENT = struct.Struct("<I4xQQ32x")  # p_type, p_offset, p_vaddr
+_SEGMENT = struct.Struct("<I4xQQ16xQ8x")  # p_type, p_offset, p_vaddr, p_memsz
 _DYNAMIC_ENTRY = struct.Struct("<QQ")  # d_tag, d_ptr
 _HASH_HEADER = struct.Struct("<III4x")  # buckets, index of the first symbol, Bloom filter words
-_SYMBOL = struct.Struct("<I2xHQ8x")  # st_name, st_shndx, st_value
+_SYMBOL = struct.Struct("<I2xHQQ")  # st_name, st_shndx, st_value, st_size
 _PT_LOAD, _PT_DYNAMIC = 1, 2
 _DT_NULL, _DT_STRTAB, _DT_SYMTAB, _DT_GNU_HASH = 0, 5, 6, 0x6FFFFEF5
 
@@ -32,6 +32,8 @@ class DynamicSymbols:
         """``start`` is the address at which the beginning of the object's file is mapped."""
         self._memory = memory
         self._load_bias = 0
+        self.variables = range(0)
+        """The addresses of its last segment, which holds its global and static variables."""
         self._tables: dict[int, int] = {}
         header = memory.at(start, _HEADER.size)
         if len(header) < _HEADER.size:
@@ -42,24 +44,31 @@ class DynamicSymbols:
         segments = self._records(
             _SEGMENT, start + segments_offset, min(segment_count, _MAX_SEGMENTS)
         )
-        linked_at = {kind: address - offset for kind, offset, address in reversed(segments)}
+        linked_at = {kind: address - offset for kind, offset, address, _ in reversed(segments)}
         self._load_bias = start - linked_at.get(_PT_LOAD, 0)
-        dynamic = next((address for kind, _, address in segments if kind == _PT_DYNAMIC), None)
+        for kind, _, address, size in segments:
+            if kind == _PT_LOAD:
+                self.variables = range(self._load_bias + address, self._load_bias + address + size)
+        dynamic = next((address for kind, _, address, _ in segments if kind == _PT_DYNAMIC), None)
         if dynamic is not None:
             self._read_dynamic_section(self._load_bias + dynamic)
 
     def address_of(self, name: str) -> int:
         """Return the address of a function or variable that the object defines, or 0."""
+        return self.extent_of(name).start
+
+    def extent_of(self, name: str) -> range:
+        """Return the addresses that a function or variable takes, or ``range(0)``."""
         if not self._tables.keys() >= {_DT_STRTAB, _DT_SYMTAB, _DT_GNU_HASH}:
-            return 0
+            return range(0)
         wanted = name.encode() + b"\0"
         for index in self._candidates(_gnu_hash(name)):
             symbol_address = self._tables[_DT_SYMTAB] + index * _SYMBOL.size
-            for name_offset, section, value in self._records(_SYMBOL, symbol_address, 1):
+            for name_offset, section, value, size in self._records(_SYMBOL, symbol_address, 1):
                 found = self._memory.at(self._tables[_DT_STRTAB] + name_offset, len(wanted))
                 if section and found == wanted:
-                    return self._load_bias + value
-        return 0
+                    return range(self._load_bias + value, self._load_bias + value + size)
+        return range(0)
 
     def _read_dynamic_section(self, address: int) -> None:
         for tag, pointer in self._records(_DYNAMIC_ENTRY, address, _MAX_DYNAMIC_ENTRIES):

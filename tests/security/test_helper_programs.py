@@ -62,7 +62,7 @@ async def test_the_python_sampler_has_no_privileges_and_stays_outside_of_a_conta
 
     async with running(sampler, samples.emit):
         await until(lambda: samples.of(WALL_CLOCK))
-        (pid,) = sampler.child_pids
+        pid = sampler.child_pids[0]
         status, environment = proc_text(f"{pid}/status"), proc_text(f"{pid}/environ")
         pid_namespace = proc_link(f"{pid}/ns/pid")
 

@@ -1,18 +1,20 @@
 """Polls /proc (proc(5)) to find out what the targets' threads do and wait for.
 
-`ActivityCollector` works at three rates:
+`ActivityCollector` works at four rates:
 
-- It polls the state of threads and sockets 20 times a second at first, and about twice a second
-  after the start-up phase.
+- It samples the state of threads as often as `ThreadMonitor` asks for.
+- It polls sockets and children up to 20 times a second at first, and about twice a second after
+  the start-up phase.
 - It emits the CPU and memory usage of each target once a second.
-- It emits the full `ProcessActivity` of each target once a second, or less often if there are many
-  threads.
+- It emits the samples and the full `ProcessActivity` of each target once a second, or less often if
+  there are many threads.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Sequence
 
 from kvtop.collectors.base import StatusReporter
@@ -20,9 +22,9 @@ from kvtop.collectors.proc.machine import MachineMonitor
 from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
-from kvtop.collectors.proc.thread_state import read_wait_channel
+from kvtop.collectors.proc.threads import ThreadMonitor
 from kvtop.events import Emit, ProcessUsage, Role, Target
-from kvtop.linux.procfs import ProcStat, read_stat, threads_of
+from kvtop.linux.procfs import ProcStat, read_stat
 from kvtop.util.async_tasks import STARTUP_SECONDS
 
 INTERVAL = 1.0
@@ -33,10 +35,8 @@ _MIN_PARTIAL_INTERVAL = 0.1
 """CPU time is counted in ticks of 10 ms, so less of a new process's life says nothing."""
 _STARTUP_POLL_PAUSE = 0.05
 _STEADY_POLL_PAUSE = 0.45
-
-# These two limits keep the collector's own CPU usage independent of the number of threads.
-_MAX_THREAD_POLLS_PER_SECOND = 400
 _MAX_SCHEDSTAT_READS_PER_SECOND = 200
+"""Keeps the collector's own CPU usage independent of the number of threads."""
 
 
 class ActivityCollector(StatusReporter):
@@ -62,8 +62,8 @@ class ActivityCollector(StatusReporter):
         self._processes: dict[int, ProcessMonitor] = {}
         self._read_at: dict[int, float] = {}
         """When each of the processes was last read, by PID."""
-        self._unpolled_threads: list[tuple[ProcessMonitor, int]] = []
-        """The threads that have not had their turn in the current round of polls."""
+        self.threads = ThreadMonitor(self._sockets)
+        self._tally_due_at = self._sockets_due_at = 0.0
         self._poll_pause = _STARTUP_POLL_PAUSE
 
     def retarget(self, targets: Sequence[Target]) -> None:
@@ -87,6 +87,9 @@ class ActivityCollector(StatusReporter):
             self._emit_usage(emit, now, now - usage_emitted_at)
             usage_emitted_at = now
             if now >= activity_emitted_at + thread_count / _MAX_SCHEDSTAT_READS_PER_SECOND:
+                self.threads.report(emit)
+                if now >= self._tally_due_at:
+                    self._tally_waits(now)
                 self._emit_activity(emit, now, now - activity_emitted_at)
                 activity_emitted_at = now
             self._report(emit)
@@ -98,12 +101,17 @@ class ActivityCollector(StatusReporter):
         self._sockets.read_often(has_slow_clients)
 
     async def _poll_until(self, deadline: float) -> None:
-        while (now := time.monotonic()) < deadline and self._processes:
-            self._monitor_new_targets(now)
-            self._poll_threads()
-            for process in self._processes.values():
-                process.network.poll(now)
-            await asyncio.sleep(self._poll_pause)
+        while (now := time.monotonic()) < deadline and self._targets:
+            if now >= self.threads.due_at:
+                self._sample_threads(now)
+            if now >= self._sockets_due_at:
+                self._sockets_due_at = now + self._poll_pause
+                self._monitor_new_targets(now)
+                for process in self._processes.values():
+                    process.network.poll(now)
+            # A wake-up costs more than a poll, so the sockets wait for a round that is due soon.
+            due_at = min(self.threads.due_at, self._sockets_due_at + self._poll_pause, deadline)
+            await asyncio.sleep(due_at - time.monotonic())
         if now < deadline:
             await asyncio.sleep(deadline - now)
 
@@ -116,19 +124,22 @@ class ActivityCollector(StatusReporter):
             if stat is not None and stat.rss:
                 self._start_monitoring(target.label, stat, now)
 
-    def _poll_threads(self) -> None:
-        """Record the wait channels of the next few threads, in round-robin order."""
-        if not self._unpolled_threads:
-            for process in self._processes.values():
-                tids = threads_of(process.pid)
-                process.record_thread_count(len(tids))
-                self._unpolled_threads += [(process, tid) for tid in tids]
-        count = round(_MAX_THREAD_POLLS_PER_SECOND * self._poll_pause)
-        for process, tid in self._unpolled_threads[:count]:
-            channel = read_wait_channel(process, tid)
-            if channel is not None:
-                process.record_wait_channel(tid, channel)
-        del self._unpolled_threads[:count]
+    def _sample_threads(self, now: float) -> None:
+        """Take a round of samples. Some rounds also count toward the activity of the processes."""
+        is_tallied = now >= self._tally_due_at
+        self.threads.sample(self._targets, with_runtime_threads=is_tallied)
+        if is_tallied:
+            self._tally_waits(now)
+
+    def _tally_waits(self, now: float) -> None:
+        self._tally_due_at = now + self._poll_pause
+        thread_counts = Counter[ProcessMonitor]()
+        for pid, tid, wait in self.threads.latest_waits():
+            if (process := self._processes.get(pid)) is not None:
+                process.record_wait(tid, wait)
+                thread_counts[process] += 1
+        for process, count in thread_counts.items():
+            process.record_thread_count(count)
 
     def _emit_usage(self, emit: Emit, now: float, interval: float) -> None:
         """Emit `ProcessUsage` for each live target, and `Overhead`."""
@@ -167,7 +178,6 @@ class ActivityCollector(StatusReporter):
                 self._read_at[pid] = now
                 emit(process.read_activity(stat, now, seconds))
         self._read_at = {pid: self._read_at[pid] for pid in self._processes}
-        self._unpolled_threads.clear()
 
     def _emit_machine_activity(self, emit: Emit, now: float, interval: float) -> None:
         target_pids = frozenset(target.pid for target in self._targets)

@@ -119,18 +119,12 @@ class NetworkMonitor:
         if now >= self._clients_checked_at + random.uniform(*_CLIENT_CHECK_INTERVAL_RANGE):
             self._check_clients(now)
 
-    def record_blocked_call(self, inode: int, is_write: bool) -> str | None:
-        """Record that a thread is blocked on a socket, and return `Sockets.awaited_server`."""
-        server = self._sockets.awaited_server(self._pid, inode, self._ports, is_write)
-        if server:
-            self._tally.waits_by_server[server] += 1
-            if self._sockets.is_delayed_by_nagle(self._pid, self._ports, inode):
-                self._tally.nagle_delays += 1
-        return server
-
-    def is_tcp(self, inode: int) -> bool:
-        """Return whether one of the process's sockets is a known TCP socket."""
-        return self._sockets.is_tcp(self._pid, inode)
+    def record_wait(self, server: str, inode: int) -> None:
+        """Record that a poll has found a thread blocked on its connection to a server."""
+        self._tally.waits_by_server[server] += 1
+        self._sockets.refresh(self._pid, time.monotonic())
+        if self._sockets.is_delayed_by_nagle(self._pid, self._ports, inode):
+            self._tally.nagle_delays += 1
 
     def read(self, now: float) -> NetworkReading:
         """Return the activity since the previous reading, and start a new interval."""
@@ -207,7 +201,7 @@ class NetworkMonitor:
         """List the process's sockets as often as the CPU budget allows, and find its ports."""
         if now >= self._files_due_at:
             cpu_before = time.thread_time()
-            self.open_files, self._inodes = _list_files(self._pid)
+            self.open_files, self._inodes = list_files(self._pid)
             self._files_due_at = now + (time.thread_time() - cpu_before) / self._sockets.budget
         is_due = now - self._ports_read_at >= _PORTS_INTERVAL
         if is_due:
@@ -256,7 +250,7 @@ def _main_peer(tally: _Tally, upstream: Upstream) -> str:
     return ""
 
 
-def _list_files(pid: int) -> tuple[int | None, frozenset[int]]:
+def list_files(pid: int) -> tuple[int | None, frozenset[int]]:
     """Return the number of open files (None if unreadable) and the inodes of the sockets."""
     task = live_task(pid)
     try:

@@ -21,6 +21,7 @@ from typing import NamedTuple
 from kvtop.collectors.proc.network import NetworkMonitor
 from kvtop.collectors.proc.postgres import query_of, transaction_holder
 from kvtop.collectors.proc.sockets import MAX_PROGRAM_NAME_LENGTH, Sockets
+from kvtop.collectors.proc.thread_state import Wait
 from kvtop.collectors.thread_names import ThreadNames
 from kvtop.events import (
     ChildActivity,
@@ -29,6 +30,7 @@ from kvtop.events import (
     KernelState,
     MemoryActivity,
     MemoryLimit,
+    OnSocket,
     ProcessActivity,
     ThreadActivity,
 )
@@ -85,6 +87,7 @@ class ProcessMonitor:
         # The results of polls since the previous reading.
         self._wait_channels: dict[int, Counter[KernelState]] = {}
         self._thread_counts: list[int] = []
+        self._states: set[KernelState] = set()
 
         self._max_open_files: int | None = None
         self._cpu_cgroup: Path | None = None
@@ -104,9 +107,15 @@ class ProcessMonitor:
         """Record how many threads a poll has found."""
         self._thread_counts.append(count)
 
-    def record_wait_channel(self, tid: int, channel: KernelState) -> None:
-        """Record the state that a poll has found a thread in."""
-        self._wait_channels.setdefault(tid, Counter())[channel] += 1
+    def record_wait(self, tid: int, wait: Wait) -> None:
+        """Record what a poll has found a thread doing."""
+        self._wait_channels.setdefault(tid, Counter())[wait.state] += 1
+        self._states.add(wait.state)
+        if isinstance(wait.waits_on, OnSocket):
+            self.network.record_wait(wait.waits_on.peer, wait.socket)
+        is_main_loop = wait.state is KernelState.EVENTS and tid == self.pid and not self.is_postgres
+        if is_main_loop or wait.state in (KernelState.CHILD, KernelState.POLL):
+            self.children.poll(tid)
 
     def read_activity(self, stat: ProcStat, now: float, interval: float) -> ProcessActivity:
         """Return what the process did since the previous reading, and start a new interval."""
@@ -116,10 +125,10 @@ class ProcessMonitor:
         self._refresh_limits(now)
         network = self.network.read(now)
 
-        channels = {channel for thread in threads for channel, _ in thread.wait_channels}
+        states, self._states = self._states, set()
         is_busy = cpu_seconds > _MIN_CPU_SHARE_FOR_QUERY * interval
         query = network.query
-        if self.is_postgres and (is_busy or KernelState.TRANSACTION in channels):
+        if self.is_postgres and (is_busy or KernelState.TRANSACTION in states):
             query = query_of(self.pid)
 
         return ProcessActivity(
@@ -138,7 +147,7 @@ class ProcessMonitor:
             outbound=network.outbound,
             nagle_delays=network.nagle_delays,
             query=query,
-            lock_holder=network.lock_holder or _lock_holder(self.pid, channels),
+            lock_holder=network.lock_holder or _lock_holder(self.pid, states),
         )
 
     def _read_threads(self, process_cpu_seconds: float) -> tuple[ThreadActivity, ...]:
@@ -328,11 +337,11 @@ def _increase(previous: int | None, current: int | None) -> int | None:
     return current - previous
 
 
-def _lock_holder(pid: int, channels: set[KernelState]) -> str:
+def _lock_holder(pid: int, states: set[KernelState]) -> str:
     """Describe who holds the transaction or file lock that a process waits for; "" if unknown."""
-    if KernelState.TRANSACTION in channels:
+    if KernelState.TRANSACTION in states:
         return transaction_holder(pid, target_pid=pid)
-    if KernelState.FILE_LOCK in channels:
+    if KernelState.FILE_LOCK in states:
         return _file_lock_holder(pid)
     return ""
 

@@ -236,22 +236,25 @@ class Sockets:
 
     # The process as a client
 
-    def awaited_server(
-        self, pid: int, inode: int, ports: frozenset[int], is_write: bool
-    ) -> str | None:
+    def awaited_server(self, pid: int, inode: int, is_write: bool) -> str | None:
         """Return the server that a blocked read or write on a socket is waiting for.
 
-        The result is ``ADDRESS:PORT``, ``unix INODE`` for the peer of a Unix socket, "" for an
-        unknown server, or None if the call does not wait for a server.
+        The result is ``ADDRESS:PORT``, ``unix INODE`` for the peer of a Unix socket, "" for a
+        socket that is newer than the table, or None if the call does not wait for a server.
         """
-        self.refresh(pid, time.monotonic())
         namespace = self._namespace(pid)
-        netlink, connection = namespace.netlink, namespace.table.get(inode)
+        netlink = namespace.netlink
         if netlink is None:
             return None
         with suppress(OSError):
+            if inode not in namespace.table:
+                if (path := sock_diag.unix_path(netlink, inode)) is not None:
+                    # Only the server's end of a Unix socket has a path.
+                    return None if path else f"{_UNIX_PREFIX}{inode}"
+                self.refresh(pid, time.monotonic())
+            connection = namespace.table.get(inode)
             if connection is None:
-                return _awaited_server_outside_table(netlink, inode, is_server=bool(ports))
+                return ""
             if connection.port in namespace.listening_ports:
                 return None
             if is_write or (connection.read_again(netlink) or connection).has_pending_request(inf):
@@ -494,19 +497,6 @@ def _received_ordinary_request(current: Connection, previous: Connection) -> boo
         return True
     traffic = current.traffic
     return abs(traffic.since_sent - traffic.since_received) > CONTROL_FRAME_SECONDS
-
-
-def _awaited_server_outside_table(
-    netlink: socket.socket, inode: int, is_server: bool
-) -> str | None:
-    """Handle a Unix socket, or a TCP socket newer than the table. Raises OSError."""
-    path = sock_diag.unix_path(netlink, inode)
-    if path is None:
-        # In a server, a new TCP socket is most likely an accepted connection.
-        return None if is_server else ""
-    if path:  # Only the server's end of a Unix socket has a path.
-        return None
-    return f"{_UNIX_PREFIX}{inode}"
 
 
 def _find_owner(inodes: Iterable[int]) -> _Program:

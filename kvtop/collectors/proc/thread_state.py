@@ -1,41 +1,63 @@
-"""Classifies what a thread is doing right now: running, or blocked in some system call.
+"""Classifies the system call that a thread is blocked in, for all samplers.
 
-/proc/PID/task/TID/syscall holds the number of the current system call, its six arguments and two
-registers (proc_pid_syscall(5)). For example, ``0 0x3 0x7f3c 0x400 ...`` is read(2) on file
-descriptor 3. If that is a pipe, the thread waits for a child; if it is a socket, for a server.
+A read(2) of a child's pipe is a wait for that child. One of a socket is a wait for a server, if the
+process has opened the connection and has sent last.
 """
 
 from __future__ import annotations
 
 import re
+import struct
+import time
 from contextlib import suppress
+from functools import lru_cache
+from typing import NamedTuple
 
-from kvtop.collectors.proc.network import socket_inode
-from kvtop.collectors.proc.process import ProcessMonitor
-from kvtop.events import KernelState
-from kvtop.linux import syscall_names
+from kvtop.collectors.proc.network import list_files, socket_inode
+from kvtop.collectors.proc.sockets import Sockets
+from kvtop.events import (
+    KernelState,
+    OnChild,
+    OnFile,
+    OnFutex,
+    OnSocket,
+    OnTimer,
+    Precision,
+    ThreadInterval,
+    WaitObject,
+)
+from kvtop.linux.blocked_call import BlockedCall
+from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import Memory, proc_bytes, proc_link, process_title
+from kvtop.util import redact
+from kvtop.util.sanitize import safe_text
 
-_SYSCALL_NAMES = syscall_names.names()
-_SYSCALL_ARGUMENTS = 6
+MAX_NAME_LENGTH = 200
+_MAX_INSPECTED_CHILDREN = 16
+_SECONDS_TO_CACHE = 5.0
+"""For the facts about a process that rarely change: its name, and the ports that it serves."""
+_TIMESPEC = struct.Struct("=qq")
+_POLLFD = struct.Struct("=ih2x")  # the file descriptor, and the events to wait for
 
-# From linux/futex.h and linux/fcntl.h.
+# From linux/futex.h, linux/fcntl.h, linux/time.h and asm/poll.h.
 _FUTEX_WAIT = 0
 _FUTEX_WAIT_BITSET = 9
 _FUTEX_CLOCK_REALTIME = 256
 _FUTEX_COMMAND_MASK = 0x7F
 _F_SETLKW = 7
 _F_OFD_SETLKW = 38
+_TIMER_ABSTIME = 1
+_POLLOUT = 4
 
 _GLIBC_MUTEX_CONTENDED = 2
 """The value of a glibc mutex that is locked and has waiters."""
 _MAX_POLLED_FILES = 2
 """A poll(2) on more files is an event loop, not a wait for one particular thing."""
 
-_READS = frozenset(("read", "readv", "recvfrom", "recvmsg", "recvmmsg"))
-_WRITES = frozenset(("write", "writev", "sendto", "sendmsg", "sendmmsg", "sendfile"))
+_READS = frozenset(("read", "readv", "pread64", "preadv", "recvfrom", "recvmsg", "recvmmsg"))
+_WRITES = frozenset(("write", "writev", "pwrite64", "sendto", "sendmsg", "sendmmsg", "sendfile"))
 _IDLE_CALLS = frozenset(("accept", "accept4", "pause", "rt_sigsuspend", "rt_sigtimedwait"))
-_CALLS_BY_CHANNEL = {
+_CALLS_BY_STATE = {
     KernelState.SYNC: ("fsync", "fdatasync", "msync", "sync_file_range", "syncfs"),
     KernelState.EVENTS: (
         "epoll_wait",
@@ -50,57 +72,137 @@ _CALLS_BY_CHANNEL = {
     KernelState.SLEEP: ("nanosleep", "clock_nanosleep"),
     KernelState.CHILD: ("wait4", "waitid", "vfork", "clone", "clone3"),
 }
-_CHANNEL_BY_CALL = {call: channel for channel, calls in _CALLS_BY_CHANNEL.items() for call in calls}
+_STATE_BY_CALL = {call: state for state, calls in _CALLS_BY_STATE.items() for call in calls}
 _KERNEL_LOCK_FUNCTIONS = re.compile(rb"rwsem|mutex|m(un)?map|mprotect|madvise|do_exit|brk|lock_mm")
 """Matches the kernel functions in which a thread waits for a lock, such as the mmap lock."""
 
 
-def read_wait_channel(process: ProcessMonitor, tid: int) -> KernelState | None:
-    """Return what a thread is doing, or None if it has exited.
+class Wait(NamedTuple):
+    """What one look at a thread has shown."""
 
-    The servers and child processes that the thread waits for are recorded in ``process``.
-    """
-    columns = proc_bytes(f"{process.pid}/task/{tid}/syscall").split()
-    if not columns:
-        return None
-    if columns[0] == b"running":
-        return KernelState.RUNNING
-    if len(columns) <= _SYSCALL_ARGUMENTS:  # Blocked outside a system call, as in a page fault.
-        return _classify_by_state(process.pid, tid)
-    call = _SYSCALL_NAMES.get(int(columns[0]), "")
-    arguments = [int(column, 16) for column in columns[1 : 1 + _SYSCALL_ARGUMENTS]]
-    return _classify_call(process, tid, call, arguments)
+    state: KernelState
+    waits_on: WaitObject | None = None
+    socket: int = 0
+    """The inode of the socket in ``waits_on``."""
+    is_certain: bool = True
+    """False for a socket that is newer than the socket table. A later look may tell more."""
+
+    def interval(self, pid: int, tid: int, start: float, end: float) -> ThreadInterval:
+        """Return the interval that this stands for, if it was seen at ``end``."""
+        return ThreadInterval(
+            pid, tid, start, end, end - start, self.state, Precision.SAMPLED, self.waits_on
+        )
 
 
-def _classify_call(
-    process: ProcessMonitor, tid: int, call: str, arguments: list[int]
-) -> KernelState:
-    if call == "futex":
-        return _classify_futex(operation=arguments[1], value=arguments[2], timeout=arguments[3])
-    if call == "fcntl" and arguments[1] in (_F_SETLKW, _F_OFD_SETLKW):
-        return KernelState.FILE_LOCK
-    if call in _READS:
-        return _classify_read(process, tid, fd=arguments[0])
-    if call == "connect":
-        _record_blocked_write(process, tid, fd=arguments[0])
-        return KernelState.PEER
-    if call in _WRITES:
-        _record_blocked_write(process, tid, fd=arguments[0])
-        # A write that sleeps waits for the reader of a pipe, a socket or a terminal.
-        return _classify_by_state(process.pid, tid, if_sleeping=KernelState.PIPE)
-    if call in _IDLE_CALLS:
-        return KernelState.OTHER
+RUNNING = Wait(KernelState.RUNNING)
+"""On a CPU, or waiting for one. The kernel's counters tell how much of each."""
 
-    channel = _CHANNEL_BY_CALL.get(call)
-    if channel is None:
-        return _classify_by_state(process.pid, tid)
-    if channel is KernelState.EVENTS:
-        return _classify_event_wait(process, tid)
-    if channel is KernelState.POLL:
-        return _classify_poll(process, tid, array_address=arguments[0], count=arguments[1])
-    if channel is KernelState.CHILD:
-        process.children.poll(tid)
-    return channel
+
+class WaitClassifier:
+    """Looks up what the arguments of a call refer to. Use one per thread."""
+
+    def __init__(self, sockets: Sockets | None = None) -> None:
+        self._sockets = sockets or Sockets()
+        self._ports_by_pid: dict[int, frozenset[int]] = {}
+        self._is_postgres_by_pid: dict[int, bool] = {}
+        self._caches_expire_at = 0.0
+
+    def classify(self, pid: int, tid: int, call: BlockedCall) -> Wait:
+        """Classify a call that has just been read: its files may be closed soon."""
+        name, arguments = call.name, call.arguments
+        if (now := time.monotonic()) > self._caches_expire_at:
+            self._ports_by_pid.clear()
+            self._is_postgres_by_pid.clear()
+            self._caches_expire_at = now + _SECONDS_TO_CACHE
+        if name == "futex":
+            address, operation, value, timeout, *_ = arguments
+            return Wait(_classify_futex(operation, value, timeout), OnFutex(address))
+        if name == "fcntl" and arguments[1] in (_F_SETLKW, _F_OFD_SETLKW):
+            return Wait(KernelState.FILE_LOCK, _on_file(_file_of(pid, tid, arguments[0])))
+        if name in _READS:
+            return self._classify_read(pid, tid, _file_of(pid, tid, arguments[0]))
+        if name in _WRITES or name == "connect":
+            return self._classify_write(pid, tid, call)
+        if name in _IDLE_CALLS:
+            return Wait(KernelState.OTHER)
+        return self._classify_by_name(pid, tid, call)
+
+    def _classify_by_name(self, pid: int, tid: int, call: BlockedCall) -> Wait:
+        arguments = call.arguments
+        match state := _STATE_BY_CALL.get(call.name):
+            case None:
+                return Wait(_classify_by_state(pid, tid))
+            case KernelState.EVENTS:
+                return Wait(self._classify_event_wait(pid, call))
+            case KernelState.POLL:
+                return self._classify_poll(pid, tid, array=arguments[0], count=arguments[1])
+            case KernelState.SLEEP:
+                return Wait(state, _on_timer(tid, call))
+            case KernelState.CHILD:
+                return Wait(state, _awaited_child(pid, tid, call))
+            case _:
+                return Wait(state, _on_file(_file_of(pid, tid, arguments[0])))
+
+    def _classify_read(self, pid: int, tid: int, file: str) -> Wait:
+        if inode := socket_inode(file):
+            return self._classify_socket(pid, inode, is_write=False)
+        return _wait_for_output(pid, tid, file) or Wait(
+            _classify_by_state(pid, tid), _on_file(file)
+        )
+
+    def _classify_write(self, pid: int, tid: int, call: BlockedCall) -> Wait:
+        file = _file_of(pid, tid, call.arguments[0])
+        state = KernelState.PEER
+        if call.name != "connect":
+            # A write that sleeps waits for the reader of a pipe, a socket or a terminal.
+            state = _classify_by_state(pid, tid, if_sleeping=KernelState.PIPE)
+        if inode := socket_inode(file):
+            return self._classify_socket(pid, inode, is_write=True)._replace(state=state)
+        return Wait(state, _on_file(file))
+
+    def _classify_socket(self, pid: int, inode: int, is_write: bool) -> Wait:
+        """Classify a wait on one socket. A server that awaits its client's next request is idle."""
+        server = self._sockets.awaited_server(pid, inode, is_write)
+        if server is None:
+            return Wait(KernelState.OTHER)
+        if server:
+            return Wait(KernelState.PEER, OnSocket(server), inode)
+        if pid not in self._ports_by_pid:
+            self._ports_by_pid[pid] = self._sockets.serving_ports(pid, list_files(pid)[1])
+        # In a server, a new socket is most likely an accepted connection.
+        state = KernelState.OTHER if self._ports_by_pid[pid] else KernelState.PEER
+        return Wait(state, is_certain=False)
+
+    def _classify_event_wait(self, pid: int, call: BlockedCall) -> KernelState:
+        if call.name in ("select", "pselect6") and not call.arguments[0]:
+            return KernelState.SLEEP  # There are no files. That is time.sleep before Python 3.11.
+        if pid not in self._is_postgres_by_pid:
+            self._is_postgres_by_pid[pid] = process_title(pid).startswith(b"postgres: ")
+        # A backend that waits for a lock says so in its process title.
+        if self._is_postgres_by_pid[pid] and process_title(pid).rstrip().endswith(b" waiting"):
+            return KernelState.TRANSACTION
+        return KernelState.EVENTS
+
+    def _classify_poll(self, pid: int, tid: int, array: int, count: int) -> Wait:
+        """Classify poll(2) by its first file.
+
+        A receive with a timeout polls one socket, and ``subprocess.run`` polls a child's two pipes.
+        """
+        first = _read_struct(tid, array, _POLLFD) if 0 < count <= _MAX_POLLED_FILES else ()
+        if not first:
+            return Wait(KernelState.POLL)
+        fd, events = first
+        file = _file_of(pid, tid, fd)
+        inode = socket_inode(file)
+        if count != 1 or not inode:
+            return _wait_for_output(pid, tid, file) or Wait(KernelState.POLL)
+        wait = self._classify_socket(pid, inode, is_write=bool(events & _POLLOUT))
+        # Only a TCP or UDP address counts. A Unix socket does not show who sent last, so the
+        # program may just be subscribed to notifications.
+        has_address = isinstance(wait.waits_on, OnSocket) and ":" in wait.waits_on.peer
+        if has_address or self._sockets.is_tcp(pid, inode):
+            return wait
+        return wait._replace(state=KernelState.POLL)
 
 
 def _classify_futex(operation: int, value: int, timeout: int) -> KernelState:
@@ -114,64 +216,50 @@ def _classify_futex(operation: int, value: int, timeout: int) -> KernelState:
     return KernelState.MUTEX if is_mutex else KernelState.FUTEX
 
 
-def _classify_read(process: ProcessMonitor, tid: int, fd: int) -> KernelState:
-    """Classify a blocked read. A server that waits for its client's next request is idle."""
-    file = proc_link(f"{process.pid}/task/{tid}/fd/{fd}")
-    if file.startswith("pipe:") and process.children.poll(tid):
-        return KernelState.CHILD
-    inode = socket_inode(file)
-    if inode and process.network.record_blocked_call(inode, is_write=False) is not None:
-        return KernelState.PEER
-    return _classify_by_state(process.pid, tid)
+def _file_of(pid: int, tid: int, fd: int) -> str:
+    return proc_link(f"{pid}/task/{tid}/fd/{fd}")
 
 
-def _record_blocked_write(process: ProcessMonitor, tid: int, fd: int) -> None:
-    inode = socket_inode(proc_link(f"{process.pid}/task/{tid}/fd/{fd}"))
-    if inode:
-        process.network.record_blocked_call(inode, is_write=True)
+@lru_cache(maxsize=256)
+def _on_file(file: str) -> OnFile | None:
+    return OnFile(safe_text(redact.text(file), MAX_NAME_LENGTH)) if file else None
 
 
-def _classify_event_wait(process: ProcessMonitor, tid: int) -> KernelState:
-    if process.is_postgres:
-        # A backend that waits for a lock says so in its process title.
-        is_blocked = process_title(process.pid).rstrip().endswith(b" waiting")
-        return KernelState.TRANSACTION if is_blocked else KernelState.EVENTS
-    if tid == process.pid:
-        process.children.poll(tid)
-    return KernelState.EVENTS
+def _on_timer(tid: int, call: BlockedCall) -> OnTimer | None:
+    """Return the duration of a sleep. One that ends at an absolute time does not show it."""
+    if call.name == "nanosleep":
+        address = call.arguments[0]
+    elif call.arguments[1] & _TIMER_ABSTIME:
+        return None
+    else:
+        address = call.arguments[2]
+    duration = _read_struct(tid, address, _TIMESPEC)
+    return OnTimer(max(0.0, duration[0] + duration[1] / 1e9)) if duration else None
 
 
-def _classify_poll(
-    process: ProcessMonitor, tid: int, array_address: int, count: int
-) -> KernelState:
-    """Classify poll(2) by its first file.
-
-    A receive with a timeout polls one socket, and ``subprocess.run`` polls a child's two pipes.
-    """
-    process.children.poll(tid)
-    if count > _MAX_POLLED_FILES:
-        return KernelState.POLL
-    fd = _first_polled_fd(process.pid, array_address)
-    file = proc_link(f"{process.pid}/task/{tid}/fd/{fd}")
-    if file.startswith("pipe:") and process.children.poll(tid):
-        return KernelState.CHILD
-    inode = socket_inode(file)
-    if count != 1 or not inode:
-        return KernelState.POLL
-    server = process.network.record_blocked_call(inode, is_write=False)
-    # Only a TCP or UDP address counts. A Unix socket does not show who sent last, so the program
-    # may just be subscribed to notifications.
-    if server and ":" in server:
-        return KernelState.PEER
-    is_idle = server is None and process.network.is_tcp(inode)
-    return KernelState.OTHER if is_idle else KernelState.POLL
+def _awaited_child(pid: int, tid: int, call: BlockedCall) -> OnChild | None:
+    """Return the child that a call names, or else the thread's only one."""
+    children = children_of(pid, [tid])
+    named = call.arguments[1 if call.name == "waitid" else 0]
+    if named in children:
+        return OnChild(named)
+    return OnChild(children[0]) if len(children) == 1 else None
 
 
-def _first_polled_fd(pid: int, array_address: int) -> int:
-    """Read the first file descriptor from an array of ``struct pollfd``; -1 if that fails."""
-    with suppress(OSError), Memory(pid) as memory:
-        return memory.number(array_address, 4)
-    return -1
+def _wait_for_output(pid: int, tid: int, file: str) -> Wait | None:
+    """Classify a wait for a pipe, in a thread that has children; None for any other."""
+    children = children_of(pid, [tid]) if file.startswith("pipe:") else []
+    for child in children[-_MAX_INSPECTED_CHILDREN:]:
+        if file in (_file_of(child, child, 1), _file_of(child, child, 2)):
+            return Wait(KernelState.CHILD, OnChild(child))
+    return Wait(KernelState.CHILD) if children else None
+
+
+def _read_struct(tid: int, address: int, layout: struct.Struct) -> tuple[int, ...]:
+    """Read the struct that an argument points to; nothing if that fails."""
+    with suppress(OSError, struct.error), Memory.of_thread(tid) as memory:
+        return layout.unpack(memory.at(address, layout.size))
+    return ()
 
 
 def _classify_by_state(
@@ -182,6 +270,8 @@ def _classify_by_state(
     state = proc_bytes(f"{thread}/stat").rpartition(b")")[2].lstrip()[:1]
     if state == b"S":
         return if_sleeping
+    if state in (b"T", b"t"):
+        return KernelState.STOPPED
     if state != b"D":
         return KernelState.OTHER
     is_lock = _KERNEL_LOCK_FUNCTIONS.search(proc_bytes(f"{thread}/wchan"))

@@ -8,13 +8,15 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar
 
 from kvtop.collectors.base import StatusReporter
-from kvtop.events import ON_CPU, WALL_CLOCK, Emit, StackSample
+from kvtop.collectors.proc.thread_state import RUNNING, Wait
+from kvtop.events import ON_CPU, WALL_CLOCK, Emit, StackSample, ThreadObservations
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.runtimes import Runtime, runtime_of
 
 _FIRST_SEARCH_INTERVAL_SECONDS = 0.05
 _MAX_SEARCH_INTERVAL_SECONDS = 2.0
+_ROUNDING_SECONDS = 1e-6
 
 
 def samples_of_thread(
@@ -23,6 +25,33 @@ def samples_of_thread(
     """Return the wall-clock sample of a thread (PID, TID, name), and its on-CPU twin if it runs."""
     events = (WALL_CLOCK, ON_CPU) if is_running else (WALL_CLOCK,)
     return [StackSample(time, *thread, event, round(1e9 * seconds), stack) for event in events]
+
+
+class SampledIntervals:
+    """Collects the intervals that go with one batch of wall-clock samples."""
+
+    def __init__(self) -> None:
+        self._spans_by_thread: dict[tuple[int, int], list[tuple[float, float, Wait]]] = {}
+
+    def add(self, time: float, pid: int, tid: int, seconds: float, wait: Wait) -> None:
+        """Add a sample. Consecutive ones of a running thread share an interval."""
+        spans, start = self._spans_by_thread.setdefault((pid, tid), []), time - seconds
+        if spans:
+            last_start, last_end, last_wait = spans[-1]
+            if wait == last_wait == RUNNING and start - last_end < _ROUNDING_SECONDS:
+                spans[-1] = last_start, time, wait
+                return
+        spans.append((start, time, wait))
+
+    def report(self, emit: Emit) -> None:
+        """Emit the intervals, if there are any."""
+        intervals = tuple(
+            wait.interval(pid, tid, start, end)
+            for (pid, tid), spans in self._spans_by_thread.items()
+            for start, end, wait in spans
+        )
+        if intervals:
+            emit(ThreadObservations(max(interval.end for interval in intervals), intervals))
 
 
 class RuntimeStacks(StatusReporter, ABC):

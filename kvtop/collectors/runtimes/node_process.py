@@ -12,9 +12,11 @@ import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from kvtop.collectors.proc.thread_state import RUNNING, Wait, WaitClassifier
 from kvtop.collectors.runtimes.pacing import MIN_INTERVAL_SECONDS, CpuBudget, interval_at
 from kvtop.collectors.runtimes.v8 import Stack, V8Memory
 from kvtop.events import ON_CPU, WALL_CLOCK
+from kvtop.linux.blocked_call import read_blocked_call
 from kvtop.linux.procfs import ThreadTimes, proc_link, read_stat, schedstat
 from kvtop.linux.stack_sampler import MIN_BUFFER_BYTES, StackSampler
 from kvtop.profile.frames import Frame, FrameKind
@@ -48,6 +50,8 @@ class ThreadStack(NamedTuple):
     seconds: float
     """How much CPU time or wall time it stands for."""
     frames: Stack
+    wait: Wait | None = None
+    """What the thread was doing, for a wall-clock sample."""
 
 
 def runs_node(pid: int) -> bool:
@@ -69,8 +73,9 @@ class NodeProcess:
         self._epoll = select.epoll()
         self._samplers: dict[int, StackSampler] = {}
         self._last_running: dict[int, Stack] = {}
-        self._last_polled: dict[int, tuple[ThreadTimes, Stack]] = {}
+        self._last_polled: dict[int, tuple[ThreadTimes, Stack, Wait | None]] = {}
         """A thread that has not run since the last poll is still where it was."""
+        self._classifier = WaitClassifier()
         self._busy_threads = 1
         self._has_run_javascript = False
         self._startup_ends_at = self._started_at + _STARTUP_SECONDS - _age_seconds(pid)
@@ -160,13 +165,21 @@ class NodeProcess:
         before, self._last_polled = self._last_polled, {}
         for tid, times in sorted(schedstat(self.pid).items())[:_MAX_SAMPLED_THREADS]:
             self._start_sampler(tid)
-            times_before, frames = before.get(tid, (None, ()))
+            times_before, frames, wait = before.get(tid, (None, (), None))
             if times != times_before:
-                sleeping = self._memory.sleeping_stack(tid)
-                frames = self._last_running.get(tid, ()) if sleeping is None else sleeping
-            self._last_polled[tid] = times, frames
+                frames, wait = self._poll_thread(tid)
+            self._last_polled[tid] = times, frames, wait
             if frames := self._or_event_loop(tid, frames, now):
-                yield ThreadStack(now, tid, WALL_CLOCK, seconds, frames)
+                yield ThreadStack(now, tid, WALL_CLOCK, seconds, frames, wait)
+
+    def _poll_thread(self, tid: int) -> tuple[Stack, Wait | None]:
+        try:
+            call = read_blocked_call(self.pid, tid)
+        except OSError:
+            return (), None
+        if call is None:
+            return self._last_running.get(tid, ()), RUNNING
+        return self._memory.sleeping_stack(call), self._classifier.classify(self.pid, tid, call)
 
     def _start_sampler(self, tid: int) -> None:
         if tid in self._samplers:

@@ -19,6 +19,7 @@ from contextlib import closing
 from functools import partial
 
 from kvtop.collectors.base import StatusReporter
+from kvtop.collectors.runtimes.base import SampledIntervals
 from kvtop.collectors.runtimes.node_process import NodeProcess, ThreadStack, runs_node
 from kvtop.collectors.runtimes.pacing import CpuBudget
 from kvtop.events import Emit, Health, RuntimeSampleBatch, StackSample
@@ -129,12 +130,15 @@ class NodeStacks(StatusReporter):
         return True
 
     def _emit_samples(self, pid: int, stacks: list[ThreadStack], emit: Emit) -> None:
-        table, samples = self._table, []
-        for sampled_at, tid, event, seconds, frames in stacks:
+        table, samples, intervals = self._table, [], SampledIntervals()
+        for sampled_at, tid, event, seconds, frames, wait in stacks:
             stack = table.stack_id([table.intern(frame) for frame in frames])
             weight = round(1e9 * seconds)
             samples.append(StackSample(sampled_at, pid, tid, "node", event, weight, stack))
+            if wait is not None:
+                intervals.add(sampled_at, pid, tid, seconds, wait)
         emit(RuntimeSampleBatch(tuple(samples)))
+        intervals.report(emit)
 
 
 def _search_interval(age_seconds: float) -> float:

@@ -23,7 +23,8 @@ import weakref
 from itertools import pairwise
 from math import inf
 
-from kvtop.linux.procfs import proc_text, read_mappings
+from kvtop.linux.blocked_call import BlockedCall
+from kvtop.linux.procfs import read_mappings
 from kvtop.linux.stack_sampler import STACK_BYTES, StackCopy
 from kvtop.profile.frames import (
     Frame,
@@ -59,7 +60,7 @@ _MAX_CACHED_BUILDS = 16
 
 _NODE_FILE = re.compile(r"node[\d.so]*$")
 _IS_ARM = os.uname().machine == "aarch64"
-_EPOLL_SYSCALLS = (22,) if _IS_ARM else (232, 281)  # epoll_wait, epoll_pwait
+_EPOLL_SYSCALLS = "epoll_wait", "epoll_pwait"
 _EPOLL_EVENT_BYTES = 16 if _IS_ARM else 12
 _LIBUV_MAX_EVENTS = 1024
 """The length of the array that uv__io_poll keeps on its stack and passes to epoll."""
@@ -80,7 +81,6 @@ class V8Memory:
         """Open the process. Raises OSError, or LookupError if it has no debugger metadata."""
         self.cpu_deadline = inf
         """The `time.thread_time` after which a stack with a new function is returned empty."""
-        self._pid = pid
         self._descriptor = os.open(f"/proc/{pid}/mem", os.O_RDONLY | os.O_CLOEXEC)
         # A worker thread may still be reading when the collector is cancelled.
         weakref.finalize(self, os.close, self._descriptor)
@@ -113,18 +113,13 @@ class V8Memory:
             frame_pointer = _end_of_events(copy.second_argument, copy.third_argument)
         return self._stack(copy.stack_pointer, frame_pointer, copy.stack)
 
-    def sleeping_stack(self, tid: int) -> Stack | None:
-        """Return the JavaScript functions of a sleeping thread, or None if it is running."""
-        # The system call's number, its six arguments, the stack pointer and the program counter.
-        match proc_text(f"{self._pid}/task/{tid}/syscall").split():
-            case ["running"]:
-                return None
-            case [number, _, events, count, _, _, _, stack_pointer, _]:
-                start, frame_pointer = int(stack_pointer, 16), 0
-                if int(number) in _EPOLL_SYSCALLS:
-                    frame_pointer = _end_of_events(int(events, 16), int(count, 16))
-            case _:
-                return ()
+    def sleeping_stack(self, call: BlockedCall) -> Stack:
+        """Return the JavaScript functions of a thread that is blocked in this call."""
+        if not call.arguments:
+            return ()
+        start, frame_pointer = call.stack_pointer, 0
+        if call.name in _EPOLL_SYSCALLS:
+            frame_pointer = _end_of_events(call.arguments[1], call.arguments[2])
         try:
             data = os.pread(self._descriptor, STACK_BYTES, start)
         except (OSError, OverflowError):

@@ -183,7 +183,7 @@ def test_a_udp_read_waits_for_a_server_only_if_it_is_dns(port: int, expected: st
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.connect(("127.0.0.1", port))
 
-        assert Sockets().awaited_server(PID, inode(client), NO_PORTS, is_write=False) == expected
+        assert Sockets().awaited_server(PID, inode(client), is_write=False) == expected
 
 
 def test_the_peer_of_a_unix_socket_is_described_by_its_program_name() -> None:
@@ -191,7 +191,7 @@ def test_the_peer_of_a_unix_socket_is_described_by_its_program_name() -> None:
     with near_end, far_end, subprocess.Popen(["sleep", "60"], stdin=far_end) as peer:
         far_end.close()
         sockets = Sockets()
-        address = sockets.awaited_server(PID, inode(near_end), NO_PORTS, is_write=False)
+        address = sockets.awaited_server(PID, inode(near_end), is_write=False)
         description = sockets.describe_server(PID, address or "")
         peer.kill()
 
@@ -209,7 +209,7 @@ def test_a_full_accept_queue_shows_at_the_client() -> None:
         sockets, connecting = Sockets(), inode(clients[-1])
         address = f"127.0.0.1:{server.getsockname()[1]}"
 
-        assert sockets.awaited_server(PID, connecting, NO_PORTS, is_write=False) == address
+        assert sockets.awaited_server(PID, connecting, is_write=False) == address
         assert sockets.upstream(PID, [connecting]).address == address
 
 

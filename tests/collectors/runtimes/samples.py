@@ -5,7 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from kvtop.events import CollectorStatus, Event, RuntimeSampleBatch, StackSample
+from kvtop.events import (
+    WALL_CLOCK,
+    CollectorStatus,
+    Event,
+    RuntimeSampleBatch,
+    StackSample,
+    ThreadInterval,
+    ThreadObservations,
+)
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable
 
@@ -22,10 +30,13 @@ class RuntimeSamples:
         self.table = StackTable()
         self.statuses: list[CollectorStatus] = []
         self._samples: list[StackSample] = []
+        self._intervals: dict[tuple[int, float], ThreadInterval] = {}
 
     def emit(self, event: Event) -> None:
         if isinstance(event, RuntimeSampleBatch):
             self._samples += event.samples
+        elif isinstance(event, ThreadObservations):
+            self._intervals |= {(each.tid, each.end): each for each in event.intervals}
         elif isinstance(event, CollectorStatus):
             self.statuses.append(event)
 
@@ -42,6 +53,11 @@ class RuntimeSamples:
     def in_function(self, event: str, function: str) -> list[StackSample]:
         """Return the samples whose innermost frame is this function."""
         return [sample for sample in self.of(event) if self.functions(sample)[-1] == function]
+
+    def intervals_in(self, function: str) -> list[ThreadInterval]:
+        """Return the intervals that were sampled together with this innermost function."""
+        keys = ((sample.tid, sample.time) for sample in self.in_function(WALL_CLOCK, function))
+        return list(filter(None, map(self._intervals.get, keys)))
 
     def share(self, event: str, function: str) -> float:
         """Return the share (0..1) of the sampled time with the function anywhere on the stack."""

@@ -7,13 +7,13 @@ import json
 import os
 import socket
 from collections.abc import AsyncIterator, Iterable
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from functools import lru_cache
 from io import FileIO
 
 from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.perf.errors import ptrace_permission_hint
-from kvtop.collectors.runtimes.base import samples_of_thread
+from kvtop.collectors.runtimes.base import SampledIntervals, samples_of_thread
 from kvtop.collectors.runtimes.python.discovery import MAX_PYTHON_PROCESSES
 from kvtop.collectors.runtimes.python.interpreter import may_be_python
 from kvtop.collectors.runtimes.python.protocol import (
@@ -21,8 +21,10 @@ from kvtop.collectors.runtimes.python.protocol import (
     TARGET_FILES,
     Command,
     Report,
+    WaitRow,
 )
 from kvtop.collectors.runtimes.python.sampler import CPU_SHARE, STEADY_INTERVAL_SECONDS
+from kvtop.collectors.runtimes.python.wait_rows import decode_wait
 from kvtop.collectors.thread_names import ThreadNames
 from kvtop.events import PYTHON_SAMPLER, Emit, Health, RuntimeSampleBatch, StackSample
 from kvtop.linux import gateway
@@ -39,7 +41,7 @@ from kvtop.linux.procfs import ancestors, proc_bytes, read_stat
 from kvtop.linux.subprocesses import PIPE_SIZE, Child, big_pipe, wait_readable
 from kvtop.profile.frames import NO_PYTHON_FRAME, managed_frame
 from kvtop.profile.stacks import StackTable
-from kvtop.util.async_tasks import set_within
+from kvtop.util.async_tasks import cancel, set_within
 from kvtop.util.sanitize import safe_text
 
 _SECONDS_BETWEEN_CHECKS_FOR_PYTHON = 1.0
@@ -50,6 +52,7 @@ _MAX_DISCARDED_SHARE = 0.1
 _NOTABLY_SLOW_INTERVAL_SECONDS = 3 * STEADY_INTERVAL_SECONDS
 
 _cached_frame = lru_cache(maxsize=20_000)(managed_frame)
+_cached_wait = lru_cache(maxsize=1024)(decode_wait)
 
 
 class SamplerError(Exception):
@@ -77,6 +80,8 @@ class PythonStacks(StatusReporter):
         self._cpu_share = CPU_SHARE
         self._thread_names = ThreadNames()
         self._child: Child | None = None
+        self._helper: Child | None = None
+        self._gils: dict[int, range] = {}
         self._control: socket.socket | None = None
         self._has_reported = asyncio.Event()
         self._has_exited = asyncio.Event()
@@ -86,15 +91,20 @@ class PythonStacks(StatusReporter):
 
     @property
     def child_pids(self) -> tuple[int, ...]:
-        """The PID of the sampler, while it runs."""
-        return () if self._child is None else (self._child.pid,)
+        """The PIDs of the sampler and of its helper, while they run."""
+        return tuple(child.pid for child in (self._child, self._helper) if child is not None)
 
     @property
     def cpu_seconds(self) -> float:
         """The CPU time that the sampler has used so far."""
-        if self._child is not None and (stat := read_stat(self._child.pid)) is not None:
-            self._cpu_seconds = self._cpu_seconds_of_ended + stat.cpu
+        if stats := list(filter(None, map(read_stat, self.child_pids))):
+            used = sum(stat.cpu for stat in stats)
+            self._cpu_seconds = self._cpu_seconds_of_ended + used
         return self._cpu_seconds
+
+    def is_gil(self, pid: int, address: int) -> bool:
+        """Return whether a futex belongs to the GIL of a process that has been sampled."""
+        return address in self._gils.get(pid, ())
 
     def follow(self, pids: Iterable[int]) -> None:
         """Sample these processes and their descendants from now on."""
@@ -136,7 +146,7 @@ class PythonStacks(StatusReporter):
             await self._run_sampler(emit)
         finally:
             self._cpu_seconds_of_ended = self._cpu_seconds
-            self._child = self._control = None
+            self._child = self._helper = self._control = None
             self.sampled_pids = frozenset()
             self._has_reported.set()
             self._has_exited.set()
@@ -161,10 +171,10 @@ class PythonStacks(StatusReporter):
                     environment=gateway.isolated_python_environment(),
                     is_punctual=True,
                 )
-            async with child:
+            async with child, self._wait_helper() as to_helper:
                 ours.setblocking(False)
                 self._control = ours
-                self._send(Command.START, *self._credentials())
+                self._send(Command.START, *self._credentials(), descriptors=[to_helper.fileno()])
                 self._send(Command.AWAIT_EXEC if self._awaits_exec else Command.FOLLOW, *self._pids)
                 self.limit_cpu(self._cpu_share)
                 async for line in _lines(reader):
@@ -173,6 +183,30 @@ class PythonStacks(StatusReporter):
         if not self._is_finishing:
             reason = child.stderr.strip().rpartition("\n")[2] or f"exit code {code}"
             raise SamplerError(safe_text(reason, 120))
+
+    @asynccontextmanager
+    async def _wait_helper(self) -> AsyncIterator[socket.socket]:
+        """Yield a socket whose first request starts the helper. Many runs never need it."""
+        to_helper, requests = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+
+        async def run_helper() -> None:
+            await wait_readable(requests.fileno())
+            self._helper = await Child.spawn(
+                gateway.isolated_python_command("kvtop.collectors.runtimes.python.wait_helper"),
+                stdin=requests.fileno(),
+                environment=gateway.isolated_python_environment(),
+                is_punctual=True,
+            )
+            async with self._helper:
+                requests.close()  # If the helper fails, the sampler is then restarted too.
+                await self._helper.wait()
+
+        with to_helper, requests:
+            task = asyncio.create_task(run_helper())
+            try:
+                yield to_helper
+            finally:
+                await cancel(task)
 
     def _credentials(self) -> Credentials:
         """Return who the sampler runs as. For what it may not open itself, it has to ask kvtop.
@@ -195,6 +229,9 @@ class PythonStacks(StatusReporter):
     def _handle_report(self, report: Report, emit: Emit) -> None:
         self._has_reported.set()
         self.sampled_pids = frozenset(report.pids)
+        if len(self._gils) > 2 * MAX_PYTHON_PROCESSES:
+            self._gils.clear()
+        self._gils.update((pid, range(start, end)) for pid, start, end in report.gils)
         for pid, name in report.open_requests:
             self._open_for_sampler(pid, name)
         self._reads += report.reads
@@ -206,6 +243,11 @@ class PythonStacks(StatusReporter):
             self._report(emit, Health.OK, self._caveats(report))
         if report.samples:
             emit(RuntimeSampleBatch(tuple(self._samples(report))))
+            intervals = SampledIntervals()
+            for sampled_at, pid, tid, _, seconds, _, wait in report.samples:
+                if wait is not None:
+                    intervals.add(sampled_at, pid, tid, seconds, _cached_wait(WaitRow(*wait)))
+            intervals.report(emit)
 
     def _open_for_sampler(self, pid: int, name: str) -> None:
         descriptors = []
@@ -225,7 +267,7 @@ class PythonStacks(StatusReporter):
             for stack in report.stacks
         ]
         samples: list[StackSample] = []
-        for sampled_at, pid, tid, is_running, seconds, stack in report.samples:
+        for sampled_at, pid, tid, is_running, seconds, stack, _ in report.samples:
             thread = pid, tid, self._thread_names.name(pid, tid) or "python"
             samples += samples_of_thread(sampled_at, thread, seconds, stack_ids[stack], is_running)
         return samples

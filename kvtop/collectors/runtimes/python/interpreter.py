@@ -41,6 +41,8 @@ _NEW_SYMBOL_BY_VERSION = {
 """``Py_Version`` exists since 3.11. Older versions are recognised by what they introduced."""
 
 _LOAD_RIP_RELATIVE = re.compile(rb"\x48\x8b\x05(.{4})", re.DOTALL)  # x86-64: mov rax, [rip + N]
+_LOAD_ARGUMENT = re.compile(rb"\x48\x8b[\x05\x3d](.{4})", re.DOTALL)  # the same, or into rdi
+_SEMAPHORE_BYTES = 32
 _ACCESSOR_BYTES = 16
 
 
@@ -102,6 +104,17 @@ class Interpreter(NamedTuple):
     first_interpreter_pointer: int
     code_type: int
     coroutine_type: int
+    gil_addresses: range
+    """The interpreter's own state. It contains the GIL, and none of the program's locks."""
+    gil_pointer: int
+    """Python 2 allocates its GIL when the first thread starts, and stores the address here."""
+
+    def find_gil(self, memory: Memory) -> range:
+        """Return the addresses whose futexes belong to the GIL."""
+        if not self.gil_pointer:
+            return self.gil_addresses
+        semaphore = memory.number(self.gil_pointer)
+        return range(semaphore, semaphore + _SEMAPHORE_BYTES)
 
 
 def may_be_python(maps: bytes) -> bool:
@@ -127,7 +140,17 @@ def find_interpreter(memory: Memory, maps: bytes) -> Interpreter | None:
     else:
         first_interpreter = runtime + layout.runtime_interpreters
     coroutine_type = address_of("PyCoro_Type")
-    return Interpreter(version, layout, first_interpreter, code_type, coroutine_type)
+    # Before 3.7, the GIL is among the static variables.
+    library = next(
+        (symbols for symbols in objects if symbols.address_of("Py_Initialize")), objects[0]
+    )
+    extents = (symbols.extent_of("_PyRuntime") for symbols in objects)
+    gil_addresses, gil_pointer = next(filter(None, extents), library.variables), 0
+    if version == (2, 7):
+        gil_pointer = _variable_loaded_by(memory, address_of("PyEval_ReleaseLock"), _LOAD_ARGUMENT)
+    return Interpreter(
+        version, layout, first_interpreter, code_type, coroutine_type, gil_addresses, gil_pointer
+    )
 
 
 def _objects_to_search(maps: bytes) -> list[int]:
@@ -172,7 +195,13 @@ def _read_layout(memory: Memory, version: Version, runtime: int) -> Layout:
 
 def _variable_returned_by(memory: Memory, function: int) -> int:
     """Return the address of the static variable that a one-line accessor function returns."""
-    load = _LOAD_RIP_RELATIVE.search(memory.at(function, _ACCESSOR_BYTES))
+    if variable := _variable_loaded_by(memory, function, _LOAD_RIP_RELATIVE):
+        return variable
+    raise UnsupportedPythonError("Python before 3.7 is supported on x86-64 only")
+
+
+def _variable_loaded_by(memory: Memory, function: int, instruction: re.Pattern[bytes]) -> int:
+    load = instruction.search(memory.at(function, _ACCESSOR_BYTES))
     if load is None:
-        raise UnsupportedPythonError("Python before 3.7 is supported on x86-64 only")
+        return 0
     return function + load.end() + int.from_bytes(load[1], "little", signed=True)

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
+from time import monotonic
 from typing import NamedTuple
 
 from kvtop.collectors.runtimes.python.code_objects import InconsistentReadError, Location
 from kvtop.collectors.runtimes.python.interpreter import Interpreter
+from kvtop.collectors.runtimes.python.protocol import WaitRow
 from kvtop.collectors.runtimes.python.stack_reader import RawFrame, Stack, StackReader
+from kvtop.collectors.runtimes.python.wait_reader import WaitRequest
 from kvtop.linux.procfs import Memory
 from kvtop.linux.thread_probe import SchedulerState, ThreadProbe, Wakeup
 
@@ -18,6 +21,8 @@ MAX_SECONDS_PER_IDLE_SAMPLE = 0.5
 _MAX_ATTEMPTS = 3
 _MAX_SECONDS_BETWEEN_SEARCHES = 1.0
 _PAUSE_PER_SECOND_WITHOUT_FRAMES = 0.125
+_MAX_REMEMBERED_STACKS = 1024
+_RUNNING, _GIL = "running", "gil"  # values of KernelState
 
 
 class Sample(NamedTuple):
@@ -31,6 +36,8 @@ class Sample(NamedTuple):
     seconds: float
     """How much of the thread's time, up to ``time``, the sample stands for."""
     stack: Stack
+    wait: WaitRow | None
+    """None if the thread's system call could not be read."""
 
 
 class Tick(NamedTuple):
@@ -38,7 +45,7 @@ class Tick(NamedTuple):
 
     time: float
     seconds: float
-    """How much time its samples stand for."""
+    """How much time its samples stand for, at most."""
     wakeup: Wakeup | None
 
 
@@ -58,6 +65,10 @@ class _Thread:
         self.starts_in_function = False
         """Whether it was seen with a root frame that is no generator or coroutine."""
         self.blocked_in: Stack | None = None
+        self.frames: list[RawFrame] = []
+        self.wait: WaitRow | None = None
+        """The wait that it is in, while it is blocked."""
+        self.has_unread_wait = False
         self.unreported_seconds = 0.0
         self.last_blocked_at = now
 
@@ -76,6 +87,15 @@ class PythonProcess:
         self._reader = StackReader(memory, interpreter)
         self._threads: dict[int, _Thread] = {}
         self._searched_at = 0.0
+        self._sampled_at = monotonic()
+        self._has_readable_waits = False
+        self._state_by_stack: dict[Stack, str] = {}
+        """The kind of wait that was last seen in each stack."""
+
+    @property
+    def gil(self) -> range:
+        """The addresses whose futexes belong to the GIL."""
+        return self._interpreter.find_gil(self._memory)
 
     @property
     def is_gone(self) -> bool:
@@ -97,7 +117,12 @@ class PythonProcess:
                     self._threads[tid] = _Thread(self.pid, tid, now)
 
     def sample(self, tick: Tick, samples: list[Sample]) -> None:
-        """Append a sample of each thread that is running or blocked."""
+        """Append a sample of each thread that is running or blocked.
+
+        That of a blocked thread is held back until it has run again, or for half a second.
+        """
+        tick = tick._replace(seconds=min(tick.seconds, tick.time - self._sampled_at))
+        self._sampled_at = tick.time
         for thread in list(self._threads.values()):
             try:
                 counters = thread.probe.counters()
@@ -105,14 +130,42 @@ class PythonProcess:
                     self._report_blocked_time(thread, samples)
                     if (sample := self._sample_thread(thread, counters, tick)) is not None:
                         samples.append(sample)
-                elif thread.blocked_in is not None:
+                if thread.blocked_in:
                     thread.unreported_seconds += tick.seconds
                     thread.last_blocked_at = tick.time
                     if thread.unreported_seconds >= MAX_SECONDS_PER_IDLE_SAMPLE:
                         self._report_blocked_time(thread, samples)
+                        if thread.wait is not None and not thread.wait.is_certain:
+                            thread.has_unread_wait = True
             except OSError:
                 self._report_blocked_time(thread, samples)
                 self._threads.pop(thread.tid).probe.close()
+
+    def wait_requests(self) -> list[WaitRequest]:
+        """Return the threads that `sample` has found in a new wait."""
+        tids = [thread.tid for thread in self._threads.values() if thread.has_unread_wait]
+        return [WaitRequest(self.pid, tid, self._memory.fileno()) for tid in tids]
+
+    def set_wait(self, tid: int, wait: WaitRow | None) -> None:
+        """Take the answer to one of the `wait_requests`, unless the thread has moved on."""
+        thread = self._threads[tid]
+        thread.has_unread_wait = False
+        if wait is None or not thread.blocked_in or not self._is_in_same_place(thread):
+            return
+        if wait.kind == "OnFutex" and wait.value in self.gil:
+            wait = wait._replace(state=_GIL)
+        thread.wait, self._has_readable_waits = wait, True
+        if wait.is_certain:
+            if len(self._state_by_stack) >= _MAX_REMEMBERED_STACKS:
+                self._state_by_stack.clear()
+            self._state_by_stack[thread.blocked_in] = wait.state
+
+    def _is_in_same_place(self, thread: _Thread) -> bool:
+        try:
+            has_run = thread.probe.counters() != thread.counters_off_cpu
+            return not has_run or self._capture_known_states(thread) == thread.frames
+        except (OSError, InconsistentReadError):
+            return False
 
     def flush(self, samples: list[Sample]) -> None:
         """Append the samples that are being held back for idle threads."""
@@ -122,11 +175,15 @@ class PythonProcess:
     def _report_blocked_time(self, thread: _Thread, samples: list[Sample]) -> None:
         seconds, thread.unreported_seconds = thread.unreported_seconds, 0.0
         if seconds and thread.blocked_in:
-            time = thread.last_blocked_at
-            samples.append(Sample(time, self.pid, thread.tid, False, seconds, thread.blocked_in))
+            time, stack, wait = thread.last_blocked_at, thread.blocked_in, thread.wait
+            if (wait is None or not wait.is_certain) and stack in self._state_by_stack:
+                # It ended too soon to be read. To drop it would leave only the long waits.
+                wait = WaitRow(self._state_by_stack[stack])
+            samples.append(Sample(time, self.pid, thread.tid, False, seconds, stack, wait))
 
     def _sample_thread(self, thread: _Thread, counters: bytes, tick: Tick) -> Sample | None:
         thread.counters_off_cpu, thread.blocked_in = b"", None
+        thread.wait, thread.has_unread_wait = None, False
         self.reads += 1
         for attempt in range(_MAX_ATTEMPTS):
             if attempt:
@@ -142,14 +199,14 @@ class PythonProcess:
         if state is SchedulerState.QUEUED:
             return None
         if state is SchedulerState.BLOCKED:
-            thread.blocked_in = stack
-            if not stack:
-                return None
-        is_running = state is not SchedulerState.BLOCKED
-        return Sample(tick.time, self.pid, thread.tid, is_running, tick.seconds, stack)
+            thread.blocked_in, thread.has_unread_wait = stack, bool(stack)
+            return None
+        # Unless its waits are reported too, the thread is left to the /proc poller.
+        wait = WaitRow(_RUNNING) if stack and self._has_readable_waits else None
+        return Sample(tick.time, self.pid, thread.tid, True, tick.seconds, stack, wait)
 
     def _read(self, thread: _Thread, counters: bytes, tick: Tick) -> tuple[SchedulerState, Stack]:
-        frames = self._capture(thread, tick.time)
+        frames = thread.frames = self._capture(thread, tick.time)
         state = thread.probe.state_since(counters, tick.wakeup)
         if state is None:
             raise InconsistentReadError

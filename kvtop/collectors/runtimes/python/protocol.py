@@ -21,7 +21,10 @@ class Command(StrEnum):
     """A command from kvtop to the sampler process."""
 
     START = "start"
-    """The first command. Its arguments are the `Credentials` under which the sampler runs."""
+    """The first command. Its arguments are the `Credentials` under which the sampler runs.
+
+    It carries the socket of the `WaitReader`.
+    """
     FOLLOW = "follow"
     """Sample these PIDs and their descendants, and no others."""
     AWAIT_EXEC = "await-exec"
@@ -34,6 +37,19 @@ class Command(StrEnum):
     """Report the remaining samples, and exit."""
 
 
+class WaitRow(NamedTuple):
+    """A `Wait` as plain values (`wait_rows`). The sampler starts sooner without kvtop's events."""
+
+    state: str
+    is_certain: bool = True
+    kind: str = ""
+    """The type of the object that the thread waits on, and its only field."""
+    value: float | str = 0
+
+
+SampleRow = tuple[float, int, int, bool, float, int, WaitRow | None]
+
+
 class Report(NamedTuple):
     """What has happened since the previous report."""
 
@@ -41,7 +57,7 @@ class Report(NamedTuple):
     """Function, file and line."""
     stacks: Sequence[Sequence[int]] = ()
     """Indices into ``locations``, the root first."""
-    samples: Sequence[tuple[float, int, int, bool, float, int]] = ()
+    samples: Sequence[SampleRow] = ()
     """The fields of a `Sample`, with an index into ``stacks`` for the stack."""
     pids: Sequence[int] = ()
     """The Python processes that are being sampled."""
@@ -57,6 +73,8 @@ class Report(NamedTuple):
     reads: int = 0
     discarded: int = 0
     """How many of the ``reads`` of a stack were inconsistent."""
+    gils: Sequence[tuple[int, int, int]] = ()
+    """A PID, and the start and end of the addresses whose futexes belong to its GIL."""
 
     def encode(self) -> bytes:
         """Return the report as one line."""

@@ -20,12 +20,13 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from kvtop.collectors.runtimes.pacing import MIN_INTERVAL_SECONDS, CpuBudget, interval_at
+from kvtop.collectors.runtimes.pacing import JITTER, MIN_INTERVAL_SECONDS, CpuBudget, interval_at
 from kvtop.collectors.runtimes.python.code_objects import Location
 from kvtop.collectors.runtimes.python.discovery import ProcessTree
 from kvtop.collectors.runtimes.python.process import Sample, Tick
-from kvtop.collectors.runtimes.python.protocol import MAX_COMMAND_BYTES, Command, Report
+from kvtop.collectors.runtimes.python.protocol import MAX_COMMAND_BYTES, Command, Report, SampleRow
 from kvtop.collectors.runtimes.python.stack_reader import Stack
+from kvtop.collectors.runtimes.python.wait_reader import MAX_THREADS_PER_REQUEST, WaitReader
 from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.scheduling import request_prompt_wakeups
@@ -38,8 +39,6 @@ _BURST_CPU_SECONDS = 0.5
 _STEADY_DISCOVERY_INTERVAL_SECONDS = 0.05
 _MAX_CPU_SHARE_OF_DISCOVERY = 0.01
 _BURST_CPU_SECONDS_OF_DISCOVERY = 0.1
-_JITTER = 0.3
-"""Intervals vary by this fraction, so that samples are never in step with the program's timers."""
 _MAX_INTERVALS_PER_SAMPLE = 2.0
 """If the sampler was held up for longer, the rest of that time has no sample."""
 _REPORT_INTERVAL_SECONDS = 0.2
@@ -50,9 +49,10 @@ _MAX_ADDRESS_SPACE_BYTES = 4 << 30
 class Sampler:
     """The main loop: waits for commands, looks for processes, takes samples and reports them."""
 
-    def __init__(self, control: socket.socket) -> None:
+    def __init__(self, control: socket.socket, waits: WaitReader) -> None:
         now = time.monotonic()
         self._control = control
+        self._waits = waits
         self._wakeup_clock = WakeupClock()
         self._samples: list[Sample] = []
         self._tree = ProcessTree(self._samples)
@@ -63,7 +63,7 @@ class Sampler:
         self._started_at = now
         self._python_found_at: float | None = None
         self._interval = interval_at(0.0, STEADY_INTERVAL_SECONDS)
-        self._sampled_at = self._discovery_due_at = self._report_due_at = now
+        self._discovery_due_at = self._report_due_at = now
         self._reads = self._discarded = 0
         self._last_report: Report | None = None
         self._launcher: tuple[int, bytes] | None = None
@@ -77,10 +77,11 @@ class Sampler:
             wakeup, now = self._wakeup_clock.after_sleep(), time.monotonic()
             if self._is_awaiting_exec():
                 self._report()
-                self._started_at = self._sampled_at = now
+                self._started_at = now
                 due_at, cpu_before = now + MIN_INTERVAL_SECONDS, time.thread_time()
                 continue
-            self._sample(now, wakeup)
+            self._sample(wakeup)
+            cpu_before -= self._read_waits()
             if now >= self._discovery_due_at:
                 cpu_before += self._discover(now)
             if now >= self._report_due_at or self._tree.open_requests:
@@ -138,9 +139,8 @@ class Sampler:
         self._discovery_due_at = now + max(interval, self._discovery_budget.min_interval)
         return cost
 
-    def _sample(self, now: float, wakeup: Wakeup | None) -> None:
-        seconds = min(now - self._sampled_at, _MAX_INTERVALS_PER_SAMPLE * self._interval)
-        self._sampled_at = now
+    def _sample(self, wakeup: Wakeup | None) -> None:
+        seconds = _MAX_INTERVALS_PER_SAMPLE * self._interval
         processes = list(self._tree.pythons.values())
         random.shuffle(processes)  # The last ones lose samples if the sampler is preempted.
         for process in processes:
@@ -148,6 +148,19 @@ class Sampler:
             self._reads += process.reads
             self._discarded += process.discarded
             process.reads = process.discarded = 0
+
+    def _read_waits(self) -> float:
+        """Find out what the newly blocked threads wait for, and return the helper's CPU seconds.
+
+        This follows all stacks, because the helper's wake-up would displace a running thread.
+        """
+        pythons, cpu_before = self._tree.pythons, self._waits.cpu_seconds
+        requests = [request for process in pythons.values() for request in process.wait_requests()]
+        for start in range(0, len(requests), MAX_THREADS_PER_REQUEST):
+            batch = requests[start : start + MAX_THREADS_PER_REQUEST]
+            for request, wait in zip(batch, self._waits.read(batch), strict=False):
+                pythons[request.pid].set_wait(request.tid, wait)
+        return self._waits.cpu_seconds - cpu_before
 
     def _next_round(self, now: float) -> float:
         """Return the time of the next round."""
@@ -157,16 +170,18 @@ class Sampler:
             self._python_found_at = now
         wanted = interval_at(now - self._python_found_at, STEADY_INTERVAL_SECONDS)
         self._interval = max(wanted, self._budget.min_interval)
-        return now + self._interval * random.uniform(1 - _JITTER, 1 + _JITTER)
+        return now + self._interval * random.uniform(1 - JITTER, 1 + JITTER)
 
     def _report(self) -> None:
         tree = self._tree
+        gils = {pid: process.gil for pid, process in tree.pythons.items()}
         state = Report(
             pids=list(tree.pythons),
             unsupported=tree.unsupported,
             is_denied=tree.is_denied,
             skipped_processes=tree.skipped,
             interval=self._interval,
+            gils=[(pid, gil.start, gil.stop) for pid, gil in gils.items()],
         )
         news = state._replace(
             open_requests=tree.open_requests, reads=self._reads, discarded=self._discarded
@@ -187,7 +202,7 @@ def _with_samples(first: Report, others: Report, samples: list[Sample]) -> list[
     location_ids: dict[Location, int] = {}
     stack_ids: dict[Stack, int] = {}
     stacks: list[list[int]] = []
-    rows: list[tuple[float, int, int, bool, float, int]] = []
+    rows: list[SampleRow] = []
 
     def finish_report() -> None:
         locations = [location[:3] for location in location_ids]
@@ -202,7 +217,7 @@ def _with_samples(first: Report, others: Report, samples: list[Sample]) -> list[
         stack_id = stack_ids.setdefault(sample.stack, len(stacks))
         if stack_id == len(stacks):
             stacks.append([location_ids.setdefault(at, len(location_ids)) for at in sample.stack])
-        rows.append((*sample[:5], stack_id))
+        rows.append((*sample[:5], stack_id, sample.wait))
     finish_report()
     return reports
 
@@ -222,8 +237,9 @@ def main() -> None:
     """Run the sampler. It drops privileges only now: another user may not read its modules."""
     control = socket.socket(fileno=sys.stdin.fileno())
     with suppress(ConnectionError):  # kvtop has exited.
-        if message := control.recv(MAX_COMMAND_BYTES):
+        message, descriptors, _, _ = socket.recv_fds(control, MAX_COMMAND_BYTES, 1)
+        if message:
             _, uid, gid, groups, capabilities = json.loads(message)
             _confine(Credentials(uid, gid, tuple(groups), capabilities))
             request_prompt_wakeups()
-            Sampler(control).run()
+            Sampler(control, WaitReader(socket.socket(fileno=descriptors[0]))).run()

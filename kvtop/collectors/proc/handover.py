@@ -1,0 +1,51 @@
+"""Hands a thread over between the /proc poller and a runtime's sampler, so that one reports it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, KeysView
+from dataclasses import replace
+from math import inf
+
+from kvtop.collectors.proc.thread_sampler import StateSample
+from kvtop.events import ThreadInterval
+
+_SECONDS_TO_TAKE_BACK = 3.0
+"""A runtime's sampler reports even an idle thread more often than this."""
+
+
+class Handover:
+    """Keeps the sampled intervals of each thread from overlapping. The runtime's are preferred."""
+
+    def __init__(self) -> None:
+        self._runtime_spans: dict[int, tuple[float, float]] = {}
+        self._polled_until: dict[int, float] = {}
+
+    @property
+    def runtime_threads(self) -> KeysView[int]:
+        """The threads that a runtime's sampler currently reports."""
+        return self._runtime_spans.keys()
+
+    def from_runtime(self, intervals: Iterable[ThreadInterval]) -> Iterator[ThreadInterval]:
+        """Yield the parts of the intervals that the poller has not reported already."""
+        for interval in intervals:
+            since, _ = self._runtime_spans.get(interval.tid, (interval.start, 0.0))
+            self._runtime_spans[interval.tid] = since, interval.end
+            polled_until = self._polled_until.get(interval.tid, -inf)
+            if polled_until <= interval.start:
+                yield interval
+            elif polled_until < interval.end:
+                yield replace(interval, start=polled_until, seconds=interval.end - polled_until)
+
+    def from_poller(self, samples: Iterable[StateSample], now: float) -> list[StateSample]:
+        """Return the parts of the samples from before a runtime's sampler took over."""
+        kept = []
+        for sample in samples:
+            since, _ = self._runtime_spans.get(sample.tid, (inf, inf))
+            if sample.start < since:
+                sample.end = self._polled_until[sample.tid] = min(sample.end, since)
+                kept.append(sample)
+        oldest = now - _SECONDS_TO_TAKE_BACK
+        spans, ends = self._runtime_spans.items(), self._polled_until.items()
+        self._runtime_spans = {tid: span for tid, span in spans if span[1] > oldest}
+        self._polled_until = {tid: end for tid, end in ends if end > oldest}
+        return kept

@@ -1,0 +1,220 @@
+"""Samples what each thread does, and notices threads that start and exit, by polling /proc.
+
+A sample stands for the time since the thread's previous one. A blocked thread whose scheduler
+counters have not changed is still in the same wait, so it costs one small read, and the longer it
+has been blocked, the less often.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from kvtop.collectors.proc.thread_state import RUNNING, Wait, WaitClassifier
+from kvtop.collectors.thread_names import ThreadNames, read_command
+from kvtop.events import LifeEvent, ThreadExit, ThreadRename, ThreadStart
+from kvtop.linux.blocked_call import read_blocked_call
+from kvtop.linux.process_tree import children_of
+from kvtop.linux.procfs import proc_bytes, read_stat, read_wait_status, threads_of
+
+MAX_THREADS = 4096
+_PAUSE_PER_SECOND_BLOCKED = 0.1
+"""The end of a wait is then known to within a twentieth of its length."""
+_MAX_INTERVALS_PER_SAMPLE = 4.0
+"""If kvtop was held up for longer, the rest of that time is not observed."""
+_MAX_SECONDS_BETWEEN_NAME_CHECKS = 5.0
+_SECONDS_BETWEEN_ATTEMPTS = 0.2
+"""For a wait that is not certain. The socket table is never refreshed more often."""
+
+
+@dataclass(slots=True)
+class StateSample:
+    """A thread was seen in a state at ``end``, and so stands for the time since ``start``."""
+
+    pid: int
+    tid: int
+    start: float
+    end: float
+    wait: Wait
+
+
+@dataclass(slots=True)
+class _Thread:
+    pid: int
+    tid: int
+    sampled_at: float
+    name: str
+    counters: bytes = b""
+    """Its schedstat, just before ``wait`` was read."""
+    wait: Wait | None = None
+    wait_read_at: float = 0.0
+    due_at: float = 0.0
+    has_exited: bool = False
+    has_run_since_discovery: bool = True
+    found_at: float = 0.0
+    name_checked_at: float = 0.0
+    samples: list[StateSample] = field(default_factory=list)
+
+
+class ThreadSampler:
+    """Follows the threads of some processes, and of the children that they start."""
+
+    def __init__(self, classifier: WaitClassifier) -> None:
+        self._classifier = classifier
+        self._threads: dict[int, _Thread] = {}
+        self._children: set[int] = set()
+        self._names = ThreadNames(seconds=0.0)
+        self._life_events: list[LifeEvent] = []
+        self._samples_of_removed: list[StateSample] = []
+        self._began_at = time.clock_gettime(time.CLOCK_BOOTTIME) - 0.01  # rounded to clock ticks
+
+    def discover(self, pids: Collection[int], excluded: Collection[int], now: float) -> None:
+        """Sample these processes from now on, and their new descendants but for ``excluded``."""
+        family = [*pids, *self._children.difference(pids, excluded)]
+        known = {*family, *excluded, os.getpid()}
+        listed: set[int] = set()
+        for pid in family:
+            tids = threads_of(pid)[: MAX_THREADS - len(listed)]
+            listed.update(tids)
+            for child in children_of(pid, self._add_threads(pid, tids, now)):
+                if child not in known and self._is_new(child):
+                    known.add(child)
+                    family.append(child)
+        self._children = listed.intersection(family).difference(pids)
+        for tid in self._threads.keys() - listed:
+            thread = self._threads.pop(tid)
+            if not thread.has_exited and not _read_counters(thread):
+                self._note_exit(thread, now)
+            self._samples_of_removed += thread.samples
+
+    def sample(self, interval: float, skipped: Collection[int] = (), is_full: bool = False) -> None:
+        """Take one round of samples, about ``interval`` seconds after the previous one.
+
+        A full round includes the threads that have been blocked for long.
+        """
+        now = time.monotonic()
+        for thread in self._threads.values():
+            if thread.has_exited or thread.tid in skipped:
+                continue
+            if is_full or now >= thread.due_at:
+                self._sample_thread(thread, interval)
+
+    def latest_waits(self) -> list[tuple[int, int, Wait]]:
+        """Return the PID, the TID and the most recent sample of each thread."""
+        threads = self._threads.values()
+        return [(thread.pid, thread.tid, thread.wait) for thread in threads if thread.wait]
+
+    def take_samples(self) -> list[StateSample]:
+        """Return the samples since the previous call. Equal consecutive ones are merged."""
+        samples, self._samples_of_removed = self._samples_of_removed, []
+        for thread in self._threads.values():
+            samples += thread.samples
+            thread.samples.clear()
+        return samples
+
+    def take_life_events(self) -> list[LifeEvent]:
+        """Return the life events since the previous call. Their times are those of the polls."""
+        events, self._life_events = self._life_events, []
+        return events
+
+    def _add_threads(self, pid: int, tids: list[int], now: float) -> list[int]:
+        """Add the new threads, and return those that may have started a child."""
+        active = []
+        for tid in tids:
+            thread = self._threads.get(tid)
+            if thread is None:
+                thread = self._threads[tid] = _Thread(
+                    pid, tid, now, self._names.name(pid, tid), found_at=now
+                )
+                self._life_events.append(ThreadStart(now, pid, tid, thread.name))
+                if tid == pid:
+                    self._note_name(thread)
+            if thread.has_run_since_discovery or tid == pid:
+                thread.has_run_since_discovery = False
+                active.append(tid)
+        return active
+
+    def _is_new(self, pid: int) -> bool:
+        """Return whether perf follows this child too, because it started after kvtop did."""
+        stat = read_stat(pid)
+        return stat is not None and stat.started >= self._began_at
+
+    def _sample_thread(self, thread: _Thread, interval: float) -> None:
+        counters, now = _read_counters(thread), time.monotonic()
+        if counters == thread.counters and thread.wait not in (None, RUNNING):
+            assert thread.wait is not None
+            if not thread.wait.is_certain and now > thread.wait_read_at + _SECONDS_BETWEEN_ATTEMPTS:
+                self._read_wait(thread, now)
+            _add_sample(thread, now)
+            if thread.name_checked_at < thread.wait_read_at:
+                self._check_name(thread, now)
+            thread.due_at = now + _PAUSE_PER_SECOND_BLOCKED * (now - thread.wait_read_at)
+            return
+        # If it was left out of some rounds, its wait ended halfway through them on average.
+        left_out = max(0.0, min(thread.due_at, now - interval) - thread.sampled_at)
+        _add_sample(thread, thread.sampled_at + left_out / 2)
+        if not counters:
+            self._note_exit(thread, now)
+            return
+        earliest = now - left_out / 2 - _MAX_INTERVALS_PER_SAMPLE * interval
+        thread.sampled_at = max(thread.sampled_at, earliest)
+        thread.counters, thread.due_at = counters, now
+        thread.has_run_since_discovery = True
+        self._read_wait(thread, now)
+        _add_sample(thread, now)
+        self._check_name(thread, now)
+
+    def _read_wait(self, thread: _Thread, now: float) -> None:
+        thread.wait, thread.wait_read_at = None, now
+        try:
+            call = read_blocked_call(thread.pid, thread.tid)
+        except OSError:
+            self._check_for_zombie(thread, now)
+            return
+        if call is None:
+            thread.wait = RUNNING
+        elif not call.stack_pointer:
+            self._check_for_zombie(thread, now)
+        else:
+            thread.wait = self._classifier.classify(thread.pid, thread.tid, call)
+
+    def _check_for_zombie(self, thread: _Thread, now: float) -> None:
+        if thread.tid == thread.pid and (status := read_wait_status(thread.pid)) is not None:
+            self._note_exit(thread, now, status)
+
+    def _check_name(self, thread: _Thread, now: float) -> None:
+        """Check whenever the thread's age has doubled: most renames and execs come early."""
+        pause = min(thread.name_checked_at - thread.found_at, _MAX_SECONDS_BETWEEN_NAME_CHECKS)
+        if now < thread.name_checked_at + pause:
+            return
+        thread.name_checked_at = now
+        if (name := self._names.name(thread.pid, thread.tid)) != thread.name:
+            thread.name = name
+            self._note_name(thread)
+
+    def _note_name(self, thread: _Thread) -> None:
+        pid, tid = thread.pid, thread.tid
+        command = read_command(pid) if tid == pid else ""
+        self._life_events.append(ThreadRename(thread.sampled_at, pid, tid, thread.name, command))
+
+    def _note_exit(self, thread: _Thread, now: float, wait_status: int | None = None) -> None:
+        thread.has_exited, thread.wait = True, None
+        self._life_events.append(ThreadExit(now, thread.pid, thread.tid, wait_status))
+
+
+def _read_counters(thread: _Thread) -> bytes:
+    return proc_bytes(f"{thread.pid}/task/{thread.tid}/schedstat")
+
+
+def _add_sample(thread: _Thread, end: float) -> None:
+    """Attribute the time up to ``end`` to the thread's latest wait."""
+    start, thread.sampled_at = thread.sampled_at, end
+    if thread.wait is None or end <= start:
+        return
+    last = thread.samples[-1] if thread.samples else None
+    if last is not None and (last.end, last.wait) == (start, thread.wait):
+        last.end = end
+    else:
+        thread.samples.append(StateSample(thread.pid, thread.tid, start, end, thread.wait))

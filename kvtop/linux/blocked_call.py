@@ -1,0 +1,37 @@
+"""Reads the system call that a thread is blocked in, without stopping the thread.
+
+/proc/PID/task/TID/syscall holds the call's number, its six arguments and two registers
+(proc_pid_syscall(5)). For example, ``0 0x3 0x7f3c 0x400 ...`` is read(2) on file descriptor 3.
+Each read needs the permission to trace the thread.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from kvtop.linux import syscall_names
+from kvtop.linux.procfs import proc_bytes
+
+_SYSCALL_NAMES = syscall_names.names()
+
+
+class BlockedCall(NamedTuple):
+    """Where a thread has entered the kernel."""
+
+    name: str
+    """Empty for an unknown call, and outside of a system call, as in a page fault."""
+    arguments: tuple[int, ...]
+    stack_pointer: int
+    program_counter: int
+
+
+def read_blocked_call(pid: int, tid: int) -> BlockedCall | None:
+    """Return None for a runnable thread. Raises OSError if it has exited or may not be traced."""
+    columns = proc_bytes(f"{pid}/task/{tid}/syscall").split()
+    if not columns:
+        raise ProcessLookupError
+    if columns[0] == b"running":
+        return None
+    *arguments, stack_pointer, program_counter = [int(column, 16) for column in columns[1:]]
+    name = _SYSCALL_NAMES.get(int(columns[0]), "")
+    return BlockedCall(name, tuple(arguments), stack_pointer, program_counter)
