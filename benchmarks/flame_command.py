@@ -20,7 +20,8 @@ from pathlib import Path
 
 from benchmarks.micro.profile import make_fold
 from kvtop.formats.folded import write_folded
-from kvtop.formats.svg.write import SvgMeta, write_svg
+from kvtop.formats.svg.write import write_svg
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.stacks import StackTable
 
 
@@ -55,7 +56,7 @@ def best_cpu_seconds(command: list[str], source: Path, rounds: int) -> float:
 
 def svg_writer_seconds(table: StackTable, counts: dict[int, int]) -> float:
     started_at = time.process_time()
-    write_svg({"": counts}, table, SvgMeta("benchmark"))
+    write_svg({"": counts}, table, ProfileMeta("benchmark"))
     return time.process_time() - started_at
 
 

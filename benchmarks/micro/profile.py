@@ -11,9 +11,10 @@ from kvtop.bench.benchmark import Benchmark, Timer
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.events import Role, StackSample
 from kvtop.formats.folded import read_folded, write_folded
-from kvtop.formats.svg.write import SvgMeta, read_svg, write_svg
+from kvtop.formats.svg.write import read_svg, write_svg
 from kvtop.profile.hotspots import hotspots
 from kvtop.profile.layout import layout
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.ring import GroupKey, SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, call_tree
@@ -98,7 +99,7 @@ def _address(name: str) -> int:
 
 
 READ_SIZE = 1 << 16
-_META = SvgMeta("benchmark")
+_META = ProfileMeta("benchmark")
 _LAST_30_SECONDS = SampleFilter(start=570)
 _ONE_NODE = SampleFilter(labels=frozenset({"node1"}))
 Profile = tuple[StackTable, dict[int, int]]

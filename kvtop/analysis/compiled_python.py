@@ -26,8 +26,9 @@ def with_compiled_functions(
     ``native`` has perf's stack weights for the same threads and time. The total stays the same.
     """
     compiled = Counter[tuple[int, ...]]()
+    compiled_frames_of = table.cached(_compiled_frames_at_leaf)
     for stack, weight in native.items():
-        if frames := _compiled_frames_at_leaf(table, stack):
+        if frames := compiled_frames_of(stack):
             compiled[frames] += weight
     if not compiled:
         return named

@@ -13,7 +13,7 @@ from functools import cached_property
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks
 from kvtop.analysis.hot_path import HotPathFinder
-from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
 from kvtop.analysis.wall_time.slices import (
@@ -101,16 +101,16 @@ def cpu_functions(
     samples: SampleFilter,
 ) -> CpuFunctions:
     """Attribute the CPU samples that match a filter to the application's functions."""
-    merged = merged_stacks(state.ring, state.runtime_samples, samples)
+    merged = profile_of(state, samples)
     functions = locator.locate(listed_functions(stacks, hot_paths, merged.counts), merged.counts)
     sample_count = sum(merged.counts.values())
     return CpuFunctions(
         tuple(functions),
         sample_count,
         merged.counts,
-        merged.replaced_share,
-        merged.runtime_samples,
-        merged.missed_share,
+        merged.runtime.share,
+        merged.runtime.samples,
+        merged.runtime.missed_share,
     )
 
 

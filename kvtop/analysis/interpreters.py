@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from kvtop.profile.frames import Frame
-from kvtop.profile.hotspots import CpuSamples
+from kvtop.profile.hotspots import count_by_tags
 from kvtop.profile.interpreters import INTERPRETERS, Interpreter, interpreters_in
+from kvtop.profile.model import Profile
 
 MIN_INTERPRETER_SHARE = 0.3
 """Stacks that are truncated in a library never reach the interpreter, so a minority is enough."""
 
 
-def find_interpreter(profile: CpuSamples) -> Interpreter | None:
+def find_interpreter(profile: Profile) -> Interpreter | None:
     """Return the interpreter that is on many of the stacks, if there is one."""
-    stacks = profile.count_by_tags(_interpreters_of)
+    stacks = count_by_tags(profile, _interpreters_of)
     for interpreter in INTERPRETERS:
         samples = sum(count for stack, count in stacks.items() if interpreter in stack.tags)
         if samples > MIN_INTERPRETER_SHARE * stacks.total():

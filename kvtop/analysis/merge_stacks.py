@@ -18,21 +18,20 @@ import re
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from functools import cached_property
+from dataclasses import replace
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from kvtop.analysis import jvm_threads
 from kvtop.analysis.compiled_python import with_compiled_functions
-from kvtop.analysis.page_faults import fault_stacks, is_page_fault_event
 from kvtop.analysis.runtime_coverage import uncovered_samples
-from kvtop.events import ON_CPU, WALL_CLOCK, is_cpu_time
+from kvtop.events import ON_CPU, WALL_CLOCK
 from kvtop.profile.frames import NO_PYTHON_FRAME, Frame
 from kvtop.profile.inlined import with_inlined
-from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter, SampleRing, Weight
-from kvtop.profile.scope import shown_event
+from kvtop.profile.model import CountsByThread, RuntimeNaming, total_weight
+from kvtop.profile.ring import Origin, SampleFilter, SampleRing, Weight
 from kvtop.profile.stacks import StackTable, merge_counts
+from kvtop.state.run_state import RunState
 
 _MAX_UNNAMED_SHARE = 0.1
 """Even with -X perf, a few stacks lack Python frames. Up to this share, perf's stacks are kept."""
@@ -44,88 +43,37 @@ ThreadId = tuple[int, int]
 """A PID and a TID."""
 StacksByThread = dict[ThreadId, Counter[int]]
 """The weight of each stack ID, for each thread."""
-_StacksByOrigin = dict[Origin, dict[int, int]]
-
-
-@dataclass
-class MergedStacks:
-    """perf's stack counts, with the runtime sampler's stacks where perf's have no names."""
-
-    threads: _StacksByOrigin
-    replaced: int = 0
-    """The weight that was distributed over the runtime sampler's stacks."""
-    effective_samples: int = 0
-    """Kish's effective size of that sample. Few samples of a busy thread make it small."""
-    native_threads: _StacksByOrigin = field(default_factory=dict)
-    """perf's original stacks for the replaced weight, and for the JVM's own threads."""
-    runtime_samples: int = 0
-    """The number of runtime samples that the replaced weight is based on."""
-    missed: int = 0
-    """The weight from times at which a process's runtime sampler took no samples."""
-
-    @cached_property
-    def counts(self) -> dict[int, int]:
-        """The stack counts of all threads together."""
-        return merge_counts(self.threads.values())
-
-    @property
-    def replaced_share(self) -> float:
-        """The share of the weight, from 0 to 1, that has the runtime sampler's stacks."""
-        return self.replaced / (sum(self.counts.values()) or 1)
-
-    @property
-    def missed_share(self) -> float:
-        """The share of the weight, from 0 to 1, that the runtime sampler missed."""
-        return self.missed / (sum(self.counts.values()) or 1)
 
 
 class _Replacement(NamedTuple):
     """Some of perf's stacks, and the threads whose runtime samples take over their weight."""
 
-    native: _StacksByOrigin
+    native: CountsByThread
     sources: list[ThreadId]
 
 
-def merged_stacks(
-    perf_samples: SampleRing,
-    runtime_samples: SampleRing,
-    samples: SampleFilter = ALL_SAMPLES,
-    weight: Weight = "samples",
+def with_runtime_names(
+    state: RunState,
+    measured: CountsByThread,
+    samples: SampleFilter,
+    weight: Weight,
     fallback: SampleFilter | None = None,
-) -> MergedStacks:
-    """Count the stacks that match a filter, with weights from perf and names from the runtime.
+) -> tuple[CountsByThread, RuntimeNaming]:
+    """Name the stacks that perf ``measured`` for a filter. Each thread's total stays the same.
 
     In a short time range, the runtime sampler may see a thread only while it waits. The runtime
     samples that match ``fallback`` then name that thread's CPU time.
     """
-    if not len(perf_samples):
-        # Without permission to use perf, the samples of running threads stand for CPU time.
-        threads = runtime_samples.time_weighted_counts(replace(samples, events=None, comms=None))
-        total = _total_weight(threads)
-        return MergedStacks(threads, replaced=total, effective_samples=total, runtime_samples=total)
-
-    table = perf_samples.table
-    measured = perf_samples.stack_counts_by_origin(samples, weight)
-    merged = MergedStacks(with_inlined(table, measured))
-    if not len(runtime_samples):
-        return merged
-    events = samples.events or {shown_event(perf_samples)}
-    if weight == "samples" and all(map(is_page_fault_event, events)):
-        faults = fault_stacks(perf_samples, runtime_samples, samples)
-        matched = faults.matched_by_time
-        threads = with_inlined(table, faults.by_origin)
-        return MergedStacks(threads, matched, effective_samples=matched, runtime_samples=matched)
-    if not is_cpu_time(shown_event(perf_samples)):
-        return merged
-
-    uncovered = uncovered_samples(perf_samples, runtime_samples, samples, weight)
-    merged.missed = sum(counts.total() for counts in uncovered.values())
-    covered = dict(merged.threads)
+    table, runtime_samples = state.table, state.runtime_samples
+    threads = with_inlined(table, measured)
+    uncovered = uncovered_samples(state.ring, runtime_samples, samples, weight)
+    covered = dict(threads)
     for origin in uncovered.keys() & measured.keys():
         remaining = {origin: dict(Counter(measured[origin]) - uncovered[origin])}
         covered[origin] = with_inlined(table, remaining).get(origin, {})
-    _name_stacks(merged, table, covered, runtime_samples, samples, fallback)
-    return merged
+    naming = _name_stacks(threads, table, covered, runtime_samples, samples, fallback)
+    missed_share = total_weight(uncovered) / (total_weight(measured) or 1)
+    return threads, replace(naming, missed_share=missed_share)
 
 
 def runtime_threads(
@@ -141,13 +89,13 @@ def runtime_threads(
 
 
 def _name_stacks(
-    merged: MergedStacks,
+    merged: CountsByThread,
     table: StackTable,
-    candidates: _StacksByOrigin,
+    candidates: CountsByThread,
     runtime_samples: SampleRing,
     samples: SampleFilter,
     fallback: SampleFilter | None,
-) -> None:
+) -> RuntimeNaming:
     """Replace those of the ``candidates`` in ``merged`` that lack names."""
     nanoseconds = runtime_threads(runtime_samples, samples, ON_CPU)
     counts = runtime_threads(runtime_samples, samples, ON_CPU, "samples")
@@ -164,7 +112,7 @@ def _name_stacks(
     jvm_frames = _find_jvm_threads(table, candidates)
     _label_jvm_threads(merged, table, jvm_frames, nanoseconds)
     candidates = {origin: candidates[origin] for origin in candidates if origin not in jvm_frames}
-    variance = 0.0
+    replaced, total_sample_count, variance = 0, 0, 0.0
     for native, sources in _find_replacements(table, candidates, sample_counts):
         named = sum((nanoseconds[thread] for thread in sources), Counter[int]())
         if not native or not named:
@@ -172,12 +120,16 @@ def _name_stacks(
         named = with_compiled_functions(table, named, merge_counts(native.values()))
         _replace_stacks(merged, table, native, _fill_in_native_stacks(table, named, native))
         sample_count = sum(sample_counts[thread] for thread in sources)
-        merged.runtime_samples += sample_count
-        variance += _total_weight(native) ** 2 / sample_count
-    merged.effective_samples = round(merged.replaced**2 / variance) if variance else 0
+        replaced += total_weight(native)
+        total_sample_count += sample_count
+        variance += total_weight(native) ** 2 / sample_count
+    if not variance:
+        return RuntimeNaming()
+    effective_samples = round(replaced**2 / variance)
+    return RuntimeNaming(replaced / total_weight(merged), total_sample_count, effective_samples)
 
 
-def _find_jvm_threads(table: StackTable, threads: _StacksByOrigin) -> dict[Origin, Frame]:
+def _find_jvm_threads(table: StackTable, threads: CountsByThread) -> dict[Origin, Frame]:
     """Return the frame that stands for each of a JVM's own threads."""
     frames = {}
     for origin, counts in threads.items():
@@ -191,7 +143,7 @@ def _find_jvm_threads(table: StackTable, threads: _StacksByOrigin) -> dict[Origi
 
 
 def _label_jvm_threads(
-    merged: MergedStacks,
+    merged: CountsByThread,
     table: StackTable,
     frames: Mapping[Origin, Frame],
     runtime_stacks: StacksByThread,
@@ -208,8 +160,8 @@ def _label_jvm_threads(
         if frame is jvm_threads.GARBAGE_COLLECTOR and gc_calls[origin.pid]:
             calls = gc_calls[origin.pid].items()
             stacks = {table.stack_id([*table.frames(call), label]): time for call, time in calls}
-        native = merged.native_threads[origin] = merged.threads[origin]
-        [merged.threads[origin]] = _distribute(table, stacks, [sum(native.values())])
+        native = merged[origin]
+        [merged[origin]] = _distribute(table, stacks, [sum(native.values())])
 
 
 def _explicit_collections(table: StackTable, threads: StacksByThread, pid: int) -> dict[int, int]:
@@ -228,25 +180,24 @@ def _leaf_symbol(table: StackTable, stack: int) -> str:
 
 
 def _replace_stacks(
-    merged: MergedStacks, table: StackTable, native: _StacksByOrigin, named: Mapping[int, int]
+    merged: CountsByThread, table: StackTable, native: CountsByThread, named: Mapping[int, int]
 ) -> None:
     """Move the weight of some of perf's stacks to other stacks, in the proportions of those."""
     weights = [sum(counts.values()) for counts in native.values()]
     for origin, new_counts in zip(native, _distribute(table, named, weights), strict=True):
-        untouched = Counter(merged.threads[origin]) - Counter(native[origin])
-        merged.threads[origin] = untouched + new_counts
-    merged.native_threads |= native
-    merged.replaced += sum(weights)
+        untouched = Counter(merged[origin]) - Counter(native[origin])
+        merged[origin] = untouched + new_counts
 
 
 def _fill_in_native_stacks(
-    table: StackTable, named: Counter[int], native: _StacksByOrigin
+    table: StackTable, named: Counter[int], native: CountsByThread
 ) -> Counter[int]:
     """Describe the time without a Python frame by perf's stacks outside of the bytecode loop."""
     placeholder = table.stack_id([table.intern(NO_PYTHON_FRAME)])
     if placeholder not in named:
         return named
-    outside_loop = _filter_stacks(native, lambda stack: not _is_in_bytecode_loop(table, stack))
+    is_in_loop = table.cached(_is_in_bytecode_loop)
+    outside_loop = _filter_stacks(native, lambda stack: not is_in_loop(stack))
     if not outside_loop:
         return named
     [substitutes] = _distribute(table, merge_counts(outside_loop.values()), [named[placeholder]])
@@ -254,7 +205,7 @@ def _fill_in_native_stacks(
 
 
 def _find_replacements(
-    table: StackTable, native: _StacksByOrigin, sample_counts: Mapping[ThreadId, int]
+    table: StackTable, native: CountsByThread, sample_counts: Mapping[ThreadId, int]
 ) -> Iterator[_Replacement]:
     """Yield the stacks of perf that lack names, together with the threads that supply them.
 
@@ -263,19 +214,20 @@ def _find_replacements(
     replaced together, by those of the short-lived threads that it did sample.
     """
     sampled_pids = {pid for pid, _ in sample_counts}
-    threads = defaultdict[ThreadId, _StacksByOrigin](dict)
+    threads = defaultdict[ThreadId, CountsByThread](dict)
     for origin, counts in native.items():
         if origin.pid in sampled_pids:
             threads[origin.pid, origin.tid][origin] = counts
-    weights = {thread: _total_weight(stacks) for thread, stacks in threads.items()}
+    weights = {thread: total_weight(stacks) for thread, stacks in threads.items()}
 
-    missed = defaultdict[int, _StacksByOrigin](dict)
+    has_names = table.cached(StackTable.has_managed_frames)
+    missed = defaultdict[int, CountsByThread](dict)
     for (pid, tid), stacks in threads.items():
-        unnamed = _filter_stacks(stacks, lambda stack: not table.has_managed_frames(stack))
+        unnamed = _filter_stacks(stacks, lambda stack: not has_names(stack))
         if (pid, tid) not in sample_counts:
-            if interpreted := _filter_stacks(unnamed, lambda stack: _is_interpreted(table, stack)):
+            if interpreted := _filter_stacks(unnamed, table.cached(_is_interpreted)):
                 missed[pid] |= interpreted
-        elif _total_weight(unnamed) > _MAX_UNNAMED_SHARE * weights[pid, tid]:
+        elif total_weight(unnamed) > _MAX_UNNAMED_SHARE * weights[pid, tid]:
             # Stacks that have names are replaced too, because the runtime sampled both kinds.
             yield _Replacement(_without_wrapper_scripts(table, stacks), [(pid, tid)])
 
@@ -283,7 +235,7 @@ def _find_replacements(
         yield _Replacement(stacks, _short_lived_threads(pid, weights, sample_counts))
 
 
-def _filter_stacks(threads: _StacksByOrigin, keep: Callable[[int], bool]) -> _StacksByOrigin:
+def _filter_stacks(threads: CountsByThread, keep: Callable[[int], bool]) -> CountsByThread:
     filtered = {}
     for origin, counts in threads.items():
         if kept := {stack: weight for stack, weight in counts.items() if keep(stack)}:
@@ -291,12 +243,12 @@ def _filter_stacks(threads: _StacksByOrigin, keep: Callable[[int], bool]) -> _St
     return filtered
 
 
-def _without_wrapper_scripts(table: StackTable, stacks: _StacksByOrigin) -> _StacksByOrigin:
+def _without_wrapper_scripts(table: StackTable, stacks: CountsByThread) -> CountsByThread:
     """Leave out what a thread ran under another name, before it executed the interpreter."""
     return {
         origin: counts
         for origin, counts in stacks.items()
-        if any(_is_interpreted(table, stack) for stack in counts)
+        if any(map(table.cached(_is_interpreted), counts))
     }
 
 
@@ -318,10 +270,6 @@ def _short_lived_threads(
         if sample_counts[thread] < _MIN_SAMPLES_OF_WAITING_THREAD
     ]
     return short_lived or unseen_by_perf
-
-
-def _total_weight(threads: _StacksByOrigin) -> int:
-    return sum(sum(counts.values()) for counts in threads.values())
 
 
 def _is_interpreted(table: StackTable, stack: int) -> bool:
@@ -349,9 +297,9 @@ def _distribute(
     sort order, so that no function gains or loses more than 1.
     """
     stacks = sorted(counts, key=table.packed)
-    length, total_weight = sum(amounts), sum(counts.values())
+    length, total = sum(amounts), sum(counts.values())
     cumulative_weights = accumulate(counts[stack] for stack in stacks)
-    stack_ends = [length * weight // total_weight for weight in cumulative_weights]
+    stack_ends = [length * weight // total for weight in cumulative_weights]
     for start, end in pairwise(accumulate(amounts, initial=0)):
         part = Counter[int]()
         position = start

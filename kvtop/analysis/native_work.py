@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from functools import cached_property, lru_cache
 
 from kvtop.profile.frames import Frame, FrameKind, strip_clone_suffix
-from kvtop.profile.hotspots import CpuSamples, StackTags
+from kvtop.profile.hotspots import StackTags, count_by_tags
+from kvtop.profile.model import Profile
 
 MIN_SHARE = 0.2
 """An activity with fewer of the samples does not describe what a program is doing."""
@@ -279,9 +280,9 @@ ACTIVITIES = (
 others happen. A sort that scans a table is sorting rows."""
 
 
-def recognize(profile: CpuSamples) -> NativeWork | None:
+def recognize(profile: Profile) -> NativeWork | None:
     """Return the activity with the most samples, or None if none has `MIN_SHARE` of them."""
-    stacks = profile.count_by_tags(_activities_of)
+    stacks = count_by_tags(profile, _activities_of)
     contexts = _usual_contexts(stacks)
     samples = Counter[Activity]()
     for stack, count in stacks.items():
@@ -301,9 +302,9 @@ def recognize(profile: CpuSamples) -> NativeWork | None:
     return NativeWork(activity.description, share, activity.recommendation)
 
 
-def share_of(profile: CpuSamples, activity: Activity) -> float:
+def share_of(profile: Profile, activity: Activity) -> float:
     """Return the share (0..1) of samples that show an activity, also as a part of another."""
-    stacks = profile.count_by_tags(_activities_of)
+    stacks = count_by_tags(profile, _activities_of)
     samples = sum(count for stack, count in stacks.items() if activity in stack.tags)
     return samples / max(1, stacks.total())
 

@@ -11,11 +11,12 @@ from datetime import datetime
 from pathlib import Path
 
 from kvtop import __version__
-from kvtop.formats.differences import is_difference
 from kvtop.formats.folded import write_folded
 from kvtop.formats.svg.diff import DiffMeta, write_svg_delta, write_svg_diff
-from kvtop.formats.svg.write import SvgMeta, SvgView, write_svg
+from kvtop.formats.svg.write import SvgView, write_svg
 from kvtop.linux.output_files import OutputDirectory, new_directory, unused_path, write_new_file
+from kvtop.profile.differences import is_difference
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.scope import shown_event
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import TreeOptions, ViewOptions
@@ -56,7 +57,9 @@ async def save_svg_file(session: Session, request: SaveRequest) -> Path:
     return await save_view(directory, request.shown, table, meta)
 
 
-async def save_view(directory: Path, shown: ViewOptions, table: StackTable, meta: SvgMeta) -> Path:
+async def save_view(
+    directory: Path, shown: ViewOptions, table: StackTable, meta: ProfileMeta
+) -> Path:
     """Write stacks to a new SVG file in ``directory`` and return its path."""
     view = SvgView(callers=shown.options.inverted)
     write = write_svg_delta if is_difference(shown.groups) else write_svg
@@ -144,7 +147,7 @@ def save_text(directory: Path, suffix: str, text: str) -> Path:
     return path.absolute()
 
 
-def _meta(session: Session, request: SaveRequest) -> SvgMeta:
+def _meta(session: Session, request: SaveRequest) -> ProfileMeta:
     until = session.state.wall_time(session.now if request.until is None else request.until)
     window = f"{request.window:g} s up to {datetime.fromtimestamp(until):%Y-%m-%d %H:%M:%S}"
     meta = _meta_of_run(session.state, request.label or "", window)
@@ -153,9 +156,9 @@ def _meta(session: Session, request: SaveRequest) -> SvgMeta:
     return replace(meta, event=request.event, frequency="", unit=request.unit)
 
 
-def _meta_of_run(state: RunState, subject: str, window: str) -> SvgMeta:
+def _meta_of_run(state: RunState, subject: str, window: str) -> ProfileMeta:
     pipeline = state.pipeline
-    return SvgMeta(
+    return ProfileMeta(
         title=f"{subject} of {state.title}" if subject else state.title,
         command=shlex.join(["kvtop", *redact.arguments(sys.argv[1:])]),
         host=state.info.host,

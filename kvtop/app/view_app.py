@@ -11,8 +11,8 @@ from typing_extensions import override
 
 from kvtop.app.base import ScreenApp
 from kvtop.app.screens.graph import GraphScreen
-from kvtop.formats.model import Profile, Split
 from kvtop.profile.frames import Frame
+from kvtop.profile.model import Profile, Split
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import merge_counts

@@ -26,8 +26,8 @@ from kvtop.config.values import InvalidValue, integer, number
 from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.read import STDIN, public_name
 from kvtop.formats.svg.diff import DiffMeta, Rates, write_svg_diff
-from kvtop.formats.svg.write import SvgMeta
 from kvtop.formats.url import URL_SCHEME, is_url
+from kvtop.profile.model import ProfileMeta
 from kvtop.report.markdown import write_markdown_blocks
 from kvtop.report.text import MAX_WIDTH, stdout_width, write_text
 from kvtop.util.sanitize import safe_text
@@ -230,7 +230,7 @@ def _differential_flamegraph(comparison: Comparison) -> str:
     before_name, after_name = (", ".join(run.name for run in side) for side in pair.sides)
     before_seconds, after_seconds = (sum(run.seconds for run in side) for side in pair.sides)
     old, new = pair.before[0], pair.after[0]
-    meta = SvgMeta(
+    meta = ProfileMeta(
         title=f"{before_name} → {after_name}",
         host=new.host,
         kernel=new.kernel,

@@ -14,14 +14,15 @@ from kvtop.config.settings import UsageError
 from kvtop.config.values import InvalidValue, time_offset
 from kvtop.events import Role, StackSample
 from kvtop.formats.detect import INPUT_FORMATS_HELP, Format
-from kvtop.formats.model import ExportData, Profile, ReadOptions, SampleSink, Split
+from kvtop.formats.model import ReadOptions, RecordedProfile, SampleSink, WriteOptions
 from kvtop.formats.read import STDIN, open_profile
 from kvtop.formats.run import recorded_samples
 from kvtop.formats.svg.write import SvgView
-from kvtop.formats.units import SAMPLES_UNIT, parse_unit, split_unit
 from kvtop.formats.url import is_clickhouse_url, is_url
 from kvtop.formats.write import KNOWN_SUFFIXES, OutputFormat, format_for_filename, render
+from kvtop.profile.model import Profile, Split
 from kvtop.profile.ring import SampleRing
+from kvtop.profile.units import SAMPLES_UNIT, parse_unit, split_unit
 from kvtop.recording.reader import Recording
 from kvtop.util.user_regex import Pattern, PatternError, UserPattern, smart_case_pattern
 
@@ -122,8 +123,8 @@ def run(arguments: argparse.Namespace) -> int:
         timeline = _render_trace(arguments)
         files += [(output.path, timeline) for output in traces]
     if profiles:
-        data = _export_data(arguments, {output.format for output in profiles})
-        files += [(output.path, render(output.format, data)) for output in profiles]
+        profile, options = _export_data(arguments, {output.format for output in profiles})
+        files += [(output.path, render(output.format, profile, options)) for output in profiles]
     return 0 if all(write_output(path, content) for path, content in files) else 1
 
 
@@ -140,10 +141,10 @@ def open_input(arguments: argparse.Namespace, sink: SampleSink | None = None) ->
         profile.meta = replace(profile.meta, title=arguments.title)
     if arguments.only is not None:
         matching = _matching_stacks(profile, arguments.only)
-        _keep_stacks(profile, matching, f"--only {arguments.only.pattern!r}")
+        profile = _keep_stacks(profile, matching, f"--only {arguments.only.pattern!r}")
     if arguments.exclude is not None:
         others = profile.stacks - _matching_stacks(profile, arguments.exclude)
-        _keep_stacks(profile, others, f"--exclude {arguments.exclude.pattern!r}")
+        profile = _keep_stacks(profile, others, f"--exclude {arguments.exclude.pattern!r}")
     return profile
 
 
@@ -191,11 +192,13 @@ def _render_trace(arguments: argparse.Namespace) -> bytes:
     return write_chrome_trace(recording, arguments.start, arguments.end).encode()
 
 
-def _export_data(arguments: argparse.Namespace, formats: set[OutputFormat]) -> ExportData:
+def _export_data(
+    arguments: argparse.Namespace, formats: set[OutputFormat]
+) -> tuple[Profile, WriteOptions]:
     samples: list[StackSample] = []
     needs_timestamps = OutputFormat.FIREFOX in formats
     profile = open_input(arguments, samples.extend if needs_timestamps else None)
-    if needs_timestamps and profile.state is not None:
+    if needs_timestamps and isinstance(profile, RecordedProfile):
         samples = recorded_samples(profile, _read_options(arguments))
     if arguments.count_name:
         unit, factor = parse_unit(arguments.count_name)
@@ -208,18 +211,7 @@ def _export_data(arguments: argparse.Namespace, formats: set[OutputFormat]) -> E
         show_interpreter=arguments.all_frames,
         show_runtime=arguments.all_frames,
     )
-    return ExportData(
-        profile.groups(arguments.split),
-        profile.table,
-        profile.meta,
-        view,
-        ring=_timed_samples(profile, samples),
-        start=profile.start,
-        duration=profile.duration,
-        period=profile.period,
-        samples=profile.sample_groups(arguments.split),
-        nanoseconds=profile.nanosecond_groups(arguments.split),
-    )
+    return profile, WriteOptions(arguments.split, view, _timed_samples(profile, samples))
 
 
 def _print_notes(profile: Profile, formats: set[OutputFormat]) -> None:
@@ -243,10 +235,10 @@ def _matching_stacks(profile: Profile, pattern: Pattern) -> set[int]:
     return {stack for stack in stacks if not matching.isdisjoint(table.frames(stack))}
 
 
-def _keep_stacks(profile: Profile, kept: set[int], option: str) -> None:
+def _keep_stacks(profile: Profile, kept: set[int], option: str) -> Profile:
     if not kept:
         raise UsageError(f"{option} leaves no stacks; change the pattern.")
-    profile.keep_stacks(kept)
+    return profile.with_only(kept)
 
 
 def _timed_samples(profile: Profile, samples: list[StackSample]) -> SampleRing | None:

@@ -8,7 +8,8 @@ from fnmatch import fnmatchcase
 from itertools import pairwise
 from math import inf, nextafter
 
-from kvtop.analysis.merge_stacks import MergedStacks, merged_stacks, runtime_threads
+from kvtop.analysis.merge_stacks import runtime_threads
+from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.run_metrics import (
     client_totals,
@@ -34,6 +35,7 @@ from kvtop.compare.model import (
 )
 from kvtop.events import ON_CPU, StressStats
 from kvtop.profile.code_origin import MAX_NAME_LENGTH
+from kvtop.profile.model import Profile
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import is_clock_event
 from kvtop.profile.series import Cumulative
@@ -141,9 +143,9 @@ class BlockReader:
         """Read one block. A sample at ``end`` belongs to the next one."""
         stacks = self._stacks(start, nextafter(end, -inf))
         block = Block(end - start, stacks.counts)
-        if stacks.replaced_share:
-            replaced_samples = stacks.replaced_share * block.samples
-            block.runtime_sample_ratio = stacks.effective_samples / replaced_samples
+        if stacks.runtime.share:
+            replaced_samples = stacks.runtime.share * block.samples
+            block.runtime_sample_ratio = stacks.runtime.effective_samples / replaced_samples
         for name, counters in self._counters.items():
             if (total := _exact_total(counters, start, end)) is not None:
                 block.totals[name] = total / 1e3 if name == CPU else total
@@ -193,11 +195,9 @@ class BlockReader:
     def _filter(self, start: float, end: float) -> SampleFilter:
         return SampleFilter(start, end, self._label_filter, events=self._event_filter)
 
-    def _stacks(self, start: float, end: float) -> MergedStacks:
-        ring, samples = self._state.ring, self._filter(start, end)
-        if self._native_stacks_only:
-            return MergedStacks(ring.stack_counts_by_origin(samples))
-        return merged_stacks(ring, self._state.runtime_samples, samples)
+    def _stacks(self, start: float, end: float) -> Profile:
+        measure = Measure.NATIVE if self._native_stacks_only else Measure.CPU
+        return profile_of(self._state, self._filter(start, end), measure)
 
     def _runtime_sampled_pids(self, start: float, end: float) -> set[int]:
         samples = SampleFilter(start, end, self._label_filter)

@@ -14,7 +14,7 @@ from math import inf
 from signal import Signals
 
 from kvtop.analysis.extension_functions import extension_weights
-from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.requests.evidence import MeasuredCause
 from kvtop.analysis.requests.routes import measure_traffic
@@ -23,12 +23,13 @@ from kvtop.analysis.wall_time.process_totals import ProcessTotals, sum_intervals
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.compare.model import MICROSECONDS_PER_SECOND, NOT_SAMPLED, Block, Timing
 from kvtop.events import ON_CPU, WALL_CLOCK, CommandExit
-from kvtop.formats.model import Profile, Split, measures_cpu_time
-from kvtop.formats.units import NANOSECONDS_PER_UNIT, apportion
+from kvtop.formats.model import measures_cpu_time
 from kvtop.profile.code_origin import CodeOrigin, code_origin
+from kvtop.profile.model import Profile, Split, total_weight
 from kvtop.profile.ring import ALL_SAMPLES, Origin
 from kvtop.profile.scope import is_clock_event, shown_event
 from kvtop.profile.stacks import StackTable, merge_counts
+from kvtop.profile.units import NANOSECONDS_PER_UNIT, apportion
 from kvtop.state.run_state import RunState
 
 _STOP_SIGNALS = frozenset(
@@ -141,20 +142,12 @@ def _cpu_by_origin(
     state: RunState, cpu_seconds: float, native_stacks_only: bool
 ) -> tuple[dict[Origin, _Seconds], int]:
     """Return the CPU seconds of each thread's stacks, and the number of samples behind them."""
-    ring, runtime = state.ring, state.runtime_samples
-    if not len(ring):
-        running = replace(ALL_SAMPLES, events=frozenset([ON_CPU]))
-        weights = runtime.stack_counts_by_origin(running, "period")
-        return _scaled(weights, _unit_seconds("ns")), len(runtime.times(running))
-
-    samples = len(ring.times())
-    if native_stacks_only:
-        weights = ring.stack_counts_by_origin(ALL_SAMPLES, "period")
-    else:
-        merged = merged_stacks(ring, runtime, ALL_SAMPLES, "period")
-        weights = merged.threads
-        samples = round(samples * (1 - merged.replaced_share)) + merged.effective_samples
-    return _scaled(weights, _seconds_per_event(state, cpu_seconds)), samples
+    measure = Measure.NATIVE if native_stacks_only and len(state.ring) else Measure.CPU
+    profile = profile_of(state, ALL_SAMPLES, measure, "period")
+    from_perf = total_weight(profile.samples_by_thread) * (1 - profile.runtime.share)
+    factor = _unit_seconds("ns") if profile.is_time else _seconds_per_event(state, cpu_seconds)
+    samples = round(from_perf) + profile.runtime.effective_samples
+    return _scaled(profile.counts_by_thread, factor), samples
 
 
 def _seconds_per_event(state: RunState, cpu_seconds: float) -> float:

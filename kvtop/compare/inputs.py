@@ -27,17 +27,18 @@ from kvtop.compare.model import NOT_SAMPLED, OPS, Block, Pair, Run, Selection, T
 from kvtop.config.settings import UsageError
 from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.events import MarkerKind, SampleBatch, StackSample
-from kvtop.formats.model import Profile, ReadOptions, Split
+from kvtop.formats.model import ReadOptions, RecordedProfile
 from kvtop.formats.read import open_run, public_name, short_name
-from kvtop.formats.units import SAMPLES_UNIT, common_unit
 from kvtop.formats.url import is_clickhouse_url
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_compiled_python, is_package_code
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.matching import match_stacks, move_stacks
+from kvtop.profile.model import Profile, Split
 from kvtop.profile.modules import installed_package
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.scope import is_clock_event
 from kvtop.profile.stacks import StackTable, remap_counts
+from kvtop.profile.units import SAMPLES_UNIT, common_unit
 from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util.sanitize import safe_text
 
@@ -225,10 +226,14 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     shown_path = safe_text(public_name(path), 200)
     if profile.is_difference:
         raise UsageError(f"{shown_path} is a differential profile; compare the original ones.")
-    if selection.targets and profile.state is None:
+    if selection.targets and not isinstance(profile, RecordedProfile):
         raise UsageError(f"--target only works with recordings, and {shown_path} is not one.")
 
-    state = profile.state or _state_from_samples(profile, samples)
+    state = (
+        profile.state
+        if isinstance(profile, RecordedProfile)
+        else _state_from_samples(profile, samples)
+    )
     timing = _timing(profile, selection)
     if state is not None and (timing is None or _has_blocks(state)):
         run = _run_with_blocks(path, profile, state, selection)
@@ -247,7 +252,7 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
         run.exit_status = state.command_exit.exit_status
     if selection.everything:
         run.hidden_managed = _functions_missing_from(run, profile)
-    run.is_recording = profile.recording is not None
+    run.is_recording = isinstance(profile, RecordedProfile)
     run.remap(move_stacks(profile.table, table, run.stacks))
     if timing is not None:
         new_ids = move_stacks(profile.table, table, timing.block.counts)
@@ -260,7 +265,7 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
 def _timing(profile: Profile, selection: Selection) -> Timing | None:
     if selection.is_partial or selection.per_run is False:
         return None
-    if profile.state is not None:
+    if isinstance(profile, RecordedProfile):
         return command_timing(profile.state, native_stacks_only=selection.everything)
     if selection.per_run or profile.is_whole_run:
         return profile_timing(profile)
@@ -293,7 +298,7 @@ def _state_from_samples(profile: Profile, samples: list[StackSample]) -> RunStat
 
 def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Selection) -> Run:
     """Read the whole run, and cut the time in which everything was measured into blocks."""
-    recording = profile.recording
+    recording = profile.recording if isinstance(profile, RecordedProfile) else None
     start, end = measured_span(state)
     run_start, run_end = (start, end) if recording is None else recording.span
     start, run_start = start + selection.skip, run_start + selection.skip

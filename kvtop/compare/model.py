@@ -14,9 +14,9 @@ from statistics import fmean
 from kvtop.analysis.requests.evidence import MeasuredCause
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.events import TASK_CLOCK, FunctionLocation
-from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable, merge_counts, remap_counts
+from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.state.sources import SourceIndex
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.histogram import Histogram
@@ -84,7 +84,7 @@ class Block:
 
     seconds: float = 0.0
     """The length, or 0 if the profile has no timestamps."""
-    counts: dict[int, int] = field(default_factory=dict)
+    counts: Mapping[int, int] = field(default_factory=dict)
     """The weight of each stack ID, in the run's unit."""
     totals: dict[str, float] = field(default_factory=dict)
     """Counters: operations, CPU seconds and perf events."""

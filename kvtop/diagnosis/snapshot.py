@@ -9,8 +9,8 @@ from functools import cached_property
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
 from kvtop.analysis.hot_path import HotPathFinder
-from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.analysis.page_faults import FaultStacks, fault_stacks
+from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.breakdown import Breakdown, BreakdownBuilder
@@ -25,7 +25,7 @@ from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.metrics import HostMetrics, ProgramMetrics
 from kvtop.events import REQUEST_TRACER, WALL_CLOCK, Health, StackIssue
 from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.hotspots import CpuSamples
+from kvtop.profile.model import CountsByThread, Profile
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import shown_event_other_than_time
 from kvtop.state.run_state import RunState
@@ -110,7 +110,7 @@ class ShortLivedChildren:
     commands: tuple[str, ...]
     function: AppFunction | None
     """The application function that they spend most of their time in."""
-    profile: CpuSamples
+    profile: Profile
 
 
 @dataclass(frozen=True)
@@ -118,10 +118,10 @@ class EventSamples:
     """The samples of an event that is not time, such as page faults or cache misses."""
 
     event: str
-    native: CpuSamples
+    native: Profile
     """With perf's own stacks."""
-    counts: dict[int, int]
-    """By stack, with a runtime's function names where they are known."""
+    named: Profile
+    """With a runtime's function names where they are known."""
 
 
 @dataclass(frozen=True)
@@ -132,9 +132,9 @@ class Snapshot:
     host: HostMetrics
     breakdown: Breakdown
     """Every second of every thread, by state and stack."""
-    profile: CpuSamples
+    profile: Profile
     """The CPU samples, with native and kernel frames."""
-    profile_of: Callable[[Collection[int]], CpuSamples]
+    profile_of: Callable[[Collection[int]], Profile]
     """Selects the part of ``profile`` that belongs to some PIDs."""
     children: ShortLivedChildren
     stack_issues: Sequence[StackIssue]
@@ -205,7 +205,7 @@ def take_snapshot(
     program = ProgramMetrics(tuple(processes))
     pids = frozenset(process.pid for process in processes)
     host_intervals = [interval for interval in state.activity.machine if interval.host == host]
-    children = ShortLivedChildren((), None, CpuSamples(state.table, {}))
+    children = ShortLivedChildren((), None, Profile(state.table))
     event = shown_event_other_than_time(state.ring)
     # A short command can start a child and exit between two polls. perf has still seen the child.
     may_have_children = program.processes_started_per_second or state.command_exit is not None
@@ -214,16 +214,15 @@ def take_snapshot(
         children = _find_children(state, stacks, on_host, pids)
     tracer = state.health(REQUEST_TRACER)
     own_samples = replace(span, pids=pids)
-    profile, other_event = CpuSamples(state.table, state.ring.stack_counts(own_samples)), None
+    profile, other_event = profile_of(state, own_samples, Measure.NATIVE), None
     if event:
-        named = merged_stacks(state.ring, state.runtime_samples, own_samples).counts
-        profile, other_event = CpuSamples(state.table, {}), EventSamples(event, profile, named)
+        other_event = EventSamples(event, profile, profile_of(state, own_samples))
+        profile = Profile(state.table)
 
-    def profile_of(selected: Collection[int]) -> CpuSamples:
+    def profile_of_pids(selected: Collection[int]) -> Profile:
         if event or not selected:
-            return CpuSamples(state.table, {})
-        samples = replace(span, pids=frozenset(selected))
-        return CpuSamples(state.table, state.ring.stack_counts(samples))
+            return Profile(state.table)
+        return profile_of(state, replace(span, pids=frozenset(selected)), Measure.NATIVE)
 
     def page_faults(pid: int) -> FaultStacks:
         return fault_stacks(state.ring, state.runtime_samples, replace(span, pids=frozenset([pid])))
@@ -235,7 +234,7 @@ def take_snapshot(
         ),
         breakdown=stacks.builder.build(processes, start, end),
         profile=profile,
-        profile_of=profile_of,
+        profile_of=profile_of_pids,
         children=children,
         stack_issues=state.pipeline.stack_issues if state.pipeline else (),
         stacks=stacks,
@@ -252,21 +251,21 @@ def _find_children(
     state: RunState, stacks: StackQueries, span: SampleFilter, known_pids: Collection[int]
 ) -> ShortLivedChildren:
     """Summarize the samples of all processes other than the known ones."""
-    samples_by_command, samples_by_stack, pids = Counter[str](), Counter[int](), set[int]()
-    for origin, counts in state.ring.stack_counts_by_origin(span).items():
+    samples_by_command, threads, pids = Counter[str](), CountsByThread(), set[int]()
+    for origin, counts in profile_of(state, span, Measure.NATIVE).counts_by_thread.items():
         # perf writes ":1234" for a process whose name it missed.
         if origin.pid in known_pids or origin.comm.startswith(":"):
             continue
         samples_by_command[origin.comm] += sum(counts.values())
-        samples_by_stack.update(counts)
+        threads[origin] = counts
         pids.add(origin.pid)
     min_samples = MIN_SHARE_OF_CHILD_COMMAND * samples_by_command.total()
     busiest = samples_by_command.most_common(MAX_CHILD_COMMANDS)
     commands = tuple(command for command, samples in busiest if samples >= min_samples)
 
     wall_clock = replace(span, pids=frozenset(pids), events=frozenset([WALL_CLOCK]))
-    wall_time = state.runtime_samples.stack_counts(wall_clock, "period")
+    wall_time = profile_of(state, wall_clock, Measure.NATIVE, "period").counts
     function = dominant_function(stacks.app_stacks.functions(wall_time))
     if function is not None and code_origin(function.frame) < CodeOrigin.ENTRY_POINT:
         function = None
-    return ShortLivedChildren(commands, function, CpuSamples(state.table, samples_by_stack))
+    return ShortLivedChildren(commands, function, Profile(state.table, counts_by_thread=threads))

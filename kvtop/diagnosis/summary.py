@@ -108,13 +108,13 @@ def _idle_or_busy(snapshot: Snapshot, busy_share: float, notable: Bottleneck | N
 def _event_hotspot(snapshot: Snapshot) -> EventHotspot | None:
     """Name the function with the most samples, if they are of an event that is not time."""
     samples = snapshot.other_event
-    if samples is None or sum(samples.counts.values()) < MIN_SAMPLES_FOR_SHARE:
+    if samples is None or sum(samples.named.counts.values()) < MIN_SAMPLES_FOR_SHARE:
         return None
-    functions = snapshot.stacks.app_stacks.functions(samples.counts)
+    functions = snapshot.stacks.app_stacks.functions(samples.named.counts)
     if not functions:
         return None
     hotspot = EventHotspot.among(samples.event, functions)
-    [function] = snapshot.stacks.locator.locate([hotspot.function], samples.counts)
+    [function] = snapshot.stacks.locator.locate([hotspot.function], samples.named.counts)
     return replace(hotspot, function=function)
 
 

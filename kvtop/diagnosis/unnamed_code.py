@@ -14,8 +14,9 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.events import pid_on_host
 from kvtop.profile.code_origin import library_name
 from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.hotspots import CpuSamples
+from kvtop.profile.hotspots import leaves_of, share_with
 from kvtop.profile.interpreters import Interpreter, interpreters_in
+from kvtop.profile.model import Profile
 from kvtop.symbols.runtimes import RUNTIMES, Runtime
 
 JIT_FRAMES = r"\[unknown.*|Builtins_.*|v8::internal::.*|Interpreter"
@@ -50,7 +51,7 @@ def identify_unnamed_code(snapshot: Snapshot) -> UnnamedCode:
     profile = snapshot.profile
     pid = pid_on_host(max(snapshot.program.processes, key=lambda process: process.cpu_cores).pid)
     runtime = _find_runtime(snapshot, pid)
-    if runtime is not None and profile.share(JIT_FRAMES) >= MIN_JIT_SHARE:
+    if runtime is not None and share_with(profile, JIT_FRAMES) >= MIN_JIT_SHARE:
         return UnnamedCode(runtime.name, pid, runtime=runtime)
 
     code = _hottest_native_code(profile, pid)
@@ -72,8 +73,8 @@ def busiest_jvm_threads(snapshot: Snapshot, slices: Iterable[Slice]) -> Frame | 
     return own[0].frame
 
 
-def _hottest_native_code(profile: CpuSamples, pid: int) -> UnnamedCode:
-    leaves = profile.leaves()
+def _hottest_native_code(profile: Profile, pid: int) -> UnnamedCode:
+    leaves = leaves_of(profile)
     if not leaves:
         return UnnamedCode("", pid)
     [(hottest, samples)] = leaves.most_common(1)

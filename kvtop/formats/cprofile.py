@@ -16,11 +16,11 @@ from typing import Any, NamedTuple
 from kvtop.events import WALL_CLOCK
 from kvtop.formats.detect import MALFORMED_DATA_ERRORS
 from kvtop.formats.marshal_subset import parse_marshal
-from kvtop.formats.model import Profile, Thread
-from kvtop.formats.svg.write import SvgMeta
-from kvtop.formats.units import NANOSECONDS_PER_UNIT, integer_weights
 from kvtop.profile.frames import Frame, FrameKind, managed_frame
+from kvtop.profile.model import Profile, ProfileMeta
+from kvtop.profile.ring import Origin
 from kvtop.profile.stacks import StackTable
+from kvtop.profile.units import NANOSECONDS_PER_UNIT, integer_weights
 from kvtop.util.bounded import MAX_COUNTER
 from kvtop.util.sanitize import safe_text
 
@@ -67,9 +67,9 @@ def read_cprofile(data: bytes, table: StackTable) -> Profile:
     for leaf_first, seconds in _reconstruct_stacks(functions):
         stack = table.stack_id([frame_ids[index] for index in reversed(leaf_first)])
         nanoseconds[stack] = nanoseconds.get(stack, 0.0) + seconds * NANOSECONDS_PER_UNIT["s"]
-    counts_by_thread, unit = integer_weights({Thread(""): nanoseconds}, "ns")
+    counts_by_thread, unit = integer_weights({Origin(): nanoseconds}, "ns")
     # cProfile's default timer keeps running while a function waits.
-    meta = SvgMeta("", event=WALL_CLOCK, unit=unit)
+    meta = ProfileMeta("", event=WALL_CLOCK, unit=unit)
     duration = sum(function.self_seconds for function in functions)
     return Profile(
         table, meta, counts_by_thread, [RECONSTRUCTION_NOTE], duration=duration, is_whole_run=True

@@ -16,15 +16,15 @@ from urllib.parse import unquote
 
 from kvtop.events import WALL_CLOCK
 from kvtop.formats.detect import MALFORMED_DATA_ERRORS
-from kvtop.formats.model import Profile, Thread
-from kvtop.formats.svg.write import SvgMeta
-from kvtop.formats.units import integer_weights
 from kvtop.profile.frames import (
     Frame,
     javascript_frame,
     v8_builtin_frame,
 )
+from kvtop.profile.model import Profile, ProfileMeta
+from kvtop.profile.ring import Origin
 from kvtop.profile.stacks import StackTable
+from kvtop.profile.units import integer_weights
 from kvtop.util.bounded import LimitError
 from kvtop.util.formatting import duration_text
 
@@ -64,12 +64,12 @@ def _read(document: _Json, table: StackTable) -> Profile:
     if idle_microseconds:
         idle = duration_text(idle_microseconds / _MICROSECONDS_PER_SECOND)
         notes.append(f"{idle} in which the event loop was idle are left out")
-    counts_by_thread, unit = integer_weights({Thread(""): microseconds}, "us")
+    counts_by_thread, unit = integer_weights({Origin(): microseconds}, "us")
     # V8 samples on a timer, so a blocking call such as execSync counts too.
-    meta = SvgMeta("", event=WALL_CLOCK, unit=unit)
+    meta = ProfileMeta("", event=WALL_CLOCK, unit=unit)
     duration = max(0.0, elapsed) / _MICROSECONDS_PER_SECOND
     profile = Profile(table, meta, counts_by_thread, notes, duration=duration)
-    profile.samples_by_thread = {Thread(""): dict(samples)}
+    profile.samples_by_thread = {Origin(): dict(samples)}
     return profile
 
 

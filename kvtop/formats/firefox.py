@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 
 from kvtop.formats.detect import MALFORMED_DATA_ERRORS
 from kvtop.formats.gecko import processed_threads
-from kvtop.formats.model import CountsByThread, Thread
-from kvtop.formats.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT, integer_weights, split_unit
 from kvtop.profile.frames import NO_STACK, Frame, FrameKind, frame_from_source
-from kvtop.profile.ring import SampleRing
+from kvtop.profile.model import CountsByThread
+from kvtop.profile.ring import Origin, SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import Groups
+from kvtop.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT, integer_weights, split_unit
 from kvtop.util.bounded import LimitError
 from kvtop.util.sanitize import safe_text
 
@@ -303,13 +303,13 @@ def _weight_type_of(thread: _Json) -> str:
 
 def _count_stacks(
     document: _Json, threads: list[_Json], table: StackTable, symbols: _SymbolsByAddress
-) -> dict[Thread, dict[int, float]]:
+) -> dict[Origin, dict[int, float]]:
     # Newer versions share most tables between the threads.
     shared_tables = {"libs": document.get("libs", [])} | document.get("shared", {})
-    counts_by_thread: dict[Thread, dict[int, float]] = {}
+    counts_by_thread: dict[Origin, dict[int, float]] = {}
     for thread in threads:
         name = safe_text(str(thread["name"]))
-        key = Thread(name, _parse_id(thread["pid"]), _parse_id(thread["tid"]))
+        key = Origin(_parse_id(thread["pid"]), _parse_id(thread["tid"]), name)
         counts = counts_by_thread.setdefault(key, {})
         for stack, weight in _weighted_stacks(shared_tables | thread, table, symbols):
             counts[stack] = counts.get(stack, 0) + weight

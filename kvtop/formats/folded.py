@@ -14,7 +14,6 @@ from itertools import pairwise
 from math import isfinite
 
 from kvtop.formats.detect import AUSTIN_FULL_METRICS, FOLDED_WEIGHT
-from kvtop.formats.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 from kvtop.profile.frames import (
     NO_STACK,
     PYTHON_FILE,
@@ -25,6 +24,7 @@ from kvtop.profile.frames import (
 )
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import Groups
+from kvtop.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 from kvtop.util.sanitize import safe_text
 
 _KERNEL_SUFFIX = "_[k]"

@@ -14,15 +14,16 @@ from google.protobuf.message import DecodeError
 from kvtop.events import WALL_CLOCK
 from kvtop.formats import pprof_pb2
 from kvtop.formats.detect import GZIP_MAGIC
-from kvtop.formats.model import CountsByThread, ExportData, Profile, Thread, measures_cpu_time
+from kvtop.formats.model import measures_cpu_time
 from kvtop.formats.streams import gunzipped
-from kvtop.formats.svg.write import SvgMeta
-from kvtop.formats.units import SAMPLES_UNIT, TIME_UNIT_NAMES, integer_weights, parse_unit
 from kvtop.profile.demangle import demangle
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind, frame_from_source, make_frame
+from kvtop.profile.model import CountsByThread, Profile, ProfileMeta, Split
+from kvtop.profile.ring import Origin
 from kvtop.profile.scope import is_clock_event
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import Groups
+from kvtop.profile.units import SAMPLES_UNIT, TIME_UNIT_NAMES, integer_weights, parse_unit
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import PatternError, UserPattern
 
@@ -56,10 +57,10 @@ class _Column(NamedTuple):
     groups: Groups
 
 
-def write_pprof(data: ExportData) -> bytes:
+def write_pprof(profile: Profile, split: Split = Split.COMMAND) -> bytes:
     """Return the contents of a ``.pb.gz`` file. Samples of a named group get a ``group`` label."""
-    writer = _Writer(data.table)
-    columns = _columns(data)
+    writer = _Writer(profile.table)
+    columns = _columns(profile, split)
     rows = dict.fromkeys(
         (group, stack)
         for column in columns
@@ -69,27 +70,28 @@ def write_pprof(data: ExportData) -> bytes:
     for group, stack in rows:
         values = [column.groups.get(group, {}).get(stack, 0) for column in columns]
         writer.add_sample(group, stack, values)
-    writer.add_mappings(default_name=data.meta.title or "kvtop")
-    writer.add_metadata(data, columns)
+    writer.add_mappings(default_name=profile.meta.title or "kvtop")
+    writer.add_metadata(profile, columns)
     return gzip.compress(writer.serialize(), compresslevel=6, mtime=0)
 
 
-def _columns(data: ExportData) -> list[_Column]:
+def _columns(profile: Profile, split: Split) -> list[_Column]:
     """Return the sample counts and the time, as far as they are known.
 
     Time comes last, so that pprof shows it. Only time can be summed over profiles that were sampled
     at different rates.
     """
-    meta = data.meta
+    meta, groups = profile.meta, profile.groups(split)
+    nanoseconds, sample_counts = profile.nanosecond_groups(split), profile.sample_groups(split)
     if meta.unit == SAMPLES_UNIT:
-        samples = _Column(SAMPLES_UNIT, "count", data.groups)
-        if not data.nanoseconds:
+        samples = _Column(SAMPLES_UNIT, "count", groups)
+        if not nanoseconds:
             return [samples]
-        return [samples, _Column(_time_type(meta.event), "nanoseconds", data.nanoseconds)]
+        return [samples, _Column(_time_type(meta.event), "nanoseconds", nanoseconds)]
     if meta.unit not in TIME_UNIT_NAMES:
-        return [_Column(meta.event or meta.unit, meta.unit, data.groups)]
-    time = _Column(_time_type(meta.event), TIME_UNIT_NAMES[meta.unit], data.groups)
-    return [_Column(SAMPLES_UNIT, "count", data.samples), time] if data.samples else [time]
+        return [_Column(meta.event or meta.unit, meta.unit, groups)]
+    time = _Column(_time_type(meta.event), TIME_UNIT_NAMES[meta.unit], groups)
+    return [_Column(SAMPLES_UNIT, "count", sample_counts), time] if sample_counts else [time]
 
 
 def _time_type(event: str) -> str:
@@ -120,15 +122,15 @@ class _Writer:
             filename = self._string(name)
             self._message.mapping.add(id=mapping_id, filename=filename, has_functions=True)
 
-    def add_metadata(self, data: ExportData, columns: Sequence[_Column]) -> None:
-        message, meta = self._message, data.meta
+    def add_metadata(self, profile: Profile, columns: Sequence[_Column]) -> None:
+        message, meta = self._message, profile.meta
         for column in columns:
             message.sample_type.add(type=self._string(column.type), unit=self._string(column.unit))
         if meta.title:
             message.comment.append(self._string(meta.title))
-        message.time_nanos = round(data.start * 1e9)
-        message.duration_nanos = round(data.duration * 1e9)
-        if period := round(data.period):
+        message.time_nanos = round(profile.start * 1e9)
+        message.duration_nanos = round(profile.duration * 1e9)
+        if period := round(profile.period):
             if columns[-1].unit == "nanoseconds":
                 event, unit = columns[-1].type, "nanoseconds"
             else:
@@ -194,7 +196,7 @@ def read_pprof(data: bytes, table: StackTable, event: str | None = None) -> Prof
         unit = shown_type
     counts_by_thread, unit = integer_weights(groups, safe_text(unit))
     duration = message.duration_nanos / 1e9
-    meta = SvgMeta(
+    meta = ProfileMeta(
         safe_text(comment, 400),
         event="" if shown_type == unit else shown_type,
         window=f"{duration:.3g} s" if duration > 0 else "",
@@ -341,7 +343,7 @@ def _read_samples(
     return groups
 
 
-def _labelled_thread(sample: pprof_pb2.Sample, strings: list[str]) -> Thread:
+def _labelled_thread(sample: pprof_pb2.Sample, strings: list[str]) -> Origin:
     """Return the thread that a sample's labels describe. An ID may be a number or a string."""
     values = {}
     for label in sample.label:
@@ -356,7 +358,7 @@ def _labelled_thread(sample: pprof_pb2.Sample, strings: list[str]) -> Thread:
         return int(text) if _ID_TEXT.fullmatch(text) else 0
 
     name = safe_text(first_value(_GROUP_LABELS))
-    return Thread(name, first_id(_PID_LABELS), first_id(_TID_LABELS))
+    return Origin(first_id(_PID_LABELS), first_id(_TID_LABELS), name)
 
 
 def _kept_frames(locations: list[_Location]) -> list[int]:

@@ -25,7 +25,6 @@ from kvtop.formats.detect import (
     detect,
     is_recording,
 )
-from kvtop.formats.differences import decreases_and_increases
 from kvtop.formats.firefox import read_firefox
 from kvtop.formats.folded import (
     read_folded,
@@ -34,14 +33,17 @@ from kvtop.formats.folded import (
     unit_of,
     with_decimal_points,
 )
-from kvtop.formats.model import Profile, ProfileError, ReadOptions, SampleSink, Thread
+from kvtop.formats.model import ProfileError, ReadOptions, RecordedProfile, SampleSink
 from kvtop.formats.pprof import read_pprof
 from kvtop.formats.speedscope import read_speedscope
 from kvtop.formats.streams import as_utf8, gunzipped, metered
 from kvtop.formats.svg.read import read_flamegraph_svg
-from kvtop.formats.svg.write import SvgMeta, read_svg
-from kvtop.formats.units import apportion, integer_weights
+from kvtop.formats.svg.write import read_svg
+from kvtop.profile.differences import decreases_and_increases
+from kvtop.profile.model import Profile, ProfileMeta
+from kvtop.profile.ring import Origin
 from kvtop.profile.stacks import StackTable
+from kvtop.profile.units import apportion, integer_weights
 from kvtop.util import budget
 from kvtop.util.formatting import amount
 from kvtop.util.sanitize import safe_text
@@ -83,7 +85,7 @@ def open_run(
     except ValueError as error:
         raise ProfileError(f"cannot read {display_name}: {error}.") from error
     budget.credit_parsed()
-    if profile.state is None:
+    if not isinstance(profile, RecordedProfile):
         _require_samples(profile, name, options)
     if profile.is_difference:
         profile.notes.append(_difference_note(profile))
@@ -248,7 +250,7 @@ def _read_folded(source: _Input, table: StackTable) -> Profile:
     if errors:
         # These are usually messages from the profiler. flamegraph.pl ignores them too.
         notes.append(f"{len(errors):,} of {len(lines):,} lines were skipped: {errors[0]}")
-    profile = Profile(table, SvgMeta("", unit=unit), {Thread(""): groups[""]}, notes)
+    profile = Profile(table, ProfileMeta("", unit=unit), {Origin(): groups[""]}, notes)
     if samples := sample_count_of(text):
         profile.samples_by_thread = apportion(profile.counts_by_thread, samples)
     return profile
@@ -266,14 +268,14 @@ def _read_folded_difference(
 
 def _read_kvtop_svg(source: _Input, table: StackTable) -> Profile:
     counts, meta = read_svg(source.read_text(), table)
-    return Profile(table, meta, {Thread(""): counts})
+    return Profile(table, meta, {Origin(): counts})
 
 
 def _read_other_svg(source: _Input, table: StackTable) -> Profile:
     counts, unit, title = read_flamegraph_svg(source.read_text(), table)
     groups, unit = integer_weights({"": counts}, unit)
     notes = ["frames that were too narrow to draw are missing, and count toward their callers"]
-    return Profile(table, SvgMeta(title, unit=unit), {Thread(""): groups[""]}, notes)
+    return Profile(table, ProfileMeta(title, unit=unit), {Origin(): groups[""]}, notes)
 
 
 def _read_speedscope(source: _Input, table: StackTable) -> Profile:
@@ -281,15 +283,15 @@ def _read_speedscope(source: _Input, table: StackTable) -> Profile:
     if len(groups) == 1:
         # The name of the only profile is more useful as the title than as a group.
         ((title, counts),) = groups.items()
-        return Profile(table, SvgMeta(title, unit=unit), {Thread(""): counts}, notes)
-    counts_by_thread = {Thread(name): counts for name, counts in groups.items()}
-    return Profile(table, SvgMeta("", unit=unit), counts_by_thread, notes)
+        return Profile(table, ProfileMeta(title, unit=unit), {Origin(): counts}, notes)
+    counts_by_thread = {Origin(comm=name): counts for name, counts in groups.items()}
+    return Profile(table, ProfileMeta("", unit=unit), counts_by_thread, notes)
 
 
 def _read_firefox(source: _Input, table: StackTable) -> Profile:
     text = source.read_text()
     counts_by_thread, unit, notes = read_firefox(text, table, _read_samply_symbols(source.name))
-    return Profile(table, SvgMeta("", unit=unit), counts_by_thread, notes)
+    return Profile(table, ProfileMeta("", unit=unit), counts_by_thread, notes)
 
 
 def _read_samply_symbols(profile_name: str) -> str:

@@ -12,19 +12,19 @@ from collections.abc import Sequence
 from dataclasses import replace
 from math import inf, nextafter
 
-from kvtop.analysis.merge_stacks import merged_stacks
-from kvtop.events import ON_CPU, TASKS, WALL_CLOCK, StackSample
-from kvtop.formats.model import Profile, ProfileError, ReadOptions, Thread
+from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.events import TASKS, WALL_CLOCK, StackSample
+from kvtop.formats.model import ProfileError, ReadOptions, RecordedProfile
 from kvtop.formats.perf.samples import other_events_note, unit_of_event, unknown_event_error
-from kvtop.formats.svg.write import SvgMeta
-from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter, Weight
-from kvtop.profile.scope import is_clock_event, shown_event
+from kvtop.profile.model import CountsByThread, ProfileMeta
+from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, Weight
+from kvtop.profile.scope import shown_event
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
 from kvtop.state.run_state import RunState
 
 
-def read_run(path: str, options: ReadOptions) -> Profile:
+def read_run(path: str, options: ReadOptions) -> RecordedProfile:
     """Read a recording. Raises ProfileError if it is invalid or lacks the requested event."""
     try:
         recording = Recording.open(path, options.max_stack_bytes)
@@ -33,15 +33,17 @@ def read_run(path: str, options: ReadOptions) -> Profile:
         raise ProfileError(str(error)) from error
     selection = _time_filter(recording, options)
     event = _select_event(state, options.event)
-    counts_by_origin, runtime_events = _stack_counts(state, event, selection, options)
-
     is_from_perf = event in state.ring.events
-    ring = state.ring if is_from_perf else state.runtime_samples
-    times = ring.times(selection)
-    total_period = sum(ring.stack_counts(selection, "period").values())
+    selection = replace(selection, events=frozenset((event,)))
+    measure = Measure.CPU if is_from_perf and options.event is None else Measure.NATIVE
+    weight: Weight = "period" if options.weight_by_period else "samples"
+    profile = profile_of(state, selection, measure, weight)
+
+    runtime_events = state.runtime_samples.events if profile.runtime.share else ()
+    times = (state.ring if is_from_perf else state.runtime_samples).times(selection)
     seconds = state.sampled_seconds(selection.start or -inf, selection.end or inf)
     pipeline = state.pipeline if is_from_perf else None
-    meta = SvgMeta(
+    meta = ProfileMeta(
         title=recording.meta.run.title,
         command=shlex.join(recording.meta.command),
         host=recording.meta.host,
@@ -52,39 +54,33 @@ def read_run(path: str, options: ReadOptions) -> Profile:
         version=recording.meta.kvtop,
         unit=unit_of_event(event, options.weight_by_period),
     )
-    profile = Profile(
+    return RecordedProfile(
         state.table,
         meta,
-        {_thread(state, origin): counts for origin, counts in counts_by_origin.items()},
+        _without_default_labels(state, profile.counts_by_thread),
         notes=[*_event_notes(state, event, runtime_events), *recording.notes],
         start=state.wall_time(times[0]) if times else 0.0,
         duration=seconds,
-        period=total_period / len(times) if times else 0.0,
+        period=profile.period,
+        samples_by_thread=_without_default_labels(state, profile.samples_by_thread),
+        nanoseconds_by_thread=_without_default_labels(state, profile.nanoseconds_by_thread),
+        runtime=profile.runtime,
         recording=recording,
         state=state,
     )
-    periods_are_time = is_clock_event(event) or event in (ON_CPU, WALL_CLOCK)
-    if periods_are_time:
-        _add_other_measure(profile, state, selection, options)
-    return profile
 
 
-def _add_other_measure(
-    profile: Profile, state: RunState, selection: SampleFilter, options: ReadOptions
-) -> None:
-    """Add the time to a profile of samples, or the samples to a profile of time."""
-    other_options = replace(options, weight_by_period=not options.weight_by_period)
-    by_origin, _ = _stack_counts(state, profile.meta.event, selection, other_options)
-    by_thread = {_thread(state, origin): counts for origin, counts in by_origin.items()}
-    if options.weight_by_period:
-        profile.samples_by_thread = by_thread
-    else:
-        profile.nanoseconds_by_thread = by_thread
+def _without_default_labels(state: RunState, threads: CountsByThread) -> CountsByThread:
+    """Let the processes that are not targets be grouped by their command, as in perf's files."""
+    result: CountsByThread = {}
+    for origin, counts in threads.items():
+        has_default_label = origin.label == state.info.name_process(origin.comm, origin.pid)
+        result[origin._replace(label="") if has_default_label else origin] = counts
+    return result
 
 
-def recorded_samples(profile: Profile, options: ReadOptions) -> list[StackSample]:
+def recorded_samples(profile: RecordedProfile, options: ReadOptions) -> list[StackSample]:
     """Return perf's samples of all events in the selected time range of a recording."""
-    assert profile.state is not None and profile.recording is not None
     ring = profile.state.ring
     selection = replace(_time_filter(profile.recording, options), events=frozenset(ring.events))
     return [sample for sample, _, _ in ring.iter_samples(selection)]
@@ -111,23 +107,6 @@ def _select_event(state: RunState, wanted: str | None) -> str:
     raise unknown_event_error(wanted, _all_events(state))
 
 
-def _stack_counts(
-    state: RunState, event: str, selection: SampleFilter, options: ReadOptions
-) -> tuple[dict[Origin, dict[int, int]], Sequence[str]]:
-    """Return an event's stack counts, and the runtime events whose stacks replaced perf's."""
-    runtime = state.runtime_samples
-    weight: Weight = "period" if options.weight_by_period else "samples"
-    only_this_event = replace(selection, events=frozenset((event,)))
-    if event not in state.ring.events:
-        if options.weight_by_period:
-            return runtime.stack_counts_by_origin(only_this_event, weight), ()
-        return runtime.time_weighted_counts(only_this_event), ()
-    if options.event is not None:
-        return state.ring.stack_counts_by_origin(only_this_event, weight), ()
-    merged = merged_stacks(state.ring, runtime, selection, weight)
-    return merged.threads, runtime.events if merged.replaced else ()
-
-
 def _event_notes(state: RunState, event: str, runtime_events: Sequence[str]) -> list[str]:
     notes = []
     not_offered = {event, WALL_CLOCK, TASKS, *runtime_events}
@@ -138,8 +117,3 @@ def _event_notes(state: RunState, event: str, runtime_events: Sequence[str]) -> 
             f"functions are from the runtime's stacks; --event {event} has C and the kernel"
         )
     return notes
-
-
-def _thread(state: RunState, origin: Origin) -> Thread:
-    has_default_label = origin.label == state.info.name_process(origin.comm, origin.pid)
-    return Thread(origin.comm, origin.pid, origin.tid, "" if has_default_label else origin.label)

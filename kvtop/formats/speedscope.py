@@ -8,13 +8,6 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from kvtop.formats.detect import MALFORMED_DATA_ERRORS, UNSUPPORTED_JSON_MESSAGE
-from kvtop.formats.units import (
-    SAMPLES_UNIT,
-    TIME_UNIT_NAMES,
-    common_unit,
-    integer_weights,
-    split_unit,
-)
 from kvtop.profile.frames import (
     Frame,
     is_python_file,
@@ -24,6 +17,13 @@ from kvtop.profile.frames import (
 )
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import Groups
+from kvtop.profile.units import (
+    SAMPLES_UNIT,
+    TIME_UNIT_NAMES,
+    common_unit,
+    integer_weights,
+    split_unit,
+)
 from kvtop.util.bounded import LimitError
 from kvtop.util.sanitize import safe_text
 

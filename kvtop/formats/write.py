@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from enum import StrEnum
 
-from kvtop.formats.differences import decreases_and_increases, is_difference, split_by_sign
 from kvtop.formats.firefox import write_firefox, write_firefox_counts
 from kvtop.formats.folded import time_header, write_folded_diff, write_folded_groups
-from kvtop.formats.model import ExportData
+from kvtop.formats.model import WriteOptions
 from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
 from kvtop.formats.svg.diff import write_svg_delta
 from kvtop.formats.svg.write import write_svg
-from kvtop.formats.units import split_unit
+from kvtop.profile.differences import decreases_and_increases
+from kvtop.profile.model import Profile, total_weight
 from kvtop.profile.ring import SampleRing
+from kvtop.profile.units import split_unit
 
 
 class OutputFormat(StrEnum):
@@ -52,52 +53,58 @@ def format_for_filename(name: str) -> OutputFormat | None:
     return None
 
 
-def render(output_format: OutputFormat, data: ExportData) -> bytes:
+def render(
+    output_format: OutputFormat, profile: Profile, options: WriteOptions | None = None
+) -> bytes:
     """Return the contents of a file in the given format."""
+    options = options or WriteOptions()
     if output_format is OutputFormat.SVG:
-        return _render_svg(data).encode()
+        return _render_svg(profile, options).encode()
     if output_format is OutputFormat.FOLDED:
-        return _render_folded(data).encode()
+        return _render_folded(profile, options).encode()
     if output_format is OutputFormat.SPEEDSCOPE:
-        return _render_speedscope(data).encode()
+        return _render_speedscope(profile, options).encode()
     if output_format is OutputFormat.PPROF:
-        return write_pprof(data)
-    return _render_firefox(data).encode()
+        return write_pprof(profile, options.split)
+    return _render_firefox(profile, options).encode()
 
 
-def _render_svg(data: ExportData) -> str:
-    write = write_svg_delta if is_difference(data.groups) else write_svg
-    return write(data.groups, data.table, data.meta, data.view)
+def _render_svg(profile: Profile, options: WriteOptions) -> str:
+    write = write_svg_delta if profile.is_difference else write_svg
+    return write(profile.groups(options.split), profile.table, profile.meta, options.view)
 
 
-def _render_folded(data: ExportData) -> str:
-    _, divisor = split_unit(data.meta.unit)
-    if is_difference(data.groups):
-        return write_folded_diff(*decreases_and_increases(data.groups), data.table, divisor)
-    samples = sum(sum(counts.values()) for counts in data.samples.values())
-    header = time_header(data.meta.unit, samples)
-    return header + write_folded_groups(data.groups, data.table, divisor)
+def _render_folded(profile: Profile, options: WriteOptions) -> str:
+    _, divisor = split_unit(profile.meta.unit)
+    if profile.is_difference:
+        return write_folded_diff(
+            *decreases_and_increases(profile.groups(options.split)), profile.table, divisor
+        )
+    samples = total_weight(profile.samples_by_thread)
+    header = time_header(profile.meta.unit, samples)
+    return header + write_folded_groups(profile.groups(options.split), profile.table, divisor)
 
 
-def _render_speedscope(data: ExportData) -> str:
-    groups = split_by_sign(data.groups) if is_difference(data.groups) else data.groups
-    exporter = f"kvtop {data.meta.version}".strip()
-    return write_speedscope(groups, data.table, data.meta.title, data.meta.unit, exporter)
+def _render_speedscope(profile: Profile, options: WriteOptions) -> str:
+    groups = profile.positive_groups(options.split)
+    exporter = f"kvtop {profile.meta.version}".strip()
+    return write_speedscope(groups, profile.table, profile.meta.title, profile.meta.unit, exporter)
 
 
-def _render_firefox(data: ExportData) -> str:
+def _render_firefox(profile: Profile, options: WriteOptions) -> str:
     """Write individual samples if they add up to the exported weights, else only the counts."""
-    ring = data.ring
+    ring = options.timed_samples
     if ring is not None:
-        total = sum(sum(counts.values()) for counts in data.groups.values())
-        if total == len(ring):
-            return _render_firefox_samples(data, ring, period_unit="")
-        if total == sum(sample.period for sample, _, _ in ring.iter_samples()):
-            return _render_firefox_samples(data, ring, period_unit=data.meta.unit)
-    return write_firefox_counts(data.groups, data.table, data.meta.title, data.meta.unit)
+        if profile.total == len(ring):
+            return _render_firefox_samples(profile, ring, period_unit="")
+        if profile.total == sum(sample.period for sample, _, _ in ring.iter_samples()):
+            return _render_firefox_samples(profile, ring, period_unit=profile.meta.unit)
+    return write_firefox_counts(
+        profile.groups(options.split), profile.table, profile.meta.title, profile.meta.unit
+    )
 
 
-def _render_firefox_samples(data: ExportData, ring: SampleRing, period_unit: str) -> str:
-    wall_offset = data.start - (ring.first_time or 0.0) if data.start else 0.0
-    interval = data.duration / max(len(ring), 1)
-    return write_firefox(ring, data.meta.title, wall_offset, interval, period_unit)
+def _render_firefox_samples(profile: Profile, ring: SampleRing, period_unit: str) -> str:
+    wall_offset = profile.start - (ring.first_time or 0.0) if profile.start else 0.0
+    interval = profile.duration / max(len(ring), 1)
+    return write_firefox(ring, profile.meta.title, wall_offset, interval, period_unit)

@@ -6,10 +6,10 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Generic, NamedTuple, TypeVar
 
 from kvtop.profile.frames import Frame
+from kvtop.profile.model import Profile
 from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
 
@@ -103,65 +103,46 @@ class StackTags(Generic[Tag]):
     """Whether the stack ends before the function in which its thread started."""
 
 
-class CpuSamples:
-    """Answers questions about where a program spends its CPU time, from perf's stack counts."""
+def share_with(profile: Profile, functions: str) -> float:
+    """Return the share (0..1) of the weight with a function that fully matches a regex."""
+    table, matches = profile.table, re.compile(functions).fullmatch
+    matching = {frame for frame in profile.frame_ids if matches(table.frame(frame).symbol)}
+    if not matching:
+        return 0.0
+    stacks = (stack for stack in profile.counts if not matching.isdisjoint(table.frames(stack)))
+    return sum(profile.counts[stack] for stack in stacks) / max(1, profile.total)
 
-    def __init__(self, table: StackTable, counts: Mapping[int, int]) -> None:
-        self._table = table
-        self._counts = counts
-        self._frames_by_stack = {stack: table.frames(stack) for stack in counts}
-        self._frame_ids = {frame for frames in self._frames_by_stack.values() for frame in frames}
 
-    @property
-    def counts(self) -> Mapping[int, int]:
-        """The number of samples, by stack ID."""
-        return self._counts
+def count_by_tags(
+    profile: Profile, tags_of: Callable[[Frame], frozenset[Tag]]
+) -> Counter[StackTags[Tag]]:
+    """Tag every frame, and return the weight of each combination of tags."""
+    table = profile.table
+    tags = {frame: tags_of(table.frame(frame)) for frame in profile.frame_ids}
+    tagged = {frame for frame in profile.frame_ids if tags[frame]}
+    is_truncated = table.cached(StackTable.is_truncated)
+    weights = Counter[StackTags[Tag]]()
+    for stack, weight in profile.counts.items():
+        frames = tagged.intersection(table.frames(stack))
+        combined = frozenset(tag for frame in frames for tag in tags[frame])
+        weights[StackTags(combined, is_truncated(stack))] += weight
+    return weights
 
-    def share(self, functions: str) -> float:
-        """Return the share (0..1) of samples with a function that fully matches a regex."""
-        matches = re.compile(functions).fullmatch
-        matching = {frame for frame in self._frame_ids if matches(self._table.frame(frame).symbol)}
-        samples = sum(
-            count
-            for stack, count in self._counts.items()
-            if not matching.isdisjoint(self._frames_by_stack[stack])
-        )
-        return samples / max(1, sum(self._counts.values()))
 
-    def count_by_tags(self, tags_of: Callable[[Frame], frozenset[Tag]]) -> Counter[StackTags[Tag]]:
-        """Tag every frame, and return the number of samples for each combination of tags."""
-        table = self._table
-        tags = {frame: tags_of(table.frame(frame)) for frame in self._frame_ids}
-        tagged = {frame for frame in self._frame_ids if tags[frame]}
-        samples = Counter[StackTags[Tag]]()
-        for stack, frames in self._frames_by_stack.items():
-            combined = frozenset(
-                tag for frame in tagged.intersection(frames) for tag in tags[frame]
-            )
-            samples[StackTags(combined, table.is_truncated(stack))] += self._counts[stack]
-        return samples
+def system_calls(profile: Profile) -> list[str]:
+    """Return the sorted names of the system calls that have a notable share of the weight."""
+    names = set()
+    for frame in profile.frame_ids:
+        call = _SYSTEM_CALL.fullmatch(profile.table.frame(frame).symbol)
+        if call is not None and share_with(profile, call[0]) >= _MIN_SYSTEM_CALL_SHARE:
+            names.add(call["name"])
+    return sorted(names)
 
-    def system_calls(self) -> list[str]:
-        """Return the sorted names of the system calls that have a notable share of the samples."""
-        names = set()
-        for frame in self._frame_ids:
-            call = _SYSTEM_CALL.fullmatch(self._table.frame(frame).symbol)
-            if call is not None and self.share(call[0]) >= _MIN_SYSTEM_CALL_SHARE:
-                names.add(call["name"])
-        return sorted(names)
 
-    @cached_property
-    def objects(self) -> frozenset[str]:
-        """The display names of all executables and libraries on the stacks."""
-        return frozenset(self._display_frame(frame).object for frame in self._frame_ids)
-
-    def leaves(self) -> Counter[Frame]:
-        """Return the number of samples per leaf function."""
-        leaves = Counter[Frame]()
-        for stack, frames in self._frames_by_stack.items():
-            if frames:
-                leaves[self._display_frame(frames[-1])] += self._counts[stack]
-        return leaves
-
-    def _display_frame(self, frame_id: int) -> Frame:
-        return self._table.display_frame(self._table.frame(frame_id))
+def leaves_of(profile: Profile) -> Counter[Frame]:
+    """Return the weight of each leaf function, under its display name."""
+    table, leaves = profile.table, Counter[Frame]()
+    for stack, weight in profile.counts.items():
+        if frames := table.frames(stack):
+            leaves[table.display_frame(table.frame(frames[-1]))] += weight
+    return leaves

@@ -48,14 +48,17 @@ class GroupKey(StrEnum):
 
 
 class Origin(NamedTuple):
-    """The thread that a sample was taken in, its perf event, and its target's label and role."""
+    """The thread that a sample was taken in, its perf event, and its target's label and role.
 
-    pid: int
-    tid: int
-    comm: str
-    event: str
-    label: str
-    role: Role
+    A file may lack any of them. If its format has only groups, ``comm`` is the group.
+    """
+
+    pid: int = 0
+    tid: int = 0
+    comm: str = ""
+    event: str = ""
+    label: str = ""
+    role: Role = Role.OTHER
 
     def group(self, key: GroupKey) -> str:
         """Return the display name of the group that this origin belongs to."""
@@ -310,6 +313,10 @@ class SampleRing:
                     counts.setdefault(origin, {})[stack] = count
                     samples_so_far += count
         return counts
+
+    def period_counts(self, filter: SampleFilter = ALL_SAMPLES) -> Counter[int]:
+        """Return how many of the selected samples have each period."""
+        return Counter(self._select(filter, self._periods))
 
     def time_spans(self, filter: SampleFilter = ALL_SAMPLES) -> dict[int, tuple[float, float]]:
         """Return the times of the first and the last sample of each process, by PID."""

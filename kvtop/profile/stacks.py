@@ -13,11 +13,11 @@ from __future__ import annotations
 
 import re
 from array import array
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import lru_cache
+from functools import cache, lru_cache, partial
 from math import inf
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from kvtop.events import InlinedPath
 from kvtop.profile.frames import Frame, FrameKind, make_frame
@@ -36,6 +36,8 @@ FRAME_CODE: Final = "I"
 """The `array` type code of a packed frame ID."""
 _BYTES_PER_FRAME = array(FRAME_CODE).itemsize
 _MIN_NEW_IDS_PER_COMPACTION = 4096
+
+_Fact = TypeVar("_Fact")
 
 
 def pack(frames: Sequence[int]) -> bytes:
@@ -88,6 +90,7 @@ class StackTable:
         self._stack_ids: dict[bytes, int] = {}
         self._stack_last_used: dict[int, int] = {}  # ID -> generation
         self._retain_counts: dict[int, int] = {}
+        self._cached_facts: dict[object, Callable[[int], Any]] = {}
 
         self._next_ids_at_last_compaction = 0, 0  # stack, frame
         self._new_ids_until_compaction = _MIN_NEW_IDS_PER_COMPACTION
@@ -209,6 +212,15 @@ class StackTable:
         """Return the frame IDs of a stack in the form of `pack`."""
         return self._stacks[stack_id]
 
+    def cached(self, fact: Callable[[StackTable, int], _Fact]) -> Callable[[int], _Fact]:
+        """Return a function of a stack or frame ID, with its results kept until a compaction.
+
+        ``fact`` identifies the cache, so it must not be a lambda or a nested function.
+        """
+        if fact not in self._cached_facts:
+            self._cached_facts[fact] = cache(partial(fact, self))
+        return self._cached_facts[fact]
+
     def without_lines(self, counts: Mapping[int, int]) -> dict[int, int]:
         """Merge the counts of stacks that differ only in the line numbers of managed frames."""
         new_ids = {}
@@ -281,6 +293,7 @@ class StackTable:
         self._drop_unused_frames()
         self._frame_ids_by_raw_name.clear()
         self._native_twins.clear()
+        self._cached_facts.clear()
         live_ids = max(len(self._retain_counts), len(self._frames))
         self._new_ids_until_compaction = live_ids // 4 + _MIN_NEW_IDS_PER_COMPACTION
         self._next_ids_at_last_compaction = self._next_stack_id, self._next_frame_id

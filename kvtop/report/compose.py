@@ -9,9 +9,9 @@ from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.profile_only import diagnose_event, diagnose_profile
 from kvtop.formats.model import measures_cpu_time
-from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.profile.stacks import merge_counts
+from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.report.blocks import Report, Section
 from kvtop.report.sections import (
     environment,

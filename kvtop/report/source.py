@@ -6,17 +6,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.analysis.profiles import profile_of
 from kvtop.events import WALL_CLOCK
 from kvtop.fleet.clickhouse.read import FleetDetails, open_fleet
-from kvtop.formats.model import Profile, Split, measures_cpu_time
+from kvtop.formats.model import RecordedProfile, measures_cpu_time
 from kvtop.formats.read import open_run, public_name, short_name
-from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.formats.url import is_clickhouse_url
 from kvtop.profile.layers import Rule
+from kvtop.profile.model import Profile, Split
 from kvtop.profile.ring import ALL_SAMPLES, GroupKey, group_counts
 from kvtop.profile.stacks import StackTable, merge_counts
 from kvtop.profile.tree import Groups
+from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.recording.meta import RecordingMeta
 from kvtop.state.run_state import RunState
 
@@ -97,8 +98,8 @@ class ReportInput:
     @property
     def notes(self) -> list[str]:
         """Warnings from reading the file, as sentences without a final period."""
-        recording = self.profile.recording
-        return self.profile.notes if recording is None else recording.notes
+        profile = self.profile
+        return profile.recording.notes if isinstance(profile, RecordedProfile) else profile.notes
 
     @property
     def counts(self) -> dict[int, int]:
@@ -110,8 +111,8 @@ class ReportInput:
         if self.recorded is None:
             return self.groups
         state = self.recorded.state
-        stacks = merged_stacks(state.ring, state.runtime_samples)
-        return group_counts(stacks.threads, GroupKey.LABEL)
+        stacks = profile_of(state)
+        return group_counts(stacks.counts_by_thread, GroupKey.LABEL)
 
 
 def open_input(path: str, rules: Sequence[Rule]) -> ReportInput:
@@ -121,8 +122,8 @@ def open_input(path: str, rules: Sequence[Rule]) -> ReportInput:
     profile = open_run(path)
     groups = profile.positive_groups(Split.COMMAND)
     source = ReportInput(public_name(path), short_name(path), profile, rules, groups)
-    state, recording = profile.state, profile.recording
-    if state is not None and recording is not None:
+    if isinstance(profile, RecordedProfile):
+        state, recording = profile.state, profile.recording
         # Include the targets that exited before the recording ended.
         all_targets = {target.label: target for target in state.all_targets.values()}
         state.targets = all_targets | state.targets

@@ -191,9 +191,9 @@ def _hot_function_sources(state: RunState) -> Iterator[FunctionSource]:
     from kvtop.analysis.app_frames import AppStacks
     from kvtop.analysis.function_tables import listed_functions
     from kvtop.analysis.hot_path import HotPathFinder
-    from kvtop.analysis.merge_stacks import merged_stacks
+    from kvtop.analysis.profiles import profile_of
 
-    counts = merged_stacks(state.ring, state.runtime_samples).counts
+    counts = profile_of(state).counts
     functions = listed_functions(AppStacks(state.table), HotPathFinder(state.table), counts)
     functions.sort(key=lambda function: function.total_share, reverse=True)
     for function in functions[:_MAX_FUNCTION_SOURCES]:

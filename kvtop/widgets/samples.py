@@ -7,11 +7,12 @@ from collections.abc import Mapping
 from functools import cache
 from typing import NamedTuple
 
-from kvtop.analysis.merge_stacks import MergedStacks, merged_stacks
+from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.profile.categories import Category, category
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.labels import object_name
+from kvtop.profile.model import Profile
 from kvtop.profile.stacks import StackTable
 from kvtop.state.sources import SourceIndex
 from kvtop.util.formatting import percent_text
@@ -33,11 +34,11 @@ def share_text(weight: int, total: int, unit: str = "samples") -> str:
     return percent_text(weight / (total or 1))
 
 
-def samples(viewer: Viewer) -> MergedStacks:
+def samples(viewer: Viewer, measure: Measure = Measure.CPU) -> Profile:
     """Return the CPU samples of the viewer's target and time window."""
     state = viewer.state
     window = viewer.scope.filter(state.newest, viewer.label)
-    return merged_stacks(state.ring, state.runtime_samples, window)
+    return profile_of(state, window, measure)
 
 
 class Caller(NamedTuple):

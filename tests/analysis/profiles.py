@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks
-from kvtop.analysis.merge_stacks import MergedStacks, merged_stacks
+from kvtop.analysis.profiles import profile_of
 from kvtop.events import ON_CPU, Role, StackSample
+from kvtop.profile import model
 from kvtop.profile.frames import Frame, FrameKind, make_frame, short_file_name
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
+from tests.profiles import empty_state
 
 SAMPLE_TIME = 1.0
 
@@ -24,8 +26,8 @@ class Profile:
 
     def __init__(self) -> None:
         self.table = StackTable()
-        self.perf = SampleRing(self.table)
-        self.runtime = SampleRing(self.table)
+        self.state = empty_state(self.table)
+        self.perf, self.runtime = self.state.ring, self.state.runtime_samples
 
     def add_perf(
         self,
@@ -47,8 +49,8 @@ class Profile:
         self._add(self.runtime, count, stack, tid, ON_CPU)
 
     @property
-    def merged(self) -> MergedStacks:
-        return merged_stacks(self.perf, self.runtime)
+    def merged(self) -> model.Profile:
+        return profile_of(self.state)
 
     @property
     def functions(self) -> list[AppFunction]:

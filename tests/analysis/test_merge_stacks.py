@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.analysis.profiles import profile_of
 from kvtop.profile.frames import managed_frame
 from kvtop.profile.ring import SampleFilter
 from tests.analysis.profiles import SAMPLE_TIME, Profile, python
@@ -24,7 +24,7 @@ def test_each_threads_perf_weight_is_divided_in_the_runtimes_proportions() -> No
     assert profile.shares == {"parse": (90, 90), "serve": (10, 10)}
     locations = [(function.file, function.line) for function in profile.functions]
     assert locations == [("/srv/app/shop.py", 7), ("/srv/app/shop.py", 3)]
-    assert profile.merged.replaced_share == 1
+    assert profile.merged.runtime.share == 1
     assert sum(profile.merged.counts.values()) == 100
 
 
@@ -49,7 +49,7 @@ def test_uneven_sampling_of_equally_busy_threads_lowers_the_effective_size(
         profile.add_perf(50, EVAL_LOOP, tid=tid)
         profile.add_runtime(samples, python("handle"), tid=tid)
 
-    assert profile.merged.effective_samples == expected
+    assert profile.merged.runtime.effective_samples == expected
 
 
 def test_a_thread_that_the_runtime_missed_gets_the_stacks_of_another() -> None:
@@ -98,7 +98,7 @@ def test_samples_before_the_time_range_are_left_out() -> None:
     profile.add_perf(1, python("early"))
 
     later = SampleFilter(start=SAMPLE_TIME + 1)
-    assert not merged_stacks(profile.perf, profile.runtime, later).counts
+    assert not profile_of(profile.state, later).counts
 
 
 JAVA_CODE = "[unknown] perf-1.map"
@@ -128,7 +128,7 @@ def test_the_jvms_own_threads_are_not_credited_to_java_methods(thread: str, labe
     profile = java_profile(thread)
 
     assert profile.shares == {label: (60, 60), "Shop.sell": (40, 40)}
-    assert profile.merged.replaced_share == 0.4
+    assert profile.merged.runtime.share == 0.4
 
 
 def test_a_java_thread_that_the_dumps_missed_gets_the_stacks_of_another() -> None:

@@ -6,18 +6,19 @@ import pytest
 
 from kvtop.analysis.native_work import MIN_SHARE, TABLE_SCAN, recognize, share_of
 from kvtop.profile.frames import make_frame, managed_frame
-from kvtop.profile.hotspots import CpuSamples
+from kvtop.profile.model import Profile
+from kvtop.profile.ring import Origin
 from kvtop.profile.stacks import StackTable
 
 
-def profile(stacks: dict[str, int]) -> CpuSamples:
+def profile(stacks: dict[str, int]) -> Profile:
     """Build a profile from folded stacks. A frame is ``symbol`` or ``symbol in library``."""
     table, counts = StackTable(), {}
     for stack, samples in stacks.items():
         names = (frame.partition(" in ") for frame in stack.split(";"))
         frames = [make_frame(symbol, library or "server") for symbol, _, library in names]
         counts[table.stack_id([table.intern(frame) for frame in frames])] = samples
-    return CpuSamples(table, counts)
+    return Profile(table, counts_by_thread={Origin(): counts})
 
 
 def described(stacks: dict[str, int]) -> tuple[str, float] | None:
@@ -70,7 +71,7 @@ def test_an_empty_profile_shows_nothing() -> None:
 def test_the_name_of_a_python_function_is_no_evidence() -> None:
     table = StackTable()
     stack = table.stack_id([table.intern(managed_frame("deflate", "/srv/prices.py"))])
-    assert recognize(CpuSamples(table, {stack: 10})) is None
+    assert recognize(Profile(table, counts_by_thread={Origin(): {stack: 10}})) is None
 
 
 @pytest.mark.parametrize(("surplus", "is_recognized"), [(0, True), (-1, False)])

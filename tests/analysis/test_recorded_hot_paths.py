@@ -12,8 +12,8 @@ import pytest
 
 from kvtop.diagnosis.model import Finding
 from kvtop.diagnosis.profile_only import diagnose_profile
-from kvtop.formats.model import Split
 from kvtop.formats.read import open_run
+from kvtop.profile.model import Split
 
 FIXTURES = Path(__file__).parents[1] / "fixtures" / "hot_paths"
 

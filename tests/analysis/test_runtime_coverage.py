@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.runtime_coverage import gap_seconds
 from kvtop.events import ON_CPU, WALL_CLOCK, Role, StackSample
 from kvtop.profile.frames import NO_PYTHON_FRAME, Frame, make_frame, managed_frame
 from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
+from tests.profiles import empty_state
 
 BYTECODE_LOOP = make_frame("_PyEval_EvalFrameDefault", "/usr/bin/python3.13")
 FINALIZE = make_frame("Py_FinalizeEx", "/usr/bin/python3.13")
@@ -21,8 +22,8 @@ class Run:
 
     def __init__(self) -> None:
         self.table = StackTable()
-        self.perf, self.runtime = SampleRing(self.table), SampleRing(self.table)
-        self.runtime.show_event(ON_CPU)
+        self.state = empty_state(self.table)
+        self.perf, self.runtime = self.state.ring, self.state.runtime_samples
 
     def perf_samples(self, frame: Frame, start: int, end: int) -> None:
         self._add(self.perf, "cpu-clock", frame, range(start, end), rate=10)
@@ -42,7 +43,7 @@ class Run:
             self.runtime.append(sample, "app", Role.OTHER)
 
     def counts(self, selection: SampleFilter = ALL_SAMPLES) -> dict[str, int]:
-        counts = merged_stacks(self.perf, self.runtime, selection).counts
+        counts = profile_of(self.state, selection).counts
         return {
             self.table.frame(self.table.frames(stack)[-1]).symbol: count
             for stack, count in counts.items()
@@ -87,7 +88,7 @@ def test_a_higher_sampling_rate_does_not_raise_a_functions_share() -> None:
     run.running(RENDER, 1, 2, rate=10)
 
     assert run.counts() == {"parse": 10, "render": 10}
-    assert merged_stacks(run.perf, run.runtime).runtime_samples == 60
+    assert profile_of(run.state).runtime.samples == 60
 
 
 def test_without_perf_the_counts_are_weighted_too() -> None:
@@ -130,7 +131,7 @@ def test_a_gap_in_the_middle_of_a_run_keeps_perfs_stacks() -> None:
     run = run_with_a_gap()
 
     assert run.counts() == {"parse": 20, BYTECODE_LOOP.symbol: 20, "render": 20}
-    assert merged_stacks(run.perf, run.runtime).missed_share == pytest.approx(1 / 3)
+    assert profile_of(run.state).runtime.missed_share == pytest.approx(1 / 3)
 
 
 def test_a_window_inside_a_gap_has_no_names() -> None:

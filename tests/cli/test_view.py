@@ -15,10 +15,10 @@ import psutil
 import pytest
 
 from kvtop.app.view_app import ViewApp
-from kvtop.formats.model import Split
 from kvtop.formats.read import open_profile
 from kvtop.formats.svg.write import read_svg
 from kvtop.profile.frames import make_frame
+from kvtop.profile.model import Split
 from kvtop.profile.stacks import StackTable
 from tests.collectors.helpers import kvtop
 from tests.e2e.terminal import Terminal

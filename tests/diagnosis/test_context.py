@@ -18,8 +18,9 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.formats.svg.write import SvgMeta, write_svg
+from kvtop.formats.svg.write import write_svg
 from kvtop.profile.frames import Frame, FrameKind, make_frame
+from kvtop.profile.model import ProfileMeta
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     PEER,
@@ -144,7 +145,7 @@ def test_a_program_is_called_by_the_name_that_started_it() -> None:
 
 def test_the_flamegraph_uses_the_same_name_but_the_recording_keeps_the_real_one() -> None:
     state = redis_server().state
-    svg = write_svg({"": state.ring.stack_counts()}, state.table, SvgMeta(*["x"] * 8))
+    svg = write_svg({"": state.ring.stack_counts()}, state.table, ProfileMeta(*["x"] * 8))
     assert "redis-server" in svg and "redis-check-rdb" not in svg
     assert state.table.frame(0).object == "redis-check-rdb"
 

@@ -16,9 +16,10 @@ from hypothesis import strategies as st
 
 from kvtop.events import SampleBatch, StackSample
 from kvtop.formats.chrome_trace import write_chrome_trace
-from kvtop.formats.model import ExportData, Profile, ProfileError, ReadOptions, Split
+from kvtop.formats.model import ProfileError, ReadOptions
 from kvtop.formats.read import open_profile
 from kvtop.formats.write import OutputFormat, render
+from kvtop.profile.model import Profile, Split
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
@@ -28,6 +29,7 @@ from tests.factories.stacks import stack
 from tests.formats.test_chrome_trace import events
 from tests.formats.test_foreign_profiles import CASES, evented, speedscope
 from tests.formats.test_svg_read import PICTURE, drawn
+from tests.profiles import profile_from
 
 SEEDS = [data for data, _, _ in CASES.values()] + [drawn(PICTURE).encode()]
 SPECIAL_BYTES = [
@@ -112,7 +114,7 @@ def assert_read_or_rejected(data: bytes) -> None:
     profile = try_open(data)
     if profile is None:
         return
-    export = ExportData(profile.groups(Split.COMMAND), profile.table, profile.meta)
+    export = profile_from(profile.groups(Split.COMMAND), profile.table, profile.meta)
     for output_format in OutputFormat:
         assert render(output_format, export)
 

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 from kvtop.formats.cprofile import RECONSTRUCTION_NOTE, read_cprofile
 from kvtop.formats.marshal_subset import MarshalError, parse_marshal
-from kvtop.formats.model import Profile, Split
 from kvtop.formats.read import open_profile
+from kvtop.profile.model import Profile, Split
 from kvtop.profile.stacks import StackTable
 from tests.factories.stacks import symbols_of
 from tests.formats.test_any_bytes import assert_read_or_rejected, damaged

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from kvtop.formats.cpuprofile import read_cpuprofile
 from kvtop.formats.detect import Format, UnknownFormatError, detect
-from kvtop.formats.model import Split
 from kvtop.formats.read import open_profile
+from kvtop.profile.model import Split
 from kvtop.profile.stacks import StackTable
 from tests.formats.test_any_bytes import assert_read_or_rejected, damaged
 from tests.formats.test_foreign_files import folded, read

@@ -7,21 +7,22 @@ from hypothesis import given
 
 from kvtop.formats.detect import Format, UnknownFormatError, detect
 from kvtop.formats.folded import write_folded
-from kvtop.formats.model import ExportData
 from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
-from kvtop.formats.svg.write import SvgMeta, write_svg
+from kvtop.formats.svg.write import write_svg
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack_counts
+from tests.profiles import profile_from
 
 
 @given(STACKS.filter(bool))
 def test_every_format_that_kvtop_writes_is_detected(stacks: Stacks) -> None:
     table = StackTable()
     counts = stack_counts(table, stacks)
-    assert detect(write_svg({"": counts}, table, SvgMeta("t")).encode()) is Format.SVG
+    assert detect(write_svg({"": counts}, table, ProfileMeta("t")).encode()) is Format.SVG
     assert detect(write_speedscope({"": counts}, table, "t").encode()) is Format.SPEEDSCOPE
-    assert detect(write_pprof(ExportData({"": counts}, table, SvgMeta("")))) is Format.PPROF
+    assert detect(write_pprof(profile_from({"": counts}, table, ProfileMeta("")))) is Format.PPROF
     if folded := write_folded(counts, table):
         assert detect(folded.encode()) is Format.FOLDED
 

@@ -12,15 +12,16 @@ from hypothesis import given
 
 from kvtop.events import Role, StackSample
 from kvtop.formats.firefox import write_firefox, write_firefox_counts
-from kvtop.formats.model import ExportData, Split
 from kvtop.formats.read import open_profile
 from kvtop.formats.write import OutputFormat, render
 from kvtop.profile.frames import NO_STACK
+from kvtop.profile.model import Split
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack_counts, symbols_of
 from tests.formats.test_foreign_profiles import firefox
 from tests.profile.test_ring import Row, fill, sample_rows
+from tests.profiles import profile_from
 
 TABLES = ("samples", "stackTable", "frameTable", "funcTable", "resourceTable", "markers")
 
@@ -137,7 +138,7 @@ def test_samply_symbol_file_symbolizes_the_addresses(tmp_path: Path) -> None:
     symbols_file = tmp_path / "profile.json.syms.json"
     symbols_file.write_text(json.dumps(names))
     profile = open_profile(str(path))
-    export = ExportData(profile.groups(Split.NONE), profile.table, profile.meta)
+    export = profile_from(profile.groups(Split.NONE), profile.table, profile.meta)
     assert render(OutputFormat.FOLDED, export).decode().splitlines() == [
         "main;acme::read();copy 2",
         "main;f (/x/c.py:7) 1",

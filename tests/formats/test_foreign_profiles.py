@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.formats.model import ExportData, Profile, Split
 from kvtop.formats.read import open_profile
-from kvtop.formats.units import NANOSECONDS_PER_UNIT
 from kvtop.formats.write import OutputFormat, render
+from kvtop.profile.model import Profile, Split
+from kvtop.profile.units import NANOSECONDS_PER_UNIT
 from tests.formats.test_pprof import PROFILE
 from tests.formats.test_svg_diff import boxes
+from tests.profiles import profile_from
 
 Stack = tuple[str, float]
 """``root;...;leaf`` and its weight."""
@@ -294,7 +295,7 @@ def open_bytes(data: bytes, tmp_path: Path) -> Profile:
 
 def export(profile: Profile, output_format: OutputFormat) -> bytes:
     return render(
-        output_format, ExportData(profile.groups(Split.COMMAND), profile.table, profile.meta)
+        output_format, profile_from(profile.groups(Split.COMMAND), profile.table, profile.meta)
     )
 
 

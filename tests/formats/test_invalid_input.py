@@ -10,12 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.formats.detect import UnknownFormatError, detect
-from kvtop.formats.model import ExportData
 from kvtop.formats.pprof import InvalidPprofError, read_pprof, write_pprof
 from kvtop.formats.speedscope import read_speedscope
 from kvtop.formats.svg.read import read_flamegraph_svg
-from kvtop.formats.svg.write import InvalidSvgError, SvgMeta, read_svg
+from kvtop.formats.svg.write import InvalidSvgError, read_svg
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.stacks import StackTable
+from tests.profiles import profile_from
 
 SPEEDSCOPE = '{"shared":{"frames":%s},"profiles":[%s]}'
 SVG_METADATA = '<metadata id="kvtop-profile">%s</metadata>'
@@ -86,7 +87,7 @@ def test_corrupted_pprof_raises_only_invalid_pprof_error(data: st.DataObject) ->
     table = StackTable()
     stack = table.stack_id([table.frame_id(name, "/bin/x") for name in ("a", "b")])
     profile = bytearray(
-        gzip.decompress(write_pprof(ExportData({"": {stack: 3}}, table, SvgMeta(""))))
+        gzip.decompress(write_pprof(profile_from({"": {stack: 3}}, table, ProfileMeta(""))))
     )
     profile[data.draw(st.integers(0, len(profile) - 1))] = data.draw(st.integers(0, 255))
 

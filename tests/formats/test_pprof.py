@@ -13,12 +13,12 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, un
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.formats.model import ExportData
 from kvtop.formats.pprof import write_pprof
-from kvtop.formats.svg.write import SvgMeta
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack_counts
+from tests.profiles import profile_from
 
 # github.com/google/pprof/proto/profile.proto: name, number, type ("*" is repeated).
 MESSAGES = {
@@ -96,10 +96,10 @@ def test_all_stacks_are_written_with_their_weight_and_group(
     ungrouped = ungrouped | {("a", "a", "big"): large_weight}
     profile = read(
         write_pprof(
-            ExportData(
+            profile_from(
                 {"": stack_counts(table, ungrouped), "node1": stack_counts(table, grouped)},
                 table,
-                SvgMeta(""),
+                ProfileMeta(""),
             )
         )
     )
@@ -114,8 +114,8 @@ def test_all_stacks_are_written_with_their_weight_and_group(
 def test_metadata_describes_the_measurement() -> None:
     table = StackTable()
     counts = {table.stack_id([table.frame_id("main", "/bin/x")]): 5}
-    meta = SvgMeta("kvtop 0.1.0", event="cpu-clock")
-    export = ExportData(
+    meta = ProfileMeta("kvtop 0.1.0", event="cpu-clock")
+    export = profile_from(
         {"": counts}, table, meta, start=1_700_000_000.5, duration=30.0, period=10_101_010
     )
     profile = read(write_pprof(export))
@@ -132,7 +132,7 @@ def test_weights_that_are_not_samples_have_their_event_and_unit() -> None:
     table = StackTable()
     counts = {table.stack_id([table.frame_id("main", "/bin/x")]): 5}
     off_cpu = read(
-        write_pprof(ExportData({"": counts}, table, SvgMeta("", event="off-cpu", unit="ms")))
+        write_pprof(profile_from({"": counts}, table, ProfileMeta("", event="off-cpu", unit="ms")))
     )
     (kind,) = off_cpu.sample_type
     strings = off_cpu.string_table
@@ -144,7 +144,9 @@ def test_frames_keep_their_file_line_and_object() -> None:
     native = table.frame_id("read", "/lib/libc.so.6")
     python = table.intern(Frame("run", "core.py", FrameKind.MANAGED, "/srv/core.py", 7))
     profile = read(
-        write_pprof(ExportData({"": {table.stack_id([python, native]): 1}}, table, SvgMeta("")))
+        write_pprof(
+            profile_from({"": {table.stack_id([python, native]): 1}}, table, ProfileMeta(""))
+        )
     )
     strings = profile.string_table
     files = {strings[function.name]: strings[function.filename] for function in profile.function}
@@ -155,5 +157,7 @@ def test_frames_keep_their_file_line_and_object() -> None:
 
 def test_the_same_profile_gives_the_same_bytes() -> None:
     table = StackTable()
-    export = ExportData({"": {table.stack_id([table.frame_id("main", "")]): 1}}, table, SvgMeta(""))
+    export = profile_from(
+        {"": {table.stack_id([table.frame_id("main", "")]): 1}}, table, ProfileMeta("")
+    )
     assert write_pprof(export) == write_pprof(export)

@@ -7,17 +7,18 @@ import gzip
 import pytest
 from hypothesis import given
 
-from kvtop.formats.model import ExportData, Profile, Thread
 from kvtop.formats.pprof import InvalidPprofError, read_pprof, write_pprof
-from kvtop.formats.svg.write import SvgMeta
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.model import Profile, ProfileMeta
+from kvtop.profile.ring import Origin
 from kvtop.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack, stack_counts, symbols_of
 from tests.formats.test_pprof import PROFILE
+from tests.profiles import profile_from
 
 
 def symbols(profile: Profile, group: str = "") -> dict[tuple[str, ...], int]:
-    table, counts = profile.table, profile.counts_by_thread.get(Thread(group), {})
+    table, counts = profile.table, profile.counts_by_thread.get(Origin(comm=group), {})
     return {symbols_of(table, stack): weight for stack, weight in counts.items()}
 
 
@@ -29,7 +30,7 @@ def read(data: bytes, event: str | None = None) -> Profile:
 def test_pprof_round_trips(stacks: Stacks) -> None:
     table = StackTable()
     data = write_pprof(
-        ExportData({"": stack_counts(table, stacks)}, table, SvgMeta("", event="cpu-clock"))
+        profile_from({"": stack_counts(table, stacks)}, table, ProfileMeta("", event="cpu-clock"))
     )
     profile = read(data)
     assert symbols(profile) == stacks and profile.meta.unit == "samples"
@@ -39,7 +40,7 @@ def test_pprof_round_trips(stacks: Stacks) -> None:
 def test_groups_time_and_duration_round_trip() -> None:
     table = StackTable()
     groups = {"node0": {stack(table, "a"): 3}, "node1": {stack(table, "a"): 4}}
-    export = ExportData(groups, table, SvgMeta(""), start=1_700_000_000.5, duration=2.5)
+    export = profile_from(groups, table, ProfileMeta(""), start=1_700_000_000.5, duration=2.5)
     profile = read(write_pprof(export))
     assert (symbols(profile, "node0"), symbols(profile, "node1")) == ({("a",): 3}, {("a",): 4})
     assert (profile.start, profile.duration) == (1_700_000_000.5, 2.5)
@@ -61,7 +62,7 @@ def test_the_default_sample_type_is_read_unless_another_is_selected() -> None:
     assert profile.meta.event == "alloc_space" and "(inuse_objects)" in profile.notes[0]
     # A stack with the weight 0 is dropped.
     selected = read(data, "inuse_objects")
-    assert (selected.counts_by_thread, selected.meta.unit) == ({Thread(""): {}}, "inuse_objects")
+    assert (selected.counts_by_thread, selected.meta.unit) == ({Origin(): {}}, "inuse_objects")
     with pytest.raises(InvalidPprofError, match="'cpu'; choose from alloc_space, inuse_objects"):
         read(data, "cpu")
 
@@ -75,9 +76,9 @@ def test_frame_kinds_and_lines_round_trip() -> None:
     ]
     path = table.stack_id([table.intern(frame) for frame in frames])
     profile = read(
-        write_pprof(ExportData({"": {path: 9}}, table, SvgMeta("", event="off", unit="ms")))
+        write_pprof(profile_from({"": {path: 9}}, table, ProfileMeta("", event="off", unit="ms")))
     )
-    (stack_id,) = profile.counts_by_thread[Thread("")]
+    (stack_id,) = profile.counts_by_thread[Origin()]
     assert [profile.table.frame(frame) for frame in profile.table.frames(stack_id)] == frames
     assert (profile.meta.event, profile.meta.unit) == ("off", "ms")
 
@@ -107,7 +108,6 @@ def test_lines_of_a_native_function_are_merged() -> None:
         message.sample.add(location_id=[number], value=[5])
     profile = read(message.SerializeToString())
     assert (
-        list(profile.counts_by_thread[Thread("")].values()) == [10]
-        and profile.table.frame_count == 1
+        list(profile.counts_by_thread[Origin()].values()) == [10] and profile.table.frame_count == 1
     )
     assert profile.table.frame(0).file == "/srv/work.go"

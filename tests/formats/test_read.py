@@ -10,15 +10,17 @@ from pathlib import Path
 import pytest
 
 from kvtop.events import StackSample
-from kvtop.formats.model import ExportData, Profile, ProfileError, ReadOptions, Split
+from kvtop.formats.model import ProfileError, ReadOptions
 from kvtop.formats.read import open_profile
 from kvtop.formats.write import OutputFormat, render
+from kvtop.profile.model import Profile, Split
 from tests.factories.perf_data import perf_data, record
 from tests.factories.stacks import symbols_of
 from tests.formats.test_foreign_profiles import perf, pprof
 from tests.formats.test_perf_text import FRAMES, HEADER, HEADS
 from tests.formats.test_pprof import PROFILE
 from tests.formats.test_svg_read import PICTURE, drawn
+from tests.profiles import profile_from
 
 FOLDED = "_start;main;work 3\n_start;main;rest 1\n"
 
@@ -245,7 +247,7 @@ def test_two_weights_per_line_are_read_as_a_difference(tmp_path: Path) -> None:
     profile = open_profile(write_file(tmp_path, "a", "# one → two\na;b 10 20\na;c 3 1.5\n"))
     assert symbols(profile)[""] == {("a", "b"): 10_000, ("a", "c"): -1500}
     assert any("their difference is shown" in note for note in profile.notes)
-    export = ExportData(profile.groups(Split.NONE), profile.table, profile.meta)
+    export = profile_from(profile.groups(Split.NONE), profile.table, profile.meta)
     assert render(OutputFormat.FOLDED, export) == b"a;b 0 10.0\na;c 1.5 0\n"
 
 

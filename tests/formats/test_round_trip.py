@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.formats.model import ExportData, Profile, Split
 from kvtop.formats.read import open_profile
-from kvtop.formats.svg.write import SvgMeta
 from kvtop.formats.write import OutputFormat, render
+from kvtop.profile.model import Profile, ProfileMeta, Split
 from kvtop.profile.stacks import StackTable
+from tests.profiles import profile_from
 
 STACKS = {("_start", "main", "work"): 3, ("_start", "main", "rest"): 1}
 FORMATS_WITH_A_UNIT = [OutputFormat.SVG, OutputFormat.SPEEDSCOPE, OutputFormat.PPROF]
@@ -22,9 +22,11 @@ def write_and_open(directory: Path, output_format: OutputFormat, *groups: str) -
         table.stack_id([table.frame_id(name, "") for name in names]): weight
         for names, weight in STACKS.items()
     }
-    meta = SvgMeta("title", event="cpu-clock", unit="ms")
+    meta = ProfileMeta("title", event="cpu-clock", unit="ms")
     path = directory / "misleading.txt"
-    path.write_bytes(render(output_format, ExportData(dict.fromkeys(groups, counts), table, meta)))
+    path.write_bytes(
+        render(output_format, profile_from(dict.fromkeys(groups, counts), table, meta))
+    )
     return open_profile(str(path))
 
 

@@ -24,9 +24,10 @@ from kvtop.events import (
     TargetsChanged,
 )
 from kvtop.formats.detect import Format, UnknownFormatError, detect
-from kvtop.formats.model import ProfileError, ReadOptions, Split
+from kvtop.formats.model import ProfileError, ReadOptions
 from kvtop.formats.read import open_profile
 from kvtop.formats.run import recorded_samples
+from kvtop.profile.model import Split
 from kvtop.profile.stacks import StackTable
 from tests.factories.recordings import META, RUN, STARTED, write
 from tests.formats.test_read import symbols

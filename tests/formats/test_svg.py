@@ -8,12 +8,13 @@ import xml.etree.ElementTree as ET
 import pytest
 from hypothesis import given
 
-from kvtop.formats.svg.write import InvalidSvgError, SvgMeta, read_svg, write_svg
+from kvtop.formats.svg.write import InvalidSvgError, read_svg, write_svg
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack, stack_counts
 
-META = SvgMeta(
+META = ProfileMeta(
     title="node0, on-CPU",
     command="kvtop --nodes 3",
     host="box",
@@ -70,7 +71,7 @@ def test_hostile_names_cannot_inject_markup(name: str) -> None:
     table = StackTable()
     unsanitized = table.intern(Frame(name, name, FrameKind.MANAGED, name))
     sanitized = table.frame_id(name, name)
-    meta = SvgMeta(*[name] * 9)
+    meta = ProfileMeta(*[name] * 9)
     text = write_svg({name: {table.stack_id([unsanitized, sanitized]): 5}}, table, meta)
     root = ET.fromstring(text.encode())
     assert len(list(root.iter(f"{SVG}script"))) == 1
@@ -99,9 +100,11 @@ def test_the_footer_says_what_was_measured() -> None:
 
 def test_the_unit_is_shown_with_every_weight() -> None:
     table = StackTable()
-    text = write_svg({"": {stack(table, "main"): 7}}, table, SvgMeta("off-CPU", unit="ms"))
+    text = write_svg({"": {stack(table, "main"): 7}}, table, ProfileMeta("off-CPU", unit="ms"))
     assert "main (7 ms, 100.00%)" in boxes(text)
-    text = write_svg({"": {stack(table, "main"): 1500}}, table, SvgMeta("", unit="samples/1000"))
+    text = write_svg(
+        {"": {stack(table, "main"): 1500}}, table, ProfileMeta("", unit="samples/1000")
+    )
     assert "main (1.5 samples, 100.00%)" in boxes(text)
 
 

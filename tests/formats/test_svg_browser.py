@@ -11,9 +11,10 @@ import pytest
 
 from kvtop.formats.svg import write as svg
 from kvtop.formats.svg.static import WIDTH
-from kvtop.formats.svg.write import SvgMeta, SvgView, write_svg
+from kvtop.formats.svg.write import SvgView, write_svg
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.labels import shorten
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.stacks import StackTable, pack
 from tests.browser import browser as browser
 from tests.browser import needs_chromium
@@ -225,7 +226,7 @@ def test_hostile_names_cannot_run_code(page: Page, tmp_path: Path) -> None:
     for index, name in enumerate(HOSTILE):
         raw = table.intern(Frame(name, name, FrameKind.MANAGED, name))
         counts[table.stack_id([table.frame_id(name, name), raw])] = 10 + index
-    text = write_svg({"": counts}, table, SvgMeta(*[HOSTILE[0]] * 9))
+    text = write_svg({"": counts}, table, ProfileMeta(*[HOSTILE[0]] * 9))
     visit(page, tmp_path / "hostile.svg", text)
     count = page.locator("g.box").count()
     assert count > 2 * len(HOSTILE)

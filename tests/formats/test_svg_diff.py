@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given, settings
 
 from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
-from kvtop.formats.svg.write import InvalidSvgError, SvgMeta, read_svg
+from kvtop.formats.svg.write import InvalidSvgError, read_svg
 from kvtop.profile.diff import Side, color_level
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import TreeOptions
 from kvtop.widgets.flamegraph.state import DiffState
@@ -78,7 +79,7 @@ def test_weights_that_are_not_samples_have_no_noise_threshold() -> None:
     table = StackTable()
     one = stack(table, "main", "one")
     two = stack(table, "main", "two")
-    meta = SvgMeta("waits", unit="ms")
+    meta = ProfileMeta("waits", unit="ms")
     text = write_svg_diff({"": {one: 10, two: 10}}, {"": {one: 11, two: 10}}, table, meta, TIMED)
     assert boxes(text)["one"][0] == "more1" and boxes(text)["two"][0] == "less1"
     assert "the noise is unknown" in text and "may be noise" not in boxes(text)["main"][1]

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from kvtop.formats.svg.write import SvgMeta, write_svg
+from kvtop.formats.svg.write import write_svg
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.stacks import StackTable
 from tests.factories.stacks import stack
 from tests.formats.test_svg_browser import (
@@ -86,7 +87,7 @@ def test_n_steps_through_the_matches(page: Page, example_shown: None) -> None:
 def test_labels_stay_in_their_boxes_in_a_wider_font(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     counts = {stack(table, "main", f"{n}_a_name_of_some_length_that_is_cut"): 1 for n in range(9)}
-    text = write_svg({"": counts}, table, SvgMeta("a title that is long " * 20))
+    text = write_svg({"": counts}, table, ProfileMeta("a title that is long " * 20))
     wider = text.replace("font-size: 12px;", "font-size: 12px; letter-spacing: 2px;", 1)
     assert wider != text
     visit(page, tmp_path / "wider.svg", wider)

@@ -10,12 +10,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
-from kvtop.formats.svg.write import SvgMeta, read_svg, write_svg
+from kvtop.formats.svg.write import read_svg, write_svg
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.stacks import StackTable
 
 SVG = "{http://www.w3.org/2000/svg}"
-META = SvgMeta("title")
+META = ProfileMeta("title")
 XML_NAMESPACES = {"http://www.w3.org/2000/svg", "http://www.w3.org/1999/xhtml"}
 any_text = st.text(st.characters(), max_size=30)
 
@@ -42,7 +43,7 @@ def test_arbitrary_names_give_a_well_formed_file(names: list[str], title: str) -
         [table.intern(Frame(name, name, FrameKind.NATIVE, name)) for name in names]
     )
 
-    svg = write_svg({"": {stack: 1}}, table, SvgMeta(title, command=title, host=title))
+    svg = write_svg({"": {stack: 1}}, table, ProfileMeta(title, command=title, host=title))
 
     ET.fromstring(svg.encode())
     counts, _ = read_svg(svg, StackTable())
@@ -97,7 +98,7 @@ def test_hostile_name_in_a_diff_stays_text(name: str) -> None:
     table = StackTable()
     groups = {name: {table.stack_id([table.intern(Frame(name, name, FrameKind.MANAGED, name))]): 5}}
 
-    svg = write_svg_diff(groups, groups, table, SvgMeta(name, name, name), DiffMeta(name, name))
+    svg = write_svg_diff(groups, groups, table, ProfileMeta(name, name, name), DiffMeta(name, name))
 
     root = ET.fromstring(svg.encode())
     assert len(list(root.iter(f"{SVG}script"))) == 1

@@ -27,8 +27,8 @@ from kvtop.analysis.run_metrics import median_of_known
 from kvtop.analysis.wall_time.process_totals import ThreadTotals, sum_intervals
 from kvtop.events import ON_CPU, WALL_CLOCK, Activity, StallCause, is_cpu_time
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_event_loop, is_package_code
-from kvtop.profile.hotspots import CpuSamples
-from kvtop.profile.ring import SampleFilter, SampleRing
+from kvtop.profile.model import Profile
+from kvtop.profile.ring import Origin, SampleFilter, SampleRing
 from kvtop.profile.stacks import merge_counts
 from kvtop.state.run_state import RunState
 
@@ -246,7 +246,7 @@ def _with_native_work(
 ) -> MeasuredCause:
     if sum(counts.values()) < MIN_SAMPLES:
         return evidence
-    profile = CpuSamples(state.table, counts)
+    profile = Profile(state.table, counts_by_thread={Origin(): dict(counts)})
     work = recognize(profile)
     if work is not None and work.share < MIN_SHARE_OF_NATIVE_WORK:
         work = None

@@ -8,12 +8,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import inf
 
-from kvtop.analysis.merge_stacks import (
-    StacksByThread,
-    ThreadId,
-    merged_stacks,
-    runtime_threads,
-)
+from kvtop.analysis.cpu_profile import cpu_profile
+from kvtop.analysis.merge_stacks import StacksByThread, ThreadId, runtime_threads
 from kvtop.analysis.runtime_coverage import gap_seconds
 from kvtop.analysis.stack_cache import StackCache
 from kvtop.analysis.wall_time.hidden_waits import reveal_hidden_waits
@@ -194,7 +190,7 @@ class BreakdownBuilder:
         from_runtime = runtime_threads(self._state.runtime_samples, samples, ON_CPU)
         if shown_event_other_than_time(self._state.ring):
             return _group_by_thread(from_runtime, listed)
-        from_perf = merged_stacks(self._state.ring, self._state.runtime_samples, samples).threads
+        from_perf = cpu_profile(self._state, samples).counts_by_thread
         return _group_by_thread(from_runtime, listed) | _group_by_thread(from_perf, listed)
 
     def _blocked_stacks(

@@ -13,6 +13,7 @@ from typing import ClassVar
 
 from typing_extensions import override
 
+from kvtop.analysis.profiles import Measure
 from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.graph import GraphScreen
@@ -227,8 +228,9 @@ class FlamegraphScreen(GraphScreen):
         by_layer = self.flamegraph.color_by_layer
         grouping = None if by_layer else self.grouping
         if self.clock is Clock.CPU:
-            groups = _grouped(self.snapshot.cpu.threads, grouping)
-            native_groups = _grouped(self.snapshot.cpu.native_threads, grouping)
+            groups = _grouped(self.snapshot.cpu.counts_by_thread, grouping)
+            native = self.snapshot.profile(Measure.NATIVE).counts_by_thread
+            native_groups = _grouped(native if self.snapshot.cpu.runtime.share else {}, grouping)
         else:
             groups = self._wait_groups(grouping, native=False)
             native_groups = self._native_wait_groups(groups, grouping)

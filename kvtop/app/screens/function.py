@@ -11,6 +11,7 @@ from textual import work
 from textual.app import ComposeResult
 from typing_extensions import override
 
+from kvtop.analysis.profiles import Measure
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
 from kvtop.analysis.wall_time.thread_state import ThreadState
@@ -18,8 +19,8 @@ from kvtop.app.screens.base import PaneScreen
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Listing
+from kvtop.profile.model import Profile
 from kvtop.profile.scope import Scope
-from kvtop.profile.stacks import merge_counts
 from kvtop.util.formatting import duration_text, plural
 from kvtop.widgets.flamegraph.snapshot import Snapshot
 from kvtop.widgets.key_bar import KeyBar
@@ -103,12 +104,17 @@ class Callers(LiveTable[Caller]):
             return function_in(self.state.table, trimmed, self._frame).self_weight
         return self.function.self_weight
 
+    def _profile(self, measure: Measure) -> Profile:
+        if self.snapshot is None:
+            return samples(self._viewer, measure)
+        return self.snapshot.profile(measure)
+
     def _cpu_counts(self) -> Mapping[int, int]:
         """Return the stacks to search: perf's own if the function is only in those."""
-        cpu = samples(self._viewer) if self.snapshot is None else self.snapshot.cpu
-        if self._frame.kind is FrameKind.MANAGED or not cpu.native_threads:
+        cpu = self._profile(Measure.CPU)
+        if self._frame.kind is FrameKind.MANAGED or not cpu.runtime.share:
             return cpu.counts
-        native_counts = merge_counts(cpu.native_threads.values())
+        native_counts = self._profile(Measure.NATIVE).counts
         in_native = function_in(self.state.table, native_counts, self._frame).total
         in_named = function_in(self.state.table, cpu.counts, self._frame).total
         return native_counts if in_native > in_named else cpu.counts

@@ -26,8 +26,9 @@ from kvtop.diagnosis.thresholds import AtLeast, AtMost, Below, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 from kvtop.diagnosis.unnamed_code import busiest_jvm_threads, identify_unnamed_code
 from kvtop.profile.frames import Frame
-from kvtop.profile.hotspots import CpuSamples
+from kvtop.profile.hotspots import leaves_of, share_with, system_calls
 from kvtop.profile.interpreters import Interpreter
+from kvtop.profile.model import Profile
 from kvtop.profile.modules import module_name
 from kvtop.symbols.runtimes import Runtime
 
@@ -179,10 +180,10 @@ class SyscallOverhead(BottleneckRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Measure the samples below the kernel's system call entry."""
-        share = snapshot.profile.share(cls.SYSCALL_ENTRY)
+        share = share_with(snapshot.profile, cls.SYSCALL_ENTRY)
         if not checks.passes(cls.MIN_CPU_SHARE, share):
             return None
-        syscalls = tuple(snapshot.profile.system_calls())
+        syscalls = tuple(system_calls(snapshot.profile))
         if not checks.holds("the system calls have names", bool(syscalls)):
             return None
         return cls(share, syscalls)
@@ -212,10 +213,12 @@ class BusyPolling(BottleneckRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Look for many samples in poll calls and none in calls that move data."""
-        poll_share = snapshot.profile.share(cls.POLL_CALLS)
+        poll_share = share_with(snapshot.profile, cls.POLL_CALLS)
         if not checks.passes(cls.MIN_POLL_SHARE, poll_share):
             return None
-        if not checks.passes(cls.MAX_TRANSFER_SHARE, snapshot.profile.share(cls.TRANSFER_CALLS)):
+        if not checks.passes(
+            cls.MAX_TRANSFER_SHARE, share_with(snapshot.profile, cls.TRANSFER_CALLS)
+        ):
             return None
         program = bottleneck.program
         if not checks.passes(cls.MIN_DEMAND, program.cpu_cores + program.runnable_threads):
@@ -243,7 +246,7 @@ class UnoptimizedBuild(BottleneckRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Count the sampled standard library functions that any optimizer would inline."""
-        leaves = snapshot.profile.leaves()
+        leaves = leaves_of(snapshot.profile)
         trivial = [frame for frame in leaves if cls.ALWAYS_INLINED.fullmatch(frame.symbol)]
         if not checks.passes(cls.MIN_TRIVIAL_FUNCTIONS, len(trivial)):
             return None
@@ -271,8 +274,8 @@ class DominantWorkRule(BottleneckRule):
         return cls(share)
 
     @classmethod
-    def _share(cls, profile: CpuSamples) -> float:
-        return profile.share(cls.FUNCTIONS)
+    def _share(cls, profile: Profile) -> float:
+        return share_with(profile, cls.FUNCTIONS)
 
 
 @dataclass(frozen=True)
@@ -290,7 +293,7 @@ class RegexMatching(DominantWorkRule):
     id = "regex"
 
     @classmethod
-    def _share(cls, profile: CpuSamples) -> float:
+    def _share(cls, profile: Profile) -> float:
         return share_of(profile, REGEX_MATCHING)
 
 

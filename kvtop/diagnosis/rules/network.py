@@ -16,6 +16,7 @@ from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 from kvtop.events import KernelState
 from kvtop.linux.sock_diag import DNS_PORT_SUFFIX
+from kvtop.profile.hotspots import share_with
 
 _CALLS_UPSTREAM = "the program waits for another server"
 _LOOP_NOT_BLOCKED = "no blocked event loop is what limits the concurrency"
@@ -277,9 +278,9 @@ class ConnectStorm(BottleneckRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Measure the samples in connect(), and in the handling of TCP resets."""
-        if not checks.passes(cls.MIN_CONNECT_SHARE, snapshot.profile.share("__sys_connect")):
+        if not checks.passes(cls.MIN_CONNECT_SHARE, share_with(snapshot.profile, "__sys_connect")):
             return None
-        return cls(checks.passes(cls.MIN_RESET_SHARE, snapshot.profile.share("tcp_reset")))
+        return cls(checks.passes(cls.MIN_RESET_SHARE, share_with(snapshot.profile, "tcp_reset")))
 
 
 @dataclass(frozen=True)

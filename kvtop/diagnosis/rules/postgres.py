@@ -15,6 +15,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Below, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
+from kvtop.profile.hotspots import share_with
 
 _EXECUTES_QUERY = "the program is a database that executes a query"
 
@@ -44,13 +45,13 @@ class CorrelatedSubquery(BottleneckRule):
         query, profile = bottleneck.program.executing_query, snapshot.profile
         if not checks.holds(_EXECUTES_QUERY, bool(query)):
             return None
-        subplan_share = profile.share(cls.SUBPLAN)
+        subplan_share = share_with(profile, cls.SUBPLAN)
         if not checks.passes(cls.MIN_SUBPLAN_SHARE, subplan_share):
             return None
         scan_share = share_of(profile, TABLE_SCAN)
         if not checks.passes(cls.MIN_SUBPLAN_TO_SCAN_RATIO, ratio(subplan_share, scan_share)):
             return None
-        if not checks.passes(cls.MAX_HASH_LOOKUP_SHARE, profile.share(cls.HASH_LOOKUP)):
+        if not checks.passes(cls.MAX_HASH_LOOKUP_SHARE, share_with(profile, cls.HASH_LOOKUP)):
             return None
         return cls(query)
 
@@ -127,7 +128,7 @@ class SequentialScan(BottleneckRule):
             return None
         if not checks.passes(cls.MIN_SCAN_SHARE, share_of(profile, TABLE_SCAN)):
             return None
-        trigger_share = profile.share(cls.FOREIGN_KEY_TRIGGER)
+        trigger_share = share_with(profile, cls.FOREIGN_KEY_TRIGGER)
         return cls(query, checks.passes(cls.MIN_FOREIGN_KEY_SHARE, trigger_share))
 
 

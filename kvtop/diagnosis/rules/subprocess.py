@@ -15,7 +15,9 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 from kvtop.events import KernelState
-from kvtop.profile.hotspots import CpuSamples
+from kvtop.profile.hotspots import share_with
+from kvtop.profile.model import Profile
+from kvtop.profile.ring import Origin
 from kvtop.profile.stacks import merge_counts
 
 
@@ -89,8 +91,10 @@ class SlowImports(BottleneckRule):
         others = {process.pid for process in snapshot.program.processes} - bottleneck.pids
         profiles = snapshot.profile_of(others), snapshot.children.profile
         counts = (profile.counts for profile in profiles)
-        children = CpuSamples(snapshot.stacks.app_stacks.table, merge_counts(counts))
-        share = children.share(cls.IMPORT_FUNCTIONS)
+        children = Profile(
+            snapshot.stacks.app_stacks.table, counts_by_thread={Origin(): merge_counts(counts)}
+        )
+        share = share_with(children, cls.IMPORT_FUNCTIONS)
         if not checks.passes(cls.MIN_CPU_SHARE, share):
             return None
         rate = bottleneck.program.processes_started_per_second
@@ -158,7 +162,7 @@ class ThreadChurn(BottleneckRule):
         program = bottleneck.program
         rate = program.threads_started_per_second
         if checks.passes(cls.MIN_WORKERS_PER_SECOND, rate):
-            worker_share = snapshot.profile.share(cls.NODEJS_WORKER_START)
+            worker_share = share_with(snapshot.profile, cls.NODEJS_WORKER_START)
             if checks.passes(cls.MIN_WORKER_START_SHARE, worker_share):
                 return cls(rate)
         if not checks.passes(cls.MIN_STARTS_PER_SECOND, rate):

@@ -8,7 +8,7 @@ from functools import cache
 from math import floor, inf, nextafter
 from typing import NamedTuple
 
-from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.analysis.cpu_profile import cpu_profile
 from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.events import ON_CPU, OTHER_ROUTES, TASK_CLOCK, WALL_CLOCK, is_cpu_time, pid_on_host
 from kvtop.fleet.clickhouse.address import Destination
@@ -117,10 +117,8 @@ def _cpu(state: RunState, start: float, last: float) -> _Measured:
     if not is_cpu_time(shown_event(state.ring)):
         return _Measured({}, {}, 0.0)
     earlier = SampleFilter(start - _EARLIER_STACKS_SECONDS, start)
-    samples = merged_stacks(
-        state.ring, state.runtime_samples, selection, "samples", earlier
-    ).threads
-    periods = merged_stacks(state.ring, state.runtime_samples, selection, "period", earlier).threads
+    profile = cpu_profile(state, selection, "period", earlier)
+    samples, periods = profile.samples_by_thread, profile.counts_by_thread
     seconds = state.sampled_seconds(start, last) or (last - start if samples else 0.0)
     if is_clock_event(shown_event(state.ring)):
         return _Measured(samples, periods, seconds)

@@ -14,9 +14,11 @@ from math import inf
 from operator import attrgetter
 
 from kvtop.events import StackSample
-from kvtop.formats.model import CountsByThread, ProfileError, ReadOptions, SampleSink, Thread
-from kvtop.formats.units import SAMPLES_UNIT
+from kvtop.formats.model import ProfileError, ReadOptions, SampleSink
+from kvtop.profile.model import CountsByThread
+from kvtop.profile.ring import Origin
 from kvtop.profile.scope import is_clock_event
+from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.util.sanitize import safe_text
 
 _MIN_PERIOD_EVENNESS = 0.5
@@ -191,7 +193,7 @@ class PerfSamples:
 
 def _add_weights(totals: CountsByThread, weights: Counter[_StackOfThread]) -> None:
     for (comm, pid, tid, stack), weight in weights.items():
-        counts = totals.setdefault(Thread(comm, pid, tid), {})
+        counts = totals.setdefault(Origin(pid, tid, comm), {})
         counts[stack] = counts.get(stack, 0) + weight
 
 

@@ -12,13 +12,11 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from operator import add
 
-from kvtop.formats.differences import decreases_and_increases
 from kvtop.formats.svg.boxes import layout_boxes
 from kvtop.formats.svg.static import Page, min_drawn_weight
 from kvtop.formats.svg.write import (
     DEFAULT_VIEW,
     NOTE_SEPARATOR,
-    SvgMeta,
     SvgView,
     embedded_profile,
     footer_notes,
@@ -26,7 +24,6 @@ from kvtop.formats.svg.write import (
     sanitize_meta,
     sanitize_tree,
 )
-from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.diff import (
     MIN_SAMPLES,
     MIN_Z,
@@ -37,8 +34,11 @@ from kvtop.profile.diff import (
     aligned_trees,
     color_level,
 )
+from kvtop.profile.differences import decreases_and_increases
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import ROOT, CallTree, Groups
+from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.util.formatting import amount
 from kvtop.util.sanitize import safe_text
 
@@ -107,7 +107,7 @@ class DiffMeta:
 
 
 def write_svg_delta(
-    groups: Groups, table: StackTable, meta: SvgMeta, view: SvgView = DEFAULT_VIEW
+    groups: Groups, table: StackTable, meta: ProfileMeta, view: SvgView = DEFAULT_VIEW
 ) -> str:
     """Return the SVG file of a delta profile. A box's width is its decreases plus its increases."""
     decreases, increases = decreases_and_increases(groups)
@@ -120,7 +120,7 @@ def write_svg_diff(
     before: Groups,
     after: Groups,
     table: StackTable,
-    meta: SvgMeta,
+    meta: ProfileMeta,
     diff: DiffMeta,
     view: SvgView = DEFAULT_VIEW,
 ) -> str:
@@ -220,7 +220,7 @@ def _diff_tooltip(change: Change, normalise: Normalise, min_z: float, rate_suffi
     return text
 
 
-def _delta_notes(meta: SvgMeta, decrease: int, increase: int) -> list[str]:
+def _delta_notes(meta: ProfileMeta, decrease: int, increase: int) -> list[str]:
     net, more, less = (
         amount(total, meta.unit) for total in (increase - decrease, increase, decrease)
     )
@@ -229,7 +229,9 @@ def _delta_notes(meta: SvgMeta, decrease: int, increase: int) -> list[str]:
     return [summary, explanation, *other_notes]
 
 
-def _diff_notes(meta: SvgMeta, totals: tuple[int, int], diff: DiffMeta, min_z: float) -> list[str]:
+def _diff_notes(
+    meta: ProfileMeta, totals: tuple[int, int], diff: DiffMeta, min_z: float
+) -> list[str]:
     sides = []
     for name, total, seconds in zip(diff.safe_names, totals, diff.seconds, strict=True):
         duration = f" in {seconds:.3g} s" if seconds else ""

@@ -23,6 +23,7 @@ from kvtop.formats.svg.boxes import layout_boxes, layout_visible_boxes, shade, s
 from kvtop.formats.svg.static import WIDTH, Page, min_drawn_weight, render_static
 from kvtop.profile.categories import category
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.runtime_frames import is_runtime_frame
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import ROOT, CallTree, Groups, call_tree
@@ -35,28 +36,6 @@ _FORMAT_VERSION = 1
 _METADATA_START = '<metadata id="kvtop-profile">'
 _METADATA_END = "</metadata>"
 _MAX_META_LENGTH = 400
-
-
-@dataclass(frozen=True, slots=True)
-class SvgMeta:
-    """Describes a profile, for the title and footer. Empty fields are omitted.
-
-    The strings may be untrusted; writers sanitize them.
-    """
-
-    title: str
-    command: str = ""
-    host: str = ""
-    kernel: str = ""
-    event: str = ""
-    frequency: str = ""
-    """With its unit: "99 Hz"."""
-    window: str = ""
-    """The time that the profile covers: "last 30 s"."""
-    version: str = ""
-    """The version of kvtop."""
-    unit: str = "samples"
-    """The unit of the weights, in the plural: "samples", "ms"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +65,7 @@ class InvalidSvgError(ValueError):
 
 
 def write_svg(
-    groups: Groups, table: StackTable, meta: SvgMeta, view: SvgView = DEFAULT_VIEW
+    groups: Groups, table: StackTable, meta: ProfileMeta, view: SvgView = DEFAULT_VIEW
 ) -> str:
     """Return the SVG file of a flamegraph. Each named group gets a box above the root."""
     meta = sanitize_meta(meta)
@@ -120,7 +99,7 @@ def render_document(page: Page, profile: Mapping[str, object]) -> str:
 
 
 def embedded_profile(
-    tree: CallTree, meta: SvgMeta, notes: list[str], view: SvgView
+    tree: CallTree, meta: ProfileMeta, notes: list[str], view: SvgView
 ) -> dict[str, object]:
     """Return the JSON data that flamegraph.js draws and `read_svg` reads."""
     return {
@@ -135,7 +114,7 @@ def embedded_profile(
     }
 
 
-def footer_notes(meta: SvgMeta, total_text: str) -> list[str]:
+def footer_notes(meta: ProfileMeta, total_text: str) -> list[str]:
     """Return the lines of the footer: what was measured, the command, and the machine."""
     measurement = [total_text, meta.event, meta.frequency, meta.window]
     command = [f"command: {meta.command}" if meta.command else ""]
@@ -148,10 +127,10 @@ def footer_notes(meta: SvgMeta, total_text: str) -> list[str]:
     return [NOTE_SEPARATOR.join(filter(None, parts)) for parts in lines if any(parts)]
 
 
-def sanitize_meta(meta: SvgMeta) -> SvgMeta:
+def sanitize_meta(meta: ProfileMeta) -> ProfileMeta:
     """Return a copy whose strings are printable and of limited length."""
     values = asdict(meta).values()
-    return SvgMeta(*(safe_text(str(value), _MAX_META_LENGTH) for value in values))
+    return ProfileMeta(*(safe_text(str(value), _MAX_META_LENGTH) for value in values))
 
 
 def sanitize_tree(tree: CallTree) -> CallTree:
@@ -184,7 +163,7 @@ def _resource(name: str) -> str:
     return files("kvtop.formats.svg").joinpath(name).read_text("utf-8")
 
 
-def read_svg(text: str, table: StackTable) -> tuple[dict[int, int], SvgMeta]:
+def read_svg(text: str, table: StackTable) -> tuple[dict[int, int], ProfileMeta]:
     """Read the stack counts and metadata of kvtop's own SVG. Raises InvalidSvgError.
 
     Groups become the first frame of their stacks. A differential flamegraph gives a delta profile.
@@ -203,11 +182,13 @@ def read_svg(text: str, table: StackTable) -> tuple[dict[int, int], SvgMeta]:
 
 def _parse_embedded_profile(
     profile: dict[str, Any], table: StackTable
-) -> tuple[dict[int, int], SvgMeta]:
+) -> tuple[dict[int, int], ProfileMeta]:
     if profile["version"] != _FORMAT_VERSION:
         raise InvalidSvgError(f"it is from another kvtop version (format {profile['version']!r})")
     frame_ids = [table.intern(_frame_from_row(row)) for row in profile["frames"]]
-    meta = SvgMeta(*(safe_text(str(profile["meta"][field.name])) for field in fields(SvgMeta)))
+    meta = ProfileMeta(
+        *(safe_text(str(profile["meta"][field.name])) for field in fields(ProfileMeta))
+    )
     weights = _self_weight_deltas(profile) if profile.get("diff") else profile["self"]
     counts: dict[int, int] = {}
     for path, weight in _weighted_paths(profile["depth"], profile["frame"], weights):

@@ -6,7 +6,8 @@ from dataclasses import replace
 from math import inf
 
 from kvtop.analysis.app_frames import AppStacks
-from kvtop.formats.svg.write import SvgMeta, SvgView, write_svg
+from kvtop.formats.svg.write import SvgView, write_svg
+from kvtop.profile.model import ProfileMeta
 from kvtop.profile.ring import ALL_SAMPLES, GroupKey
 from kvtop.profile.scope import to_milliseconds
 from kvtop.profile.tree import Groups
@@ -56,6 +57,6 @@ def _off_cpu(source: ReportInput) -> list[Block]:
     return [Flamegraph(title, _OFF_CPU_CAPTION, write_svg(groups, source.table, meta, _VIEW))]
 
 
-def _meta(source: ReportInput, title: str) -> SvgMeta:
+def _meta(source: ReportInput, title: str) -> ProfileMeta:
     subject = source.profile.meta.title if source.recorded is not None else source.name
     return replace(source.profile.meta, title=f"{title} ({subject})")

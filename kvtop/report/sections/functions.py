@@ -8,7 +8,7 @@ from math import sqrt
 from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.hot_path import HotPathFinder
-from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.analysis.profiles import profile_of
 from kvtop.events import Role
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import Hotspot, hotspots
@@ -103,7 +103,7 @@ def _groups_to_show(source: ReportInput) -> Groups:
 def _counts_by_role(state: RunState) -> Groups:
     by_role = {}
     for name, roles in _ROLE_GROUPS.items():
-        stacks = merged_stacks(state.ring, state.runtime_samples, SampleFilter(roles=roles))
+        stacks = profile_of(state, SampleFilter(roles=roles))
         if stacks.counts:
             by_role[name] = stacks.counts
     return by_role

@@ -15,7 +15,7 @@ from kvtop.analysis.run_metrics import (
 )
 from kvtop.events import Role
 from kvtop.formats.routes import total_row
-from kvtop.formats.units import SAMPLES_UNIT
+from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.report.blocks import (
     Block,
     Chart,

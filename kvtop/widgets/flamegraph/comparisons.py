@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from itertools import combinations
 
-from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.events import Role
 from kvtop.profile.diff import Normalise, Side
@@ -118,7 +118,7 @@ def _select(viewer: RunViewer, selector: Selector) -> NamedSide:
 
 
 def _counts(state: RunState, window: SampleFilter) -> dict[int, int]:
-    return merged_stacks(state.ring, state.runtime_samples, window).counts
+    return dict(profile_of(state, window).counts)
 
 
 def _retained_seconds(ring: SampleRing, until: float | None) -> float:

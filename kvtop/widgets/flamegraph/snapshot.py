@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from functools import cached_property
 
-from kvtop.analysis.merge_stacks import MergedStacks, merged_stacks
+from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.profile.model import Profile
 from kvtop.profile.scope import TimeRange
-from kvtop.profile.stacks import PinnedStacks, merge_counts
+from kvtop.profile.stacks import PinnedStacks
 from kvtop.util.formatting import clock
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.viewer import Viewer
@@ -33,12 +34,21 @@ class Snapshot:
             start = max(state.newest - viewer.scope.window, state.info.started)
             self.scope = self.scope.limited_to(TimeRange(start, state.newest + _RANGE_END_MARGIN_S))
 
+    def profile(self, measure: Measure) -> Profile:
+        """Return the CPU samples. They stay valid until `release`, even if the run drops them."""
+        return self._profiles[measure]
+
     @cached_property
-    def cpu(self) -> MergedStacks:
-        """The CPU samples. They stay valid until `release`, even if the ring drops them."""
-        samples = merged_stacks(self._state.ring, self._state.runtime_samples, self.filter)
-        self._held.pin({*samples.counts, *merge_counts(samples.native_threads.values())})
-        return samples
+    def _profiles(self) -> dict[Measure, Profile]:
+        measures = Measure.CPU, Measure.NATIVE
+        profiles = {measure: profile_of(self._state, self.filter, measure) for measure in measures}
+        self._held.pin(stack for profile in profiles.values() for stack in profile.counts)
+        return profiles
+
+    @property
+    def cpu(self) -> Profile:
+        """The CPU samples with their best names."""
+        return self.profile(Measure.CPU)
 
     def matches(self, viewer: Viewer) -> bool:
         """Return whether the viewer still has the same time window, target and event."""

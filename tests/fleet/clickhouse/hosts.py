@@ -13,8 +13,8 @@ from kvtop.fleet.clickhouse.client import Client, Credentials
 from kvtop.fleet.clickhouse.collect import BatchCutter
 from kvtop.fleet.clickhouse.schema import create_tables
 from kvtop.fleet.clickhouse.write import insert_batches
-from kvtop.formats.model import Profile, Split
 from kvtop.profile.frames import managed_frame
+from kvtop.profile.model import Profile, Split
 from kvtop.state.run_state import RunState
 from kvtop.workload.histogram import Histogram
 from tests.factories.run import START, make_state

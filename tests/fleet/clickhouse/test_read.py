@@ -18,8 +18,9 @@ from kvtop.fleet.clickhouse.batch import Batch
 from kvtop.fleet.clickhouse.client import USER_VARIABLE
 from kvtop.fleet.clickhouse.errors import StoreError
 from kvtop.fleet.clickhouse.read import MISSING_STACK, RARE_STACKS, open_fleet
-from kvtop.formats.model import ReadOptions, Split
+from kvtop.formats.model import ReadOptions
 from kvtop.formats.read import open_profile
+from kvtop.profile.model import Split
 from tests.factories.run import START
 from tests.fleet.clickhouse.hosts import (
     NS_PER_SECOND,

@@ -20,7 +20,7 @@ from kvtop.fleet.clickhouse.errors import StoreError
 from kvtop.fleet.clickhouse.pusher import Pusher
 from kvtop.fleet.clickhouse.read import open_fleet
 from kvtop.fleet.clickhouse.spool import Spool
-from kvtop.formats.model import Split
+from kvtop.profile.model import Split
 from kvtop.recording.files import RecordingFiles, recordings_in
 from kvtop.recording.reader import Recording
 from kvtop.session.incidents import parse_condition

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.formats.units import common_unit, integer_weights, parse_unit
+from kvtop.profile.units import common_unit, integer_weights, parse_unit
 
 SECONDS = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 

@@ -1,0 +1,106 @@
+"""Builds the profiles of a run's stack samples. Views query them through `analysis.profiles`.
+
+Sampling rates vary, so a sample of time counts by its period. A profile in the unit of samples has
+weights that add up to the number of samples, in the proportions of the time that they stand for.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvtop.analysis.merge_stacks import with_runtime_names
+from kvtop.analysis.page_faults import fault_stacks, is_page_fault_event
+from kvtop.events import ON_CPU, TASKS, WALL_CLOCK, is_cpu_time
+from kvtop.profile.inlined import with_inlined
+from kvtop.profile.model import CountsByThread, Profile, ProfileMeta, RuntimeNaming
+from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, Weight
+from kvtop.profile.scope import is_clock_event, shown_event
+from kvtop.profile.units import apportion
+from kvtop.state.run_state import RunState
+
+_RUNTIME_EVENTS = frozenset((ON_CPU, WALL_CLOCK, TASKS))
+
+
+def cpu_profile(
+    state: RunState,
+    samples: SampleFilter = ALL_SAMPLES,
+    weight: Weight = "samples",
+    fallback: SampleFilter | None = None,
+) -> Profile:
+    """Return perf's samples with inlined functions, and with the names that a runtime knows.
+
+    See `with_runtime_names` for ``fallback``.
+    """
+    if not len(state.ring):
+        # Without permission to use perf, the samples of running threads stand for CPU time.
+        running = _Selection(
+            state, replace(samples, events=frozenset([ON_CPU]), comms=None), weight
+        )
+        naming = RuntimeNaming(1.0 if running.count else 0.0, running.count, running.count)
+        return running.profile(running.stacks, naming)
+
+    perf = _Selection(state, samples, weight)
+    has_runtime = bool(len(state.runtime_samples))
+    if has_runtime and is_cpu_time(perf.event):
+        return perf.profile(*with_runtime_names(state, perf.stacks, samples, perf.weight, fallback))
+    if has_runtime and is_page_fault_event(perf.event) and weight == "samples":
+        faults = fault_stacks(state.ring, state.runtime_samples, samples)
+        matched = faults.matched_by_time
+        naming = RuntimeNaming(matched / (perf.count or 1), matched, matched)
+        return perf.profile(with_inlined(state.table, faults.by_origin), naming)
+    return perf.profile(with_inlined(state.table, perf.stacks), RuntimeNaming())
+
+
+def native_profile(
+    state: RunState, samples: SampleFilter = ALL_SAMPLES, weight: Weight = "samples"
+) -> Profile:
+    """Return stacks as they were sampled: by perf, unless the filter selects a runtime's event."""
+    selection = _Selection(state, samples, weight)
+    return selection.profile(selection.stacks, RuntimeNaming())
+
+
+class _Selection:
+    """The samples that match a filter. Their ``stacks`` are counted by ``weight``."""
+
+    def __init__(self, state: RunState, samples: SampleFilter, wanted: Weight) -> None:
+        self._table, self._wanted = state.table, wanted
+        self.event = min(samples.events) if samples.events else shown_event(state.ring)
+        is_runtime = self.event in _RUNTIME_EVENTS
+        ring = state.runtime_samples if is_runtime else state.ring
+        periods = ring.period_counts(samples)
+        self.count = periods.total()
+        self._mean_period = sum(p * count for p, count in periods.items()) / (self.count or 1)
+        rate_varies = len(periods) > 1 and (is_runtime or is_cpu_time(self.event))
+        self.weight: Weight = "period" if rate_varies else wanted
+        self.stacks = ring.stack_counts_by_origin(samples, self.weight)
+
+    def profile(self, threads: CountsByThread, naming: RuntimeNaming) -> Profile:
+        """Return ``stacks``, or the same weights on other stacks, in the wanted unit."""
+        is_clock = is_clock_event(self.event) or self.event in (ON_CPU, WALL_CLOCK)
+        samples = threads if self.weight == "samples" else self._as_samples(threads)
+        meta = ProfileMeta(event=self.event)
+        profile = Profile(self._table, meta, samples, period=self._mean_period, runtime=naming)
+        if self._wanted == "period":
+            meta = replace(meta, unit="ns" if is_clock else self.event)
+            return replace(profile, meta=meta, counts_by_thread=threads, samples_by_thread=samples)
+        if is_clock:
+            periods = threads if self.weight == "period" else self._as_periods(threads)
+            return replace(profile, nanoseconds_by_thread=periods)
+        return profile
+
+    def _as_samples(self, periods: CountsByThread) -> CountsByThread:
+        # In this order, the rounding errors of a function's stacks cancel out.
+        ordered = {
+            origin: {stack: counts[stack] for stack in sorted(counts, key=self._table.packed)}
+            for origin, counts in sorted(periods.items())
+        }
+        return {
+            origin: counts for origin, counts in apportion(ordered, self.count).items() if counts
+        }
+
+    def _as_periods(self, samples: CountsByThread) -> CountsByThread:
+        period = round(self._mean_period)
+        return {
+            origin: {stack: count * period for stack, count in counts.items()}
+            for origin, counts in samples.items()
+        }
