@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_dispatcher
 from kvtop.profile.frames import CPYTHON_OBJECT, Frame, FrameKind, make_frame
-from kvtop.profile.runtime_frames import is_runtime_frame
+from kvtop.profile.runtime_frames import is_call_adapter, is_runtime_frame
 from kvtop.profile.stacks import StackTable, pack
 
 _KERNEL_ENTRY = re.compile(
@@ -45,6 +45,7 @@ class _FrameInfo(NamedTuple):
     """Whether it is a CPython function that bytecode calls implicitly, such as PyObject_GetAttr."""
     is_import_machinery: bool
     is_kernel_entry: bool
+    is_call_adapter: bool
 
 
 class StackTrimmer:
@@ -107,6 +108,7 @@ class StackTrimmer:
             is_in_cpython=is_in_cpython,
             is_object_protocol=is_in_cpython and bool(_OBJECT_PROTOCOL.fullmatch(frame.symbol)),
             is_import_machinery=frame.file.startswith("<frozen importlib"),
+            is_call_adapter=is_call_adapter(frame),
             is_kernel_entry=frame.kind is FrameKind.KERNEL
             and bool(_KERNEL_ENTRY.fullmatch(frame.symbol)),
         )
@@ -172,9 +174,15 @@ def _is_bytecode_work(callees: Sequence[_FrameInfo]) -> bool:
     return callees[0].is_object_protocol and all(frame.is_in_cpython for frame in callees)
 
 
+def _without_call_adapters(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
+    """Remove std::function and the like, except at the leaf: the callee may be inlined there."""
+    return [*(frame for frame in frames[:-1] if not frame.is_call_adapter), *frames[-1:]]
+
+
 def _without_plumbing(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
     """Keep the first frame, the leaf, and those in between that do more than pass a call on."""
     frames = [frame for frame in frames if frame.kind is not FrameKind.INTERPRETER]
+    frames = _without_call_adapters(frames)
     last_python = max(
         (i for i, frame in enumerate(frames) if frame.kind is FrameKind.MANAGED), default=0
     )

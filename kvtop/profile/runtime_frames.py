@@ -6,6 +6,7 @@ import re
 from functools import lru_cache
 
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.labels import strip_arguments
 from kvtop.profile.stacks import StackTable
 
 COLLECTOR_THREADS = re.compile(r"GC |G1 |VM Thread|ZGC|ZWorker|Shenandoah|\.NET GC")
@@ -22,6 +23,7 @@ _MANAGED_RUNTIME_FILE = re.compile(
 _NATIVE_RUNTIME_FUNCTION = re.compile(
     # Process and thread startup in libc and CPython.
     r"_start|__libc_start_\w+|(__)?clone3?|start_thread|thread_start|thread_run|pythread_wrapper"
+    r"|__start_?context|make_fcontext"
     r"|Py_BytesMain|Py_Main|Py_RunMain|pymain_\w+|_PyRun_\w+|pyrun_\w+|run_mod|run_eval_code_obj"
     r"|PyEval_EvalCode|builtin_exec(_impl)?|main"
     # libuv, uvloop and the C part of asyncio.
@@ -63,6 +65,21 @@ def is_runtime_frame(frame: Frame) -> bool:
     if symbol == "main":
         return "python" in frame.object
     return _NATIVE_RUNTIME_FUNCTION.fullmatch(symbol) is not None
+
+
+_CALL_ADAPTER = re.compile(
+    r"std::(__\d::)?((move_only_)?function::operator ?\(\)|_Function_handler::_M_invoke"
+    r"|(_Bind(_result|_front)?|__bind|_Mem_fn(_base)?|reference_wrapper|__function::\w+)"
+    r"::(operator ?\(\)|__call\w*|_S_call)|_*invoke\w*|thread::_Invoker::.*)"
+)
+
+
+@lru_cache(maxsize=8192)
+def is_call_adapter(frame: Frame) -> bool:
+    """Return whether a frame only forwards a call in C++, like std::function and std::bind."""
+    if "std::" not in frame.symbol:
+        return False
+    return _CALL_ADAPTER.fullmatch(strip_arguments(frame.symbol)) is not None
 
 
 ASLEEP_BEFORE = "[asleep since before the recording]"

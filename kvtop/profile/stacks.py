@@ -334,6 +334,7 @@ class StackTable:
 _THREAD_ENTRY = re.compile(
     r"_start|_dl_start(_user)?|__libc_start_(main|call_main)\w*|(__)?clone3?|__clone_internal"
     r"|thread_start|start_thread"
+    r"|__start_?context|make_fcontext"  # the stack of a fiber: makecontext(3), Boost.Context
     r"|ret_from_fork(_asm)?|ret_from_kernel_thread|kthread|(secondary|common)_startup\w*"
     r"|start|libc_start_main_stage2|_(dl)?start_c"  # musl
     r"|start_secondary|cpu_startup_entry|x86_64_start_kernel|start_kernel|__primary_switched"

@@ -126,6 +126,7 @@ class PerfRecord(StatusReporter):
         self._coverage = Coverage()
         self._quality_window_start = 0.0, 0, 0
         """The start of the quality window: its time, and the total and truncated samples then."""
+        self._missing_callers_before = 0
 
     @property
     def child_pids(self) -> tuple[int, ...]:
@@ -365,6 +366,19 @@ class PerfRecord(StatusReporter):
 
     def _restart_quality_window(self) -> None:
         self._quality_window_start = time.monotonic(), self._parser.samples, self._parser.truncated
+        self._missing_callers_before = self._parser.missing_callers
+
+    def _should_change_unwinding(self, samples: int, truncated: int, seconds: float) -> bool:
+        if samples < _MIN_SAMPLES_TO_SWITCH_UNWINDER:
+            return False
+        if truncated:
+            hint = self._stats.most_common_truncation().hint
+            if self._unwinding.should_change(truncated / samples, samples / seconds, hint):
+                return True
+        missing_callers = self._parser.missing_callers - self._missing_callers_before
+        if missing_callers <= truncated:
+            return False
+        return self._unwinding.should_return_to_dwarf((truncated + missing_callers) / samples)
 
     def _check_stacks(self, emit: Emit) -> None:
         """Switch the unwinding method or report a problem if many stacks are truncated."""
@@ -372,14 +386,10 @@ class PerfRecord(StatusReporter):
         checked_at, samples_before, truncated_before = self._quality_window_start
         samples = self._parser.samples - samples_before
         truncated = self._parser.truncated - truncated_before
-        if samples >= _MIN_SAMPLES_TO_SWITCH_UNWINDER and truncated:
-            share, rate = truncated / samples, samples / (now - checked_at)
-            if self._unwinding.should_change(
-                share, rate, self._stats.most_common_truncation().hint
-            ):
-                emit(Marker(now, MarkerKind.NOTE, self._unwinding.change))
-                self._changed.set()
-                return
+        if self._should_change_unwinding(samples, truncated, now - checked_at):
+            emit(Marker(now, MarkerKind.NOTE, self._unwinding.change))
+            self._changed.set()
+            return
         if now - checked_at < _QUALITY_WINDOW_SECONDS or samples < ENOUGH_SAMPLES:
             return
         self._restart_quality_window()

@@ -90,6 +90,11 @@ class ScriptParser:
         return self.issues.total(StackIssueKind.TRUNCATED)
 
     @property
+    def missing_callers(self) -> int:
+        """The number of samples in which frame pointers skip the caller of the leaf."""
+        return self.issues.total(StackIssueKind.MISSING_CALLER)
+
+    @property
     def unsymbolized(self) -> int:
         """The number of samples whose leaf frame is unsymbolized."""
         return self.issues.total(StackIssueKind.UNSYMBOLIZED_LEAF)

@@ -182,7 +182,7 @@ def _explain_unsymbolized(culprit: str, frame_pointers: bool, jit_dumps: bool) -
             f"{culprit} has no symbols, and they would not name {interpreter.language} functions"
         )
         return cause, f"profile it with {interpreter.profiler}"
-    hint = "do not strip it, or see kvtop doctor"
+    hint = "install its debug symbols (see kvtop doctor); if you build it, do not strip it"
     if os.environ.get("DEBUGINFOD_URLS"):
         hint = "kvtop is querying DEBUGINFOD_URLS; if that finds none, do not strip it"
     return f"{culprit} has no symbols", hint

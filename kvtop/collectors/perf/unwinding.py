@@ -151,6 +151,16 @@ class Unwinding:
             self._may_change = False  # ignore the remaining samples of the old stream
         return bool(new_mode)
 
+    def should_return_to_dwarf(self, damaged_share: float) -> bool:
+        """Return whether to restart perf with DWARF, because frame pointers skip too many callers.
+
+        ``damaged_share`` is the share of stacks that are truncated or lack a caller. A run that
+        began with frame pointers keeps them, because its code has no unwind tables.
+        """
+        if self._modes != ["dwarf", "fp"]:
+            return False
+        return self.should_change(damaged_share, 0.0, TRY_DWARF)
+
     def _other_mode(self, truncated_share: float, rate: float, hint: str) -> str:
         """Return the mode to try next, or "" to keep the current one."""
         if truncated_share <= _ACCEPTABLE_TRUNCATED_SHARE:

@@ -190,3 +190,16 @@ def build(*flags: str, text: str, to: Path) -> None:
         pytest.skip("needs gcc")
     command = ["gcc", "-O2", "-w", "-x", "c", "-", "-x", "none", *flags, "-o", str(to)]
     subprocess.run(command, input=text.encode(), check=True)
+
+
+@pytest.mark.parametrize(("damaged_share", "mode"), [(0.55, "dwarf"), (0.45, "fp")])
+def test_auto_returns_to_dwarf_if_frame_pointers_skip_as_many_callers(
+    damaged_share: float, mode: str
+) -> None:
+    unwinding = started("auto", "dwarf")
+    unwinding.should_change(0.6, 99, COPY_MORE)
+    unwinding.begin([1])
+
+    unwinding.should_return_to_dwarf(damaged_share)
+
+    assert unwinding.begin([1]) == mode
