@@ -108,6 +108,9 @@ def _steady_p99_bound(
     if not p99s:
         return None
     p99 = median(p99s)
+    if all((stats.p50 or 0.0) >= SPIKE_SECONDS for stats in intervals[:MIN_INTERVALS]):
+        # A queue is building up. The median of all intervals would show that only much later.
+        p99 = max(p99, median(p99s[:MIN_INTERVALS]))
     bound = previous.p99_bound if previous else None
     if bound is not None and p99 < bound < MAX_BOUND_SLACK * p99:
         return bound

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from enum import Enum
 from math import inf
 
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.client_load import (
     LoadSummary,
     client_intervals,
@@ -44,6 +45,10 @@ class ClusterState:
     health: ClusterHealth
     load: LoadSummary | None
     """None without kvtop's stress clients, and just after a fault."""
+    has_new_load: bool = False
+    """Whether `load` is missing because the user has just changed it."""
+    hottest: AppFunction | None = None
+    """The function with the most self time, once there are enough samples."""
 
 
 class ClusterMonitor:
@@ -54,7 +59,7 @@ class ClusterMonitor:
         self._load: LoadSummary | None = None
         self._had_latency_problem = False
 
-    def current_state(self) -> ClusterState | None:
+    def current_state(self, hottest: AppFunction | None = None) -> ClusterState | None:
         """Return the state now; None without a cluster. This is cheap enough for every redraw."""
         health = assess_cluster(self._state)
         if health is None:
@@ -62,7 +67,14 @@ class ClusterMonitor:
         start = max(self.settled_at(), health.time - LOAD_WINDOW_SECONDS)
         load = summarize_load(client_intervals(self._state, start, inf), self._load)
         self._load = load or self._load
-        return ClusterState(health, load)
+        return ClusterState(health, load, load is None and self._load_changed_last(), hottest)
+
+    def _load_changed_last(self) -> bool:
+        kinds = (marker.kind for marker in reversed(self._state.markers.items))
+        return (
+            next((kind for kind in kinds if kind not in _UNRELATED_MARKERS), None)
+            is MarkerKind.LOAD
+        )
 
     def client_impact(self, start: float, end: float) -> ClientImpact:
         """Return how the stress clients fared in a time range."""

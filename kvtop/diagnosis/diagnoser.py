@@ -7,10 +7,12 @@ from dataclasses import dataclass, field
 from itertools import chain
 from math import ceil, inf
 
-from kvtop.analysis.app_frames import AppStacks
+from kvtop.analysis.app_frames import AppFunction, AppStacks, with_application_names
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
+from kvtop.analysis.wall_time.slices import total_seconds
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.config.crash_log import report_crash
 from kvtop.diagnosis.analyzer import (
     SECONDS_FOR_PROBLEMS,
@@ -28,6 +30,7 @@ from kvtop.diagnosis.profile_only import hot_path_detection
 from kvtop.diagnosis.ranking import pair_with_cpu_saturation, with_cpu_saturation_last
 from kvtop.diagnosis.render import render
 from kvtop.diagnosis.rules.resources import ProcessStopped
+from kvtop.diagnosis.rules.subprocess import ProcessCrashed
 from kvtop.diagnosis.snapshot import StackQueries
 from kvtop.diagnosis.statement import Tables
 from kvtop.diagnosis.thresholds import Evaluation
@@ -42,6 +45,8 @@ EARLY_SECONDS = 15.0
 """While a run is this young, every new measurement can change the diagnosis."""
 SECONDS_BETWEEN_ANALYSES = 5.0
 """After that, the rules run only this often: they take tens of milliseconds."""
+MIN_CPU_SECONDS_FOR_HOTTEST = 1.0
+"""That is about 100 samples, which give a share to within 10 points."""
 MAX_CACHED_SCOPES = 4
 """Enough for switching back and forth between a few time windows."""
 
@@ -53,6 +58,8 @@ class _ScopeCache:
     analysis: Analysis = field(default_factory=Analysis)
     analysis_revision: object = None
     cluster_settled_at: float = -inf
+    hottest: AppFunction | None = None
+    """Of a cluster, at the time of the analysis."""
     diagnosis: Diagnosis = field(default_factory=Diagnosis)
     cpu_tables: dict[str | None, CpuFunctions] = field(default_factory=dict)
     """By label."""
@@ -92,7 +99,7 @@ class Diagnoser:
         An internal error is written to the crash log and shown as `Diagnosis.pending`.
         """
         try:
-            return self._diagnosis(scope)
+            return self._diagnosis(scope.of_threads(None))
         except Exception as error:
             if self._failure[0] != repr(error):
                 message = f"Internal error in the diagnosis: {report_crash(error)}"
@@ -158,6 +165,7 @@ class Diagnoser:
         if is_new_analysis:
             cache.analysis = self._analyzer.analyze(scope, cache.analysis)
             cache.analysis_revision, cache.wait_tables = revision, {}
+            cache.hottest = self._hottest_of_cluster(cache.analysis)
         settled_at = self._cluster.settled_at() if scope.range is None else -inf
         if settled_at != cache.cluster_settled_at and not is_new_analysis:
             # They describe the time before a fault. A new analysis now would delay showing it.
@@ -167,6 +175,26 @@ class Diagnoser:
         if is_new_analysis or diagnosis != cache.diagnosis:
             cache.diagnosis = diagnosis
         return cache.diagnosis
+
+    def _hottest_of_cluster(self, analysis: Analysis) -> AppFunction | None:
+        """Return the nodes' hottest function. Their start-up does not count."""
+        state = self._state
+        if not state.info.has_cluster or analysis.seconds < SECONDS_FOR_PROBLEMS:
+            return None
+        on_cpu = [piece for piece in analysis.breakdown.slices if piece.state is ThreadState.ON_CPU]
+        if total_seconds(on_cpu) < MIN_CPU_SECONDS_FOR_HOTTEST:
+            return None
+        functions = with_application_names(self._stacks.functions(on_cpu))
+        return self._stacks.locate(functions[0], on_cpu) if functions else None
+
+    def _crash(self, scope: Scope) -> list[Detection]:
+        """Return the detection of the latest crash in a scope, if there is one."""
+        start, _ = scope.bounds(self._newest())
+        assert start is not None
+        end = inf if scope.range is None else scope.range.end
+        markers = [marker for marker in self._state.markers.items if start <= marker.time < end]
+        evidence = ProcessCrashed.among(markers, self._state.info.started)
+        return [] if evidence is None else [standalone_detection(evidence, Evaluation(evidence.id))]
 
     def _analysis_revision(self) -> object:
         """Return a value that changes whenever the rules should run again."""
@@ -194,9 +222,10 @@ class Diagnoser:
         findings = [render(problem, tables, caveat) for problem in problems[:1]]
         findings += [render(problem, tables) for problem in problems[1:]]
         # The current state outranks the time window, but a fixed range is history.
-        cluster = self._cluster.current_state() if scope.range is None else None
+        cluster = self._cluster.current_state(cache.hottest) if scope.range is None else None
         if scope.range is None and cluster is None:  # A cluster has a rule for paused nodes.
             findings += [render(problem, tables) for problem in self._stopped_process()]
+        findings[:0] = [render(crash, tables) for crash in self._crash(scope)]
         pending = self._why_pending(scope, analysis)
         summary = None
         if analysis.summary is not None and (findings or not pending):

@@ -6,16 +6,18 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
 
+from kvtop.analysis.app_frames import MIN_DOMINANT_SHARE, AppFunction
 from kvtop.analysis.cluster_health import ClusterCondition
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck, find_hot_functions, select_bottlenecks
 from kvtop.diagnosis.cluster_state import ClusterState
-from kvtop.diagnosis.context import describe
+from kvtop.diagnosis.context import Context, Wait, describe
 from kvtop.diagnosis.detection import Detection, SlowClients, standalone_detection
 from kvtop.diagnosis.impact import Impact, assess_impact, is_long_polling
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules import BOTTLENECK_RULES, CLUSTER_RULES, HOST_RULES, PROCESS_RULES
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.rules.cluster import ClusterHotspot, Overloaded
 from kvtop.diagnosis.rules.summary import ClusterHealthy
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.summary import MAX_MOSTLY_IDLE_SHARE, summarize
@@ -157,14 +159,28 @@ def diagnose_cluster(cluster: ClusterState) -> Result:
         evaluations.append(checks)
         for evidence in rule.detect(cluster, checks):
             checks.evidence = evidence
-            problems.append(standalone_detection(evidence, checks))
+            problem = standalone_detection(evidence, checks)
+            if isinstance(evidence, Overloaded | ClusterHotspot):
+                problem = _about_cpu_time_of(cluster.hottest, problem)
+            problems.append(problem)
 
     summary = None
     is_overloaded = cluster.load is not None and cluster.load.is_overloaded
     if cluster.health.condition is ClusterCondition.HEALTHY and not is_overloaded:
         view = View.TIMELINE if cluster.load is None else View.SLOW_REQUESTS
-        summary = Detection(ClusterHealthy(cluster.health, cluster.load), Kind.SUMMARY, view, 0.0)
+        healthy = ClusterHealthy(cluster.health, cluster.load, cluster.has_new_load)
+        summary = Detection(healthy, Kind.SUMMARY, view, 0.0)
+        if cluster.hottest is not None and cluster.hottest.self_share >= MIN_DOMINANT_SHARE:
+            summary = _about_cpu_time_of(cluster.hottest, summary)
     return Result(tuple(problems), summary, tuple(evaluations))
+
+
+def _about_cpu_time_of(function: AppFunction | None, detection: Detection) -> Detection:
+    if function is None:
+        return detection
+    return replace(
+        detection, function=function, context=Context(Wait(ThreadState.ON_CPU), function)
+    )
 
 
 def _without_cpu_time(bottlenecks: Sequence[Bottleneck]) -> list[Bottleneck]:

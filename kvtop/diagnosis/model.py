@@ -53,6 +53,7 @@ class Kind(StrEnum):
     MEMORY = "memory"
     FILES = "files"
     THREADS = "threads"
+    CRASH = "crash"
     STOPPED = "stopped"
     CPU_WAIT = "cpu-wait"
     STEAL = "steal"

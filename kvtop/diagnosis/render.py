@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from kvtop.diagnosis.detection import Detection, SlowClients
+from kvtop.diagnosis.messages.advice import advice_for
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, Message
 from kvtop.diagnosis.messages.phrases import (
     context_sentences,
@@ -15,6 +16,7 @@ from kvtop.diagnosis.messages.phrases import (
 )
 from kvtop.diagnosis.messages.templates import message_for
 from kvtop.diagnosis.model import Finding, Kind
+from kvtop.diagnosis.rules.cluster import Overloaded
 from kvtop.diagnosis.rules.cpu import SlowImport
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.statement import Statement, Tables, make_statement
@@ -43,13 +45,14 @@ def _render_alone(detection: Detection, tables: Tables) -> Finding:
     if statement is not None and statement.is_about(function):
         function = statement.function  # It has the current line and shares.
     path = detection.context.hot_path if detection.context else None
+    advice = advice_for(detection.evidence, function, path)
     return Finding(
         rule_id=detection.evidence.id,
         kind=detection.kind,
         severity=detection.evidence.severity,
         headline=safe_text(headline, MAX_HEADLINE_LENGTH),
         detail=_join(sentences),
-        recommendation=safe_text(message.recommendation),
+        recommendation=safe_text(advice or message.recommendation),
         function=function,
         view=detection.view,
         cost=detection.cost,
@@ -84,8 +87,8 @@ def _lead_with_own_headline(
     sentences = [f"{statement.full}."] if statement else []
     if not _fits(headline):
         return headline, [f"{headline}.", *sentences]
-    if isinstance(detection.evidence, Summary):
-        return headline, sentences  # The hottest function is not the cause of anything.
+    if isinstance(detection.evidence, Summary | Overloaded):
+        return headline, sentences  # The hottest function need not be the cause.
     if isinstance(detection.evidence, SlowImport) and not detection.evidence.has_hot_function:
         return headline, sentences
     if detection.function and statement and statement.is_about(detection.function):

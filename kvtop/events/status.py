@@ -36,6 +36,8 @@ class Marker:
     text: str
     label: str = ""
     """The target or host concerned, or "" for the whole run."""
+    signal: str = ""
+    """The name of the fatal signal, if this is the unexpected exit of a child process."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,6 +35,8 @@ class Target:
     """The program's file name, if it was started through a link with a different name."""
     started_as: str = ""
     """The name of that link."""
+    is_prior_child: bool = False
+    """Whether it descends from a selected process, and was running before kvtop attached."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -360,7 +360,7 @@ def _reaches_thread_entry(frames: Sequence[Frame]) -> bool:
     root = frames[0]
     if root.kind is FrameKind.UNKNOWN and len(frames) > 1:
         root = frames[1]
-    if _is_thread_entry(root.symbol) or _starts_in_musl(frames):
+    if _is_thread_entry(root.symbol) or _starts_in_musl(frames) or _starts_a_fiber(frames):
         return True
     if root.kind is not FrameKind.KERNEL:
         return False
@@ -370,6 +370,18 @@ def _reaches_thread_entry(frames: Sequence[Frame]) -> bool:
 @lru_cache(maxsize=65536)
 def _is_thread_entry(symbol: str) -> bool:
     return _THREAD_ENTRY.fullmatch(symbol.partition("@")[0]) is not None
+
+
+def _starts_a_fiber(frames: Sequence[Frame]) -> bool:
+    """Return whether the root is an address in glibc without a name, which calls the program.
+
+    makecontext(3) sets the return address to the first byte of ``__start_context``. Unwinders look
+    up the byte before it, which belongs to no function.
+    """
+    match frames:
+        case [root, callee, *_] if root.kind is FrameKind.UNKNOWN and root.object == "libc.so.6":
+            return callee.kind is FrameKind.NATIVE and callee.object != root.object
+    return False
 
 
 def _starts_in_musl(frames: Sequence[Frame]) -> bool:

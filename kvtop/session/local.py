@@ -25,6 +25,7 @@ from kvtop.events import (
     SampleBatch,
     Target,
     TargetsChanged,
+    ThreadObservations,
 )
 from kvtop.linux.permissions import may_sample_machine
 from kvtop.linux.procfs import EVERY_PID, all_pids, arguments, read_stat
@@ -37,7 +38,6 @@ from kvtop.session.recorder import open_recorder
 from kvtop.state.run_state import DEFAULT_POINTS, RunInfo, RunState
 from kvtop.util import redact
 from kvtop.util.async_tasks import first_completed
-from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
@@ -247,7 +247,8 @@ class AttachedSession(LocalSession):
         if len(descendants) > room:
             too_many = f"Only {room} of {len(descendants):,} child processes are profiled."
             self._selection_warning = f"{matches.warning} {too_many}".lstrip()
-        return _title(selected, len(descendants)), (*selected, *descendants[:room])
+        prior_children = (replace(child, is_prior_child=True) for child in descendants[:room])
+        return _title(selected), (*selected, *prior_children)
 
     def _python_frames(self, targets: tuple[Target, ...]) -> str:
         """Return where Python function names come from: "on" (perf), "sampled" or "off"."""
@@ -278,6 +279,8 @@ class AttachedSession(LocalSession):
         if isinstance(event, SampleBatch) and self._watch is not None:
             self._watch.add_sampled(event.samples)
         super().emit(event)
+        if isinstance(event, ThreadObservations) and self._watch is not None:
+            self._watch.add_life_events(event.life_events)
         if isinstance(event, CommandExit) and self._watch is not None:
             self._watch.report_exits(self.emit)
             self.ended = self.ended or self._has_foreground_command_exited
@@ -315,12 +318,10 @@ def selection(config: Config) -> Selection:
     )
 
 
-def _title(selected: Sequence[Target], child_count: int) -> str:
+def _title(selected: Sequence[Target]) -> str:
     title = ", ".join(target.label for target in selected[:_MAX_LABELS_IN_TITLE])
     if len(selected) > _MAX_LABELS_IN_TITLE:
         title += f" and {len(selected) - _MAX_LABELS_IN_TITLE} more"
-    if child_count:
-        title += f" with {plural(child_count, 'child process', 'child processes')}"
     return title
 
 

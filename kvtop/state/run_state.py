@@ -66,6 +66,7 @@ from kvtop.state.history import (
 from kvtop.state.leadership import Election, describe_election
 from kvtop.state.sources import SourceIndex
 from kvtop.state.threads import ThreadHistory
+from kvtop.util.formatting import plural
 
 DEFAULT_POINTS = 2400
 """20 minutes at two readings per second."""
@@ -136,8 +137,8 @@ class RunState:
     def __init__(self, info: RunInfo, ring: SampleRing, points: int = DEFAULT_POINTS) -> None:
         """Create an empty state that keeps ``points`` readings of each time series."""
         self.info = info
-        self.title = info.title
-        """The title of the run, with the current names of targets that have called exec."""
+        self._title = info.title
+        self._title_counts_children = False
         self.hook: Emit | None = None
         """Receives each event before it is applied. The recorder uses this."""
         self.revision = 0
@@ -213,6 +214,15 @@ class RunState:
             self._apply_measurement(event)
 
     # Queries
+
+    @property
+    def title(self) -> str:
+        """The title of the run, with the targets' current names and number of children."""
+        targets = self.targets.values()
+        children = sum(target.is_prior_child or target.parent is not None for target in targets)
+        if not children or not self._title_counts_children:
+            return self._title
+        return f"{self._title} with {plural(children, 'child process', 'child processes')}"
 
     @property
     def table(self) -> StackTable:
@@ -445,7 +455,8 @@ class RunState:
         old_labels = {target.pid: target.label for target in self.targets.values()}
         for target in change.targets:
             if old_label := old_labels.get(target.pid):
-                self.title = self.title.replace(old_label, target.label, 1)[:_MAX_TITLE_LENGTH]
+                self._title = self._title.replace(old_label, target.label, 1)[:_MAX_TITLE_LENGTH]
+        self._title_counts_children |= any(target.is_prior_child for target in change.targets)
         self.targets = {target.label: target for target in change.targets}
         self.targets_exited_at = inf if change.targets else min(self.targets_exited_at, change.time)
         for target in change.targets:

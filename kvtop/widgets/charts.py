@@ -191,7 +191,20 @@ def time_axis_labels(
         candidates = _marks_with_text(marker, column, max_text_width=width // 2)
         fitting = (label for label in candidates if _is_free(label, others, width))
         marks[column] = next(fitting, marks[column])
-    return sorted([*ends, *marks.values()])
+    return sorted(_with_crash_named([*ends, *marks.values()], markers, width))
+
+
+def _with_crash_named(
+    labels: list[PlacedLabel], markers: Mapping[int, Marker], width: int
+) -> list[PlacedLabel]:
+    """Give the latest crash its text, in place of any labels that are in the way."""
+    column = max((column for column, marker in markers.items() if marker.signal), default=None)
+    if column is None:
+        return labels
+    for crash in _marks_with_text(markers[column], column, max_text_width=width // 2):
+        if _is_free(crash, (), width):
+            return [crash, *(label for label in labels if _is_free(crash, [label], width))]
+    return labels
 
 
 def _marks_with_text(marker: Marker, column: int, max_text_width: int) -> Iterator[PlacedLabel]:

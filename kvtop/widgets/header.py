@@ -8,7 +8,7 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis.cluster_health import ClusterCondition, assess_cluster
-from kvtop.diagnosis.model import Diagnosis, Severity
+from kvtop.diagnosis.model import Diagnosis, Kind, Severity
 from kvtop.diagnosis.rules.cluster import Overloaded
 from kvtop.diagnosis.rules.summary import ClusterHealthy
 from kvtop.util.formatting import moment
@@ -83,6 +83,8 @@ class Header(Pane, can_focus=False):
             return [_Item(*cluster_badge(health.condition, diagnosis))]
         if session.ended:
             return [_Item(f" {safe_text(session.epilogue) or 'exited'} ", "loud")]
+        if any(finding.kind is Kind.CRASH for finding in diagnosis.findings):
+            return [_Item(" CRASH ", "loud")]
         if any(finding.severity is not Severity.INFO for finding in diagnosis.findings):
             return [_Item(*_SLOW_BADGE)]
         return []
@@ -110,6 +112,8 @@ def cluster_badge(condition: ClusterCondition, diagnosis: Diagnosis) -> tuple[st
     if any(finding.rule_id == Overloaded.id for finding in diagnosis.findings):
         return "▲ overloaded", "warn bold"
     evidence = diagnosis.summary.evidence if diagnosis.summary else None
+    if isinstance(evidence, ClusterHealthy) and evidence.has_new_load:
+        return "○ measuring", "dim"
     if isinstance(evidence, ClusterHealthy) and evidence.is_slow:
         return _SLOW_BADGE
     return _CLUSTER_BADGES[condition]

@@ -11,10 +11,14 @@ from kvtop.analysis.client_load import MIN_STALL_SECONDS, SPIKE_SECONDS
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
+from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.rules.cluster import NewLeader
 from kvtop.events import MarkerKind, NodeState
-from kvtop.profile.scope import Scope
+from kvtop.profile.scope import WHOLE_RUN, Scope
+from tests.diagnosis.scenario import IN_EPOLL, SERVER, Scenario
+from tests.diagnosis.stacks import app
 from tests.factories.cluster import POLL_SECONDS, RATE, FakeCluster
+from tests.factories.run import START
 
 WINDOW = Scope(30)
 HEALTHY = "Healthy: keeping up with 1,000 ops/s, p99 typically under 10 ms"
@@ -197,7 +201,7 @@ def test_a_cluster_that_misses_its_target_rate_is_overloaded() -> None:
 
     (finding,) = Diagnoser(cluster.state).diagnosis(WINDOW).findings
     assert finding.headline == "Overloaded: the cluster cannot keep up with 10,000 ops/s"
-    assert finding.detail == "It serves about 5,200 ops/s."
+    assert "ops/s" not in finding.detail, "the chart has the only measured rate"
 
 
 def test_a_cluster_with_high_latency_is_not_called_healthy() -> None:
@@ -240,3 +244,59 @@ def test_every_use_of_time_matters_at_unlimited_load() -> None:
     cluster.run(2)
 
     assert client_impact(cluster) is ClientImpact.THROUGHPUT
+
+
+def test_a_new_load_is_not_called_healthy_before_it_is_measured() -> None:
+    cluster = FakeCluster()
+    cluster.mark(MarkerKind.LOAD, "", "load raised")
+
+    cluster.run(1)
+
+    assert headline(cluster) == "The load has changed: measuring"
+
+
+def test_a_growing_queue_ends_healthy_within_seconds() -> None:
+    cluster = FakeCluster()
+    cluster.p99 = 0.4
+
+    cluster.run(1.5)
+
+    assert headline(cluster).startswith("Slow")
+
+
+def with_hottest_function(share: float, target_rate: float) -> Diagnosis:
+    """Diagnose nodes that serve `RATE`, are far from busy, and spend a share in ``audit``."""
+    scenario = Scenario(seconds=round(START) + 14, has_cluster=True)
+    scenario.process(IN_EPOLL, cpu=0.2, since=round(START), **SERVER)
+    for name in "abcdefgh":
+        scenario.cpu_samples(round(125 * (1 - share)), app(name))
+    scenario.cpu_samples(round(1000 * share), app("audit", 7))
+    cluster = FakeCluster(state=scenario.state)
+    cluster.target_rate = target_rate
+    cluster.run(4)
+    return scenario.diagnose(WHOLE_RUN)
+
+
+def test_a_hot_function_at_full_load_is_in_the_headline_and_the_recommendation() -> None:
+    [finding] = with_hottest_function(0.35, target_rate=0).findings
+
+    assert finding.headline.startswith("audit (shop.py:7) uses ")
+    assert "audit (shop.py:7)" in finding.recommendation
+
+
+def test_a_cluster_without_a_hot_function_accuses_nothing() -> None:
+    assert not with_hottest_function(0.25, target_rate=0).findings
+
+
+def test_a_cluster_that_keeps_up_only_mentions_its_hot_function() -> None:
+    diagnosis = with_hottest_function(0.5, target_rate=RATE)
+
+    assert not diagnosis.findings
+    assert diagnosis.summary and "audit (shop.py:7)" in diagnosis.summary.detail
+
+
+def test_an_overloaded_cluster_names_its_hottest_function() -> None:
+    [finding] = with_hottest_function(0.2, target_rate=10 * RATE).findings
+
+    assert finding.rule_id == "overloaded"
+    assert finding.detail.startswith("audit (shop.py:7) uses ")

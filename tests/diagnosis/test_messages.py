@@ -44,6 +44,7 @@ from kvtop.diagnosis.rules.base import (
     Rule,
 )
 from kvtop.diagnosis.rules.cluster import (
+    ClusterHotspot,
     NewLeader,
     NodeRestarted,
     NodeRule,
@@ -129,6 +130,7 @@ from kvtop.diagnosis.rules.resources import (
 from kvtop.diagnosis.rules.subprocess import (
     ChildWait,
     ProcessChurn,
+    ProcessCrashed,
     SlowChild,
     SlowImports,
     ThreadChurn,
@@ -198,6 +200,7 @@ def cluster_examples() -> list[Rule]:
         NewLeader(healthy, ELECTION),
         NodeRestarted(healthy, "node0", ELECTION),
         Overloaded(healthy, LoadSummary(10_000, 5200, is_overloaded=True, p99_bound=None)),
+        ClusterHealthy(healthy, None, has_new_load=True),
         SlowRequests(StallCause.FDATASYNC, stall, 0.9),
         ClusterHealthy(healthy, LoadSummary(1000, 1000, is_overloaded=False, p99_bound=0.01)),
     ]
@@ -211,6 +214,9 @@ EXAMPLES: list[Rule] = [
     SyscallOverhead(0.62, ("openat", "stat")),
     BusyPolling(0.45),
     UnoptimizedBuild(7),
+    UnoptimizedBuild(7, is_rust=True),
+    ProcessCrashed("shop(8)", "SIGABRT", 12.0),
+    ProcessCrashed("shop(8)", "SIGKILL", 12.0, crashes=3),
     TracingOverhead(0.8),
     RegexMatching(0.92),
     MemoryCopying(0.55),
@@ -345,6 +351,11 @@ IN_RUBY = Context(ON_CPU, code="Ruby", code_cpu_share=1.0)
 DETECTIONS = [
     *map(in_usual_context, EXAMPLES),
     about(
+        ClusterHotspot(ClusterHealth(9.0, ClusterCondition.HEALTHY, 3, 3, "node2", 2, 1000), SELL),
+        Context(ON_CPU, SELL),
+    ),
+    about(MemoryCopying(0.55), Context(ON_CPU, REFRESH._replace(file="/srv/shop.cpp"))),
+    about(
         JitSymbolsMissing(RUNTIMES["libjvm.so"], "7"),
         Context(ON_CPU, code="Java", code_cpu_share=1.0),
     ),
@@ -430,8 +441,17 @@ def test_every_rule_has_a_template_and_an_example() -> None:
     assert {type(detection.evidence) for detection in DETECTIONS} == set(ALL_RULES)
 
 
+def is_unexplained_cpu_time(detection: Detection) -> bool:
+    match detection.evidence:
+        case CpuHotspot():
+            return detection.function in (None, SELL, NATIVE)
+        case SlowEndpoint(cause) if cause.activity is Activity.ON_CPU:
+            return cause.work is None and not cause.is_garbage_collection
+    return False
+
+
 @pytest.mark.parametrize("detection", DETECTIONS, ids=lambda detection: detection.evidence.id)
-def test_a_headline_fits_and_every_ongoing_problem_has_a_recommendation(
+def test_a_headline_fits_and_every_problem_with_a_known_fix_has_a_recommendation(
     detection: Detection,
 ) -> None:
     finding = render(detection, tables(SELL, NATIVE))
@@ -439,6 +459,7 @@ def test_a_headline_fits_and_every_ongoing_problem_has_a_recommendation(
     assert "…" not in finding.headline
     is_over = isinstance(finding.evidence, NewLeader | NodeRestarted)
     is_problem = finding.severity is not Severity.INFO and not is_over
+    is_problem = is_problem and not is_unexplained_cpu_time(detection)
     assert bool(finding.recommendation) is (is_problem or finding.rule_id == RequestsUnknown.id)
 
 

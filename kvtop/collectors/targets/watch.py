@@ -13,13 +13,26 @@ import asyncio
 import os
 import signal
 import time
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from dataclasses import replace
 
 from kvtop.collectors.targets.attach import AttachError, comm_of, target_of
 from kvtop.collectors.targets.rules import Selection, find
-from kvtop.events import Emit, LogLine, Marker, MarkerKind, StackSample, Target, TargetsChanged
+from kvtop.events import (
+    Emit,
+    LifeEvent,
+    LogLine,
+    Marker,
+    MarkerKind,
+    StackSample,
+    Target,
+    TargetsChanged,
+    ThreadExit,
+    ThreadRename,
+    ThreadStart,
+)
 from kvtop.linux.exit_events import FailedExits
 from kvtop.linux.procfs import (
     MAX_COMM_LENGTH,
@@ -33,6 +46,7 @@ from kvtop.linux.procfs import (
 )
 from kvtop.util.async_tasks import poll_delay
 from kvtop.util.sanitize import safe_text
+from kvtop.workload.process import signal_name
 
 _POLL_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
 _FIRST_POLL_DELAYS = (0.05, 0.15)
@@ -47,6 +61,8 @@ _MAX_HELPER_SECONDS = 60.0
 """A program that runs for longer is part of the service, like a server under a supervisor."""
 _SIGNAL_EXIT_BASE = 128
 """Shells and the JVM exit with this plus the number of the signal that stopped them."""
+_MAX_CHILD_NAMES = 4096
+"""More processes than this rarely start between two polls."""
 MAX_LISTED = 256
 """The most processes that get a row at once. The samples of others still have their names."""
 
@@ -80,6 +96,12 @@ class TargetWatch:
         self._ancestors = {pid: set(ancestors(pid)) for pid in self._alive}
         """Of the targets that perf was attached to, which have no `Target.parent`."""
         self._failed_exits = FailedExits()
+        self._observed_failures: dict[int, int] = {}
+        """The wait statuses that other collectors have seen since the previous poll, by PID."""
+        self._reported_failures = deque[int](maxlen=MAX_LISTED)
+        """Several sources may report one exit."""
+        self._child_names: dict[int, str] = {}
+        """Of the newest processes whose start was seen."""
         self._workers: dict[int, Target] = {}
         """Those that were alive at the start of the previous poll."""
         self._helpers: set[int] = set()
@@ -90,6 +112,23 @@ class TargetWatch:
     def add_sampled(self, samples: Iterable[StackSample]) -> None:
         """Note the PIDs in perf's samples. An unknown one must be a descendant of a target."""
         self._sampled.update({sample.pid for sample in samples} - self._alive.keys())
+
+    def add_life_events(self, events: Iterable[LifeEvent]) -> None:
+        """Note how processes ended. Inside a container, only these events tell."""
+        for event in events:
+            if event.tid != event.pid:
+                continue
+            match event:
+                case ThreadStart() if event.creator:
+                    self._child_names[event.pid] = safe_text(event.name)
+                case ThreadRename() if event.pid in self._child_names:
+                    self._child_names[event.pid] = safe_text(event.name)
+                case ThreadExit() if (
+                    event.wait_status and len(self._observed_failures) < MAX_LISTED
+                ):
+                    self._observed_failures[event.pid] = event.wait_status
+            if len(self._child_names) > _MAX_CHILD_NAMES:
+                del self._child_names[next(iter(self._child_names))]
 
     async def run(self, emit: Emit) -> None:
         """Poll for changes until all targets have exited."""
@@ -130,6 +169,7 @@ class TargetWatch:
         """Report the processes that have exited, without waiting for the next poll."""
         before = dict(self._alive)
         self._remove_exited()
+        self._report_failed_workers(before, emit)
         if self._alive != before:
             self._report_changes(before, emit)
 
@@ -174,7 +214,9 @@ class TargetWatch:
             if not _has_new_name(target):
                 continue
             with suppress(AttachError):
-                self._alive[pid] = replace(target_of(pid), parent=target.parent)
+                self._alive[pid] = replace(
+                    target_of(pid), parent=target.parent, is_prior_child=target.is_prior_child
+                )
 
     def _is_worker(self, target: Target, targets: dict[int, Target]) -> bool:
         if target.pid in self._selection.pids:
@@ -202,14 +244,25 @@ class TargetWatch:
         # The status arrives just after /proc shows the exit, so it may be one poll late.
         earlier = self._workers
         self._workers = {pid: t for pid, t in before.items() if self._is_worker(t, before)}
-        for pid, status in self._failed_exits.read().items():
-            if pid in self._helpers and os.WTERMSIG(status) not in _CRASH_SIGNALS:
-                continue
-            worker, failure = self._workers.get(pid, earlier.get(pid)), describe_failed_exit(status)
-            if worker is not None and failure:
-                now = time.monotonic()
-                emit(Marker(now, MarkerKind.EXIT, f"{worker.label} {failure}", worker.label))
-                emit(LogLine(now, worker.label, "warning", f"the process {failure}"))
+        workers = earlier | self._workers
+        observed, self._observed_failures = self._observed_failures, {}
+        for pid, status in (self._failed_exits.read() | observed).items():
+            is_crash = os.WTERMSIG(status) in _CRASH_SIGNALS
+            if pid in workers and (is_crash or pid not in self._helpers):
+                self._report_failure(workers[pid].label, pid, status, emit)
+            elif is_crash and pid in observed and pid in self._child_names and pid not in before:
+                # It lived too briefly to be listed.
+                self._report_failure(f"{self._child_names[pid]}({pid})", pid, status, emit)
+
+    def _report_failure(self, label: str, pid: int, wait_status: int, emit: Emit) -> None:
+        failure = describe_failed_exit(wait_status)
+        if not failure or pid in self._reported_failures:
+            return
+        self._reported_failures.append(pid)
+        fatal = signal_name(os.WTERMSIG(wait_status)) if os.WIFSIGNALED(wait_status) else ""
+        now = time.monotonic()
+        emit(Marker(now, MarkerKind.EXIT, f"{label} {failure}", label, fatal))
+        emit(LogLine(now, label, "warning", f"the process {failure}"))
 
     def _report_changes(self, before: dict[int, Target], emit: Emit) -> None:
         now = time.monotonic()
@@ -243,7 +296,7 @@ def describe_failed_exit(wait_status: int) -> str:
     """Say how a process failed, or return "" if it finished or was asked to stop."""
     if os.WIFSIGNALED(wait_status):
         number = os.WTERMSIG(wait_status)
-        return "" if number in _STOP_SIGNALS else f"was killed by signal {number}"
+        return "" if number in _STOP_SIGNALS else f"was killed by {signal_name(number)}"
     code = os.WEXITSTATUS(wait_status)
     is_orderly = code == 0 or code - _SIGNAL_EXIT_BASE in _STOP_SIGNALS
     return "" if is_orderly else f"exited with code {code}"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import assert_never
 
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.client_load import LoadSummary
 from kvtop.analysis.cluster_health import (
     ClusterCondition,
@@ -17,6 +18,7 @@ from kvtop.analysis.cluster_health import (
     ProblemKind,
 )
 from kvtop.diagnosis.messages.base import Message, first_that_fits
+from kvtop.diagnosis.messages.phrases import function_location, function_name
 from kvtop.state.leadership import Election, describe_election
 from kvtop.util.formatting import duration_text, significant
 
@@ -96,13 +98,30 @@ def new_leader(election: Election, health: ClusterHealth) -> Message:
     )
 
 
-def overloaded(load: LoadSummary) -> Message:
-    """Describe a cluster that misses the target rate of its stress clients."""
+def overloaded(load: LoadSummary, hottest: AppFunction | None) -> Message:
+    """Describe a cluster that misses the target rate of its stress clients.
+
+    The rate that it reaches is left to the chart. An average would contradict that.
+    """
+    advice = "lower the load"
+    if hottest is not None:
+        advice += f", or save CPU time, first in {function_name(hottest)}"
     return Message(
         f"Overloaded: the cluster cannot keep up with {load.target_rate:,.0f} ops/s",
-        f"It serves about {load.rate:,.0f} ops/s.",
-        "lower the load; if the CPUs are not busy, add clients with --clients",
+        "" if hottest is None else "No function of the nodes has more self time.",
+        f"{advice}; if the CPUs are not busy, add clients with --clients",
     )
+
+
+def hotspot(function: AppFunction) -> Message:
+    """Describe a function that takes much of a cluster's CPU time."""
+    name = function_location(function)
+    return Message(recommendation=f"speed up {name}, or move its work out of the nodes")
+
+
+def measuring(health: ClusterHealth) -> Message:
+    """Describe a cluster that is not yet known to keep up with its new load."""
+    return Message("The load has changed: measuring", _availability(health))
 
 
 def healthy(health: ClusterHealth, load: LoadSummary | None) -> Message:

@@ -16,7 +16,7 @@ _MAX_ROUTE_IN_HEADLINE = 28
 _BLOCKING_CALLS = Activity.SLEEP, Activity.READ, Activity.CHILD
 _USE_ASYNC = "move the call out of the thread that serves other requests, or add workers"
 _RECOMMENDATIONS = {
-    Activity.ON_CPU: "do that work less often, cache its result, or move it out of the request",
+    Activity.ON_CPU: "",
     Activity.RUNNABLE: "stop or move the other workloads, or give the server more CPUs",
     Activity.DISK: "flush less often, cache frequent reads, or use a faster disk",
     Activity.KERNEL: "press w to see the kernel function that it waits in",

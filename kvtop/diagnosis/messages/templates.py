@@ -91,17 +91,14 @@ _SET_NODELAY = "set TCP_NODELAY, or send each message with a single write"
 
 # CPU
 
-fixed(
-    cpu.CpuHotspot,
-    Message(recommendation="call it less often, cache its result, or speed up its hottest line"),
-)
+fixed(cpu.CpuHotspot, Message())
 
 fixed(
     cpu.FlatProfile,
     Message(
         "Flat profile",
         "No function has more self time.",
-        "give the program less work, or compare it with a faster run (kvtop diff)",
+        "compare it with a faster run (kvtop diff)",
     ),
 )
 
@@ -157,7 +154,7 @@ def _unoptimized_build(evidence: cpu.UnoptimizedBuild) -> Message:
     return Message(
         "Debug build: compiled without optimization",
         f"{evidence.trivial_functions} trivial standard library functions were not inlined.",
-        "build with -O2, or with cargo build --release",
+        "build with cargo build --release" if evidence.is_rust else "build with -O2",
     )
 
 
@@ -184,7 +181,6 @@ def _memory_copying(evidence: cpu.MemoryCopying) -> Message:
     share = percent(evidence.cpu_share)
     return Message(
         detail=f"{share} of all samples are in copying and allocating memory (memcpy, malloc).",
-        recommendation="pass references instead of copies, and reuse buffers",
     )
 
 
@@ -232,7 +228,9 @@ def _interpreted_code(evidence: cpu.InterpretedCode) -> Message:
 @template(cpu.SymbolsMissing)
 def _symbols_missing(evidence: cpu.SymbolsMissing) -> Message:
     # Users can rebuild their own program, but libraries mostly come from the distribution.
-    fix = "install its debug symbols" if evidence.is_shared_library else "build it without strip"
+    fix = "install its debug symbols"
+    if not evidence.is_shared_library:
+        fix = f"build it without strip if it is yours; otherwise {fix}"
     return Message(
         detail="The file has no symbols, so the hot function is unknown.",
         recommendation=f"{fix}, or set DEBUGINFOD_URLS",
@@ -592,6 +590,18 @@ fixed(
 )
 
 
+@template(subprocess.ProcessCrashed)
+def _process_crashed(evidence: subprocess.ProcessCrashed) -> Message:
+    detail = f"That was {duration_text(evidence.seconds_into_run)} into the run."
+    if evidence.crashes > 1:
+        detail += f" It is the latest of {evidence.crashes:,} such exits."
+    if evidence.signal == "SIGKILL":
+        advice = "check dmesg for the OOM killer, and the parent's log for a timeout"
+        return Message(f"{evidence.label} was killed by SIGKILL", detail, advice)
+    advice = "read its error output, or open its core dump (ulimit -c, coredumpctl)"
+    return Message(f"{evidence.label} crashed with {evidence.signal}", detail, advice)
+
+
 @template(resources.ProcessStopped)
 def _process_stopped(evidence: resources.ProcessStopped) -> Message:
     return Message(
@@ -789,7 +799,12 @@ def _node_restarted(evidence: cluster.NodeRestarted) -> Message:
 
 @template(cluster.Overloaded)
 def _overloaded(evidence: cluster.Overloaded) -> Message:
-    return cluster_messages.overloaded(evidence.load)
+    return cluster_messages.overloaded(evidence.load, evidence.hottest)
+
+
+@template(cluster.ClusterHotspot)
+def _cluster_hotspot(evidence: cluster.ClusterHotspot) -> Message:
+    return cluster_messages.hotspot(evidence.function)
 
 
 @template(cluster.SlowRequests)
@@ -809,6 +824,8 @@ fixed(summary.Idle, Message("Idle: all threads are waiting for work"))
 
 @template(summary.ClusterHealthy)
 def _cluster_healthy(evidence: summary.ClusterHealthy) -> Message:
+    if evidence.has_new_load:
+        return cluster_messages.measuring(evidence.health)
     return cluster_messages.healthy(evidence.health, evidence.load)
 
 

@@ -151,6 +151,7 @@ CLUSTER_RULES: tuple[type[cluster.ClusterRule], ...] = (
     cluster.NewLeader,
     cluster.NodeRestarted,
     cluster.Overloaded,
+    cluster.ClusterHotspot,
 )
 """All that match are reported, in this order and before any other finding."""
 
@@ -168,6 +169,7 @@ SUMMARIES: tuple[type[summary.Summary], ...] = (
 
 ALL_RULES: tuple[type[Rule], ...] = (
     *dict.fromkeys(chain.from_iterable(BOTTLENECK_RULES.values())),
+    subprocess.ProcessCrashed,
     resources.ProcessStopped,
     *PROCESS_RULES,
     *HOST_RULES,

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, Self
 
+from kvtop.analysis.app_frames import MIN_DOMINANT_SHARE, AppFunction
 from kvtop.analysis.client_load import LoadSummary
 from kvtop.analysis.cluster_health import (
     RECENT_RESTART_SECONDS,
@@ -24,7 +25,7 @@ from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.rules.base import StandaloneRule
-from kvtop.diagnosis.thresholds import AtMost, Evaluation
+from kvtop.diagnosis.thresholds import AtLeast, AtMost, Evaluation
 from kvtop.diagnosis.units import Unit
 from kvtop.events import StallCause
 from kvtop.state.leadership import Election
@@ -244,6 +245,7 @@ class Overloaded(ClusterRule):
     id = "overloaded"
 
     load: LoadSummary
+    hottest: AppFunction | None = None
 
     @classmethod
     def detect(cls, cluster: ClusterState, checks: Evaluation) -> Sequence[Self]:
@@ -255,7 +257,40 @@ class Overloaded(ClusterRule):
             return []
         if not checks.holds("the target rate is missed", load.is_overloaded):
             return []
-        return [cls(cluster.health, load)]
+        return [cls(cluster.health, load, cluster.hottest)]
+
+
+@dataclass(frozen=True)
+class ClusterHotspot(ClusterRule):
+    """One function uses much of the CPU time of a cluster whose clients want more speed."""
+
+    id = "cluster-hotspot"
+    kind = Kind.CPU
+    view = View.FLAMEGRAPH
+    has_own_headline = False
+
+    function: AppFunction
+
+    MIN_SELF_SHARE = AtLeast(
+        MIN_DOMINANT_SHARE,
+        Unit.SHARE,
+        "A store spreads its time over network, log and state machine.",
+    )
+
+    @classmethod
+    def detect(cls, cluster: ClusterState, checks: Evaluation) -> Sequence[Self]:
+        """Judge by the clients, because nodes that wait for each other never look saturated."""
+        load, hottest = cluster.load, cluster.hottest
+        if not checks.exists(load, "kvtop generates the load"):
+            return []
+        wants_more = not load.target_rate or (load.is_slow and not load.is_overloaded)
+        if not checks.holds("the load is unlimited, or is served slowly", wants_more):
+            return []
+        if not checks.exists(hottest, "there are enough samples"):
+            return []
+        if not checks.passes(cls.MIN_SELF_SHARE, hottest.self_share):
+            return []
+        return [cls(cluster.health, hottest)]
 
 
 def _is_electing(health: ClusterHealth) -> bool:

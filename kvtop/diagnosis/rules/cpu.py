@@ -234,6 +234,7 @@ class UnoptimizedBuild(BottleneckRule):
     kind = Kind.CPU
 
     trivial_functions: int
+    is_rust: bool = False
 
     ALWAYS_INLINED = re.compile(
         r"<?(std|core|alloc|__gnu_cxx)::.*::"
@@ -250,7 +251,8 @@ class UnoptimizedBuild(BottleneckRule):
         trivial = [frame for frame in leaves if cls.ALWAYS_INLINED.fullmatch(frame.symbol)]
         if not checks.passes(cls.MIN_TRIVIAL_FUNCTIONS, len(trivial)):
             return None
-        return cls(len(trivial))
+        names = (frame.symbol.lstrip("<") for frame in trivial)
+        return cls(len(trivial), any(name.startswith(("core::", "alloc::")) for name in names))
 
 
 @dataclass(frozen=True)

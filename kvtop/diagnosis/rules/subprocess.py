@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Self
 
@@ -9,12 +10,12 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.wall_time.thread_state import MIN_SPAWNS_PER_SECOND
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import ProgramMetrics, command_name
-from kvtop.diagnosis.model import Kind
-from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.model import Kind, Severity
+from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, StandaloneRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import KernelState
+from kvtop.events import KernelState, Marker
 from kvtop.profile.hotspots import share_with
 from kvtop.profile.model import Profile
 from kvtop.profile.ring import Origin
@@ -171,3 +172,35 @@ class ThreadChurn(BottleneckRule):
         if not checks.passes(cls.MIN_ESTIMATED_CPU_SHARE, estimated_share):
             return None
         return cls(rate)
+
+
+@dataclass(frozen=True)
+class ProcessCrashed(StandaloneRule):
+    """A child process was ended by a signal that is no request to stop, such as SIGSEGV."""
+
+    id = "process-crashed"
+    kind = Kind.CRASH
+
+    label: str
+    signal: str
+    seconds_into_run: float
+    crashes: int = 1
+
+    @classmethod
+    def among(cls, markers: Iterable[Marker], run_started: float) -> Self | None:
+        """Return the evidence for the latest crash, if there is one."""
+        crashes = [marker for marker in markers if marker.signal]
+        if not crashes:
+            return None
+        latest = crashes[-1]
+        return cls(latest.label, latest.signal, latest.time - run_started, len(crashes))
+
+    @property
+    def severity(self) -> Severity:
+        """Its work is lost."""
+        return Severity.CRITICAL
+
+    @property
+    def cost(self) -> float:
+        """It outranks any slowness."""
+        return 4.0

@@ -31,9 +31,12 @@ class ClusterHealthy(Summary):
     """A cluster has a leader and all of its nodes, and keeps up with its load."""
 
     id = "cluster-healthy"
+    has_own_headline = True
 
     health: ClusterHealth = field(compare=False)
     load: LoadSummary | None
+    has_new_load: bool = False
+    """Whether the load has changed too recently to say that."""
 
     @property
     def is_slow(self) -> bool:

@@ -196,7 +196,7 @@ def time_axis(axis: TimeSpan, wall_offset: float) -> str:
 
 def marker_texts(marker: Marker) -> list[str]:
     """Return ways to describe a marker, from the longest to the shortest. They are unsanitized."""
-    word = _SHORT_MARKER_TEXTS[marker.kind]
+    word = marker.signal or _SHORT_MARKER_TEXTS[marker.kind]
     texts = marker.text, f"{marker.label} {word}".strip(), word
     return [text for text in texts if text]
 

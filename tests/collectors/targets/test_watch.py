@@ -22,7 +22,16 @@ from kvtop.collectors.targets import watch
 from kvtop.collectors.targets.attach import target_of
 from kvtop.collectors.targets.rules import Selection
 from kvtop.collectors.targets.watch import MAX_LISTED, TargetWatch
-from kvtop.events import Event, LogLine, Marker, StackSample, Target, TargetsChanged
+from kvtop.events import (
+    Event,
+    LogLine,
+    Marker,
+    StackSample,
+    Target,
+    TargetsChanged,
+    ThreadExit,
+    ThreadStart,
+)
 from kvtop.session.local import MachineWatch
 from tests.collectors.helpers import SPIN, of_kind, processes, read_line, running, send_line, until
 from tests.environment import IN_PID_NAMESPACE
@@ -138,8 +147,8 @@ async def test_of_a_helper_only_a_crash_gets_a_marker() -> None:
             await until(lambda: len(of_kind(watched.events, Marker)) >= 2)
 
     assert {marker.text.partition("(")[2] for marker in of_kind(watched.events, Marker)} == {
-        f"{crashed.pid}) was killed by signal 11",
-        f"{worker.pid}) was killed by signal 9",
+        f"{crashed.pid}) was killed by SIGSEGV",
+        f"{worker.pid}) was killed by SIGKILL",
     }
 
 
@@ -155,13 +164,13 @@ async def test_a_worker_that_crashes_gets_a_marker(
         os.kill(worker, signal.SIGKILL)
         [marker] = await until(lambda: of_kind(watched.events, Marker))
 
-    assert marker.text == f"sleep({worker}) was killed by signal 9"
+    assert marker.text == f"sleep({worker}) was killed by SIGKILL"
 
 
 @pytest.mark.parametrize(
     ("wait_status", "text"),
     [
-        (signal.SIGSEGV, "was killed by signal 11"),
+        (signal.SIGSEGV, "was killed by SIGSEGV"),
         (1 << 8, "exited with code 1"),
         (signal.SIGTERM, ""),
         (143 << 8, ""),
@@ -286,3 +295,25 @@ async def test_a_system_wide_run_lists_the_busiest_processes() -> None:
             busy.kill()
             busy.wait()
             await until(lambda: busy.pid not in {target.pid for target in newest_targets(events)})
+
+
+@pytest.mark.parametrize(
+    ("wait_status", "signals"),
+    [
+        (signal.SIGABRT, ["SIGABRT"]),
+        (signal.SIGPIPE, []),
+        (signal.SIGTERM, []),
+        (signal.SIGKILL, []),
+        (0, []),
+    ],
+)
+def test_a_brief_child_gets_one_marker_if_it_crashes(wait_status: int, signals: list[str]) -> None:
+    watched = Watched([target_of(os.getpid())])
+    child = 1 << 22
+    watched.watch.add_life_events([ThreadStart(1.0, child, child, "convert", os.getpid())])
+
+    for _source in range(2):
+        watched.watch.add_life_events([ThreadExit(1.1, child, child, wait_status)])
+        watched.watch.report_exits(watched.events.append)
+
+    assert [marker.signal for marker in of_kind(watched.events, Marker)] == signals
