@@ -32,8 +32,8 @@ from pathlib import Path
 
 from benchmarks.tables import Line, show
 from kvtop.analysis.requests.routes import measure_traffic
-from kvtop.collectors.requests.collector import RequestCollector
-from kvtop.collectors.requests.tracer import Settings, Tracer
+from kvtop.collectors.bpf.collector import BpfCollector
+from kvtop.collectors.bpf.tracer import Settings, Tracer
 from kvtop.events import Role, Target
 from kvtop.linux.procfs import descendants
 from kvtop.linux.scheduling import yielding_cpu
@@ -176,7 +176,7 @@ def trace(pid: int, seconds: float) -> RunState:
     state = RunState(info, SampleRing(StackTable()))
     targets = [Target(str(member), member, Role.OTHER) for member in (pid, *descendants(pid))]
     with suppress(TimeoutError), yielding_cpu():
-        asyncio.run(asyncio.wait_for(RequestCollector(targets, 3).run(state.apply), seconds))
+        asyncio.run(asyncio.wait_for(BpfCollector(targets, 3).run(state.apply), seconds))
     return state
 
 

@@ -31,8 +31,8 @@ from kvtop.cli.metrics import serving_metrics
 from kvtop.cli.push import add_push_arguments, pushing
 from kvtop.cli.streams import lossy_output
 from kvtop.collectors.base import ALL_EXITED
+from kvtop.collectors.bpf.tracer import why_unavailable
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.requests.tracer import why_unavailable
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.config.safeguard import Safeguard, describe_failure

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvtop.collectors.requests.tracer import Tracer, why_unavailable
+from kvtop.collectors.bpf.tracer import Tracer, why_unavailable
 from kvtop.doctor.check import Area, Check, ok
 from kvtop.events import REQUEST_TRACER
 

@@ -12,22 +12,24 @@ import os
 from collections.abc import Collection, Iterator
 from ctypes import c_bool, c_char_p, c_int, c_long, c_size_t, c_uint64, c_void_p
 from functools import cache
-from pathlib import Path
 
 LIBRARY_NAMES = ("libbpf.so.1", "libbpf.so.0")
 _BPF_ANY = 0
+_ITERATOR_CHUNK_BYTES = 1 << 16
 _RING_CALLBACK = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_size_t)
 _PROTOTYPES = {
     "libbpf_set_print": (c_void_p, c_void_p),
     "libbpf_get_error": (c_long, c_void_p),
     "libbpf_num_possible_cpus": (c_int,),
-    "bpf_object__open_file": (c_void_p, c_char_p, c_void_p),
+    "bpf_object__open_mem": (c_void_p, c_char_p, c_size_t, c_void_p),
     "bpf_object__load": (c_int, c_void_p),
     "bpf_object__close": (None, c_void_p),
     "bpf_object__find_program_by_name": (c_void_p, c_void_p, c_char_p),
     "bpf_object__find_map_fd_by_name": (c_int, c_void_p, c_char_p),
     "bpf_program__set_autoload": (c_int, c_void_p, c_bool),
     "bpf_program__attach": (c_void_p, c_void_p),
+    "bpf_link__fd": (c_int, c_void_p),
+    "bpf_iter_create": (c_int, c_int),
     "bpf_link__destroy": (c_int, c_void_p),
     "bpf_map_lookup_elem": (c_int, c_int, c_char_p, c_void_p),
     "bpf_map_update_elem": (c_int, c_int, c_char_p, c_char_p, c_uint64),
@@ -98,7 +100,7 @@ class BpfMap:
 class BpfObject:
     """The programs and maps of one object file. It is not thread-safe. Methods raise OSError."""
 
-    def __init__(self, path: Path, without: Collection[str] = ()) -> None:
+    def __init__(self, image: bytes, without: Collection[str] = ()) -> None:
         """Load the object into the kernel, except for the programs named in ``without``."""
         library = load_library()
         if library is None:
@@ -110,7 +112,8 @@ class BpfObject:
         self._records: list[bytes] = []
         self._max_records = 0
         self._is_closed = False
-        self._object = self._checked(library.bpf_object__open_file(bytes(path), None), "open BPF")
+        opened = library.bpf_object__open_mem(image, len(image), None)
+        self._object = self._checked(opened, "open BPF")
         for name in without:
             library.bpf_program__set_autoload(self._program(name), False)
         if code := library.bpf_object__load(self._object):
@@ -136,6 +139,19 @@ class BpfObject:
         """Detach a program if it is attached. Its maps keep their content."""
         if name in self._links:
             self._library.bpf_link__destroy(self._links.pop(name))
+
+    def iterate(self, name: str, max_bytes: int) -> bytes:
+        """Run an attached iterator program, and return about ``max_bytes`` of output at most."""
+        fd = self._library.bpf_iter_create(self._library.bpf_link__fd(self._links[name]))
+        if fd < 0:
+            raise _os_error(ctypes.get_errno(), f"run the BPF program {name}")
+        output = bytearray()
+        try:
+            while len(output) < max_bytes and (chunk := os.read(fd, _ITERATOR_CHUNK_BYTES)):
+                output += chunk
+        finally:
+            os.close(fd)
+        return bytes(output)
 
     def open_ring(self, name: str) -> None:
         """Map the ring buffer that `consume_ring` reads."""

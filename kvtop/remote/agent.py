@@ -75,7 +75,7 @@ class AgentSession(AttachedSession, SendingSession):
     """Profiles running processes of this host, selected as for ``kvtop --attach``."""
 
     TRACES_REQUESTS = False
-    """The BPF object is not uploaded, and the requests of several hosts are not merged."""
+    """The requests of several hosts are not merged."""
 
 
 class Agent:

@@ -106,6 +106,7 @@ class ClusterSession(LocalSession):
             self.emit(CollectorStatus(time.monotonic(), "stress", Health.UNAVAILABLE, reason))
         self.collectors.launch_perf(perf, (supervisor,))
         await self._report_opened()
+        self.collectors.launch_tracer(requests=False, launcher=supervisor)
         self.collectors.launch(self._status)
         self.collectors.launch_process_monitors()
         await self.wait_attached()
@@ -277,6 +278,7 @@ class WatchedSession(LocalSession):
         self.emit(CollectorStatus(now, "stress", Health.UNAVAILABLE, _WATCHED_WITHOUT_STRESS))
         self.collectors.report_perf(Health.UNAVAILABLE, _NO_LOCAL_MEMBER)
         self.collectors.launch(watch)
+        self.collectors.launch_tracer(requests=False)
         self.collectors.launch_process_monitors()
         self._on_members_changed(targets)
         if self._external_store is not None and self.config.python_frames != "off":

@@ -5,7 +5,7 @@ A session launches four groups of collectors, which then run until it stops:
 - `LocalCollectors.launch_perf` samples stacks and counts events.
 - `LocalCollectors.launch_process_monitors` reads /proc, logs and source files.
 - `LocalCollectors.launch_runtime_samplers` supplies the function names that perf cannot see.
-- `LocalCollectors.launch_request_tracer` measures the requests of a server, with BPF.
+- `LocalCollectors.launch_tracer` traces threads, and the requests of a server, with BPF.
 
 Off-CPU stacks and trace views cost more, so they are recorded only while they are on the screen.
 The exception is a short burst of off-CPU stacks every few minutes, for the diagnosis.
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -57,10 +57,10 @@ from kvtop.state.run_state import RunState
 from kvtop.util.async_tasks import cancel, set_within
 
 if TYPE_CHECKING:
+    from kvtop.collectors.bpf.collector import BpfCollector
     from kvtop.collectors.off_cpu.collector import OffCpu
     from kvtop.collectors.otlp import SpanListener
     from kvtop.collectors.perf.annotate.source_lines import SampleRange
-    from kvtop.collectors.requests.collector import RequestCollector
     from kvtop.collectors.runtimes.nodejs import NodeStacks
     from kvtop.collectors.runtimes.python.collector import PythonStacks
     from kvtop.collectors.trace.base import TraceCollector
@@ -104,7 +104,7 @@ class LocalCollectors(Collectors):
         self._etcd_logs = EtcdLogs()
         self._spans: SpanListener | None = None
         self._sources = SourceCollector(state.table, state.sources)
-        self._requests: RequestCollector | None = None
+        self._tracer: BpfCollector | None = None
         self._upstreams: UpstreamProfiler | None = None
         # Runtime samplers
         self._python: PythonSampling | None = None
@@ -174,24 +174,37 @@ class LocalCollectors(Collectors):
             self._spans = SpanListener(self._config.otlp, tuple(self._state.targets.values()))
             self.launch(self._spans)
 
-    def launch_request_tracer(self) -> None:
-        """Start measuring the targets' requests, and profiling the servers that they wait for."""
+    def launch_tracer(self, *, requests: bool, launcher: int = 0) -> None:
+        """Start tracing the targets' threads, and those that the process ``launcher`` leads to.
+
+        With ``requests``, also measure those, and profile the servers that they wait for.
+        """
         # Imported only now, so that perf starts sooner.
-        from kvtop.collectors.requests.collector import RequestCollector
-        from kvtop.session.upstreams import UpstreamProfiler
+        from kvtop.collectors.bpf.collector import BpfCollector
 
         config, targets = self._config, tuple(self._state.targets.values())
-        if config.no_requests:
+        if requests and config.no_requests:
             reason = "Requests are not measured: --no-requests is set."
             self._emit(
-                CollectorStatus(time.monotonic(), RequestCollector.name, Health.UNAVAILABLE, reason)
+                CollectorStatus(time.monotonic(), BpfCollector.name, Health.UNAVAILABLE, reason)
             )
-            return
-        self._upstreams = UpstreamProfiler(
-            self._state, config, self.launch, self._emit, self._sources.note_samples
-        )
-        self._requests = RequestCollector(targets, config.hops, self._upstreams.add)
-        self.launch(self._requests)
+        max_hops = config.hops if requests and not config.no_requests else None
+        self._tracer = BpfCollector(targets, max_hops, self._profile_upstreams, launcher=launcher)
+        self.launch(self._tracer)
+
+    async def wait_for_tracer(self, within: float) -> None:
+        """Wait until new threads are traced from their start, if they can be traced at all."""
+        if self._tracer is not None:
+            await set_within(self._tracer.settled, within)
+
+    def _profile_upstreams(self, pids: Sequence[int]) -> None:
+        from kvtop.session.upstreams import UpstreamProfiler
+
+        if self._upstreams is None:
+            self._upstreams = UpstreamProfiler(
+                self._state, self._config, self.launch, self._emit, self._sources.note_samples
+            )
+        self._upstreams.add(pids)
 
     def _python_sampling(self) -> PythonSampling:
         # Imported only now, so that perf starts sooner.
@@ -257,6 +270,8 @@ class LocalCollectors(Collectors):
         if self.record is not None:
             self.record.finish()
         self._stat.finish()
+        if self._tracer is not None:
+            await self._tracer.flush()
         if (sampler := self._python_sampler) is not None:
             await sampler.finish(within)
         if self._node is not None:
@@ -323,7 +338,7 @@ class LocalCollectors(Collectors):
         """Follow these targets from now on. Those in ``counted`` get their own perf stat."""
         self._stat.retarget(counted, {target.parent for target in targets})
         proc = self._activity, self._etcd_logs
-        for collector in (*proc, self.waits, self._trace, self._spans, self._requests):
+        for collector in (*proc, self.waits, self._trace, self._spans, self._tracer):
             if collector is not None:
                 collector.retarget(targets)
         if self._python is not None:
@@ -335,7 +350,9 @@ class LocalCollectors(Collectors):
         return [target.pid for target in list(self._state.targets.values())]
 
     def reduce_overhead(self) -> None:
-        """Keep no raw samples, and lower the Python sampler's CPU budget."""
+        """Keep no raw samples, and lower the budgets of the tracer and the Python sampler."""
+        if self._tracer is not None:
+            self._tracer.reduce_overhead()
         if self.record is not None:
             self.record.window.seconds = 0.0
         if (sampler := self._python_sampler) is not None:

@@ -127,7 +127,8 @@ class LocalSession(Session):
         self.opened.set()
 
     async def wait_attached(self) -> None:
-        """Wait until perf is attached, so that it sees new targets from their first instruction."""
+        """Wait for BPF and perf, so that they see new targets from their first instruction."""
+        await self.collectors.wait_for_tracer(ATTACH_SECONDS)
         record = self.collectors.record
         if record is None:
             return
@@ -184,6 +185,9 @@ class AttachedSession(LocalSession):
             # At once: what perf samples before their first sample stays without function names.
             self.collectors.launch_runtime_samplers()
         await self._report_opened()
+        if not config.all:
+            launcher = 0 if command is None else command.pid
+            self.collectors.launch_tracer(requests=self.TRACES_REQUESTS, launcher=launcher)
         if command is not None:
             if samples_runtimes:
                 await self.collectors.prepare_runtime_samplers(command.pid)
@@ -207,8 +211,6 @@ class AttachedSession(LocalSession):
             self.collectors.launch(MachineWatch())
             return
         self.collectors.launch(self._watch)
-        if self.TRACES_REQUESTS:
-            self.collectors.launch_request_tracer()
 
     async def _find_targets(self) -> tuple[str, tuple[Target, ...]]:
         """Return the title of the run and its initial targets."""

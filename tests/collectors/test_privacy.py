@@ -7,15 +7,16 @@ from itertools import count
 
 import pytest
 
+from kvtop.collectors.bpf.tracer import Reading
 from kvtop.collectors.privacy import PRIVATE, PRIVATE_SERVER, Privacy
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
 from kvtop.collectors.requests.records import Exchange
-from kvtop.collectors.requests.tracer import Reading
-from kvtop.events import Activity, Hop, StackSample, Step
+from kvtop.events import Hop, KernelState, StackSample, Step
 from kvtop.linux.procfs import Owner, owner_of
 from kvtop.profile.frames import Frame, javascript_frame, make_frame, managed_frame
 from kvtop.profile.stacks import StackTable
-from tests.collectors.requests.synthetic import DATABASE, SERVER, call, request, running, waiting
+from tests.collectors.requests.synthetic import DATABASE, SERVER, call, request
+from tests.collectors.scheduler.synthetic import running, waiting
 
 ROOT, ANNA, BO = (Owner(frozenset([uid]), "host") for uid in (0, 1000, 1001))
 ROOT_OF_CONTAINER = ROOT._replace(pid_namespace="container")
@@ -29,8 +30,8 @@ def step_in_queue(privacy: Privacy, database_slice: bytes, *others: Exchange) ->
     """Return the step in which the target's call waits until the database reads it."""
     queued = request(1, 4, "own", pid=DATABASE, hop=1, message_id=7, read=3.9)
     exchanges = [request(1, 4), call(1, 4, "own", message_id=7), queued, *others]
-    reading = Reading(exchanges, [waiting(SERVER, 1, 4, Activity.READ), database_slice], 1)
-    trace = IntervalAnalyzer(lambda _: None, privacy).analyze(reading, [], Period(0, 5, 5)).trace
+    reading = Reading(exchanges, [waiting(SERVER, 1, 4, KernelState.PEER), database_slice], 1)
+    trace = IntervalAnalyzer(privacy).analyze(reading, [], Period(0, 5, 5)).trace
     assert trace is not None
     return max(trace.timed[0].steps, key=lambda step: step.seconds)
 
@@ -95,7 +96,7 @@ def test_a_request_ahead_is_named_as_the_target_sent_it() -> None:
 def test_a_private_servers_call_has_no_text_and_no_remote_address() -> None:
     onward = call(1, 3.9, "GET /secret", pid=DATABASE, hop=1, endpoint="192.0.2.1:80")
 
-    step = step_in_queue(annas_view(), waiting(DATABASE, 1, 3.9, Activity.READ), onward)
+    step = step_in_queue(annas_view(), waiting(DATABASE, 1, 3.9, KernelState.PEER), onward)
 
     assert step.hops[-1] == Hop(PRIVATE_SERVER, 0, "")
 

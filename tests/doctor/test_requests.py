@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 
-from kvtop.collectors.requests.tracer import Tracer
+from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.doctor.check import CheckState
 from kvtop.doctor.requests import check_request_tracer
 from tests.environment import needs_bpf

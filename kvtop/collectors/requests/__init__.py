@@ -1,6 +1,6 @@
-"""Measures the requests of any server with a BPF program, and follows slow ones to their cause.
+"""Measures the requests of any server with the BPF program, and follows slow ones to their cause.
 
-`tracer` loads ``requests.bpf.c`` and reads its `records`. `labels` names each request, and
-`route_stats` counts them. `attribution` divides the time of the slowest among their causes, using
-the `timelines` of threads and the `exchange_index`. `collector` ties these together.
+`records` decodes exchanges, `labels` names them, and `route_stats` counts them. `attribution`
+divides the time of the slowest among their causes, using the intervals of threads and the
+`exchange_index`. `intervals` ties these together.
 """

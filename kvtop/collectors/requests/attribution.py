@@ -13,11 +13,12 @@ from dataclasses import replace
 from itertools import groupby
 from typing import NamedTuple
 
+from kvtop.collectors.requests.activities import activity_of
 from kvtop.collectors.requests.exchange_index import ExchangeIndex, overlap
 from kvtop.collectors.requests.own_calls import CallMatcher, OwnCalls
 from kvtop.collectors.requests.records import Exchange
-from kvtop.collectors.requests.timelines import Span, Timelines
-from kvtop.events import Activity, Hop, Step
+from kvtop.collectors.scheduler.recent import RecentIntervals, with_range
+from kvtop.events import Activity, Hop, Step, ThreadInterval
 
 MAX_STEPS = 40
 """A request with more is summarized, so that its waterfall fits on a screen."""
@@ -48,18 +49,18 @@ class _Context(NamedTuple):
 
 
 class Attributor:
-    """Explains requests from the recent exchanges and thread timelines."""
+    """Explains requests from the recent exchanges and intervals."""
 
     def __init__(
         self,
         index: ExchangeIndex,
-        timelines: Timelines,
+        recent: RecentIntervals,
         thread_name: Callable[[int, int], str],
     ) -> None:
         """``thread_name`` takes a PID and a TID. A process has the name of its main thread."""
         self._index = index
-        self._timelines = timelines
-        self._matcher = CallMatcher(index, timelines)
+        self._recent = recent
+        self._matcher = CallMatcher(index, recent)
         self._thread_name = thread_name
         self._servers: dict[str, tuple[str, int]] = {}
         """The name and PID of the process that last answered at a TCP endpoint."""
@@ -97,76 +98,86 @@ class Attributor:
     def _own_calls(self, request: Exchange) -> OwnCalls:
         """Return the calls of a request, unless its thread blocks on them."""
         if request.first_thread == request.last_thread:
-            spans = self._timelines.spans(request.last_thread, request.read, request.ended)
-            if not any(span.activity is Activity.PARKED for span in spans):
+            intervals = self._recent.intervals(request.last_thread, request.read, request.ended)
+            if not any(activity_of(interval) is Activity.PARKED for interval in intervals):
                 return OwnCalls()
         return self._matcher.calls_of(request)
 
     def _serving(
         self, context: _Context, thread: int, began: float, ended: float
     ) -> Iterator[Step]:
-        spans = _fold_parked(self._timelines.spans(thread, began, ended))
-        return self._spans(context, thread, spans, may_park=True)
+        intervals = _fold_parked(self._recent.intervals(thread, began, ended))
+        return self._intervals(context, thread, intervals, may_park=True)
 
     def _thread(self, context: _Context, thread: int, began: float, ended: float) -> Iterator[Step]:
-        spans = self._timelines.spans(thread, began, ended)
-        return self._spans(context, thread, spans, may_park=False)
+        intervals = self._recent.intervals(thread, began, ended)
+        return self._intervals(context, thread, intervals, may_park=False)
 
-    def _spans(
-        self, context: _Context, thread: int, spans: Sequence[Span], may_park: bool
+    def _intervals(
+        self, context: _Context, thread: int, intervals: Sequence[ThreadInterval], may_park: bool
     ) -> Iterator[Step]:
-        """Explain a thread's spans. ``may_park`` is set if it may be idle while a request waits."""
-        for span in _with_final_wakers(spans):
-            is_blocked = span.activity is Activity.READ
-            if span.activity is Activity.PARKED and not may_park and not context.threads:
+        """Explain a thread's time. ``may_park`` is set if it may be idle while a request waits."""
+        for interval in _with_final_wakers(intervals):
+            is_blocked = activity_of(interval) is Activity.READ
+            if activity_of(interval) is Activity.PARKED and not may_park and not context.threads:
                 is_blocked = True  # A worker that ignores its queue may be in epoll for a call.
-            call = self._awaited_call(thread, span) if is_blocked else None
+            call = self._awaited_call(thread, interval) if is_blocked else None
             if call is not None:
-                yield from self._call(context, call, span.began, span.ended)
-            elif self._follows_waker(context, thread, span):
+                yield from self._call(context, call, interval.start, interval.end)
+            elif self._follows_waker(context, thread, interval):
                 inner = context._replace(threads=(*context.threads, thread))
-                yield from self._thread(inner, span.waker, span.began, span.ended)
+                yield from self._thread(inner, interval.waker, interval.start, interval.end)
             else:
-                yield self._step(context, thread, span)
+                yield self._step(context, thread, interval)
 
-    def _awaited_call(self, thread: int, span: Span) -> Exchange | None:
-        if span.seconds < MAX_SECONDS_TO_NEAREST_CALL and span.activity is Activity.READ:
+    def _awaited_call(self, thread: int, interval: ThreadInterval) -> Exchange | None:
+        if (
+            interval.seconds < MAX_SECONDS_TO_NEAREST_CALL
+            and activity_of(interval) is Activity.READ
+        ):
             margin = MAX_SECONDS_TO_NEAREST_CALL
-            exact = self._index.on_thread(thread, span.began, span.ended, is_call=True)
-            nearby = span.began - margin, span.ended + margin
+            exact = self._index.on_thread(thread, interval.start, interval.end, is_call=True)
+            nearby = interval.start - margin, interval.end + margin
             return exact or self._index.on_thread(thread, *nearby, is_call=True)
-        call = self._index.on_thread(thread, span.began, span.ended, is_call=True)
-        if call is None or overlap(call, span.began, span.ended) < span.seconds / 2:
+        call = self._index.on_thread(thread, interval.start, interval.end, is_call=True)
+        if call is None or overlap(call, interval.start, interval.end) < interval.seconds / 2:
             return None
         return call
 
     @staticmethod
-    def _follows_waker(context: _Context, thread: int, span: Span) -> bool:
-        if span.activity not in _WAITS_FOR_THREAD or span.seconds < MIN_SECONDS_TO_FOLLOW:
+    def _follows_waker(context: _Context, thread: int, interval: ThreadInterval) -> bool:
+        if (
+            activity_of(interval) not in _WAITS_FOR_THREAD
+            or interval.seconds < MIN_SECONDS_TO_FOLLOW
+        ):
             return False
-        if span.waker in (0, thread, *context.threads):
+        if interval.waker in (0, thread, *context.threads):
             return False
         return len(context.threads) < MAX_WAKERS
 
-    def _step(self, context: _Context, thread: int, span: Span) -> Step:
-        activity = span.activity
-        if activity is Activity.LOCK and not span.waker and span.seconds >= MIN_SECONDS_TO_FOLLOW:
+    def _step(self, context: _Context, thread: int, interval: ThreadInterval) -> Step:
+        activity = activity_of(interval)
+        if (
+            activity is Activity.LOCK
+            and not interval.waker
+            and interval.seconds >= MIN_SECONDS_TO_FOLLOW
+        ):
             activity = Activity.PARKED  # No thread released it: this was a timed wait.
         behind = ""
-        if (context.queued_at or context.threads) and span.seconds >= MIN_SECONDS_TO_FOLLOW:
-            other = self._index.on_thread(thread, span.began, span.ended, is_call=False)
+        if (context.queued_at or context.threads) and interval.seconds >= MIN_SECONDS_TO_FOLLOW:
+            other = self._index.on_thread(thread, interval.start, interval.end, is_call=False)
             if other is not None and other is not context.request:
                 behind = other.name
         return Step(
             activity.value,
-            span.began,
-            span.ended,
-            span.tid,
+            interval.start,
+            interval.end,
+            interval.tid,
             activity,
             context.hops,
             context.queued_at,
             behind,
-            other_thread=self._thread_name(span.pid, span.tid) if context.threads else "",
+            other_thread=self._thread_name(interval.pid, interval.tid) if context.threads else "",
         )
 
     def _call(
@@ -217,31 +228,35 @@ class Attributor:
         )
 
 
-def _fold_parked(spans: Sequence[Span]) -> Sequence[Span]:
-    """Join an event loop's idle spans: what it does between them is for other requests."""
-    idle = [index for index, span in enumerate(spans) if span.activity is Activity.PARKED]
+def _fold_parked(intervals: Sequence[ThreadInterval]) -> Sequence[ThreadInterval]:
+    """Join an event loop's idle intervals: what it does between them is for other requests."""
+    idle = [
+        index
+        for index, interval in enumerate(intervals)
+        if activity_of(interval) is Activity.PARKED
+    ]
     if len(idle) <= 1:
-        return spans
+        return intervals
     first, last = idle[0], idle[-1]
-    parked = spans[last]._replace(began=spans[first].began)
-    if sum(spans[index].seconds for index in idle) < MIN_IDLE_SHARE_OF_PARKED * parked.seconds:
-        return spans
-    return [*spans[:first], parked, *spans[last + 1 :]]
+    parked = with_range(intervals[last], intervals[first].start, intervals[last].end)
+    if sum(intervals[index].seconds for index in idle) < MIN_IDLE_SHARE_OF_PARKED * parked.seconds:
+        return intervals
+    return [*intervals[:first], parked, *intervals[last + 1 :]]
 
 
-def _with_final_wakers(spans: Sequence[Span]) -> list[Span]:
+def _with_final_wakers(intervals: Sequence[ThreadInterval]) -> list[ThreadInterval]:
     """Give the attempts to get a lock that timed out the waker of the attempt that succeeded."""
     result, waker, seconds_since_wait = [], 0, 0.0
-    for span in reversed(spans):
-        if span.activity is Activity.LOCK:
-            is_retried = not span.waker and seconds_since_wait <= MAX_SECONDS_BETWEEN_RETRIES
-            waker = waker if is_retried else span.waker
+    for interval in reversed(intervals):
+        if activity_of(interval) is Activity.LOCK:
+            is_retried = not interval.waker and seconds_since_wait <= MAX_SECONDS_BETWEEN_RETRIES
+            waker = waker if is_retried else interval.waker
             seconds_since_wait = 0.0
-            result.append(span._replace(waker=waker))
+            result.append(replace(interval, waker=waker) if waker != interval.waker else interval)
             continue
-        if span.activity is not Activity.RUNNABLE:
-            seconds_since_wait += span.seconds
-        result.append(span)
+        if activity_of(interval) is not Activity.RUNNABLE:
+            seconds_since_wait += interval.seconds
+        result.append(interval)
     return result[::-1]
 
 

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from kvtop.collectors.bpf.pacing import is_front_request
+from kvtop.collectors.bpf.tracer import Reading
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.attribution import Attributor
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
 from kvtop.collectors.requests.labels import Traffic
 from kvtop.collectors.requests.long_polls import LongPollDetector
 from kvtop.collectors.requests.multiplexing import MultiplexingDetector
-from kvtop.collectors.requests.pacing import is_front_request
 from kvtop.collectors.requests.records import Exchange
 from kvtop.collectors.requests.route_stats import (
     MIN_UNANSWERED_SECONDS,
     calibrate_weights,
     count_routes,
 )
-from kvtop.collectors.requests.timelines import Timelines
-from kvtop.collectors.requests.tracer import Reading
+from kvtop.collectors.scheduler.recent import RecentIntervals
 from kvtop.collectors.thread_names import ThreadNames
 from kvtop.events import RequestTrace, ServedRequests, Step, TimedRequest
 
@@ -55,12 +55,12 @@ class IntervalResult(NamedTuple):
 class IntervalAnalyzer:
     """Keeps the recent history that explaining a request needs."""
 
-    def __init__(self, slice_in_progress: Callable[[int], bytes | None], privacy: Privacy) -> None:
+    def __init__(self, privacy: Privacy) -> None:
         self._privacy = privacy
         self._thread_names = ThreadNames()
         self._index = ExchangeIndex()
-        self._timelines = Timelines(slice_in_progress)
-        self._attributor = Attributor(self._index, self._timelines, self._thread_name)
+        self._recent = RecentIntervals()
+        self._attributor = Attributor(self._index, self._recent, self._thread_name)
         self._multiplexing = MultiplexingDetector()
         self._long_polls = LongPollDetector()
 
@@ -78,7 +78,7 @@ class IntervalAnalyzer:
         measurable = self._privacy.exchanges(measurable)
         forget_before = period.traced_until - HISTORY_SECONDS
         self._index.update(measurable, forget_before)
-        self._timelines.update(reading.slices, period.traced_until, forget_before)
+        self._recent.update(reading.slices, reading.slices_in_progress, forget_before)
 
         requests = list(filter(is_front_request, measurable))
         explained = list(self._explain(requests))

@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from kvtop.collectors.bpf.pacing import is_front_request
 from kvtop.collectors.requests.labels import Traffic
-from kvtop.collectors.requests.pacing import is_front_request
 from kvtop.collectors.requests.records import Exchange
 
 MIN_SUSPECT_SHARE = 0.01

@@ -11,9 +11,10 @@ from __future__ import annotations
 from itertools import islice, takewhile
 from typing import NamedTuple
 
+from kvtop.collectors.requests.activities import activity_of
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
 from kvtop.collectors.requests.records import Exchange
-from kvtop.collectors.requests.timelines import Timelines
+from kvtop.collectors.scheduler.recent import RecentIntervals
 from kvtop.events import Activity
 
 MAX_REACTION_SECONDS = 0.002
@@ -37,9 +38,9 @@ class OwnCalls(NamedTuple):
 class CallMatcher:
     """Matches calls with the requests that caused them."""
 
-    def __init__(self, index: ExchangeIndex, timelines: Timelines) -> None:
+    def __init__(self, index: ExchangeIndex, recent: RecentIntervals) -> None:
         self._index = index
-        self._timelines = timelines
+        self._recent = recent
 
     def calls_of(self, request: Exchange) -> OwnCalls:
         """Return the calls that a request waited for."""
@@ -94,8 +95,11 @@ class CallMatcher:
     def _is_busy(self, thread: int, began: float, ended: float) -> bool:
         if ended - began <= MAX_REACTION_SECONDS:
             return True
-        spans = self._timelines.spans(thread, began, ended)
-        return sum(span.seconds for span in spans if span.activity in _IDLE) <= MAX_REACTION_SECONDS
+        intervals = self._recent.intervals(thread, began, ended)
+        return (
+            sum(interval.seconds for interval in intervals if activity_of(interval) in _IDLE)
+            <= MAX_REACTION_SECONDS
+        )
 
     def _connection_limit(self, request: Exchange, call: Exchange) -> int:
         """Return the calls in flight if ``call`` was another request's and made room; else 0."""

@@ -1,6 +1,5 @@
-"""Decodes the structs of ``requests.bpf.c``. Times become seconds on CLOCK_MONOTONIC.
+"""Decodes the records of ``exchanges.h``. Times become seconds on CLOCK_MONOTONIC.
 
-A "kernel TID" is a thread's ID in the initial PID namespace, and only links records to each other.
 A request's first bytes are replaced by its label here, and go no further.
 """
 
@@ -13,35 +12,16 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvtop.collectors.requests.labels import Labeler, RequestLabel, label_of
-from kvtop.events import PORT_PREFIX, UNIX_SOCKET, Activity
+from kvtop.collectors.scheduler.waits import format_address
+from kvtop.events import PORT_PREFIX, UNIX_SOCKET
 
 NS = 1e-9
-RECORD_CALL, RECORD_SLICE = 1, 2
+RECORD_CALL = 1
 _OUT_OF_TURN, _ABANDONED, _STREAM = 1, 2, 4
 _HEAD_CAPACITY = 64 + 512
-WAITS = (
-    Activity.RUNNABLE,
-    Activity.DISK,
-    Activity.KERNEL,
-    Activity.LOCK,
-    Activity.FILE_LOCK,
-    Activity.SLEEP,
-    Activity.READ,
-    Activity.WRITE,
-    Activity.CHILD,
-    Activity.STOPPED,
-    Activity.PARKED,
-)
-"""In the order of ``enum wait``."""
-
 _EXCHANGE = struct.Struct("=4I6Q2I2H2BH16s")
-_SLICE = struct.Struct(f"=6I4Q{len(WAITS)}I")
 _EXCHANGE_TIMES = struct.Struct("=24xQ8xQ")
-_SLICE_KEY = struct.Struct("=4xI40xQ")
 EXCHANGE_SIZE = _EXCHANGE.size + _HEAD_CAPACITY
-SLICE_SIZE = struct.calcsize(f"6I4Q{len(WAITS)}I0Q")  # with the padding at its end
-SETTINGS = struct.Struct("=4Q2I")
-COUNTERS = struct.Struct("=3Q")
 
 
 class Exchange(NamedTuple):
@@ -52,9 +32,9 @@ class Exchange(NamedTuple):
     hop: int
     """0 for the user's targets, 1 for the servers that they call, and so on."""
     first_thread: int
-    """The kernel TID of the thread that read the request, or sent the call."""
+    """The thread that read the request, or sent the call."""
     last_thread: int
-    """The kernel TID of the thread that sent or read the response."""
+    """The thread that sent or read the response."""
     message_id: int
     """Equal for a call and for the request that it is at the other end."""
     began: float
@@ -92,22 +72,6 @@ class OpenExchange(NamedTuple):
     exchange: Exchange
     fd: int
     inode: int
-
-
-class Slice(NamedTuple):
-    """A thread ran from ``began``, waited from ``slept``, and was runnable from ``woken``."""
-
-    pid: int
-    tid: int
-    began: float
-    slept: float
-    woken: float
-    ended: float
-    wait: Activity
-    waker: int
-    """The kernel TID of the thread that ended the wait, or 0 for a timer, device or request."""
-    short_waits: tuple[tuple[Activity, float], ...]
-    """The seconds between ``began`` and ``slept`` in which the thread did not run after all."""
 
 
 def decode_exchange(data: bytes, labeler: Labeler = label_of) -> Exchange:
@@ -172,26 +136,4 @@ def _endpoint(family: int, port: int, address: bytes | None) -> str:
         return UNIX_SOCKET
     if address is None:
         return f"{PORT_PREFIX}{port}"
-    if family == socket.AF_INET:
-        return f"{socket.inet_ntop(socket.AF_INET, address[:4])}:{port}"
-    host = socket.inet_ntop(socket.AF_INET6, address)
-    # Java connects to IPv4 addresses through IPv6 sockets.
-    return f"{host.removeprefix('::ffff:')}:{port}" if "." in host else f"[{host}]:{port}"
-
-
-def slice_key(data: bytes) -> tuple[int, float]:
-    """Return the kernel TID and the end of a ``struct slice``. Most are never decoded further."""
-    thread, ended_ns = _SLICE_KEY.unpack_from(data)
-    return thread, ended_ns * NS
-
-
-def decode_slice(data: bytes, now: float = 0.0) -> Slice:
-    """Decode a ``struct slice``. In one that is in progress, the missing times become ``now``."""
-    _, _, pid, tid, wait, waker, *rest = _SLICE.unpack_from(data)
-    began, slept, woken, ended = (time_ns * NS or now for time_ns in rest[:4])
-    short_waits = tuple(
-        (activity, wait_ns * NS)
-        for activity, wait_ns in zip(WAITS, rest[4:], strict=True)
-        if wait_ns
-    )
-    return Slice(pid, tid, began, slept, woken, ended, WAITS[wait], waker, short_waits)
+    return format_address(family, address, port)

@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.privacy import Privacy
-from kvtop.collectors.requests.intervals import IntervalAnalyzer, IntervalResult, Period
-from kvtop.collectors.requests.tracer import (
+from kvtop.collectors.bpf.tracer import (
     Tracer,
 )
+from kvtop.collectors.privacy import Privacy
+from kvtop.collectors.requests.intervals import IntervalAnalyzer, IntervalResult, Period
 from tests.collectors.helpers import processes, read_line, send_line
 from tests.collectors.requests.server import RESPONSE
 from tests.environment import KERNEL_VERSION
@@ -96,7 +96,7 @@ def analyze(tracer: Tracer) -> IntervalResult:
     """Return the events for all that has not been read yet."""
     now = time.monotonic()
     period = Period(tracer.since, now, now - tracer.since)
-    analyzer = IntervalAnalyzer(tracer.slice_in_progress, Privacy(lambda: [os.getpid()]))
+    analyzer = IntervalAnalyzer(Privacy(lambda: [os.getpid()]))
     return analyzer.analyze(tracer.read(), tracer.open_exchanges(now, 0.0), period)
 
 

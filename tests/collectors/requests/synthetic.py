@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any
 
 from kvtop.collectors.requests import records
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
 from kvtop.collectors.requests.labels import RequestLabel, Traffic
-from kvtop.collectors.requests.records import NS, WAITS, Exchange
-from kvtop.collectors.requests.timelines import Timelines
-from kvtop.events import Activity
+from kvtop.collectors.requests.records import NS, Exchange
+from kvtop.collectors.scheduler.recent import RecentIntervals
 
 SERVER, DATABASE = 100, 200
 """The PIDs of two processes, which are also the TIDs of their main threads."""
@@ -58,35 +57,11 @@ def raw_exchange(
     return struct.pack("=4I6Q2I2H2BH16s", *ids, *times, *rest) + head
 
 
-def raw_slice(
-    thread: int,
-    times: tuple[float, float, float, float],
-    wait: Activity,
-    waker: int = 0,
-    short_waits: Mapping[Activity, float] | None = None,
-) -> bytes:
-    """Return a ``struct slice``. ``times`` are when it began, slept, was woken and ended."""
-    sums = [(short_waits or {}).get(activity, 0.0) for activity in WAITS]
-    nanoseconds = (round(seconds / NS) for seconds in (*times, *sums))
-    header = records.RECORD_SLICE, thread, thread, thread, WAITS.index(wait), waker
-    return struct.pack(f"=6I4Q{len(WAITS)}I", *header, *nanoseconds)
-
-
-def waiting(thread: int, began: float, ended: float, wait: Activity, waker: int = 0) -> bytes:
-    """Return a slice that is a single wait."""
-    return raw_slice(thread, (began, began, ended, ended), wait, waker)
-
-
-def running(thread: int, began: float, ended: float) -> bytes:
-    """Return a slice that is spent on a CPU."""
-    return raw_slice(thread, (began, ended, ended, ended), Activity.RUNNABLE)
-
-
-def timelines_of(slices: Iterable[bytes]) -> Timelines:
-    """Return timelines with these slices, and none in progress."""
-    timelines = Timelines(lambda thread: None)
-    timelines.update(slices, now=1000.0, forget_before=0.0)
-    return timelines
+def recent_of(slices: Iterable[bytes]) -> RecentIntervals:
+    """Return a history with these slices, and none in progress."""
+    recent = RecentIntervals()
+    recent.update(slices, [], forget_before=0.0)
+    return recent
 
 
 def index_of(exchanges: Iterable[Exchange]) -> ExchangeIndex:

@@ -10,20 +10,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.requests.attribution import MAX_HOPS, MAX_STEPS, Attributor
-from kvtop.collectors.requests.records import WAITS, Exchange
-from kvtop.events import Activity, Hop, Step
+from kvtop.collectors.requests.records import Exchange
+from kvtop.events import Activity, Hop, KernelState, Step
 from tests.collectors.requests.synthetic import (
     DATABASE,
     DATABASE_ENDPOINT,
     SERVER,
     call,
     index_of,
-    raw_slice,
+    recent_of,
     request,
-    running,
-    timelines_of,
-    waiting,
 )
+from tests.collectors.scheduler.synthetic import WAITS, raw_slice, running, waiting
 
 WORKER = 101
 NAMES = {SERVER: "server", WORKER: "worker", DATABASE: "postgres"}
@@ -34,7 +32,7 @@ def explain(
 ) -> list[Step]:
     """Return the steps of a request, without those that come from rounding to nanoseconds."""
     index = index_of([served, *others])
-    attributor = Attributor(index, timelines_of(slices), lambda pid, tid: NAMES.get(tid, ""))
+    attributor = Attributor(index, recent_of(slices), lambda pid, tid: NAMES.get(tid, ""))
     return [step for step in attributor.steps(served) if step.seconds > 1e-9]
 
 
@@ -43,9 +41,9 @@ def seconds_in(steps: Sequence[Step], activity: Activity) -> float:
 
 
 def test_the_steps_are_what_the_serving_thread_did() -> None:
-    steps = explain(request(1, 7), [raw_slice(SERVER, (1, 2, 4, 7), Activity.DISK)])
+    steps = explain(request(1, 7), [raw_slice(SERVER, (1, 2, 4, 7), KernelState.DISK)])
 
-    assert [step.activity for step in steps] == [Activity.ON_CPU, Activity.DISK, Activity.RUNNABLE]
+    assert [step.activity for step in steps] == [Activity.RUNNABLE, Activity.ON_CPU, Activity.DISK]
     assert [step.seconds for step in steps] == pytest.approx([1, 2, 3])
 
 
@@ -59,7 +57,10 @@ def test_queueing_names_the_request_in_front() -> None:
 
 
 def test_a_wait_for_a_lock_is_charged_to_the_thread_that_released_it() -> None:
-    slices = [waiting(SERVER, 1, 2, Activity.LOCK, WORKER), waiting(WORKER, 1, 2, Activity.DISK)]
+    slices = [
+        waiting(SERVER, 1, 2, KernelState.FUTEX, WORKER),
+        waiting(WORKER, 1, 2, KernelState.DISK),
+    ]
 
     [step] = explain(request(1, 2), slices)
 
@@ -67,7 +68,10 @@ def test_a_wait_for_a_lock_is_charged_to_the_thread_that_released_it() -> None:
 
 
 def test_attempts_that_timed_out_are_charged_to_the_final_waker() -> None:
-    attempts = [waiting(SERVER, 1, 2, Activity.LOCK), waiting(SERVER, 2, 3, Activity.LOCK, WORKER)]
+    attempts = [
+        waiting(SERVER, 1, 2, KernelState.FUTEX),
+        waiting(SERVER, 2, 3, KernelState.FUTEX, WORKER),
+    ]
 
     steps = explain(request(1, 3), [*attempts, running(WORKER, 1, 3)])
 
@@ -75,15 +79,15 @@ def test_attempts_that_timed_out_are_charged_to_the_final_waker() -> None:
 
 
 def test_a_timed_wait_that_nobody_ends_is_not_a_lock() -> None:
-    [step] = explain(request(1, 2), [waiting(SERVER, 1, 2, Activity.LOCK)])
+    [step] = explain(request(1, 2), [waiting(SERVER, 1, 2, KernelState.FUTEX)])
 
     assert step.activity is Activity.PARKED
 
 
 def test_threads_that_wake_each_other_are_followed_only_once() -> None:
     slices = [
-        waiting(SERVER, 1, 2, Activity.LOCK, WORKER),
-        waiting(WORKER, 1, 2, Activity.LOCK, SERVER),
+        waiting(SERVER, 1, 2, KernelState.FUTEX, WORKER),
+        waiting(WORKER, 1, 2, KernelState.FUTEX, SERVER),
     ]
 
     [step] = explain(request(1, 2), slices)
@@ -91,8 +95,10 @@ def test_threads_that_wake_each_other_are_followed_only_once() -> None:
     assert (step.activity, step.thread) == (Activity.LOCK, WORKER)
 
 
-@pytest.mark.parametrize("wait", [Activity.READ, Activity.PARKED], ids=["blocking", "event loop"])
-def test_a_call_to_a_local_server_is_explained_by_that_server(wait: Activity) -> None:
+@pytest.mark.parametrize(
+    "wait", [KernelState.PEER, KernelState.EVENTS], ids=["blocking", "event loop"]
+)
+def test_a_call_to_a_local_server_is_explained_by_that_server(wait: KernelState) -> None:
     exchanges = [call(1, 4, message_id=7), request(2, 4, pid=DATABASE, hop=1, message_id=7)]
     slices = [waiting(SERVER, 1, 4, wait), running(DATABASE, 2, 4)]
 
@@ -103,7 +109,7 @@ def test_a_call_to_a_local_server_is_explained_by_that_server(wait: Activity) ->
 
 
 def test_a_call_to_another_machine_is_named_by_its_address() -> None:
-    [step] = explain(request(1, 2), [waiting(SERVER, 1, 2, Activity.READ)], [call(1, 2)])
+    [step] = explain(request(1, 2), [waiting(SERVER, 1, 2, KernelState.PEER)], [call(1, 2)])
 
     assert step.activity is Activity.UPSTREAM
     assert step.hops == (Hop(DATABASE_ENDPOINT, 0, "SELECT ?"),)
@@ -112,15 +118,15 @@ def test_a_call_to_another_machine_is_named_by_its_address() -> None:
 def test_a_server_that_calls_itself_is_followed_for_a_limited_number_of_hops() -> None:
     exchanges = [call(1, 2, message_id=7), request(1, 2, hop=1, message_id=7)]
 
-    [step] = explain(request(1, 2), [waiting(SERVER, 1, 2, Activity.READ)], exchanges)
+    [step] = explain(request(1, 2), [waiting(SERVER, 1, 2, KernelState.PEER)], exchanges)
 
     assert len(step.hops) == MAX_HOPS + 1
 
 
 def test_what_a_mostly_idle_event_loop_does_meanwhile_is_not_charged() -> None:
     slices = [
-        waiting(SERVER, 1, 2, Activity.PARKED),
-        raw_slice(SERVER, (2, 3, 4, 4), Activity.PARKED),
+        waiting(SERVER, 1, 2, KernelState.EVENTS),
+        raw_slice(SERVER, (2, 2, 3, 4), KernelState.EVENTS),
     ]
 
     [step] = explain(request(1, 4), slices)
@@ -129,9 +135,9 @@ def test_what_a_mostly_idle_event_loop_does_meanwhile_is_not_charged() -> None:
 
 
 def test_many_short_steps_are_summarized_with_the_same_totals() -> None:
-    times = ((time, time + 1, time + 4, time + 4) for time in range(1, 401, 4))
+    times = ((time, time, time + 1, time + 4) for time in range(1, 401, 4))
 
-    steps = explain(request(1, 401), [raw_slice(SERVER, four, Activity.DISK) for four in times])
+    steps = explain(request(1, 401), [raw_slice(SERVER, four, KernelState.DISK) for four in times])
 
     assert len(steps) <= MAX_STEPS
     assert seconds_in(steps, Activity.ON_CPU) == pytest.approx(100)
@@ -140,7 +146,7 @@ def test_many_short_steps_are_summarized_with_the_same_totals() -> None:
 
 THREADS = st.sampled_from(list(NAMES))
 TIMES = st.integers(1, 9)
-WAITING = st.builds(waiting, THREADS, TIMES, TIMES, st.sampled_from(WAITS), THREADS)
+WAITING = st.builds(waiting, THREADS, TIMES, TIMES, st.sampled_from(list(WAITS)), THREADS)
 EXCHANGES = st.builds(
     request,
     st.integers(1, 5),

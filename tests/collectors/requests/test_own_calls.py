@@ -7,21 +7,15 @@ from unittest.mock import Mock
 
 from kvtop.collectors.requests.own_calls import CallMatcher, OwnCalls
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import Activity
-from tests.collectors.requests.synthetic import (
-    SERVER,
-    call,
-    index_of,
-    request,
-    timelines_of,
-    waiting,
-)
+from kvtop.events import KernelState
+from tests.collectors.requests.synthetic import SERVER, call, index_of, recent_of, request
+from tests.collectors.scheduler.synthetic import waiting
 
-IDLE = [waiting(SERVER, 1, 10, Activity.PARKED)]
+IDLE = [waiting(SERVER, 1, 10, KernelState.EVENTS)]
 
 
 def calls_of(served: Exchange, others: Sequence[Exchange]) -> OwnCalls:
-    return CallMatcher(index_of([served, *others]), timelines_of(IDLE)).calls_of(served)
+    return CallMatcher(index_of([served, *others]), recent_of(IDLE)).calls_of(served)
 
 
 def test_consecutive_calls_are_found_among_those_of_other_requests() -> None:
@@ -62,10 +56,10 @@ def test_an_unanswered_request_has_the_open_call_that_followed_it() -> None:
 
 
 def test_the_timeline_is_read_once_however_many_calls_are_open() -> None:
-    timelines = Mock(wraps=timelines_of(IDLE))
+    recent = Mock(wraps=recent_of(IDLE))
     index = index_of(call(8 + number / 1000, 9, is_unanswered=True) for number in range(500))
 
-    own = CallMatcher(index, timelines).calls_of(request(2, 9, is_unanswered=True))
+    own = CallMatcher(index, recent).calls_of(request(2, 9, is_unanswered=True))
 
     assert own == OwnCalls()
-    assert timelines.spans.call_count == 1
+    assert recent.intervals.call_count == 1

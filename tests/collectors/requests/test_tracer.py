@@ -15,10 +15,10 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
-from kvtop.collectors.requests import tracer as tracer_module
+from kvtop.collectors.bpf import tracer as tracer_module
+from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.requests.intervals import IntervalResult
-from kvtop.collectors.requests.records import decode_slice
-from kvtop.collectors.requests.tracer import Tracer
+from kvtop.collectors.scheduler.records import slice_range
 from kvtop.events import Activity, Hop, Step
 from kvtop.linux.libbpf import load_library
 from kvtop.linux.procfs import proc_text
@@ -109,10 +109,12 @@ def test_reading_the_ring_stops_at_a_limit_and_loses_nothing(
 
         with monkeypatch.context() as patch:
             patch.setattr(tracer_module, "_MAX_RECORDS_PER_READING", 10)
+            tracer.take_thread_records()
             first = tracer.read()
+            coarse = tracer.take_thread_records().slices
         second = tracer.read()
 
-    assert len(first.exchanges) + len(first.slices) == 10
+    assert len(first.exchanges) + len(first.slices) + len(coarse) == 10
     assert len(first.exchanges) + len(second.exchanges) == 30
 
 
@@ -206,27 +208,28 @@ def test_only_requests_that_began_after_a_pause_are_reported() -> None:
 async def test_what_a_thread_did_before_a_pause_is_not_taken_for_its_state() -> None:
     with serving() as server, tracing(server) as tracer, hang(server):
         await until_asleep(server)
-        [request] = tracer.open_exchanges(time.monotonic(), 0.0)
-        await until(lambda: tracer.slice_in_progress(request.first_thread))
 
         tracer.pause()
+        paused_at = time.monotonic()
         tracer.resume()
 
-        assert tracer.slice_in_progress(request.first_thread) is None
+        [(_, _, start, _)] = map(slice_range, tracer.read().slices_in_progress)
+        assert start > paused_at
 
 
-def test_no_slice_begins_in_the_future_while_tracing_resumes() -> None:
+def test_no_slice_covers_a_pause() -> None:
     with serving() as server, tracing(server) as tracer:
-        tracer.since = time.monotonic() + 1000  # as while `resume` attaches the hooks
-        tracer.apply_settings()
+        tracer.pause()
+        paused_at = time.monotonic()
         server.exchange(get("/sleep"))
-        tracer.since = time.monotonic()
-        tracer.apply_settings()
+        tracer.resume()
         server.exchange(get("/sleep"))
 
-        slices = tracer.read().slices
+        ranges = list(map(slice_range, tracer.read().slices))
 
-    assert max(decode_slice(data).began for data in slices) < time.monotonic()
+    assert ranges
+    assert not any(start < paused_at < end for _, _, start, end in ranges)
+    assert max(start for _, _, start, _ in ranges) < time.monotonic()
 
 
 async def trace_call(front: Server, upstream: Server, max_hops: int) -> IntervalResult:
@@ -327,7 +330,7 @@ def is_loaded(program_id: int) -> bool:
 @needs_sys_admin
 async def test_nothing_stays_loaded_after_sigkill() -> None:
     code = (
-        "from kvtop.collectors.requests.tracer import Tracer\n"
+        "from kvtop.collectors.bpf.tracer import Tracer\n"
         "tracer = Tracer(); tracer.resume(); print(flush=True); input()"
     )
     with processes([sys.executable, "-c", code]) as (process,):

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvtop.collectors.requests.collector import RequestCollector
+from kvtop.collectors.bpf.collector import BpfCollector
 from kvtop.events import (
     CollectorStatus,
     Event,
@@ -42,7 +42,7 @@ async def test_requests_are_emitted_with_their_traces() -> None:
             server.exchange(get("/users/7"))
             return of_kind(events, RequestTrace)
 
-        async with running(RequestCollector(targets(server.pid), max_hops=0), events.append):
+        async with running(BpfCollector(targets(server.pid), max_hops=0), events.append):
             traces = await until(send_and_check)
 
     routes = [route for stats in of_kind(events, ServedRequests) for route in stats.routes]
@@ -55,7 +55,7 @@ async def test_requests_are_emitted_with_their_traces() -> None:
 async def test_a_program_that_the_kernel_rejects_is_reported() -> None:
     load = Mock(side_effect=OSError(errno.EINVAL, "cannot load the BPF program"))
     with serving() as server:
-        events = await collect(RequestCollector(targets(server.pid), 0, load=load), bool)
+        events = await collect(BpfCollector(targets(server.pid), 0, load=load), bool)
 
     [status] = of_kind(events, CollectorStatus)
     assert status.health is Health.UNAVAILABLE
@@ -67,7 +67,7 @@ async def test_a_program_that_the_kernel_rejects_is_reported() -> None:
 def test_an_ordinary_user_is_told_how_to_enable_measuring() -> None:
     """Under root, the target is a process whose descriptors that user may not see."""
     user = NOBODY if os.geteuid() == 0 else 0
-    collector = RequestCollector(targets(os.getpid()), max_hops=0)
+    collector = BpfCollector(targets(os.getpid()), max_hops=0)
 
     with socket.socket():
         events = on_machine({}, lambda: asyncio.run(collect(collector, bool)), user)

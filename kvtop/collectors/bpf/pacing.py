@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvtop.collectors.bpf.tracer import Reading, Settings
 from kvtop.collectors.requests.records import Exchange
-from kvtop.collectors.requests.tracer import Reading, Settings
 
 SECONDS_PER_HOOK_CALL = 0.3e-6
 """The mean cost, including the tracepoint (python -m benchmarks.request_tracing)."""
@@ -54,9 +54,9 @@ def adjust_sampling(settings: Settings, reading: Reading, scale: float) -> None:
     settings.keep_others = _keep_seconds(others, scale)
     slices_per_second = len(reading.slices) * scale
     if slices_per_second > SLICES_PER_SECOND:
-        settings.min_slice = min(MAX_SLICE_SECONDS, 2 * settings.min_slice)
+        settings.min_fine_slice = min(MAX_SLICE_SECONDS, 2 * settings.min_fine_slice)
     elif slices_per_second < SLICES_PER_SECOND / 4:
-        settings.min_slice = max(MIN_SLICE_SECONDS, settings.min_slice / 2)
+        settings.min_fine_slice = max(MIN_SLICE_SECONDS, settings.min_fine_slice / 2)
 
 
 def is_front_request(exchange: Exchange) -> bool:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.collectors.requests import pacing
+from kvtop.collectors.bpf import pacing
+from kvtop.collectors.bpf.tracer import Reading, Settings
 from kvtop.collectors.requests.records import Exchange
-from kvtop.collectors.requests.tracer import Reading, Settings
 from tests.collectors.requests.synthetic import call, request
 
 AFFORDABLE_CALLS = pacing.MAX_CPU_SHARE_OF_HOOKS / pacing.SECONDS_PER_HOOK_CALL
@@ -58,8 +58,8 @@ def test_many_calls_do_not_thin_out_the_targets_requests(other: Exchange) -> Non
     ],
 )
 def test_the_length_of_slices_follows_their_rate(before: float, load: float, after: float) -> None:
-    settings = Settings(min_slice=before)
+    settings = Settings(min_fine_slice=before)
 
     pacing.adjust_sampling(settings, Reading(slices=[b""] * pacing.SLICES_PER_SECOND), scale=load)
 
-    assert settings.min_slice == after
+    assert settings.min_fine_slice == after

@@ -1,112 +1,18 @@
 // SPDX-License-Identifier: MIT OR GPL-2.0-only
 //
-// Times the exchanges on the stream sockets of watched processes, and records what their threads
-// did meanwhile. docs/internals/requests.md explains the design; `make bpf` compiles this file.
+// Times the exchanges on the stream sockets of watched processes (docs/internals/requests.md).
 //
 // The program knows no protocol. An exchange begins with data in one direction, and ends with the
 // first data in the other. On an accepted socket that is a request which the process serves; on a
 // connected socket it is a call to another server.
 //
-// It needs Linux 5.15 with BTF, on x86-64. The structs that user space reads are mirrored in
-// records.py.
+// `struct exchange` is mirrored in ../requests/records.py.
 
-#include <linux/bpf.h>
+#pragma once
 
-#include <asm/unistd.h>
-#include <bpf/bpf_core_read.h>
-#include <bpf/bpf_helpers.h>
+#include "common.h"
+#include "scheduler.h"
 
-typedef __u8 u8;
-typedef __u16 u16;
-typedef __u32 u32;
-typedef __u64 u64;
-typedef _Bool bool;
-
-// The kernel's fields that are read. libbpf finds their offsets when it loads the program (CO-RE).
-#pragma clang attribute push(__attribute__((preserve_access_index)), apply_to = record)
-struct pt_regs {
-	unsigned long di, si, r10, orig_ax;
-};
-struct sock_common {
-	u32 skc_daddr;
-	u16 skc_family, skc_num, skc_dport;
-	struct in6_addr {
-	} skc_v6_daddr;
-};
-struct sk_buff_head {
-	u32 qlen;
-};
-struct sock {
-	struct sock_common __sk_common;
-	struct sk_buff_head sk_receive_queue;
-	u32 sk_max_ack_backlog;
-	struct socket *sk_socket;
-};
-struct tcp_sock {
-	u32 rcv_nxt, copied_seq, write_seq;
-};
-struct unix_sock {
-	void *addr;
-	struct sock *peer;
-};
-struct socket {
-	short type;
-	struct sock *sk;
-	struct file *file;
-};
-struct inode {
-	u16 i_mode;
-	unsigned long i_ino;
-};
-struct file {
-	struct inode *f_inode;
-	void *private_data;
-};
-struct fdtable {
-	unsigned int max_fds;
-	struct file **fd;
-};
-struct files_struct {
-	struct fdtable *fdt;
-};
-struct ns_common {
-	unsigned int inum;
-};
-struct pid_namespace {
-	struct ns_common ns;
-};
-struct upid {
-	int nr;
-	struct pid_namespace *ns;
-};
-struct pid {
-	unsigned int level;
-	struct upid numbers[1];
-};
-typedef struct {
-	int counter;
-} atomic_t;
-struct signal_struct {
-	atomic_t live;
-};
-struct task_struct {
-	int pid, tgid;
-	unsigned int __state;
-	unsigned int in_iowait : 1;
-	u64 start_time;
-	struct task_struct *group_leader;
-	struct pid *thread_pid;
-	struct files_struct *files;
-	struct signal_struct *signal;
-};
-#pragma clang attribute pop
-
-enum { AF_UNIX = 1, AF_INET = 2, AF_INET6 = 10 };
-enum { SOCK_STREAM = 1, MSG_PEEK = 2, S_IFMT = 0170000, S_IFSOCK = 0140000 };
-enum { TCP_FIN_WAIT1 = 4, TCP_CLOSE = 7, TCP_LAST_ACK = 9 };
-enum { TASK_INTERRUPTIBLE = 1, TASK_UNINTERRUPTIBLE = 2, TASK_STOPPED_OR_TRACED = 4 | 8 };
-
-#define MAX_PID_NAMESPACE_DEPTH 4
 #define MSGHDR_IOV_OFFSET 16
 
 // A FastCGI request has its URI after a few hundred bytes of other parameters.
@@ -123,8 +29,6 @@ enum { TASK_INTERRUPTIBLE = 1, TASK_UNINTERRUPTIBLE = 2, TASK_STOPPED_OR_TRACED 
 // A connection that closes sooner after its last message was saying goodbye (COM_QUIT).
 #define MIN_ABANDONED_NS 100000000
 
-enum record_type { RECORD_REQUEST, RECORD_CALL, RECORD_SLICE };
-
 enum exchange_flag {
 	// The two sides did not take turns, so the times may belong to different requests.
 	OUT_OF_TURN = 1,
@@ -134,44 +38,9 @@ enum exchange_flag {
 	STREAM = 4,
 };
 
-enum wait {
-	WAIT_CPU,
-	WAIT_DISK,
-	WAIT_KERNEL,
-	WAIT_LOCK,
-	WAIT_FILE_LOCK,
-	WAIT_SLEEP,
-	WAIT_READ,
-	WAIT_WRITE,
-	WAIT_CHILD,
-	WAIT_STOPPED,
-	WAIT_IDLE,
-	WAIT_KINDS,
-};
-
-// Written by user space.
-struct settings {
-	// When tracing last resumed. Older state is incomplete.
-	u64 since;
-	// An exchange of this duration or longer is always reported. The first value is for the
-	// requests of the user's targets, the second for calls and for the servers that they reach.
-	u64 keep_ns[2];
-	u64 min_slice_ns;
-	// The inode of kvtop's PID namespace, or 0 for the initial one.
-	u32 pid_namespace;
-	u32 max_hops;
-};
-
-struct counters {
-	u64 hook_calls;
-	u64 responses;  // by the processes that the user chose
-	u64 lost_records;
-};
-
-// "Kernel TIDs" are those of the initial PID namespace. Other IDs are those that kvtop sees.
 struct exchange {
 	u32 type, pid;
-	u32 first_kernel_tid, last_kernel_tid;
+	u32 first_tid, last_tid;
 	// Equal for a call and for the request that it is at the other end.
 	u64 message_id;
 	u64 began;
@@ -188,15 +57,6 @@ struct exchange {
 	char head[MAX_HEADER_BYTES + MAX_HEAD_BYTES];
 };
 
-// A thread ran from `began` to `slept`, except for `short_waits`. Then it waited until `woken`,
-// and for a CPU until `ended`. A time that has not come yet is 0.
-struct slice {
-	u32 type, kernel_tid, pid, tid;
-	u32 wait, waker_kernel_tid;
-	u64 began, slept, woken, ended;
-	u32 short_waits_ns[WAIT_KINDS];
-};
-
 struct connection {
 	u64 inode;
 	// When the oldest unread data arrived, and for TCP its sequence number.
@@ -206,18 +66,6 @@ struct connection {
 	u64 last_write;
 };
 
-#define MAP(name, kind, entries, key_type, value_type) \
-	struct {                                       \
-		__uint(type, BPF_MAP_TYPE_##kind);     \
-		__uint(max_entries, entries);          \
-		__type(key, key_type);                 \
-		__type(value, value_type);             \
-	} name SEC(".maps")
-
-MAP(settings, ARRAY, 1, u32, struct settings);
-MAP(counters, PERCPU_ARRAY, 1, u32, struct counters);
-// From PID to hop: 0 for the user's targets, 1 for the servers that they call, and so on.
-MAP(watched, HASH, 4096, u32, u32);
 // From the message ID of a call in flight to the hop of whoever reads it.
 MAP(calls, LRU_HASH, 8192, u64, u32);
 // These two are keyed by the address of the socket.
@@ -225,85 +73,6 @@ MAP(connections, LRU_HASH, 65536, u64, struct connection);
 MAP(pending, LRU_HASH, 8192, u64, struct exchange);
 // An exchange is too large for the stack.
 MAP(scratch, PERCPU_ARRAY, 1, u32, struct exchange);
-// From kernel TID to the slice in progress.
-MAP(threads, LRU_HASH, 16384, u32, struct slice);
-
-struct {
-	__uint(type, BPF_MAP_TYPE_RINGBUF);
-	__uint(max_entries, 1 << 23);
-} records SEC(".maps");
-
-static __always_inline void *only_entry(void *map)
-{
-	u32 zero = 0;
-
-	return bpf_map_lookup_elem(map, &zero);
-}
-
-// Every hook starts with this. User space estimates the overhead from the count.
-static __always_inline struct settings *enter_hook(void)
-{
-	struct counters *counts = only_entry(&counters);
-
-	if (counts)
-		counts->hook_calls++;
-	return only_entry(&settings);
-}
-
-static __always_inline void emit(void *record, u64 size)
-{
-	if (bpf_ringbuf_output(&records, record, size, BPF_RB_NO_WAKEUP) == 0)
-		return;
-	struct counters *counts = only_entry(&counters);
-	if (counts)
-		counts->lost_records++;
-}
-
-// ---- Processes ---------------------------------------------------------------------------------
-
-// Returns 0 for a thread that is invisible in that namespace.
-static __noinline u32 id_in_namespace(struct pid *pid, u32 namespace)
-{
-	u32 deepest = BPF_CORE_READ(pid, level);
-	void *numbers = __builtin_preserve_access_index(&pid->numbers);
-
-	for (u32 level = 1; level <= MAX_PID_NAMESPACE_DEPTH && level <= deepest; level++) {
-		struct upid *number = numbers + level * bpf_core_type_size(struct upid);
-
-		if (BPF_CORE_READ(number, ns, ns.inum) == namespace)
-			return BPF_CORE_READ(number, nr);
-	}
-	return 0;
-}
-
-static __always_inline u32 pid_of(struct task_struct *task, struct settings *config)
-{
-	if (!config->pid_namespace)
-		return task->tgid;
-	return id_in_namespace(BPF_CORE_READ(task, group_leader, thread_pid), config->pid_namespace);
-}
-
-static __always_inline u32 tid_of(struct task_struct *task, struct settings *config)
-{
-	if (!config->pid_namespace)
-		return task->pid;
-	return id_in_namespace(BPF_CORE_READ(task, thread_pid), config->pid_namespace);
-}
-
-static __always_inline struct pt_regs *user_registers(struct task_struct *task)
-{
-	return (struct pt_regs *)bpf_task_pt_regs(task);
-}
-
-// ---- Sockets -----------------------------------------------------------------------------------
-
-// An accepted socket inherits its listener's backlog (TCP) or address (Unix).
-static __always_inline bool is_accepted(struct sock *sk, u16 family)
-{
-	if (family == AF_UNIX)
-		return BPF_CORE_READ((struct unix_sock *)sk, addr) != 0;
-	return BPF_CORE_READ(sk, sk_max_ack_backlog) != 0;
-}
 
 static __always_inline struct connection *get_connection(struct sock *sk, bool create)
 {
@@ -323,7 +92,7 @@ struct transfer {
 	u64 now;
 	// For a read, when the data reached the socket. Otherwise, or if that is unknown, `now`.
 	u64 arrived;
-	u32 bytes, pid, kernel_tid, hop;
+	u32 bytes, pid, tid, hop;
 	u16 family;
 	bool is_read, is_server;
 };
@@ -401,11 +170,7 @@ static __always_inline void describe_server(struct exchange *exchange, struct tr
 		exchange->port = BPF_CORE_READ(sk, __sk_common.skc_num);
 		return;
 	}
-	exchange->port = __builtin_bswap16(BPF_CORE_READ(sk, __sk_common.skc_dport));
-	if (transfer->family == AF_INET)
-		bpf_core_read(exchange->address, 4, &sk->__sk_common.skc_daddr);
-	else if (bpf_core_field_exists(sk->__sk_common.skc_v6_daddr))
-		bpf_core_read(exchange->address, 16, &sk->__sk_common.skc_v6_daddr);
+	exchange->port = read_peer(sk, transfer->family, exchange->address);
 }
 
 static __always_inline void begin_exchange(struct transfer *transfer, struct connection *connection,
@@ -419,7 +184,7 @@ static __always_inline void begin_exchange(struct transfer *transfer, struct con
 		return;
 	exchange->type = transfer->is_server ? RECORD_REQUEST : RECORD_CALL;
 	exchange->pid = transfer->pid;
-	exchange->first_kernel_tid = exchange->last_kernel_tid = transfer->kernel_tid;
+	exchange->first_tid = exchange->last_tid = transfer->tid;
 	exchange->message_id = message_id(transfer);
 	exchange->began = transfer->arrived;
 	exchange->read = transfer->now;
@@ -475,7 +240,7 @@ static __always_inline void end_exchange(struct exchange *exchange, struct trans
 {
 	struct sock *sk = transfer->sk;
 
-	exchange->last_kernel_tid = transfer->kernel_tid;
+	exchange->last_tid = transfer->tid;
 	// On loopback, a response can arrive before the call that sent the request has returned.
 	exchange->ended = transfer->arrived > exchange->began ? transfer->arrived : transfer->now;
 	if (!transfer->is_server) {
@@ -497,7 +262,7 @@ static __always_inline u64 take_arrival(struct transfer *transfer, struct connec
 	u64 arrived = connection->arrived;
 
 	connection->arrived = 0;
-	if (arrived < config->since || arrived > transfer->now)
+	if (arrived < config->exchanges_since || arrived > transfer->now)
 		return transfer->now;
 	// A read that reaches a FIN advances the sequence number by one more than its bytes.
 	if (transfer->family != AF_UNIX && (u32)message_id(transfer) - connection->arrived_seq > 1)
@@ -552,7 +317,7 @@ static __always_inline void advance_exchange(struct transfer *transfer, struct s
 		transfer->arrived = take_arrival(transfer, connection, config);
 
 	struct exchange *exchange = bpf_map_lookup_elem(&pending, &sk);
-	if (exchange && (exchange->inode != inode || exchange->read < config->since)) {
+	if (exchange && (exchange->inode != inode || exchange->read < config->exchanges_since)) {
 		bpf_map_delete_elem(&pending, &sk);
 		exchange = 0;
 	}
@@ -566,7 +331,7 @@ static __always_inline void advance_exchange(struct transfer *transfer, struct s
 	}
 	if (exchange)
 		end_exchange(exchange, transfer, config);
-	else if (connection->last_write > config->since &&
+	else if (connection->last_write > config->exchanges_since &&
 		 transfer->now - connection->last_write > MESSAGE_GAP_NS)
 		connection->next_flags |= OUT_OF_TURN;
 	if (transfer->is_server)
@@ -582,7 +347,6 @@ static __always_inline void on_transfer(struct sock *sk, u32 bytes, bool is_read
 		.bytes = bytes,
 		.is_read = is_read,
 		.pid = pid_of(task, config),
-		.kernel_tid = task->pid,
 	};
 	u32 *hop = bpf_map_lookup_elem(&watched, &transfer.pid);
 
@@ -592,9 +356,14 @@ static __always_inline void on_transfer(struct sock *sk, u32 bytes, bool is_read
 		return;
 	if (!hop && transfer.is_server)
 		hop = follow_call(&transfer);
-	if (!hop)
+	if (!hop || *hop == LAUNCHER)
 		return;
 	transfer.hop = *hop;
+	struct thread *thread = traced_thread(task, config);
+	// A server that has just been followed must not wait for the next listing.
+	if (!thread && transfer.hop)
+		thread = start_tracing(task, config);
+	transfer.tid = thread ? thread->tid : tid_of(task, config);
 	transfer.registers = user_registers(task);
 	advance_exchange(&transfer, config);
 }
@@ -619,7 +388,7 @@ int data_ready(struct bpf_raw_tracepoint_args *context)
 	if (family != AF_UNIX) {
 		u32 seq = BPF_CORE_READ((struct tcp_sock *)sk, copied_seq);
 
-		if (connection->arrived > config->since && connection->arrived_seq == seq)
+		if (connection->arrived > config->exchanges_since && connection->arrived_seq == seq)
 			return 0;  // TCP has appended the data to an unread buffer.
 		connection->arrived_seq = seq;
 	}
@@ -670,13 +439,8 @@ int tcp_segment(struct bpf_raw_tracepoint_args *context)
 
 static __always_inline struct sock *socket_of_descriptor(u32 fd)
 {
-	struct task_struct *task = bpf_get_current_task_btf();
-	struct fdtable *table = BPF_CORE_READ(task, files, fdt);
-	struct file *file = 0;
+	struct file *file = file_of_descriptor(bpf_get_current_task_btf(), fd);
 
-	if (fd >= BPF_CORE_READ(table, max_fds))
-		return 0;
-	bpf_probe_read_kernel(&file, sizeof(file), BPF_CORE_READ(table, fd) + fd);
 	if ((BPF_CORE_READ(file, f_inode, i_mode) & S_IFMT) != S_IFSOCK)
 		return 0;
 	struct socket *socket = BPF_CORE_READ(file, private_data);
@@ -733,220 +497,9 @@ int state_changed(struct bpf_raw_tracepoint_args *context)
 		return 0;
 	exchange->ended = bpf_ktime_get_ns();
 	exchange->flags |= ABANDONED;
-	if (exchange->read >= config->since && exchange->ended - exchange->began >= MIN_ABANDONED_NS)
+	if (exchange->read >= config->exchanges_since &&
+	    exchange->ended - exchange->began >= MIN_ABANDONED_NS)
 		report_exchange(exchange, config);
 	bpf_map_delete_elem(&pending, &sk);
 	return 0;
 }
-
-// ---- Threads -----------------------------------------------------------------------------------
-
-// Classifies an interruptible wait by the system call that the thread is in.
-static __always_inline enum wait wait_in_syscall(struct task_struct *task)
-{
-	struct pt_regs *registers = user_registers(task);
-
-	switch (BPF_CORE_READ(registers, orig_ax)) {
-	case __NR_futex:
-	case __NR_semop:
-	case __NR_semtimedop:
-		return WAIT_LOCK;
-	case __NR_flock:
-	case __NR_fcntl:
-		return WAIT_FILE_LOCK;
-	case __NR_nanosleep:
-	case __NR_clock_nanosleep:
-		return WAIT_SLEEP;
-	case __NR_select:
-	case __NR_pselect6:
-		return BPF_CORE_READ(registers, di) ? WAIT_IDLE : WAIT_SLEEP;
-	case __NR_poll:
-	case __NR_ppoll:
-		// A single descriptor is a blocking read with a timeout. More are an event loop.
-		return BPF_CORE_READ(registers, si) == 1 ? WAIT_READ : WAIT_IDLE;
-	case __NR_read:
-	case __NR_readv:
-	case __NR_recvfrom:
-	case __NR_recvmsg:
-	case __NR_connect:
-		return WAIT_READ;
-	case __NR_write:
-	case __NR_writev:
-	case __NR_sendto:
-	case __NR_sendmsg:
-		return WAIT_WRITE;
-	case __NR_wait4:
-	case __NR_waitid:
-		return WAIT_CHILD;
-	case __NR_fsync:
-	case __NR_fdatasync:
-	case __NR_msync:
-	case __NR_sync_file_range:
-		return WAIT_DISK;
-	}
-	return WAIT_IDLE;
-}
-
-static __always_inline enum wait wait_of(struct task_struct *task)
-{
-	u32 state = task->__state;
-
-	if (state & TASK_STOPPED_OR_TRACED)
-		return WAIT_STOPPED;
-	if (state & TASK_INTERRUPTIBLE)
-		return wait_in_syscall(task);
-	if (!(state & TASK_UNINTERRUPTIBLE))
-		return WAIT_CPU;
-	if (BPF_CORE_READ_BITFIELD_PROBED(task, in_iowait) || wait_in_syscall(task) == WAIT_DISK)
-		return WAIT_DISK;
-	return WAIT_KERNEL;
-}
-
-// Returns the slice in progress of a watched thread. Until a thread is first seen, it is taken to
-// have been running or sleeping, as it is now, since tracing resumed.
-static __always_inline struct slice *get_slice(struct task_struct *task, bool is_running,
-					       struct settings *config)
-{
-	u32 pid = pid_of(task, config), kernel_tid = task->pid;
-
-	if (!bpf_map_lookup_elem(&watched, &pid))
-		return 0;
-	struct slice *slice = bpf_map_lookup_elem(&threads, &kernel_tid);
-	if (slice && slice->began >= config->since)
-		return slice;
-	if (config->since > bpf_ktime_get_ns())
-		return 0;  // Tracing is still resuming. The slice would begin in the future.
-	struct slice first = {
-		.type = RECORD_SLICE,
-		.kernel_tid = kernel_tid,
-		.pid = pid,
-		.tid = tid_of(task, config),
-		.began = task->start_time > config->since ? task->start_time : config->since,
-	};
-	if (!is_running) {
-		first.slept = first.began;
-		first.wait = wait_in_syscall(task);
-	}
-	bpf_map_update_elem(&threads, &kernel_tid, &first, BPF_ANY);
-	return bpf_map_lookup_elem(&threads, &kernel_tid);
-}
-
-// Short waits are only summed, so the number of records does not grow with the context switches.
-static __always_inline void resume_thread(struct slice *slice, u64 now, struct settings *config)
-{
-	if (slice->woken < slice->slept)
-		slice->woken = slice->slept;  // It was preempted.
-	if (now - slice->began >= config->min_slice_ns) {
-		slice->ended = now;
-		emit(slice, sizeof(*slice));
-		slice->began = now;
-		__builtin_memset(slice->short_waits_ns, 0, sizeof(slice->short_waits_ns));
-	} else {
-		u64 wait = slice->wait;
-
-		barrier_var(wait);
-		if (wait < WAIT_KINDS)
-			slice->short_waits_ns[wait] += slice->woken - slice->slept;
-		slice->short_waits_ns[WAIT_CPU] += now - slice->woken;
-	}
-	slice->slept = slice->woken = slice->ended = slice->waker_kernel_tid = 0;
-}
-
-SEC("tp_btf/sched_switch")
-int switched(u64 *context)
-{
-	struct settings *config = enter_hook();
-	bool is_preempted = (u8)context[0];
-	struct task_struct *previous = (void *)context[1], *next = (void *)context[2];
-
-	if (!config)
-		return 0;
-	struct slice *slice = get_slice(previous, 1, config);
-	if (slice) {
-		slice->slept = bpf_ktime_get_ns();
-		slice->wait = is_preempted ? WAIT_CPU : wait_of(previous);
-		slice->woken = slice->waker_kernel_tid = 0;
-	}
-	slice = get_slice(next, 0, config);
-	if (slice && slice->slept)
-		resume_thread(slice, bpf_ktime_get_ns(), config);
-	return 0;
-}
-
-// A timer or a device wakes a thread from an interrupt, in which the current thread is a bystander.
-static __always_inline bool wakes_on_purpose(struct task_struct *waker, struct task_struct *sleeper)
-{
-	struct pt_regs *registers = user_registers(waker);
-
-	switch (BPF_CORE_READ(registers, orig_ax)) {
-	case __NR_futex:
-	case __NR_semop:
-	case __NR_semtimedop:
-	case __NR_kill:
-	case __NR_tgkill:
-		return 1;
-	case __NR_write:
-	case __NR_sendto:
-		// A pipe or eventfd that wakes an event loop. Other processes write requests.
-		return waker->tgid == sleeper->tgid;
-	}
-	return 0;
-}
-
-SEC("tp_btf/sched_waking")
-int waking(u64 *context)
-{
-	struct settings *config = enter_hook();
-	struct task_struct *sleeper = (void *)context[0], *waker = bpf_get_current_task_btf();
-
-	if (!config)
-		return 0;
-	struct slice *slice = get_slice(sleeper, 0, config);
-	if (!slice || !slice->slept)
-		return 0;
-	slice->woken = bpf_ktime_get_ns();
-	if (wakes_on_purpose(waker, sleeper))
-		slice->waker_kernel_tid = waker->pid;
-	return 0;
-}
-
-SEC("tp_btf/sched_process_fork")
-int forked(u64 *context)
-{
-	struct settings *config = only_entry(&settings);
-
-	if (!config)
-		return 0;
-	u32 parent = pid_of((void *)context[0], config), child = pid_of((void *)context[1], config);
-	u32 *hop = bpf_map_lookup_elem(&watched, &parent);
-	if (hop && child && child != parent)
-		bpf_map_update_elem(&watched, &child, hop, BPF_ANY);
-	return 0;
-}
-
-SEC("tp_btf/sched_process_exit")
-int exited(u64 *context)
-{
-	struct settings *config = only_entry(&settings);
-	struct task_struct *task = (void *)context[0];
-	u32 kernel_tid = task->pid;
-
-	if (!config)
-		return 0;
-	struct slice *slice = bpf_map_lookup_elem(&threads, &kernel_tid);
-	if (slice) {
-		slice->slept = slice->woken = slice->ended = bpf_ktime_get_ns();
-		if (slice->began >= config->since)
-			emit(slice, sizeof(*slice));
-		bpf_map_delete_elem(&threads, &kernel_tid);
-	}
-	if (BPF_CORE_READ(task, signal, live.counter) == 0) {
-		u32 pid = pid_of(task, config);
-
-		bpf_map_delete_elem(&watched, &pid);
-	}
-	return 0;
-}
-
-// The kernel offers its memory-reading helpers only to programs with a GPL-compatible licence.
-char LICENSE[] SEC("license") = "Dual MIT/GPL";

@@ -10,23 +10,25 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.requests.tracer import OBJECT_PATH
+from kvtop.collectors.bpf.tracer import OBJECT_NAME
 
 REPOSITORY = Path(__file__).parents[3]
-SOURCE_PATH = OBJECT_PATH.with_suffix(".c")
+OBJECT_PATH = REPOSITORY / "kvtop/collectors/bpf" / OBJECT_NAME
+SOURCE_PATHS = OBJECT_PATH.with_suffix(".c"), *sorted(OBJECT_PATH.parent.glob("*.h"))
 
 
 def origin() -> tuple[str, str]:
     """Return the two lines of the section .kvtop.origin: the source's hash and the compiler."""
-    pattern = rb"([0-9a-f]{64})  requests\.bpf\.c\n(.*clang version.*)\n"
+    pattern = rb"([0-9a-f]{64})  -\n(.*clang version.*)\n"
     [(digest, compiler)] = re.findall(pattern, OBJECT_PATH.read_bytes())
     return digest.decode(), compiler.decode()
 
 
 def test_the_object_was_built_from_the_current_source() -> None:
     digest, _ = origin()
+    source = b"".join(map(Path.read_bytes, SOURCE_PATHS))
 
-    assert digest == hashlib.sha256(SOURCE_PATH.read_bytes()).hexdigest(), "run make bpf"
+    assert digest == hashlib.sha256(source).hexdigest(), "run make bpf"
 
 
 def installed_clang() -> str | None:

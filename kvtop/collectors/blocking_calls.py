@@ -1,0 +1,123 @@
+"""Classifies a blocked thread by its system call, in the same way for BPF and for /proc."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import IntEnum
+
+from kvtop.events import KernelState
+
+
+class Sleep(IntEnum):
+    """How a thread is blocked. The values are those of ``enum sleep`` in the BPF program."""
+
+    INTERRUPTIBLE = 1
+    IO = 2
+    UNINTERRUPTIBLE = 3
+    """For something other than I/O, usually a lock inside the kernel."""
+    STOPPED = 4
+
+
+class FileKind(IntEnum):
+    """The file that a call waits for. The values are those of ``enum file_kind``."""
+
+    NONE = 0
+    REGULAR = 1
+    DEVICE = 2
+    """Also an eventfd or a timerfd."""
+    PIPE = 3
+    CHILD_PIPE = 4
+    """A pipe that is read by a thread which has child processes."""
+    SOCKET = 5
+    """Any socket other than a connection that the process opened."""
+    IDLE_CONNECTION = 6
+    AWAITED_CONNECTION = 7
+    """The process has sent data on it, and has received nothing since."""
+    UNIX_CONNECTION = 8
+    """It does not show who sent last."""
+
+
+# From linux/futex.h and linux/fcntl.h.
+_FUTEX_WAIT = 0
+_FUTEX_WAIT_BITSET = 9
+_FUTEX_LOCK_PI = 6, 13
+_FUTEX_CLOCK_REALTIME = 256
+_FUTEX_COMMAND_MASK = 0x7F
+_WAITING_FILE_LOCKS = 7, 38
+_GLIBC_MUTEX_CONTENDED = 2
+"""The value of a glibc mutex that is locked and has waiters."""
+
+READS = frozenset(("read", "readv", "recvfrom", "recvmsg", "recvmmsg"))
+WRITES = frozenset(("write", "writev", "sendto", "sendmsg", "sendmmsg", "sendfile"))
+POLLS = frozenset(("poll", "ppoll"))
+_SELECTS = frozenset(("select", "pselect6"))
+_CALLS_BY_STATE = {
+    KernelState.SYNC: ("fsync", "fdatasync", "msync", "sync_file_range", "syncfs", "sync"),
+    KernelState.EVENTS: ("epoll_wait", "epoll_pwait", "epoll_pwait2", "io_uring_enter"),
+    KernelState.FILE_LOCK: ("flock",),
+    KernelState.FUTEX: ("semop", "semtimedop"),
+    KernelState.SLEEP: ("nanosleep", "clock_nanosleep"),
+    KernelState.CHILD: ("wait4", "waitid", "vfork", "clone", "clone3"),
+    KernelState.PEER: ("connect",),
+}
+_STATE_BY_CALL = {call: state for state, calls in _CALLS_BY_STATE.items() for call in calls}
+
+
+def classify(call: str, arguments: Sequence[int], file: FileKind, sleep: Sleep) -> KernelState:
+    """Return the state of a blocked thread. ``call`` is "" outside a system call.
+
+    ``file`` is that of the first argument, or the first of at most two that poll(2) waits for.
+    """
+    if sleep is Sleep.STOPPED:
+        return KernelState.STOPPED
+    if call in _STATE_BY_CALL:
+        return _STATE_BY_CALL[call]
+    if sleep is not Sleep.INTERRUPTIBLE:
+        is_disk = sleep is Sleep.IO or file is FileKind.REGULAR
+        return KernelState.DISK if is_disk else KernelState.MUTEX
+    if call == "futex":
+        return _classify_futex(operation=arguments[1], value=arguments[2], timeout=arguments[3])
+    if call == "fcntl" and arguments[1] in _WAITING_FILE_LOCKS:
+        return KernelState.FILE_LOCK
+    if call in _SELECTS:
+        return KernelState.EVENTS if arguments[0] else KernelState.SLEEP
+    if call in POLLS:
+        return _classify_poll(file, count=arguments[1])
+    if call in READS:
+        return _classify_read(file)
+    # A write that sleeps waits for the reader of a pipe, a socket or a terminal.
+    return KernelState.PIPE if call in WRITES else KernelState.OTHER
+
+
+def _classify_futex(operation: int, value: int, timeout: int) -> KernelState:
+    command = operation & _FUTEX_COMMAND_MASK
+    if command in _FUTEX_LOCK_PI:
+        return KernelState.MUTEX
+    if command not in (_FUTEX_WAIT, _FUTEX_WAIT_BITSET):
+        return KernelState.OTHER
+    if timeout:
+        return KernelState.FUTEX_TIMED
+    if operation & _FUTEX_CLOCK_REALTIME:  # glibc sets it for condition variables and semaphores.
+        return KernelState.FUTEX
+    is_mutex = value & 0xFFFFFFFF == _GLIBC_MUTEX_CONTENDED
+    return KernelState.MUTEX if is_mutex else KernelState.FUTEX
+
+
+def _classify_read(file: FileKind) -> KernelState:
+    """Classify a blocked read. A server that waits for its client's next request is idle."""
+    if file is FileKind.CHILD_PIPE:
+        return KernelState.CHILD
+    is_call = file in (FileKind.AWAITED_CONNECTION, FileKind.UNIX_CONNECTION)
+    return KernelState.PEER if is_call else KernelState.OTHER
+
+
+def _classify_poll(file: FileKind, count: int) -> KernelState:
+    """Classify poll(2).
+
+    A receive with a timeout polls one socket, and ``subprocess.run`` polls a child's two pipes. On
+    a Unix connection, the program may just be subscribed to notifications.
+    """
+    if file is FileKind.CHILD_PIPE:
+        return KernelState.CHILD
+    is_network = file in (FileKind.SOCKET, FileKind.IDLE_CONNECTION, FileKind.AWAITED_CONNECTION)
+    return _classify_read(file) if count == 1 and is_network else KernelState.POLL

@@ -1,0 +1,5 @@
+"""The BPF program, which traces the targets' threads and requests.
+
+`tracer` loads ``tracer.bpf.c``, and `pacing` bounds its cost. `collector` passes its records on to
+`kvtop.collectors.scheduler` and `kvtop.collectors.requests`, which turn them into events.
+"""

@@ -1,0 +1,173 @@
+"""Runs the BPF program for as long as the targets are watched, and emits its results."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import TypeVar
+
+from kvtop.collectors.base import StatusReporter
+from kvtop.collectors.bpf.session import TracingSession
+from kvtop.collectors.bpf.tracer import Tracer, why_unavailable
+from kvtop.collectors.privacy import Privacy
+from kvtop.collectors.requests.intervals import IntervalResult
+from kvtop.events import REQUEST_TRACER, Emit, Health, LogLine, Target
+from kvtop.linux.procfs import live_task
+
+_SECONDS_BETWEEN_SOCKET_CHECKS = 0.5
+_SECONDS_BETWEEN_WARNINGS = 60.0
+_MAX_DESCRIPTORS_CHECKED = 200
+_LAST_STANDARD_STREAM = 2
+
+_T = TypeVar("_T")
+
+
+class BpfCollector(StatusReporter):
+    """Emits `ThreadObservations`, `ServedRequests` and `RequestTrace` once a second.
+
+    Its status is about requests only. Without BPF, threads are still sampled.
+    """
+
+    name = REQUEST_TRACER
+
+    def __init__(
+        self,
+        targets: Sequence[Target],
+        max_hops: int | None,
+        profile_upstreams: Callable[[Sequence[int]], None] = lambda pids: None,
+        load: Callable[..., Tracer] = Tracer,
+        launcher: int = 0,
+    ) -> None:
+        """Follow calls to local servers for ``max_hops``. With None, no request is measured.
+
+        ``profile_upstreams`` is told the PIDs of the servers that slow requests wait for. The
+        process ``launcher`` is not traced, but its children are, and the program that it executes.
+        """
+        self.settled = asyncio.Event()
+        """Set once tracing has begun, or has turned out to be impossible."""
+        self._pids: tuple[int, ...] = ()
+        self._max_hops = max_hops
+        self._profile_upstreams = profile_upstreams
+        self._load = load
+        self._launcher = launcher
+        self._is_long_run = False
+        self._warn_at = 0.0
+        self._running: tuple[TracingSession, Emit] | None = None
+        # One thread, so that closing waits for a step that was cancelled.
+        self._executor = ThreadPoolExecutor(1, "bpf")
+        self.retarget(targets)
+
+    def retarget(self, targets: Sequence[Target]) -> None:
+        """Trace these processes too, from the next interval on."""
+        self._pids = tuple(target.pid for target in targets)
+
+    def reduce_overhead(self) -> None:
+        """Report fewer intervals, for a run of days."""
+        self._is_long_run = True
+
+    async def flush(self) -> None:
+        """Emit what every thread has done until now."""
+        if self._running is not None:
+            session, emit = self._running
+            with suppress(OSError):  # `run` reports it.
+                emit(await self._call(session.flush))
+
+    async def run(self, emit: Emit) -> None:
+        """Trace until cancelled."""
+        obstacle = why_unavailable()
+        try:
+            if obstacle is None:
+                await self._trace(emit)
+        except OSError as error:
+            obstacle = f"kvtop {error.strerror}", "run kvtop doctor"
+        finally:
+            self.settled.set()
+        if obstacle is None or self._max_hops is None:
+            return
+        while not self._may_serve_requests():  # noqa: ASYNC110 (there is no event for it)
+            await asyncio.sleep(_SECONDS_BETWEEN_SOCKET_CHECKS)
+        reason, fix = obstacle
+        message = f"Requests are not measured: {reason}" + (f"; {fix}." if fix else ".")
+        self._report(emit, Health.UNAVAILABLE, message)
+
+    async def _trace(self, emit: Emit) -> None:
+        session = TracingSession(self._max_hops or 0, Privacy(lambda: self._pids))
+        launcher, self._launcher = self._launcher, 0  # After a restart, it is the program.
+        with_requests = self._max_hops is not None
+        try:
+            await self._call(lambda: session.open(self._load(requests=with_requests), launcher))
+            self._running = session, emit
+            while True:
+                await self._trace_interval(session, emit)
+        finally:
+            self._running = None
+            self._executor.submit(session.close)
+
+    async def _trace_interval(self, session: TracingSession, emit: Emit) -> None:
+        if not session.measures_requests and self._may_serve_requests():
+            session.measures_requests = True
+            self._report(emit, Health.STARTING, "No request has arrived yet.")
+        if self._is_long_run:
+            session.threads.reduce_overhead()
+        seconds = await self._call(lambda: session.begin_interval(self._pids))
+        self.settled.set()
+        await asyncio.sleep(seconds)
+        observations, requests = await self._call(session.end_interval)
+        if observations.intervals or observations.life_events:
+            emit(observations)
+        if requests is not None:
+            self._deliver(requests, emit)
+        self._warn_of_skipped_events(session, emit)
+        await asyncio.sleep(session.seconds_until_next_interval)
+
+    async def _call(self, function: Callable[[], _T]) -> _T:
+        return await asyncio.get_running_loop().run_in_executor(self._executor, function)
+
+    def _may_serve_requests(self) -> bool:
+        return self._max_hops is not None and any(map(_may_have_socket, self._pids))
+
+    def _warn_of_skipped_events(self, session: TracingSession, emit: Emit) -> None:
+        now = time.monotonic()
+        if session.skipped_life_events and now >= self._warn_at:
+            text = f"{session.skipped_life_events:,} forks and execs were too many to be traced"
+            emit(LogLine(now, "scheduler", "warning", text))
+            session.skipped_life_events, self._warn_at = 0, now + _SECONDS_BETWEEN_WARNINGS
+
+    def _deliver(self, result: IntervalResult, emit: Emit) -> None:
+        stats = result.stats
+        if stats.lost_records:
+            self._report(
+                emit, Health.DEGRADED, "Some requests were not counted: kvtop fell behind."
+            )
+        elif stats.routes or stats.multiplexed:
+            self._report(emit, Health.OK)
+        emit(stats)
+        if result.trace is not None:
+            emit(result.trace)
+        if result.upstream_pids:
+            self._profile_upstreams(result.upstream_pids)
+
+
+def _may_have_socket(pid: int) -> bool:
+    """Return whether a process has a socket other than its standard streams, or hides that."""
+    try:
+        with os.scandir(f"/proc/{live_task(pid)}/fd") as entries:
+            return any(map(_is_own_socket, islice(entries, _MAX_DESCRIPTORS_CHECKED)))
+    except PermissionError:
+        return True
+    except OSError:
+        return False
+
+
+def _is_own_socket(descriptor: os.DirEntry[str]) -> bool:
+    if int(descriptor.name) <= _LAST_STANDARD_STREAM:
+        return False
+    with suppress(FileNotFoundError):  # It has just been closed.
+        return Path(descriptor).readlink().name.startswith("socket:")
+    return False

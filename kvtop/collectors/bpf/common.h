@@ -1,0 +1,162 @@
+// SPDX-License-Identifier: MIT OR GPL-2.0-only
+//
+// What all hooks share: the settings, the watched processes and the ring buffer. The structs are
+// mirrored in tracer.py. All IDs of processes and threads are those of kvtop's PID namespace.
+
+#pragma once
+
+#include "kernel.h"
+
+#define MAX_PID_NAMESPACE_DEPTH 4
+// In place of a hop: the process is not traced, but its children are, and what it executes.
+#define LAUNCHER 255
+
+// Each thread's time is cut into slices twice: coarsely for the timeline, which is recorded, and
+// finely for the few requests that are explained.
+enum resolution { COARSE, FINE, RESOLUTIONS };
+
+enum record_type {
+	RECORD_REQUEST,
+	RECORD_CALL,
+	RECORD_COARSE_SLICE,
+	RECORD_FINE_SLICE,
+	RECORD_FORK,
+	RECORD_EXEC,
+	RECORD_EXIT,
+};
+
+// Written by user space, once per reading.
+struct settings {
+	// When tracing last resumed. Older state is incomplete. During a pause it is in the future.
+	u64 threads_since, exchanges_since;
+	// An exchange of this duration or longer is always reported. The first value is for the
+	// requests of the user's targets, the second for calls and for the servers that they reach.
+	u64 keep_ns[2];
+	// 0 turns a resolution off.
+	u64 min_slice_ns[RESOLUTIONS];
+	// The inode of kvtop's PID namespace, or 0 for the initial one.
+	u32 pid_namespace;
+	u32 max_hops;
+	// Quiet threads are listed in turns: those whose TID modulo `turns` is `turn`.
+	u32 turn, turns;
+	// The hooks count these. An update that is lost in a race does no harm.
+	int life_events_left;
+	u32 slices[RESOLUTIONS];
+};
+
+struct counters {
+	u64 hook_calls;
+	u64 responses;  // by the processes that the user chose
+	u64 lost_records;
+	u64 skipped_life_events;
+};
+
+#define MAP(name, kind, entries, key_type, value_type) \
+	struct {                                       \
+		__uint(type, BPF_MAP_TYPE_##kind);     \
+		__uint(max_entries, entries);          \
+		__type(key, key_type);                 \
+		__type(value, value_type);             \
+	} name SEC(".maps")
+
+MAP(settings, ARRAY, 1, u32, struct settings);
+MAP(counters, PERCPU_ARRAY, 1, u32, struct counters);
+// From PID to hop: 0 for the user's targets, 1 for the servers that they call, and so on.
+MAP(watched, HASH, 4096, u32, u32);
+
+struct {
+	__uint(type, BPF_MAP_TYPE_RINGBUF);
+	__uint(max_entries, 1 << 23);
+} records SEC(".maps");
+
+static __always_inline void *only_entry(void *map)
+{
+	u32 zero = 0;
+
+	return bpf_map_lookup_elem(map, &zero);
+}
+
+// Every hook starts with this. User space estimates the overhead from the count.
+static __always_inline struct settings *enter_hook(void)
+{
+	struct counters *counts = only_entry(&counters);
+
+	if (counts)
+		counts->hook_calls++;
+	return only_entry(&settings);
+}
+
+static __always_inline void emit(void *record, u64 size)
+{
+	if (bpf_ringbuf_output(&records, record, size, BPF_RB_NO_WAKEUP) == 0)
+		return;
+	struct counters *counts = only_entry(&counters);
+	if (counts)
+		counts->lost_records++;
+}
+
+// ---- Processes ---------------------------------------------------------------------------------
+
+// Returns 0 for a thread that is invisible in that namespace.
+static __noinline u32 id_in_namespace(struct pid *pid, u32 namespace)
+{
+	u32 deepest = BPF_CORE_READ(pid, level);
+	void *numbers = __builtin_preserve_access_index(&pid->numbers);
+
+	for (u32 level = 1; level <= MAX_PID_NAMESPACE_DEPTH && level <= deepest; level++) {
+		struct upid *number = numbers + level * bpf_core_type_size(struct upid);
+
+		if (BPF_CORE_READ(number, ns, ns.inum) == namespace)
+			return BPF_CORE_READ(number, nr);
+	}
+	return 0;
+}
+
+static __always_inline u32 pid_of(struct task_struct *task, struct settings *config)
+{
+	if (!config->pid_namespace)
+		return task->tgid;
+	return id_in_namespace(BPF_CORE_READ(task, group_leader, thread_pid), config->pid_namespace);
+}
+
+static __always_inline u32 tid_of(struct task_struct *task, struct settings *config)
+{
+	if (!config->pid_namespace)
+		return task->pid;
+	return id_in_namespace(BPF_CORE_READ(task, thread_pid), config->pid_namespace);
+}
+
+static __always_inline struct pt_regs *user_registers(struct task_struct *task)
+{
+	return (struct pt_regs *)bpf_task_pt_regs(task);
+}
+
+// ---- Files -------------------------------------------------------------------------------------
+
+// An accepted socket inherits its listener's backlog (TCP) or address (Unix).
+static __always_inline bool is_accepted(struct sock *sk, u16 family)
+{
+	if (family == AF_UNIX)
+		return BPF_CORE_READ((struct unix_sock *)sk, addr) != 0;
+	return BPF_CORE_READ(sk, sk_max_ack_backlog) != 0;
+}
+
+static __always_inline struct file *file_of_descriptor(struct task_struct *task, u32 fd)
+{
+	struct fdtable *table = task->files->fdt;
+	struct file *file = 0;
+
+	if (fd < table->max_fds)
+		bpf_probe_read_kernel(&file, sizeof(file), BPF_CORE_READ(table, fd) + fd);
+	return file;
+}
+
+// Copies the 4 or 16 bytes of the address at the other end, and returns the port.
+static __always_inline u16 read_peer(struct sock *sk, u16 family, void *address)
+{
+	if (family == AF_INET)
+		bpf_core_read(address, 4, &sk->__sk_common.skc_daddr);
+	else if (bpf_core_field_exists(sk->__sk_common.skc_v6_daddr))
+		bpf_core_read(address, 16, &sk->__sk_common.skc_v6_daddr);
+	return __builtin_bswap16(BPF_CORE_READ(sk, __sk_common.skc_dport));
+}

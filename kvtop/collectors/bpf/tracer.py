@@ -1,0 +1,310 @@
+"""Loads ``tracer.bpf.o``, switches it on and off, and reads what it has recorded."""
+
+from __future__ import annotations
+
+import os
+import pkgutil
+import platform
+import re
+import struct
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from kvtop.collectors.requests import records
+from kvtop.collectors.requests.labels import labeler_within
+from kvtop.collectors.requests.records import NS, Exchange, OpenExchange
+from kvtop.collectors.scheduler.records import RECORD_COARSE_SLICE, RECORD_FINE_SLICE, split_listing
+from kvtop.events import UNIX_SOCKET
+from kvtop.linux.libbpf import BpfObject, load_library
+from kvtop.linux.permissions import may_load_bpf, read_permissions
+from kvtop.linux.procfs import INITIAL_PID_NAMESPACE
+
+OBJECT_NAME = "tracer.bpf.o"
+KERNEL_TYPES_PATH = Path("/sys/kernel/btf/vmlinux")
+MIN_KERNEL = (5, 15)
+"""It added bpf_task_pt_regs."""
+MIN_KERNEL_FOR_SOCKET_HOOKS = (6, 3)
+SOCKET_HOOKS = ("data_ready", "received", "sent")
+SYSCALL_HOOKS = ("tcp_segment", "syscall_exit")
+_CLOSE_HOOK = "state_changed"
+_SCHEDULER_HOOKS = ("switched", "waking")
+_LISTING = "list_threads"
+_PERMANENT_HOOKS = ("forked", "executed", "exited", _LISTING)
+MAX_EXCHANGES_PER_READING = 4000
+MAX_SLICES_PER_READING = 20_000
+"""Both are several times what `pacing` aims for. They bound kvtop's CPU and memory in a burst."""
+_MAX_RECORDS_PER_READING = 100_000  # more than the ring buffer holds
+_MAX_OPEN_EXCHANGES = 2048
+_MAX_CPU_SECONDS_TO_LABEL = 0.1  # per reading; enough for a thousand ordinary queries
+_MAX_LISTING_BYTES = 16 << 20  # about 100,000 threads
+_NEVER = 1e10
+"""A time in the future, which makes the program distrust all of its state."""
+_LAUNCHER_HOP = 255
+_SETTINGS = struct.Struct("=6Q4Ii12x")
+_COUNTERS = struct.Struct("=4Q")
+_U32, _U64 = struct.Struct("=I"), struct.Struct("=Q")
+_ONLY_KEY = _U32.pack(0)
+
+
+def kernel_version() -> tuple[int, ...]:
+    """Return the major and minor version of the running kernel."""
+    return tuple(map(int, re.findall(r"\d+", platform.release())[:2]))
+
+
+def why_unavailable() -> tuple[str, str] | None:
+    """Return why requests cannot be measured here and how to fix it, or None if they can.
+
+    The fix is an imperative in lower case, and is empty if there is none.
+    """
+    if platform.machine() != "x86_64":
+        return "measuring works only on x86-64", ""
+    if kernel_version() < MIN_KERNEL or not KERNEL_TYPES_PATH.exists():
+        return "measuring needs Linux 5.15 or newer, built with BTF", ""
+    if not may_load_bpf():
+        if may_load_bpf(read_permissions().root_capabilities):
+            return "measuring needs root", "run kvtop with sudo"
+        fix = "run kvtop on the host, or add --cap-add BPF --cap-add PERFMON to the container"
+        return "measuring needs CAP_BPF and CAP_PERFMON", fix
+    if load_library() is None:
+        return "libbpf is not installed", "run sudo apt install libbpf1 (Fedora, Arch: libbpf)"
+    return None
+
+
+@dataclass
+class Settings:
+    """How much the kernel reports. Durations are in seconds."""
+
+    keep_requests: float = 0.0
+    """A request of the user's targets that takes this long is always reported."""
+    keep_others: float = 0.0
+    """The same for calls, and for the requests of the servers that they reach."""
+    min_coarse_slice: float = 0.001
+    """A thread reports its waits for the timeline at most this often."""
+    min_fine_slice: float = 0.001
+    """The same for explaining requests."""
+    max_hops: int = 0
+    turn: int = 0
+    turns: int = 1
+    """A quiet thread is listed if its TID modulo this is ``turn``."""
+    life_events: int = 0
+    """How many more forks and execs are reported."""
+
+
+@dataclass
+class ThreadRecords:
+    """The records for the timeline. They are only about the user's targets."""
+
+    slices: list[bytes] = field(default_factory=list)
+    listed: list[tuple[str, bytes]] = field(default_factory=list)
+    """The names of threads, and their slices in progress."""
+    life_events: list[bytes] = field(default_factory=list)
+
+
+@dataclass
+class Reading:
+    """The exchanges, the fine slices and the counts since the previous reading."""
+
+    exchanges: list[Exchange] = field(default_factory=list)
+    slices: list[bytes] = field(default_factory=list)
+    responses: int = 0
+    """The exact number that the user's targets have sent."""
+    lost_records: int = 0
+    hook_calls: int = 0
+    """On the CPU that had the most."""
+    skipped_life_events: int = 0
+    slices_in_progress: list[bytes] = field(default_factory=list)
+
+
+class Tracer:
+    """The BPF program. It starts paused. It is not thread-safe, and its methods raise OSError."""
+
+    def __init__(self, use_socket_hooks: bool | None = None, requests: bool = True) -> None:
+        """Load the program. By default it uses the cheapest hooks that the kernel has.
+
+        Without ``requests`` it loads faster, but can trace only threads.
+        """
+        if use_socket_hooks is None:
+            use_socket_hooks = kernel_version() >= MIN_KERNEL_FOR_SOCKET_HOOKS
+        used, unused = (
+            (SOCKET_HOOKS, SYSCALL_HOOKS) if use_socket_hooks else (SYSCALL_HOOKS, SOCKET_HOOKS)
+        )
+        self.settings = Settings()
+        self.measures_requests = False
+        self.since = _NEVER
+        """When the measuring of requests last resumed."""
+        self._threads_since = _NEVER
+        self._request_hooks = (*used, _CLOSE_HOOK)
+        self._exchanges: list[bytes] = []
+        self._reading = Reading()
+        self._thread_records = ThreadRecords()
+        namespace = Path("/proc/self/ns/pid").stat().st_ino
+        self._pid_namespace = 0 if namespace == INITIAL_PID_NAMESPACE else namespace
+        self._previous_counters: list[tuple[int, ...]] = []
+
+        # With --ssh, the object is inside an archive.
+        code = pkgutil.get_data(__name__, OBJECT_NAME) or b""
+        without = unused if requests else (*unused, *self._request_hooks)
+        self._object = bpf = BpfObject(code, without)
+        self._settings = bpf.map("settings", _U32.size, _SETTINGS.size)
+        self._counters = bpf.map("counters", _U32.size, _COUNTERS.size * bpf.possible_cpus)
+        self._watched = bpf.map("watched", _U32.size, _U32.size)
+        self._pending = bpf.map("pending", _U64.size, records.EXCHANGE_SIZE)
+        try:
+            bpf.open_ring("records")
+            self.apply_settings()
+            for hook in _PERMANENT_HOOKS:
+                bpf.attach(hook)
+        except OSError:
+            bpf.close()
+            raise
+
+    def close(self) -> None:
+        """Remove the program from the kernel."""
+        self._object.close()
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether only life events are reported."""
+        return self._threads_since == _NEVER
+
+    def watch(self, *pids: int) -> None:
+        """Trace processes, and the children that they start from now on."""
+        new = [key for key in map(_U32.pack, pids) if self._watched.get(key) != _U32.pack(0)]
+        for key in new:
+            self._watched.set(key, _U32.pack(0))
+        if new:
+            self._list_threads()
+
+    def watch_launcher(self, pid: int) -> None:
+        """Trace the future children of a process, and the process itself once it calls execve."""
+        self._watched.set(_U32.pack(pid), _U32.pack(_LAUNCHER_HOP))
+
+    def apply_settings(self) -> None:
+        """Pass `settings` on to the kernel."""
+        settings = self.settings
+        times = (
+            self._threads_since,
+            self.since,
+            settings.keep_requests,
+            settings.keep_others,
+            settings.min_coarse_slice,
+            settings.min_fine_slice if self.measures_requests else 0.0,
+        )
+        nanoseconds = (round(seconds / NS) for seconds in times)
+        limits = settings.max_hops, settings.turn, settings.turns, settings.life_events
+        self._settings.set(_ONLY_KEY, _SETTINGS.pack(*nanoseconds, self._pid_namespace, *limits))
+
+    def resume(self, requests: bool = True) -> None:
+        """Start tracing threads, and perhaps requests. Those in progress are never reported."""
+        self.measures_requests = requests
+        for hook in (*_SCHEDULER_HOOKS, *(self._request_hooks if requests else ())):
+            self._object.attach(hook)
+        # Whatever was measured while the hooks came and went is incomplete.
+        self._consume_ring()
+        self._exchanges.clear()
+        self._count(Reading())
+        self.since = time.monotonic()
+        self._threads_since = min(self._threads_since, self.since)
+        self.apply_settings()
+        self._list_threads()
+
+    def pause(self) -> None:
+        """Detach from the hooks that are called often, so that tracing costs nothing."""
+        self.since = self._threads_since = _NEVER
+        self.apply_settings()
+        for hook in (*_SCHEDULER_HOOKS, *self._request_hooks):
+            self._object.detach(hook)
+
+    def poll(self) -> None:
+        """Fetch the slices in progress, and then all records, so that none is missing before."""
+        self._reading.slices_in_progress, self._thread_records.listed = [], []
+        for name, data in split_listing(self._list_threads()):
+            if data[0] == RECORD_FINE_SLICE:
+                self._reading.slices_in_progress.append(data)
+            else:
+                self._thread_records.listed.append((name, data))
+        self._consume_ring()
+
+    def read(self) -> Reading:
+        """Poll, and return what concerns requests and pacing."""
+        self._count(self._reading)
+        self.poll()
+        reading, self._reading = self._reading, Reading()
+        exchanges, self._exchanges = self._exchanges, []
+        labeler = labeler_within(_MAX_CPU_SECONDS_TO_LABEL)
+        reading.exchanges = records.decode_exchanges(exchanges, MAX_EXCHANGES_PER_READING, labeler)
+        del reading.slices[:-MAX_SLICES_PER_READING]
+        return reading
+
+    def take_thread_records(self) -> ThreadRecords:
+        """Return what has been polled for the timeline since the previous call."""
+        taken, self._thread_records = self._thread_records, ThreadRecords()
+        return taken
+
+    def _list_threads(self) -> bytes:
+        """Return the slices in progress. This is also how the program finds existing threads."""
+        return b"" if self.is_paused else self._object.iterate(_LISTING, _MAX_LISTING_BYTES)
+
+    def _consume_ring(self) -> None:
+        for data in self._object.consume_ring(_MAX_RECORDS_PER_READING):
+            if data[0] == RECORD_FINE_SLICE:
+                self._reading.slices.append(data)
+            elif data[0] <= records.RECORD_CALL:
+                self._exchanges.append(data)
+            elif data[0] == RECORD_COARSE_SLICE:
+                self._thread_records.slices.append(data)
+            else:
+                self._thread_records.life_events.append(data)
+
+    def _count(self, reading: Reading) -> None:
+        """Add the increase of the kernel's counters to a reading."""
+        counters = list(_COUNTERS.iter_unpack(self._counters.get(_ONLY_KEY) or b""))
+        before = self._previous_counters or [(0, 0, 0, 0)] * len(counters)
+        for new, old in zip(counters, before, strict=True):
+            hook_calls, responses, lost, skipped = (a - b for a, b in zip(new, old, strict=True))
+            reading.hook_calls = max(reading.hook_calls, hook_calls)
+            reading.responses += responses
+            reading.lost_records += lost
+            self._reading.skipped_life_events += skipped  # They also count during a pause.
+        self._previous_counters = counters
+
+    def open_exchanges(self, now: float, min_age_to_verify: float) -> list[Exchange]:
+        """Return the exchanges that have no response yet.
+
+        No hook sees a Unix socket being closed, so the descriptors of old exchanges are checked.
+        """
+        exchanges = []
+        labeler = labeler_within(_MAX_CPU_SECONDS_TO_LABEL)
+        for key in self._pending.keys(_MAX_OPEN_EXCHANGES):
+            data = self._pending.get(key)
+            if data is None:
+                continue
+            opened = records.decode_open_exchange(data, now, labeler)
+            exchange = opened.exchange
+            if not exchange.is_unanswered or exchange.seconds <= 0:
+                continue
+            is_stale = exchange.began < self.since
+            if not is_stale and exchange.seconds >= min_age_to_verify:
+                try:
+                    is_stale = _is_closed(opened)
+                except PermissionError:
+                    # It stays, so that its response counts. A hook removes closed TCP sockets.
+                    if exchange.endpoint == UNIX_SOCKET:
+                        continue
+            if is_stale:
+                self._pending.delete(key)
+            else:
+                exchanges.append(exchange)
+        return exchanges
+
+
+def _is_closed(opened: OpenExchange) -> bool:
+    """Return whether an exchange's socket is gone. Raises PermissionError if that is unknown."""
+    try:
+        link = os.readlink(f"/proc/{opened.exchange.pid}/fd/{opened.fd}")  # noqa: PTH115 (faster)
+    except PermissionError:
+        raise
+    except OSError:
+        return True
+    return link != f"socket:[{opened.inode}]"

@@ -1,0 +1,314 @@
+// SPDX-License-Identifier: MIT OR GPL-2.0-only
+//
+// Describes what a thread waits for, and who ends the wait. These are only facts: they are
+// classified in ../scheduler/waits.py, which mirrors `struct wait`.
+
+#pragma once
+
+#include "common.h"
+
+#define NO_SYSCALL 0xffff
+#define DNS_PORT 53
+// A poll() on more files is an event loop, not a wait for one particular thing.
+#define MAX_POLLED_FILES 2
+#define GLIBC_MUTEX_CONTENDED 2
+// A duration that is computed from a deadline is rounded to this, so that equal sleeps are equal.
+#define DEADLINE_PRECISION_NS 100000
+
+enum sleep {
+	SLEEP_UNKNOWN,
+	SLEEP_INTERRUPTIBLE,
+	SLEEP_IO,
+	SLEEP_UNINTERRUPTIBLE,
+	SLEEP_STOPPED,
+	SLEEP_PREEMPTED,
+};
+
+enum file_kind {
+	FILE_NONE,
+	FILE_REGULAR,
+	FILE_DEVICE,
+	FILE_PIPE,
+	FILE_CHILD_PIPE,
+	FILE_SOCKET,
+	FILE_IDLE_CONNECTION,
+	FILE_AWAITED_CONNECTION,
+	FILE_UNIX_CONNECTION,
+};
+
+enum object_type { ON_NOTHING, ON_FUTEX, ON_CHILD, ON_TIMER, ON_FILE, ON_IPV4, ON_IPV6, ON_PATH };
+
+#define OBJECT_WORDS 6
+
+struct wait {
+	union {
+		struct {
+			u16 syscall;
+			u8 sleep, file;
+			// Of the arguments, only what decides the class, so that equal waits are equal.
+			u16 second_argument;
+			// Whether a futex has the value of a contended mutex, or select() has files.
+			bool has_value;
+			bool has_timeout;
+		};
+		u64 kind;
+	};
+	u32 waker;
+	u16 object_type, port;
+	// A number, an address or a name.
+	u64 object[OBJECT_WORDS];
+};
+
+static __always_inline void set_object(struct wait *wait, enum object_type type, u64 number)
+{
+	__builtin_memset(wait->object, 0, sizeof(wait->object));
+	wait->object_type = number ? type : ON_NOTHING;
+	wait->object[0] = number;
+	wait->port = 0;
+}
+
+static __always_inline bool has_children(struct task_struct *task)
+{
+	return task->children.next != &task->children;
+}
+
+// Returns 0 unless the thread has exactly one child process.
+static __always_inline u32 only_child(struct task_struct *task, struct settings *config)
+{
+	void *first = BPF_CORE_READ(task, children.next);
+
+	if (!has_children(task) || first != BPF_CORE_READ(task, children.prev))
+		return 0;
+	struct task_struct *child = first - bpf_core_field_offset(task->sibling);
+	if (!config->pid_namespace)
+		return BPF_CORE_READ(child, tgid);
+	return id_in_namespace(BPF_CORE_READ(child, thread_pid), config->pid_namespace);
+}
+
+static __always_inline void describe_unix_socket(struct wait *wait, struct unix_sock *local)
+{
+	struct unix_sock *peer = (void *)BPF_CORE_READ(local, peer);
+	struct unix_address *address = BPF_CORE_READ(peer, addr);
+
+	if (!address)
+		return;  // socketpair()
+	wait->file = FILE_UNIX_CONNECTION;
+	wait->object_type = ON_PATH;
+	u64 bytes = BPF_CORE_READ(address, len) - sizeof(u16);
+	if (bytes > sizeof(wait->object))
+		bytes = sizeof(wait->object);
+	bpf_core_read(wait->object, bytes, &address->name[0].sun_path);
+}
+
+// The times are in ticks. Within one tick, the thread is taken to have sent last.
+static __always_inline bool has_sent_last(struct sock *sk)
+{
+	u32 sent = BPF_CORE_READ((struct tcp_sock *)sk, lsndtime);
+	u32 received = BPF_CORE_READ((struct inet_connection_sock *)sk, icsk_ack.lrcvtime);
+
+	return (int)(sent - received) >= 0 && BPF_CORE_READ((struct tcp_sock *)sk, data_segs_out);
+}
+
+// The addresses of a server's clients are never read.
+static __always_inline void describe_socket(struct wait *wait, struct socket *socket)
+{
+	struct sock *sk = BPF_CORE_READ(socket, sk);
+	u16 family = BPF_CORE_READ(sk, __sk_common.skc_family);
+
+	wait->file = FILE_SOCKET;
+	if (is_accepted(sk, family))
+		return;
+	if (family == AF_UNIX)
+		describe_unix_socket(wait, (void *)sk);
+	if (family != AF_INET && family != AF_INET6)
+		return;
+	wait->port = read_peer(sk, family, wait->object);
+	if (!wait->port)
+		return;
+	wait->object_type = family == AF_INET ? ON_IPV4 : ON_IPV6;
+	bool is_stream = BPF_CORE_READ(socket, type) == SOCK_STREAM;
+	bool is_awaited = is_stream ? has_sent_last(sk) : wait->port == DNS_PORT;
+	wait->file = is_awaited ? FILE_AWAITED_CONNECTION : FILE_IDLE_CONNECTION;
+}
+
+static __always_inline void describe_file(struct wait *wait, struct task_struct *task, u32 fd)
+{
+	struct file *file = file_of_descriptor(task, fd);
+
+	if (!file)
+		return;
+	wait->object_type = ON_FILE;
+	switch (BPF_CORE_READ(file, f_inode, i_mode) & S_IFMT) {
+	case S_IFSOCK:
+		describe_socket(wait, BPF_CORE_READ(file, private_data));
+		return;
+	case S_IFIFO:
+		wait->file = has_children(task) ? FILE_CHILD_PIPE : FILE_PIPE;
+		break;
+	case S_IFREG:
+	case S_IFDIR:
+		wait->file = FILE_REGULAR;
+		break;
+	default:
+		wait->file = FILE_DEVICE;
+	}
+	const void *name = BPF_CORE_READ(file, f_path.dentry, d_name.name);
+	bpf_probe_read_kernel_str(wait->object, sizeof(wait->object), name);
+}
+
+// Returns the duration of the current thread's sleep, or 0 if it is unknown.
+static __always_inline u64 requested_sleep_ns(struct pt_regs *registers)
+{
+	bool has_clock = registers->orig_ax == __NR_clock_nanosleep;
+	u64 first = registers->di, third = registers->dx;
+	struct {
+		u64 seconds, nanoseconds;
+	} time = {};
+
+	bpf_probe_read_user(&time, sizeof(time), (void *)(has_clock ? third : first));
+	u64 ns = time.seconds * 1000000000 + time.nanoseconds;
+	if (!has_clock || !(registers->si & TIMER_ABSTIME))
+		return ns;
+	u64 now = bpf_ktime_get_ns();
+	if (first != CLOCK_MONOTONIC || ns < now)
+		return 0;
+	ns += DEADLINE_PRECISION_NS - now;
+	return ns - ns % DEADLINE_PRECISION_NS;
+}
+
+static __always_inline enum sleep sleep_of(struct task_struct *task)
+{
+	u32 state = task->__state;
+
+	if (state & TASK_STOPPED_OR_TRACED)
+		return SLEEP_STOPPED;
+	if (state & TASK_INTERRUPTIBLE)
+		return SLEEP_INTERRUPTIBLE;
+	if (!(state & TASK_UNINTERRUPTIBLE))
+		return SLEEP_PREEMPTED;
+	return BPF_CORE_READ_BITFIELD_PROBED(task, in_iowait) ? SLEEP_IO : SLEEP_UNINTERRUPTIBLE;
+}
+
+// Fills in a zeroed wait. Only the memory of the current thread can be read.
+static __always_inline void describe_wait(struct wait *wait, struct task_struct *task,
+					  bool is_current, struct settings *config)
+{
+	struct pt_regs *registers = user_registers(task);
+	int fd = -1;
+
+	wait->sleep = sleep_of(task);
+	if (wait->sleep == SLEEP_PREEMPTED || wait->sleep == SLEEP_STOPPED)
+		return;
+	// A 32-bit program numbers its system calls differently.
+	wait->syscall = task->thread_info.status & TS_COMPAT ? NO_SYSCALL : registers->orig_ax;
+	switch (wait->syscall) {
+	case __NR_futex:
+		wait->second_argument = registers->si;
+		wait->has_value = (u32)registers->dx == GLIBC_MUTEX_CONTENDED;
+		wait->has_timeout = registers->r10 != 0;
+		set_object(wait, ON_FUTEX, registers->di);
+		return;
+	case __NR_nanosleep:
+	case __NR_clock_nanosleep:
+		if (is_current)
+			set_object(wait, ON_TIMER, requested_sleep_ns(registers));
+		return;
+	case __NR_wait4:
+	case __NR_waitid:
+		set_object(wait, ON_CHILD, only_child(task, config));
+		return;
+	case __NR_select:
+	case __NR_pselect6:
+		wait->has_value = registers->di != 0;
+		return;
+	case __NR_poll:
+	case __NR_ppoll:
+		if (registers->si == 0 || registers->si > MAX_POLLED_FILES)
+			return;
+		wait->second_argument = registers->si;
+		if (is_current && bpf_probe_read_user(&fd, sizeof(fd), (void *)registers->di) == 0)
+			break;
+		wait->sleep = SLEEP_UNKNOWN;  // The samplers can find out.
+		return;
+	case __NR_fcntl:
+		wait->second_argument = registers->si;
+		__attribute__((fallthrough));
+	case __NR_flock:
+	case __NR_read:
+	case __NR_readv:
+	case __NR_pread64:
+	case __NR_preadv:
+	case __NR_getdents64:
+	case __NR_recvfrom:
+	case __NR_recvmsg:
+	case __NR_recvmmsg:
+	case __NR_connect:
+	case __NR_write:
+	case __NR_writev:
+	case __NR_pwrite64:
+	case __NR_pwritev:
+	case __NR_sendto:
+	case __NR_sendmsg:
+	case __NR_sendmmsg:
+	case __NR_sendfile:
+	case __NR_fsync:
+	case __NR_fdatasync:
+	case __NR_sync_file_range:
+		fd = registers->di;
+		break;
+	default:
+		return;
+	}
+	describe_file(wait, task, fd);
+}
+
+// A timer or a device wakes a thread from an interrupt, in which the current thread is a bystander.
+// An interrupt of user code leaves no system call number. Any other one, and a softirq, has a stack
+// of its own, and a hook's `context` lies on the stack that is in use.
+static __always_inline bool wakes_on_purpose(struct task_struct *waker, void *context)
+{
+	struct pt_regs *registers = user_registers(waker);
+
+	if (waker->flags & PF_KTHREAD)
+		return 0;
+	if ((long)registers->orig_ax < 0 && !(waker->flags & PF_EXITING))
+		return 0;
+	return context > waker->stack && context < (void *)registers;
+}
+
+// Returns whether the waker releases a lock or sends a signal, as opposed to sending data.
+static __always_inline bool is_synchronizing(struct task_struct *waker)
+{
+	switch (user_registers(waker)->orig_ax) {
+	case __NR_futex:
+	case __NR_semop:
+	case __NR_semtimedop:
+	case __NR_kill:
+	case __NR_tgkill:
+		return 1;
+	}
+	return 0;
+}
+
+static __always_inline bool may_wait_for_child(struct wait *wait)
+{
+	switch (wait->syscall) {
+	case __NR_wait4:
+	case __NR_waitid:
+	case __NR_vfork:
+	case __NR_clone:
+	case __NR_clone3:
+		return 1;
+	}
+	return wait->file == FILE_CHILD_PIPE;
+}
+
+static __always_inline void describe_waker(struct wait *wait, struct task_struct *sleeper,
+					   struct task_struct *waker, struct settings *config)
+{
+	wait->waker = tid_of(waker, config);
+	if (wait->file == FILE_CHILD_PIPE && waker->tgid == sleeper->tgid)
+		wait->file = FILE_PIPE;
+	else if (may_wait_for_child(wait) && waker->real_parent->tgid == sleeper->tgid)
+		set_object(wait, ON_CHILD, pid_of(waker, config));
+}

@@ -1,0 +1,144 @@
+"""Turns the scheduler's records into `ThreadObservations`, and decides how many are wanted."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from operator import attrgetter
+
+from kvtop.collectors.bpf.tracer import Settings, ThreadRecords
+from kvtop.collectors.scheduler.budget import Allowance, fit
+from kvtop.collectors.scheduler.records import (
+    NO_PROGRESS,
+    RECORD_EXIT,
+    Progress,
+    decode_life_events,
+    decode_slice,
+    slice_range,
+)
+from kvtop.events import (
+    KernelState,
+    LifeEvent,
+    ThreadExit,
+    ThreadInterval,
+    ThreadObservations,
+    ThreadRename,
+    ThreadStart,
+)
+
+INTERVALS_PER_SECOND, BURST_OF_INTERVALS = 250, 3000
+"""At this rate, the run state holds more than its ten minutes."""
+LIFE_EVENTS_PER_SECOND, BURST_OF_LIFE_EVENTS = 100, 6000
+"""Forks and execs. A thread beyond these is found only if it lives until its turn to be listed."""
+SHARE_OF_RATES_IN_LONG_RUNS = 0.25
+QUIET_THREADS_PER_READING = 100
+MAX_TURNS = 30
+_INTERVALS_PER_SLICE = 2
+_MIN_SLICE_SECONDS = 0.0001
+_MAX_CHANGE_OF_SLICE_LENGTH = 4
+_MAX_THREADS = 100_000
+"""Threads are forgotten at their exit, unless that record is lost."""
+
+
+class ThreadObserver:
+    """Remembers what has been reported of each live thread, so that nothing is reported twice."""
+
+    def __init__(self, now: float) -> None:
+        self._observed_at = now
+        self._intervals = Allowance(INTERVALS_PER_SECOND, BURST_OF_INTERVALS)
+        self._life_events = Allowance(LIFE_EVENTS_PER_SECOND, BURST_OF_LIFE_EVENTS)
+        self._slices_per_second = 0.0
+        self._names: dict[int, str] = {}
+        self._progress: dict[int, Progress] = {}
+
+    def reduce_overhead(self) -> None:
+        """Report less from now on."""
+        self._intervals.per_second = SHARE_OF_RATES_IN_LONG_RUNS * INTERVALS_PER_SECOND
+        self._life_events.per_second = SHARE_OF_RATES_IN_LONG_RUNS * LIFE_EVENTS_PER_SECOND
+
+    def observe(self, records: ThreadRecords, now: float) -> ThreadObservations:
+        """Return what is new in the records of one reading."""
+        seconds, self._observed_at = now - self._observed_at, now
+        if len(self._names) + len(self._progress) > 2 * _MAX_THREADS:
+            self._names.clear()
+            self._progress.clear()
+        by_tid = self._decode_slices(records)
+        life_events = tuple(self._new_life_events(records, by_tid))
+
+        self._intervals.refill(seconds)
+        intervals = fit(by_tid.values(), self._intervals.left)
+        self._intervals.use(len(intervals))
+        self._life_events.use(sum(data[0] != RECORD_EXIT for data in records.life_events))
+        self._life_events.refill(seconds)
+        # An exit ends two slices, however long they are meant to be.
+        exits = sum(data[0] == RECORD_EXIT for data in records.life_events)
+        self._slices_per_second = (len(records.slices) - 2 * exits) / max(seconds, 1e-3)
+        return ThreadObservations(now, tuple(intervals), life_events)
+
+    def adjust(self, settings: Settings) -> None:
+        """Choose how much the kernel reports until the next reading."""
+        threads = max(1, len(self._names))
+        settings.life_events = self._life_events.left
+        settings.turns = min(MAX_TURNS, math.ceil(threads / QUIET_THREADS_PER_READING))
+        settings.turn = (settings.turn + 1) % settings.turns
+        # Being listed also ends a slice.
+        wanted = self._intervals.per_second / _INTERVALS_PER_SLICE + threads / settings.turns
+        change = max(1 / _MAX_CHANGE_OF_SLICE_LENGTH, (self._slices_per_second / wanted) ** 2)
+        length = settings.min_coarse_slice * min(_MAX_CHANGE_OF_SLICE_LENGTH, change)
+        settings.min_coarse_slice = min(max(_MIN_SLICE_SECONDS, length), settings.turns)
+
+    def _decode_slices(self, records: ThreadRecords) -> dict[int, list[ThreadInterval]]:
+        by_tid = defaultdict[int, list[ThreadInterval]](list)
+        for data in (*records.slices, *(data for _, data in records.listed)):
+            _, tid, began, _ = slice_range(data)
+            before = self._progress.get(tid, NO_PROGRESS)
+            if began < before.began / 1e6:
+                continue  # It was completed just after it had been listed.
+            intervals, self._progress[tid] = decode_slice(data, before)
+            by_tid[tid] += filter(_is_worth_reporting, intervals)
+        for tid in by_tid.keys() - self._names.keys() - _listed_tids(records):
+            del self._progress[tid]  # It may have exited.
+        return by_tid
+
+    def _new_life_events(
+        self, records: ThreadRecords, by_tid: Mapping[int, Sequence[ThreadInterval]]
+    ) -> Iterator[LifeEvent]:
+        events = [event for data in records.life_events for event in decode_life_events(data)]
+        for name, data in records.listed:
+            pid, tid, _, listed_at = slice_range(data)
+            if name != self._names.get(tid):
+                events.append(ThreadRename(listed_at, pid, tid, name))
+        for event in sorted(events, key=attrgetter("time")):
+            yield from self._news_in(event, by_tid.get(event.tid, ()))
+
+    def _news_in(
+        self, event: LifeEvent, intervals: Sequence[ThreadInterval]
+    ) -> Iterator[LifeEvent]:
+        if isinstance(event, ThreadExit):
+            self._names.pop(event.tid, None)
+            self._progress.pop(event.tid, None)
+            # It frees its memory after it has announced its exit.
+            yield replace(event, time=max(event.time, intervals[-1].end)) if intervals else event
+            return
+        known_name, self._names[event.tid] = self._names.get(event.tid), event.name
+        if isinstance(event, ThreadStart):
+            yield event
+            return
+        if known_name is None:
+            first_seen = min(event.time, intervals[0].start) if intervals else event.time
+            yield ThreadStart(first_seen, event.pid, event.tid, event.name)
+        if event.command or known_name not in (None, event.name):
+            yield event
+
+
+def _listed_tids(records: ThreadRecords) -> set[int]:
+    return {slice_range(data)[1] for _, data in records.listed}
+
+
+def _is_worth_reporting(interval: ThreadInterval) -> bool:
+    """Return False for a whole range that is unknown: the samplers can fill a gap."""
+    if interval.state is not KernelState.UNOBSERVED:
+        return True
+    return interval.seconds < round(interval.end - interval.start, 6)

@@ -1,0 +1,87 @@
+"""Keeps the fine slices of the last seconds. Only those of slow requests are ever decoded."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from operator import itemgetter
+
+from kvtop.collectors.scheduler.records import decode_slice, slice_range
+from kvtop.events import KernelState, Precision, ThreadInterval
+
+MAX_SLICES_PER_RANGE = 3000
+"""Bounds the cost of one long request. A thread reports at most 1,000 slices a second."""
+
+
+class RecentIntervals:
+    """What each traced thread did, including those of followed servers. It is never recorded."""
+
+    def __init__(self) -> None:
+        self._slices = defaultdict[int, list[tuple[float, bytes]]](list)
+        self._in_progress: dict[int, bytes] = {}
+
+    def update(
+        self, completed: Iterable[bytes], in_progress: Iterable[bytes], forget_before: float
+    ) -> None:
+        """Add the slices of a reading, and drop old ones."""
+        for data in completed:
+            _, tid, _, end = slice_range(data)
+            self._slices[tid].append((end, data))
+        for tid, history in list(self._slices.items()):
+            del history[: bisect_right(history, forget_before, key=itemgetter(0))]
+            if not history:
+                del self._slices[tid]
+        self._in_progress = {slice_range(data)[1]: data for data in in_progress}
+        _consecutive_intervals.cache_clear()
+
+    def intervals(self, tid: int, start: float, end: float) -> list[ThreadInterval]:
+        """Return consecutive intervals that cover a time range.
+
+        Gaps are unobserved, and so is the beginning of a range with too many slices.
+        """
+        intervals, position = [], start
+        for data in self._slices_in(tid, start, end):
+            for interval in _consecutive_intervals(data):
+                first, last = max(interval.start, position), min(interval.end, end)
+                if first >= last:
+                    continue
+                if first > position:
+                    intervals.append(_gap(position, first))
+                intervals.append(with_range(interval, first, last))
+                position = last
+        if position < end:
+            intervals.append(_gap(position, end))
+        return intervals
+
+    def _slices_in(self, tid: int, start: float, end: float) -> Iterator[bytes]:
+        history = self._slices.get(tid, [])
+        first, last = (bisect_right(history, time, key=itemgetter(0)) for time in (start, end))
+        yield from (data for _, data in history[max(first, last - MAX_SLICES_PER_RANGE) : last + 1])
+        if last == len(history) and tid in self._in_progress:
+            yield self._in_progress[tid]
+
+
+def with_range(interval: ThreadInterval, start: float, end: float) -> ThreadInterval:
+    """Return an interval like this one that fills another range."""
+    if start == interval.start and end == interval.end:
+        return interval
+    cause = interval.state, interval.precision, interval.waits_on, interval.waker
+    return ThreadInterval(interval.pid, interval.tid, start, end, end - start, *cause)
+
+
+def _gap(start: float, end: float) -> ThreadInterval:
+    return ThreadInterval(0, 0, start, end, end - start, KernelState.UNOBSERVED, Precision.TRACED)
+
+
+@lru_cache(maxsize=MAX_SLICES_PER_RANGE)
+def _consecutive_intervals(data: bytes) -> list[ThreadInterval]:
+    """Put a slice's sums in a row. Its short waits were within a millisecond or so of its start."""
+    intervals, _ = decode_slice(data)
+    position = 0.0
+    for index, interval in enumerate(intervals):
+        start = max(position, interval.start)
+        position = round((start + interval.seconds) * 1e6) / 1e6
+        intervals[index] = with_range(interval, start, position)
+    return intervals

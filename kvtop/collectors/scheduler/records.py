@@ -1,0 +1,160 @@
+"""Decodes the records of ``scheduler.h``.
+
+A slice is a period in which a thread was active, and the wait that followed. Times are rounded to
+microseconds, as in a recording.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from kvtop.collectors.scheduler.waits import WAIT, decode_name, decode_wait
+from kvtop.events import (
+    KernelState,
+    LifeEvent,
+    Precision,
+    ThreadExit,
+    ThreadInterval,
+    ThreadRename,
+    ThreadStart,
+    WaitObject,
+)
+from kvtop.util import redact
+from kvtop.util.sanitize import safe_text
+
+RECORD_COARSE_SLICE, RECORD_FINE_SLICE, RECORD_FORK, RECORD_EXEC, RECORD_EXIT = range(2, 7)
+SLICE_HEADER = struct.Struct(f"=BB?x3I6Q{WAIT.size}s")
+SUM = struct.Struct(f"=Q{WAIT.size}s")
+LIFE_EVENT = struct.Struct("=4IQ16s")
+_SLICE_RANGE = struct.Struct("=4x2I4xQ16xQ")
+_NAME_BYTES = 16
+_MAX_COMMAND_LENGTH = 400
+"""A compiler's source file often comes after many options."""
+_MAX_TICK_US = 10_000
+"""The CPU time of a running thread is updated at least this often."""
+_MAX_SHARE_OF_CLOCK_ERROR = 0.01
+"""A smaller difference between the time on a CPU and the CPU time is not reported as a delay."""
+
+
+class Progress(NamedTuple):
+    """How much of a slice has been decoded. Times are in microseconds."""
+
+    began: int = 0
+    until: int = 0
+    cpu: int = 0
+    timeslices: int = 0
+
+
+NO_PROGRESS = Progress()
+
+
+def slice_range(data: bytes) -> tuple[int, int, float, float]:
+    """Return the PID, TID, start and end of a slice, without decoding the rest."""
+    pid, tid, began_ns, ended_ns = _SLICE_RANGE.unpack_from(data)
+    return pid, tid, began_ns // 1000 / 1e6, ended_ns // 1000 / 1e6
+
+
+def split_listing(listing: bytes) -> Iterator[tuple[str, bytes]]:
+    """Yield the thread name and the slice in progress of each entry of ``list_threads``."""
+    position = 0
+    while position + _NAME_BYTES + SLICE_HEADER.size <= len(listing):
+        start = position + _NAME_BYTES
+        sum_count = listing[start + 1]
+        end = start + SLICE_HEADER.size + sum_count * SUM.size
+        if end <= len(listing):
+            yield decode_name(listing[position:start]), listing[start:end]
+        position = end
+
+
+def decode_slice(
+    data: bytes, before: Progress = NO_PROGRESS
+) -> tuple[list[ThreadInterval], Progress]:
+    """Return the intervals of a slice, except for the part that has been decoded ``before``.
+
+    They add up to its length even if the kernel was changing the slice while it was listed.
+    """
+    _, _, is_on_cpu, pid, tid, timeslices, *times_ns, wait = SLICE_HEADER.unpack_from(data)
+    began, ran, slept, ended, cpu, longest_delay = [time_ns // 1000 for time_ns in times_ns]
+    sums = data[SLICE_HEADER.size :]
+    if before.began == began:
+        sums = b""
+    else:
+        before = Progress(began, max(began, before.until))
+    start = before.until
+    ended = max(start, ended)
+    slept = min(max(start, slept), ended)
+
+    short_waits, unblocked = [], slept - start
+    for wait_ns, short_wait in SUM.iter_unpack(sums):
+        length = min(round(wait_ns / 1000), unblocked)
+        short_waits.append((length, decode_wait(short_wait)))
+        unblocked -= length
+    running = min(max(0, cpu - before.cpu), unblocked)
+    first_delay = min(max(0, ran - start), unblocked - running)
+    # This includes the time that a hypervisor has stolen.
+    later_delays = unblocked - running - first_delay
+    was_switched = timeslices - before.timeslices > (ran > start)
+    is_uncounted = is_on_cpu and not was_switched and later_delays <= _MAX_TICK_US
+    if is_uncounted or later_delays <= _MAX_SHARE_OF_CLOCK_ERROR * running:
+        running, later_delays = running + later_delays, 0
+
+    ran = start + first_delay
+    builder = _IntervalBuilder(pid, tid, timeslices - before.timeslices, longest_delay)
+    builder.add(start, ran, first_delay, (KernelState.RUNNABLE, None, 0))
+    for length, cause in short_waits:
+        builder.add(ran, slept, length, cause)
+    builder.add(ran, slept, later_delays, (KernelState.RUNNABLE, None, 0))
+    builder.add(ran, slept, running, (KernelState.RUNNING, None, 0))
+    builder.add(slept, ended, ended - slept, decode_wait(wait))
+    return builder.intervals, Progress(began, ended, before.cpu + running, timeslices)
+
+
+class _IntervalBuilder:
+    """Collects the intervals of one slice. Times are in microseconds."""
+
+    def __init__(self, pid: int, tid: int, timeslices: int, longest_delay: int) -> None:
+        self.intervals: list[ThreadInterval] = []
+        self._pid = pid
+        self._tid = tid
+        self._timeslices = max(0, timeslices)
+        self._longest_delay = longest_delay
+
+    def add(
+        self, start: int, end: int, length: int, cause: tuple[KernelState, WaitObject | None, int]
+    ) -> None:
+        if length <= 0:
+            return
+        state, waits_on, waker = cause
+        interval = ThreadInterval(
+            self._pid,
+            self._tid,
+            start / 1e6,
+            end / 1e6,
+            length / 1e6,
+            state,
+            Precision.TRACED,
+            waits_on,
+            waker,
+            self._timeslices if state is KernelState.RUNNING else 0,
+            min(length, self._longest_delay) / 1e6 if state is KernelState.RUNNABLE else 0.0,
+        )
+        self.intervals.append(interval)
+
+
+def decode_life_events(data: bytes) -> tuple[LifeEvent, ...]:
+    """Decode a ``struct life_event``. An exit also tells the thread's last name."""
+    record_type, pid, tid, detail, time_ns, raw_name = LIFE_EVENT.unpack_from(data)
+    time, name = time_ns // 1000 / 1e6, decode_name(raw_name)
+    if record_type == RECORD_FORK:
+        return (ThreadStart(time, pid, tid, name, creator=detail),)
+    if record_type == RECORD_EXEC:
+        return (ThreadRename(time, pid, tid, name, _command_line(data[LIFE_EVENT.size :])),)
+    return ThreadRename(time, pid, tid, name), ThreadExit(time, pid, tid, wait_status=detail)
+
+
+def _command_line(data: bytes) -> str:
+    # An argument that was cut off is left out: the part that marks it as a secret may be missing.
+    *arguments, _ = data.decode(errors="replace").split("\0")
+    return safe_text(redact.command_line(arguments, _MAX_COMMAND_LENGTH), _MAX_COMMAND_LENGTH)
