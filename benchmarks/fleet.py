@@ -33,7 +33,7 @@ from kvtop.fleet.clickhouse.client import Client, Credentials, Row
 from kvtop.fleet.clickhouse.schema import STACKS, TABLES, create_tables
 from kvtop.fleet.clickhouse.write import insert_batches
 from kvtop.profile.stacks import StackTable
-from kvtop.workload.histogram import Histogram
+from kvtop.util.histogram import Histogram
 from tests.fleet.clickhouse.servers import PROGRAM, Server, cluster_url, running_shards
 
 DATABASE = "kvtop"

@@ -26,8 +26,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from benchmarks.store_etcd import EtcdCluster
+from kvtop.util.histogram import Histogram
 from kvtop.workload.clerk.load import split_evenly
-from kvtop.workload.histogram import Histogram
 from kvtop.workload.supervisor.protocol import Start
 from kvtop.workload.supervisor.temporary_cluster import TemporaryCluster
 

@@ -11,7 +11,7 @@ from kvtop.fleet.clickhouse.read import FleetReader, TimeSlice, open_fleet
 from kvtop.formats.model import ReadOptions
 from kvtop.profile.matching import move_stacks
 from kvtop.profile.stacks import StackTable, merge_counts
-from kvtop.workload.histogram import Histogram
+from kvtop.util.histogram import Histogram
 
 _MAX_BLOCKS = 10
 """The fewest that are recommended (Schmeiser, 1982), because each one takes three queries."""

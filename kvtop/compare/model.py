@@ -18,8 +18,8 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable, merge_counts, remap_counts
 from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.state.sources import SourceIndex
+from kvtop.util.histogram import Histogram
 from kvtop.util.sanitize import safe_text
-from kvtop.workload.histogram import Histogram
 
 # Keys of `Block.totals`, besides the names of perf events.
 OPS = "ops"

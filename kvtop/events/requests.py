@@ -188,7 +188,7 @@ class RouteStats:
 
     name: str
     latencies: tuple[tuple[int, int], ...]
-    """The buckets and counts of a `kvtop.workload.histogram.Histogram`."""
+    """The buckets and counts of a `kvtop.util.histogram.Histogram`."""
     max_seconds: float
     abandoned: int = 0
     """How many of these ended because the connection was closed."""

@@ -34,7 +34,7 @@ _MAX_STRING_LENGTH = 16_384
 _MAX_BUCKET_EXPONENT = 64
 """Readers of a histogram compute ``2 ** exponent``."""
 _MAX_LATENCY_BUCKET = 1400
-"""About 30 years, in a `kvtop.workload.histogram.Histogram`."""
+"""About 30 years, in a `kvtop.util.histogram.Histogram`."""
 
 _field_types = cache(get_type_hints)
 

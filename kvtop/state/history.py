@@ -28,7 +28,7 @@ from kvtop.profile.ring import SampleRing, WaitRing
 from kvtop.profile.series import Cumulative, Series
 from kvtop.profile.stacks import StackTable
 from kvtop.state.leadership import LeaderTracker
-from kvtop.workload.histogram import Histogram
+from kvtop.util.histogram import Histogram
 
 MIN_SHARE_NOT_MULTIPLEXED = 0.99
 """A counter that ran for a smaller share of its interval was multiplexed, and is an estimate."""

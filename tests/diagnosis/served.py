@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from kvtop.events import Activity, RequestTrace, RouteStats, ServedRequests, Step, TimedRequest
-from kvtop.workload.histogram import Histogram
+from kvtop.util.histogram import Histogram
 from tests.diagnosis.scenario import IN_EPOLL, PID, SERVER, Scenario
 
 SLOW_ROUTE = "GET /orders"

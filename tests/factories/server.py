@@ -16,7 +16,7 @@ from kvtop.events import (
     TimedRequest,
 )
 from kvtop.state.run_state import RunState
-from kvtop.workload.histogram import Histogram
+from kvtop.util.histogram import Histogram
 from tests.factories.recordings import META, RUN
 from tests.factories.run import START, filled
 

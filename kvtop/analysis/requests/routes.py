@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from kvtop.events import OTHER_ROUTES, Activity, RouteStats, ServedRequests, Step, TimedRequest
 from kvtop.state.run_state import RunState
-from kvtop.workload.histogram import Histogram
+from kvtop.util.histogram import Histogram
 
 ALL_ROUTES = "all requests"
 CPU, QUEUED, DISK, WAITING = "CPU", "queued", "disk", "waiting"

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 from kvtop.collectors.requests.records import Exchange
 from kvtop.events import OTHER_ROUTES, RouteStats
-from kvtop.workload.histogram import Histogram
+from kvtop.util.histogram import Histogram
 
 MAX_ROUTES = 30
 """A scanner or an unrecognized ID can make any number of routes."""

@@ -16,8 +16,8 @@ from kvtop.fleet.clickhouse.client import MAX_HASHES_PER_QUERY, Client, Row, quo
 from kvtop.fleet.clickhouse.errors import ResultTooLargeError
 from kvtop.fleet.clickhouse.schema import INCIDENTS, PROFILES, REQUESTS, STACKS, Table
 from kvtop.util.bounded import MAX_COUNTER, to_counter
+from kvtop.util.histogram import Histogram
 from kvtop.util.sanitize import safe_text
-from kvtop.workload.histogram import Histogram
 
 MAX_STACKS = 100_000
 """The lighter stacks of a time range are merged into one, to bound time and memory."""

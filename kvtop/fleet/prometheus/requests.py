@@ -9,8 +9,8 @@ from math import inf
 
 from kvtop.events import OTHER_ROUTES, RouteStats, ServedRequests
 from kvtop.fleet.prometheus.snapshot import Latencies, Requests, RouteTotals
+from kvtop.util.histogram import Histogram
 from kvtop.util.sanitize import safe_text
-from kvtop.workload.histogram import Histogram
 
 BUCKET_BOUNDS = (
     0.00001, 0.000025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01,

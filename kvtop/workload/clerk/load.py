@@ -17,8 +17,8 @@ from functools import lru_cache
 from itertools import accumulate, count
 from typing import Any, Protocol
 
+from kvtop.util.histogram import Histogram
 from kvtop.workload.clerk.clerk import ClerkError
-from kvtop.workload.histogram import Histogram
 from kvtop.workload.tracing import MIN_STALL_SECONDS, Row, SlowestRows
 
 _DIFFERENT_VALUES = 64

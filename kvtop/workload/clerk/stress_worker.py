@@ -26,9 +26,9 @@ from typing import Any
 
 import uvloop
 
+from kvtop.util.histogram import Histogram
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
 from kvtop.workload.clerk.load import Load, Mix, split_evenly
-from kvtop.workload.histogram import Histogram
 from kvtop.workload.process import die_with_parent, module_command
 from kvtop.workload.rpc.peers import NodeAddress
 

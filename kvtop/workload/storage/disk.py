@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from kvtop.workload.histogram import RollingHistogram
+from kvtop.util.histogram import RollingHistogram
 from kvtop.workload.raft.entries import EntryCodec
 from kvtop.workload.raft.types import Message, Ready, SnapshotMeta
 from kvtop.workload.storage.persister import (

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
+from kvtop.util.histogram import Histogram
 from kvtop.workload.etcd.traces import parse_log_line, parse_trace
-from kvtop.workload.histogram import Histogram
 from kvtop.workload.supervisor.protocol import Error, Event, Log, Serving, Stress, Trace
 
 INTERVAL = 0.5

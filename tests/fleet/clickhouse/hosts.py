@@ -16,7 +16,7 @@ from kvtop.fleet.clickhouse.write import insert_batches
 from kvtop.profile.frames import managed_frame
 from kvtop.profile.model import Profile, Split
 from kvtop.state.run_state import RunState
-from kvtop.workload.histogram import Histogram
+from kvtop.util.histogram import Histogram
 from tests.factories.run import START, make_state
 from tests.fleet.clickhouse.servers import TIMEOUT_SECONDS
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from kvtop.util.histogram import Histogram
 from kvtop.workload.clerk.stress import next_interval_end
-from kvtop.workload.histogram import Histogram
 from kvtop.workload.supervisor.child_output import ChildOutputParser
 from kvtop.workload.supervisor.protocol import Error, Event, Stress
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.workload.histogram import Histogram
+from kvtop.util.histogram import Histogram
 
 durations = st.lists(st.floats(min_value=2e-9, max_value=1e4), min_size=1, max_size=200)
 
