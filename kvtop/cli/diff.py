@@ -12,7 +12,7 @@ from pathlib import Path
 from kvtop import __version__
 from kvtop.cli.input_limits import add_limit_argument, with_input_limits
 from kvtop.cli.streams import STDOUT, write_output
-from kvtop.compare.comparison import DEFAULT_CONFIDENCE, Comparison, compare
+from kvtop.compare.comparison import Comparison, compare
 from kvtop.compare.conditions import ConditionError, parse_condition
 from kvtop.compare.functions import Basis
 from kvtop.compare.gate import Status
@@ -28,6 +28,7 @@ from kvtop.formats.read import STDIN, public_name
 from kvtop.formats.svg.diff import DiffMeta, Rates, write_svg_diff
 from kvtop.formats.url import URL_SCHEME, is_url
 from kvtop.profile.model import ProfileMeta
+from kvtop.profile.statistics import DEFAULT_CONFIDENCE
 from kvtop.report.markdown import write_markdown_blocks
 from kvtop.report.text import MAX_WIDTH, stdout_width, write_text
 from kvtop.util.sanitize import safe_text
@@ -222,7 +223,6 @@ def _render(
 
 
 def _differential_flamegraph(comparison: Comparison) -> str:
-    """Return the SVG. Its colours account for counting noise only."""
     pair = comparison.pair
     before, after = map(total_counts, pair.sides)
     if not before or not after:
@@ -244,6 +244,7 @@ def _differential_flamegraph(comparison: Comparison) -> str:
         (before_seconds, after_seconds),
         sampling=pair.period_ratio or 1.0,
         headline=headline(comparison),
+        noise=comparison.noise,
     )
     if comparison.basis is not Basis.SHARE and all(comparison.total_rates):
         unit = rate_unit(comparison)

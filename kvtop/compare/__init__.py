@@ -1,7 +1,7 @@
 """Compares two runs for ``kvtop diff``, and separates real changes from noise.
 
 `inputs` loads the files into the types of `model`. `metrics` and `functions` test each change with
-`statistics`, `culprit` finds the function to name, and `gate` evaluates the ``--fail-on``
+`profile.statistics`, `culprit` finds the function to name, and `gate` evaluates the ``--fail-on``
 conditions. `command_time` and `run_time` handle whole runs. `comparison` is the entry point.
 `headline`, `findings`, `text` and `json_output` present its result.
 """

@@ -19,8 +19,9 @@ from kvtop.compare.metrics import MetricChange, metric_changes
 from kvtop.compare.model import Pair
 from kvtop.compare.run_time import RunTimeChange, run_time_change
 from kvtop.config.settings import UsageError
+from kvtop.profile.diff import Noise
+from kvtop.profile.statistics import DEFAULT_CONFIDENCE
 
-DEFAULT_CONFIDENCE = 0.99
 _NOTEWORTHY_DETECTABLE_CHANGE = 0.1
 """If a change of 10 percentage points could go unnoticed, a note says so."""
 
@@ -37,6 +38,8 @@ class Comparison:
     """Whether the rates of functions are in seconds rather than samples."""
     total_rates: tuple[float, float]
     """The rate of all functions together, before and after."""
+    noise: Noise
+    """That of a typical function, for the colors of a flamegraph."""
     run_time: RunTimeChange | None
     """Set if whole runs are compared."""
     culprit: Culprit | None
@@ -87,6 +90,7 @@ def compare(
         normalizer.basis,
         normalizer.in_seconds,
         total_rates=(normalizer.before.rate, normalizer.after.rate),
+        noise=Noise(normalizer.samples_per_weight if functions else 0.0, confidence),
         run_time=run_time,
         culprit=find_culprit(normalizer, functions, alpha, tested_alone),
         metrics=tuple(metrics),

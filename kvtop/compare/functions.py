@@ -15,7 +15,9 @@ from math import inf
 from typing import NamedTuple
 
 from kvtop.compare.model import CPU, MICROSECONDS_PER_SECOND, OPS, Block, Pair, Run, total_counts
-from kvtop.compare.statistics import (
+from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.hotspots import Hotspot, hotspots
+from kvtop.profile.statistics import (
     MIN_BLOCKS,
     Observation,
     compare_counts,
@@ -24,9 +26,8 @@ from kvtop.compare.statistics import (
     median_dispersion,
     pool,
     q_values,
+    weighted_p,
 )
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.hotspots import Hotspot, hotspots
 
 _MIN_SAMPLES_PER_BLOCK = 5
 """The usual minimum expected count for a chi-square statistic."""
@@ -157,9 +158,7 @@ def _test_all_functions(
 ) -> dict[int, SampleChange]:
     """Test each function, controlling the false discovery rate.
 
-    A function with 10% of the samples gets 10% of the error probability, so that a large one is
-    detected among any number of small ones. That is valid because the sum of both sides' samples is
-    independent of their difference (Genovese, Roeder and Wasserman, Biometrika 93, 2006).
+    A function with 10% of the samples gets 10% of the error probability.
     """
     before, after = (side.by_function(attribution) for side in normalizer.sides)
     changes = {}
@@ -175,8 +174,8 @@ def _test_all_functions(
         if change.p is not None and change.samples
     }
     mean_samples = sum(samples for _, samples in tested.values()) / max(len(tested), 1)
-    weighted_p = [min(p * mean_samples / samples, 1.0) for p, samples in tested.values()]
-    for frame_id, q in zip(tested, q_values(weighted_p), strict=True):
+    p_values = [weighted_p(p, samples / mean_samples) for p, samples in tested.values()]
+    for frame_id, q in zip(tested, q_values(p_values), strict=True):
         changes[frame_id] = replace(changes[frame_id], q=q)
     return changes
 
@@ -291,6 +290,12 @@ class Normalizer:
             p=p,
             dispersion=dispersion,
         )
+
+    @property
+    def samples_per_weight(self) -> float:
+        """How many independent samples a weight of 1 is typically worth; 0 if that is unknown."""
+        known = (run.whole.samples_per_weight for run in self.pair.runs if run.samples)
+        return min(known, default=0.0) / self._steady_dispersion
 
     @cached_property
     def drift(self) -> float:

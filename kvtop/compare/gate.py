@@ -18,8 +18,8 @@ from kvtop.compare.functions import (
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import CPU_TIME, RUN_TIME, Pair
 from kvtop.compare.run_time import RunTimeChange
-from kvtop.compare.statistics import sample_size_factor
 from kvtop.config.settings import UsageError
+from kvtop.profile.statistics import sample_size_factor
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern
 

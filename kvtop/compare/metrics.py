@@ -20,7 +20,7 @@ from kvtop.compare.model import (
     Pair,
     Run,
 )
-from kvtop.compare.statistics import Difference, Estimate, Observation, difference, estimate
+from kvtop.profile.statistics import Difference, Estimate, Observation, difference, estimate
 from kvtop.util.formatting import duration_text, number, percent_text, size_text
 
 MIN_WAIT_SHARE = 0.05

@@ -12,7 +12,7 @@ from kvtop.compare.gate import Status, Verdict
 from kvtop.compare.headline import headline, path_text
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
-from kvtop.compare.statistics import Difference
+from kvtop.profile.statistics import Difference
 from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.report.blocks import (
     Block,

@@ -1,31 +1,19 @@
-"""Compares two profiles, and tests whether a change is larger than sampling noise.
+"""Aligns two profiles for a differential flamegraph, and colors the changes of its frames.
 
-Two runs of the same program never give the same sample counts. A change is significant if a
-likelihood-ratio test, of two proportions or of two Poisson rates, says so. The test statistic is
-the signed root of the deviance, ``z``. For large counts it equals the change in standard errors,
-and unlike the normal approximation it also holds for small ones (McCullagh and Nelder, Generalized
-Linear Models, 2nd ed., section 2.4.3). The weights must therefore be sample counts, not periods.
+`kvtop.profile.statistics` decides whether a change is noise, as it does for ``kvtop diff``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from math import copysign, log, sqrt
 from typing import Literal
 
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable
+from kvtop.profile.statistics import DEFAULT_CONFIDENCE, Observation, compare_counts, weighted_p
 from kvtop.profile.tree import CallTree, Groups, call_tree
 
-MIN_Z = 3.291
-"""The significance threshold, p < 0.001. It is strict because views show hundreds of functions."""
-MIN_SAMPLES = 5
-"""A change is never significant if both sides have fewer samples than this.
-
-Most functions are sampled once in several minutes. Without this limit, all those that happen to
-fall into a short time range would stand out.
-"""
 _MEDIUM_CHANGE_RATIO = 1.25
 _LARGE_CHANGE_RATIO = 2.0
 # `aligned_trees` packs both weights of a stack into one integer, with "after" in the low bits.
@@ -54,6 +42,24 @@ class Side:
 
 
 @dataclass(frozen=True, slots=True)
+class Noise:
+    """How much the weights vary by chance, and how sure a change must be."""
+
+    samples_per_weight: float
+    """The independent samples behind a weight of 1; 0 if that is unknown."""
+    confidence: float = DEFAULT_CONFIDENCE
+
+    @property
+    def is_known(self) -> bool:
+        """Whether changes can be tested."""
+        return self.samples_per_weight > 0
+
+
+COUNTING_NOISE = Noise(1.0)
+UNKNOWN_NOISE = Noise(0.0)
+
+
+@dataclass(frozen=True, slots=True)
 class Change:
     """A value before and after, as sample counts and as normalized rates."""
 
@@ -62,28 +68,22 @@ class Change:
     before_rate: float
     """A share (0..1) or samples per second, depending on the normalization."""
     after_rate: float
-    z: float
-    """The test statistic: positive for an increase, and 0 if there is no evidence of a change."""
+    may_be_noise: bool
+    """False if the change is significant, or if the noise is unknown."""
 
     @property
     def delta(self) -> float:
         """The change in the normalized rate."""
         return self.after_rate - self.before_rate
 
-    def significant(self, min_z: float = MIN_Z) -> bool:
-        """Return whether the change is too large to be sampling noise."""
-        return abs(self.z) > min_z and max(self.before, self.after) >= MIN_SAMPLES
 
-
-def color_level(change: Change, min_z: float = MIN_Z) -> int:
+def color_level(change: Change) -> int:
     """Return the color of a frame in a differential flamegraph, from -3 to 3.
 
     0 means that the change may be noise. 1 is any increase, 2 an increase by a quarter or more, and
-    3 a doubling. Negative levels mirror these. Pass ``min_z=0`` for weights that are not sample
-    counts: every change is then colored.
+    3 a doubling. Negative levels mirror these.
     """
-    has_changed = change.significant(min_z) if min_z else change.delta != 0
-    if not has_changed:
+    if change.may_be_noise or not change.delta:
         return 0
     lower, higher = sorted((change.before_rate, change.after_rate))
     if lower <= 0 or higher / lower >= _LARGE_CHANGE_RATIO:
@@ -133,49 +133,36 @@ class Comparator:
     Raises ValueError if the normalization is by time and a side has no duration.
     """
 
-    def __init__(self, before: Side, after: Side, normalise: Normalise) -> None:
-        self._totals = before.weight, after.weight
-        self._seconds = before.seconds, after.seconds
+    def __init__(
+        self, before: Side, after: Side, normalise: Normalise, noise: Noise = COUNTING_NOISE
+    ) -> None:
+        self._noise = noise
+        self._total_weight = before.weight + after.weight
         self._by_share = normalise == "share"
-        if not self._by_share and min(self._seconds) <= 0:
+        self._exposures = [
+            side.weight if self._by_share else side.seconds for side in (before, after)
+        ]
+        if not self._by_share and min(self._exposures) <= 0:
             raise ValueError("a comparison by time needs the duration of both sides")
 
     def change(self, before: int, after: int) -> Change:
-        """Compare the sample counts that a function or a node has on the two sides."""
-        if self._by_share:
-            total_before, total_after = self._totals
-            rate_before = before / total_before if total_before else 0.0
-            rate_after = after / total_after if total_after else 0.0
-            z = _z_of_proportions(before, total_before, after, total_after)
-        else:
-            seconds_before, seconds_after = self._seconds
-            rate_before, rate_after = before / seconds_before, after / seconds_after
-            z = _z_of_rates(before, seconds_before, after, seconds_after)
-        return Change(before, after, rate_before, rate_after, z)
+        """Compare the weights that a function or a node has on the two sides."""
+        exposure_before, exposure_after = self._exposures
+        return Change(
+            before,
+            after,
+            before_rate=before / exposure_before if exposure_before else 0.0,
+            after_rate=after / exposure_after if exposure_after else 0.0,
+            may_be_noise=self._noise.is_known and not self._is_significant(before, after),
+        )
 
-
-def _z_of_proportions(hits_a: int, total_a: int, hits_b: int, total_b: int) -> float:
-    """Test the hypothesis that two binomial proportions are equal."""
-    if not total_a or not total_b or hits_a * total_b == hits_b * total_a:
-        return 0.0
-    pooled = (hits_a + hits_b) / (total_a + total_b)
-    log_ratio = sum(
-        _log_ratio_term(hits, pooled * total) + _log_ratio_term(total - hits, (1 - pooled) * total)
-        for hits, total in ((hits_a, total_a), (hits_b, total_b))
-    )
-    return copysign(sqrt(max(0.0, 2 * log_ratio)), hits_b / total_b - hits_a / total_a)
-
-
-def _z_of_rates(hits_a: int, seconds_a: float, hits_b: int, seconds_b: float) -> float:
-    """Test the hypothesis that two Poisson rates are equal."""
-    if hits_a * seconds_b == hits_b * seconds_a:
-        return 0.0
-    pooled = (hits_a + hits_b) / (seconds_a + seconds_b)
-    log_ratio = _log_ratio_term(hits_a, pooled * seconds_a)
-    log_ratio += _log_ratio_term(hits_b, pooled * seconds_b)
-    return copysign(sqrt(max(0.0, 2 * log_ratio)), hits_b / seconds_b - hits_a / seconds_a)
-
-
-def _log_ratio_term(observed: int, expected: float) -> float:
-    """Return one count's contribution to the log-likelihood ratio."""
-    return observed * log(observed / expected) if observed else 0.0
+    def _is_significant(self, before: int, after: int) -> bool:
+        """Test a frame. The frames of one row divide the error probability by their widths."""
+        scale = self._noise.samples_per_weight
+        old, new = (
+            Observation(weight * scale, exposure * scale)
+            for weight, exposure in zip((before, after), self._exposures, strict=True)
+        )
+        p, _ = compare_counts([old], [new], binomial=self._by_share)
+        share = (before + after) / (self._total_weight or 1)
+        return weighted_p(p, share) < 1 - self._noise.confidence

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import xml.etree.ElementTree as ET
 from dataclasses import replace
@@ -434,3 +435,19 @@ def test_a_service_without_requests_is_compared_per_second(
 
     assert result["headline"].startswith("poll uses 100% of CPU time, was 100%: ")
     assert result["culprit"]["change"] == pytest.approx(0.4, rel=0.05)
+
+
+@pytest.mark.parametrize(("confidence", "is_significant"), [("90", True), ("99", False)])
+def test_the_flamegraph_colors_what_the_table_calls_significant(
+    confidence: str, is_significant: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (before := tmp_path / "a.folded").write_text("main;parse 500\nmain;load 500\n")
+    (after := tmp_path / "b.folded").write_text("main;parse 550\nmain;load 450\n")
+    argv = ["diff", str(before), str(after), "--confidence", confidence, "--format"]
+
+    main([*argv, "json", "--full"])
+    function = json.loads(capsys.readouterr().out)["functions"][0]
+    main([*argv, "svg"])
+
+    assert function["self"]["significant"] is is_significant
+    assert ("55.00%, may be noise" not in capsys.readouterr().out) is is_significant

@@ -41,7 +41,7 @@ def test_the_script_uses_the_static_colors_and_shows_both_sides(page: Page, tmp_
         assert color_class(page, name) == drawn[name][0]
     page.locator(box(page, "grows")).hover()
     tip = page.locator("#tip").text_content() or ""
-    for part in ("20.00% → 60.00%", "+40.00 points", "×3.00", "200 → 1,200 samples", "z +"):
+    for part in ("20.00% → 60.00%", "+40.00 points", "×3.00", "200 → 1,200 samples", "significant"):
         assert part in tip
     page.locator(box(page, "steady")).hover()
     assert "may be noise" in (page.locator("#tip").text_content() or "")

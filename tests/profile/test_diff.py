@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 from hypothesis import given
 
-from kvtop.profile.diff import Comparator, Side, aligned_trees
+from kvtop.profile.diff import Comparator, Noise, Side, aligned_trees
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import call_tree
 from tests.factories.stacks import STACKS, Stacks, stack_counts
@@ -25,7 +25,7 @@ def test_by_share_an_unchanged_function_grows_when_another_shrinks() -> None:
 
     assert optimized.before_rate == pytest.approx(0.5)
     assert optimized.after_rate == pytest.approx(1 / 6)
-    assert optimized.significant()
+    assert not optimized.may_be_noise
     assert unchanged.delta == pytest.approx(5 / 6 - 0.5)
 
 
@@ -35,39 +35,25 @@ def test_by_time_an_unchanged_function_stays_the_same() -> None:
     optimized, unchanged = comparator.change(500, 100), comparator.change(500, 500)
 
     assert optimized.delta == pytest.approx(-40.0)
-    assert optimized.significant()
+    assert not optimized.may_be_noise
     assert unchanged.delta == 0
-    assert not unchanged.significant()
+    assert unchanged.may_be_noise
 
 
-def test_z_of_two_shares_matches_a_worked_example() -> None:
-    # 40 and 60 of 200, where 50 are expected:
-    # z² = 2 (40 ln 0.8 + 60 ln 1.2 + 160 ln 16/15 + 140 ln 14/15) = 5.3614
-    comparator = Comparator(Side({0: 200}, 10.0), Side({0: 200}, 20.0), "share")
-    assert comparator.change(40, 60).z == pytest.approx(2.3155, abs=1e-4)
+@pytest.mark.parametrize(("confidence", "may_be_noise"), [(0.91, False), (0.92, True)])
+def test_a_frame_gets_its_share_of_the_error_probability(
+    confidence: float, may_be_noise: bool
+) -> None:
+    # For 40 and 60 of 200, p is 0.0209. The frame has a quarter of the samples: 4p = 0.084.
+    side = Side({0: 200}, 10.0)
+
+    change = Comparator(side, side, "share", Noise(1.0, confidence)).change(40, 60)
+
+    assert change.may_be_noise is may_be_noise
 
 
-def test_z_of_two_rates_matches_a_worked_example() -> None:
-    # 40 in 10 s and 60 in 20 s, where 100/3 and 200/3 are expected:
-    # z² = 2 (40 ln 1.2 + 60 ln 0.9)
-    comparator = Comparator(Side({0: 200}, 10.0), Side({0: 200}, 20.0), "time")
-    assert comparator.change(40, 60).z == pytest.approx(-1.3938, abs=1e-4)
-
-
-def test_false_positive_rate_matches_the_significance_level() -> None:
-    rng = random.Random(7)
-    samples, trials = 2000, 1500
-    comparator = Comparator(Side({0: samples}, 1), Side({0: samples}, 1), "share")
-
-    def hits() -> int:
-        return sum(rng.random() < 0.2 for _ in range(samples))
-
-    changes = [comparator.change(hits(), hits()) for _ in range(trials)]
-
-    at_5_percent = sum(change.significant(1.96) for change in changes)
-    at_1_percent = sum(change.significant(2.576) for change in changes)
-    assert 0.03 < at_5_percent / trials < 0.07
-    assert 0.003 < at_1_percent / trials < 0.02
+def test_weights_that_stand_for_few_samples_may_be_noise() -> None:
+    assert Comparator(BEFORE, AFTER, "time", Noise(0.02)).change(500, 100).may_be_noise
 
 
 def sample_steady_program(rng: random.Random, samples: int) -> Counter[int]:
@@ -81,7 +67,7 @@ def changed_functions(before: Counter[int], after: Counter[int]) -> list[int]:
     return [
         function
         for function in before.keys() | after.keys()
-        if comparator.change(before[function], after[function]).significant()
+        if not comparator.change(before[function], after[function]).may_be_noise
     ]
 
 
@@ -126,7 +112,7 @@ def test_a_change_against_an_empty_side_is_not_significant() -> None:
     change = Comparator(Side({0: 9}, 1.0), Side({}, 0.0), "share").change(9, 0)
 
     assert change.after_rate == 0
-    assert not change.significant()
+    assert change.may_be_noise
 
 
 def test_a_comparison_by_time_needs_both_durations() -> None:

@@ -25,10 +25,11 @@ from kvtop.formats.svg.write import (
     sanitize_tree,
 )
 from kvtop.profile.diff import (
-    MIN_SAMPLES,
-    MIN_Z,
+    COUNTING_NOISE,
+    UNKNOWN_NOISE,
     Change,
     Comparator,
+    Noise,
     Normalise,
     Side,
     aligned_trees,
@@ -82,6 +83,8 @@ class DiffMeta:
     """If set, these replace the rates per second."""
     headline: str = ""
     """The result of the comparison, in one sentence."""
+    noise: Noise | None = None
+    """If it was measured. By default, only sample counts have a known noise."""
 
     @property
     def rate_suffix(self) -> str:
@@ -129,14 +132,14 @@ def write_svg_diff(
     The boxes are as wide as they are in ``after``.
     """
     meta = sanitize_meta(meta)
-    has_known_noise = meta.unit == SAMPLES_UNIT and not diff.is_delta
-    min_z = MIN_Z if has_known_noise else 0.0
+    are_counts = meta.unit == SAMPLES_UNIT and not diff.is_delta
+    noise = diff.noise or (COUNTING_NOISE if are_counts else UNKNOWN_NOISE)
     normalise: Normalise = diff.normalise if diff.has_durations else "share"
 
     # The file embeds the complete trees. The static page shows them as the view asks for.
     before_tree, after_tree = map(sanitize_tree, aligned_trees(before, after, table))
     totals = before_tree.total[ROOT], after_tree.total[ROOT]
-    notes = _delta_notes(meta, *totals) if diff.is_delta else _diff_notes(meta, totals, diff, min_z)
+    notes = _delta_notes(meta, *totals) if diff.is_delta else _diff_notes(meta, totals, diff, noise)
     drawn_trees = aligned_trees(before, after, table, view.hides, view.callers)
     drawn_before, drawn_after = map(sanitize_tree, drawn_trees)
     widths = _sum_of_trees(drawn_before, drawn_after) if diff.is_delta else drawn_after
@@ -144,7 +147,7 @@ def write_svg_diff(
 
     seconds = diff.effective_seconds
     sides = Side({ROOT: totals[0]}, seconds[0]), Side({ROOT: totals[1]}, seconds[1])
-    comparator = Comparator(*sides, normalise)
+    comparator = Comparator(*sides, normalise, noise)
     box_styles = []
     for node, width in enumerate(widths.total):
         if width >= min_weight:
@@ -152,8 +155,8 @@ def write_svg_diff(
             if diff.is_delta:
                 tooltip = _delta_tooltip(change, meta.unit)
             else:
-                tooltip = _diff_tooltip(change, normalise, min_z, diff.rate_suffix)
-            box_styles.append((_css_class(color_level(change, min_z)), tooltip))
+                tooltip = _diff_tooltip(change, normalise, diff.rate_suffix)
+            box_styles.append((_css_class(color_level(change)), tooltip))
 
     page = Page(
         widths.frames,
@@ -164,15 +167,15 @@ def write_svg_diff(
         notes=notes,
         inverted=view.inverted,
         box_styles=box_styles,
-        legend=_legend(min_z),
+        legend=_legend(noise),
     )
     profile = embedded_profile(after_tree, meta, notes, view)
     profile["before"] = before_tree.self_weight
-    profile["diff"] = _diff_settings(diff, normalise, min_z)
+    profile["diff"] = _diff_settings(diff, normalise, noise)
     return render_document(page, profile)
 
 
-def _diff_settings(diff: DiffMeta, normalise: Normalise, min_z: float) -> dict[str, object]:
+def _diff_settings(diff: DiffMeta, normalise: Normalise, noise: Noise) -> dict[str, object]:
     """Return what flamegraph.js needs to compute the changes itself."""
     return {
         "names": diff.safe_names,
@@ -180,9 +183,9 @@ def _diff_settings(diff: DiffMeta, normalise: Normalise, min_z: float) -> dict[s
         "scale": 1 / diff.sampling,
         "rates": normalise == "time",
         "rateSuffix": diff.rate_suffix,
-        "minZ": min_z,
-        "minSamples": MIN_SAMPLES,
-        "legend": _legend(min_z),
+        "samplesPerWeight": noise.samples_per_weight,
+        "alpha": 1 - noise.confidence,
+        "legend": _legend(noise),
         "isDelta": diff.is_delta,
     }
 
@@ -193,8 +196,8 @@ def _css_class(level: int) -> str:
     return f"more{level}" if level > 0 else f"less{-level}"
 
 
-def _legend(min_z: float) -> list[tuple[str, str]]:
-    texts = _LEGEND_BY_LEVEL if min_z else _LEGEND_BY_LEVEL | {0: "unchanged"}
+def _legend(noise: Noise) -> list[tuple[str, str]]:
+    texts = _LEGEND_BY_LEVEL if noise.is_known else _LEGEND_BY_LEVEL | {0: "unchanged"}
     return [(_css_class(level), text) for level, text in texts.items()]
 
 
@@ -209,13 +212,13 @@ def _delta_tooltip(change: Change, unit: str) -> str:
     return f"+{amount(delta, unit)}" if delta > 0 else amount(delta, unit)
 
 
-def _diff_tooltip(change: Change, normalise: Normalise, min_z: float, rate_suffix: str) -> str:
+def _diff_tooltip(change: Change, normalise: Normalise, rate_suffix: str) -> str:
     if normalise == "share":
         rates = f"{change.before_rate:.2%} → {change.after_rate:.2%}"
     else:
         rates = f"{change.before_rate:.2f}{rate_suffix} → {change.after_rate:.2f}{rate_suffix}"
     text = f"{change.before:,} → {change.after:,}, {rates}"
-    if min_z and not change.significant(min_z):
+    if change.may_be_noise:
         return f"{text}, may be noise"
     return text
 
@@ -230,7 +233,7 @@ def _delta_notes(meta: ProfileMeta, decrease: int, increase: int) -> list[str]:
 
 
 def _diff_notes(
-    meta: ProfileMeta, totals: tuple[int, int], diff: DiffMeta, min_z: float
+    meta: ProfileMeta, totals: tuple[int, int], diff: DiffMeta, noise: Noise
 ) -> list[str]:
     sides = []
     for name, total, seconds in zip(diff.safe_names, totals, diff.seconds, strict=True):
@@ -239,8 +242,8 @@ def _diff_notes(
     explanation = ["red: more than before", "blue: less"]
     if not 1 / _NOTABLE_SAMPLING_RATIO < diff.sampling < _NOTABLE_SAMPLING_RATIO:
         explanation.append(f"adjusted: after was sampled {1 / diff.sampling:.3g} times as often")
-    if min_z:
-        explanation.append(f"pale: within the noise, |z| ≤ {min_z:.2f} (99.9%)")
+    if noise.is_known:
+        explanation.append(f"pale: within the noise, at {100 * noise.confidence:g}% confidence")
     else:
         explanation.append(f"the noise is unknown, because the weights are {meta.unit}")
     summary, *other_notes = footer_notes(meta, " → ".join(sides))

@@ -225,7 +225,52 @@
     return [...lines, text];
   }
 
-  // ---- Differences. profile/diff.py explains the statistics. ----
+  // ---- Statistics. Searching and zooming need profile/statistics.py here; a test compares them. ----
+
+  const MIN_EXPECTED_COUNT = 5;
+  const MAX_RARE_COUNT = 60;
+  const MAX_Z = 8; // Beyond it, the p-value is below the precision of a float.
+
+  // Returns the p-value of `compare_counts`, for one observation per side.
+  function compareCounts(before, after, binomial) {
+    const total = before.amount + after.amount;
+    const exposure = before.exposure + after.exposure;
+    const shorter = before.exposure <= after.exposure ? before : after;
+    const rate = total / exposure;
+    if (!shorter.exposure) return 1;
+    if (rate * shorter.exposure < MIN_EXPECTED_COUNT) {
+      return exactP(Math.floor(shorter.amount), Math.floor(total), shorter.exposure / exposure);
+    }
+    if (binomial && rate >= 1) return 1;
+    const variance = rate * (binomial ? 1 - rate : 1) * (1 / before.exposure + 1 / after.exposure);
+    const change = after.amount / after.exposure - before.amount / before.exposure;
+    return normalP(Math.abs(change) / Math.sqrt(variance));
+  }
+
+  function exactP(count, total, share) {
+    if (total < MIN_EXPECTED_COUNT) return 1;
+    let fewer = 0;
+    let equal = Math.exp(total * Math.log1p(-share));
+    for (let hits = 0; hits < Math.min(count, MAX_RARE_COUNT); hits += 1) {
+      fewer += equal;
+      equal *= ((total - hits) / (hits + 1)) * (share / (1 - share));
+    }
+    return Math.min(2 * (fewer + equal), 2 * Math.max(1 - fewer, equal), 1);
+  }
+
+  // The two-sided tail of the normal distribution, by its series (DLMF 7.6.2).
+  function normalP(z) {
+    if (z > MAX_Z) return 0;
+    let inside = 0;
+    let term = z * Math.sqrt(2 / Math.PI) * Math.exp(-z * z / 2);
+    for (let n = 3; term > Number.EPSILON * inside; n += 2) {
+      inside += term;
+      term *= z * z / n;
+    }
+    return Math.max(1 - inside, 0);
+  }
+
+  // ---- Differences, as in profile/diff.py. ----
 
   function computeChange(before, after) {
     const root = nodes[0];
@@ -233,30 +278,20 @@
     const [sizeBefore, sizeAfter] = state.rates ? diff.seconds : [root.totalBefore, root.total];
     const rateBefore = sizeBefore ? before / sizeBefore : 0;
     const rateAfter = sizeAfter ? after / sizeAfter : 0;
-    let z = 0;
-    if (sizeBefore && sizeAfter) {
-      const pooled = (before + after) / (sizeBefore + sizeAfter);
-      const term = (observed, expected) => (observed ? observed * Math.log(observed / expected) : 0);
-      let logRatio = term(before, pooled * sizeBefore) + term(after, pooled * sizeAfter);
-      if (!state.rates) {
-        logRatio += term(sizeBefore - before, (1 - pooled) * sizeBefore)
-          + term(sizeAfter - after, (1 - pooled) * sizeAfter);
-      }
-      z = Math.sign(rateAfter - rateBefore) * Math.sqrt(Math.max(0, 2 * logRatio));
-    }
-    return { before, after, rateBefore, rateAfter, z };
-  }
-
-  // If the noise is unknown, every change counts.
-  function isSignificant({ before, after, rateBefore, rateAfter, z }) {
-    if (!diff.minZ) return rateBefore !== rateAfter;
-    return Math.abs(z) > diff.minZ && Math.max(before, after) >= diff.minSamples;
+    const scale = diff.samplesPerWeight;
+    const p = compareCounts(
+      { amount: before * scale, exposure: sizeBefore * scale },
+      { amount: after * scale, exposure: sizeAfter * scale },
+      !state.rates,
+    );
+    const share = (before + after) / (root.totalBefore + root.total);
+    return { rateBefore, rateAfter, mayBeNoise: scale > 0 && p >= diff.alpha * share };
   }
 
   // The same as `color_level` in profile/diff.py.
   function changeClass(node) {
     const change = computeChange(node.totalBefore, node.total);
-    if (!isSignificant(change)) return "same";
+    if (change.mayBeNoise || change.rateBefore === change.rateAfter) return "same";
     const direction = change.rateAfter > change.rateBefore ? "more" : "less";
     const ratio = Math.max(change.rateBefore, change.rateAfter)
       / Math.min(change.rateBefore, change.rateAfter);
@@ -271,7 +306,7 @@
       return [net, `${formatWeight(after)} more, ${formatWeight(before)} less`];
     }
     const change = computeChange(before, after);
-    const { rateBefore, rateAfter, z } = change;
+    const { rateBefore, rateAfter, mayBeNoise } = change;
     const sign = (value) => (value < 0 ? "−" : "+");
     const formatRate = (rate, shareUnit = "%") =>
       (state.rates ? (rate < 100 ? rate.toPrecision(3) : rate.toFixed(0)) + diff.rateSuffix : (100 * rate).toFixed(2) + shareUnit);
@@ -282,9 +317,7 @@
     ];
     if (rateBefore > 0) parts.push(`×${(rateAfter / rateBefore).toPrecision(3)}`);
     else if (rateAfter > 0) parts.push("new");
-    if (diff.minZ) {
-      parts.push(isSignificant(change) ? `z ${sign(z)}${Math.abs(z).toFixed(1)}` : "may be noise");
-    }
+    if (diff.samplesPerWeight) parts.push(mayBeNoise ? "may be noise" : "significant");
     return [joinParts(parts), `${formatNumber(before)} → ${formatWeight(after)}`];
   }
 

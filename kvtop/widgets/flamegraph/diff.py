@@ -12,7 +12,7 @@ from rich.style import Style
 from textual.strip import Strip
 from typing_extensions import override
 
-from kvtop.profile.diff import MIN_Z, Change, Side, color_level
+from kvtop.profile.diff import Change, Side, color_level
 from kvtop.profile.stacks import StackTable
 from kvtop.util.formatting import percent_text
 from kvtop.widgets.flamegraph.palette import FADED_OPACITY, Emphasis, FrameStyle, filled
@@ -94,7 +94,7 @@ class DiffGraph(Flamegraph):
     @override
     def _label(self, node: int, width: int) -> str:
         change = self.state.change(node)
-        if change.significant(MIN_Z):
+        if not change.may_be_noise:
             suffix = f"  {_delta_text(change)}"
             name_cells = width - width_of(suffix)
             if name_cells > MIN_LABEL_WIDTH:
@@ -124,7 +124,7 @@ class DiffGraph(Flamegraph):
             (f"{before} → {after}", self.style("")),
             (f" ({change.before:,} → {change.after:,} samples) ", dim),
             (_delta_text(change), self._delta_style(change)),
-            ("" if change.significant(MIN_Z) else " within noise", dim),
+            (" within noise" if change.may_be_noise else "", dim),
         ]
 
     def _delta_style(self, change: Change) -> Style:

@@ -14,12 +14,16 @@ from functools import lru_cache
 from itertools import pairwise
 from math import exp, inf, isinf, lgamma, log, log1p, sqrt
 from statistics import NormalDist, median
+from sys import float_info
 
+DEFAULT_CONFIDENCE = 0.99
 MIN_BLOCKS = 4
 """Fewer blocks give no usable estimate of their autocorrelation."""
 _MIN_RUNS = 2
 _MIN_EXPECTED_COUNT = 5
 """Below this, the normal approximation of counts fails (Cochran, 1954)."""
+_MAX_RARE_COUNT = 60
+"""Where fewer than 5 are expected, a larger count is too improbable to change a float."""
 _MIN_DEGREES_OF_FREEDOM = 3.0
 """The floor for strongly correlated blocks; it is what `MIN_BLOCKS` independent blocks have.
 
@@ -210,7 +214,7 @@ def compare_counts(
     old, new = pool(before), pool(after)
     pooled_rate = (old.amount + new.amount) / ((old.exposure + new.exposure) or 1)
     if pooled_rate * min(old.exposure, new.exposure) < _MIN_EXPECTED_COUNT:
-        return 1.0, min_dispersion
+        return _exact_p(old, new, min_dispersion), min_dispersion
     if binomial and pooled_rate >= 1:
         return 1.0, min_dispersion
     variance = _counting_variance(pooled_rate, binomial) * (1 / old.exposure + 1 / new.exposure)
@@ -221,6 +225,24 @@ def compare_counts(
     dispersion = max(min_dispersion, chi_square / df) if df else min_dispersion
     z = (new.amount / new.exposure - old.amount / old.exposure) / sqrt(variance * dispersion)
     return two_sided_p(z, inf), dispersion
+
+
+def _exact_p(old: Observation, new: Observation, dispersion: float) -> float:
+    """Test counts of which few are expected on the shorter side, such as one second of a run.
+
+    Given their sum, that side's count is binomial (Przyborowski and Wilenski, Biometrika 31, 1940).
+    """
+    shorter = min(old, new, key=lambda side: side.exposure)
+    total, count = int((old.amount + new.amount) / dispersion), int(shorter.amount / dispersion)
+    if total < _MIN_EXPECTED_COUNT or shorter.exposure <= 0:
+        return 1.0
+    share = shorter.exposure / (old.exposure + new.exposure)
+    p_fewer, p_equal = 0.0, exp(total * log1p(-share))
+    for hits in range(min(count, _MAX_RARE_COUNT)):
+        p_fewer += p_equal
+        p_equal *= (total - hits) / (hits + 1) * share / (1 - share)
+    p_at_most, p_at_least = p_fewer + p_equal, max(1 - p_fewer, p_equal, float_info.min)
+    return min(2 * p_at_most, 2 * p_at_least, 1.0)
 
 
 def median_dispersion(functions: Sequence[Sequence[Observation]], binomial: bool) -> float:
@@ -267,6 +289,16 @@ def sample_size_factor(p: float, alpha: float) -> float:
         return inf
     required_z = -normal.inv_cdf(alpha / 2) + normal.inv_cdf(_POWER)
     return (required_z / observed_z) ** 2
+
+
+def weighted_p(p: float, weight: float) -> float:
+    """Adjust the p-value of one of many tests, which gets ``weight`` times the error probability.
+
+    Weighting functions by their samples lets a large one be detected among any number of small
+    ones. That is valid because the sum of both sides' samples is independent of their difference
+    (Genovese, Roeder and Wasserman, Biometrika 93, 2006).
+    """
+    return min(p / weight, 1.0) if weight > 0 else 1.0
 
 
 def q_values(p_values: Sequence[float]) -> list[float]:

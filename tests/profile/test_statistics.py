@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import random
+import shutil
+import subprocess
+from dataclasses import asdict
+from importlib.resources import files
+from itertools import product
 from statistics import fmean, stdev
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.compare.statistics import (
+from kvtop.profile.statistics import (
     Estimate,
     Observation,
     compare_counts,
@@ -187,3 +193,44 @@ def test_the_mean_of_blocks_is_never_less_certain_than_one_block() -> None:
     trend = [100, 110, 120, 130, 140]
     error = estimate([Observation(value, 1) for value in trend], False).error
     assert error == pytest.approx(stdev(trend))
+
+
+def test_false_positive_rate_matches_the_significance_level() -> None:
+    rng = random.Random(7)
+    samples, trials = 2000, 1500
+
+    def hits() -> list[Observation]:
+        return [Observation(sum(rng.random() < 0.2 for _ in range(samples)), samples)]
+
+    p_values = [compare_counts(hits(), hits(), binomial=True)[0] for _ in range(trials)]
+
+    at_5_percent = sum(p < 0.05 for p in p_values)
+    at_1_percent = sum(p < 0.01 for p in p_values)
+    assert 0.03 < at_5_percent / trials < 0.07
+    assert 0.003 < at_1_percent / trials < 0.02
+
+
+def test_counts_that_are_rare_on_one_side_get_the_exact_test() -> None:
+    # Of 6 samples, at least 5 fall into a tenth of the time.
+    p, _ = compare_counts([Observation(1, 9)], [Observation(5, 1)], binomial=False)
+
+    assert p == pytest.approx(2 * (6 * 0.1**5 * 0.9 + 0.1**6))
+
+
+@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+def test_the_script_of_an_svg_computes_the_same_p_values() -> None:
+    script = files("kvtop.formats.svg").joinpath("flamegraph.js").read_text("utf-8")
+    functions = script[script.index("// ---- Statistics") : script.index("// ---- Differences")]
+    sides = [
+        Observation(amount, exposure)
+        for amount, exposure in product((0, 1, 4.5, 9, 30, 70, 900), (0, 70, 1000, 90_000))
+        if amount <= exposure
+    ]
+    cases = list(product(sides, sides, (False, True)))
+    calls = f"{json.dumps(cases, default=asdict)}.map((values) => compareCounts(...values))"
+    program = f"{functions} console.log(JSON.stringify({calls}))"
+
+    printed = subprocess.check_output(["node"], input=program, text=True)
+
+    expected = [compare_counts([old], [new], binomial)[0] for old, new, binomial in cases]
+    assert json.loads(printed) == pytest.approx(expected)
