@@ -44,6 +44,7 @@ def write_chrome_trace(recording: Recording, start: float = 0.0, end: float = in
     origin, _ = recording.span
     converter = _Converter(recording.table, origin, origin + start, origin + end)
     trace_events = [item for event in recording.events() for item in converter.convert(event)]
+    trace_events += converter.wait_events()
     document = {
         "traceEvents": [*converter.metadata_events(), *trace_events],
         "displayTimeUnit": "ms",
@@ -65,6 +66,7 @@ class _Converter:
         self._current_pids: dict[str, int] = {}
         self._process_names: dict[int, str] = {}  # includes processes that have been restarted
         self._thread_names: dict[tuple[int, int], str] = {}
+        self._waits: list[StackSample] = []
         self._last_wait_end: dict[int, float] = {}  # by TID
         self._span_ids = count(1)
         self._add_process(_GLOBAL_TRACK, 0)
@@ -77,8 +79,7 @@ class _Converter:
             case NodeStatus() if event.pid is not None:
                 self._add_process(event.name, event.pid)
             case WaitBatch():
-                for sample in event.samples:
-                    yield from self._wait(sample)
+                self._waits += event.samples
             case RequestTrace():
                 yield from self._requests(event)
             case Marker():
@@ -91,6 +92,11 @@ class _Converter:
             case CounterReading() if event.value is not None and event.interval > 0:
                 rate = {f"{event.event}/s": event.value / event.interval}
                 yield from self._separate_counters(event.time, event.label, rate)
+
+    def wait_events(self) -> Iterator[_TraceEvent]:
+        """Yield the waits that `convert` has seen, which a file may have in any order."""
+        for sample in sorted(self._waits, key=lambda sample: sample.time):
+            yield from self._wait(sample)
 
     def metadata_events(self) -> Iterator[_TraceEvent]:
         """Yield the names of all processes and threads that `convert` has seen."""

@@ -196,7 +196,9 @@ def _read(source: _Input, options: ReadOptions, sink: SampleSink | None) -> Prof
         return _read_recording(source, options)
     subject = f"{_display_name(source.name)} is in the {source.format} format"
     if options.has_range:
-        raise ProfileError(f"{subject}, which has no timestamps: omit --start and --end.")
+        raise ProfileError(
+            f"{subject}, from which kvtop reads no timestamps: omit --start and --end."
+        )
     if options.weight_by_period:
         raise ProfileError(f"{subject}, which has no sample periods: omit --weight.")
     table = StackTable(options.max_stack_bytes)

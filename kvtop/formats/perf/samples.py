@@ -7,7 +7,7 @@ sample's period is the number of those events that it stands for.
 from __future__ import annotations
 
 import re
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from math import inf
@@ -64,8 +64,10 @@ class PerfSamples:
         self.events: dict[str, EventTotals] = {}
         self._options = options
         self._sink = sink
-        self._time_origin: float | None = None
-        """The time of the first sample in the file, which the range is relative to."""
+        self._time_origin = inf
+        """The time of the earliest sample so far, which the range is relative to."""
+        self._undecided: deque[list[StackSample]] = deque()
+        """The batches that may be in the range, if an earlier sample is still to come."""
         self._first_time, self._last_time = inf, -inf
         self._merged_names: dict[str, str] = {}
         """The name that each event is counted under: ``cycles`` for ``cpu_core/cycles/P``."""
@@ -79,15 +81,25 @@ class PerfSamples:
         """Add the next batch of samples from the file."""
         if not samples:
             return
-        if self._time_origin is None:
-            self._time_origin = samples[0].time
         samples = self._merge_pmus(samples)
-        if self._options.has_range:
-            start = self._time_origin + self._options.start
-            end = self._time_origin + self._options.end
-            samples = [sample for sample in samples if start <= sample.time < end]
-            if not samples:
-                return
+        if not self._options.has_range:
+            self._count(samples)
+            return
+        # Files of several CPUs or runs are often concatenated, so any sample can be the earliest.
+        self._time_origin = min(self._time_origin, *(sample.time for sample in samples))
+        end = self._time_origin + self._options.end
+        self._undecided.append([sample for sample in samples if sample.time < end])
+
+    def finish(self) -> None:
+        """Apply the time range, which is known only at the end of the file."""
+        start = self._time_origin + self._options.start
+        end = self._time_origin + self._options.end
+        while self._undecided:
+            batch = self._undecided.popleft()
+            if selected := [sample for sample in batch if start <= sample.time < end]:
+                self._count(selected)
+
+    def _count(self, samples: Sequence[StackSample]) -> None:
         times = [sample.time for sample in samples]
         self._first_time = min(self._first_time, *times)
         self._last_time = max(self._last_time, *times)
