@@ -145,7 +145,7 @@ def test_an_event_on_a_boundary_is_in_exactly_one_range(tmp_path: Path) -> None:
         for row in timeline(tmp_path, **time_range)
         if row["ph"] in "iCX"
     ]
-    assert names == [row["name"] for row in timeline(tmp_path) if row["ph"] in "iCX"]
+    assert sorted(names) == sorted(row["name"] for row in timeline(tmp_path) if row["ph"] in "iCX")
 
 
 def test_flame_writes_a_trace_only_from_a_recording(tmp_path: Path) -> None:

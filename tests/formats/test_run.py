@@ -148,5 +148,5 @@ def test_a_recording_is_detected_by_its_content(file: Path) -> None:
 def test_a_time_range_is_rejected_for_a_format_without_times(tmp_path: Path) -> None:
     path = tmp_path / "a.folded"
     path.write_text("main;work 3\n")
-    with pytest.raises(ProfileError, match="folded format, which has no timestamps"):
+    with pytest.raises(ProfileError, match="folded format, from which kvtop reads no timestamps"):
         open_profile(str(path), ReadOptions(start=1))
