@@ -8,6 +8,7 @@ from statistics import fmean
 
 from kvtop.analysis.app_frames import MIN_DOMINANT_SHARE, AppFunction
 from kvtop.analysis.cluster_health import ClusterCondition
+from kvtop.analysis.wall_time.slices import majority
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck, find_hot_functions, select_bottlenecks
 from kvtop.diagnosis.cluster_state import ClusterState
@@ -17,6 +18,7 @@ from kvtop.diagnosis.impact import Impact, assess_impact, is_long_polling
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules import BOTTLENECK_RULES, CLUSTER_RULES, HOST_RULES, PROCESS_RULES
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.rules.busy_loop import BusyPolling
 from kvtop.diagnosis.rules.cluster import ClusterHotspot, Overloaded
 from kvtop.diagnosis.rules.summary import ClusterHealthy
 from kvtop.diagnosis.snapshot import Snapshot
@@ -95,7 +97,11 @@ class _RuleRunner:
             for rule in PROCESS_RULES:
                 checks = self.start(rule.id, label)
                 checks.evidence = evidence = rule.detect(self.snapshot, process, checks)
-                if evidence is not None:
+                if isinstance(evidence, BusyPolling):  # Its headline names the function instead.
+                    yield replace(
+                        standalone_detection(evidence, checks), function=evidence.function
+                    )
+                elif evidence is not None:
                     yield replace(standalone_detection(evidence, checks), process=label)
 
     def check_host(self) -> Iterator[Detection]:
@@ -129,6 +135,8 @@ def diagnose(
 
     problems: list[Detection] = []
     bottlenecks = select_bottlenecks(snapshot, hot_functions, slow_clients is not None)
+    process_problems = list(runner.check_processes())
+    bottlenecks = _without_busy_loops(bottlenecks, process_problems)
     is_light_server = impact is Impact.CLIENTS_WAIT and _is_light_server(snapshot)
     if is_light_server or snapshot.other_event is not None:
         bottlenecks = _without_cpu_time(bottlenecks)
@@ -140,7 +148,7 @@ def diagnose(
         reason = "clients use long polling" if long_polling else impact.value
         _dry_run(runner, bottlenecks, reason)
 
-    problems += runner.check_processes()
+    problems += process_problems
     for detection in runner.check_host():
         if impact is Impact.NONE:
             detection.evaluation.reject(impact.value)
@@ -181,6 +189,19 @@ def _about_cpu_time_of(function: AppFunction | None, detection: Detection) -> De
     return replace(
         detection, function=function, context=Context(Wait(ThreadState.ON_CPU), function)
     )
+
+
+def _without_busy_loops(
+    bottlenecks: Sequence[Bottleneck], problems: Sequence[Detection]
+) -> list[Bottleneck]:
+    """Drop the hot functions of spinning threads: making them faster would save nothing."""
+    loops = (problem.evidence for problem in problems if isinstance(problem.evidence, BusyPolling))
+    tids = {tid for loop in loops for tid in loop.tids}
+    return [
+        bottleneck
+        for bottleneck in bottlenecks
+        if not majority(bottleneck.slices, lambda piece: piece.tid in tids)
+    ]
 
 
 def _without_cpu_time(bottlenecks: Sequence[Bottleneck]) -> list[Bottleneck]:

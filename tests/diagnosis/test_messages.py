@@ -31,6 +31,7 @@ from kvtop.analysis.requests.evidence import (
     MeasuredCause,
     Statistic,
 )
+from kvtop.analysis.spinning import CpuUse
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis import units
 from kvtop.diagnosis.context import Blocker, Calls, Context, Wait, Waiter
@@ -43,6 +44,7 @@ from kvtop.diagnosis.rules import ALL_RULES, BOTTLENECK_RULES
 from kvtop.diagnosis.rules.base import (
     Rule,
 )
+from kvtop.diagnosis.rules.busy_loop import BusyPolling
 from kvtop.diagnosis.rules.cluster import (
     ClusterHotspot,
     NewLeader,
@@ -54,7 +56,6 @@ from kvtop.diagnosis.rules.cluster import (
     SlowRequests,
 )
 from kvtop.diagnosis.rules.cpu import (
-    BusyPolling,
     CpuHotspot,
     FlatProfile,
     InterpretedCode,
@@ -212,7 +213,8 @@ EXAMPLES: list[Rule] = [
     SmallIo(530_000, 1.0),
     SmallRequests(104_000, 25.0, 2.0),
     SyscallOverhead(0.62, ("openat", "stat")),
-    BusyPolling(0.45),
+    BusyPolling(CpuUse.POLL, 1.9, "shop(7)", frozenset([7, 8])),
+    BusyPolling(CpuUse.SLEEP, 0.98, "shop(7)", frozenset([7]), SELL),
     UnoptimizedBuild(7),
     UnoptimizedBuild(7, is_rust=True),
     ProcessCrashed("shop(8)", "SIGABRT", 12.0),

@@ -11,7 +11,7 @@ from pathlib import PurePosixPath
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import HotPath
 from kvtop.diagnosis.messages.phrases import function_location
-from kvtop.diagnosis.rules import cpu
+from kvtop.diagnosis.rules import busy_loop, cpu
 from kvtop.diagnosis.rules.base import Rule
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.modules import installed_package
@@ -31,7 +31,7 @@ _BY_FILE_SUFFIX: Mapping[type[Rule], Mapping[tuple[str, ...], str]] = {
         _PYTHON: "avoid copies in loops: use join() for +, memoryview for slices, deque for pop(0)",
         _RUST: "borrow instead of cloning, use with_capacity(), and reuse buffers",
     },
-    cpu.BusyPolling: {
+    busy_loop.BusyPolling: {
         _GO: "block on a channel or a timer",
         _JAVASCRIPT: "await the event, or use a timer instead of setImmediate",
         _PYTHON: "wait on an Event or a Queue, or use a timeout above zero",

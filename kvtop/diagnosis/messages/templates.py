@@ -12,11 +12,13 @@ from typing import Any, TypeVar
 
 from kvtop.analysis import jvm_threads
 from kvtop.analysis.native_work import COMPILING_PHP
+from kvtop.analysis.spinning import CpuUse
 from kvtop.diagnosis.messages import cluster as cluster_messages
 from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.diagnosis.messages.phrases import function_location
 from kvtop.diagnosis.rules import (
+    busy_loop,
     cluster,
     cpu,
     disk,
@@ -38,6 +40,7 @@ from kvtop.events import MemoryLimit
 from kvtop.util.formatting import (
     duration_text,
     listing,
+    percent_text,
     plural,
     rounded_number,
     significant,
@@ -140,12 +143,35 @@ def _syscall_overhead(evidence: cpu.SyscallOverhead) -> Message:
     )
 
 
-@template(cpu.BusyPolling)
-def _busy_polling(evidence: cpu.BusyPolling) -> Message:
+_FUTILE_CALLS = {
+    CpuUse.SLEEP: (
+        "The sleeps return at once",
+        "check the sleep's unit and rounding, or wait for the event itself",
+    ),
+    CpuUse.POLL: (
+        "The polls return at once, and next to no data is moved",
+        "poll with a timeout, and stop watching descriptors that are always ready",
+    ),
+    CpuUse.YIELD: (
+        "The CPU is yielded again and again",
+        "block until the event happens instead of yielding",
+    ),
+    CpuUse.CLOCK: ("Most of the time goes to reading the clock", "sleep until that time"),
+}
+"""The evidence and the recommendation."""
+
+
+@template(busy_loop.BusyPolling)
+def _busy_polling(evidence: busy_loop.BusyPolling) -> Message:
+    cost = f"{percent_text(evidence.cores, 0)} of a core"
+    place = f" in {function_location(evidence.function)}" if evidence.function else ""
+    spin = "spins" if len(evidence.tids) == 1 else "spin"
+    threads = f"{plural(len(evidence.tids), 'thread')} of {evidence.process} {spin}"
+    observation, advice = _FUTILE_CALLS[evidence.call]
     return Message(
-        "Busy loop: the program spins instead of blocking",
-        f"It polls again and again ({percent(evidence.poll_share)} of samples) but moves no data.",
-        "block or use a timer instead of setImmediate, sleep(0) or a zero timeout",
+        first_that_fits(f"Busy loop{place}: {cost}", f"Busy loop{place}"),
+        f"{threads} without blocking, on {cost}. {observation}.",
+        advice,
     )
 
 

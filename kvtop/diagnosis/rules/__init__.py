@@ -7,6 +7,7 @@ from itertools import chain
 
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.rules import (
+    busy_loop,
     cluster,
     cpu,
     disk,
@@ -39,7 +40,6 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
         subprocess.ProcessChurn,
         cpu.UnoptimizedBuild,
         network.NPlusOneQueries,
-        cpu.BusyPolling,
         network.ConnectStorm,
         cpu.TracingOverhead,
         cpu.SlowImport,
@@ -119,6 +119,7 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
 The last one is the state's `FallbackRule`."""
 
 PROCESS_RULES: tuple[type[ProcessRule], ...] = (
+    busy_loop.BusyPolling,
     cpu.PhpRecompiling,
     resources.CpuThrottled,
     resources.NagleOnResponses,

@@ -16,13 +16,13 @@ from kvtop.analysis.native_work import (
 )
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import seconds_by, total_seconds
-from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE, ThreadState
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import command_name
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, ProcessRule
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.thresholds import AtLeast, AtMost, Below, Evaluation, ratio
+from kvtop.diagnosis.thresholds import AtLeast, AtMost, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 from kvtop.diagnosis.unnamed_code import busiest_jvm_threads, identify_unnamed_code
 from kvtop.profile.frames import Frame
@@ -187,43 +187,6 @@ class SyscallOverhead(BottleneckRule):
         if not checks.holds("the system calls have names", bool(syscalls)):
             return None
         return cls(share, syscalls)
-
-
-@dataclass(frozen=True)
-class BusyPolling(BottleneckRule):
-    """The program polls with a zero timeout instead of blocking."""
-
-    id = "busy-polling"
-    kind = Kind.CPU
-
-    poll_share: float
-
-    POLL_CALLS = r"_*(epoll_p?wait|p?poll|p?select|sched_yield)"
-    TRANSFER_CALLS = (
-        r"(\w*sys_|_*(libc_)?)(recv(from|m?msg)?|send(to|m?msg)?|readv?|writev?|accept4?)"
-    )
-    MIN_POLL_SHARE = AtLeast(0.1, Unit.SHARE, "A poll that blocks uses almost no CPU time.")
-    MAX_TRANSFER_SHARE = Below(
-        0.005, Unit.SHARE, "A busy server polls often too, but then it reads or writes."
-    )
-    MIN_DEMAND = AtLeast(
-        MIN_BUSY_SHARE, Unit.CORES, "An idle event loop has few samples, and most are in its poll."
-    )
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Look for many samples in poll calls and none in calls that move data."""
-        poll_share = share_with(snapshot.profile, cls.POLL_CALLS)
-        if not checks.passes(cls.MIN_POLL_SHARE, poll_share):
-            return None
-        if not checks.passes(
-            cls.MAX_TRANSFER_SHARE, share_with(snapshot.profile, cls.TRANSFER_CALLS)
-        ):
-            return None
-        program = bottleneck.program
-        if not checks.passes(cls.MIN_DEMAND, program.cpu_cores + program.runnable_threads):
-            return None
-        return cls(poll_share)
 
 
 @dataclass(frozen=True)

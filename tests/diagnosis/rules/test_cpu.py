@@ -7,7 +7,6 @@ import pytest
 from kvtop.analysis.jvm_threads import JIT_COMPILER
 from kvtop.diagnosis.context import Calls
 from kvtop.diagnosis.rules.cpu import (
-    BusyPolling,
     CpuHotspot,
     DominantWorkRule,
     InterpretedCode,
@@ -121,29 +120,6 @@ def test_syscall_overhead_needs_half_of_the_samples(share: float, expected: bool
 
 def test_syscall_overhead_needs_named_calls() -> None:
     assert not with_share(0.9, SYSCALL).matches(SyscallOverhead)
-
-
-def test_an_event_loop_that_only_polls_is_spinning() -> None:
-    scenario = cpu_bound().cpu_samples(30, "uv_run node", "epoll_pwait libc.so.6")
-    scenario.cpu_samples(30, "uv_run node", "clock_gettime libc.so.6")
-    assert scenario.first.evidence == BusyPolling(0.5)
-    assert scenario.context.code == "The event loop"
-
-
-@pytest.mark.parametrize(("share", "expected"), [(0.11, True), (0.09, False)])
-def test_busy_polling_needs_samples_in_a_poll(share: float, expected: bool) -> None:
-    assert with_share(share, "epoll_wait libc.so.6").matches(BusyPolling) is expected
-
-
-@pytest.mark.parametrize(("reads", "expected"), [(4, True), (6, False)])
-def test_a_loop_that_moves_data_is_not_spinning(reads: int, expected: bool) -> None:
-    scenario = with_share(0.5, "epoll_wait libc.so.6").cpu_samples(reads, *NATIVE_READ)
-    assert scenario.matches(BusyPolling) is expected
-
-
-@pytest.mark.parametrize(("cpu", "expected"), [(0.31, True), (0.29, False)])
-def test_an_idle_loop_is_not_spinning(cpu: float, expected: bool) -> None:
-    assert with_share(0.5, "epoll_wait libc.so.6", cpu=cpu).matches(BusyPolling) is expected
 
 
 @pytest.mark.parametrize(("count", "expected"), [(3, True), (2, False)])

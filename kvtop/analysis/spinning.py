@@ -1,0 +1,90 @@
+"""Measures how much CPU time goes to calls whose purpose is to wait.
+
+Such a call costs next to nothing if it blocks. So if a thread that never blocks has many samples in
+them, they return at once. The names are those of libc, the kernel and Go's runtime.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import NamedTuple
+
+from kvtop.profile.code_origin import CodeOrigin, code_origin
+from kvtop.profile.frames import FrameKind
+from kvtop.profile.stacks import StackTable, pack
+
+
+class CpuUse(StrEnum):
+    """What a CPU sample was doing, as far as that tells spinning from work."""
+
+    SLEEP = "sleep"
+    POLL = "poll"
+    YIELD = "yield"
+    CLOCK = "clock"
+    FIBER_SWITCH = "fiber switch"
+    TRANSFER = "transfer"
+    """It moves data, or hands work to another thread."""
+    APPLICATION = "application"
+    """It runs the application's own instructions."""
+    OTHER = "other"
+
+
+_CALLS = {
+    CpuUse.SLEEP: r"usleep|(clock_)?nanosleep",
+    CpuUse.POLL: r"epoll_p?wait2?|p?poll|p?select6?",
+    CpuUse.YIELD: r"sched_yield|runtime\.gosched_m",
+    CpuUse.CLOCK: r"clock_gettime|gettimeofday|time\.now|runtime\.nanotime1?",
+    CpuUse.FIBER_SWITCH: r"(swap|get|set|make)context|jump_fcontext",
+    CpuUse.TRANSFER: r"recv(from|m?msg)?|send(to|m?msg|file(64)?)?|splice|p?(read|write)(v|64)?"
+    r"|accept4?|futex_wake",
+}
+_PATTERNS = {
+    use: re.compile(rf"(__\w+_sys_|_*(GI_+)?(libc_|vdso_)?)({names})(@.*|\.abi0)?")
+    for use, names in _CALLS.items()
+}
+
+
+class _Call(NamedTuple):
+    use: CpuUse
+    depth: int
+
+
+def shares_by_use(table: StackTable, counts: Mapping[int, int]) -> defaultdict[CpuUse, float]:
+    """Divide native stack counts among the uses. The shares add up to 1."""
+    shares, total = defaultdict[CpuUse, float](float), sum(counts.values())
+    for stack, weight in counts.items():
+        shares[table.cached(_outermost_call)(stack).use] += weight / total
+    return shares
+
+
+def stacks_above(table: StackTable, counts: Mapping[int, int], use: CpuUse) -> dict[int, int]:
+    """Return the stack counts of one use, each cut off at the function that makes the call."""
+    callers = defaultdict[int, int](int)
+    for stack, weight in counts.items():
+        call = table.cached(_outermost_call)(stack)
+        if call.use is use:
+            callers[table.packed_id(pack(table.frames(stack)[: call.depth]))] += weight
+    return callers
+
+
+def _outermost_call(table: StackTable, stack: int) -> _Call:
+    frames = table.frames(stack)
+    for depth, use in enumerate(map(table.cached(_use_of_frame), frames)):
+        if use is not None:
+            return _Call(use, depth)
+    is_own = bool(frames) and code_origin(table.frame(frames[-1])) >= CodeOrigin.ENTRY_POINT
+    return _Call(CpuUse.APPLICATION if is_own else CpuUse.OTHER, len(frames))
+
+
+def _use_of_frame(table: StackTable, frame_id: int) -> CpuUse | None:
+    frame = table.frame(frame_id)
+    if frame.kind is FrameKind.MANAGED or frame.file:
+        return None
+    use = next((use for use, pattern in _PATTERNS.items() if pattern.fullmatch(frame.symbol)), None)
+    # A fiber library replaces libc's sleeps. A program's `select` or `poll` may be anything.
+    if use is not CpuUse.SLEEP and code_origin(frame) is CodeOrigin.APPLICATION:
+        return None
+    return use
