@@ -46,7 +46,7 @@ SCRIPT = (
 
 async def film(output: Path) -> list[tuple[str, float]]:
     """Run the script, and return each screen as SVG with the seconds to show it for."""
-    session = make_session(Config(output=output))
+    session = make_session(Config(output_dir=output))
     screens = []
     try:
         await session.start()

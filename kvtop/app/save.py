@@ -45,7 +45,7 @@ def save_screenshot(app: SessionApp) -> None:
 async def _write_screenshot(app: SessionApp) -> Path:
     svg = app.export_screenshot(title=app.state.title)
     offline_svg = re.sub(r"@font-face\s*{[^}]*}", "", svg)  # Textual links to web fonts.
-    return save_text(app.session.config.output, ".screenshot.svg", offline_svg)
+    return save_text(app.session.config.output_dir, ".screenshot.svg", offline_svg)
 
 
 def save_all(app: SessionApp) -> None:
@@ -129,7 +129,7 @@ def toggle_recording(app: SessionApp) -> None:
 
 
 def _start_recording(app: SessionApp, recorder: Recorder) -> None:
-    path = timestamped_path(app.session.config.output, ".kvtop").absolute()
+    path = timestamped_path(app.session.config.output_dir, ".kvtop").absolute()
     try:
         recorder.start(path, past_seconds=inf)
     except RecordingError as error:

@@ -53,7 +53,7 @@ class SaveRequest:
 
 async def save_svg_file(session: Session, request: SaveRequest) -> Path:
     """Write the displayed stacks to an interactive SVG file and return its path."""
-    directory, table, meta = session.config.output, session.state.table, _meta(session, request)
+    directory, table, meta = session.config.output_dir, session.state.table, _meta(session, request)
     return await save_view(directory, request.shown, table, meta)
 
 
@@ -77,7 +77,7 @@ async def save_all_files(session: Session, request: SaveRequest) -> Path:
     table = session.state.table
     svg = await asyncio.to_thread(write_svg, {"": request.counts}, table, _meta(session, request))
     texts = {"perf.folded": write_folded(request.counts, table), "perf.svg": svg}
-    path = timestamped_path(session.config.output, "")
+    path = timestamped_path(session.config.output_dir, "")
     try:
         with new_directory(path) as directory:
             for name, text in texts.items():
@@ -129,7 +129,7 @@ async def save_diff_file(session: Session, shown: Difference) -> Path:
     view = SvgView(callers=shown.options.inverted)
     folds = {"": before.counts}, {"": after.counts}
     text = await asyncio.to_thread(write_svg_diff, *folds, state.table, meta, diff, view)
-    return save_text(session.config.output, ".diff.svg", text)
+    return save_text(session.config.output_dir, ".diff.svg", text)
 
 
 def timestamped_path(directory: Path, suffix: str) -> Path:

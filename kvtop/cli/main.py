@@ -47,13 +47,13 @@ class Command(NamedTuple):
 
 
 COMMANDS = {
-    "run": Command("run", "profile without the UI, record, and print a summary", profiles=True),
-    "watch": Command("watch", "record continuously and save incidents", profiles=True),
-    "replay": Command("replay", "replay a recording in the UI"),
-    "flame": Command("flame", "convert a profile: SVG, folded, speedscope, pprof, Firefox"),
-    "view": Command("view", "show a profile as a flamegraph in the terminal"),
-    "report": Command("report", "write a report as HTML or Markdown"),
+    "view": Command("view", "show a profile in the terminal, or replay a recording"),
+    "report": Command("report", "write HTML, Markdown, SVG, folded, speedscope, pprof ..."),
     "diff": Command("diff", "compare two runs, optionally as a CI gate"),
+    "watch": Command("watch", "record continuously and save incidents", profiles=True),
+    "run": Command("run", "same as --once, without a default time limit", profiles=True),
+    "replay": Command("replay", "same as view --replay"),
+    "flame": Command("flame", "same as report, with SVG on standard output by default"),
     "server": Command("store.server", "run nodes of the Raft store"),
     "stress": Command("store.stress", "load the store with a fixed number of operations"),
     "simple-stress": Command("store.simple_stress", "load the CPU only"),

@@ -1,96 +1,233 @@
-"""``kvtop report``: writes an HTML or Markdown report of a recording or profile."""
+"""``kvtop report``: writes a recording or profile as a report, a flamegraph or another format."""
 
 from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable
+from dataclasses import replace
+from math import inf
 from pathlib import Path
-from typing import NamedTuple
 
-from kvtop.cli.input_limits import add_limit_argument, with_input_limits
+from kvtop.cli.input_limits import with_input_limits
+from kvtop.cli.inputs import add_input_arguments, given_filters, load_input, read_options
 from kvtop.cli.streams import STDOUT, write_output
 from kvtop.config.layer_rules import load_rules
 from kvtop.config.settings import UsageError
+from kvtop.events import Role, StackSample
+from kvtop.formats.detect import INPUT_FORMATS_HELP
+from kvtop.formats.model import RecordedProfile, WriteOptions
 from kvtop.formats.read import STDIN
+from kvtop.formats.run import recorded_samples
+from kvtop.formats.svg.write import SvgView
 from kvtop.formats.url import endpoint_name, is_clickhouse_url, is_url
+from kvtop.formats.write import (
+    KNOWN_SUFFIXES,
+    OutputFormat,
+    format_for_filename,
+    preferred_suffix,
+    render,
+)
 from kvtop.linux.output_files import unused_path
-from kvtop.report.blocks import Report
-from kvtop.report.compose import compose
-from kvtop.report.html import write_html
-from kvtop.report.markdown import write_markdown
-from kvtop.report.source import open_input
+from kvtop.loader import is_directory, locate, open_recording
+from kvtop.profile.model import Profile, Split
+from kvtop.profile.ring import SampleRing
+from kvtop.profile.units import SAMPLES_UNIT, parse_unit, split_unit
 from kvtop.util.sanitize import safe_text
 
-_DESCRIPTION = """\
-Write a report: a self-contained HTML page, or Markdown for a pull request.
-FILE is a recording (kvtop run --record FILE) or, with less detail, any profile that kvtop flame
-reads. A clickhouse:// URL reports on the hosts of kvtop watch --push.
+_DESCRIPTION = f"""\
+Write a report (a self-contained HTML page, or Markdown), a flamegraph, or another profile format.
+{INPUT_FORMATS_HELP}
 
-  kvtop report out.kvtop                  writes out.html, or out_2.html if that exists
-  kvtop report out.kvtop -o out.md
-  kvtop report perf.data -o - > perf.html
+  kvtop report out.kvtop                         writes out.html, or out_2.html if that exists
+  kvtop report out.kvtop -o out.md -o out.svg
+  kvtop report out.kvtop --start 0:20 --end 0:40 -o out.svg     part of a recording
+  kvtop report out.kvtop -o out.trace.json       a timeline for ui.perfetto.dev
+  kvtop report out.svg --only 'malloc|free' -o malloc.speedscope.json
   kvtop report 'clickhouse://db1/kvtop?service=shop&from=22:00&to=06:00' -o night.html
 """
+_DOCUMENTS = frozenset((OutputFormat.HTML, OutputFormat.MARKDOWN))
+_FOR_TERMINALS = _DOCUMENTS | {OutputFormat.FOLDED}
 
 
-class _Format(NamedTuple):
-    suffixes: tuple[str, ...]
-    write: Callable[[Report], str]
-    has_flamegraphs: bool
-
-
-_HTML = _Format((".html", ".htm"), write_html, has_flamegraphs=True)
-_MARKDOWN = _Format((".md", ".markdown"), write_markdown, has_flamegraphs=False)
-_FORMATS = {"html": _HTML, "markdown": _MARKDOWN}
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the command's arguments."""
+def add_arguments(
+    parser: argparse.ArgumentParser,
+    format_flag: str = "--format",
+    default_format: OutputFormat = OutputFormat.HTML,
+    default_output: str | None = None,
+) -> None:
+    """Declare the command's arguments. ``kvtop flame`` has other defaults."""
     parser.description = _DESCRIPTION
+    parser.set_defaults(
+        format_flag=format_flag, default_format=default_format, default_output=default_output
+    )
+    add_input_arguments(parser)
     add = parser.add_argument
-    add("file", metavar="FILE", help="the recording, profile or clickhouse:// URL")
-    add("-o", "--output", metavar="FILE", help="output file, or - (default: named after the input)")
-    add("--format", choices=list(_FORMATS), help="output format (default: from -o, or html)")
-    add("--title", help="title of the report")
-    add("--layers", type=Path, metavar="FILE", help="layer rules for your code")
-    add_limit_argument(parser)
+    add(
+        "-o",
+        "--output",
+        action="append",
+        metavar="FILE",
+        help=f"output file, ending in {KNOWN_SUFFIXES}, or - for stdout; repeatable "
+        f"(default: {default_output or 'named after the input'})",
+    )
+    add(
+        format_flag,
+        dest="format",
+        type=OutputFormat,
+        choices=list(OutputFormat),
+        metavar="FORMAT",
+        help=f"output format: {', '.join(OutputFormat)} (default: from -o, or {default_format})",
+    )
+    add("--layers", type=Path, metavar="FILE", help="HTML, Markdown: layer rules for your code")
+    add(
+        "--split",
+        type=Split,
+        default=Split.COMMAND,
+        metavar="BY",
+        help=f"root frames: {', '.join(Split)} (default: %(default)s; in a recording, the target)",
+    )
+    add("--count-name", "--countname", metavar="NAME", help="unit of the weights, such as ms")
+    add("--inverted", action="store_true", help="SVG: draw the root at the top (icicle graph)")
+    add("--reverse", action="store_true", help="SVG: merge stacks from the leaf, to show callers")
+    add("--all-frames", action="store_true", help="SVG: show start-up and interpreter frames")
 
 
 @with_input_limits
 def run(arguments: argparse.Namespace) -> int:
-    """Write the report. Raises UsageError for bad input."""
-    report_format = _FORMATS.get(arguments.format) or _format_from_suffix(arguments.output)
-    output = arguments.output or _default_output(arguments.file, report_format)
-    source = open_input(arguments.file, load_rules(arguments.layers))
-    for note in source.notes:
-        print(f"kvtop: {note}.", file=sys.stderr)
-    report = compose(source, arguments.title or "", report_format.has_flamegraphs)
-    content = report_format.write(report).encode()
-    if not write_output(output, content, may_replace=bool(arguments.output)):
-        return 1
-    if output != STDOUT and sys.stderr.isatty():
-        print(f"kvtop: wrote {safe_text(output)}.", file=sys.stderr)
+    """Write the files and return the exit code. Raises UsageError for bad input."""
+    if arguments.split is Split.HOST and is_clickhouse_url(arguments.file):
+        raise UsageError(
+            "--split host does not apply to ClickHouse, which merges the hosts; select one with "
+            "&host=NAME in the URL. kvtop report lists the busiest."
+        )
+    paths = arguments.output or [arguments.default_output or _named_after_input(arguments)]
+    formats = {path: _format_of(path, arguments) for path in paths}
+    # Render everything first, so that bad input overwrites nothing.
+    contents = _render(arguments, set(formats.values()))
+    for path, output_format in formats.items():
+        if not write_output(path, contents[output_format], may_replace=bool(arguments.output)):
+            return 1
+        if path != STDOUT and sys.stderr.isatty():
+            print(f"kvtop: wrote {safe_text(path)}.", file=sys.stderr)
     return 0
 
 
-def _format_from_suffix(output: str | None) -> _Format:
-    if output is None or output == STDOUT:
-        return _HTML
-    for report_format in _FORMATS.values():
-        if Path(output).suffix.lower() in report_format.suffixes:
-            return report_format
-    raise UsageError(f"{output!r} must end in .html or .md, or add --format.")
-
-
-def _default_output(input_path: str, report_format: _Format) -> str:
-    if input_path == STDIN:
+def _named_after_input(arguments: argparse.Namespace) -> str:
+    name, suffix = arguments.file, preferred_suffix(arguments.format or arguments.default_format)
+    if name == STDIN:
         return STDOUT
-    if is_clickhouse_url(input_path):
-        return str(unused_path(Path("fleet"), report_format.suffixes[0]))
-    if is_url(input_path):
-        return str(unused_path(Path(endpoint_name(input_path)), report_format.suffixes[0]))
-    stem, suffix = input_path.removesuffix(Path(input_path).suffix), report_format.suffixes[0]
-    if stem + suffix == input_path:
+    if is_clickhouse_url(name):
+        stem = "fleet"
+    elif is_url(name):
+        stem = endpoint_name(name)
+    elif is_directory(name):
+        stem = Path(locate(name).name).stem
+    else:
+        stem = name.removesuffix(Path(name).suffix)
+    if stem + suffix == name:
         raise UsageError("the report would have the same name as the input; use -o FILE.")
     return str(unused_path(Path(stem), suffix))
+
+
+def _format_of(path: str, arguments: argparse.Namespace) -> OutputFormat:
+    implied = arguments.default_format if path == STDOUT else format_for_filename(path)
+    output_format: OutputFormat | None = arguments.format or implied
+    if output_format is None:
+        raise UsageError(f"{path!r} must end in {KNOWN_SUFFIXES}, or add {arguments.format_flag}.")
+    if path == STDOUT and sys.stdout.isatty() and output_format not in _FOR_TERMINALS:
+        raise UsageError("refusing to write to a terminal; use -o out.svg, or redirect the output.")
+    return output_format
+
+
+def _render(arguments: argparse.Namespace, formats: set[OutputFormat]) -> dict[OutputFormat, bytes]:
+    contents = {}
+    if OutputFormat.TRACE in formats:
+        contents[OutputFormat.TRACE] = _render_trace(arguments)
+    documents, profiles = formats & _DOCUMENTS, formats - _DOCUMENTS - {OutputFormat.TRACE}
+    if not documents and not profiles:
+        return contents
+    profile, options = _load(arguments, profiles)
+    _print_notes(profile, profiles)
+    for output_format in profiles:
+        contents[output_format] = render(output_format, profile, options)
+    for output_format in documents:
+        contents[output_format] = _render_document(output_format, profile, arguments)
+    return contents
+
+
+def _render_trace(arguments: argparse.Namespace) -> bytes:
+    from kvtop.formats.chrome_trace import write_chrome_trace  # slow to import, and rarely used
+
+    recording = open_recording(locate(arguments.file), "a trace")
+    return write_chrome_trace(recording, arguments.start, arguments.end).encode()
+
+
+def _render_document(
+    output_format: OutputFormat, profile: Profile, arguments: argparse.Namespace
+) -> bytes:
+    # Importing the diagnosis takes longer than converting most profiles.
+    from kvtop.report.compose import compose
+    from kvtop.report.html import write_html
+    from kvtop.report.markdown import write_markdown
+    from kvtop.report.source import report_input
+
+    filters = given_filters(arguments) + (["--count-name"] if arguments.count_name else [])
+    if filters and isinstance(profile, RecordedProfile):
+        raise UsageError(
+            f"the report of a recording covers all of it; remove {filters[0]}, or use -o out.svg."
+        )
+    is_html = output_format is OutputFormat.HTML
+    source = report_input(arguments.file, profile, load_rules(arguments.layers))
+    report = compose(source, arguments.title or "", with_flamegraphs=is_html)
+    return (write_html(report) if is_html else write_markdown(report)).encode()
+
+
+def _load(
+    arguments: argparse.Namespace, formats: set[OutputFormat]
+) -> tuple[Profile, WriteOptions]:
+    samples: list[StackSample] = []
+    needs_timestamps = OutputFormat.FIREFOX in formats
+    profile = load_input(
+        arguments, samples.extend if needs_timestamps else None, needs_samples=bool(formats)
+    )
+    if needs_timestamps and isinstance(profile, RecordedProfile):
+        samples = recorded_samples(profile, read_options(arguments))
+    if arguments.count_name:
+        unit, factor = parse_unit(arguments.count_name)
+        profile.meta = replace(profile.meta, unit=unit if factor == 1 else arguments.count_name)
+        profile.nanoseconds_by_thread = {}
+    view = SvgView(
+        inverted=arguments.inverted,
+        callers=arguments.reverse,
+        show_interpreter=arguments.all_frames,
+        show_runtime=arguments.all_frames,
+    )
+    return profile, WriteOptions(arguments.split, view, _timed_samples(profile, samples))
+
+
+def _print_notes(profile: Profile, formats: set[OutputFormat]) -> None:
+    notes = list(profile.notes)
+    if not formats and isinstance(profile, RecordedProfile):
+        notes = profile.recording.notes  # The others are about --event, which a report lacks.
+    if profile.is_difference and OutputFormat.SPEEDSCOPE in formats:
+        notes.append(
+            "speedscope does not support negative weights, so its file has one profile of the "
+            "decreases and one of the increases"
+        )
+    unit, _ = split_unit(profile.meta.unit)
+    if unit != SAMPLES_UNIT and OutputFormat.FOLDED in formats:
+        notes.append(f"the folded stacks count {unit}")  # Other tools assume samples.
+    for note in notes:
+        print(f"kvtop: {note}.", file=sys.stderr)
+
+
+def _timed_samples(profile: Profile, samples: list[StackSample]) -> SampleRing | None:
+    """Return the samples that passed the filters, or None if the input has no timestamps."""
+    if not samples:
+        return None
+    ring = SampleRing(profile.table, inf, len(samples))
+    names, kept = profile.process_names, profile.stacks
+    for sample in samples:
+        if sample.event == profile.meta.event and sample.stack in kept:
+            ring.append(sample, f"{names[sample.pid]} ({sample.pid})", Role.OTHER)
+    return ring

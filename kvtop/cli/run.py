@@ -12,7 +12,7 @@ from kvtop.config.settings import UsageError, add_options, load
 
 TAKES_COMMAND = True  # The command line may end in -- COMMAND.
 _UNSUPPORTED_OPTIONS = (
-    "pick", "theme", "no_mouse", "layers", "output", "batch", "once", "count",
+    "pick", "theme", "no_mouse", "layers", "output_dir", "batch", "once", "count",
 )  # fmt: skip
 _DESCRIPTION = """\
 The same as kvtop --once, but without a default time limit.

@@ -1,4 +1,4 @@
-"""``kvtop view``: opens a profile as a flamegraph in the terminal."""
+"""``kvtop view``: shows a profile as a flamegraph in the terminal, or replays a recording."""
 
 from __future__ import annotations
 
@@ -7,26 +7,41 @@ import asyncio
 import gc
 import os
 import sys
+from dataclasses import replace
+from math import inf
 from typing import TYPE_CHECKING
 
-from kvtop.cli.flame import add_input_arguments, open_input
 from kvtop.cli.input_limits import with_input_limits
+from kvtop.cli.inputs import (
+    accept_former_format_flag,
+    add_input_arguments,
+    given_filters,
+    load_input,
+)
 from kvtop.cli.shutdown import Shutdown, print_saved_paths
 from kvtop.cli.streams import is_dumb_terminal
-from kvtop.config.settings import UsageError, add_options, load
+from kvtop.config.settings import Config, UsageError, add_options, load
+from kvtop.config.values import time_of_day
 from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.read import STDIN
+from kvtop.loader import locate, open_recording
+from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from kvtop.app.view_app import ViewApp
 
-_UI_OPTIONS = ("theme", "no_mouse")
+_UI_OPTIONS = ("theme", "no_mouse", "refresh", "window", "layers", "output_dir")
+_SLOW_FILE_BYTES = 1_000_000
+"""Reading a larger recording takes long enough to deserve a message."""
 _DESCRIPTION = f"""\
 Open a profile as a flamegraph in the terminal: search, zoom, group, save as SVG.
+With --replay, play a recording in the dashboard.
 {INPUT_FORMATS_HELP}
 
   kvtop view perf.data
   kvtop view out.kvtop --start 0:20 --end 0:40
+  kvtop view out.kvtop --replay
+  kvtop view /var/lib/kvtop --at 03:12           a directory of kvtop watch
   kvtop view 'http://localhost:6060/debug/pprof/profile?seconds=10'
   perf script | kvtop view -
 """
@@ -36,16 +51,47 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     parser.description = _DESCRIPTION
     add_input_arguments(parser)
+    accept_former_format_flag(parser)
+    add = parser.add_argument_group("replay").add_argument
+    add("--replay", action="store_true", help="play a recording in the dashboard, from --start")
+    add("--at", type=time_of_day, metavar="TIME", help="replay from this time of day: 03:12")
+    add("--to-end", action="store_true", help="replay the whole recording at once")
     add_options(parser, _UI_OPTIONS)
 
 
 @with_input_limits
 def run(arguments: argparse.Namespace) -> int:
-    """Load the profile and run the flamegraph UI on it."""
+    """Open the input and run the UI on it."""
     config = load(argparse.Namespace(**{key: getattr(arguments, key) for key in _UI_OPTIONS}))
+    if arguments.replay or arguments.at or arguments.to_end:
+        return _replay(arguments, config)
+    return _show_flamegraph(arguments, config)
+
+
+def _replay(arguments: argparse.Namespace, config: Config) -> int:
+    if filters := [flag for flag in given_filters(arguments) if flag != "--start"]:
+        raise UsageError(f"{filters[0]} does not apply to a replay; remove it.")
+    location = locate(arguments.file, arguments.at)
+    recording = open_recording(location, "a replay")
+    if not (sys.stdin.isatty() and sys.stderr.isatty()) or is_dumb_terminal():
+        raise UsageError("a replay needs a terminal; use kvtop report without one.")
+    # Bad input is reported before these slow imports.
+    from kvtop.app.replay_app import ReplayApp
+    from kvtop.cli.start import show
+    from kvtop.session.replay import ReplaySession
+
+    config = replace(config, no_stress=True, record=None)
+    start = inf if arguments.to_end else arguments.start
+    session = ReplaySession(config, recording, start, location.at, location.following)
+    if recording.path.stat().st_size > _SLOW_FILE_BYTES:
+        print(f"kvtop: reading {safe_text(arguments.file)} …", file=sys.stderr)
+    return asyncio.run(show(session, ReplayApp))
+
+
+def _show_flamegraph(arguments: argparse.Namespace, config: Config) -> int:
     if not sys.stderr.isatty() or is_dumb_terminal():
-        raise UsageError("kvtop view needs a terminal; kvtop flame converts without one.")
-    profile = open_input(arguments)
+        raise UsageError("kvtop view needs a terminal; kvtop report writes files without one.")
+    profile = load_input(arguments)
     if arguments.file == STDIN:
         _reopen_stdin_as_terminal()
     elif not sys.stdin.isatty():
@@ -54,7 +100,8 @@ def run(arguments: argparse.Namespace) -> int:
 
     # The many stacks and frames live as long as the UI: the garbage collector can skip them.
     gc.freeze()
-    return asyncio.run(_show(ViewApp(profile, theme=config.theme), mouse=not config.no_mouse))
+    app = ViewApp(profile, config.output_dir, theme=config.theme)
+    return asyncio.run(_show(app, mouse=not config.no_mouse))
 
 
 async def _show(app: ViewApp, mouse: bool) -> int:

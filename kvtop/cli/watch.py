@@ -76,7 +76,7 @@ if TYPE_CHECKING:
 
 TAKES_COMMAND = True  # The command line may end in -- COMMAND.
 _UNSUPPORTED_OPTIONS = (
-    "pick", "theme", "no_mouse", "layers", "output", "window", "refresh",
+    "pick", "theme", "no_mouse", "layers", "output_dir", "window", "refresh",
     "batch", "json", "full", "once", "explain", "count", "record", "report",
 )  # fmt: skip
 DEFAULT_CONDITIONS = ("election", "exit", "errors>1", "cpu-wait>50%")
@@ -136,12 +136,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="disk space for recordings and incidents together (default: %(default)s)",
     )
     add(
-        "--output",
+        "--output-dir",
         dest="directory",
         type=Path,
         metavar="DIR",
         help="data directory (default: /var/lib/kvtop for root, else ~/.local/state/kvtop/watch)",
     )
+    add("--output", dest="directory", type=Path, help=argparse.SUPPRESS)  # its name in kvtop 1.0
     add("--list", action="store_true", help="print the incidents so far")
     add_push_arguments(parser)
     add_options(parser, without=_UNSUPPORTED_OPTIONS)
@@ -167,9 +168,11 @@ def run(arguments: argparse.Namespace) -> int:
         files = RecordingFiles(directory, arguments.max_size, arguments.keep, _say)
         _lock(directory)
     except BlockingIOError:
-        raise UsageError(f"another kvtop watch is recording into {name}; use --output.") from None
+        raise UsageError(
+            f"another kvtop watch is recording into {name}; use --output-dir."
+        ) from None
     except OSError as error:
-        raise UsageError(f"--output {name}: {error.strerror}.") from None
+        raise UsageError(f"--output-dir {name}: {error.strerror}.") from None
     # The port stays open between sessions, so that Prometheus sees that the service is gone.
     with (
         lossy_output(),
@@ -246,7 +249,7 @@ def _list_incidents(directory: Path) -> int:
 def _point_to_other_incidents(directory: Path) -> None:
     """Print the commands that list the incidents of root and of the systemd units."""
     for index in sorted(directory.absolute().glob(f"*/{INDEX}")):
-        command = shlex.join(["kvtop", "watch", "--list", "--output", str(index.parent)])
+        command = shlex.join(["kvtop", "watch", "--list", "--output-dir", str(index.parent)])
         if command.isprintable():
             print(f"For those in a subdirectory: {command}")
     if ROOT_STATE_DIRECTORY.is_dir() and directory != ROOT_STATE_DIRECTORY:

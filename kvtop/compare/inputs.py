@@ -28,8 +28,9 @@ from kvtop.config.settings import UsageError
 from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.events import MarkerKind, SampleBatch, StackSample
 from kvtop.formats.model import ReadOptions, RecordedProfile
-from kvtop.formats.read import open_run, public_name, short_name
+from kvtop.formats.read import public_name, short_name
 from kvtop.formats.url import is_clickhouse_url
+from kvtop.loader import load_profile
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_compiled_python, is_package_code
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.matching import match_stacks, move_stacks
@@ -222,7 +223,9 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     if is_clickhouse_url(path):
         return load_fleet_run(path, table, selection)
     samples: list[StackSample] = []
-    profile = open_run(path, ReadOptions(event=selection.event), samples.extend)
+    profile = load_profile(
+        path, ReadOptions(event=selection.event), samples.extend, needs_samples=False
+    )
     shown_path = safe_text(public_name(path), 200)
     if profile.is_difference:
         raise UsageError(f"{shown_path} is a differential profile; compare the original ones.")

@@ -185,8 +185,9 @@ class Config:
         Group.PROFILE, "layer rules for your code (default: ~/.config/kvtop/layers.toml)",
         "FILE", Path,
     )] = None
-    output: Annotated[Path, Option(
+    output_dir: Annotated[Path, Option(
         Group.PROFILE, "existing directory for saved files (default: the current one)", "DIR", Path,
+        former_name="output",
     )] = Path()
 
     refresh: Annotated[float, Option(
@@ -311,8 +312,8 @@ def load(flags: Namespace, environ: Mapping[str, str] = os.environ) -> Config:
         _check_applies(option, config, has_target)
     _check_data_directory(config.dir)
     _check_report_path(config)
-    if not config.output.is_dir():
-        raise UsageError(f"--output {config.output}: no such directory.")
+    if not config.output_dir.is_dir():
+        raise UsageError(f"--output-dir {config.output_dir}: no such directory.")
     return config
 
 
@@ -347,6 +348,8 @@ def read_options(
             continue
         elif option.variable in environ:
             settings[name] = _parse(option, environ[option.variable], option.variable)
+        elif (former := option.former) and former.variable in environ:
+            settings[name] = _parse(option, environ[former.variable], former.variable)
         elif name in from_file:
             settings[name] = _parse(option, from_file[name], f"{path}: {name}")
     return settings
@@ -407,6 +410,8 @@ def _read_config_file(path: Path) -> dict[str, str]:
         table = tomllib.loads(content.decode())
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise UsageError(f"{path} is not valid TOML: {error}.") from error
+    renamed = {option.former_name: option.name for option in OPTIONS if option.former_name}
+    table = {renamed.get(key, key): value for key, value in table.items()}
     for key in table:
         if key not in _FLAGS:
             raise UsageError(f"{path}: unknown option {key!r}; see kvtop --help.")

@@ -55,21 +55,15 @@ _MAX_INVALID_LINE_SHARE = 0.5
 
 
 def open_profile(
-    name: str, options: ReadOptions | None = None, sink: SampleSink | None = None
+    name: str,
+    options: ReadOptions | None = None,
+    sink: SampleSink | None = None,
+    needs_samples: bool = True,
 ) -> Profile:
     """Read a profile from a file or a pprof URL, or from standard input if the name is "-".
 
-    Raises ProfileError if it cannot be read or has no samples.
-    """
-    profile = open_run(name, options, sink)
-    _require_samples(profile, name, options or ReadOptions())
-    return profile
-
-
-def open_run(
-    name: str, options: ReadOptions | None = None, sink: SampleSink | None = None
-) -> Profile:
-    """Like `open_profile`, but accept a recording without samples, which still has other metrics.
+    Raises ProfileError if it cannot be read or has no samples. Unless the caller ``needs_samples``,
+    a recording may lack them: it still has other metrics.
 
     ``sink`` receives the samples of perf's formats. A recording keeps them in its state instead.
     """
@@ -85,7 +79,7 @@ def open_run(
     except ValueError as error:
         raise ProfileError(f"cannot read {display_name}: {error}.") from error
     budget.credit_parsed()
-    if not isinstance(profile, RecordedProfile):
+    if needs_samples or not isinstance(profile, RecordedProfile):
         _require_samples(profile, name, options)
     if profile.is_difference:
         profile.notes.append(_difference_note(profile))

@@ -20,6 +20,9 @@ from kvtop.profile.units import split_unit
 class OutputFormat(StrEnum):
     """A format that kvtop can write."""
 
+    HTML = "html"
+    MARKDOWN = "markdown"
+    """These two are written by `kvtop.report`, not by `render`."""
     SVG = "svg"
     FOLDED = "folded"
     SPEEDSCOPE = "speedscope"
@@ -30,6 +33,10 @@ class OutputFormat(StrEnum):
 
 
 _FORMAT_BY_SUFFIX = {
+    ".html": OutputFormat.HTML,
+    ".htm": OutputFormat.HTML,
+    ".md": OutputFormat.MARKDOWN,
+    ".markdown": OutputFormat.MARKDOWN,
     ".svg": OutputFormat.SVG,
     ".folded": OutputFormat.FOLDED,
     ".collapsed": OutputFormat.FOLDED,
@@ -41,7 +48,7 @@ _FORMAT_BY_SUFFIX = {
     ".firefox.json": OutputFormat.FIREFOX,
     ".trace.json": OutputFormat.TRACE,
 }
-KNOWN_SUFFIXES = ".svg, .folded, .speedscope.json, .pb.gz, .firefox.json, .trace.json"
+KNOWN_SUFFIXES = ".html, .md, .svg, .folded, .speedscope.json, .pb.gz, .firefox.json, .trace.json"
 """The preferred suffix of each format, for help and error messages."""
 
 
@@ -51,6 +58,11 @@ def format_for_filename(name: str) -> OutputFormat | None:
         if name.lower().endswith(suffix):
             return output_format
     return None
+
+
+def preferred_suffix(output_format: OutputFormat) -> str:
+    """Return the suffix for a file that kvtop names."""
+    return next(suffix for suffix, found in _FORMAT_BY_SUFFIX.items() if found is output_format)
 
 
 def render(

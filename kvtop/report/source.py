@@ -8,10 +8,10 @@ from functools import cached_property
 
 from kvtop.analysis.profiles import profile_of
 from kvtop.events import WALL_CLOCK
-from kvtop.fleet.clickhouse.read import FleetDetails, open_fleet
+from kvtop.fleet.clickhouse.read import FleetDetails, FleetProfile
 from kvtop.formats.model import RecordedProfile, measures_cpu_time
-from kvtop.formats.read import open_run, public_name, short_name
-from kvtop.formats.url import is_clickhouse_url
+from kvtop.formats.read import public_name, short_name
+from kvtop.loader import load_profile
 from kvtop.profile.layers import Rule
 from kvtop.profile.model import Profile, Split
 from kvtop.profile.ring import ALL_SAMPLES, GroupKey, group_counts
@@ -117,10 +117,16 @@ class ReportInput:
 
 def open_input(path: str, rules: Sequence[Rule]) -> ReportInput:
     """Read the file. Raises ProfileError if it is not a usable profile."""
-    if is_clickhouse_url(path):
-        return _open_fleet(path, rules)
-    profile = open_run(path)
+    return report_input(path, load_profile(path, needs_samples=False), rules)
+
+
+def report_input(path: str, profile: Profile, rules: Sequence[Rule]) -> ReportInput:
+    """Add what a recording or a fleet has besides the profile that was loaded from ``path``."""
     groups = profile.positive_groups(Split.COMMAND)
+    if isinstance(profile, FleetProfile):
+        # The URL can be shown, because one with credentials is refused.
+        reader = profile.reader
+        return ReportInput(path, reader.query.title, profile, rules, groups, fleet=reader.details())
     source = ReportInput(public_name(path), short_name(path), profile, rules, groups)
     if isinstance(profile, RecordedProfile):
         state, recording = profile.state, profile.recording
@@ -130,11 +136,3 @@ def open_input(path: str, rules: Sequence[Rule]) -> ReportInput:
         source.groups = state.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)
         source.recorded = RecordedRun(recording.meta, state, *recording.span)
     return source
-
-
-def _open_fleet(url: str, rules: Sequence[Rule]) -> ReportInput:
-    """Read from ClickHouse. The URL can be shown, because one with credentials is refused."""
-    reader = open_fleet(url)
-    profile = reader.profile()
-    groups = profile.groups(Split.COMMAND)
-    return ReportInput(url, reader.query.title, profile, rules, groups, fleet=reader.details())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from pathlib import Path
 from typing import NoReturn
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
@@ -15,6 +17,7 @@ from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.frames import Frame
 from kvtop.profile.listing import Listing, SourceFile
 from kvtop.profile.ring import SampleFilter
+from kvtop.recording.meta import RecordingError
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
 from kvtop.session.base import Collectors, Session
@@ -36,24 +39,43 @@ class ReplaySession(Session):
         recording: Recording,
         start: float = 0.0,
         time_of_day: TimeOfDay | None = None,
+        following: Path | None = None,
     ) -> None:
-        """Prepare to play from ``start`` seconds into the recording, or from a time of day."""
+        """Prepare to play from ``start`` seconds into the recording, or from a time of day.
+
+        If only the ``following`` recording has that time, it is played instead.
+        """
         super().__init__(config)
         self.speed = 1.0
         self.playing = True
         self._recording = recording
         self._start_offset = start
         self._time_of_day = time_of_day
+        self._following = following
         self.player: Player
 
     async def start(self) -> None:
         """Load the recording, and seek to the starting position."""
         # Not in a thread: the CPU and memory budget can interrupt only the main one.
-        self.player = Player(self._recording)
+        self.player = self._load()
+        self._recording = self.player.recording
         self.state = self.player.state
         self.collectors = ReplayCollectors(self.player)
         start = self.player.start + self._start_offset
         self.seek(start if self._time_of_day is None else self._position_of(self._time_of_day))
+
+    def _load(self) -> Player:
+        player = Player(self._recording)
+        if self._following is not None and not self._has_time_of_day(player):
+            with suppress(RecordingError):
+                following = Player(Recording.open(self._following))
+                if self._has_time_of_day(following):
+                    return following
+        return player
+
+    def _has_time_of_day(self, player: Player) -> bool:
+        first, last = map(player.state.wall_time, (player.start, player.end))
+        return self._time_of_day is None or first <= self._time_of_day(last) <= last
 
     def _position_of(self, time_of_day: TimeOfDay) -> float:
         first, last = self.state.wall_time(self.player.start), self.state.wall_time(self.player.end)

@@ -226,7 +226,7 @@ async def test_s_saves_the_displayed_flamegraph_as_svg(
 ) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press(*keys)
-        (file,) = run.session.config.output.iterdir()
+        (file,) = run.session.config.output_dir.iterdir()
         text = file.read_text()
         assert file.suffix == ".svg" and expected in text
         assert "@font-face" not in text, "fonts would be loaded from the web"
@@ -344,7 +344,7 @@ async def test_screens_ignore_new_data_while_paused(run: Run) -> None:
 async def test_a_recording_includes_the_samples_from_before_it_started(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "REC" in await run.press("R")
-        (file,) = run.session.config.output.iterdir()
+        (file,) = run.session.config.output_dir.iterdir()
         run.advance()
         assert "REC" not in await run.press("R")
         recording = Recording.open(file)
@@ -354,7 +354,7 @@ async def test_a_recording_includes_the_samples_from_before_it_started(run: Run)
 async def test_capital_s_saves_perf_data_and_the_files_derived_from_it(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("S")
-        (directory,) = run.session.config.output.iterdir()
+        (directory,) = run.session.config.output_dir.iterdir()
         names = {file.name for file in directory.iterdir()}
         assert names == {"perf.data", "perf.unfold", "perf.folded", "perf.svg"}
 

@@ -14,10 +14,10 @@ from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.requests import RequestsScreen
 from kvtop.app.screens.timeline import TimelineScreen
 from kvtop.cli.main import main
-from kvtop.cli.replay import choose_recording
 from kvtop.config.settings import UsageError
 from kvtop.config.values import time_of_day
 from kvtop.events import HostStatus, LogLine, TargetsChanged
+from kvtop.loader import locate
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.reader import Recording
 from kvtop.session.replay import ReplaySession
@@ -226,13 +226,16 @@ def test_a_directory_opens_the_recording_that_covers_the_time(tmp_path: Path) ->
         os.utime(made[-1], (meta.wall + 3500,) * 2)
     (tmp_path / "3.kvtop").touch()
     for text, number in (("22:14", 0), ("23:13", 0), ("23:14", 1), ("00:30", 2), ("22:00", 0)):
-        path, at = choose_recording(
-            tmp_path, time_of_day(f"2023-11-{15 if text < '1' else 14} {text}")
+        path, at, _ = locate(
+            str(tmp_path), time_of_day(f"2023-11-{15 if text < '1' else 14} {text}")
         )
-        assert path == made[number] and at is not None and clock(at(0)) == f"{text}:00"
+        assert path == str(made[number]) and at is not None and clock(at(0)) == f"{text}:00"
 
 
-def test_a_time_during_a_full_disk_opens_the_recording_that_caught_up(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("second", "expected"), [(90, ["0"]), (150, ["0", "200"])])
+async def test_a_time_during_a_full_disk_opens_the_recording_that_caught_up(
+    second: int, expected: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     started = META.run.started + META.run.wall_offset
 
     def segment(created: int, last_event: int) -> Path:
@@ -243,9 +246,18 @@ def test_a_time_during_a_full_disk_opens_the_recording_that_caught_up(tmp_path: 
         return path
 
     segment(created=0, last_event=100)
-    resumed = segment(created=200, last_event=300)
+    segment(created=200, last_event=300)
+    reads, events = [], Recording.events
+    monkeypatch.setattr(
+        Recording, "events", lambda self: reads.append(self.path.stem) or events(self)
+    )
 
-    assert choose_recording(tmp_path, lambda end: started + 150)[0] == resumed
+    name, at, following = locate(str(tmp_path), lambda end: started + second)
+    session = ReplaySession(config(), Recording.open(name), 0, at, following)
+    await session.start()
+
+    assert session.player.recording.path.stem == expected[-1]
+    assert reads == expected, "no file is read twice"
 
 
 @pytest.mark.parametrize("size", [(80, 24), (120, 40)])
@@ -268,6 +280,8 @@ async def test_the_screen_matches_its_snapshot(
         (["replay", __file__, "--at", "noon"], "must be HH:MM, or YYYY-MM-DD HH:MM"),
         (["replay", str(Path(__file__).parent)], "contains no recordings from kvtop watch"),
         (["replay"], "FILE"),
+        (["view", __file__, "--replay"], "is not a recording of kvtop."),
+        (["view", __file__, "--to-end", "--only", "x"], "--only does not apply to a replay"),
     ],
 )
 def test_bad_usage_exits_with_2(

@@ -199,3 +199,31 @@ def test_an_interpreter_without_python_frames_shows_native_functions(tmp_path: P
     functions = hot[1]
     assert isinstance(functions, Table)
     assert [row[4] for row in functions.rows][:2] == ["_PyEval_EvalFrameDefault", "python3"]
+
+
+def test_one_command_writes_a_report_and_what_flame_writes(recording: Path, tmp_path: Path) -> None:
+    markdown, folded, of_alias = (tmp_path / name for name in ("a.md", "a.folded", "b.folded"))
+
+    assert main(["report", str(recording), "-o", str(markdown), "-o", str(folded)]) == 0
+    assert main(["flame", str(recording), "-o", str(of_alias)]) == 0
+
+    assert "## Diagnosis" in markdown.read_text()
+    assert folded.read_text() == of_alias.read_text() != ""
+
+
+@pytest.mark.parametrize(("command", "start"), [("report", "main;work 5"), ("flame", "<?xml")])
+def test_format_is_that_of_the_output_except_in_the_alias_flame(
+    command: str, start: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (file := tmp_path / "input").write_text("main;work 5\n")
+
+    assert main([command, str(file), "--format", "folded", "-o", "-"]) == 0
+    assert capsys.readouterr().out.startswith(start)
+
+
+@pytest.mark.parametrize("option", [("--end", "5"), ("--only", ".")])
+def test_a_filter_is_refused_where_the_report_would_ignore_it(
+    option: tuple[str, str], recording: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["report", str(recording), *option, "-o", "-"]) == 2
+    assert f"remove {option[0]}" in capsys.readouterr().err

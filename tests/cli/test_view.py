@@ -157,10 +157,10 @@ async def test_warnings_about_the_file_become_notifications(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("argv", [[], ["/nonexistent"]])
-def test_without_a_terminal_it_suggests_kvtop_flame(argv: list[str]) -> None:
+def test_without_a_terminal_it_suggests_kvtop_report(argv: list[str]) -> None:
     result = kvtop("view", *argv)
     assert result.returncode == 2
-    assert "needs a terminal" in result.stderr and "kvtop flame" in result.stderr
+    assert "needs a terminal" in result.stderr and "kvtop report" in result.stderr
     assert result.stderr.count("\n") == 1
 
 

@@ -26,7 +26,7 @@ from tests.factories.run import filled
 
 
 def config(*argv: str, output: Path = Path()) -> Config:
-    return replace(load(build_parser().parse_args(argv)), output=output)
+    return replace(load(build_parser().parse_args(argv)), output_dir=output)
 
 
 class FakeCollectors(LocalCollectors):

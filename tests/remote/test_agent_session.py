@@ -94,4 +94,4 @@ def test_only_options_that_concern_the_host_are_forwarded() -> None:
     options = json.loads(json.dumps(pack_options(config)))
 
     assert (options["attach"], options["frequency"], options["delay"]) == ([3, 4], 49, 5)
-    assert not {"ssh", "output", "record"} & options.keys()
+    assert not {"ssh", "output_dir", "record"} & options.keys()

@@ -1,0 +1,124 @@
+"""The options with which ``kvtop view`` and ``kvtop report`` select their input."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from dataclasses import replace
+from math import inf
+
+from kvtop.cli.input_limits import add_limit_argument
+from kvtop.config.settings import UsageError
+from kvtop.config.values import InvalidValue, time_offset
+from kvtop.formats.detect import Format
+from kvtop.formats.model import ReadOptions, SampleSink
+from kvtop.formats.read import STDIN
+from kvtop.loader import load_profile
+from kvtop.profile.model import Profile
+from kvtop.util.user_regex import Pattern, PatternError, UserPattern, smart_case_pattern
+
+_FILTER_DEFAULTS = {
+    "event": None,
+    "weight": "samples",
+    "start": 0.0,
+    "end": inf,
+    "only": None,
+    "exclude": None,
+}
+
+
+def add_input_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments that `load_input` reads."""
+    add = parser.add_argument
+    add(
+        "file",
+        nargs="?",
+        default=STDIN,
+        metavar="FILE",
+        help="file, directory of kvtop watch, or URL (default: stdin)",
+    )
+    add(
+        "--input-format",
+        type=Format,
+        metavar="FORMAT",
+        help=f"input format: {', '.join(Format)} (default: detected)",
+    )
+    add("--event", help="event to show, if several were recorded")
+    add(
+        "--weight",
+        choices=("samples", "period"),
+        help="count samples, or sum their periods (default: %(default)s)",
+    )
+    add(
+        "--start",
+        type=time_offset,
+        metavar="TIME",
+        help="start of the time range: seconds, M:SS or H:MM:SS",
+    )
+    add("--end", type=time_offset, metavar="TIME", help="end of the time range")
+    add("--title", help="title (default: the file name)")
+    add("--only", type=_pattern, metavar="REGEX", help="keep only stacks with a matching frame")
+    add("--exclude", type=_pattern, metavar="REGEX", help="drop stacks with a matching frame")
+    add_limit_argument(parser)
+    parser.set_defaults(**_FILTER_DEFAULTS)
+
+
+def accept_former_format_flag(parser: argparse.ArgumentParser) -> None:
+    """Accept ``--format`` for ``--input-format``, as ``view`` and ``flame`` did in kvtop 1.0."""
+    parser.add_argument("--format", dest="input_format", type=Format, help=argparse.SUPPRESS)
+
+
+def given_filters(arguments: argparse.Namespace) -> list[str]:
+    """Return the flags on the command line that select or weigh samples."""
+    defaults = _FILTER_DEFAULTS.items()
+    return [f"--{name}" for name, default in defaults if getattr(arguments, name) != default]
+
+
+def load_input(
+    arguments: argparse.Namespace, sink: SampleSink | None = None, needs_samples: bool = True
+) -> Profile:
+    """Open and filter the profile, as `add_input_arguments` specifies. Raises UsageError."""
+    if arguments.file == STDIN and sys.stdin.isatty():
+        raise UsageError(
+            "no input; pass a FILE, or pipe in a profile such as perf script's output."
+        )
+    if arguments.start >= arguments.end:
+        raise UsageError("--start must be before --end.")
+    profile = load_profile(arguments.file, read_options(arguments), sink, needs_samples)
+    if arguments.title:
+        profile.meta = replace(profile.meta, title=arguments.title)
+    if arguments.only is not None:
+        matching = _matching_stacks(profile, arguments.only)
+        profile = _keep_stacks(profile, matching, f"--only {arguments.only.pattern!r}")
+    if arguments.exclude is not None:
+        others = profile.stacks - _matching_stacks(profile, arguments.exclude)
+        profile = _keep_stacks(profile, others, f"--exclude {arguments.exclude.pattern!r}")
+    return profile
+
+
+def _pattern(text: str) -> UserPattern:
+    try:
+        return smart_case_pattern(text)
+    except PatternError as error:
+        raise InvalidValue(f"{text!r} is not a valid regular expression: {error}") from None
+
+
+def read_options(arguments: argparse.Namespace) -> ReadOptions:
+    """Return the part of the selection that the readers apply."""
+    by_period = arguments.weight == "period"
+    return ReadOptions(
+        arguments.input_format, arguments.event, by_period, arguments.start, arguments.end
+    )
+
+
+def _matching_stacks(profile: Profile, pattern: Pattern) -> set[int]:
+    table, stacks = profile.table, profile.stacks
+    frames = {frame for stack in stacks for frame in table.frames(stack)}
+    matching = {frame for frame in frames if pattern.search(table.frame(frame).symbol)}
+    return {stack for stack in stacks if not matching.isdisjoint(table.frames(stack))}
+
+
+def _keep_stacks(profile: Profile, kept: set[int], option: str) -> Profile:
+    if not kept:
+        raise UsageError(f"{option} leaves no stacks; change the pattern.")
+    return profile.with_only(kept)

@@ -1,0 +1,83 @@
+"""Opens what ``view``, ``report`` and ``diff`` are given.
+
+That is a file in any format, standard input, a directory of ``kvtop watch``, or the URL of a pprof
+endpoint or of ClickHouse.
+"""
+
+from __future__ import annotations
+
+import os
+from math import inf
+from pathlib import Path
+from typing import NamedTuple
+
+from kvtop.config.values import TimeOfDay
+from kvtop.formats.model import ProfileError, ReadOptions, SampleSink
+from kvtop.formats.read import STDIN, open_profile
+from kvtop.formats.url import is_clickhouse_url, is_url
+from kvtop.profile.model import Profile
+from kvtop.recording.files import recordings_in
+from kvtop.recording.meta import RecordingError
+from kvtop.recording.reader import Recording
+from kvtop.util.sanitize import safe_text
+
+
+class Location(NamedTuple):
+    """Where the data of an input is."""
+
+    name: str
+    at: TimeOfDay | None = None
+    """The time that was asked for. In a directory, it is fixed to its date."""
+    following: Path | None = None
+    """The next recording. If recording paused, it begins with what was kept in memory meanwhile."""
+
+
+def load_profile(
+    name: str,
+    options: ReadOptions | None = None,
+    sink: SampleSink | None = None,
+    needs_samples: bool = True,
+) -> Profile:
+    """Read any input, with the arguments of `open_profile`. Raises UsageError."""
+    if not is_clickhouse_url(name):
+        return open_profile(locate(name).name, options, sink, needs_samples)
+    from kvtop.fleet.clickhouse.read import open_fleet  # slower to import than most files to read
+
+    return open_fleet(name, options).profile()
+
+
+def open_recording(location: Location, purpose: str) -> Recording:
+    """Open an input whose events are needed, such as for "a replay". Raises UsageError."""
+    if location.name == STDIN or is_url(location.name):
+        raise ProfileError(f"{purpose} needs a kvtop recording; pass its FILE.")
+    return Recording.open(location.name)
+
+
+def is_directory(name: str) -> bool:
+    """Return whether an input is a directory, such as that of ``kvtop watch``."""
+    return name != STDIN and not is_url(name) and os.path.isdir(name)  # noqa: PTH112 (never raises)
+
+
+def locate(name: str, at: TimeOfDay | None = None) -> Location:
+    """Replace a directory with its recording of a time, or else its newest. Reads only headers.
+
+    A time of day such as 03:12 means its last occurrence before the newest recording ends.
+    """
+    if not is_directory(name):
+        return Location(name, at)
+    files = recordings_in(Path(name))
+    if not files:
+        raise ProfileError(f"{safe_text(name)} contains no recordings from kvtop watch.")
+    if at is None:
+        return Location(str(files[-1]))
+    unix_time = at(files[-1].stat().st_mtime)
+    chosen = next((file for file in reversed(files) if _started_at(file) <= unix_time), files[0])
+    later = files[files.index(chosen) + 1 :]
+    return Location(str(chosen), lambda recording_end: unix_time, later[0] if later else None)
+
+
+def _started_at(path: Path) -> float:
+    try:
+        return Recording.open(path).meta.wall
+    except RecordingError:
+        return inf
