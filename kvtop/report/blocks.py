@@ -6,9 +6,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from statistics import median
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from kvtop.diagnosis.model import Diagnosis
+if TYPE_CHECKING:
+    from kvtop.diagnosis.model import Diagnosis
 
 Points = tuple[tuple[float, float | None], ...]
 """Pairs of seconds since the start and a value, in time order. None is a gap."""

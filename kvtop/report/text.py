@@ -43,6 +43,11 @@ def stdout_width() -> int:
     return min(max(columns, _MIN_WIDTH), MAX_WIDTH) if columns else MAX_WIDTH
 
 
+def print_blocks(*blocks: Block) -> None:
+    """Write blocks to standard output."""
+    sys.stdout.write(write_text(blocks, stdout_width()))
+
+
 def write_text(blocks: Iterable[Block], width: int = MAX_WIDTH) -> str:
     """Return printable lines that fit the width. Blank lines set tables and code apart."""
     lines: list[str] = []

@@ -196,7 +196,7 @@ def test_an_empty_list_points_to_the_incidents_of_systemd_units(
 
     hints = [line for line in capsys.readouterr().out.splitlines() if "--output" in line]
     assert hints == [
-        f"For those in a subdirectory: kvtop watch --list --output {tmp_path}/redis-server"
+        f"For those in a subdirectory: kvtop watch --list --output-dir {tmp_path}/redis-server"
     ]
 
 

@@ -226,7 +226,7 @@ async def test_a_node_can_join_be_promoted_and_continue_alone(serve: Serve, tmp_
     async with asyncio.timeout(PATIENCE):
         while (await member("add", "1"))[0]:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
-    assert "node1      learner  127.0.0.1" in (await member("list"))[1]
+    assert "node1  learner  127.0.0.1" in (await member("list"))[1]
     assert (await member("promote", "1"))[0] == 0
     assert (await member("list"))[1].count("voter") == 2
     assert (await member("remove"))[0] == 2

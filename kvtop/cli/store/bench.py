@@ -14,6 +14,8 @@ from pathlib import Path
 from kvtop.config.settings import UsageError
 from kvtop.config.values import number
 from kvtop.linux.output_files import unused_path, write_new_file
+from kvtop.report.blocks import Item, Items
+from kvtop.report.text import print_blocks
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.process import module_command
 
@@ -53,8 +55,7 @@ def run(arguments: argparse.Namespace, module: str = "kvtop.bench") -> int:
         raise UsageError("--fail-on needs --baseline FILE.")
     names = select_benchmarks(arguments.names, list(suite.BENCHMARKS))
     if arguments.list:
-        for name in names:
-            print(f"{name:<18}  {suite.BENCHMARKS[name].description}")
+        print_blocks(Items([Item(name, suite.BENCHMARKS[name].description) for name in names]))
         return 0
     if arguments.baseline is not None:
         _check_baseline(arguments.baseline)  # Fail now, not after half an hour of measuring.

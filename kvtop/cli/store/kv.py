@@ -15,6 +15,8 @@ from kvtop.cli.store.endpoints import VARIABLE, add_target_arguments, fail, find
 from kvtop.config.settings import UsageError
 from kvtop.config.values import integer, number
 from kvtop.linux.output_files import replace_durably
+from kvtop.report.blocks import Item, Items, Table, number_columns, text_columns
+from kvtop.report.text import print_blocks
 from kvtop.util.formatting import duration_text
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
 from kvtop.workload.rpc.channel import Channel, RpcError
@@ -29,7 +31,10 @@ Operation = Callable[[argparse.Namespace, Addresses], Coroutine[Any, Any, int]]
 _DEFAULT_DEADLINE_SECONDS = 10.0
 _MAX_DISCOVERY_SECONDS = 5.0
 _STATUS_TIMEOUT_SECONDS = 1.0
-_STATUS_ROW = "{:<10} {:<14} {:>8} {:>12} {:>12} {:>10} {:>10}"
+_STATUS_COLUMNS = (
+    *text_columns("Node", "Role"),
+    *number_columns("Term", "Commit", "Applied", "Keys", "fsync p99"),
+)
 _MEMBERSHIP_CHANGES = {
     "add": (Change.ADD_LEARNER, "was added as a learner"),
     "promote": (Change.ADD_VOTER, "is now a voter"),
@@ -173,11 +178,13 @@ async def _list_members(addresses: Addresses) -> int:
     if not reports:
         return fail("no node responds")
     newest = max(reports, key=lambda report: report.commit)
+    rows = []
     for node in sorted({*newest.voters, *newest.learners}):
         kind = "voter" if node in newest.voters else "learner"
         address = addresses.get(node, "unknown address")
-        suffix = "  leader" if newest.leader == f"node{node}" else ""
-        print(f"node{node:<6} {kind:<8} {address}{suffix}")
+        role = "leader" if newest.leader == f"node{node}" else ""
+        rows.append([f"node{node}", kind, str(address), role])
+    print_blocks(Table(text_columns("", "", "", ""), rows))
     return 0
 
 
@@ -195,25 +202,27 @@ async def _back_up(arguments: argparse.Namespace, addresses: Addresses) -> int:
 
 async def _status(arguments: argparse.Namespace, addresses: Addresses) -> int:
     responses = await _poll_nodes(addresses)
-    if not arguments.json:
-        print(_STATUS_ROW.format("NODE", "ROLE", "TERM", "COMMIT", "APPLIED", "KEYS", "FSYNC P99"))
+    reports = _successful(responses)
+    problems = []
     for node, response in responses.items():
+        name = f"node{node}"
         if isinstance(response, NodeReport):
-            print(json.dumps(response.to_json()) if arguments.json else _status_row(response))
-        elif arguments.json:
-            print(json.dumps({"name": f"node{node}", "failure": str(response)}))
+            failure, fields = response.failure, response.to_json()
         else:
-            print(f"node{node:<6} {response}")
-    return 0 if _successful(responses) else 1
+            failure, fields = str(response), {"name": name, "failure": str(response)}
+        if arguments.json:
+            print(json.dumps(fields))
+        elif failure:
+            problems.append(Item(name, failure))
+    if not arguments.json:
+        print_blocks(Table(_STATUS_COLUMNS, list(map(_status_row, reports))), Items(problems))
+    return 0 if reports else 1
 
 
-def _status_row(report: NodeReport) -> str:
+def _status_row(report: NodeReport) -> list[str]:
     role = "failed" if report.failure else report.role
-    fsync_p99 = duration_text(report.fdatasync_p99)
-    row = _STATUS_ROW.format(
-        report.name, role, report.term, report.commit, report.applied, report.keys, fsync_p99
-    )
-    return f"{row}\n  {report.failure}" if report.failure else row
+    numbers = map(str, (report.term, report.commit, report.applied, report.keys))
+    return [report.name, role, *numbers, duration_text(report.fdatasync_p99)]
 
 
 async def _health(arguments: argparse.Namespace, addresses: Addresses) -> int:
