@@ -15,9 +15,10 @@ from kvtop.cli.store.endpoints import VARIABLE, add_target_arguments, fail, find
 from kvtop.config.settings import UsageError
 from kvtop.config.values import integer, number
 from kvtop.linux.output_files import replace_durably
-from kvtop.report.blocks import Item, Items, Table, number_columns, text_columns
+from kvtop.report.blocks import Table, number_columns, text_columns
 from kvtop.report.text import print_blocks
 from kvtop.util.formatting import duration_text
+from kvtop.util.sanitize import safe_text
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
 from kvtop.workload.rpc.channel import Channel, RpcError
 from kvtop.workload.rpc.kv_pb2 import Change
@@ -213,9 +214,11 @@ async def _status(arguments: argparse.Namespace, addresses: Addresses) -> int:
         if arguments.json:
             print(json.dumps(fields))
         elif failure:
-            problems.append(Item(name, failure))
+            problems.append(safe_text(f"{name}: {failure}"))
     if not arguments.json:
-        print_blocks(Table(_STATUS_COLUMNS, list(map(_status_row, reports))), Items(problems))
+        print_blocks(Table(_STATUS_COLUMNS, list(map(_status_row, reports))))
+    for problem in problems:
+        print(problem)
     return 0 if reports else 1
 
 
