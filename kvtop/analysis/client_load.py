@@ -58,7 +58,7 @@ class LoadSummary:
 def client_intervals(state: RunState, start: float, end: float) -> list[StressStats]:
     """Return the reports of kvtop's stress clients that lie within a time range, newest first."""
     intervals = []
-    for stats in reversed(state.stress.intervals):
+    for stats in reversed(state.throughput.intervals):
         if stats.time - stats.interval < start:
             break
         if stats.time <= end and stats.interval > 0 and stats.target_rate is not None:

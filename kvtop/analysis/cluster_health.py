@@ -226,7 +226,7 @@ def _has_begun(state: RunState) -> bool:
 def _is_making_progress(state: RunState, now: float) -> bool:
     """Return whether clients were served, or a commit index advanced, just now."""
     since = now - PROGRESS_SECONDS
-    stress = state.stress.last
+    stress = state.throughput.last
     if stress is not None and stress.time >= since:
         return stress.operations > 0
     for commits in state.cluster.commits.values():

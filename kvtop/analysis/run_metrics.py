@@ -55,7 +55,7 @@ def client_totals(state: RunState, start: float = -inf, end: float = inf) -> Cli
     """Add up the stress clients' intervals that lie wholly in a range; None if there are none."""
     intervals = [
         stats
-        for stats in state.stress.intervals
+        for stats in state.throughput.intervals
         if stats.interval > 0 and start <= stats.time - stats.interval and stats.time <= end
     ]
     if not intervals:

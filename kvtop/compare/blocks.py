@@ -58,7 +58,7 @@ def why_requests_are_ignored(state: RunState) -> str:
         return ""
     if any(served.multiplexed for served in state.served.items):
         return "some are multiplexed and cannot be counted"
-    with_responses = sum(interval.operations > 0 for interval in state.stress.intervals)
+    with_responses = sum(interval.operations > 0 for interval in state.throughput.intervals)
     if with_responses < _MIN_SHARE_WITH_RESPONSES * len(state.served.items):
         return "most seconds have no response"
     return ""
@@ -66,7 +66,7 @@ def why_requests_are_ignored(state: RunState) -> str:
 
 def _load_intervals(state: RunState) -> Sequence[StressStats]:
     """Return the intervals of the stress clients, or of a server under steady load."""
-    return () if why_requests_are_ignored(state) else state.stress.intervals
+    return () if why_requests_are_ignored(state) else state.throughput.intervals
 
 
 def block_boundaries(start: float, end: float) -> list[float]:
@@ -189,7 +189,7 @@ class BlockReader:
             errors = Cumulative(len(self._load_intervals) + 1)
             for interval in self._load_intervals:
                 errors.add(interval.time - interval.interval, interval.time, interval.errors)
-            counters |= {OPS: [state.stress.operations], ERRORS: [errors]}
+            counters |= {OPS: [state.throughput.operations], ERRORS: [errors]}
         return counters
 
     def _filter(self, start: float, end: float) -> SampleFilter:

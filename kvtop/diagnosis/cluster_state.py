@@ -78,7 +78,7 @@ class ClusterMonitor:
 
     def client_impact(self, start: float, end: float) -> ClientImpact:
         """Return how the stress clients fared in a time range."""
-        newest = self._state.stress.last
+        newest = self._state.throughput.last
         if newest is None or not newest.target_rate:
             return ClientImpact.THROUGHPUT
         intervals = client_intervals(self._state, start, end)

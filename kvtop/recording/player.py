@@ -96,7 +96,7 @@ class Player:
         old, new = self.state, self._initial_state()
         new.revision = old.revision + 1
         new.counters.revision = old.counters.revision + 1
-        new.stress.revision = old.stress.revision + 1
+        new.throughput.revision = old.throughput.revision + 1
         new.requests.revision = old.requests.revision + 1
         new.served.revision = old.served.revision + 1
         new.cluster.revision = old.cluster.revision + 1

@@ -65,7 +65,7 @@ def _slowest_request(state: RunState, since: float) -> Reading | None:
 
 
 def _error_rate(state: RunState, since: float) -> Reading | None:
-    last = state.stress.last
+    last = state.throughput.last
     if last is None or last.time < since or not last.interval:
         return None
     rate = last.errors / last.interval
@@ -124,13 +124,13 @@ _LATENCY_UNITS = {unit: UNIT_SECONDS[unit] for unit in ("us", "µs", "ms", "s")}
 _LATENCY_CAUSES = "requests", "cpu-wait"
 METRICS = {
     "p50": Metric(
-        _LATENCY_UNITS, _highest_latency(lambda state: state.stress.p50), _LATENCY_CAUSES
+        _LATENCY_UNITS, _highest_latency(lambda state: state.throughput.p50), _LATENCY_CAUSES
     ),
     "p99": Metric(
-        _LATENCY_UNITS, _highest_latency(lambda state: state.stress.p99), _LATENCY_CAUSES
+        _LATENCY_UNITS, _highest_latency(lambda state: state.throughput.p99), _LATENCY_CAUSES
     ),
     "p99.9": Metric(
-        _LATENCY_UNITS, _highest_latency(lambda state: state.stress.p999), _LATENCY_CAUSES
+        _LATENCY_UNITS, _highest_latency(lambda state: state.throughput.p999), _LATENCY_CAUSES
     ),
     "request": Metric(_LATENCY_UNITS, _slowest_request, _LATENCY_CAUSES),
     "errors": Metric({"": 1.0, "/s": 1.0}, _error_rate, _LATENCY_CAUSES),

@@ -137,7 +137,7 @@ class CounterHistory:
             self._multiplexed.discard(key)
 
 
-class StressHistory:
+class ThroughputHistory:
     """The throughput and latency of the stress clients, or of measured requests, over time."""
 
     def __init__(self, points: int) -> None:

@@ -58,7 +58,7 @@ from kvtop.state.history import (
     ClusterHistory,
     CounterHistory,
     EventList,
-    StressHistory,
+    ThroughputHistory,
     TimeSpans,
     TraceReadings,
     WaitHistory,
@@ -165,7 +165,7 @@ class RunState:
         self._last_gap_at = -inf
 
         self.counters = CounterHistory(points)
-        self.stress = StressHistory(points)
+        self.throughput = ThroughputHistory(points)
         """The stress clients' load. Without a cluster, the totals of `served`."""
         self.served = EventList[ServedRequests](points // 4)
         """The requests that the kernel measured, for ten minutes."""
@@ -265,7 +265,7 @@ class RunState:
         """The time that views treat as "now". It stops when the last target has exited."""
         if self.ended is not None:
             return self.ended + _EXIT_MARKER_DELAY
-        latest_events = self.pipeline, self.stress.last, self.overhead
+        latest_events = self.pipeline, self.throughput.last, self.overhead
         times = [self.info.started, *(event.time for event in latest_events if event is not None)]
         times += [usage.time for usage in self.cluster.usage.values()]
         times += [status.time for status in self.cluster.nodes.values()]
@@ -356,7 +356,7 @@ class RunState:
             case MachineActivity():
                 self.activity.machine.append(event)
             case StressStats():
-                self.stress.add(event)
+                self.throughput.add(event)
             case ServedRequests():
                 self._add_served_requests(event)
             case RequestTrace():
@@ -380,7 +380,7 @@ class RunState:
 
     def _add_served_requests(self, served: ServedRequests) -> None:
         self.served.add(served)
-        self.stress.add_served(served)
+        self.throughput.add_served(served)
         if served.routes or served.multiplexed:
             self.serves_requests = True
 

@@ -239,12 +239,12 @@ class ThroughputChart(Chart):
 
     @override
     def shows_marker(self, marker: Marker) -> bool:
-        return marker.kind is not MarkerKind.ELECTION or not self.state.stress.has_latencies
+        return marker.kind is not MarkerKind.ELECTION or not self.state.throughput.has_latencies
 
     @override
     def status_labels(self) -> Sequence[Label]:
         labels = list(super().status_labels())
-        last = self.state.stress.last
+        last = self.state.throughput.last
         if last is not None and last.errors and tracks.is_live(self.viewer):
             errors = count(round(last.errors / (last.interval or 1)))
             noun = "abandoned" if self.state.serves_requests else "errors"
@@ -309,7 +309,7 @@ class CpuChart(Chart):
 
     @override
     def shows_marker(self, marker: Marker) -> bool:
-        return self.state.stress.last is None
+        return self.state.throughput.last is None
 
 
 class MemoryChart(Chart):

@@ -16,20 +16,20 @@ def cpu_text(cores: float | None) -> str:
 
 def throughput(state: RunState, start: float) -> Track:
     """Return the operations per second of a cluster, or the responses per second of a server."""
-    name = "ops/s" if state.stress.has_latencies else "commits/s"
+    name = "ops/s" if state.throughput.has_latencies else "commits/s"
     if state.serves_requests:
         name = "req/s"
-    return Track(name, integer_text, state.stress.rate.since(start), "first")
+    return Track(name, integer_text, state.throughput.rate.since(start), "first")
 
 
 def median_latency(state: RunState, start: float) -> Track:
     """Return the p50 latency that the clients or the kernel measured."""
-    return Track("p50", duration_text, state.stress.p50.since(start), "third")
+    return Track("p50", duration_text, state.throughput.p50.since(start), "third")
 
 
 def tail_latency(state: RunState, start: float) -> Track:
     """Return the p99 latency that the clients or the kernel measured."""
-    return Track("p99", duration_text, state.stress.p99.since(start), "second", peaks=True)
+    return Track("p99", duration_text, state.throughput.p99.since(start), "second", peaks=True)
 
 
 def cpu(state: RunState, start: float, label: str | None) -> Track:

@@ -26,7 +26,7 @@ def test_the_rate_of_a_partly_traced_interval_is_extrapolated() -> None:
     traffic = traffic_of(scenario)
 
     assert (traffic.total.rate, traffic.total.count, traffic.traced_share) == (400, 100, 0.25)
-    assert scenario.state.stress.last is not None and scenario.state.stress.last.rate == 400
+    assert scenario.state.throughput.last is not None and scenario.state.throughput.last.rate == 400
 
 
 def test_an_unanswered_request_counts_once_with_its_latest_age() -> None:

@@ -156,8 +156,8 @@ async def test_a_fault_is_marked_on_the_time_axis(cluster: Run) -> None:
 
 async def test_the_throughput_is_the_current_one_and_not_a_mean(cluster: Run) -> None:
     state = cluster.session.state
-    assert state.stress.last is not None
-    state.apply(replace(state.stress.last, time=state.newest + 0.5, operations=0))
+    assert state.throughput.last is not None
+    state.apply(replace(state.throughput.last, time=state.newest + 0.5, operations=0))
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
         assert " 0 ops/s" in await cluster.text()
 

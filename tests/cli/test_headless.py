@@ -214,11 +214,11 @@ async def test_the_duration_starts_with_the_first_client_data() -> None:
     state = make_state(has_cluster=True)
     fake = session("--once", "--duration", "0.1", state=state)
     running = asyncio.create_task(print_reports(fake, fake.config))
-    assert complete.pipeline is not None and complete.stress.last is not None
+    assert complete.pipeline is not None and complete.throughput.last is not None
     state.apply(complete.pipeline)
     await asyncio.sleep(0.3)
     assert not running.done()
-    state.apply(complete.stress.last)
+    state.apply(complete.throughput.last)
     await running
 
 

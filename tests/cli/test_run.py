@@ -45,7 +45,7 @@ def test_run_is_once_without_a_default_time_limit(
 async def test_the_summary_adds_up(capsys: pytest.CaptureFixture[str]) -> None:
     session, settings = make_session("--json", "--full")
     session.ended = True
-    stress = session.state.stress
+    stress = session.state.throughput
     await print_reports(session, settings)
     report = json.loads(capsys.readouterr().out)
     load = report["load"]
@@ -71,7 +71,7 @@ async def test_the_text_ends_with_the_load_and_the_recording(
     await print_reports(session, settings)
 
     text = capsys.readouterr().out
-    assert f"load: {round(session.state.stress.operations.amount):,} operations" in text
+    assert f"load: {round(session.state.throughput.operations.amount):,} operations" in text
     assert f"recorded {size_text(file.stat().st_size)} in" in text
     assert "".join(text.split()).endswith(str(file))
 

@@ -69,7 +69,7 @@ def assert_matches_live_run(player: Player, time: float) -> None:
     assert list(replayed.markers.items) == list(expected.markers.items)
     assert list(replayed.logs.items) == list(expected.logs.items)
     assert replayed.cluster.nodes == expected.cluster.nodes
-    assert replayed.stress.rate.since(0) == expected.stress.rate.since(0)
+    assert replayed.throughput.rate.since(0) == expected.throughput.rate.since(0)
     assert replayed.pipeline == expected.pipeline
 
 
@@ -98,7 +98,7 @@ def test_revisions_never_repeat_when_seeking_backwards(recording_path: Path) -> 
     seen = set()
     for offset in (10, 20, 10, 20, 10):
         player.seek(player.start + offset)
-        parts = (state, state.counters, state.stress, state.cluster, state.markers, state.logs)
+        parts = (state, state.counters, state.throughput, state.cluster, state.markers, state.logs)
         revisions = tuple(part.revision for part in parts)
         assert revisions not in seen
         seen.add(revisions)

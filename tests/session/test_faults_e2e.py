@@ -86,7 +86,7 @@ class Observer:
         await self.wait_until_healthy()
 
     async def wait_for_stats(self, accept: Callable[[StressStats], bool]) -> None:
-        await self.wait(lambda: self.state.stress.last and accept(self.state.stress.last))
+        await self.wait(lambda: self.state.throughput.last and accept(self.state.throughput.last))
 
 
 @pytest.fixture(autouse=True)
@@ -199,9 +199,9 @@ async def test_an_outage_shows_no_quorum_and_ends_without_a_burst(cluster: Obser
     cluster.session.inject(Pause(second))
     await cluster.wait_for_headline(f"NO QUORUM: {first} killed, {second} paused")
     await cluster.wait_for_stats(lambda stats: stats.operations == 0)
-    stalled = cluster.state.stress.intervals[-1]
+    stalled = cluster.state.throughput.intervals[-1]
     await cluster.wait_for_stats(lambda stats: stats.time > stalled.time + 3)
-    outage_end = cluster.state.stress.intervals[-1]
+    outage_end = cluster.state.throughput.intervals[-1]
     assert outage_end.total_operations == stalled.total_operations
 
     cluster.session.inject(Restart(first))
@@ -209,7 +209,7 @@ async def test_an_outage_shows_no_quorum_and_ends_without_a_burst(cluster: Obser
     await cluster.wait_for_stats(
         lambda stats: stats.total_operations > stalled.total_operations + 2 * RATE
     )
-    last = cluster.state.stress.intervals[-1]
+    last = cluster.state.throughput.intervals[-1]
     # Each client also completes the operation that it was waiting for, and rounds up by one.
     allowed = RATE * (last.time - outage_end.time + MAX_BACKLOG_SECONDS) + 2 * last.clients
     assert last.total_operations - outage_end.total_operations <= allowed
@@ -223,7 +223,7 @@ async def test_the_load_changes_without_restarting_the_clients(cluster: Observer
     load = cluster.session.load
     assert load is not None and load > RATE
     await cluster.wait_for_stats(lambda stats: stats.target_rate == load)
-    recent = cluster.state.stress.rate.since
+    recent = cluster.state.throughput.rate.since
     await cluster.wait(lambda: sum((rate or 0) > 0.9 * load for _, rate in recent(0)) >= 4)
     assert {label: target.pid for label, target in cluster.state.targets.items()} == pids
     assert cluster.marker_texts(MarkerKind.LOAD) == [f"load {load:,} ops/s"]

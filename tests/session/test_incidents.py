@@ -89,7 +89,7 @@ class Watch:
         self.incidents: list[tuple[float, str]] = []
         """The start, relative to the run's, and the text."""
         self.streaks: list[tuple[str, float, float]] = []
-        self._stats = fill(make_state(), 1).stress.last
+        self._stats = fill(make_state(), 1).throughput.last
 
     def run(self, seconds: float, p99: float) -> None:
         assert self._stats is not None

@@ -53,8 +53,8 @@ def assert_same_state(left: RunState, right: RunState) -> None:
             series = [side.counters.series(label, event) for side in (left, right)]
             points = [None if side is None else side.since(0) for side in series]
             assert points[0] == points[1]
-    assert left.stress.rate.since(0) == right.stress.rate.since(0)
-    assert left.stress.operations.amount == right.stress.operations.amount
+    assert left.throughput.rate.since(0) == right.throughput.rate.since(0)
+    assert left.throughput.operations.amount == right.throughput.operations.amount
 
 
 def advance(state: RunState, start: float, end: float) -> None:

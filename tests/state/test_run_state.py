@@ -62,7 +62,7 @@ def revisions(state: RunState) -> dict[str, int]:
     return {
         "ring": state.ring.revision,
         "counters": state.counters.revision,
-        "stress": state.stress.revision,
+        "stress": state.throughput.revision,
         "cluster": state.cluster.revision,
         "markers": state.markers.revision,
         "logs": state.logs.revision,
@@ -115,14 +115,14 @@ def test_out_of_order_readings_are_ignored(state: RunState) -> None:
     assert last is not None and last.value == 1.0
     state.apply(stress(2.0, 5))
     state.apply(stress(1.0, 50))
-    assert state.stress.last is not None and state.stress.last.operations == 5
+    assert state.throughput.last is not None and state.throughput.last.operations == 5
 
 
 def test_a_stress_interval_without_operations_has_no_latency(state: RunState) -> None:
     state.apply(stress(1.0, 10))
     state.apply(stress(1.5, 0, p99=None))
-    assert state.stress.rate.since(0) == [(1.0, 20.0), (1.5, 0.0)]
-    assert state.stress.p99.since(0) == [(1.0, 0.002), (1.5, None)]
+    assert state.throughput.rate.since(0) == [(1.0, 20.0), (1.5, 0.0)]
+    assert state.throughput.p99.since(0) == [(1.0, 0.002), (1.5, None)]
 
 
 def test_samples_get_the_label_and_role_that_their_process_had_at_the_time(state: RunState) -> None:

@@ -111,8 +111,10 @@ def explain_slow_requests(
 
 def _explain_traced(state: RunState, start: float, end: float) -> Explanation:
     traces = [trace for trace in state.requests.items if not trace.is_measured]
-    latest = min(end, state.stress.p50.last_time or end)
-    baseline = median_of_known(p50 for _, p50 in state.stress.p50.since(latest - BASELINE_SECONDS))
+    latest = min(end, state.throughput.p50.last_time or end)
+    baseline = median_of_known(
+        p50 for _, p50 in state.throughput.p50.since(latest - BASELINE_SECONDS)
+    )
     explanation = explain(traces, start, end, baseline or 0.0, state.markers.items)
     if explanation.kind not in _SYMPTOMS_OF_OVERLOAD:
         return explanation
@@ -129,7 +131,7 @@ def _find_saturated_leader(state: RunState, start: float, end: float) -> Saturat
     leader = state.cluster.leader
     if leader is None or leader not in state.targets:
         return None
-    medians = [p50 for time, p50 in state.stress.p50.since(start) if p50 and time <= end]
+    medians = [p50 for time, p50 in state.throughput.p50.since(start) if p50 and time <= end]
     latency = median(medians) if medians else 0.0
     if latency < MIN_QUEUEING_LATENCY:
         return None

@@ -126,7 +126,7 @@ class DashboardScreen(ProfileScreen):
     def pane_in(self, slot: Slot) -> DashboardPane:
         """Return the pane that a slot holds now."""
         has_requests = self._has_requests()
-        has_latencies = has_requests and self.state.stress.has_latencies
+        has_latencies = has_requests and self.state.throughput.has_latencies
         second_choice = self.cpu if has_requests else self.memory
         panes: dict[Slot, DashboardPane] = {
             Slot.DIAGNOSIS: self.diagnosis,
@@ -149,7 +149,7 @@ class DashboardScreen(ProfileScreen):
 
     def _has_requests(self) -> bool:
         """Return whether requests are measured, or are about to be."""
-        return self.state.stress.last is not None or self.viewer.session.load is not None
+        return self.state.throughput.last is not None or self.viewer.session.load is not None
 
     def _slot_regions(self) -> dict[Slot, Region]:
         width, height = self.app.size

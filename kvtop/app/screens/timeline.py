@@ -83,11 +83,11 @@ class Timeline(Pane):
         """Return the events, spikes and log lines that match the search, oldest first."""
         state, markers = self.state, self.state.markers.items
         entries = [TimelineEntry(m.time, m.text, MARKER_STYLES[m.kind], True) for m in markers]
-        if state.stress.last is not None:
-            p99 = state.stress.p99.since(self._span().start)
+        if state.throughput.last is not None:
+            p99 = state.throughput.p99.since(self._span().start)
             entries += [
                 TimelineEntry(spike.end, f"p99 {duration_text(spike.peak)}", "second", True)
-                for spike in spikes(p99, state.stress.last.interval)[:_MAX_SPIKES]
+                for spike in spikes(p99, state.throughput.last.interval)[:_MAX_SPIKES]
             ]
         entries += [
             TimelineEntry(line.time, f"{line.source}: {line.text}", "dim", False)

@@ -60,7 +60,7 @@ def make_report(session: Session, window: float, diagnosis: Diagnosis | None = N
         usage=[
             replace(usage, pid=pid_on_host(usage.pid)) for usage in state.cluster.usage.values()
         ],
-        stress=None if state.serves_requests else state.stress.last,
+        stress=None if state.serves_requests else state.throughput.last,
         requests=_requests(state, start=session.measured_until - window),
         counters=[
             reading
@@ -89,7 +89,7 @@ def run_outcome(state: RunState, seconds: float, interrupted: bool) -> RunOutcom
 
 
 def _load(state: RunState) -> LoadSummary | None:
-    clients, history = client_totals(state), state.stress
+    clients, history = client_totals(state), state.throughput
     if clients is None or history.last is None or state.serves_requests:
         return None
     return LoadSummary(

@@ -145,7 +145,7 @@ def _has_started(state: RunState) -> bool:
     """Return whether perf and the stress clients have each either delivered data or failed."""
     first_data: dict[str, object] = {"perf_record": state.pipeline}
     if state.info.has_cluster:
-        first_data["stress"] = state.stress.last
+        first_data["stress"] = state.throughput.last
     return all(
         data is not None or state.health(collector).health is Health.UNAVAILABLE
         for collector, data in first_data.items()

@@ -32,9 +32,9 @@ class ProgressLine:
             parts.append("starting perf ...")
         else:
             parts.append(plural(state.pipeline.samples, "sample"))
-        if state.stress.last is not None:
+        if state.throughput.last is not None:
             unit = "req/s" if state.serves_requests else "ops/s"
-            parts.append(f"{state.stress.last.rate:,.0f} {unit}")
+            parts.append(f"{state.throughput.last.rate:,.0f} {unit}")
         if self._session.recorder is not None and (recorded := self._session.recorder.current):
             parts.append(f"{recorded.size_text} recorded")
         text = f"kvtop: {'  '.join(parts)}"[: shutil.get_terminal_size().columns - 1]

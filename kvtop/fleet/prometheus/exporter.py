@@ -95,7 +95,7 @@ class SessionReader:
         self._state = session.state
         self._counters = counters
         self._served = _Cursor(session.state.served.items)
-        self._stress = _Cursor(session.state.stress.intervals)
+        self._stress = _Cursor(session.state.throughput.intervals)
         self._markers = _Cursor(session.state.markers.items)
         self._breakdowns = BreakdownReader(session.state)
         self._analyzed_at = -inf
@@ -109,7 +109,7 @@ class SessionReader:
         state, counters, now = self._state, self._counters, self._session.now
         for served in self._served.unread(state.served.revision):
             counters.requests.add(served)
-        for stats in self._stress.unread(state.stress.revision):
+        for stats in self._stress.unread(state.throughput.revision):
             counters.stress.add(stats)
         for marker in self._markers.unread(state.markers.revision):
             counters.raft.add_marker(marker)
@@ -165,7 +165,7 @@ class SessionReader:
         return self._is_recent(state.served.items[-1].time)
 
     def _measures_stress(self) -> bool:
-        last = self._state.stress.last
+        last = self._state.throughput.last
         return last is not None and self._is_recent(last.time)
 
     def _current_nodes(self) -> list[NodeStatus]:

@@ -78,7 +78,7 @@ def _describe_sampling(source: ReportInput, state: RunState) -> Iterator[str]:
     yield from _describe_stack_quality(source)
     if throttled := sum(stream.throttled for stream in state.streams):
         yield f"The kernel throttled sampling {plural(throttled, 'time')}."
-    intervals = state.stress.intervals
+    intervals = state.throughput.intervals
     if intervals and not state.serves_requests:
         clients = max(interval.clients for interval in intervals)
         length = median_of_known(interval.interval for interval in intervals)
@@ -150,7 +150,7 @@ def _missing_data(recorded: RecordedRun) -> Iterator[tuple[str, str]]:
     if state.counters.unsupported:
         yield listing(state.counters.unsupported), "not supported by this machine"
     yield from collector_problems(state, recorded.start, recorded.end)
-    if not state.stress.intervals:
+    if not state.throughput.intervals:
         has_cluster = state.info.has_cluster
         reason = "kvtop's stress clients did not run" if has_cluster else "no request was measured"
         yield "throughput and latency", reason

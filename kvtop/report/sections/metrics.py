@@ -174,7 +174,7 @@ def _chart(
 
 
 def _load(recorded: RecordedRun) -> list[Block]:
-    intervals = recorded.state.stress.intervals
+    intervals = recorded.state.throughput.intervals
     times = [interval.time for interval in intervals]
 
     def line(name: str, values: Iterable[float | None]) -> Line:
