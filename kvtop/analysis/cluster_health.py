@@ -303,7 +303,7 @@ def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
 
 def _is_stopped(state: RunState, node: NodeStatus) -> bool:
     """Return whether /proc shows that somebody else has sent the node SIGSTOP."""
-    usage = state.cluster.usage.get(node.name)
+    usage = state.processes.usage.get(node.name)
     if usage is None or usage.status != "stopped" or usage.pid != node.pid:
         return False
     resumed = _latest_marker(state, node.name, (MarkerKind.RESUME,))

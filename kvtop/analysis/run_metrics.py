@@ -93,7 +93,7 @@ def cpu_cores(
 def _cpu_cores_from_proc(
     state: RunState, labels: Collection[str], start: float, end: float
 ) -> float | None:
-    histories = state.cluster.usage_over_time
+    histories = state.processes.usage_over_time
     readings = {
         label: [(time, percent) for time, percent in history.cpu.since(start) if time <= end]
         for label, history in histories.items()

@@ -89,7 +89,7 @@ def cpu_cores(state: RunState, start: float, label: str | None = None) -> Points
     task_clock = counter_rate(state, TASK_CLOCK, start, label)
     if any(value is not None for _, value in task_clock):
         return _scaled(task_clock, 1 / _MS_PER_SECOND)
-    usage = state.cluster.usage_over_time
+    usage = state.processes.usage_over_time
     percent = _sum_series((usage[name].cpu for name in shown_labels(state, usage, label)), start)
     return _scaled(percent, 1 / 100)
 
@@ -102,13 +102,13 @@ def process_cpu_cores(state: RunState, start: float, label: str) -> Points:
     )
     if not has_children:
         return cpu_cores(state, start, label)
-    usage = state.cluster.usage_over_time.get(label)  # perf's counters include the children
+    usage = state.processes.usage_over_time.get(label)  # perf's counters include the children
     return () if usage is None else _scaled(usage.cpu.since(start), 1 / 100)
 
 
 def resident_bytes(state: RunState, start: float, label: str | None = None) -> Points:
     """Return the sum of the resident set sizes. Shared pages count once for each process."""
-    usage = state.cluster.usage_over_time
+    usage = state.processes.usage_over_time
     return _sum_series((usage[name].rss for name in shown_labels(state, usage, label)), start)
 
 

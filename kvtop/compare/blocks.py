@@ -253,7 +253,7 @@ class BlockReader:
 
     def _memory(self, start: float, end: float) -> float | None:
         """Return the sum of the targets' median RSS."""
-        usage = self._state.cluster.usage_over_time
+        usage = self._state.processes.usage_over_time
         medians = (
             median_of_known(rss for time, rss in usage[label].rss.since(start) if time < end)
             for label in self._selected(usage)

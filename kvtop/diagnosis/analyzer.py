@@ -217,7 +217,7 @@ def awaits_python_stacks(state: RunState) -> bool:
 
 def stopped_targets(state: RunState) -> dict[str, ProcessUsage]:
     """Return the targets that a signal has stopped, by label."""
-    usages = state.cluster.usage.items()
+    usages = state.processes.usage.items()
     live = ((label, usage) for label, usage in usages if label in state.targets)
     return {label: usage for label, usage in live if usage.status == "stopped"}
 

@@ -99,6 +99,7 @@ class Player:
         new.throughput.revision = old.throughput.revision + 1
         new.requests.revision = old.requests.revision + 1
         new.served.revision = old.served.revision + 1
+        new.processes.revision = old.processes.revision + 1
         new.cluster.revision = old.cluster.revision + 1
         new.markers.revision = old.markers.revision + 1
         new.logs.revision = old.logs.revision + 1

@@ -332,8 +332,35 @@ class FdatasyncTotal(NamedTuple):
 
 
 @dataclass(slots=True)
+class ProcessHistory:
+    """The CPU and memory usage of the targets, by label."""
+
+    points: int
+    revision: int = 0
+    usage: dict[str, ProcessUsage] = field(default_factory=dict)
+    """The latest reading."""
+    usage_over_time: dict[str, UsageSeries] = field(default_factory=dict)
+
+    def add_usage(self, usage: ProcessUsage) -> None:
+        """Add a reading of a target's CPU and memory usage."""
+        self.usage[usage.label] = usage
+        if usage.label not in self.usage_over_time:
+            self.usage_over_time[usage.label] = UsageSeries(
+                cpu=Series(self.points), rss=Series(self.points), threads=Series(self.points)
+            )
+        self.usage_over_time[usage.label].add(usage)
+        self.revision += 1
+
+    def forget_exited(self, live_labels: Collection[str], before: float) -> None:
+        """Drop the usage of the processes that exited before a given time."""
+        for label, usage in list(self.usage.items()):
+            if usage.time < before and label not in live_labels:
+                del self.usage[label], self.usage_over_time[label]
+
+
+@dataclass(slots=True)
 class ClusterHistory:
-    """The status of a cluster's nodes, and the resource usage of the targets of any run.
+    """The status of a cluster's nodes.
 
     The dictionaries are keyed by node name, which is also the label of the node's target.
     """
@@ -356,9 +383,6 @@ class ClusterHistory:
     leaderless_since: dict[str, float] = field(default_factory=dict)
     """For the nodes that report a term but no leader: since when they have done so."""
     leadership: LeaderTracker = field(default_factory=LeaderTracker)
-    usage: dict[str, ProcessUsage] = field(default_factory=dict)
-    """The latest reading."""
-    usage_over_time: dict[str, UsageSeries] = field(default_factory=dict)
 
     @property
     def leader(self) -> str | None:
@@ -366,22 +390,6 @@ class ClusterHistory:
         up = [node for node in self.nodes.values() if node.state is NodeState.UP]
         leaders = [node for node in up if node.role is Role.LEADER and not node.partitioned]
         return max(leaders, key=lambda node: node.term or 0).name if leaders else None
-
-    def add_usage(self, usage: ProcessUsage) -> None:
-        """Add a reading of a target's CPU and memory usage."""
-        self.usage[usage.label] = usage
-        if usage.label not in self.usage_over_time:
-            self.usage_over_time[usage.label] = UsageSeries(
-                cpu=Series(self.points), rss=Series(self.points), threads=Series(self.points)
-            )
-        self.usage_over_time[usage.label].add(usage)
-        self.revision += 1
-
-    def forget_exited(self, live_labels: Collection[str], before: float) -> None:
-        """Drop the usage of the processes that exited before a given time."""
-        for label, usage in list(self.usage.items()):
-            if usage.time < before and label not in live_labels:
-                del self.usage[label], self.usage_over_time[label]
 
     def add_status(self, status: NodeStatus) -> None:
         """Add a node's status, and update everything that is derived from it."""

@@ -58,6 +58,7 @@ from kvtop.state.history import (
     ClusterHistory,
     CounterHistory,
     EventList,
+    ProcessHistory,
     ThroughputHistory,
     TimeSpans,
     TraceReadings,
@@ -177,6 +178,7 @@ class RunState:
         self.threads = ThreadHistory(ring.seconds)
         self.traces = TraceReadings()
         self.cluster = ClusterHistory(points)
+        self.processes = ProcessHistory(points)
         self.overhead: Overhead | None = None
         self.overhead_history: deque[Overhead] = deque(maxlen=points)
 
@@ -267,7 +269,7 @@ class RunState:
             return self.ended + _EXIT_MARKER_DELAY
         latest_events = self.pipeline, self.throughput.last, self.overhead
         times = [self.info.started, *(event.time for event in latest_events if event is not None)]
-        times += [usage.time for usage in self.cluster.usage.values()]
+        times += [usage.time for usage in self.processes.usage.values()]
         times += [status.time for status in self.cluster.nodes.values()]
         return max(times)
 
@@ -348,7 +350,7 @@ class RunState:
             case NodeStatus():
                 self._add_node_status(event)
             case ProcessUsage():
-                self.cluster.add_usage(event)
+                self.processes.add_usage(event)
             case ProcessActivity():
                 self.activity.add(event)
             case ThreadObservations():
@@ -470,7 +472,7 @@ class RunState:
     def _forget_exited(self, before: float) -> None:
         """Drop the data of processes that exited long ago. A run of days sees many of them."""
         self.counters.forget_exited(self.targets, before)
-        self.cluster.forget_exited(self.targets, before)
+        self.processes.forget_exited(self.targets, before)
         if len(self._labels) > _MAX_LABELS:
             live_pids = {target.pid for target in self.targets.values()}
             for pid in list(self._labels)[: _MAX_LABELS // 2]:

@@ -152,7 +152,8 @@ class ClusterPane(TargetTable):
 
     @override
     def data_revision(self) -> object:
-        return self.state.cluster.revision, self.viewer.label, self.viewer.scope
+        revisions = self.state.cluster.revision, self.state.processes.revision
+        return revisions, self.viewer.label, self.viewer.scope
 
     @override
     def update_data(self) -> None:

@@ -48,7 +48,7 @@ class TargetTable(LiveTable[str]):
 
     def usage(self, label: str) -> ProcessUsage | None:
         """Return the newest reading of /proc, unless it is of an earlier process of this name."""
-        usage, target = self.state.cluster.usage.get(label), self.state.targets.get(label)
+        usage, target = self.state.processes.usage.get(label), self.state.targets.get(label)
         if usage is None or target is None or usage.pid != target.pid:
             return None
         return None if host_of(label) in self.state.disconnected_hosts else usage

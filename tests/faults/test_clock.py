@@ -25,13 +25,13 @@ async def test_a_jump_of_the_wall_clock_changes_nothing(
         async with attached(program.pid) as session:
             state = session.state
             (label,) = state.targets
-            await until(lambda: samples_of(session) > 20 and state.cluster.usage.get(label))
+            await until(lambda: samples_of(session) > 20 and state.processes.usage.get(label))
             monkeypatch.setattr(time, "time", lambda: real() + jump)
             seen, last = samples_of(session), state.ring.last_time or 0.0
-            usage = state.cluster.usage[label].time
+            usage = state.processes.usage[label].time
             await until(lambda: (state.ring.last_time or 0.0) > last + 1)
             assert samples_of(session) > seen
-            await until(lambda: state.cluster.usage[label].time > usage + 1)
+            await until(lambda: state.processes.usage[label].time > usage + 1)
             newest = state.ring.last_time or 0.0
             assert abs(newest - time.monotonic()) < 60, "sample times followed the jump"
             app = KvtopApp(session)

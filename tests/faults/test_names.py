@@ -45,7 +45,7 @@ async def test_a_hostile_name_is_sanitized_everywhere(name: bytes) -> None:
             child = int(read_line(program))
             await until(lambda: {program.pid, child} <= {o.pid for o in state.ring.origins})
             await until(lambda: samples_of(session) > 20)
-            await until(lambda: label in state.cluster.usage)
+            await until(lambda: label in state.processes.usage)
             assert all(origin.comm.isprintable() for origin in state.ring.origins)
             assert state.health("perf_record").health is Health.OK
             app = KvtopApp(session)

@@ -54,7 +54,7 @@ async def test_sampling_resumes_when_a_stopped_target_continues() -> None:
         async with attached(program.pid) as session:
             state = session.state
             (label,) = state.targets
-            await until(lambda: label in state.cluster.usage)
+            await until(lambda: label in state.processes.usage)
             await until(lambda: state.counters.last(label, "task-clock"))
             assert samples_of(session) == 0 and not session.ended
             app = KvtopApp(session)
@@ -96,8 +96,8 @@ async def test_a_target_with_two_thousand_threads_is_profiled() -> None:
             state = session.state
             (label,) = state.targets
             await until(lambda: samples_of(session) > 50)
-            await until(lambda: label in state.cluster.usage)
-            assert state.cluster.usage[label].threads == 2001
+            await until(lambda: label in state.processes.usage)
+            assert state.processes.usage[label].threads == 2001
             await until(lambda: state.counters.last(label, "task-clock"))
             assert state.health("perf_record").health is Health.OK
 

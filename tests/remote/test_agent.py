@@ -86,7 +86,7 @@ async def test_the_agent_needs_only_the_standard_library_and_leaves_no_file(
                 remote.collectors.follow_tool(view)
                 await until(lambda view=view: view in state.collectors)
             await until(
-                lambda: remote.recent_stacks(60) and state.counters.labels and state.cluster.usage
+                lambda: remote.recent_stacks(60) and state.counters.labels and state.processes.usage
             )
             assert state.info.cpus == os.cpu_count()
             if MAY_SAMPLE_KERNEL:

@@ -69,11 +69,11 @@ async def test_an_attached_process_is_sampled_counted_and_polled_until_it_exits(
         (label,) = state.targets
         await until(lambda: sum(session.recent_stacks(30).values()) > 50)
         await until(lambda: state.counters.last(label, "task-clock"))
-        await until(lambda: label in state.cluster.usage and state.overhead)
+        await until(lambda: label in state.processes.usage and state.overhead)
         assert state.health("perf_record").health is Health.OK
         clock = state.counters.last(label, "task-clock")
         assert clock is not None and clock.value is not None and clock.value > 0
-        assert state.cluster.usage[label].pid == busy.pid
+        assert state.processes.usage[label].pid == busy.pid
         assert not session.ended
         busy.kill()
         busy.wait()
@@ -90,7 +90,7 @@ async def test_without_perf_the_screen_opens_and_gives_the_reason(
 ) -> None:
     async with attached(busy.pid) as session:
         state = session.state
-        await until(lambda: state.cluster.usage)
+        await until(lambda: state.processes.usage)
         reason = state.health("perf_record").reason
         assert reason == perf_missing()
         assert state.health("perf_stat").reason == reason

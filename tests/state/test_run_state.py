@@ -64,6 +64,7 @@ def revisions(state: RunState) -> dict[str, int]:
         "counters": state.counters.revision,
         "stress": state.throughput.revision,
         "cluster": state.cluster.revision,
+        "processes": state.processes.revision,
         "markers": state.markers.revision,
         "logs": state.logs.revision,
         "header": state.revision,
@@ -76,7 +77,7 @@ def revisions(state: RunState) -> dict[str, int]:
         (CounterReading(1.0, 0.5, "node0", "task-clock", 400.0, "ms"), "counters"),
         (stress(1.0, 10), "stress"),
         (status("node0", Role.FOLLOWER), "cluster"),
-        (ProcessUsage(1.0, "node0", 10, 5.0, 1, 1, "running"), "cluster"),
+        (ProcessUsage(1.0, "node0", 10, 5.0, 1, 1, "running"), "processes"),
         (Marker(1.0, MarkerKind.KILL, "killed"), "markers"),
         (LogLine(1.0, "node0", "info", "hello"), "logs"),
         (pipeline(1.0, 10), "header"),
@@ -247,7 +248,7 @@ def test_usage_and_labels_of_exited_processes_are_bounded(state: RunState) -> No
         state.apply(TargetsChanged(time, (main, child)))
         for target in (main, child):
             state.apply(ProcessUsage(time, target.label, target.pid, 1.0, 1, 1, "running"))
-    assert len(state.cluster.usage) < 700 and len(state._labels) <= 5000
+    assert len(state.processes.usage) < 700 and len(state._labels) <= 5000
     state.apply(SampleBatch((sample(state, 6000, 1), sample(state, 6000, 6001))))
     assert set(state.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)) == {"db(1)", "db(6001)"}
 

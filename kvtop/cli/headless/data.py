@@ -58,7 +58,7 @@ def make_report(session: Session, window: float, diagnosis: Diagnosis | None = N
         ],
         hosts=list(state.hosts.values()),
         usage=[
-            replace(usage, pid=pid_on_host(usage.pid)) for usage in state.cluster.usage.values()
+            replace(usage, pid=pid_on_host(usage.pid)) for usage in state.processes.usage.values()
         ],
         stress=None if state.serves_requests else state.throughput.last,
         requests=_requests(state, start=session.measured_until - window),

@@ -89,7 +89,7 @@ def _idle_reason(state: RunState) -> str:
     if _lost_access_reason(state):
         return ""
     cpu_seconds = counted / 1e3
-    threads = max(1, sum(usage.threads for usage in state.cluster.usage.values()))
+    threads = max(1, sum(usage.threads for usage in state.processes.usage.values()))
     seconds_per_sample = stats.period / 1e9 if stats.period else 1 / stats.frequency
     if cpu_seconds > _MAX_MISSED_SAMPLES * threads * seconds_per_sample:
         return ""

@@ -224,7 +224,7 @@ def _client_table(recorded: RecordedRun, clients: ClientLoad) -> Table:
 
 def _cpu_and_memory(recorded: RecordedRun) -> list[Block]:
     state = recorded.state
-    history, servers = state.cluster.usage_over_time, _server_labels(state)
+    history, servers = state.processes.usage_over_time, _server_labels(state)
     if not history:
         return []
     rows, cpu_lines, memory_lines = [], [], []
