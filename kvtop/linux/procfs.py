@@ -40,7 +40,8 @@ MAX_COMMAND_LINE_BYTES = 128 << 10
 _NAMESPACE_PIDS = re.compile(r"^NSpid:.*\s(\d+)$", re.MULTILINE)
 _STAT_FIELDS_USED = 22
 """The fields of /proc/PID/stat after the command name, up to and including rss."""
-_STAT_EXIT_CODE = 49  # counted from the state
+_PF_FORKNOEXEC = 0x40
+_STAT_FLAGS, _STAT_EXIT_CODE = 6, 49  # counted from the state
 EVERY_PID = 0
 """Stands for all processes in a list of PIDs: perf is then started with -a instead of -p."""
 
@@ -159,6 +160,12 @@ def _parse_stat(pid: int, task: str) -> ProcStat | None:
         children=(int(fields[13]) + int(fields[14])) * _SECONDS_PER_TICK,
         major_faults=int(fields[9]),
     )
+
+
+def is_forked_copy(pid: int) -> bool:
+    """Return whether a process has not called execve(2) since it was forked."""
+    fields = proc_bytes(f"{pid}/stat").rpartition(b")")[2].split()
+    return bool(fields and int(fields[_STAT_FLAGS]) & _PF_FORKNOEXEC)
 
 
 def read_wait_status(pid: int) -> int | None:

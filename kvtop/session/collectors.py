@@ -7,8 +7,7 @@ A session launches four groups of collectors, which then run until it stops:
 - `LocalCollectors.launch_runtime_samplers` supplies the function names that perf cannot see.
 - `LocalCollectors.launch_tracer` traces threads, and the requests of a server, with BPF.
 
-Off-CPU stacks and trace views cost more, so they are recorded only while they are on the screen.
-The exception is a short burst of off-CPU stacks every few minutes, for the diagnosis.
+Trace views cost more, so they are recorded only while they are on the screen.
 """
 
 from __future__ import annotations
@@ -50,7 +49,6 @@ from kvtop.session.base import Collectors
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
 from kvtop.session.sampling_hints import (
     is_cpu_contended,
-    pids_with_blocking_calls,
     pids_with_event_loop,
 )
 from kvtop.state.run_state import RunState
@@ -58,7 +56,6 @@ from kvtop.util.async_tasks import cancel, set_within
 
 if TYPE_CHECKING:
     from kvtop.collectors.bpf.collector import BpfCollector
-    from kvtop.collectors.off_cpu.collector import OffCpu
     from kvtop.collectors.otlp import SpanListener
     from kvtop.collectors.perf.annotate.source_lines import SampleRange
     from kvtop.collectors.runtimes.nodejs import NodeStacks
@@ -71,14 +68,6 @@ if TYPE_CHECKING:
     from kvtop.symbols.objects import CodeAddress
 
 
-WAIT_BURST_SECONDS = 2.0
-"""The length of a burst of off-CPU recording, counted from its first data."""
-SECONDS_BETWEEN_WAIT_BURSTS = 240.0
-_SECONDS_BEFORE_FIRST_WAIT_BURST = 2.5
-"""By then, /proc has shown which processes block."""
-_SECONDS_BETWEEN_BURST_ATTEMPTS = 5.0
-_MAX_SECONDS_TO_FIRST_WAIT = 8.0
-"""A burst ends even if no thread wakes up, and so no wait is reported."""
 _REDUCED_SAMPLER_CPU_SHARE = 0.002
 
 
@@ -110,11 +99,7 @@ class LocalCollectors(Collectors):
         self._python: PythonSampling | None = None
         self._node: NodeStacks | None = None
         # Collectors that run only while their view is open
-        self.waits: OnDemand[OffCpu] = OnDemand(self.launch)
         self._trace: OnDemand[TraceCollector | MemoryAccesses] = OnDemand(self.launch)
-        # Off-CPU bursts for the diagnosis
-        self._wait_bursts: OnDemand[OffCpu] = OnDemand(self._launch_wait_burst)
-        self._waits_arrived = asyncio.Event()
 
     # Starting and stopping
 
@@ -144,8 +129,7 @@ class LocalCollectors(Collectors):
         # perf stat slows down a program that runs already, but hardly one that starts under it.
         self._stat.uses_proc = not perf.hardware and not config.command
         self._perf_tasks = [self.launch(self.record), self.launch(self._stat)]
-        if not self._state.info.has_cluster:
-            self.tasks.append(asyncio.create_task(self._record_wait_bursts()))
+        self._activity.threads.read_stacks(self.record.callchains)
 
     def _may_downsample(self) -> bool:
         """Return whether to drop samples to save CPU, which never overrides the user's options."""
@@ -293,8 +277,6 @@ class LocalCollectors(Collectors):
         owners = (
             self.record,
             self._stat,
-            self.waits,
-            self._wait_bursts,
             self._trace,
             self._upstreams,
             self._python_sampler,
@@ -338,7 +320,7 @@ class LocalCollectors(Collectors):
         """Follow these targets from now on. Those in ``counted`` get their own perf stat."""
         self._stat.retarget(counted, {target.parent for target in targets})
         proc = self._activity, self._etcd_logs
-        for collector in (*proc, self.waits, self._trace, self._spans, self._tracer):
+        for collector in (*proc, self._trace, self._spans, self._tracer):
             if collector is not None:
                 collector.retarget(targets)
         if self._python is not None:
@@ -366,20 +348,10 @@ class LocalCollectors(Collectors):
     # Off-CPU stacks and trace views, on demand
 
     def follow_waits(self, on: bool) -> None:
-        """Start or stop recording off-CPU stacks."""
-        self.waits.end()
-        if not on:
-            return
-        from kvtop.collectors.off_cpu.collector import OffCpu
-
-        if (record := self._require_perf(OffCpu.name)) is not None:
-            files, graph = record.substitutes, self._call_graph(record)
-            self.waits.begin(OffCpu(self._state.table, self._pids, files, graph))
-
-    def follow_wakers(self, on: bool) -> None:
-        """Start or stop recording which threads end the waits."""
-        if self.waits.collector is not None:
-            self.waits.collector.follow_wakers(on)
+        """Sample waits faster, or stop doing so."""
+        self._activity.threads.set_watched(on)
+        if on and self._require_perf("off_cpu") is not None:
+            self._emit(CollectorStatus(time.monotonic(), "off_cpu", Health.OK))
 
     def follow_tool(self, tool: TraceView | None) -> None:
         """Switch to recording for another trace view, or stop for None."""
@@ -417,44 +389,6 @@ class LocalCollectors(Collectors):
             health, reason = Health.UNAVAILABLE, self._state.health(PerfRecord.name).reason
         self._emit(CollectorStatus(time.monotonic(), name, health, reason))
         return self.record
-
-    # Off-CPU bursts
-
-    async def _record_wait_bursts(self) -> None:
-        """Record off-CPU stacks briefly every few minutes, so that the diagnosis can name waits."""
-        from kvtop.collectors.off_cpu.collector import OffCpu
-
-        await asyncio.sleep(_SECONDS_BEFORE_FIRST_WAIT_BURST)
-        while True:
-            record, pids = self.record, self._pids_for_wait_burst()
-            if record is None or not pids:
-                await asyncio.sleep(_SECONDS_BETWEEN_BURST_ATTEMPTS)
-                continue
-            self._waits_arrived.clear()
-            call_graph = self._call_graph(record)
-            self._wait_bursts.begin(OffCpu(self._state.table, pids, record.substitutes, call_graph))
-            await set_within(self._waits_arrived, _MAX_SECONDS_TO_FIRST_WAIT)
-            await asyncio.sleep(WAIT_BURST_SECONDS)
-            self._wait_bursts.end()
-            await asyncio.sleep(SECONDS_BETWEEN_WAIT_BURSTS)
-
-    def _pids_for_wait_burst(self) -> list[int]:
-        """Return the processes that block, and whose waits nothing else is recording."""
-        if self.waits.collector is not None:
-            return []
-        pids = pids_with_blocking_calls(self._state)
-        sampler = self._python_sampler
-        return [pid for pid in pids if sampler is None or pid not in sampler.sampled_pids]
-
-    def _launch_wait_burst(self, collector: Collector) -> asyncio.Task[None]:
-        """Run an off-CPU collector, but drop its status reports: the user did not ask for it."""
-
-        def emit(event: Event) -> None:
-            if isinstance(event, WaitBatch):
-                self._waits_arrived.set()
-                self._emit(event)
-
-        return self.launch(collector, emit)
 
     # Annotation and raw samples
 

@@ -16,7 +16,7 @@ _SEGMENT = struct.Struct("<I4xQQ16xQ8x")  # p_type, p_offset, p_vaddr, p_memsz
 _DYNAMIC_ENTRY = struct.Struct("<QQ")  # d_tag, d_ptr
 _HASH_HEADER = struct.Struct("<III4x")  # buckets, index of the first symbol, Bloom filter words
 _SYMBOL = struct.Struct("<I2xHQQ")  # st_name, st_shndx, st_value, st_size
-_PT_LOAD, _PT_DYNAMIC = 1, 2
+_PT_LOAD, _PT_DYNAMIC, _PT_GNU_EH_FRAME = 1, 2, 0x6474E550
 _DT_NULL, _DT_STRTAB, _DT_SYMTAB, _DT_GNU_HASH = 0, 5, 6, 0x6FFFFEF5
 
 # Real objects stay far below these limits.
@@ -34,6 +34,8 @@ class DynamicSymbols:
         self._load_bias = 0
         self.variables = range(0)
         """The addresses of its last segment, which holds its global and static variables."""
+        self.eh_frame_hdr = 0
+        """The address of the index of its unwind tables."""
         self._tables: dict[int, int] = {}
         header = memory.at(start, _HEADER.size)
         if len(header) < _HEADER.size:
@@ -49,6 +51,8 @@ class DynamicSymbols:
         for kind, _, address, size in segments:
             if kind == _PT_LOAD:
                 self.variables = range(self._load_bias + address, self._load_bias + address + size)
+            elif kind == _PT_GNU_EH_FRAME:
+                self.eh_frame_hdr = self._load_bias + address
         dynamic = next((address for kind, _, address, _ in segments if kind == _PT_DYNAMIC), None)
         if dynamic is not None:
             self._read_dynamic_section(self._load_bias + dynamic)

@@ -19,6 +19,7 @@ from typing import NoReturn
 from kvtop.collectors.base import ALL_EXITED, StatusReporter
 from kvtop.collectors.perf.annotate import disassembly, source_lines
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
+from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.control import Control
 from kvtop.collectors.perf.errors import (
@@ -27,6 +28,7 @@ from kvtop.collectors.perf.errors import (
     perf_missing,
     permission_hint,
 )
+from kvtop.collectors.perf.life_events import LifeEvents
 from kvtop.collectors.perf.lost_mappings import LostMappings
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.rewriter import Rewriter
@@ -45,6 +47,7 @@ from kvtop.events import (
     MarkerKind,
     SampleBatch,
     StackSample,
+    WaitBatch,
 )
 from kvtop.linux.permissions import has_unlimited_mlock, may_sample_machine
 from kvtop.linux.procfs import EVERY_PID, cpu_seconds_with_children, process_exists, started_since
@@ -69,7 +72,10 @@ _MAX_TRUNCATED_SHARE = 0.5
 
 
 class PerfRecord(StatusReporter):
-    """Emits SampleBatch, PipelineStats (1 Hz), CollectorStatus, and a GAP marker per restart."""
+    """Emits SampleBatch, PipelineStats (1 Hz), CollectorStatus, and a GAP marker per restart.
+
+    It also emits the life events of threads, and the WaitBatches that had to wait for names.
+    """
 
     name = "perf_record"
 
@@ -106,6 +112,8 @@ class PerfRecord(StatusReporter):
         self._table = table
         self._parser = ScriptParser(table, self.substitutes.names, symbols=ObjectSymbols())
         self._parser.set_call_graph(call_graph)
+        self.callchains = CallchainNames(table)
+        self._parser.divert = self.callchains.take_answer
         self._unwinding = Unwinding(call_graph, first_graph)
         self._stats = StreamStats(self._parser, self._unwinding)
 
@@ -267,7 +275,11 @@ class PerfRecord(StatusReporter):
         control = Control(self.attached, delay, self.spawned)
         self.window.clear()
         tree_filter = ProcessTreeFilter(pids) if all_cpus else None
-        rewriter = Rewriter(self.substitutes, self.window, tree_filter)
+        self.callchains.begin_stream()
+        life_events = None if EVERY_PID in pids else LifeEvents(emit)
+        rewriter = Rewriter(
+            self.substitutes, self.window, tree_filter, self.callchains, life_events
+        )
         self._stats.begin(rewriter)
         mappings = LostMappings(self._table, rewriter)
         deliver = partial(self._deliver, mappings, emit)
@@ -282,6 +294,8 @@ class PerfRecord(StatusReporter):
             return await first_completed(stream.run(), stop_condition, checks)
         finally:
             self.attached.clear()
+            if life_events is not None:
+                life_events.close()
             if self._sampling_since is not None:
                 self._emit_stats(emit)
                 self._sampling_since = None
@@ -304,6 +318,8 @@ class PerfRecord(StatusReporter):
         return ""
 
     def _deliver(self, mappings: LostMappings, emit: Emit, samples: list[StackSample]) -> None:
+        if waits := self.callchains.take_named():
+            emit(WaitBatch(waits))
         if self.options.pids == (EVERY_PID,):
             table = self._table
             samples = [s for s in samples if s.pid or not is_idle(table, s.stack)]
@@ -318,6 +334,7 @@ class PerfRecord(StatusReporter):
 
     async def _check_every_second(self, mappings: LostMappings, emit: Emit) -> NoReturn:
         await self.attached.wait()
+        self.callchains.attached_at = time.monotonic()
         await asyncio.sleep(max(0.0, self._delay_until - time.monotonic()))
         self._sampling_since = time.monotonic()
         while True:

@@ -5,6 +5,7 @@
 - Mappings for JIT-compiled functions are inserted, each before the first record that is newer than
   the function. Compilers write their dumps late, so while code is being compiled, all records are
   delayed briefly.
+- The callchains of blocked threads are inserted likewise, to be named (`CallchainNames`).
 - Records that would mislead perf script are changed or dropped.
 - Event names get a random marker. perf script prints symbols and paths verbatim, so a name with
   line breaks could imitate a sample of any process, but it cannot contain the marker.
@@ -19,11 +20,14 @@ from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from heapq import heappop, heappush
+from math import inf
 from random import randrange
 
 from kvtop.collectors.perf import pipe
+from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.perf.jit.anonymous_code import AnonymousCode
 from kvtop.collectors.perf.jit.injector import JitDumps, mappings
+from kvtop.collectors.perf.life_events import LifeEvents
 from kvtop.collectors.perf.pipe import EventAttr, Record, trim_stack
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
@@ -42,6 +46,7 @@ RecordFilter = Callable[[list[Record]], list[Record]]
 BYTES_HELD_BY_PERF_SCRIPT = 4096
 _MARK_BYTES = 12
 _POLL_INTERVAL = 0.25
+_CALLCHAIN_POLL_INTERVAL = 1.0
 _JIT_DELAY_SECONDS = 0.1
 """Twice the interval at which kvtop's own programs flush their JIT dumps."""
 _COMPILING_SECONDS_AFTER_DUMP = 5.0
@@ -62,10 +67,14 @@ class Rewriter:
         substitutes: SubstituteFiles,
         window: RawSampleBuffer | None = None,
         filter: RecordFilter | None = None,
+        callchains: CallchainNames | None = None,
+        life_events: LifeEvents | None = None,
     ) -> None:
         self._substitutes = substitutes
         self._window = window  # keeps the records for a perf.data file
         self._filter = filter
+        self._callchains = callchains
+        self._life_events = life_events
         self.attr: EventAttr | None = None
         self.perf_version = ""
         self.sample_mark = ""
@@ -114,6 +123,13 @@ class Rewriter:
         self._held.extend((now, record) for record in records)
         forwarded_before = self.forwarded
         output = self._release(now)
+        if self._life_events is not None and self.attr is not None:
+            self._life_events.feed(records, self.attr, now)
+        if not self._held:
+            overdue = self._overdue_callchains(now, now)
+            output += overdue
+            if overdue and not records:
+                self._perf_has_more = False  # perf ends no round for targets that never run.
         self._script_holds_samples |= self.forwarded > forwarded_before
         is_idle = not self._perf_has_more and not self._held
         if self._script_holds_samples and is_idle and self.attr is not None:
@@ -122,11 +138,17 @@ class Rewriter:
             self._script_holds_samples = False
         return output
 
+    def finish(self, now: float) -> bytes:
+        """Return what is left to forward when perf has exited."""
+        return self._release(now + _JIT_DELAY_SECONDS) + self._overdue_callchains(inf, now)
+
     def timeout(self, now: float) -> float | None:
         """Return the seconds until `feed` has work without new records, or None for never."""
         if self._held:
             return max(0.0, self._held[0][0] + _JIT_DELAY_SECONDS - now)
-        return _POLL_INTERVAL if self.dumps.pids or self._filter is not None else None
+        if self.dumps.pids or self._filter is not None:
+            return _POLL_INTERVAL
+        return None if self._callchains is None else _CALLCHAIN_POLL_INTERVAL
 
     def set_downsampling(self, every: int) -> None:
         """Forward only one in ``every`` samples from now on."""
@@ -150,6 +172,7 @@ class Rewriter:
         parts: list[bytes] = []
         while self._has_due_record(now):
             _, record = self._held.popleft()
+            self._insert_callchains(record, now, parts)
             self._insert_jit_mappings(record, now, parts)
             self._forward(record, now, parts)
             if record.type == pipe.HEADER_ATTR:
@@ -179,6 +202,26 @@ class Rewriter:
                 heappush(self._jit_mappings, name)
                 expected_until = now + _COMPILING_SECONDS_AFTER_FUNCTION
                 self._compiling_until = max(self._compiling_until, expected_until)
+
+    def _insert_callchains(self, record: Record, now: float, parts: list[bytes]) -> None:
+        """Append the callchains that are older than the record."""
+        callchains, attr = self._callchains, self.attr
+        if callchains and callchains.has_unsent and attr and record.type < pipe.FIRST_USER_TYPE:
+            parts.append(self._made_up(callchains.records_before(attr.time_of(record), attr), now))
+
+    def _overdue_callchains(self, due_by: float, now: float) -> bytes:
+        if self._callchains is None or self.attr is None:
+            return b""
+        return self._made_up(self._callchains.overdue_records(due_by, self.attr), now)
+
+    def _made_up(self, samples: Iterable[Record], now: float) -> bytes:
+        """Return samples that are neither counted nor kept, with the mappings that they need."""
+        parts: list[bytes] = []
+        for sample in samples:
+            self._insert_jit_mappings(sample, now, parts)
+            parts.append(sample.data)
+            self._script_holds_samples = True
+        return b"".join(parts)
 
     def _insert_jit_mappings(self, record: Record, now: float, parts: list[bytes]) -> None:
         """Append the mappings of the JIT functions that are older than the record.

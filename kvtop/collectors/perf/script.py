@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import filterfalse
 from math import inf
 
@@ -65,6 +65,8 @@ class ScriptParser:
         self.samples = 0
         self.issues = StackIssueCounts(table.object_aliases)
         self.malformed = 0
+        self.divert: Callable[[StackSample], bool] | None = None
+        """Takes the samples for which it returns True. They are neither returned nor counted."""
         self.frames = FrameParser(table, renamed, cache_size, symbols)
         self._table = table
         self._cache_size = cache_size
@@ -200,7 +202,9 @@ class ScriptParser:
                     continue
                 append(sample)
                 stack_id = sample.stack
-            if stack_id in issues_by_stack:
+            if self.divert is not None and self.divert(samples[-1]):
+                samples.pop()
+            elif stack_id in issues_by_stack:
                 issues.append(issues_by_stack[stack_id])
         self.samples += len(samples)
         for stack_issues, count in Counter(issues).items():

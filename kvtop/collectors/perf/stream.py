@@ -186,6 +186,11 @@ class Stream(RecordStream):
         if output := self.rewriter.feed(records, time.monotonic()):
             await write_all(self._script_in.fileno(), output)
 
+    async def _pump(self, source: int) -> None:
+        await super()._pump(source)
+        if output := self.rewriter.finish(time.monotonic()):
+            await write_all(self._script_in.fileno(), output)
+
     async def _find_dumps(self) -> None:
         """Look for JIT dumps that perf missed between reading mappings and recording new ones."""
         await self._control.attached.wait()

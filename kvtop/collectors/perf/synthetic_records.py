@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 import os
 import struct
+from collections.abc import Sequence
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import HEAD, MMAP2_BODY, EventAttr, MmapRecord, Record, as_record
@@ -82,6 +83,25 @@ def hide_perf_map(record: Record, attr: EventAttr) -> Record | None:
 
 _CONTEXT_USER = 2**64 - 512
 """PERF_CONTEXT_USER: the addresses after it in a call chain are in user space."""
+
+
+def make_sample(
+    attr: EventAttr, pid: int, tid: int, time_ns: int, addresses: Sequence[int]
+) -> Record | None:
+    """Return a sample with this user call chain, or None if the stream cannot carry one."""
+    if not addresses or attr.sample_type & (pipe.READ | pipe.CALLCHAIN) != pipe.CALLCHAIN:
+        return None
+    data = bytearray(attr.period_offset)  # An event ID of 0 stands for the first event.
+    if attr.sample_type & pipe.IP:
+        struct.pack_into("=Q", data, attr.pid_offset - 8, addresses[0])
+    pipe.PID_TID_TIME.pack_into(data, attr.pid_offset, pid, tid, time_ns)
+    if attr.sample_type & pipe.PERIOD:
+        data += struct.pack("=Q", 1)
+    data += struct.pack(f"={len(addresses) + 2}Q", len(addresses) + 1, _CONTEXT_USER, *addresses)
+    # All later fields, such as the registers and the stack copy, are empty. None takes more room.
+    data += bytes(16 * (attr.sample_type & -pipe.RAW).bit_count())
+    HEAD.pack_into(data, 0, pipe.SAMPLE, _USER_MODE, len(data))
+    return as_record(bytes(data))
 
 
 def add_user_frame(sample: bytes, attr: EventAttr, address: int) -> bytes:

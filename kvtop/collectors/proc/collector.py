@@ -81,7 +81,7 @@ class ActivityCollector(StatusReporter):
             thread_count = sum(process.thread_count for process in self._processes.values())
             elapsed = usage_emitted_at - started_at
             interval = min(self._interval, max(_FIRST_INTERVAL, elapsed))
-            await self._poll_until(usage_emitted_at + interval)
+            await self._poll_until(usage_emitted_at + interval, emit)
 
             now = time.monotonic()
             self._emit_usage(emit, now, now - usage_emitted_at)
@@ -100,10 +100,10 @@ class ActivityCollector(StatusReporter):
         has_slow_clients = any(process.network.slow_clients for process in self._processes.values())
         self._sockets.read_often(has_slow_clients)
 
-    async def _poll_until(self, deadline: float) -> None:
+    async def _poll_until(self, deadline: float, emit: Emit) -> None:
         while (now := time.monotonic()) < deadline and self._targets:
             if now >= self.threads.due_at:
-                self._sample_threads(now)
+                self._sample_threads(now, emit)
             if now >= self._sockets_due_at:
                 self._sockets_due_at = now + self._poll_pause
                 self._monitor_new_targets(now)
@@ -124,10 +124,10 @@ class ActivityCollector(StatusReporter):
             if stat is not None and stat.rss:
                 self._start_monitoring(target.label, stat, now)
 
-    def _sample_threads(self, now: float) -> None:
+    def _sample_threads(self, now: float, emit: Emit) -> None:
         """Take a round of samples. Some rounds also count toward the activity of the processes."""
         is_tallied = now >= self._tally_due_at
-        self.threads.sample(self._targets, with_runtime_threads=is_tallied)
+        self.threads.sample(self._targets, with_runtime_threads=is_tallied, emit=emit)
         if is_tallied:
             self._tally_waits(now)
 

@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
+from kvtop.collectors.proc.blocked_stacks import BlockedStacks, Callchain
 from kvtop.collectors.proc.thread_state import RUNNING, Wait, WaitClassifier
 from kvtop.collectors.thread_names import ThreadNames, read_command
 from kvtop.events import LifeEvent, ThreadExit, ThreadRename, ThreadStart
-from kvtop.linux.blocked_call import read_blocked_call
+from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.process_tree import children_of
-from kvtop.linux.procfs import proc_bytes, read_stat, read_wait_status, threads_of
+from kvtop.linux.procfs import is_forked_copy, proc_bytes, read_stat, read_wait_status, threads_of
 
 MAX_THREADS = 4096
 _PAUSE_PER_SECOND_BLOCKED = 0.1
@@ -25,8 +26,10 @@ _PAUSE_PER_SECOND_BLOCKED = 0.1
 _MAX_INTERVALS_PER_SAMPLE = 4.0
 """If kvtop was held up for longer, the rest of that time is not observed."""
 _MAX_SECONDS_BETWEEN_NAME_CHECKS = 5.0
+_MAX_CPU_SECONDS_OF_STACKS = 0.05
+"""For one round, which holds up the event loop. The remaining stacks are read later."""
 _SECONDS_BETWEEN_ATTEMPTS = 0.2
-"""For a wait that is not certain. The socket table is never refreshed more often."""
+"""For a wait that is not certain, or lacks its stack. The socket table changes no more often."""
 
 
 @dataclass(slots=True)
@@ -38,6 +41,8 @@ class StateSample:
     start: float
     end: float
     wait: Wait
+    name: str = ""
+    callchain: Callchain | None = None
 
 
 @dataclass(slots=True)
@@ -49,6 +54,7 @@ class _Thread:
     counters: bytes = b""
     """Its schedstat, just before ``wait`` was read."""
     wait: Wait | None = None
+    callchain: Callchain | None = None
     wait_read_at: float = 0.0
     due_at: float = 0.0
     has_exited: bool = False
@@ -62,6 +68,12 @@ class ThreadSampler:
     """Follows the threads of some processes, and of the children that they start."""
 
     def __init__(self, classifier: WaitClassifier) -> None:
+        self.on_callchain: Callable[[int, int, Callchain, float], None] | None = None
+        """Is given the PID, the TID and the time too. Without it, no stacks are read."""
+        self.runtime_threads: Collection[int] = ()
+        """The threads whose stacks a runtime's sampler reads."""
+        self._stacks = BlockedStacks()
+        self._cpu_deadline = 0.0
         self._classifier = classifier
         self._threads: dict[int, _Thread] = {}
         self._children: set[int] = set()
@@ -95,6 +107,7 @@ class ThreadSampler:
         A full round includes the threads that have been blocked for long.
         """
         now = time.monotonic()
+        self._cpu_deadline = time.thread_time() + _MAX_CPU_SECONDS_OF_STACKS
         for thread in self._threads.values():
             if thread.has_exited or thread.tid in skipped:
                 continue
@@ -107,7 +120,7 @@ class ThreadSampler:
         return [(thread.pid, thread.tid, thread.wait) for thread in threads if thread.wait]
 
     def take_samples(self) -> list[StateSample]:
-        """Return the samples since the previous call. Equal consecutive ones are merged."""
+        """Return the samples since the previous call. Those of one wait are merged."""
         samples, self._samples_of_removed = self._samples_of_removed, []
         for thread in self._threads.values():
             samples += thread.samples
@@ -145,7 +158,8 @@ class ThreadSampler:
         counters, now = _read_counters(thread), time.monotonic()
         if counters == thread.counters and thread.wait not in (None, RUNNING):
             assert thread.wait is not None
-            if not thread.wait.is_certain and now > thread.wait_read_at + _SECONDS_BETWEEN_ATTEMPTS:
+            is_incomplete = not thread.wait.is_certain or self._lacks_stack(thread)
+            if is_incomplete and now > thread.wait_read_at + _SECONDS_BETWEEN_ATTEMPTS:
                 self._read_wait(thread, now)
             _add_sample(thread, now)
             if thread.name_checked_at < thread.wait_read_at:
@@ -167,7 +181,7 @@ class ThreadSampler:
         self._check_name(thread, now)
 
     def _read_wait(self, thread: _Thread, now: float) -> None:
-        thread.wait, thread.wait_read_at = None, now
+        thread.wait, thread.callchain, thread.wait_read_at = None, None, now
         try:
             call = read_blocked_call(thread.pid, thread.tid)
         except OSError:
@@ -179,6 +193,17 @@ class ThreadSampler:
             self._check_for_zombie(thread, now)
         else:
             thread.wait = self._classifier.classify(thread.pid, thread.tid, call)
+            if self._lacks_stack(thread):
+                self._read_stack(thread, call, now)
+
+    def _lacks_stack(self, thread: _Thread) -> bool:
+        is_wanted = self.on_callchain is not None and thread.tid not in self.runtime_threads
+        return is_wanted and thread.callchain is None
+
+    def _read_stack(self, thread: _Thread, call: BlockedCall, now: float) -> None:
+        thread.callchain = self._stacks.read(thread.pid, thread.tid, call, self._cpu_deadline)
+        if thread.callchain is not None and self.on_callchain is not None:
+            self.on_callchain(thread.pid, thread.tid, thread.callchain, now)
 
     def _check_for_zombie(self, thread: _Thread, now: float) -> None:
         if thread.tid == thread.pid and (status := read_wait_status(thread.pid)) is not None:
@@ -196,7 +221,7 @@ class ThreadSampler:
 
     def _note_name(self, thread: _Thread) -> None:
         pid, tid = thread.pid, thread.tid
-        command = read_command(pid) if tid == pid else ""
+        command = read_command(pid) if tid == pid and not is_forked_copy(pid) else ""
         self._life_events.append(ThreadRename(thread.sampled_at, pid, tid, thread.name, command))
 
     def _note_exit(self, thread: _Thread, now: float, wait_status: int | None = None) -> None:
@@ -211,10 +236,13 @@ def _read_counters(thread: _Thread) -> bytes:
 def _add_sample(thread: _Thread, end: float) -> None:
     """Attribute the time up to ``end`` to the thread's latest wait."""
     start, thread.sampled_at = thread.sampled_at, end
-    if thread.wait is None or end <= start:
+    wait, callchain = thread.wait, thread.callchain
+    if wait is None or end <= start:
         return
     last = thread.samples[-1] if thread.samples else None
-    if last is not None and (last.end, last.wait) == (start, thread.wait):
+    if last is not None and last.end == start and last.wait is wait:
         last.end = end
     else:
-        thread.samples.append(StateSample(thread.pid, thread.tid, start, end, thread.wait))
+        thread.samples.append(
+            StateSample(thread.pid, thread.tid, start, end, wait, thread.name, callchain)
+        )

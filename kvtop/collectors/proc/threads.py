@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.proc.handover import Handover
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.thread_sampler import StateSample, ThreadSampler
@@ -18,9 +19,12 @@ from kvtop.events import (
     OnFutex,
     OnSocket,
     Role,
+    StackSample,
     Target,
     ThreadInterval,
     ThreadObservations,
+    WaitBatch,
+    WaitState,
 )
 from kvtop.linux.process_tree import TaskCreationWatch
 
@@ -31,10 +35,11 @@ _STEADY_INTERVAL_SECONDS = 0.1
 _CPU_SHARE = 0.004  # of one core
 _BURST_CPU_SECONDS = 0.15
 _ROUNDS_PER_DISCOVERY = 2
+_SPEEDUP_WHILE_WATCHED = 5
 
 
 class ThreadMonitor:
-    """Emits the sampled `ThreadObservations` of a run."""
+    """Emits the sampled `ThreadObservations` of a run, and its WaitBatches."""
 
     def __init__(self, sockets: Sockets) -> None:
         self.is_gil: Callable[[int, int], bool] = lambda pid, address: False
@@ -49,22 +54,39 @@ class ThreadMonitor:
         self._started_at: float | None = None
         self._interval = _MIN_INTERVAL_SECONDS
         self._rounds = 0
+        self._callchains: CallchainNames | None = None
+        self._is_watched = False
 
-    def sample(self, targets: Sequence[Target], with_runtime_threads: bool) -> None:
-        """Take one round of samples. Stress clients are left out."""
+    def read_stacks(self, callchains: CallchainNames) -> None:
+        """Read the native stacks of blocked threads too, now that something can name them."""
+        self._callchains, self._sampler.on_callchain = callchains, callchains.request
+
+    def set_watched(self, is_watched: bool) -> None:
+        """Sample faster, and the stress clients too, while waits are on the screen."""
+        self._is_watched = is_watched
+        self._budget.share = _CPU_SHARE * (_SPEEDUP_WHILE_WATCHED if is_watched else 1)
+
+    def sample(self, targets: Sequence[Target], with_runtime_threads: bool, emit: Emit) -> None:
+        """Take one round of samples."""
         now, cpu_before = time.monotonic(), time.thread_time()
         if self._started_at is None:
             self._started_at = now
         if self._rounds % _ROUNDS_PER_DISCOVERY == 0 and self._creation.should_scan(now):
             clients = {target.pid for target in targets if target.role is Role.CLIENT}
-            self._sampler.discover({target.pid for target in targets} - clients, clients, now)
+            excluded = set() if self._is_watched else clients
+            self._sampler.discover({target.pid for target in targets} - excluded, excluded, now)
         self._rounds += 1
+        self._sampler.runtime_threads = self._handover.runtime_threads
         skipped = () if with_runtime_threads else self._handover.runtime_threads
         self._sampler.sample(self._interval, skipped)
+        # At once, so that an old name cannot replace a newer one from perf.
+        if life_events := self._sampler.take_life_events():
+            emit(ThreadObservations(now, life_events=tuple(life_events)))
 
         self._budget.charge(time.thread_time() - cpu_before, now)
         by_age = _INTERVAL_PER_SECOND_OF_AGE * (now - self._started_at)
-        wanted = min(max(by_age, _MIN_INTERVAL_SECONDS), _STEADY_INTERVAL_SECONDS)
+        steady = _STEADY_INTERVAL_SECONDS / (_SPEEDUP_WHILE_WATCHED if self._is_watched else 1)
+        wanted = min(max(by_age, _MIN_INTERVAL_SECONDS), steady)
         self._interval = max(wanted, self._budget.min_interval)
         self.due_at = now + self._interval * random.uniform(1 - JITTER, 1 + JITTER)
 
@@ -81,6 +103,13 @@ class ThreadMonitor:
         life_events = tuple(self._sampler.take_life_events())
         if intervals or life_events:
             emit(ThreadObservations(now, intervals, life_events))
+        if self._callchains is None:
+            return
+        for sample in samples:
+            if sample.callchain is not None and sample.callchain.addresses:
+                self._callchains.add(_without_stack(sample), sample.callchain)
+        if waits := self._callchains.take_named():
+            emit(WaitBatch(waits))
 
     def from_runtime(self, observations: ThreadObservations) -> ThreadObservations:
         """Leave these threads to a runtime's sampler, and return its report ready to be emitted."""
@@ -100,3 +129,10 @@ class ThreadMonitor:
 
 def _interval_of(sample: StateSample) -> ThreadInterval:
     return sample.wait.interval(sample.pid, sample.tid, sample.start, sample.end)
+
+
+def _without_stack(sample: StateSample) -> StackSample:
+    nanoseconds = round(1e9 * (sample.end - sample.start))
+    return StackSample(
+        sample.end, sample.pid, sample.tid, sample.name, WaitState.BLOCKED, nanoseconds, stack=0
+    )

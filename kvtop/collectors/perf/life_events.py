@@ -1,0 +1,87 @@
+"""Turns perf's FORK, COMM and EXIT records into life events, so that short threads count too."""
+
+from __future__ import annotations
+
+import struct
+
+from kvtop.collectors.perf import pipe
+from kvtop.collectors.perf.pipe import EventAttr, Record
+from kvtop.collectors.thread_names import ThreadNames, read_command
+from kvtop.events import Emit, LifeEvent, ThreadExit, ThreadObservations, ThreadRename, ThreadStart
+from kvtop.linux.exit_events import FailedExits
+
+MAX_STARTS_PER_SECOND = 500
+"""Further threads are left out, with their exits. That bounds kvtop's CPU time."""
+_MAX_RENAMES_PER_SECOND = 2 * MAX_STARTS_PER_SECOND
+_MAX_REMEMBERED = 4096
+_SECONDS_TO_KEEP_STATUS = 3.0
+"""Longer than an EXIT record takes to arrive, and too short for the PID to be used again."""
+_TASK_IDS = struct.Struct("=8xI4xII")  # FORK and EXIT: PID, TID, the parent's TID
+_COMM_IDS = struct.Struct("=8xII")  # PID, TID
+_RECORD_TYPES = pipe.FORK, pipe.COMM, pipe.EXIT
+
+
+class LifeEvents:
+    """Emits `ThreadObservations` for the records of one stream. Always `close` it."""
+
+    def __init__(self, emit: Emit) -> None:
+        self._emit = emit
+        self._names = ThreadNames()
+        self._second = self._starts = self._renames = 0
+        self._left_out: set[int] = set()
+        self._failed_exits = FailedExits()
+        self._failed_exits.open()
+        self._wait_statuses: dict[int, tuple[int, float]] = {}
+        """The status of each process that has failed lately, and when it was read."""
+
+    def close(self) -> None:
+        """Stop listening for wait statuses."""
+        self._failed_exits.close()
+
+    def feed(self, records: list[Record], attr: EventAttr, now: float) -> None:
+        """Report a batch of records. Those without a time describe what perf found running."""
+        self._read_wait_statuses(now)
+        timed = [
+            (attr.time_of(record), record) for record in records if record.type in _RECORD_TYPES
+        ]
+        events = [
+            self._event_of(record, time_ns / 1e9)
+            for time_ns, record in sorted(timed)
+            if time_ns and len(record.data) >= _TASK_IDS.size
+        ]
+        if any(events):
+            self._emit(ThreadObservations(now, life_events=tuple(filter(None, events))))
+
+    def _read_wait_statuses(self, now: float) -> None:
+        known, oldest = self._wait_statuses.items(), now - _SECONDS_TO_KEEP_STATUS
+        self._wait_statuses = {pid: entry for pid, entry in known if entry[1] > oldest}
+        for pid, status in self._failed_exits.read().items():
+            self._wait_statuses[pid] = status, now
+
+    def _event_of(self, record: Record, time: float) -> LifeEvent | None:
+        if int(time) > self._second:
+            self._second, self._starts, self._renames = int(time), 0, 0
+        if record.type == pipe.COMM:
+            return self._rename(record, time)
+        pid, tid, parent = _TASK_IDS.unpack_from(record.data)
+        if record.type == pipe.EXIT:
+            if tid in self._left_out:
+                self._left_out.remove(tid)
+                return None
+            status, _ = self._wait_statuses.get(tid, (None, 0.0))
+            return ThreadExit(time, pid, tid, status)
+        self._starts += 1
+        if self._starts > MAX_STARTS_PER_SECOND and len(self._left_out) < _MAX_REMEMBERED:
+            self._left_out.add(tid)
+            return None
+        self._names.take(record)
+        return ThreadStart(time, pid, tid, self._names.name(pid, tid), parent)
+
+    def _rename(self, record: Record, time: float) -> ThreadRename | None:
+        pid, tid = _COMM_IDS.unpack_from(record.data)
+        if tid in self._left_out or self._renames >= _MAX_RENAMES_PER_SECOND:
+            return None
+        self._renames += 1
+        self._names.take(record)
+        command = read_command(pid) if record.misc & pipe.MISC_EXEC else ""
+        return ThreadRename(time, pid, tid, self._names.name(pid, tid), command)

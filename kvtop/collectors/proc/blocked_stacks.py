@@ -1,0 +1,100 @@
+"""Reads the native stacks of blocked threads from /proc. That costs the threads nothing."""
+
+from __future__ import annotations
+
+import re
+import time
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import NamedTuple
+
+from kvtop.collectors.proc.unwinder import StackCopy, Unwinder
+from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
+from kvtop.linux.procfs import Memory, proc_bytes
+
+_FIRST_COPY_BYTES = 4096
+_MAX_PROCESSES = 256
+_MAX_PLACES_PER_PROCESS = 256
+_MAX_CPU_SHARE_OF_REREADING_MAPS = 0.0005
+"""For each process whose stacks lead to addresses at which no code is known."""
+_KERNEL_FUNCTION = re.compile(r"\] ([\w.]+)\+")  # as in "[<0>] do_wait+0x5d/0x130"
+
+
+class Callchain(NamedTuple):
+    """The stack of a blocked thread before it has names. Both parts start with the innermost."""
+
+    addresses: tuple[int, ...]
+    kernel_functions: tuple[str, ...] = ()
+    """Only root may read them."""
+
+
+@dataclass(slots=True)
+class _Process:
+    unwinder: Unwinder
+    may_reread_at: float
+    places: dict[tuple[int, int], tuple[int, Callchain | None]] = field(default_factory=dict)
+    """The bytes to copy and the latest result, by stack pointer and program counter."""
+
+
+class BlockedStacks:
+    """Keeps what is needed to unwind each process."""
+
+    def __init__(self) -> None:
+        self._processes: dict[int, _Process] = {}
+
+    def read(self, pid: int, tid: int, call: BlockedCall, cpu_deadline: float) -> Callchain | None:
+        """Return the stack of a call that has just been read, or None if that fails for now."""
+        if time.thread_time() > cpu_deadline:
+            return None
+        try:
+            with Memory.of_thread(tid) as memory:
+                process = self._process(pid, tid, call)
+                callchain = _read(process, tid, call, memory, cpu_deadline)
+                if (reread := self._process(pid, tid, call)) is not process:
+                    callchain = _read(reread, tid, call, memory, cpu_deadline)
+                return callchain
+        except OSError:
+            return None
+
+    def _process(self, pid: int, tid: int, call: BlockedCall) -> _Process:
+        """Return a process, whose mappings are read again after execve(2) and dlopen(3)."""
+        process, now = self._processes.get(pid), time.monotonic()
+        if process is not None:
+            is_stale = process.unwinder.has_met_unknown_code and now > process.may_reread_at
+            if not is_stale and process.unwinder.is_code(call.program_counter):
+                return process
+        elif len(self._processes) >= _MAX_PROCESSES:
+            del self._processes[next(iter(self._processes))]
+        cpu_before = time.thread_time()
+        unwinder = Unwinder(tid)
+        pause = (time.thread_time() - cpu_before) / _MAX_CPU_SHARE_OF_REREADING_MAPS
+        self._processes[pid] = _Process(unwinder, now if process is None else now + pause)
+        return self._processes[pid]
+
+
+def _read(
+    process: _Process, tid: int, call: BlockedCall, memory: Memory, cpu_deadline: float
+) -> Callchain | None:
+    """Copy a stack and unwind it.
+
+    If the wait ends meanwhile, the result is the previous stack with the same registers. To drop
+    the sample would leave only the long waits.
+    """
+    place = call.stack_pointer, call.program_counter
+    size, callchain = process.places.get(place, (_FIRST_COPY_BYTES, None))
+    stack = StackCopy(memory, call.stack_pointer, size)
+    kernel_stack = proc_bytes(f"{tid}/stack")
+    if read_blocked_call(tid, tid) != call:
+        return callchain
+    addresses = process.unwinder.unwind(stack, call.program_counter, cpu_deadline)
+    if stack.size == size or read_blocked_call(tid, tid) == call:
+        callchain = Callchain(addresses, _kernel_functions(kernel_stack))
+    if len(process.places) >= _MAX_PLACES_PER_PROCESS:
+        process.places.clear()
+    process.places[place] = stack.size, callchain
+    return callchain
+
+
+@lru_cache(maxsize=256)
+def _kernel_functions(stack: bytes) -> tuple[str, ...]:
+    return tuple(_KERNEL_FUNCTION.findall(stack.decode(errors="replace")))

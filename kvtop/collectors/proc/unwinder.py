@@ -1,0 +1,201 @@
+"""Unwinds the stack of a blocked thread to a list of addresses.
+
+perf's unwinder is of no use here. It needs the frame pointer register, which /proc does not show,
+and it does not run at all while perf samples by frame pointers. Addresses also make a repeated
+wait recognizable, so that it is named only once.
+
+Each step follows the unwind tables, or else the frame pointer. That is known once a function has
+saved it. Until then, the frame is searched for above the function's local variables.
+"""
+
+from __future__ import annotations
+
+import platform
+import re
+import time
+from bisect import bisect_right
+from typing import NamedTuple
+
+from kvtop.linux.procfs import Memory, proc_bytes
+from kvtop.symbols.call_frames import CallFrames, FrameRule
+
+MAX_DEPTH = 512
+MAX_STACK_BYTES = 1 << 20
+_WORD = 8
+_MAX_SEARCHED_BYTES = 4096
+_MAX_MAPS_BYTES = 2 << 20
+_MAX_CACHED_RULES = 4096
+_MAPPING = re.compile(rb"^(\w+)-(\w+) ..(.). (\w+) (\S+ (\d+))", re.MULTILINE)
+
+_IS_X86 = platform.machine() == "x86_64"
+_ADDRESS_MASK = (1 << (64 if _IS_X86 else 48)) - 1  # arm64 signs pointers in their upper bits
+_PROLOGUE_BYTES = 64
+_SUBTRACT_FROM_RSP = re.compile(rb"\x48\x83\xec([\x00-\x7f])|\x48\x81\xec(...\x00)", re.DOTALL)
+_MAX_CALL_BYTES = 7
+_CALL = re.compile(
+    rb"(\xe8....|\xff[\x10-\x17\x50-\x57\x90-\x97\xd0-\xd7].{0,5})\Z"
+    if _IS_X86
+    else rb"([\x94-\x97]|\x3f\xd6)\Z",
+    re.DOTALL,
+)
+_RULE_BY_EPILOGUE = {
+    b"\x48\x83\xc4\x08\xc3": FrameRule(cfa_offset=16, return_address_at=-8),  # add $8, %rsp; ret
+    b"\x5d\xc3": FrameRule(cfa_offset=16, return_address_at=-8, frame_pointer_at=-16),  # pop %rbp
+}
+"""CPython's perf trampolines have no tables in memory, but return right after their one call."""
+
+
+class StackCopy:
+    """The memory from a stack pointer upward. More is read when it is needed."""
+
+    def __init__(self, memory: Memory, start: int, size: int) -> None:
+        self.memory = memory
+        self.start = start
+        self.size = size
+        self._data = memory.at(start, size)
+
+    def word(self, address: int) -> int:
+        """Return the word at an address, or 0 if that is not on the stack."""
+        offset = address - self.start
+        if not 0 <= offset < MAX_STACK_BYTES:
+            return 0
+        while offset + _WORD > self.size == len(self._data):
+            self._data += self.memory.at(self.start + self.size, self.size)
+            self.size *= 2
+        return int.from_bytes(self._data[offset : offset + _WORD], "little")
+
+
+class _Code(NamedTuple):
+    start: int
+    end: int
+    object_start: int
+    """Where the beginning of its file is mapped, or 0."""
+
+
+_Registers = tuple[int, int, int | None]
+"""The program counter, the stack pointer, and the frame pointer if it is known."""
+
+
+class Unwinder:
+    """Unwinds through the code that a process has mapped when this is created."""
+
+    def __init__(self, tid: int) -> None:
+        self.has_met_unknown_code = False
+        self._code: list[_Code] = []
+        self._tables: dict[int, CallFrames] = {}
+        self._rules: dict[int, FrameRule | None] = {}
+        object_starts: dict[bytes, int] = {}
+        maps = proc_bytes(f"{tid}/maps", _MAX_MAPS_BYTES)
+        for start, end, execute, offset, file, inode in _MAPPING.findall(maps):
+            # lld also maps the segments that follow from offset 0, if the file is small.
+            if inode != b"0" and not int(offset, 16):
+                object_starts.setdefault(file, int(start, 16))
+            if execute == b"x":
+                self._code.append(_Code(int(start, 16), int(end, 16), object_starts.get(file, 0)))
+        self._starts = [code.start for code in self._code]
+
+    def is_code(self, address: int) -> bool:
+        """Return whether an address is in executable memory."""
+        return self._code_at(address) is not None
+
+    def unwind(
+        self, stack: StackCopy, program_counter: int, cpu_deadline: float
+    ) -> tuple[int, ...]:
+        """Return an address within each call instruction, the innermost first.
+
+        Raises TimeoutError if reading the tables takes beyond ``cpu_deadline`` (thread time).
+        """
+        addresses: list[int] = []
+        registers: _Registers | None = program_counter, stack.start, None
+        while registers is not None and len(addresses) < MAX_DEPTH:
+            address = (registers[0] & _ADDRESS_MASK) - 1
+            if address not in self._rules and not self._read_rule(stack, address, cpu_deadline):
+                break
+            addresses.append(address)
+            rule = self._rules[address]
+            if rule is not None and rule.is_outermost:
+                break
+            registers = self._caller(stack, rule, registers)
+        return tuple(addresses)
+
+    def _code_at(self, address: int) -> _Code | None:
+        index = bisect_right(self._starts, address) - 1
+        return self._code[index] if index >= 0 and address < self._code[index].end else None
+
+    def _read_rule(self, stack: StackCopy, address: int, cpu_deadline: float) -> bool:
+        """Cache the rule for an address. Return False if there is no code."""
+        code, memory, rule = self._code_at(address), stack.memory, None
+        if code is None:
+            self.has_met_unknown_code |= address > 0
+            return False
+        if time.thread_time() > cpu_deadline:
+            raise TimeoutError
+        if code.object_start:
+            if code.object_start not in self._tables:
+                self._tables[code.object_start] = CallFrames(memory, code.object_start)
+            rule = self._tables[code.object_start].rule_at(memory, address)
+        elif _IS_X86:
+            following = memory.at(address + 1, _WORD)
+            epilogue = next(filter(following.startswith, _RULE_BY_EPILOGUE), b"")
+            rule = _RULE_BY_EPILOGUE.get(epilogue)
+        if len(self._rules) >= _MAX_CACHED_RULES:
+            self._rules.clear()
+        self._rules[address] = rule
+        return True
+
+    def _caller(
+        self, stack: StackCopy, rule: FrameRule | None, registers: _Registers
+    ) -> _Registers | None:
+        program_counter, stack_pointer, frame_pointer = registers
+        if rule is None or rule.return_address_at is None:
+            return self._caller_by_frame_pointer(stack, stack_pointer, frame_pointer)
+        base = stack_pointer
+        if rule.needs_frame_pointer:
+            if frame_pointer is None:
+                # Unused local variables are full of the frames of earlier calls.
+                size = _size_of_locals(stack.memory, rule.function, program_counter)
+                frame_pointer = self._find_frame(stack, stack_pointer + size, is_chained=False)
+            base = frame_pointer
+        cfa = base + rule.cfa_offset
+        if cfa <= stack_pointer:
+            return None
+        if rule.frame_pointer_at is not None:
+            frame_pointer = stack.word(cfa + rule.frame_pointer_at)
+        return stack.word(cfa + rule.return_address_at), cfa, frame_pointer
+
+    def _caller_by_frame_pointer(
+        self, stack: StackCopy, stack_pointer: int, frame_pointer: int | None
+    ) -> _Registers | None:
+        if frame_pointer is None:
+            top = stack.word(stack_pointer)
+            if _IS_X86 and stack_pointer == stack.start and self._follows_call(stack, top):
+                return top, stack_pointer + _WORD, None  # a system call's wrapper without a frame
+            frame_pointer = self._find_frame(stack, stack_pointer, is_chained=True)
+        if frame_pointer < stack_pointer:
+            return None
+        return_address = stack.word(frame_pointer + _WORD)
+        return return_address, frame_pointer + 2 * _WORD, stack.word(frame_pointer)
+
+    def _find_frame(self, stack: StackCopy, lowest: int, is_chained: bool) -> int:
+        """Return the address of the next saved frame pointer and return address, or 0.
+
+        With ``is_chained``, the caller must have a frame pointer too.
+        """
+        for address in range(lowest, lowest + _MAX_SEARCHED_BYTES, _WORD):
+            if is_chained and not address < stack.word(address) < address + MAX_STACK_BYTES:
+                continue
+            if self._follows_call(stack, stack.word(address + _WORD) & _ADDRESS_MASK):
+                return address
+        return 0
+
+    def _follows_call(self, stack: StackCopy, address: int) -> bool:
+        if not self.is_code(address):
+            return False
+        return _CALL.search(stack.memory.at(address - _MAX_CALL_BYTES, _MAX_CALL_BYTES)) is not None
+
+
+def _size_of_locals(memory: Memory, function: int, program_counter: int) -> int:
+    """Return how many bytes a function's prologue reserves, at least."""
+    prologue = memory.at(function, min(_PROLOGUE_BYTES, program_counter - function))
+    match = _SUBTRACT_FROM_RSP.search(prologue) if _IS_X86 else None
+    return 0 if match is None else int.from_bytes(match[1] or match[2], "little")
