@@ -27,12 +27,12 @@ from typing import Any, NamedTuple
 import psutil
 
 from kvtop.cli.main import build_parser
-from kvtop.collectors.off_cpu.collector import count_switches
 from kvtop.collectors.trace.run_queue import SchedLatency
 from kvtop.collectors.trace.syscalls import Syscalls
 from kvtop.config.settings import load
-from kvtop.events import Event, SampleBatch, WaitStats
+from kvtop.events import Event, SampleBatch
 from kvtop.events.trace import BlockRow, TraceReading, TraceView
+from kvtop.linux.procfs import schedstat
 from kvtop.linux.scheduling import restore_priority, yielding_cpu
 from kvtop.session import make_session
 from kvtop.session.local import LocalSession
@@ -57,7 +57,7 @@ with tempfile.TemporaryFile(dir="/var/tmp") as file:
 """
 SAMPLING_MODES = "attach", "command", "cluster"
 TOOLS = {TraceView.SYSCALLS: Syscalls, TraceView.RUN_QUEUE: SchedLatency}
-MODES = *SAMPLING_MODES, "waits", TraceView.LOCKS, *TOOLS, TraceView.BLOCK_IO
+MODES = *SAMPLING_MODES, TraceView.LOCKS, *TOOLS, TraceView.BLOCK_IO
 TIMEOUT_SECONDS = 60.0
 PERF_STARTUP_SECONDS = 10.0
 """Plain perf gives no sign that it has started, so it gets a generous time."""
@@ -81,8 +81,6 @@ class EventCounter:
     def add(self, event: Event) -> None:
         if isinstance(event, SampleBatch) and self._mode in SAMPLING_MODES:
             self.times += [sample.time for sample in event.samples]
-        elif isinstance(event, WaitStats) and self._mode == "waits" and event.waits_with_stacks:
-            self.rates.append(event.switch_rate)
         elif isinstance(event, TraceReading) and event.view == self._mode and event.rows:
             rate = event.coverage.event_rate
             if event.view == TraceView.BLOCK_IO:
@@ -116,7 +114,7 @@ def work_done(mode: str, pids: list[int]) -> float:
     """Return the CPU seconds or the context switches of these processes so far."""
     if mode in SAMPLING_MODES:
         return sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in pids)
-    return sum(count_switches(pids).values())
+    return sum(times.runs for pid in pids for times in schedstat(pid).values())
 
 
 def profiled_pids(session: LocalSession) -> list[int]:
@@ -141,9 +139,7 @@ async def measure_kvtop(mode: str, seconds: float) -> Measurement:
         began = time.monotonic()
         try:
             await session.start()
-            if mode == "waits":
-                session.collectors.follow_waits(True)
-            elif mode not in SAMPLING_MODES:
+            if mode not in SAMPLING_MODES:
                 session.collectors.follow_tool(TraceView(mode))
             while not count.times and len(count.rates) < 2:
                 if time.monotonic() > began + TIMEOUT_SECONDS:
@@ -210,8 +206,6 @@ def perf_event_options(mode: str, pids: list[int]) -> list[str]:
     target = ["-p", ",".join(map(str, pids))]
     if mode in SAMPLING_MODES:
         return ["-F", "99", *target]
-    if mode == "waits":
-        return ["-e", "context-switches", "-c", "1", *target]
     if mode == TraceView.LOCKS:
         return ["-e", "syscalls:sys_enter_futex", "--filter", "op != 1 && op != 129", *target]
     if mode == TraceView.BLOCK_IO:

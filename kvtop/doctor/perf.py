@@ -128,7 +128,7 @@ def check_paranoid(paranoid: int | None, permissions: Permissions) -> Check:
         return replace(check, detail=f"{setting}: kernel frames of your own processes")
     return check.degraded(
         f"{setting}: user space only",
-        impact="no kernel frames, no context-switches counter, no off-CPU view",
+        impact="no kernel frames, no context-switches counter",
         fix=_LOWER_PARANOID,
     )
 

@@ -16,12 +16,13 @@ import struct
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
 from math import inf
 from pathlib import Path
 from threading import Thread
 from typing import NamedTuple
 
-from kvtop.linux.procfs import live_task
+from kvtop.linux.procfs import live_task, proc_text
 
 SLOW_SECONDS = 0.05
 """A request that has waited for less than this is not considered slow."""
@@ -295,10 +296,13 @@ class Connection:
 
         The kernel's clock ticks every few milliseconds. If the last send and receive fall into the
         same tick, their order is unknown, and they count only if they are at most ``within``
-        seconds old. UDP has no such times, so only sockets connected to a DNS server count.
+        seconds old. UDP has no such times, so all sockets count that look like a client's.
         """
         if not self.is_tcp:
-            return self.peer.endswith(DNS_PORT_SUFFIX)
+            # The kernel binds a socket that sends to any address and an ephemeral port.
+            is_unbound = self.is_open or not any(self._message[_SOURCE_ADDRESS])
+            has_sent = is_unbound and self.port in _ephemeral_ports()
+            return has_sent or self.peer.endswith(DNS_PORT_SUFFIX)
         since_sent, since_received, requests, responses = self.traffic
         if requests == 0:
             return False
@@ -312,9 +316,10 @@ class Connection:
         """Return whether a request is pending on a connection whose peer usually responds.
 
         This excludes one-way streams such as logs. ``at_once`` is the number of requests that may
-        share one response segment, as when several threads use the connection.
+        share one response segment, as when several threads use the connection. It excludes UDP too:
+        a socket that is connected to a DNS server does not show whether it has asked anything.
         """
-        if not self.has_pending_request(within):
+        if not self.is_tcp or not self.has_pending_request(within):
             return False
         traffic = self.traffic
         return _is_request_response(traffic.packets_sent, at_once * traffic.packets_received)
@@ -384,6 +389,12 @@ class Connection:
                 return offset + header_size
             offset += max(header_size, _align(length))
         return 0
+
+
+@cache
+def _ephemeral_ports() -> range:
+    first, last = proc_text("sys/net/ipv4/ip_local_port_range").split() or ("32768", "60999")
+    return range(int(first), int(last) + 1)
 
 
 def _is_request_response(request_segments: int, response_segments: int) -> bool:

@@ -82,9 +82,6 @@ def is_call_adapter(frame: Frame) -> bool:
     return _CALL_ADAPTER.fullmatch(strip_arguments(frame.symbol)) is not None
 
 
-ASLEEP_BEFORE = "[asleep since before the recording]"
-"""The placeholder stack of a wait that started before the recording."""
-
 # The functions that perf top hides by default (tools/perf/util/symbol.c, symbol__is_idle),
 # and their names in newer kernels.
 _IDLE_FUNCTIONS = frozenset((

@@ -64,7 +64,6 @@ INVOCATIONS = [
     Invocation("store_vs_etcd", "--rounds 1 --seconds 0.1 --connections shared", ("etcd",)),
     Invocation("switch_cost", "--rounds 1", PERF, needs_root=True),
     Invocation("two_versions", ". --settle 0 --seconds 1", PERF),
-    Invocation("wait_bursts", "--rounds 1", PERF + REDIS, needs_root=True),
     Invocation("whole_stacks", "--seconds 6 --every 4 --rate 100", PERF),
 ]
 

@@ -20,7 +20,6 @@ from kvtop.linux.procfs import arguments, descendants
 from kvtop.remote.session import RemoteSession
 from kvtop.session.errors import StartError
 from tests.collectors.helpers import SPIN, needs_perf, processes, until
-from tests.environment import MAY_SAMPLE_KERNEL
 from tests.faults.helpers import started
 
 _SSH = """\
@@ -89,11 +88,7 @@ async def test_the_agent_needs_only_the_standard_library_and_leaves_no_file(
                 lambda: remote.recent_stacks(60) and state.counters.labels and state.processes.usage
             )
             assert state.info.cpus == os.cpu_count()
-            if MAY_SAMPLE_KERNEL:
-                assert state.health("off_cpu").health in (Health.OK, Health.STARTING)
-            else:
-                await until(lambda: state.health("off_cpu").health is not Health.STARTING)
-                assert "perf_event_paranoid" in state.health("off_cpu").reason
+            assert state.health("off_cpu").health is Health.OK
             agents = [pid for pid in descendants(os.getpid()) if "-ISBc" in arguments(pid)]
             assert agents
             assert not [line for line in state.logs.items if line.level == "error"]

@@ -27,7 +27,6 @@ from kvtop.events import (
     MarkerKind,
     NodeState,
 )
-from kvtop.linux.procfs import process_exists
 from kvtop.profile.ring import SampleFilter
 from kvtop.session import make_session
 from kvtop.session.cluster import ClusterSession
@@ -235,41 +234,15 @@ async def test_readonly_refuses_every_fault(fault: type[Kill | Pause | Resume | 
         session.inject(fault("node0"))
 
 
-SHORT_SLEEPS = "import time\nwhile True: time.sleep(0.005)"
-
-
-@pytest.fixture
-def sleeper() -> Iterator[subprocess.Popen[bytes]]:
-    """A process that sleeps 5 ms at a time."""
-    with processes([sys.executable, "-c", SHORT_SLEEPS]) as (process,):
-        yield process
-
-
 @pytest.mark.e2e
 @needs_perf
-@pytest.mark.skipif(os.geteuid() != 0, reason="the kernel's part of stacks needs root")
-async def test_waits_are_recorded_only_on_demand(sleeper: subprocess.Popen[bytes]) -> None:
-    async with attached(sleeper.pid) as session:
-        waits = session.state.waits
-        session.collectors.follow_waits(True)
-        await until(lambda: sum(waits.ring.stack_counts(weight="period").values()) > 0.5e9)
-        assert session.state.health("off_cpu").health is Health.OK
-        (origin,) = {(origin.pid, origin.label) for origin in waits.ring.origins}
-        assert origin == (sleeper.pid, f"{Path(sys.executable).name[:15]}({sleeper.pid})")
-        perf = session.collectors.waits.collector.child_pids
-        assert perf and set(perf) <= set(session.collectors.child_pids())
-        session.collectors.follow_waits(False)
-        assert session.collectors.waits.collector is None
-        await until(lambda: not any(map(process_exists, perf)))
-        seen = len(waits.ring)
-        assert seen, "stopping keeps the recorded waits"
-        session.collectors.follow_waits(True)
-        assert len(waits.ring) == seen, "starting again keeps them too"
-        session.collectors.follow_waits(False)
-        session.collectors.follow_waits(True)
-        await until(lambda: len(waits.ring) > seen)
-        perf = session.collectors.waits.collector.child_pids
-    assert not any(map(process_exists, perf))
+async def test_native_waits_are_recorded_without_being_asked_for() -> None:
+    with processes(["sleep", "600"]) as (sleeper,):
+        async with attached(sleeper.pid) as session:
+            ring = session.state.waits.ring
+            await until(lambda: sum(ring.stack_counts(weight="period").values()) > 0.5e9)
+
+    assert {origin.label for origin in ring.origins} == {f"sleep({sleeper.pid})"}
 
 
 @pytest.mark.usefixtures("no_perf")

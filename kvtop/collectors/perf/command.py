@@ -68,25 +68,6 @@ class Sampling:
         return record_command(events, self.pids, self.call_graph, start_disabled)
 
 
-def switches_command(
-    pids: Sequence[int], tids: Sequence[int], call_graph: str, every: int
-) -> list[str]:
-    """Return a command that records all context switches, and the stack of one in ``every``.
-
-    Without ``tids``, it records all threads of ``pids`` that exist when perf attaches.
-    """
-    events = ["--inherit", "--switch-events"]
-    events += ["-e", "context-switches", "-c", str(every)]
-    if every > 1 and call_graph.startswith("dwarf"):
-        # A second, cheap event takes the kernel stack of every switch. --kernel-callchains affects
-        # only that event, because the first one copies the user stack.
-        events += ["-e", "context-switches/period=1,call-graph=fp/", "--kernel-callchains"]
-    command = record_command(events, tids or pids, call_graph)
-    if tids:
-        command[-2] = "-t"  # in place of -p
-    return command
-
-
 def tracepoints_command(
     events: Sequence[str], pids: Sequence[int], filters: Mapping[str, str] | None = None
 ) -> list[str]:

@@ -341,11 +341,6 @@ def trim_stack(data: bytes | memoryview, attr: EventAttr, functions: Sequence[in
     )
 
 
-def has_stack(sample: bytes, attr: EventAttr) -> bool:
-    """Return whether a sample has a copy of the user stack, even an empty one."""
-    return _find_stack(sample, attr)[0] > 0
-
-
 def _find_stack(data: bytes | memoryview, attr: EventAttr) -> tuple[int, int]:
     """Return the offsets of the stack copy and of its ``used`` field, or (0, 0) without a copy.
 

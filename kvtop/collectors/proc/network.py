@@ -245,7 +245,7 @@ def _main_peer(tally: _Tally, upstream: Upstream) -> str:
         return tally.waits_by_server.most_common(1)[0][0]
     if upstream.address:
         return upstream.address
-    if tally.bytes_by_server:
+    if tally.bytes_by_server.total():
         return tally.bytes_by_server.most_common(1)[0][0]
     return ""
 

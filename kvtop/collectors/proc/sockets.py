@@ -124,11 +124,6 @@ class Sockets:
                 return "" if path is None else f"unix {path}".strip()
         return ""
 
-    def is_tcp(self, pid: int, inode: int) -> bool:
-        """Return whether a socket is TCP. Only for those does the kernel know who sent last."""
-        connection = self._namespace(pid).table.get(inode)
-        return connection is not None and connection.is_tcp
-
     def is_delayed_by_nagle(self, pid: int, ports: frozenset[int], inode: int = 0) -> bool:
         """Return whether Nagle's algorithm delays this socket, or else any on these ports."""
         table = self._namespace(pid).table

@@ -1,7 +1,6 @@
-"""Classifies the system call that a thread is blocked in, for all samplers.
+"""Looks up in /proc what a blocked system call refers to, for all samplers.
 
-A read(2) of a child's pipe is a wait for that child. One of a socket is a wait for a server, if the
-process has opened the connection and has sent last.
+`blocking_calls.classify` then decides the state, as it does for the calls that BPF reports.
 """
 
 from __future__ import annotations
@@ -13,6 +12,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
+from kvtop.collectors.blocking_calls import POLLS, READS, WRITES, FileKind, Sleep, classify
 from kvtop.collectors.proc.network import list_files, socket_inode
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.events import (
@@ -39,40 +39,17 @@ _SECONDS_TO_CACHE = 5.0
 _TIMESPEC = struct.Struct("=qq")
 _POLLFD = struct.Struct("=ih2x")  # the file descriptor, and the events to wait for
 
-# From linux/futex.h, linux/fcntl.h, linux/time.h and asm/poll.h.
-_FUTEX_WAIT = 0
-_FUTEX_WAIT_BITSET = 9
-_FUTEX_CLOCK_REALTIME = 256
-_FUTEX_COMMAND_MASK = 0x7F
-_F_SETLKW = 7
-_F_OFD_SETLKW = 38
-_TIMER_ABSTIME = 1
-_POLLOUT = 4
-
-_GLIBC_MUTEX_CONTENDED = 2
-"""The value of a glibc mutex that is locked and has waiters."""
+_TIMER_ABSTIME = 1  # linux/time.h
+_POLLOUT = 4  # asm/poll.h
 _MAX_POLLED_FILES = 2
 """A poll(2) on more files is an event loop, not a wait for one particular thing."""
 
-_READS = frozenset(("read", "readv", "pread64", "preadv", "recvfrom", "recvmsg", "recvmmsg"))
-_WRITES = frozenset(("write", "writev", "pwrite64", "sendto", "sendmsg", "sendmmsg", "sendfile"))
-_IDLE_CALLS = frozenset(("accept", "accept4", "pause", "rt_sigsuspend", "rt_sigtimedwait"))
-_CALLS_BY_STATE = {
-    KernelState.SYNC: ("fsync", "fdatasync", "msync", "sync_file_range", "syncfs"),
-    KernelState.EVENTS: (
-        "epoll_wait",
-        "epoll_pwait",
-        "epoll_pwait2",
-        "select",
-        "pselect6",
-        "io_uring_enter",
-    ),
-    KernelState.POLL: ("poll", "ppoll"),
-    KernelState.FILE_LOCK: ("flock",),
-    KernelState.SLEEP: ("nanosleep", "clock_nanosleep"),
-    KernelState.CHILD: ("wait4", "waitid", "vfork", "clone", "clone3"),
-}
-_STATE_BY_CALL = {call: state for state, calls in _CALLS_BY_STATE.items() for call in calls}
+_CALLS_ON_A_FILE = READS.union(
+    WRITES,
+    ("pread64", "preadv", "pwrite64", "pwritev"),
+    ("connect", "fsync", "fdatasync", "sync_file_range", "flock", "fcntl"),
+)
+_SLEEP_BY_STATE = {b"S": Sleep.INTERRUPTIBLE, b"T": Sleep.STOPPED, b"t": Sleep.STOPPED}
 _KERNEL_LOCK_FUNCTIONS = re.compile(rb"rwsem|mutex|m(un)?map|mprotect|madvise|do_exit|brk|lock_mm")
 """Matches the kernel functions in which a thread waits for a lock, such as the mmap lock."""
 
@@ -85,7 +62,7 @@ class Wait(NamedTuple):
     socket: int = 0
     """The inode of the socket in ``waits_on``."""
     is_certain: bool = True
-    """False for a socket that is newer than the socket table. A later look may tell more."""
+    """False if the file was closed, or is newer than the socket table."""
 
     def interval(self, pid: int, tid: int, start: float, end: float) -> ThreadInterval:
         """Return the interval that this stands for, if it was seen at ``end``."""
@@ -96,6 +73,15 @@ class Wait(NamedTuple):
 
 RUNNING = Wait(KernelState.RUNNING)
 """On a CPU, or waiting for one. The kernel's counters tell how much of each."""
+
+
+class _File(NamedTuple):
+    """The file that a call waits for. The other fields are those of `Wait`."""
+
+    kind: FileKind = FileKind.NONE
+    waits_on: WaitObject | None = None
+    socket: int = 0
+    is_certain: bool = True
 
 
 class WaitClassifier:
@@ -109,111 +95,80 @@ class WaitClassifier:
 
     def classify(self, pid: int, tid: int, call: BlockedCall) -> Wait:
         """Classify a call that has just been read: its files may be closed soon."""
-        name, arguments = call.name, call.arguments
         if (now := time.monotonic()) > self._caches_expire_at:
             self._ports_by_pid.clear()
             self._is_postgres_by_pid.clear()
             self._caches_expire_at = now + _SECONDS_TO_CACHE
-        if name == "futex":
-            address, operation, value, timeout, *_ = arguments
-            return Wait(_classify_futex(operation, value, timeout), OnFutex(address))
-        if name == "fcntl" and arguments[1] in (_F_SETLKW, _F_OFD_SETLKW):
-            return Wait(KernelState.FILE_LOCK, _on_file(_file_of(pid, tid, arguments[0])))
-        if name in _READS:
-            return self._classify_read(pid, tid, _file_of(pid, tid, arguments[0]))
-        if name in _WRITES or name == "connect":
-            return self._classify_write(pid, tid, call)
-        if name in _IDLE_CALLS:
-            return Wait(KernelState.OTHER)
-        return self._classify_by_name(pid, tid, call)
+        sleep = _read_sleep(pid, tid)
+        file = self._awaited_file(pid, tid, call)
+        if sleep is None:  # It has been woken just now.
+            is_disk = file.kind is FileKind.REGULAR and call.name != "fcntl"
+            sleep = Sleep.IO if is_disk else Sleep.INTERRUPTIBLE
+        state = classify(call.name, call.arguments, file.kind, sleep)
+        if state is KernelState.EVENTS and self._waits_for_transaction(pid):
+            return Wait(KernelState.TRANSACTION)
+        if state is KernelState.STOPPED:
+            return Wait(state)
+        waits_on = file.waits_on or _object_in_arguments(pid, tid, call)
+        return Wait(state, waits_on, file.socket, file.is_certain)
 
-    def _classify_by_name(self, pid: int, tid: int, call: BlockedCall) -> Wait:
-        arguments = call.arguments
-        match state := _STATE_BY_CALL.get(call.name):
-            case None:
-                return Wait(_classify_by_state(pid, tid))
-            case KernelState.EVENTS:
-                return Wait(self._classify_event_wait(pid, call))
-            case KernelState.POLL:
-                return self._classify_poll(pid, tid, array=arguments[0], count=arguments[1])
-            case KernelState.SLEEP:
-                return Wait(state, _on_timer(tid, call))
-            case KernelState.CHILD:
-                return Wait(state, _awaited_child(pid, tid, call))
-            case _:
-                return Wait(state, _on_file(_file_of(pid, tid, arguments[0])))
+    def _awaited_file(self, pid: int, tid: int, call: BlockedCall) -> _File:
+        if call.name in _CALLS_ON_A_FILE:
+            is_write = call.name in WRITES or call.name == "connect"
+            return self._describe(pid, tid, call.arguments[0], is_write)
+        if call.name not in POLLS or not 0 < call.arguments[1] <= _MAX_POLLED_FILES:
+            return _File()
+        fd, events = _read_struct(tid, call.arguments[0], _POLLFD) or (-1, 0)
+        file = self._describe(pid, tid, fd, is_write=bool(events & _POLLOUT))
+        # Of two files, the first is not what the thread waits for, unless both are a child's.
+        return file if call.arguments[1] == 1 or file.kind is FileKind.CHILD_PIPE else _File()
 
-    def _classify_read(self, pid: int, tid: int, file: str) -> Wait:
-        if inode := socket_inode(file):
-            return self._classify_socket(pid, inode, is_write=False)
-        return _wait_for_output(pid, tid, file) or Wait(
-            _classify_by_state(pid, tid), _on_file(file)
-        )
+    def _describe(self, pid: int, tid: int, fd: int, is_write: bool) -> _File:
+        name = _file_of(pid, tid, fd)
+        if inode := socket_inode(name):
+            return self._describe_socket(pid, inode, is_write)
+        if not name.startswith("pipe:"):
+            is_regular = name.startswith("/") and not name.startswith("/dev/")
+            kind = FileKind.REGULAR if is_regular else FileKind.DEVICE
+            return _File(kind, _on_file(name), is_certain=bool(name))
+        children = [] if is_write else children_of(pid, [tid])
+        for child in children[-_MAX_INSPECTED_CHILDREN:]:
+            if name in (_file_of(child, child, 1), _file_of(child, child, 2)):
+                return _File(FileKind.CHILD_PIPE, OnChild(child))
+        return _File(FileKind.CHILD_PIPE) if children else _File(FileKind.PIPE, OnFile(name))
 
-    def _classify_write(self, pid: int, tid: int, call: BlockedCall) -> Wait:
-        file = _file_of(pid, tid, call.arguments[0])
-        state = KernelState.PEER
-        if call.name != "connect":
-            # A write that sleeps waits for the reader of a pipe, a socket or a terminal.
-            state = _classify_by_state(pid, tid, if_sleeping=KernelState.PIPE)
-        if inode := socket_inode(file):
-            return self._classify_socket(pid, inode, is_write=True)._replace(state=state)
-        return Wait(state, _on_file(file))
-
-    def _classify_socket(self, pid: int, inode: int, is_write: bool) -> Wait:
-        """Classify a wait on one socket. A server that awaits its client's next request is idle."""
+    def _describe_socket(self, pid: int, inode: int, is_write: bool) -> _File:
         server = self._sockets.awaited_server(pid, inode, is_write)
         if server is None:
-            return Wait(KernelState.OTHER)
+            return _File(FileKind.SOCKET)
+        if server.endswith(":0"):  # UDP without connect(2) does not show whom it has asked.
+            return _File(FileKind.AWAITED_CONNECTION)
         if server:
-            return Wait(KernelState.PEER, OnSocket(server), inode)
+            kind = FileKind.AWAITED_CONNECTION if ":" in server else FileKind.UNIX_CONNECTION
+            return _File(kind, OnSocket(server), inode)
         if pid not in self._ports_by_pid:
             self._ports_by_pid[pid] = self._sockets.serving_ports(pid, list_files(pid)[1])
-        # In a server, a new socket is most likely an accepted connection.
-        state = KernelState.OTHER if self._ports_by_pid[pid] else KernelState.PEER
-        return Wait(state, is_certain=False)
+        # In a server, a new socket may well be an accepted connection. Elsewhere it is one that
+        # the process opened, and as with a Unix socket, who sent last is not known.
+        kind = FileKind.NONE if self._ports_by_pid[pid] else FileKind.UNIX_CONNECTION
+        return _File(kind, is_certain=False)
 
-    def _classify_event_wait(self, pid: int, call: BlockedCall) -> KernelState:
-        if call.name in ("select", "pselect6") and not call.arguments[0]:
-            return KernelState.SLEEP  # There are no files. That is time.sleep before Python 3.11.
+    def _waits_for_transaction(self, pid: int) -> bool:
+        """Return whether a process is a PostgreSQL backend whose title says that it is blocked."""
         if pid not in self._is_postgres_by_pid:
             self._is_postgres_by_pid[pid] = process_title(pid).startswith(b"postgres: ")
-        # A backend that waits for a lock says so in its process title.
-        if self._is_postgres_by_pid[pid] and process_title(pid).rstrip().endswith(b" waiting"):
-            return KernelState.TRANSACTION
-        return KernelState.EVENTS
-
-    def _classify_poll(self, pid: int, tid: int, array: int, count: int) -> Wait:
-        """Classify poll(2) by its first file.
-
-        A receive with a timeout polls one socket, and ``subprocess.run`` polls a child's two pipes.
-        """
-        first = _read_struct(tid, array, _POLLFD) if 0 < count <= _MAX_POLLED_FILES else ()
-        if not first:
-            return Wait(KernelState.POLL)
-        fd, events = first
-        file = _file_of(pid, tid, fd)
-        inode = socket_inode(file)
-        if count != 1 or not inode:
-            return _wait_for_output(pid, tid, file) or Wait(KernelState.POLL)
-        wait = self._classify_socket(pid, inode, is_write=bool(events & _POLLOUT))
-        # Only a TCP or UDP address counts. A Unix socket does not show who sent last, so the
-        # program may just be subscribed to notifications.
-        has_address = isinstance(wait.waits_on, OnSocket) and ":" in wait.waits_on.peer
-        if has_address or self._sockets.is_tcp(pid, inode):
-            return wait
-        return wait._replace(state=KernelState.POLL)
+        return self._is_postgres_by_pid[pid] and process_title(pid).rstrip().endswith(b" waiting")
 
 
-def _classify_futex(operation: int, value: int, timeout: int) -> KernelState:
-    if operation & _FUTEX_COMMAND_MASK not in (_FUTEX_WAIT, _FUTEX_WAIT_BITSET):
-        return KernelState.OTHER
-    if timeout:
-        return KernelState.FUTEX_TIMED
-    if operation & _FUTEX_CLOCK_REALTIME:  # glibc sets it for condition variables and semaphores.
-        return KernelState.FUTEX
-    is_mutex = value & 0xFFFFFFFF == _GLIBC_MUTEX_CONTENDED
-    return KernelState.MUTEX if is_mutex else KernelState.FUTEX
+def _object_in_arguments(pid: int, tid: int, call: BlockedCall) -> WaitObject | None:
+    match call.name:
+        case "futex":
+            return OnFutex(call.arguments[0])
+        case "nanosleep" | "clock_nanosleep":
+            return _on_timer(tid, call)
+        case "wait4" | "waitid":
+            return _awaited_child(pid, tid, call)
+    return None
 
 
 def _file_of(pid: int, tid: int, fd: int) -> str:
@@ -246,15 +201,6 @@ def _awaited_child(pid: int, tid: int, call: BlockedCall) -> OnChild | None:
     return OnChild(children[0]) if len(children) == 1 else None
 
 
-def _wait_for_output(pid: int, tid: int, file: str) -> Wait | None:
-    """Classify a wait for a pipe, in a thread that has children; None for any other."""
-    children = children_of(pid, [tid]) if file.startswith("pipe:") else []
-    for child in children[-_MAX_INSPECTED_CHILDREN:]:
-        if file in (_file_of(child, child, 1), _file_of(child, child, 2)):
-            return Wait(KernelState.CHILD, OnChild(child))
-    return Wait(KernelState.CHILD) if children else None
-
-
 def _read_struct(tid: int, address: int, layout: struct.Struct) -> tuple[int, ...]:
     """Read the struct that an argument points to; nothing if that fails."""
     with suppress(OSError, struct.error), Memory.of_thread(tid) as memory:
@@ -262,17 +208,11 @@ def _read_struct(tid: int, address: int, layout: struct.Struct) -> tuple[int, ..
     return ()
 
 
-def _classify_by_state(
-    pid: int, tid: int, if_sleeping: KernelState = KernelState.OTHER
-) -> KernelState:
-    """Classify by scheduler state: uninterruptible sleep (D) means a disk or a kernel lock."""
+def _read_sleep(pid: int, tid: int) -> Sleep | None:
+    """Return how a thread is blocked, if it still is. State D means a disk or a kernel lock."""
     thread = f"{pid}/task/{tid}"
     state = proc_bytes(f"{thread}/stat").rpartition(b")")[2].lstrip()[:1]
-    if state == b"S":
-        return if_sleeping
-    if state in (b"T", b"t"):
-        return KernelState.STOPPED
-    if state != b"D":
-        return KernelState.OTHER
-    is_lock = _KERNEL_LOCK_FUNCTIONS.search(proc_bytes(f"{thread}/wchan"))
-    return KernelState.MUTEX if is_lock else KernelState.DISK
+    if state == b"D":
+        is_lock = _KERNEL_LOCK_FUNCTIONS.search(proc_bytes(f"{thread}/wchan"))
+        return Sleep.UNINTERRUPTIBLE if is_lock else Sleep.IO
+    return _SLEEP_BY_STATE.get(state)

@@ -31,6 +31,9 @@ _IS_X86 = platform.machine() == "x86_64"
 _ADDRESS_MASK = (1 << (64 if _IS_X86 else 48)) - 1  # arm64 signs pointers in their upper bits
 _PROLOGUE_BYTES = 64
 _SUBTRACT_FROM_RSP = re.compile(rb"\x48\x83\xec([\x00-\x7f])|\x48\x81\xec(...\x00)", re.DOTALL)
+_BYTES_TO_EPILOGUE = 512
+_GO_EPILOGUE = re.compile(rb"\x48\x8b\x6c\x24(.)\x48\x83\xc4|\x48\x83\xc4(.)\x5d\xc3", re.DOTALL)
+"""Both forms have the offset of the saved frame pointer: mov N(%rsp), %rbp; or add $N and pop."""
 _MAX_CALL_BYTES = 7
 _CALL = re.compile(
     rb"(\xe8....|\xff[\x10-\x17\x50-\x57\x90-\x97\xd0-\xd7].{0,5})\Z"
@@ -148,7 +151,7 @@ class Unwinder:
     ) -> _Registers | None:
         program_counter, stack_pointer, frame_pointer = registers
         if rule is None or rule.return_address_at is None:
-            return self._caller_by_frame_pointer(stack, stack_pointer, frame_pointer)
+            return self._caller_by_frame_pointer(stack, registers)
         base = stack_pointer
         if rule.needs_frame_pointer:
             if frame_pointer is None:
@@ -164,13 +167,15 @@ class Unwinder:
         return stack.word(cfa + rule.return_address_at), cfa, frame_pointer
 
     def _caller_by_frame_pointer(
-        self, stack: StackCopy, stack_pointer: int, frame_pointer: int | None
+        self, stack: StackCopy, registers: _Registers
     ) -> _Registers | None:
+        program_counter, stack_pointer, frame_pointer = registers
         if frame_pointer is None:
             top = stack.word(stack_pointer)
             if _IS_X86 and stack_pointer == stack.start and self._follows_call(stack, top):
                 return top, stack_pointer + _WORD, None  # a system call's wrapper without a frame
-            frame_pointer = self._find_frame(stack, stack_pointer, is_chained=True)
+            size = _operand(_GO_EPILOGUE, stack.memory.at(program_counter, _BYTES_TO_EPILOGUE))
+            frame_pointer = self._find_frame(stack, stack_pointer + size, is_chained=True)
         if frame_pointer < stack_pointer:
             return None
         return_address = stack.word(frame_pointer + _WORD)
@@ -197,5 +202,10 @@ class Unwinder:
 def _size_of_locals(memory: Memory, function: int, program_counter: int) -> int:
     """Return how many bytes a function's prologue reserves, at least."""
     prologue = memory.at(function, min(_PROLOGUE_BYTES, program_counter - function))
-    match = _SUBTRACT_FROM_RSP.search(prologue) if _IS_X86 else None
+    return _operand(_SUBTRACT_FROM_RSP, prologue)
+
+
+def _operand(instruction: re.Pattern[bytes], code: bytes) -> int:
+    """Return the number in the first such x86-64 instruction, or 0."""
+    match = instruction.search(code) if _IS_X86 else None
     return 0 if match is None else int.from_bytes(match[1] or match[2], "little")

@@ -299,6 +299,21 @@ async def test_a_subscriber_that_sent_no_request_is_idle() -> None:
     assert main_channel(intervals) is KernelState.OTHER
 
 
+UNUSED_RESOLVER = """
+import socket, time
+resolver = socket.socket(type=socket.SOCK_DGRAM)
+resolver.connect(("127.0.0.1", 53))
+print("ready")
+time.sleep(60)
+"""
+
+
+async def test_a_name_server_that_was_never_asked_is_no_peer() -> None:
+    outbound = (await watch_program(python(UNUSED_RESOLVER), intervals=3))[-1].outbound
+
+    assert (outbound.peer, outbound.upstream) == ("", "")
+
+
 CLIENT_WITH_READ_TIMEOUT = """
 import select, socket, sys
 while True:

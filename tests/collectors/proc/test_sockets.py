@@ -178,8 +178,10 @@ def test_a_client_that_only_writes_waits_for_no_response(conversation: Conversat
     assert conversation.sockets.upstream(PID, conversation.inodes, 9 * slow_clients).address
 
 
-@pytest.mark.parametrize(("port", "expected"), [(53, "127.0.0.1:53"), (54, None)])
-def test_a_udp_read_waits_for_a_server_only_if_it_is_dns(port: int, expected: str | None) -> None:
+@pytest.mark.parametrize(("port", "expected"), [(53, "127.0.0.1:53"), (54, "127.0.0.1:54")])
+def test_a_read_of_a_connected_udp_socket_waits_for_its_server(
+    port: int, expected: str | None
+) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.connect(("127.0.0.1", port))
 

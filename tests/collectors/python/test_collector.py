@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from itertools import filterfalse
 from pathlib import Path
 
 import pytest
@@ -16,10 +17,14 @@ import pytest
 from kvtop.collectors.runtimes.python.collector import PythonStacks, SamplerError
 from kvtop.collectors.runtimes.python.stack_reader import MAX_DEPTH, TRUNCATED
 from kvtop.collectors.targets.command import Command
-from kvtop.events import ON_CPU, WALL_CLOCK, Health
+from kvtop.events import ON_CPU, WALL_CLOCK, Health, KernelState, OnFutex
 from kvtop.linux.procfs import threads_of
 from tests.collectors.helpers import SPIN, processes, read_line, running, send_line, until
-from tests.collectors.python.interpreters import with_every_python
+from tests.collectors.python.interpreters import (
+    installed_pythons,
+    is_free_threaded,
+    with_every_python,
+)
 from tests.collectors.runtimes.samples import RuntimeSamples
 from tests.programs import PYTHON_IN_SHELL
 
@@ -91,6 +96,39 @@ async def test_running_and_blocked_threads_have_functions_and_lines(python: str)
     assert blocked.tid == blocked.pid
     assert busy.tid != busy.pid
     assert samples.statuses[-1].health is Health.OK
+
+
+LOCK_AND_GIL = """import threading, time
+held = threading.Lock()
+held.acquire()
+def compute():
+    while True: pass
+def acquire():
+    held.acquire()
+def rest():
+    time.sleep(600)
+for function in (acquire, rest, compute): threading.Thread(target=function).start()
+compute()
+"""
+
+
+@pytest.mark.parametrize(
+    "python",
+    [
+        pytest.param(sys.executable, marks=pytest.mark.gate, id="own"),
+        *filterfalse(is_free_threaded, installed_pythons()),
+    ],
+)
+async def test_the_gil_is_told_from_a_lock_and_from_a_sleep(python: str) -> None:
+    def states_in(function: str) -> set[KernelState]:
+        return {interval.state for interval in samples.intervals_in(function)}
+
+    async with sampling([python, "-c", LOCK_AND_GIL]) as samples:
+        await until(lambda: KernelState.GIL in states_in("compute"))
+        await until(lambda: KernelState.FUTEX in states_in("acquire"))
+        await until(lambda: KernelState.SLEEP in states_in("rest"))
+
+    assert isinstance(samples.intervals_in("acquire")[-1].waits_on, OnFutex)
 
 
 @pytest.mark.alone

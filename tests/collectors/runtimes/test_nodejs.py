@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.runtimes.nodejs import NodeStacks
-from kvtop.events import ON_CPU, WALL_CLOCK
+from kvtop.events import ON_CPU, WALL_CLOCK, KernelState
 from tests.collectors.helpers import processes, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
 
@@ -49,6 +49,19 @@ async def test_stacks_have_javascript_functions_and_lines(
 
     frames = [frame for sample in samples.of(event) for frame in samples.frames(sample)]
     assert {frame.line for frame in frames if frame.symbol == activity} <= {LINE_OF_WORK}
+
+
+@pytest.mark.e2e
+@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+async def test_a_blocked_stack_comes_with_its_system_call() -> None:
+    samples = RuntimeSamples()
+    with processes(["node", "-e", "setTimeout(() => 0, 6e5)"]) as (node,):
+        async with running(NodeStacks(samples.table, lambda: (node.pid,)), samples.emit):
+            await until(
+                lambda: (
+                    KernelState.EVENTS in [each.state for each in samples.intervals_in("uv_run")]
+                )
+            )
 
 
 SHORT_PROGRAM = """

@@ -1,1 +1,0 @@
-"""Where threads wait, and who wakes them."""
