@@ -27,7 +27,7 @@ import psutil
 from kvtop.analysis.app_frames import app_stacks
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import Event, RuntimeSampleBatch, SampleBatch
-from kvtop.profile.ring import SampleFilter, SampleRing
+from kvtop.profile.ring import SampleRing
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.reader import Recording
@@ -68,9 +68,7 @@ class Replay:
             now = self.state.ring.last_time or 0.0
             if now - self._analyzed_at >= WINDOW_SECONDS:
                 self._analyzed_at = now
-                self._app_stacks.hotspots(
-                    self.state.ring.stack_counts(SampleFilter(start=now - WINDOW_SECONDS))
-                )
+                self._diagnoser.cpu_functions(Scope(WINDOW_SECONDS))
                 self._diagnoser.diagnosis(Scope(WINDOW_SECONDS))
 
     def _shifted(self, event: Event, seconds: float) -> Event:

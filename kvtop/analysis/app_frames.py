@@ -1,4 +1,4 @@
-"""Attributes samples to the application's own functions, which every view shows first.
+"""Attributes samples to the application's own functions, which the diagnosis blames first.
 
 An application function is one from the program's source files. Time in the interpreter, the
 standard library, installed packages, system libraries or the kernel counts for the nearest
@@ -18,7 +18,6 @@ from typing import NamedTuple
 
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_dispatcher, representative_frames
 from kvtop.profile.frames import V8_BUILTINS_FILE, Frame, FrameKind
-from kvtop.profile.hotspots import Hotspot
 from kvtop.profile.labels import object_name
 from kvtop.profile.stacks import StackTable, pack
 
@@ -43,7 +42,7 @@ class AppFunction(NamedTuple):
     line: int
     """The line with the most samples; 0 if unknown."""
     self_share: float = 0.0
-    """Includes library calls, but not calls of other application functions."""
+    """Includes the callees that are not listed themselves."""
     total_share: float = 0.0
     """Includes all callees."""
     samples: int = 0
@@ -57,6 +56,13 @@ class AppFunction(NamedTuple):
     def symbol(self) -> str:
         """The function's name."""
         return self.frame.symbol
+
+    @property
+    def frame_with_line(self) -> Frame:
+        """The frame with its hottest line, where that is in the frame's own file."""
+        if self.frame.kind is FrameKind.MANAGED and self.line:
+            return replace(self.frame, line=self.line)
+        return self.frame
 
 
 def dominant_function(functions: Sequence[AppFunction]) -> AppFunction | None:
@@ -162,20 +168,13 @@ class AppStacks:
         """The table that the stack IDs refer to."""
         return self._table
 
-    def reduce(self, counts: Mapping[int, int]) -> dict[int, int]:
-        """Return the same weights on stacks of application functions, without line numbers."""
-        return self._table.without_lines(self._reduce_counts(counts))
-
-    def map_stacks(self, counts: Mapping[int, int]) -> dict[int, int]:
-        """Map each stack to the stack of the functions that `functions` attributes it to."""
-        reduced_counts = self._reduce_counts(counts)
+    def map_stacks(self, counts: Mapping[int, int], other_weight: int) -> dict[int, int]:
+        """Map each stack to its reduced stack. The rest of the profile has ``other_weight``."""
+        reduced_counts = self._reduce_counts(counts, other_weight)
         mapping = {}
         for stack in counts:
             reduced = self._reduced[stack].stack
-            if reduced not in reduced_counts:
-                reduced = self._collapsed[reduced]
-            attributed = self._stack_id(self._without_entry_points(reduced))
-            [mapping[stack]] = self._table.without_lines({attributed: 1})
+            mapping[stack] = reduced if reduced in reduced_counts else self._collapsed[reduced]
         return mapping
 
     def functions(
@@ -202,25 +201,6 @@ class AppStacks:
             )
             functions.append(function)
         return sorted(functions, key=_rank)
-
-    def hotspots(self, counts: Mapping[int, int]) -> list[Hotspot]:
-        """Return `functions` with absolute weights. Each frame has its hottest line."""
-        return self.as_hotspots(self.functions(counts), counts)
-
-    def as_hotspots(
-        self, functions: Sequence[AppFunction], counts: Mapping[int, int]
-    ) -> list[Hotspot]:
-        """Convert the shares of some functions of a profile to absolute weights."""
-        total_weight = sum(counts.values())
-        return [
-            Hotspot(
-                self._table.intern(function.frame),
-                replace(function.frame, line=function.line) if function.line else function.frame,
-                function.samples,
-                round(function.total_share * total_weight),
-            )
-            for function in functions
-        ]
 
     def _weigh_functions(
         self, reduced_counts: Mapping[int, int], excluded: int | None
@@ -258,7 +238,7 @@ class AppStacks:
         ]
         return named or frame_ids[-1:]
 
-    def _reduce_counts(self, counts: Mapping[int, int]) -> dict[int, int]:
+    def _reduce_counts(self, counts: Mapping[int, int], other_weight: int = 0) -> dict[int, int]:
         self._drop_stale_ids()
         program: dict[int, int] = {}
         background: dict[int, int] = {}
@@ -266,7 +246,7 @@ class AppStacks:
             reduced, has_function = self._reduced.get(stack) or self._reduce_stack(stack)
             group = program if has_function else background
             group[reduced] = group.get(reduced, 0) + weight
-        if sum(background.values()) > sum(program.values()):
+        if sum(background.values()) > sum(program.values()) + other_weight:
             return program | background
         # Background work, such as that of GC threads, is minor: one row per object is enough.
         for reduced, weight in background.items():

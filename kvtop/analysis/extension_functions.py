@@ -36,8 +36,9 @@ class ExtensionFunction(NamedTuple):
 def extension_weights(table: StackTable, counts: Mapping[int, int]) -> Counter[ExtensionFunction]:
     """Return the weight of the stacks in which each such function is the innermost one."""
     weights = Counter[ExtensionFunction]()
+    innermost_function = table.cached(_innermost_function)
     for stack, weight in counts.items():
-        frame = _innermost_function(table, stack)
+        frame = innermost_function(stack)
         if frame is not None:
             weights[ExtensionFunction(library_name(frame), frame.object)] += weight
     return weights

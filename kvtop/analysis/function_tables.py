@@ -2,6 +2,11 @@
 
 Screens, ``--once`` and the diagnosis all take their percentages from these two tables, so that one
 thing never has two numbers.
+
+A stack's *self* time goes to the innermost of its frames that the table shows. A table of symbols
+shows every frame. A table of functions shows the application and installed packages, so time in the
+standard library, the runtime and the kernel counts for their caller. Those get rows only for the
+stacks that have nothing else.
 """
 
 from __future__ import annotations
@@ -11,9 +16,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
-from kvtop.analysis.app_frames import AppFunction, AppStacks
-from kvtop.analysis.hot_path import HotPathFinder
-from kvtop.analysis.profiles import profile_of
+from kvtop.analysis.app_frames import AppFunction, app_stacks
+from kvtop.analysis.hot_path import hot_paths_for
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
 from kvtop.analysis.wall_time.slices import (
@@ -25,8 +29,9 @@ from kvtop.analysis.wall_time.slices import (
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame
-from kvtop.profile.ring import SampleFilter
-from kvtop.state.run_state import RunState
+from kvtop.profile.hotspots import hotspots
+from kvtop.profile.model import Profile
+from kvtop.profile.stacks import StackTable, remap_counts
 
 
 @dataclass(frozen=True)
@@ -35,15 +40,7 @@ class CpuFunctions:
 
     functions: tuple[AppFunction, ...]
     """Highest self share first."""
-    samples: int
-    counts: Mapping[int, int]
-    """The samples by stack."""
-    runtime_sampled_share: float
-    """The share of samples whose stacks come from a runtime's sampler."""
-    runtime_samples: int = 0
-    """How many stacks that sampler really read for them."""
-    missed_share: float = 0.0
-    """The share of samples from times that the sampler missed. They keep their native stacks."""
+    profile: Profile
 
     def find(self, frame: Frame) -> AppFunction | None:
         """Return the row of a function."""
@@ -67,51 +64,72 @@ class WaitFunction:
     threads: int
 
 
-def listed_functions(
-    stacks: AppStacks, hot_paths: HotPathFinder, counts: Mapping[int, int]
-) -> list[AppFunction]:
-    """Return the rows of a table of functions, in descending order of self share.
-
-    Time in packages and anonymous functions counts for the application function that calls them.
-    A hot one gets a row of its own instead, because a diagnosis may name it.
-    """
-    rows = {function.frame: function for function in stacks.functions(counts)}
-    added = {
-        function.frame: function
-        for function in hot_paths.hot_functions(counts)
-        if function.frame not in rows or code_origin(function.frame) < CodeOrigin.APPLICATION
-    }
-    self_weights = Counter({frame: function.samples for frame, function in rows.items()})
-    for frame, moved in hot_paths.split_by_innermost(counts, added).items():
-        self_weights.subtract({row.frame: row.samples for row in stacks.functions(moved)})
-        self_weights[frame] += sum(moved.values())
-    total = sum(counts.values())
-    functions = [
-        function._replace(samples=self_weights[frame], self_share=self_weights[frame] / total)
-        for frame, function in (rows | added).items()
+def listed_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFunction]:
+    """Return the rows of a table of functions, in descending order of self share."""
+    rows = [
+        function
+        for function in hot_paths_for(table).functions(counts)
+        # That `main` or a lambda calls other functions says nothing.
+        if function.samples or code_origin(function.frame) is not CodeOrigin.ENTRY_POINT
     ]
-    return sorted(functions, key=lambda function: function.samples, reverse=True)
+    background = Counter[int]()
+    for stack, shown in _background_stacks(table, counts).items():
+        background[shown] += counts[stack]
+    rows += _rows_of_all_frames(table, background, sum(counts.values()))
+    return sorted(rows, key=_rank)
 
 
-def cpu_functions(
-    state: RunState,
-    stacks: AppStacks,
-    hot_paths: HotPathFinder,
-    locator: SourceLocator,
-    samples: SampleFilter,
-) -> CpuFunctions:
-    """Attribute the CPU samples that match a filter to the application's functions."""
-    merged = profile_of(state, samples)
-    functions = locator.locate(listed_functions(stacks, hot_paths, merged.counts), merged.counts)
-    sample_count = sum(merged.counts.values())
-    return CpuFunctions(
-        tuple(functions),
-        sample_count,
-        merged.counts,
-        merged.runtime.share,
-        merged.runtime.samples,
-        merged.runtime.missed_share,
-    )
+def listed_symbols(table: StackTable, counts: Mapping[int, int]) -> list[AppFunction]:
+    """Return the rows of a table of all frames, in descending order of self share."""
+    without_lines = table.cached(StackTable.without_lines)
+    stacks = remap_counts(counts, {stack: without_lines(stack) for stack in counts})
+    return _rows_of_all_frames(table, stacks, sum(counts.values()))
+
+
+def shown_stacks(table: StackTable, counts: Mapping[int, int]) -> dict[int, int]:
+    """Map each stack to the stack of its frames that `listed_functions` shows."""
+    functions_of = table.cached(_functions_of)
+    return {stack: functions_of(stack) for stack in counts} | _background_stacks(table, counts)
+
+
+def cpu_functions(profile: Profile, locator: SourceLocator) -> CpuFunctions:
+    """Return the functions of a profile with their source lines."""
+    functions = listed_functions(profile.table, profile.counts)
+    return CpuFunctions(tuple(locator.locate(functions, profile.counts)), profile)
+
+
+def _functions_of(table: StackTable, stack: int) -> int:
+    return table.stack_id(hot_paths_for(table).function_ids(stack))
+
+
+def _background_stacks(table: StackTable, counts: Mapping[int, int]) -> dict[int, int]:
+    """Map the stacks that have only runtime and system code to the frame that stands for them."""
+    background = hot_paths_for(table).without_functions(counts)
+    other_weight = sum(counts.values()) - sum(background.values())
+    reduced = app_stacks(table).map_stacks(background, other_weight)
+    without_lines = table.cached(StackTable.without_lines)
+    return {stack: without_lines(reduced[stack]) for stack in background}
+
+
+def _rows_of_all_frames(
+    table: StackTable, counts: Mapping[int, int], total: int
+) -> list[AppFunction]:
+    return [
+        AppFunction(
+            spot.frame,
+            spot.frame.file,
+            spot.frame.line,
+            self_share=spot.self_weight / total,
+            total_share=spot.total / total,
+            samples=spot.self_weight,
+        )
+        for spot in hotspots(table, counts)
+        if spot.total
+    ]
+
+
+def _rank(function: AppFunction) -> tuple[int, float, str, str]:
+    return -function.samples, -function.total_share, function.symbol, function.file
 
 
 def wait_functions(slices: Iterable[Slice], locator: SourceLocator) -> tuple[WaitFunction, ...]:

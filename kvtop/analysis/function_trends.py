@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from dataclasses import replace
 from math import floor
 
-from kvtop.analysis.app_frames import app_stacks
+from kvtop.analysis.function_tables import shown_stacks
+from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.profile.frames import Frame
-from kvtop.profile.inlined import with_inlined
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope, TimeRange
-from kvtop.profile.stacks import merge_counts
+from kvtop.profile.stacks import remap_counts
 from kvtop.state.run_state import RunState
 
 SelfSamples = Mapping[Frame, int]
@@ -20,7 +21,7 @@ _MAX_DELIVERY_DELAY_SECONDS = 2.0
 
 
 class FunctionTrends:
-    """Divides the shown time into buckets, and counts each function's self samples in them.
+    """Divides the shown time into buckets, and sums the periods of self samples by function.
 
     Buckets are aligned to multiples of their length, so each is counted once and then only shifts.
     """
@@ -40,12 +41,13 @@ class FunctionTrends:
             raw: Whether a sample counts for its innermost frame, or for the application's.
         """
         state = self._state
-        start, end = scope.bounds(state.newest)
-        assert start is not None and end is not None
+        selection = scope.filter(state.newest, label)
+        assert selection.end is not None
         step = scope.window / self._bucket_count
         view = (
             step,
             label,
+            scope.tids,
             raw,
             state.ring.event,
             state.table.rename_count,
@@ -54,29 +56,27 @@ class FunctionTrends:
         cached = self._final_buckets if view == self._cached_for else {}
         self._final_buckets, self._cached_for = {}, view
         buckets = []
-        after_last = floor(end / step)
+        after_last = floor(selection.end / step)
         for index in range(after_last - self._bucket_count, after_last):
             time = TimeRange(index * step, (index + 1) * step)
-            bucket = cached[index] if index in cached else self._count(time, label, raw)
+            bucket = cached[index] if index in cached else self._count(time, selection, raw)
             if time.end < state.newest - _MAX_DELIVERY_DELAY_SECONDS:
                 self._final_buckets[index] = bucket
             buckets.append(bucket)
         return buckets
 
-    def _count(self, time: TimeRange, label: str | None, raw: bool) -> SelfSamples | None:
+    def _count(self, time: TimeRange, selection: SampleFilter, raw: bool) -> SelfSamples | None:
         state, table = self._state, self._state.table
         if not state.sampled_seconds(time.start, time.end):
             return None
-        samples = SampleFilter(
-            time.start, time.last, None if label is None else frozenset((label,))
-        )
+        samples = replace(selection, start=time.start, end=time.last)
+        profile = profile_of(state, samples, Measure.NATIVE if raw else Measure.CPU)
+        counts = profile.counts
         if not raw:
-            counts = merge_counts(
-                with_inlined(table, state.ring.stack_counts_by_origin(samples)).values()
-            )
-            return {row.frame: row.samples for row in app_stacks(table).functions(counts)}
+            counts = remap_counts(counts, shown_stacks(table, counts))
         leaves = Counter[Frame]()
-        for stack, weight in state.ring.stack_counts(samples).items():
+        for stack, weight in counts.items():
             for leaf in table.frames(stack)[-1:]:
-                leaves[table.frame(leaf).function] += weight
+                # The sampling rate may differ between buckets.
+                leaves[table.frame(leaf).function] += round(weight * (profile.period or 1))
         return leaves

@@ -124,6 +124,11 @@ class _Weights:
     """The self weight, plus an application function's time in packages."""
     by_line: dict[int, int] = field(default_factory=dict)
 
+    @property
+    def hottest_line(self) -> int:
+        lines = sorted(line for line, weight in self.by_line.items() if weight)
+        return max(lines, key=self.by_line.__getitem__, default=0)
+
 
 class HotPathFinder:
     """Finds hot paths in the stacks of one table. It caches the reduced form of each stack."""
@@ -133,6 +138,9 @@ class HotPathFinder:
         self._table_version = table.generation, table.rename_count
         self._steps_by_stack: dict[int, _Steps | None] = {}
         self._frame_steps: dict[tuple[int, _Role], _Step] = {}
+        self._summed_counts: dict[int, int] = {}
+        self._sums: dict[int, _Weights] = {}
+        """The weights of the functions in ``_summed_counts``."""
 
     def find(
         self, counts: Mapping[int, int], among: Collection[int] | None = None
@@ -155,42 +163,14 @@ class HotPathFinder:
         return self._path_to(end, stacks, weights, total, is_flat=score < MIN_SELF_SHARE * total)
 
     def functions(self, counts: Mapping[int, int]) -> list[AppFunction]:
-        """Return all functions that can be on a hot path, in descending order of self share."""
+        """Return all functions that can be on a hot path, in descending order of self share.
+
+        Their weights are running sums, so a moving window costs only as much as has changed.
+        """
         total = sum(counts.values())
-        weights = _weigh(self._reduce(counts)).values()
+        weights = self._update_sums(counts).values()
         by_self_weight = sorted(weights, key=lambda function: function.self_weight, reverse=True)
         return [self._function(function, total) for function in by_self_weight]
-
-    def hot_functions(self, counts: Mapping[int, int]) -> list[AppFunction]:
-        """Return the end of the hot path, and any other function with much self time."""
-        total = sum(counts.values())
-        stacks = self._reduce(counts)
-        if not stacks:
-            return []
-        weights = _weigh(stacks)
-        end, _ = _choose_end(stacks, weights, total)
-        return [
-            self._function(function, total)
-            for function_id, function in weights.items()
-            if function_id == end or function.self_weight >= MIN_SELF_SHARE * total
-        ]
-
-    def split_by_innermost(
-        self, counts: Mapping[int, int], functions: Collection[Frame]
-    ) -> dict[Frame, dict[int, int]]:
-        """Group stacks by the innermost of some functions, unless application code is below it."""
-        self._drop_stale_ids()
-        frames = {self._table.intern(frame): frame for frame in functions}
-        groups = defaultdict[Frame, dict[int, int]](dict)
-        for stack, weight in counts.items():
-            steps = self._steps(stack)
-            for step in reversed(steps.calls) if steps else ():
-                if step.function in frames:
-                    groups[frames[step.function]][stack] = weight
-                    break
-                if step.in_application:
-                    break
-        return groups
 
     def innermost_depth(self, stack: int) -> int | None:
         """Return the index of the frame that a stack's self time counts for."""
@@ -210,6 +190,27 @@ class HotPathFinder:
         *callers, innermost = steps.calls
         named = [step.function for step in callers if step.role is not _Role.ENTRY_POINT]
         return [*named, innermost.function]
+
+    def without_functions(self, counts: Mapping[int, int]) -> dict[int, int]:
+        """Return the stacks that have only the code of the runtime and the system."""
+        self._drop_stale_ids()
+        return {stack: weight for stack, weight in counts.items() if self._steps(stack) is None}
+
+    def _update_sums(self, counts: Mapping[int, int]) -> dict[int, _Weights]:
+        self._drop_stale_ids()
+        previous = self._summed_counts
+        changed = {stack for stack, _ in counts.items() ^ previous.items()}
+        if len(changed) > len(counts):
+            previous, changed, self._sums = {}, set(counts), {}
+        changes = [
+            (steps, counts.get(stack, 0) - previous.get(stack, 0))
+            for stack in changed
+            if (steps := self._steps(stack)) is not None
+        ]
+        _add_weights(self._sums, changes)
+        self._sums = {key: weights for key, weights in self._sums.items() if weights.total}
+        self._summed_counts = dict(counts)
+        return self._sums
 
     def _path_to(
         self,
@@ -246,7 +247,7 @@ class HotPathFinder:
     def _function(self, weights: _Weights, total: int, line: int | None = None) -> AppFunction:
         frame = self._table.frame(weights.step.function)
         if line is None:
-            line = max(weights.by_line, key=weights.by_line.__getitem__, default=0)
+            line = weights.hottest_line
         return AppFunction(
             frame,
             frame.file,
@@ -267,6 +268,7 @@ class HotPathFinder:
             self._table_version = version
             self._steps_by_stack.clear()
             self._frame_steps.clear()
+            self._summed_counts, self._sums = {}, {}
 
     def _steps(self, stack: int) -> _Steps | None:
         if stack not in self._steps_by_stack:
@@ -305,6 +307,12 @@ class HotPathFinder:
             function_id = self._table.intern(frame.function)
             self._frame_steps[frame_id, role] = _Step(function_id, frame.line, role, in_application)
         return self._frame_steps[frame_id, role]
+
+
+@lru_cache(maxsize=2)
+def hot_paths_for(table: StackTable) -> HotPathFinder:
+    """Return the finder that all views of a table share. Use it from the main thread only."""
+    return HotPathFinder(table)
 
 
 class _FrameInfo(NamedTuple):
@@ -384,6 +392,11 @@ def _is_body_of(frame: Frame, caller: Frame) -> bool:
 
 def _weigh(stacks: Sequence[tuple[_Steps, int]]) -> dict[int, _Weights]:
     functions: dict[int, _Weights] = {}
+    _add_weights(functions, stacks)
+    return functions
+
+
+def _add_weights(functions: dict[int, _Weights], stacks: Sequence[tuple[_Steps, int]]) -> None:
     for steps, weight in stacks:
         for function_id, step in steps.distinct.items():
             weights = functions.get(function_id)
@@ -397,7 +410,6 @@ def _weigh(stacks: Sequence[tuple[_Steps, int]]) -> dict[int, _Weights]:
         functions[innermost].direct += weight
         if steps.innermost_in_application not in (None, innermost):
             functions[steps.innermost_in_application].direct += weight
-    return functions
 
 
 def _choose_end(

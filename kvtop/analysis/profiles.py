@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum, auto
+from functools import lru_cache
 
 from kvtop.analysis.cpu_profile import cpu_profile, native_profile
 from kvtop.profile.model import Profile
@@ -26,6 +27,14 @@ def profile_of(
     weight: Weight = "samples",
 ) -> Profile:
     """Return the profile of a time range, and of some processes or threads."""
+    return _sampled_profile(state, samples, measure, weight, state.sample_revision)
+
+
+@lru_cache(maxsize=4)
+def _sampled_profile(
+    state: RunState, samples: SampleFilter, measure: Measure, weight: Weight, revision: object
+) -> Profile:
+    """Build a profile once for all the views that show it, until the ``revision`` changes."""
     if measure is Measure.NATIVE:
         return native_profile(state, samples, weight)
     return cpu_profile(state, samples, weight)

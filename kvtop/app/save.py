@@ -25,7 +25,7 @@ from kvtop.profile.scope import shown_event
 from kvtop.profile.tree import TreeOptions, ViewOptions
 from kvtop.recording.meta import RecordingError
 from kvtop.session.recorder import Recorder
-from kvtop.widgets.samples import samples
+from kvtop.widgets.samples import shown_profile
 
 
 def save_flamegraph(app: SessionApp) -> None:
@@ -99,7 +99,7 @@ def _request(app: SessionApp) -> SaveRequest:
         counts, shown = screen.counts(), screen.shown()
     else:
         scope, unit = app.scope, "samples"
-        counts = samples(screen.viewer).counts
+        counts = shown_profile(screen.viewer).counts
         shown = ViewOptions({"": trimmer.trim(counts, scope.all_frames)}, TreeOptions())
     start, end = scope.bounds(state.newest)
     window = scope.window

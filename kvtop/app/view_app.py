@@ -20,7 +20,7 @@ from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util.formatting import amount, as_sentence
 from kvtop.widgets.dialogs import TextScreen
 from kvtop.widgets.keys import KEYS, Key
-from kvtop.widgets.samples import function_in, location
+from kvtop.widgets.samples import function_in, location, self_stacks
 
 _FILE_ACTIONS = ("open_selection", "back", "search", "focus_next", "save", "help", "quit")
 
@@ -100,7 +100,10 @@ class ViewApp(ScreenApp):
         unit = self.file_screen.profile.meta.unit
         counts = merge_counts(self.file_screen.shown().groups.values())
         function = function_in(self.state.table, counts, frame)
-        total, self_weight = amount(function.total, unit), amount(function.self_weight, unit)
+        own = self_stacks(
+            self.state.table, self.file_screen.raw_counts, frame, self.scope.all_frames
+        )
+        total, self_weight = amount(function.total, unit), amount(sum(own.values()), unit)
         lines = [f"total {total}, self {self_weight}", "", "Callers"]
         for caller in function.callers:
             weight, symbol = amount(caller.weight, unit), caller.frame.symbol

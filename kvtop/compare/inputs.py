@@ -6,14 +6,13 @@ same ID in all of them.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from math import inf
 
-from kvtop.analysis.app_frames import AppStacks
-from kvtop.analysis.hot_path import HotPathFinder
+from kvtop.analysis.function_tables import shown_stacks
+from kvtop.analysis.hot_path import HotPathFinder, hot_paths_for
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.compare.blocks import (
     BlockReader,
@@ -31,11 +30,10 @@ from kvtop.formats.model import ReadOptions, RecordedProfile
 from kvtop.formats.read import public_name, short_name
 from kvtop.formats.url import is_clickhouse_url
 from kvtop.loader import load_profile
-from kvtop.profile.code_origin import CodeOrigin, code_origin, is_compiled_python, is_package_code
+from kvtop.profile.code_origin import is_compiled_python, is_package_code
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.matching import match_stacks, move_stacks
 from kvtop.profile.model import Profile, Split
-from kvtop.profile.modules import installed_package
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.scope import is_clock_event
 from kvtop.profile.stacks import StackTable, remap_counts
@@ -45,8 +43,6 @@ from kvtop.util.sanitize import safe_text
 
 _MAX_PERIOD_SPREAD = 1.05
 """Runs whose mean sampling periods differ by less than this factor have the same rate."""
-_MIN_DOMINANT_PACKAGE_SHARE = 0.5
-"""As self time of its callers, such a package would hide where most of the time goes."""
 
 
 def open_pair(
@@ -66,13 +62,13 @@ def open_pair(
     _convert_to_common_unit(runs, needs_time=any(map(_has_mixed_rates, (before, after))))
 
     # Lines move between versions, so functions are matched without them.
-    finder = HotPathFinder(table)
+    finder = hot_paths_for(table)
     hottest_lines = _hottest_lines(table, finder, before, after)
     _remap(runs, match_stacks(table, _stacks(before), _stacks(after)))
     if selection.everything:
         return Pair(before, after, table, hottest_lines, everything=True, per_run=per_run)
 
-    attributed = _attributed_stacks(table, finder, before, after)
+    attributed = shown_stacks(table, dict.fromkeys(_stacks(runs), 0) | total_counts(runs))
     detailed = {stack: _detailed_stack(table, stack, new) for stack, new in attributed.items()}
     detailed_sides = [[run.remapped(detailed) for run in side] for side in (before, after)]
     _remap(runs, attributed)
@@ -104,51 +100,6 @@ def _is_per_run(runs: Sequence[Run], selection: Selection) -> bool:
             "record with kvtop --once -- COMMAND, and omit --skip, --target and --event."
         )
     return selection.per_run
-
-
-def _attributed_stacks(
-    table: StackTable, finder: HotPathFinder, before: list[Run], after: list[Run]
-) -> dict[int, int]:
-    """Reduce each stack to its functions in the application and in installed packages.
-
-    A stack without any is reduced as in the other views: to the runtime or the system library.
-    """
-    hot = {
-        function.frame
-        for side in (before, after)
-        for function in finder.hot_functions(total_counts(side))
-    }
-    hot_packages = {installed_package(frame) for frame in hot if is_package_code(frame)}
-    hot_packages |= _dominant_packages(finder, before) | _dominant_packages(finder, after)
-    weights = dict.fromkeys(_stacks(before + after), 0) | total_counts(before + after)
-    reduced = AppStacks(table).map_stacks(weights)
-    for stack in weights:
-        if function_ids := finder.function_ids(stack):
-            kept = _without_cold_libraries(table, function_ids, hot, hot_packages)
-            reduced[stack] = table.stack_id(kept)
-    return reduced
-
-
-def _dominant_packages(finder: HotPathFinder, side: Sequence[Run]) -> set[str]:
-    """Return the packages that have most of a side's time, even if spread over many functions."""
-    shares = defaultdict[str, float](float)
-    for function in finder.functions(total_counts(side)):
-        if package := installed_package(function.frame):
-            shares[package] += function.self_share
-    return {package for package, share in shares.items() if share >= _MIN_DOMINANT_PACKAGE_SHARE}
-
-
-def _without_cold_libraries(
-    table: StackTable, function_ids: list[int], hot: set[Frame], hot_packages: set[str]
-) -> list[int]:
-    """Let time in a library without a hot function count for its caller, as the other views do."""
-    for depth in reversed(range(len(function_ids))):
-        frame = table.frame(function_ids[depth])
-        is_in_application = code_origin(frame) >= CodeOrigin.ENTRY_POINT
-        is_in_hot_package = is_package_code(frame) and installed_package(frame) in hot_packages
-        if is_in_application or is_in_hot_package or frame in hot:
-            return function_ids[: depth + 1]
-    return function_ids
 
 
 def _stacks(runs: Iterable[Run]) -> set[int]:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from math import ceil, inf
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, with_application_names
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
+from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
 from kvtop.analysis.wall_time.slices import total_seconds
@@ -109,20 +110,18 @@ class Diagnoser:
     def cpu_functions(self, scope: Scope, label: str | None = None) -> CpuFunctions:
         """Return the application's functions by CPU time, for one target or host, or for all."""
         state, cache = self._state, self._cache(scope)
-        samples = scope.filter(self._newest(), label)
-        revisions = state.ring.revision, state.runtime_samples.revision, state.sources.revision
+        samples = scope.filter(state.sampled_until, label)
         revision = (
-            revisions,
-            state.table.rename_count,
+            state.sample_revision,
+            state.sources.revision,
             samples.start,
             tuple(state.locations.values()),
         )
         if revision != cache.cpu_revision:
             cache.cpu_revision, cache.cpu_tables = revision, {}
         if label not in cache.cpu_tables:
-            queries = self._stacks
             cache.cpu_tables[label] = cpu_functions(
-                state, queries.app_stacks, queries.hot_paths, queries.locator, samples
+                profile_of(state, samples), self._stacks.locator
             )
         return cache.cpu_tables[label]
 
@@ -145,13 +144,8 @@ class Diagnoser:
         labels = {pid: history[-1].label for pid, history in self._state.activity.processes.items()}
         return {pid for pid, name in labels.items() if label in (None, name, host_of(name))}
 
-    def _newest(self) -> float:
-        state = self._state
-        return max(
-            state.newest, state.ring.last_time or 0.0, state.runtime_samples.last_time or 0.0
-        )
-
     def _cache(self, scope: Scope) -> _ScopeCache:
+        scope = replace(scope, all_frames=False)  # It changes only how stacks are drawn.
         cache = self._caches.pop(scope, None) or _ScopeCache()
         self._caches[scope] = cache  # The most recently used one is last.
         if len(self._caches) > MAX_CACHED_SCOPES:
@@ -189,7 +183,7 @@ class Diagnoser:
 
     def _crash(self, scope: Scope) -> list[Detection]:
         """Return the detection of the latest crash in a scope, if there is one."""
-        start, _ = scope.bounds(self._newest())
+        start, _ = scope.bounds(self._state.sampled_until)
         assert start is not None
         end = inf if scope.range is None else scope.range.end
         markers = [marker for marker in self._state.markers.items if start <= marker.time < end]
@@ -256,7 +250,7 @@ class Diagnoser:
         if analysis.summary is not None and not has_only_saturation:
             return problems
         # The command ran too briefly for a wall-time breakdown, but it may have been sampled.
-        path = self._stacks.hot_paths.find(self.cpu_functions(scope).counts)
+        path = self._stacks.hot_paths.find(self.cpu_functions(scope).profile.counts)
         return problems if path is None else [hot_path_detection(path), *problems]
 
     def _stopped_process(self) -> list[Detection]:

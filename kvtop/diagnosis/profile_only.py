@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 
-from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.function_tables import CpuFunctions, listed_functions
-from kvtop.analysis.hot_path import HotPath, HotPathFinder
+from kvtop.analysis.hot_path import HotPath, hot_paths_for
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Context, Wait
 from kvtop.diagnosis.detection import Detection
@@ -18,28 +16,25 @@ from kvtop.diagnosis.render import render
 from kvtop.diagnosis.rules.cpu import CpuHotspot, FlatProfile, SlowImport
 from kvtop.diagnosis.rules.summary import EventHotspot
 from kvtop.diagnosis.statement import Tables
-from kvtop.profile.stacks import StackTable
+from kvtop.profile.model import Profile
 from kvtop.util.sanitize import safe_text
 
 MIN_SAMPLES = 50
 """With fewer, a share of 30% is uncertain by more than 12 points."""
 
 
-def diagnose_profile(
-    table: StackTable, counts: Mapping[int, int], samples: int | None, is_cpu_time: bool
-) -> Diagnosis:
-    """Name the function that takes the most time. ``counts`` may be samples or times.
+def diagnose_profile(profile: Profile, samples: int | None, is_cpu_time: bool) -> Diagnosis:
+    """Name the function that takes the most time. The weights may be samples or times.
 
     ``samples`` is the number of samples behind them, or None if it is unknown.
     """
     if samples is not None and samples < MIN_SAMPLES:
         return Diagnosis(pending=f"A diagnosis needs at least {MIN_SAMPLES} samples")
-    hot_paths = HotPathFinder(table)
-    path = hot_paths.find(counts)
+    path = hot_paths_for(profile.table).find(profile.counts)
     if path is None or path.is_flat:
         return Diagnosis(pending="No function stands out")
-    functions = listed_functions(AppStacks(table), hot_paths, counts)
-    cpu = CpuFunctions(tuple(functions), sum(counts.values()), counts, 0.0)
+    functions = listed_functions(profile.table, profile.counts)
+    cpu = CpuFunctions(tuple(functions), profile)
     finding = render(hot_path_detection(path), Tables(cpu=lambda: cpu, waits=lambda: ()))
     if not is_cpu_time:
         headline = f"{function_location(path.end)} takes {path.end.total_share:.0%} of the time"
@@ -55,12 +50,12 @@ def hot_path_detection(path: HotPath) -> Detection:
     return Detection(evidence, evidence.kind, View.FLAMEGRAPH, share, path.end, context)
 
 
-def diagnose_event(table: StackTable, counts: Mapping[int, int], event: str) -> Diagnosis:
+def diagnose_event(profile: Profile, event: str) -> Diagnosis:
     """Name the function with the most samples of an event that is not time."""
-    functions = AppStacks(table).functions(counts)
-    if not functions or sum(counts.values()) < MIN_SAMPLES:
+    functions = listed_functions(profile.table, profile.counts)
+    if not functions or profile.total < MIN_SAMPLES:
         return Diagnosis(pending=f"A diagnosis needs at least {MIN_SAMPLES} samples")
     hotspot = EventHotspot.among(event, functions)
     detection = Detection(hotspot, hotspot.kind, View.FLAMEGRAPH, hotspot.share, hotspot.function)
-    tables = Tables(cpu=lambda: CpuFunctions((), 0, {}, 0.0), waits=lambda: ())
+    tables = Tables(cpu=lambda: CpuFunctions((), profile), waits=lambda: ())
     return Diagnosis(summary=render(detection, tables))

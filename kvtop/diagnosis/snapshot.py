@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
-from kvtop.analysis.hot_path import HotPathFinder
+from kvtop.analysis.hot_path import HotPathFinder, hot_paths_for
 from kvtop.analysis.page_faults import FaultStacks, fault_stacks
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.routes import Traffic
@@ -49,7 +49,7 @@ class StackQueries:
     @cached_property
     def hot_paths(self) -> HotPathFinder:
         """Follows stacks into installed packages, where `functions` stops at the application."""
-        return HotPathFinder(self.app_stacks.table)
+        return hot_paths_for(self.app_stacks.table)
 
     def with_innermost_calls(self, slices: Iterable[Slice]) -> list[Slice]:
         """Return slices whose calls are those of their innermost function, even of a package.

@@ -96,8 +96,8 @@ def make_statement(context: Context, tables: Tables) -> Statement:
 def _cpu_statement(context: Context, function: AppFunction, table: CpuFunctions) -> Statement:
     row = table.find(function.frame)
     if row is None and context.hot_path is not None:
-        row = function  # Tables list only the hottest functions of packages.
-    if row is None or table.samples < MIN_SAMPLES_FOR_SHARE:
+        row = function  # It has left the window since the rules ran.
+    if row is None or table.profile.total < MIN_SAMPLES_FOR_SHARE:
         return Statement(function, function_location(function), activity(context.wait))
     row = row._replace(within=function.within)
     total, own = percent(row.total_share), percent(row.self_share)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from kvtop.analysis.app_frames import AppFunction, dominant_function
+from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.wall_time.slices import main_state, majority
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
@@ -110,7 +111,7 @@ def _event_hotspot(snapshot: Snapshot) -> EventHotspot | None:
     samples = snapshot.other_event
     if samples is None or sum(samples.named.counts.values()) < MIN_SAMPLES_FOR_SHARE:
         return None
-    functions = snapshot.stacks.app_stacks.functions(samples.named.counts)
+    functions = listed_functions(samples.named.table, samples.named.counts)
     if not functions:
         return None
     hotspot = EventHotspot.among(samples.event, functions)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Generic, NamedTuple, TypeVar
 
@@ -31,19 +31,12 @@ class Hotspot(NamedTuple):
     """The weight of the stacks that contain it. A recursive stack counts once."""
 
 
-def hotspots(
-    table: StackTable, counts: Mapping[int, int], skip_interpreter_frames: bool = False
-) -> list[Hotspot]:
-    """Return every function in the stack counts, sorted by descending self weight.
-
-    With ``skip_interpreter_frames``, time in CPython's call machinery counts toward its caller.
-    """
+def hotspots(table: StackTable, counts: Mapping[int, int]) -> list[Hotspot]:
+    """Return every function in the stack counts, sorted by descending self weight."""
     self_weights: dict[int, int] = {}
     totals: dict[int, int] = {}
     for stack, weight in counts.items():
-        frames: Sequence[int] = table.frames(stack)
-        if skip_interpreter_frames:
-            frames = [frame for frame in frames if frame not in table.interpreter_frames] or frames
+        frames = table.frames(stack)
         if not frames:
             continue
         self_weights[frames[-1]] = self_weights.get(frames[-1], 0) + weight

@@ -221,13 +221,12 @@ class StackTable:
             self._cached_facts[fact] = cache(partial(fact, self))
         return self._cached_facts[fact]
 
-    def without_lines(self, counts: Mapping[int, int]) -> dict[int, int]:
-        """Merge the counts of stacks that differ only in the line numbers of managed frames."""
-        new_ids = {}
-        for stack in counts:
-            functions = [self.intern(self._frames[frame].function) for frame in self.frames(stack)]
-            new_ids[stack] = self.packed_id(pack(functions))
-        return remap_counts(counts, new_ids)
+    def without_lines(self, stack_id: int) -> int:
+        """Return the same stack without the line numbers of its managed frames."""
+        if not self.has_managed_frames(stack_id):
+            return stack_id
+        functions = [self.intern(self._frames[frame].function) for frame in self.frames(stack_id)]
+        return self.packed_id(pack(functions))
 
     def is_truncated(self, stack_id: int) -> bool:
         """Return whether unwinding stopped before it reached the start of the thread.

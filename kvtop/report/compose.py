@@ -10,7 +10,6 @@ from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.profile_only import diagnose_event, diagnose_profile
 from kvtop.formats.model import measures_cpu_time
 from kvtop.profile.scope import WHOLE_RUN
-from kvtop.profile.stacks import merge_counts
 from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.report.blocks import Report, Section
 from kvtop.report.sections import (
@@ -62,7 +61,7 @@ def _sections(source: ReportInput, with_flamegraphs: bool) -> Iterator[Section]:
         yield Section("flamegraph", "Flamegraph", flamegraphs.application(source), collapsed=False)
     if recorded is not None:
         yield Section("metrics", "Metrics", metrics.metric_blocks(recorded), collapsed=False)
-    if source.counts:
+    if source.profile.counts:
         yield Section("functions", "Hot functions", functions.hot_functions(source))
         yield Section("layers", "Layers", functions.layer_breakdown(source))
     if recorded is not None:
@@ -82,10 +81,10 @@ def _diagnose(source: ReportInput) -> Diagnosis:
     if recorded is not None and recorded.state.activity.machine:
         return Diagnoser(recorded.state, is_final=True).diagnosis(WHOLE_RUN)
     # Other profiles, and old recordings, have only stacks.
-    return _diagnose_stacks(source, source.counts)
+    return _diagnose_stacks(source)
 
 
-def _diagnose_stacks(source: ReportInput, counts: dict[int, int]) -> Diagnosis:
+def _diagnose_stacks(source: ReportInput) -> Diagnosis:
     profile = source.profile
     if source.unit != SAMPLES_UNIT and not profile.is_time:
         return Diagnosis(
@@ -94,16 +93,15 @@ def _diagnose_stacks(source: ReportInput, counts: dict[int, int]) -> Diagnosis:
     if profile.is_difference:
         return Diagnosis(pending="A diagnosis needs a whole profile, but this one is a difference")
     if source.counted_event:
-        return diagnose_event(source.table, counts, source.counted_event)
+        return diagnose_event(profile, source.counted_event)
     if source.unit == SAMPLES_UNIT:
-        return diagnose_profile(source.table, counts, sum(counts.values()), is_cpu_time=True)
+        return diagnose_profile(profile, profile.total, is_cpu_time=True)
     is_cpu_time = measures_cpu_time(profile.meta.event)
-    return diagnose_profile(source.table, counts, profile.sample_count or None, is_cpu_time)
+    return diagnose_profile(profile, profile.sample_count or None, is_cpu_time)
 
 
 def _hotspot(source: ReportInput) -> str:
-    counts = merge_counts(source.merged_groups().values())
-    findings = _diagnose_stacks(source, counts).findings
+    findings = _diagnose_stacks(source).findings
     return findings[0].headline if findings else ""
 
 
@@ -128,6 +126,6 @@ def _caveats(source: ReportInput) -> list[str]:
             "This file contains only stacks. For throughput, latency, counters, events and "
             "off-CPU time, use kvtop run --record FILE."
         )
-    elif not source.counts:
+    elif not source.profile.counts:
         caveats.append("The recording has no samples, so it has no functions or flamegraphs.")
     return caveats

@@ -6,17 +6,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from kvtop.analysis.profiles import profile_of
+from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.events import WALL_CLOCK
 from kvtop.fleet.clickhouse.read import FleetDetails, FleetProfile
 from kvtop.formats.model import RecordedProfile, measures_cpu_time
 from kvtop.formats.read import public_name, short_name
 from kvtop.loader import load_profile
 from kvtop.profile.layers import Rule
-from kvtop.profile.model import Profile, Split
-from kvtop.profile.ring import ALL_SAMPLES, GroupKey, group_counts
-from kvtop.profile.stacks import StackTable, merge_counts
-from kvtop.profile.tree import Groups
+from kvtop.profile.model import Profile
+from kvtop.profile.stacks import StackTable
 from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.recording.meta import RecordingMeta
 from kvtop.state.run_state import RunState
@@ -51,8 +49,6 @@ class ReportInput:
     profile: Profile
     rules: Sequence[Rule]
     """The rules that assign frames to layers."""
-    groups: Groups
-    """The on-CPU stack counts of each target or command."""
     recorded: RecordedRun | None = None
     fleet: FleetDetails | None = None
 
@@ -88,7 +84,7 @@ class ReportInput:
         """The number of samples behind a weight of 1; 0 if the sampling error is unknown."""
         if self.recorded is not None:
             return 1.0
-        return self.profile.sample_count / (sum(self.counts.values()) or 1)
+        return self.profile.sample_count / (self.profile.total or 1)
 
     @property
     def seconds(self) -> float:
@@ -102,17 +98,11 @@ class ReportInput:
         return profile.recording.notes if isinstance(profile, RecordedProfile) else profile.notes
 
     @property
-    def counts(self) -> dict[int, int]:
-        """The stack counts of all groups together."""
-        return merge_counts(self.groups.values())
-
-    def merged_groups(self) -> Groups:
-        """Return `groups` with the runtime sampler's function names, where perf has none."""
+    def native(self) -> Profile:
+        """The profile with perf's own stacks. Only a recording has others."""
         if self.recorded is None:
-            return self.groups
-        state = self.recorded.state
-        stacks = profile_of(state)
-        return group_counts(stacks.counts_by_thread, GroupKey.LABEL)
+            return self.profile
+        return profile_of(self.recorded.state, measure=Measure.NATIVE)
 
 
 def open_input(path: str, rules: Sequence[Rule]) -> ReportInput:
@@ -122,17 +112,15 @@ def open_input(path: str, rules: Sequence[Rule]) -> ReportInput:
 
 def report_input(path: str, profile: Profile, rules: Sequence[Rule]) -> ReportInput:
     """Add what a recording or a fleet has besides the profile that was loaded from ``path``."""
-    groups = profile.positive_groups(Split.COMMAND)
     if isinstance(profile, FleetProfile):
         # The URL can be shown, because one with credentials is refused.
         reader = profile.reader
-        return ReportInput(path, reader.query.title, profile, rules, groups, fleet=reader.details())
-    source = ReportInput(public_name(path), short_name(path), profile, rules, groups)
+        return ReportInput(path, reader.query.title, profile, rules, fleet=reader.details())
+    source = ReportInput(public_name(path), short_name(path), profile, rules)
     if isinstance(profile, RecordedProfile):
         state, recording = profile.state, profile.recording
         # Include the targets that exited before the recording ended.
         all_targets = {target.label: target for target in state.all_targets.values()}
         state.targets = all_targets | state.targets
-        source.groups = state.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)
         source.recorded = RecordedRun(recording.meta, state, *recording.span)
     return source

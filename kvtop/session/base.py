@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.linux.output_files import OutputDirectory
-from kvtop.profile.ring import SampleFilter
 from kvtop.session import debug_log
 from kvtop.session.errors import FaultError
 
@@ -174,10 +173,6 @@ class Session(ABC):
         """The end of the measured time, which is `now` while the run continues."""
         last = self.state.ring.last_time if self.ended else self._finished_at
         return self.now if last is None else last
-
-    def recent_stacks(self, window: float) -> dict[int, int]:
-        """Return the CPU samples of the last ``window`` measured seconds, by stack ID."""
-        return self.state.ring.stack_counts(SampleFilter(start=self.measured_until - window))
 
     def diagnosis(self, scope: Scope) -> Diagnosis:
         """Return why the targets are slow.

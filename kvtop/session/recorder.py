@@ -188,13 +188,11 @@ async def _write_in_batches(writer: RecordingWriter, events: Iterator[Event]) ->
 def _hot_function_sources(state: RunState) -> Iterator[FunctionSource]:
     """Yield the source of the hottest functions, so that a replay can show it."""
     # Imported here, because --ssh ships this module but not these.
-    from kvtop.analysis.app_frames import AppStacks
     from kvtop.analysis.function_tables import listed_functions
-    from kvtop.analysis.hot_path import HotPathFinder
     from kvtop.analysis.profiles import profile_of
 
     counts = profile_of(state).counts
-    functions = listed_functions(AppStacks(state.table), HotPathFinder(state.table), counts)
+    functions = listed_functions(state.table, counts)
     functions.sort(key=lambda function: function.total_share, reverse=True)
     for function in functions[:_MAX_FUNCTION_SOURCES]:
         if (source := _function_source(state, function.frame)) is not None:

@@ -274,6 +274,17 @@ class RunState:
         return max(times)
 
     @property
+    def sampled_until(self) -> float:
+        """Where the moving window of a profile ends. Samples may be later than `newest`."""
+        return max(self.newest, self.ring.last_time or 0.0, self.runtime_samples.last_time or 0.0)
+
+    @property
+    def sample_revision(self) -> object:
+        """Changes whenever the CPU samples, their names or the IDs of derived stacks may have."""
+        names = self.table.generation, tuple(self.table.inlined.values())
+        return self.ring.revision, self.runtime_samples.revision, names
+
+    @property
     def disconnected_hosts(self) -> list[str]:
         """The names of the ``--ssh`` hosts that kvtop has no connection to."""
         return [status.host for status in self.hosts.values() if not status.connected]

@@ -83,4 +83,5 @@ SECONDARY_KEYS = (
     Key("", "next_event", "Show the next sampled event (--event a,b)"),
 )  # fmt: skip
 """Further commands of every screen."""
+ALL_FRAMES_HELP = "Show or hide raw symbols: the runtime, system libraries and the kernel"
 NEXT_MATCH_HELP = "Go to the next or previous match, or hot line"

@@ -10,20 +10,20 @@ from typing import ClassVar, NamedTuple
 
 from typing_extensions import override
 
-from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.function_tables import listed_symbols
 from kvtop.analysis.function_trends import FunctionTrends
+from kvtop.analysis.profiles import Measure
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.events import is_cpu_time
 from kvtop.profile.categories import Category, category
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.hotspots import hotspots
+from kvtop.profile.frames import Frame
 from kvtop.profile.labels import object_name
 from kvtop.profile.scope import shown_event
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern
-from kvtop.widgets.keys import Key
-from kvtop.widgets.samples import has_too_few_samples, location
+from kvtop.widgets.keys import ALL_FRAMES_HELP, Key
+from kvtop.widgets.samples import has_too_few_samples, location, shown_profile
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.glyphs import bar, sparkline
 from kvtop.widgets.toolkit.line import Span, wrap
@@ -35,7 +35,7 @@ class Mode(StrEnum):
     """What the pane lists."""
 
     FUNCTIONS = "functions"
-    """The application's functions. Time in libraries and the kernel counts for their caller."""
+    """The functions of the application and its packages. Other code counts for its caller."""
     SYMBOLS = "symbols"
     """The innermost frame of each sample, as ``perf top`` shows it."""
     WAITS = "waits"
@@ -92,6 +92,7 @@ class PerfTopPane(LiveTable[TopRow]):
         Key(
             "left right,v", "next_mode(-1) next_mode(1)", "Switch between functions, symbols, waits"
         ),
+        Key("a", "toggle_all_frames", ALL_FRAMES_HELP),
     )
     sort_key = "self"
 
@@ -110,17 +111,16 @@ class PerfTopPane(LiveTable[TopRow]):
     @override
     def data_revision(self) -> object:
         state, viewer = self.state, self._viewer
-        data = (
-            state.ring.revision,
-            state.runtime_samples.revision,
-            state.table.rename_count,
-            int(state.newest),
-        )
+        data = state.sample_revision, int(state.newest)
         return data, viewer.scope, viewer.label, self.mode, state.sources.revision
 
     @override
     def update_data(self) -> None:
-        if not self._user_chose_mode:
+        if self._viewer.scope.all_frames:
+            self.mode = Mode.SYMBOLS
+        elif self.mode is Mode.SYMBOLS:  # The user switched back on the flamegraph screen.
+            self.mode = Mode.FUNCTIONS
+        elif not self._user_chose_mode:
             self._choose_mode()
         self._trend_buckets = None
         read_rows = {
@@ -145,26 +145,26 @@ class PerfTopPane(LiveTable[TopRow]):
 
     def _function_rows(self) -> list[TopRow]:
         table = self._viewer.session.cpu_functions(self._viewer.scope, self._viewer.label)
-        self._samples = table.samples
+        self._samples = table.profile.total
         # A runtime's sampler may run too rarely to show a trend.
-        self._has_trends = table.runtime_sampled_share < 0.5
-        return [TopRow(_with_line(row), row.self_share, row.total_share) for row in table.functions]
+        self._has_trends = table.profile.runtime.share < 0.5
+        return [
+            TopRow(row.frame_with_line, row.self_share, row.total_share) for row in table.functions
+        ]
 
     def _symbol_rows(self) -> list[TopRow]:
-        viewer, state = self._viewer, self.state
-        counts = state.ring.stack_counts(viewer.scope.filter(state.newest, viewer.label))
-        samples = self._samples = sum(counts.values())
-        self._has_trends = True
-        return [
-            TopRow(symbol.frame, symbol.self_weight / samples, symbol.total / samples)
-            for symbol in hotspots(state.table, counts)
-        ]
+        profile = shown_profile(self._viewer, Measure.NATIVE)
+        self._samples, self._has_trends = profile.total, True
+        symbols = listed_symbols(profile.table, profile.counts)
+        return [TopRow(row.frame, row.self_share, row.total_share) for row in symbols]
 
     def _wait_rows(self) -> list[TopRow]:
         waits = self._viewer.session.wait_functions(self._viewer.scope, self._viewer.label)
         self._has_trends = False
         return [
-            TopRow(wait.function and _with_line(wait.function), wait.share, wait.share, wait.state)
+            TopRow(
+                wait.function and wait.function.frame_with_line, wait.share, wait.share, wait.state
+            )
             for wait in waits
             if wait.share >= _MIN_WAIT_SHARE
         ]
@@ -330,10 +330,15 @@ class PerfTopPane(LiveTable[TopRow]):
     def action_show_mode(self, name: str) -> None:
         """Switch to a tab."""
         self.mode, self._user_chose_mode = Mode(name), True
+        self._viewer.set_scope(replace(self._viewer.scope, all_frames=self.mode is Mode.SYMBOLS))
         self.select(None)
         self.scroll_home(animate=False)
         self.refresh_data()
         self.post_message(self.CursorMoved())
+
+    def action_toggle_all_frames(self) -> None:
+        """Switch between functions and symbols."""
+        self.action_show_mode(Mode.FUNCTIONS if self.mode is Mode.SYMBOLS else Mode.SYMBOLS)
 
     def action_next_mode(self, step: int) -> None:
         """Switch to the next or the previous tab."""
@@ -344,11 +349,3 @@ class PerfTopPane(LiveTable[TopRow]):
     def open_selection(self) -> None:
         if self.chosen is not None and self.chosen.frame is not None:
             self._viewer.show_function(self.chosen.frame.function)
-
-
-def _with_line(function: AppFunction) -> Frame:
-    """Return a function's frame with its hottest line, where that is in the frame's own file."""
-    frame = function.frame
-    if frame.kind is FrameKind.MANAGED and function.line:
-        return replace(frame, line=function.line)
-    return frame

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from functools import cache
 from typing import NamedTuple
 
+from kvtop.analysis.function_tables import shown_stacks
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.profile.categories import Category, category
 from kvtop.profile.code_origin import CodeOrigin, code_origin
@@ -34,10 +35,10 @@ def share_text(weight: int, total: int, unit: str = "samples") -> str:
     return percent_text(weight / (total or 1))
 
 
-def samples(viewer: Viewer, measure: Measure = Measure.CPU) -> Profile:
+def shown_profile(viewer: Viewer, measure: Measure = Measure.CPU) -> Profile:
     """Return the CPU samples of the viewer's target and time window."""
     state = viewer.state
-    window = viewer.scope.filter(state.newest, viewer.label)
+    window = viewer.scope.filter(state.sampled_until, viewer.label)
     return profile_of(state, window, measure)
 
 
@@ -53,7 +54,6 @@ class Caller(NamedTuple):
 class Function(NamedTuple):
     """The weights of one function in a profile."""
 
-    self_weight: int
     total: int
     profile_total: int
     """The weight of all stacks, with or without the function."""
@@ -71,9 +71,12 @@ def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -
     function = function.function
     min_owner = min(code_origin(function), CodeOrigin.LIBRARY)
 
-    @cache
-    def is_function(frame: int) -> bool:
-        return table.frame(frame).function == function
+    frames_by_stack = {stack: table.frames(stack) for stack in counts}
+    calls = {
+        frame
+        for frame in set[int]().union(*frames_by_stack.values())
+        if table.frame(frame).symbol == function.symbol and table.frame(frame).function == function
+    }
 
     @cache
     def is_listed_as_caller(frame: int) -> bool:
@@ -82,19 +85,32 @@ def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -
         )
 
     paths, lines = Counter[tuple[int, ...]](), Counter[int]()
-    self_weight = 0
     for stack, weight in counts.items():
-        frames = table.frames(stack)
-        depths = [depth for depth, frame in enumerate(frames) if is_function(frame)]
-        if not depths:
+        frames = frames_by_stack[stack]
+        if calls.isdisjoint(frames):
             continue
+        depths = [depth for depth, frame in enumerate(frames) if frame in calls]
         outermost, innermost = depths[0], depths[-1]
         paths[tuple(filter(is_listed_as_caller, frames[:outermost]))] += weight
         lines[table.frame(frames[innermost]).line] += weight
-        if innermost == len(frames) - 1:
-            self_weight += weight
     del lines[0]  # samples without a line
-    return Function(self_weight, paths.total(), sum(counts.values()), _callers(table, paths), lines)
+    return Function(paths.total(), sum(counts.values()), _callers(table, paths), lines)
+
+
+def self_stacks(
+    table: StackTable, counts: Mapping[int, int], function: Frame, all_frames: bool
+) -> dict[int, int]:
+    """Return the stacks that are a function's self time, as the table that lists it counts them."""
+    function_id = table.intern(function.function)
+    shown = shown_stacks(table, counts)
+    if all_frames or not any(function_id in table.frames(stack) for stack in set(shown.values())):
+        without_lines = table.cached(StackTable.without_lines)
+        shown = {stack: without_lines(stack) for stack in counts}
+    return {
+        stack: weight
+        for stack, weight in counts.items()
+        if table.frames(shown[stack])[-1:] == (function_id,)
+    }
 
 
 def _callers(table: StackTable, paths: Mapping[tuple[int, ...], int]) -> list[Caller]:

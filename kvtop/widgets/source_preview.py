@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from textual.strip import Strip
 from typing_extensions import override
 
+from kvtop.analysis.profiles import Measure
 from kvtop.analysis.wall_time.slices import microseconds_by_stack
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.state.sources import SourceIndex
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.perf_top import Mode, PerfTopPane
-from kvtop.widgets.samples import Caller, Function, function_in, location
+from kvtop.widgets.samples import Caller, Function, function_in, location, shown_profile
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.toolkit.syntax import highlight_line
@@ -70,14 +71,13 @@ class SourcePreview(Pane):
         self._function = self._source = None
         if frame is None:
             return
+        counts: Mapping[int, int]
         if self._perf_top.mode is Mode.WAITS:
             counts = microseconds_by_stack(viewer.session.diagnosis(viewer.scope).breakdown.active)
         elif self._perf_top.mode is Mode.SYMBOLS:
-            counts = self.state.ring.stack_counts(
-                viewer.scope.filter(self.state.newest, viewer.label)
-            )
+            counts = shown_profile(viewer, Measure.NATIVE).counts
         else:
-            counts = dict(viewer.session.cpu_functions(viewer.scope, viewer.label).counts)
+            counts = shown_profile(viewer).counts
         self._function = function_in(self.state.table, counts, frame)
         self._source = _Source(self.state.sources, frame, viewer.source_of(frame))
 

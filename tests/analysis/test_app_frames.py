@@ -88,7 +88,7 @@ def test_a_program_that_is_an_installed_package_has_named_functions() -> None:
 def test_entry_points_stay_in_reduced_stacks_but_are_not_listed_as_functions() -> None:
     profile = Profile()
     profile.add_perf(3, python("<module>"), python("main"), python("build"), "memmove libc.so.6")
-    (stack,) = AppStacks(profile.table).reduce(profile.perf.stack_counts())
+    (stack,) = AppStacks(profile.table).map_stacks(profile.perf.stack_counts(), 0).values()
     names = [profile.table.frame(frame_id).symbol for frame_id in profile.table.frames(stack)]
     assert names == ["<module>", "main", "build"]
     assert profile.shares == {"build": (100, 100)}

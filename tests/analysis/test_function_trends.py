@@ -32,7 +32,8 @@ def test_a_function_that_became_hot_has_a_rising_trend(state: RunState, raw: boo
 
     after = trend_of(FunctionTrends(state, 6), raw)
 
-    assert after == [*before[:-1], (before[-1] or 0) + 500]
+    [period] = state.ring.period_counts()
+    assert after == [*before[:-1], (before[-1] or 0) + 500 * period]
 
 
 def test_time_before_the_run_is_a_gap() -> None:

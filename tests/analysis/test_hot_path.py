@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.hot_path import HotPath, HotPathFinder
 from kvtop.profile.frames import Frame
@@ -165,14 +166,26 @@ def test_a_profile_without_named_functions_has_no_hot_path() -> None:
     assert HotPathFinder(profile.table).find(profile.merged.counts) is None
 
 
-def test_a_hot_function_of_a_package_takes_its_time_out_of_its_callers_row() -> None:
+def test_a_function_of_a_package_takes_its_time_out_of_its_callers_row() -> None:
     check = python("check")
     profile = profile_of(
         (70, [check, package("find")]), (10, [check, package("load")]), (20, [check])
     )
     table = profile.table
-    rows = listed_functions(AppStacks(table), HotPathFinder(table), profile.merged.counts)
+    rows = listed_functions(table, profile.merged.counts)
     assert [(row.symbol, row.self_share, row.total_share) for row in rows] == [
         ("find", 0.7, 0.7),
-        ("check", 0.3, 1.0),
+        ("check", 0.2, 1.0),
+        ("load", 0.1, 0.1),
     ]
+
+
+@given(st.lists(st.dictionaries(st.integers(0, 3), st.integers(1, 3)), min_size=1))
+def test_running_sums_do_not_depend_on_earlier_windows(windows: list[dict[int, int]]) -> None:
+    early, late, load = python("check", line=3), python("check", line=4), package("load")
+    table = profile_of((1, [early]), (1, [late]), (1, [late, load]), (1, [load])).table
+    finder = HotPathFinder(table)
+
+    *_, last = map(finder.functions, windows)
+
+    assert set(last) == set(HotPathFinder(table).functions(windows[-1]))

@@ -13,15 +13,13 @@ import pytest
 from kvtop.diagnosis.model import Finding
 from kvtop.diagnosis.profile_only import diagnose_profile
 from kvtop.formats.read import open_profile
-from kvtop.profile.model import Split
 
 FIXTURES = Path(__file__).parents[1] / "fixtures" / "hot_paths"
 
 
 def finding_for(package: str) -> Finding:
     profile = open_profile(str(FIXTURES / f"{package}.folded.gz"))
-    counts = profile.groups(Split.NONE)[""]
-    [finding] = diagnose_profile(profile.table, counts, samples=None, is_cpu_time=True).findings
+    [finding] = diagnose_profile(profile, samples=None, is_cpu_time=True).findings
     return finding
 
 

@@ -25,8 +25,8 @@ class Run:
         self.state = empty_state(self.table)
         self.perf, self.runtime = self.state.ring, self.state.runtime_samples
 
-    def perf_samples(self, frame: Frame, start: int, end: int) -> None:
-        self._add(self.perf, "cpu-clock", frame, range(start, end), rate=10)
+    def perf_samples(self, frame: Frame, start: int, end: int, rate: int = 10) -> None:
+        self._add(self.perf, "cpu-clock", frame, range(start, end), rate)
 
     def running(self, frame: Frame, start: int, end: int, rate: int = 10) -> None:
         self._add(self.runtime, ON_CPU, frame, range(start, end), rate)
@@ -163,3 +163,11 @@ def test_a_pause_that_a_sample_stands_for_is_no_gap() -> None:
     run.batch(PARSE, 2.0, count=1, seconds_each=2.0)
 
     assert BYTECODE_LOOP.symbol not in run.counts()
+
+
+def test_perfs_samples_count_by_their_periods() -> None:
+    run = Run()
+    run.perf_samples(PARSE, 0, 1, rate=50)
+    run.perf_samples(RENDER, 1, 2, rate=10)
+
+    assert run.counts() == {"parse": 30, "render": 30}

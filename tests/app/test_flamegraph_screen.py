@@ -17,6 +17,7 @@ from kvtop.profile.frames import Frame, make_frame, managed_frame
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import ROOT
 from kvtop.state.run_state import RunState
+from kvtop.widgets.perf_top import PerfTopPane
 from tests.app.run import Run
 from tests.factories.run import START, make_state
 from tests.factories.stacks import stack, symbols_of
@@ -167,16 +168,28 @@ async def test_the_table_lists_self_and_total_by_self(
 
         assert rows[:3] == [
             ("60.0", "60.0", "hash"),
-            ("35.0", "35.0", "vfs_write"),
+            ("35.0", "55.0", "render"),
             ("5.0", "45.0", "parse"),
         ]
+
+
+async def test_raw_symbols_stay_switched_on_in_perf_top(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, _):
+        assert re.search(r"35% +35% .* vfs_write", await run.press("a", "escape"))
+
+
+async def test_the_symbols_tab_of_perf_top_switches_the_table_too(tmp_path: Path) -> None:
+    async with dashboard(tmp_path, c_program()) as run:
+        run.app.screen.query_one(PerfTopPane).action_show_mode("symbols")
+
+        assert re.search(r"35.0% +35.0% .* vfs_write", await run.press("f"))
 
 
 async def test_the_table_can_be_sorted_by_total(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, screen):
         await run.press("tab", "greater_than_sign")
 
-        assert [row.total for row in screen.functions.shown] == [100, 60, 55, 45, 35]
+        assert [row.total for row in screen.functions.shown] == [60, 55, 45]
 
 
 async def test_off_cpu_time_is_sorted_by_total(tmp_path: Path) -> None:
@@ -209,7 +222,8 @@ async def test_selecting_a_function_outside_the_zoom_zooms_out(tmp_path: Path) -
         await run.press("down", "down", "left", "enter", "tab", "up")
 
         assert screen.flamegraph.state.zoom == ROOT
-        assert screen.flamegraph.selected_function == make_frame("vfs_write", "[kernel.kallsyms]")
+        assert screen.flamegraph.selected_function is not None
+        assert screen.flamegraph.selected_function.symbol == "render"
 
 
 async def test_callers_and_callees_follow_the_selection(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from kvtop.analysis.cpu_profile import native_profile
 from kvtop.cli.headless.loop import print_reports
 from kvtop.cli.main import main
 from kvtop.config.settings import Config
@@ -54,7 +55,7 @@ async def test_the_summary_adds_up(capsys: pytest.CaptureFixture[str]) -> None:
     p99 = sorted(value for _, value in stress.p99.since(0) if value is not None)
     assert load["p99"]["worst"] == p99[-1]
     assert p99[0] <= load["p99"]["median"] <= p99[-1]
-    assert report["profile"]["samples"] == sum(session.recent_stacks(30).values())
+    assert report["profile"]["samples"] == sum(native_profile(session.state).counts.values())
     totals = {(t["label"], t["event"]): t["value"] for t in report["totals"]}
     label = session.state.counters.labels[0]
     total = session.state.counters.total(label, "task-clock")

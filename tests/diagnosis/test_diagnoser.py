@@ -250,8 +250,8 @@ def test_the_tables_can_be_limited_to_one_target() -> None:
     diagnoser = Diagnoser(scenario.state)
     assert [row.state for row in diagnoser.wait_functions(SCOPE, "sort")] == [ThreadState.OUTPUT]
     assert (
-        diagnoser.cpu_functions(SCOPE, "shop").samples,
-        diagnoser.cpu_functions(SCOPE).samples,
+        diagnoser.cpu_functions(SCOPE, "shop").profile.total,
+        diagnoser.cpu_functions(SCOPE).profile.total,
     ) == (50, 120)
 
 

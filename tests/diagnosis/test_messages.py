@@ -156,6 +156,9 @@ from kvtop.events import (
 )
 from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.profile.interpreters import RUBY
+from kvtop.profile.model import Profile
+from kvtop.profile.ring import Origin
+from kvtop.profile.stacks import StackTable
 from kvtop.state.leadership import Election
 from kvtop.symbols.runtimes import RUNTIMES
 from kvtop.util.formatting import rounded_number, size_text
@@ -425,7 +428,8 @@ def tables(*functions: AppFunction) -> Tables:
         for state in ThreadState
         if state not in (ThreadState.STOPPED, ThreadState.UNOBSERVED)
     ]
-    return Tables(cpu=lambda: CpuFunctions(functions, 1000, {}, 0.0), waits=lambda: waits)
+    profile = Profile(StackTable(), counts_by_thread={Origin(): {0: 1000}})
+    return Tables(cpu=lambda: CpuFunctions(functions, profile), waits=lambda: waits)
 
 
 def test_the_wording_matches_the_golden_file() -> None:

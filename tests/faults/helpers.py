@@ -11,6 +11,7 @@ from typing import TypeVar
 
 import pytest
 
+from kvtop.analysis.cpu_profile import native_profile
 from kvtop.session import make_session
 from kvtop.session.base import Session
 from kvtop.session.local import LocalSession
@@ -36,14 +37,16 @@ def attached(*pids: int, options: Sequence[str] = ()) -> AbstractAsyncContextMan
 
 def samples_of(session: LocalSession) -> int:
     """Return the number of samples in the last 30 seconds."""
-    return sum(session.recent_stacks(30).values())
+    return sum(native_profile(session.state).counts.values())
 
 
 def symbols_of(session: LocalSession) -> set[str]:
     """Return the functions that were sampled in the last 30 seconds."""
     table = session.state.ring.table
     return {
-        table.frame(f).symbol for stack in session.recent_stacks(30) for f in table.frames(stack)
+        table.frame(f).symbol
+        for stack in native_profile(session.state).counts
+        for f in table.frames(stack)
     }
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.analysis.cpu_profile import native_profile
 from kvtop.collectors.perf import errors
 from kvtop.events import Health
 from kvtop.events.trace import TraceView
@@ -66,7 +67,7 @@ async def test_a_command_waits_for_a_slow_perf(
     command = (sys.executable, "-c", PROGRAM)
     async with started(make_session(replace(config(), command=command))) as session:
         assert (tmp_path / "begins").exists(), "the program did not wait"
-        await until(lambda: sum(session.recent_stacks(30).values()) > 50)
+        await until(lambda: sum(native_profile(session.state).counts.values()) > 50)
         assert session.state.health("perf_record").health is Health.OK
         # perf has recorded all of the program's mappings, or these symbols would be missing.
         await until(lambda: {"getppid", "_PyEval_EvalFrameDefault"} & symbols_of(session))

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.analysis.cpu_profile import native_profile
 from kvtop.config.settings import Config, NoTargetError
 from kvtop.config.values import Address
 from kvtop.events import Health, LogLine
@@ -85,7 +86,9 @@ async def test_the_agent_needs_only_the_standard_library_and_leaves_no_file(
                 remote.collectors.follow_tool(view)
                 await until(lambda view=view: view in state.collectors)
             await until(
-                lambda: remote.recent_stacks(60) and state.counters.labels and state.processes.usage
+                lambda: (
+                    native_profile(state).counts and state.counters.labels and state.processes.usage
+                )
             )
             assert state.info.cpus == os.cpu_count()
             assert state.health("off_cpu").health is Health.OK

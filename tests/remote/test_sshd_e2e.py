@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.analysis.cpu_profile import native_profile
 from kvtop.config.settings import Config
 from kvtop.config.values import Address
 from kvtop.doctor.environment import all_checks
@@ -65,9 +66,12 @@ async def test_samples_counters_and_source_arrive_over_ssh(host: SshServer, tmp_
         async with started(RemoteSession(replace(config, attach=(spin.pid,)))) as session:
             state = session.state
             await until(
-                lambda: sum(session.recent_stacks(60).values()) >= 50 and state.counters.labels
+                lambda: (
+                    sum(native_profile(session.state).counts.values()) >= 50
+                    and state.counters.labels
+                )
             )
-            spots = hotspots(state.table, session.recent_stacks(60))
+            spots = hotspots(state.table, native_profile(session.state).counts)
             hot = next(spot.frame for spot in spots if spot.frame.object == "hot_line")
             # On the local clock, no sample is from before the start or from the future.
             first, last = state.ring.first_time, state.ring.last_time

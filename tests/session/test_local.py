@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.analysis.cpu_profile import native_profile
 from kvtop.app.app import KvtopApp
 from kvtop.collectors.perf.errors import perf_missing
 from kvtop.collectors.targets.attach import children
@@ -66,7 +67,7 @@ async def test_an_attached_process_is_sampled_counted_and_polled_until_it_exits(
     async with attached(busy.pid) as session:
         state = session.state
         (label,) = state.targets
-        await until(lambda: sum(session.recent_stacks(30).values()) > 50)
+        await until(lambda: sum(native_profile(session.state).counts.values()) > 50)
         await until(lambda: state.counters.last(label, "task-clock"))
         await until(lambda: label in state.processes.usage and state.overhead)
         assert state.health("perf_record").health is Health.OK
@@ -80,7 +81,7 @@ async def test_an_attached_process_is_sampled_counted_and_polled_until_it_exits(
         assert [marker.kind for marker in state.markers.items if marker.label == label] == [
             MarkerKind.EXIT
         ]
-        assert sum(session.recent_stacks(30).values()) > 50
+        assert sum(native_profile(session.state).counts.values()) > 50
 
 
 @pytest.mark.usefixtures("no_perf")

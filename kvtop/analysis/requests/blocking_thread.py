@@ -15,7 +15,7 @@ from statistics import median
 from typing import NamedTuple
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
-from kvtop.analysis.hot_path import HotPathFinder
+from kvtop.analysis.hot_path import hot_paths_for
 from kvtop.analysis.interpreters import find_interpreter
 from kvtop.analysis.native_work import recognize
 from kvtop.analysis.requests.evidence import MeasuredCause, SaturatedLeader
@@ -235,7 +235,7 @@ def _idle_function(state: RunState, counts: Mapping[int, int]) -> AppFunction | 
     """Return the function of the application or of a package in which a thread is idle."""
     if sum(counts.values()) < MIN_SAMPLES:
         return None
-    path = HotPathFinder(state.table).find(counts)
+    path = hot_paths_for(state.table).find(counts)
     if path is None or path.is_flat:
         return None
     if code_origin(path.end.frame) >= CodeOrigin.ENTRY_POINT or is_package_code(path.end.frame):

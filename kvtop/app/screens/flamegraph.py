@@ -13,6 +13,8 @@ from typing import ClassVar
 
 from typing_extensions import override
 
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.function_tables import listed_symbols
 from kvtop.analysis.profiles import Measure
 from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
 from kvtop.app.screens.function import FunctionScreen
@@ -129,6 +131,7 @@ class FlamegraphScreen(GraphScreen):
         # Every wait ends in the scheduler, so self time would say nothing about off-CPU time.
         self.functions.order_by("total" if self.clock is Clock.OFF_CPU else "self")
 
+    @override
     def on_unmount(self) -> None:
         """Release the snapshot and stop what was recorded only for this screen."""
         self.snapshot.release()
@@ -222,6 +225,15 @@ class FlamegraphScreen(GraphScreen):
         self.flamegraph.set_title(f"Flamegraph · {self.clock} · {self._mode_text()}")
         self.show_groups(self.flamegraph, groups, self._caption())
         self.show_groups(self.native, native_groups, ["sampled separately from the frames above"])
+
+    @override
+    def function_rows(self) -> list[AppFunction]:
+        shows_symbols = self.viewer.scope.all_frames or self.graph is self.native
+        if shows_symbols and self.clock is Clock.CPU:
+            # Without perf, there are only the runtime's stacks.
+            counts = self.snapshot.profile(Measure.NATIVE).counts or self.raw_counts
+            return listed_symbols(self.state.table, counts)
+        return super().function_rows()
 
     def _groups(self) -> tuple[Groups, Groups]:
         """Return the raw stacks of the main graph and of the native graph."""
@@ -338,6 +350,13 @@ class FlamegraphScreen(GraphScreen):
         return True
 
     # Keys
+
+    @override
+    def action_toggle_all_frames(self) -> None:
+        super().action_toggle_all_frames()
+        if self.native.display and self.clock is Clock.CPU:
+            # The selection can be shared only with the graph that has the table's rows.
+            (self.native if self.viewer.scope.all_frames else self.flamegraph).focus()
 
     def action_toggle_live(self) -> None:
         """Switch between following live data and a still snapshot."""

@@ -12,7 +12,6 @@ from textual.app import ComposeResult
 from typing_extensions import override
 
 from kvtop.analysis.profiles import Measure
-from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.app.screens.base import PaneScreen
@@ -25,7 +24,15 @@ from kvtop.util.formatting import duration_text, plural
 from kvtop.widgets.flamegraph.snapshot import Snapshot
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
-from kvtop.widgets.samples import Caller, Function, function_in, location, samples, share_text
+from kvtop.widgets.samples import (
+    Caller,
+    Function,
+    function_in,
+    location,
+    self_stacks,
+    share_text,
+    shown_profile,
+)
 from kvtop.widgets.source import SourceView, describe_listing
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row
@@ -54,7 +61,9 @@ class Callers(LiveTable[Caller]):
         self._viewer = viewer
         self._frame = frame
         self.snapshot = snapshot
-        self.function = Function(0, 0, 0, [], {})
+        self.shows_count = True
+        """False while the source states the number of samples."""
+        self.function = self.self_time = Function(0, 0, [], {})
         self.wait_seconds: dict[ThreadState, float] = {}
         """Seconds by thread state; empty if the function mostly runs on the CPU."""
         self._breakdown_builder = BreakdownBuilder(viewer.state)
@@ -70,7 +79,7 @@ class Callers(LiveTable[Caller]):
 
     @override
     def data_revision(self) -> object:
-        return self.state.ring.revision, self.scope, self._viewer.label
+        return self.state.sample_revision, self.scope, self._viewer.label
 
     @override
     def update_data(self) -> None:
@@ -86,38 +95,25 @@ class Callers(LiveTable[Caller]):
             )
             counts = folds.get("", {})
         self.function = function_in(self.state.table, counts, self._frame)
-        self.function = self.function._replace(self_weight=self._self_weight(counts))
+        own = self_stacks(self.state.table, counts, self._frame, self._viewer.scope.all_frames)
+        self.self_time = function_in(self.state.table, own, self._frame)
         self.update_items(self.function.callers)
-
-    def _self_weight(self, counts: Mapping[int, int]) -> int:
-        """Return the self time as the view that opened this screen counts it."""
-        if self.snapshot is None and not self.wait_seconds:
-            # perf top adds the time in libraries and the kernel to the application's function.
-            table = self._viewer.session.cpu_functions(self.scope, self._viewer.label)
-            for row in table.functions:
-                if row.frame.function == self._frame.function:
-                    weight = round(row.self_share * self.function.profile_total)
-                    return min(weight, self.function.total)
-        if self._frame.kind is FrameKind.MANAGED:
-            # The flamegraph counts the interpreter's work as self time.
-            trimmed = trimmer_for(self.state.table).trim(counts)
-            return function_in(self.state.table, trimmed, self._frame).self_weight
-        return self.function.self_weight
 
     def _profile(self, measure: Measure) -> Profile:
         if self.snapshot is None:
-            return samples(self._viewer, measure)
+            return shown_profile(self._viewer, measure)
         return self.snapshot.profile(measure)
 
     def _cpu_counts(self) -> Mapping[int, int]:
         """Return the stacks to search: perf's own if the function is only in those."""
         cpu = self._profile(Measure.CPU)
-        if self._frame.kind is FrameKind.MANAGED or not cpu.runtime.share:
+        if self._frame.kind is FrameKind.MANAGED:
             return cpu.counts
         native_counts = self._profile(Measure.NATIVE).counts
         in_native = function_in(self.state.table, native_counts, self._frame).total
         in_named = function_in(self.state.table, cpu.counts, self._frame).total
-        return native_counts if in_native > in_named else cpu.counts
+        is_symbol = self._viewer.scope.all_frames and in_native > 0
+        return native_counts if is_symbol or in_native > in_named else cpu.counts
 
     @override
     def update_border(self) -> None:
@@ -131,8 +127,8 @@ class Callers(LiveTable[Caller]):
             return
         function = self.function
         total = share_text(function.total, function.profile_total)
-        self_share = share_text(function.self_weight, function.profile_total)
-        count = plural(function.total, "sample")
+        self_share = share_text(self.self_time.total, function.profile_total)
+        count = plural(function.total, "sample") if self.shows_count else ""
         self.set_subtitle(f"total {total}, self {self_share}", count, window)
 
     @override
@@ -249,6 +245,21 @@ class FunctionScreen(PaneScreen):
             end = viewer.session.now
         try:
             collectors = viewer.session.collectors
-            return await collectors.annotate(self.frame, start or 0.0, end, viewer.label)
+            listing = await collectors.annotate(self.frame, start or 0.0, end, viewer.label)
         except (AnnotateError, OSError) as error:
-            return Listing(remark=str(error))
+            listing = Listing(remark=str(error))
+        listing = self._with_lines_of_profile(listing)
+        self.callers.shows_count = not (listing.total or listing.samples)
+        self.callers.update_border()
+        return listing
+
+    def _with_lines_of_profile(self, listing: Listing) -> Listing:
+        """Count the same samples as every other view, if they have lines."""
+        function, self_time = self.callers.function, self.callers.self_time
+        has_lines = self.frame.kind is FrameKind.MANAGED and bool(function.lines)
+        if self.callers.wait_seconds or not has_lines or not listing.files:
+            return listing
+        file = replace(listing.files[0], samples=self_time.lines, totals=function.lines)
+        return replace(
+            listing, files=(file,), samples=self_time.total, total=function.total, seconds=None
+        )

@@ -6,6 +6,7 @@ cursor selects the function's widest frame, and both update the callers and call
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from typing import ClassVar
@@ -15,18 +16,21 @@ from textual.app import ComposeResult
 from textual.containers import Container, Horizontal
 from typing_extensions import override
 
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.function_tables import listed_functions, listed_symbols
+from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.app.screens.base import ProfileScreen
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.neighbors import neighbors
-from kvtop.profile.stacks import merge_counts
+from kvtop.profile.stacks import PinnedStacks, merge_counts
 from kvtop.profile.tree import ROOT, Groups, ViewOptions
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.dialogs import PromptScreen
 from kvtop.widgets.flamegraph.tables import FunctionTable, NeighborTable, TopFunctions
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from kvtop.widgets.key_bar import KeyBar, KeyHint
-from kvtop.widgets.keys import Key
+from kvtop.widgets.keys import ALL_FRAMES_HELP, Key
 from kvtop.widgets.samples import location
 from kvtop.widgets.viewer import Viewer
 
@@ -46,8 +50,7 @@ class GraphScreen(ProfileScreen):
     """Shows the stacks that a subclass passes to ``show_groups`` in its ``rebuild``."""
 
     KEYS: ClassVar[tuple[Key, ...]] = (
-        Key("a", "toggle_all_frames", "Show or hide start-up, event-loop and interpreter frames",
-            "all frames", rank=3),
+        Key("a", "toggle_all_frames", ALL_FRAMES_HELP, "all frames", rank=3),
         Key("g", "group", "Group the stacks by process, thread or role", "group", rank=4),
     )  # fmt: skip
     AUTO_FOCUS = "#flamegraph"
@@ -66,6 +69,9 @@ class GraphScreen(ProfileScreen):
         self.flamegraph.locate = partial(location, viewer, detailed=True)
         self.graph = self.flamegraph
         """The graph that the tables are linked to, and that the keys act on."""
+        self._raw_counts: dict[Flamegraph, dict[int, int]] = {}
+        self._held = PinnedStacks(self.state.table)
+        self._locator = SourceLocator(self.state)
         self.functions = TopFunctions(viewer)
         self.callers = NeighborTable(viewer, "Callers")
         self.callees = NeighborTable(viewer, "Callees")
@@ -112,6 +118,10 @@ class GraphScreen(ProfileScreen):
     def on_mount(self) -> None:
         self.rebuild()
 
+    def on_unmount(self) -> None:
+        """Allow the stacks of the tables to be freed."""
+        self._held.release()
+
     def set_visible(self, graph: Flamegraph, visible: bool) -> None:
         """Show or hide a graph. Mounting it only when it is first shown opens the screen faster."""
         graph.display = visible
@@ -155,10 +165,24 @@ class GraphScreen(ProfileScreen):
         trimmed = {
             name: trimmer.trim(stacks, all_frames) for name, stacks in groups.items() if stacks
         }
+        self._raw_counts[graph] = merge_counts(groups.values())
+        self._held.pin(stack for counts in self._raw_counts.values() for stack in counts)
         parts = [*caption, "all frames" if all_frames else ""]
         graph.set_groups(trimmed or {"": {}}, " · ".join(filter(None, parts)))
         if graph is self.graph:
             self._update_tables()
+
+    @property
+    def raw_counts(self) -> Mapping[int, int]:
+        """The stacks of the active graph before they were trimmed."""
+        return self._raw_counts.get(self.graph, {})
+
+    def function_rows(self) -> list[AppFunction]:
+        """Return the functions of the active graph, or with all frames its symbols."""
+        table, counts = self.state.table, self.raw_counts
+        if self.viewer.scope.all_frames:
+            return listed_symbols(table, counts)
+        return self._locator.locate(listed_functions(table, counts), counts)
 
     def shown(self) -> ViewOptions:
         """Return the stacks in the active graph, for saving."""
@@ -189,7 +213,8 @@ class GraphScreen(ProfileScreen):
         self.graph.redraw()
 
     def _update_tables(self) -> None:
-        self.functions.show_profile(merge_counts(self.graph.state.groups.values()), self.graph.unit)
+        total = sum(self.raw_counts.values())
+        self.functions.show_functions(self.function_rows(), total, self.graph.unit)
         if self.functions.has_focus:
             self._follow_table()
         else:
@@ -218,7 +243,7 @@ class GraphScreen(ProfileScreen):
         function = self.graph.selected_function
         if function is None and self.functions.chosen is not None:
             function = self.functions.chosen.frame
-        table, counts = self.state.table, self.functions.counts
+        table, counts = self.state.table, merge_counts(self.graph.state.groups.values())
         callers, callees = (
             neighbors(table, counts, table.intern(function)) if function else ({}, {})
         )

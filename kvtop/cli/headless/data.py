@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from math import inf
-from typing import TypeVar
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.function_tables import listed_symbols
+from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.run_metrics import client_totals
 from kvtop.analysis.wall_time.rows import breakdown_rows
@@ -27,16 +28,12 @@ from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.events import REQUEST_TRACER, Health, pid_on_host
 from kvtop.formats.routes import route_row, total_row
-from kvtop.profile.frames import Frame
-from kvtop.profile.hotspots import Hotspot, hotspots
-from kvtop.profile.ring import GroupKey, SampleFilter
+from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope
 from kvtop.session.base import Session
 from kvtop.state.run_state import RunState
 
 _MAX_FUNCTIONS = 100
-
-_Row = TypeVar("_Row")
 
 
 def make_report(session: Session, window: float, diagnosis: Diagnosis | None = None) -> RunReport:
@@ -121,25 +118,26 @@ def _requests(state: RunState, start: float) -> RequestSummary | None:
 
 def _profile(session: Session, window: float) -> ProfileSummary:
     state, stats = session.state, session.state.pipeline
-    counts = session.recent_stacks(window)
-    samples = sum(counts.values())
+    selection = Scope(window).filter(state.sampled_until)
+    native = profile_of(state, selection, Measure.NATIVE)
+    samples = native.total
     seconds = _sampled_seconds(session, window)
     cpu = session.cpu_functions(Scope(window))
-    functions = _top(cpu.functions, lambda function: function.total_share)
-    symbols = _top(hotspots(state.table, counts), lambda symbol: symbol.total)
+    functions = _top(cpu.functions)
+    symbols = _top(listed_symbols(state.table, native.counts))
     return ProfileSummary(
         window=min(window, seconds),
         seconds=seconds,
         samples=samples,
         no_samples=None if samples else reason_for_no_samples(state),
         event=state.ring.event or (stats.event if stats else None),
-        events=_samples_by_event(state, window),
+        events=_samples_by_event(state, selection),
         stream=stats,
         functions=[_function_row(state, function) for function in functions],
-        runtime_sampled_percent=100 * cpu.runtime_sampled_share,
-        runtime_samples=cpu.runtime_samples,
-        runtime_missed_percent=100 * cpu.missed_share,
-        hot_symbols=[_symbol_row(state, symbol, samples) for symbol in symbols],
+        runtime_sampled_percent=100 * cpu.profile.runtime.share,
+        runtime_samples=cpu.profile.runtime.samples,
+        runtime_missed_percent=100 * cpu.profile.runtime.missed_share,
+        hot_symbols=[_function_row(state, symbol) for symbol in symbols],
     )
 
 
@@ -154,19 +152,19 @@ def _sampled_seconds(session: Session, window: float) -> float:
     return state.sampled_seconds(max(start, command.started_at), end)
 
 
-def _samples_by_event(state: RunState, window: float) -> dict[str, int]:
-    newest = state.ring.last_time
-    if newest is None:
-        return {}
-    all_events = SampleFilter(start=newest - window, events=frozenset(state.ring.events))
-    groups = state.ring.stack_counts_by(all_events, GroupKey.EVENT)
-    return {event: sum(counts.values()) for event, counts in groups.items()}
+def _samples_by_event(state: RunState, selection: SampleFilter) -> dict[str, int]:
+    counts = {}
+    for event in state.ring.events:
+        of_event = replace(selection, events=frozenset([event]))
+        if samples := profile_of(state, of_event, Measure.NATIVE).total:
+            counts[event] = samples
+    return counts
 
 
-def _top(by_self_time: Sequence[_Row], total_time: Callable[[_Row], float]) -> list[_Row]:
+def _top(by_self_time: Sequence[AppFunction]) -> list[AppFunction]:
     """Return the top functions by self time, followed by the other top ones by total time."""
     top_self = list(by_self_time[:_MAX_FUNCTIONS])
-    top_total = sorted(by_self_time, key=total_time, reverse=True)[:_MAX_FUNCTIONS]
+    top_total = sorted(by_self_time, key=lambda row: row.total_share, reverse=True)[:_MAX_FUNCTIONS]
     return top_self + [row for row in top_total if row not in top_self]
 
 
@@ -174,24 +172,13 @@ def _function_row(state: RunState, function: AppFunction) -> ReportedFunction:
     frame = state.table.display_frame(function.frame)
     if frame.file:  # Compiled functions are listed by their object file, as in kvtop diff.
         frame = replace(frame, line=function.line)
-    return _row(state, frame, function.samples, function.self_share, function.total_share)
-
-
-def _symbol_row(state: RunState, spot: Hotspot, samples: int) -> ReportedFunction:
-    frame = state.table.display_frame(spot.frame)
-    return _row(state, frame, spot.self_weight, spot.self_weight / samples, spot.total / samples)
-
-
-def _row(
-    state: RunState, frame: Frame, samples: int, self_share: float, total_share: float
-) -> ReportedFunction:
     return ReportedFunction(
         symbol=frame.symbol,
         object=frame.object,
         file=frame.file,
         line=state.sources.line_number(frame),
         kind=frame.kind.name.lower(),
-        samples=samples,
-        self_percent=100 * self_share,
-        total_percent=100 * total_share,
+        samples=function.samples,
+        self_percent=100 * function.self_share,
+        total_percent=100 * function.total_share,
     )

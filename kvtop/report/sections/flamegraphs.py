@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from math import inf
 
-from kvtop.analysis.app_frames import AppStacks
+from kvtop.analysis.function_tables import shown_stacks
 from kvtop.formats.svg.write import SvgView, write_svg
-from kvtop.profile.model import ProfileMeta
+from kvtop.profile.model import ProfileMeta, Split
 from kvtop.profile.ring import ALL_SAMPLES, GroupKey
 from kvtop.profile.scope import to_milliseconds
+from kvtop.profile.stacks import remap_counts
 from kvtop.profile.tree import Groups
 from kvtop.report.blocks import Block, Flamegraph
 from kvtop.report.source import ReportInput
@@ -23,16 +24,18 @@ _OFF_CPU_CAPTION = "Where threads were blocked, weighted by time. The leaf frame
 
 def application(source: ReportInput) -> list[Block]:
     """Return the on-CPU flamegraph, reduced to application frames."""
-    if not source.counts:
+    if not source.profile.counts:
         return []
-    app_stacks = AppStacks(source.table)
-    groups = {name: app_stacks.reduce(counts) for name, counts in source.merged_groups().items()}
+    shown = shown_stacks(source.table, source.profile.counts)
+    by_command = source.profile.positive_groups(Split.COMMAND)
+    groups = {name: remap_counts(counts, shown) for name, counts in by_command.items()}
     return [_on_cpu(source, "On-CPU: application frames", groups)]
 
 
 def others(source: ReportInput) -> list[Block]:
     """Return the on-CPU flamegraph with all frames, and the off-CPU flamegraph."""
-    all_frames = [_on_cpu(source, "On-CPU: all frames", source.groups)] if source.counts else []
+    groups = source.native.positive_groups(Split.COMMAND)
+    all_frames = [_on_cpu(source, "On-CPU: all frames", groups)] if groups else []
     return [*all_frames, *_off_cpu(source)]
 
 

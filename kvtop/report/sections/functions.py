@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import sqrt
 
-from kvtop.analysis.app_frames import AppStacks
-from kvtop.analysis.function_tables import listed_functions
-from kvtop.analysis.hot_path import HotPathFinder
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.function_tables import listed_functions, listed_symbols
 from kvtop.analysis.profiles import profile_of
+from kvtop.analysis.source_locations import SourceLocator
 from kvtop.events import Role
 from kvtop.profile.frames import Frame
-from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.profile.layers import Layers
+from kvtop.profile.model import Split
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.stacks import merge_counts
 from kvtop.profile.tree import Groups
@@ -38,22 +38,21 @@ _ROLE_GROUPS = {
 def hot_functions(source: ReportInput) -> list[Block]:
     """Return tables of application functions by self time, then one that has all frames."""
     note = (
-        "Self time includes the libraries, interpreter and kernel code that a function calls "
-        "directly. Total time includes all its callees."
+        "Self time includes the standard library, interpreter and kernel code that a function "
+        "calls directly. Total time includes all its callees."
     )
     if source.samples_per_weight:
         note += " ± is the sampling error of self time, at 95% confidence."
     blocks: list[Block] = [Text(note, muted=True)]
-    app_stacks, hot_paths = AppStacks(source.table), HotPathFinder(source.table)
     for name, counts in _groups_to_show(source).items():
-        total = sum(counts.values())
-        spots = app_stacks.as_hotspots(listed_functions(app_stacks, hot_paths, counts), counts)
-        blocks.append(_function_table(source, name, spots, total))
-    counts = source.counts
+        functions = listed_functions(source.table, counts)
+        if source.recorded is not None:
+            functions = SourceLocator(source.recorded.state).locate(functions, counts)
+        blocks.append(_function_table(source, name, functions, sum(counts.values())))
+    counts = merge_counts(source.native.positive_groups(Split.NONE).values())
     name = "everything: libraries, kernel and interpreter included"
-    blocks.append(
-        _function_table(source, name, hotspots(source.table, counts), sum(counts.values()))
-    )
+    symbols = listed_symbols(source.table, counts)
+    blocks.append(_function_table(source, name, symbols, sum(counts.values())))
     return blocks
 
 
@@ -89,7 +88,7 @@ def _groups_to_show(source: ReportInput) -> Groups:
         by_role = _counts_by_role(source.recorded.state)
         if "leader" in by_role or "followers" in by_role:
             return by_role
-    by_process = source.merged_groups()
+    by_process = source.profile.positive_groups(Split.COMMAND)
     total = merge_counts(by_process.values())
     min_weight = _MIN_PROCESS_SHARE * sum(total.values())
     large = {
@@ -109,24 +108,26 @@ def _counts_by_role(state: RunState) -> Groups:
     return by_role
 
 
-def _function_table(source: ReportInput, name: str, spots: Sequence[Hotspot], total: int) -> Table:
+def _function_table(
+    source: ReportInput, name: str, functions: Sequence[AppFunction], total: int
+) -> Table:
     """Return the top functions. ``total`` includes weight without a function, such as idle time."""
     samples = total * source.samples_per_weight
     rows = []
-    for spot in spots[:_MAX_FUNCTIONS]:
-        if spot.self_weight < _MIN_FUNCTION_SHARE * total:
+    for function in functions[:_MAX_FUNCTIONS]:
+        if function.samples < _MIN_FUNCTION_SHARE * total:
             break
-        self_share, total_share = spot.self_weight / total, spot.total / total
+        self_share, total_share = function.self_share, function.total_share
         if samples:
             margin = _Z_95 * sqrt(self_share * (1 - self_share) / samples)
             values = [
                 f"±{100 * margin:.1f}",
                 percent_text(total_share),
-                integer_text(spot.self_weight * source.samples_per_weight),
+                integer_text(function.samples * source.samples_per_weight),
             ]
         else:
-            values = [percent_text(total_share), amount(spot.self_weight, source.unit)]
-        frame = source.table.display_frame(spot.frame)
+            values = [percent_text(total_share), amount(function.samples, source.unit)]
+        frame = source.table.display_frame(function.frame_with_line)
         rows.append([percent_text(self_share), *values, frame.symbol, _location(frame)])
     headings = ("Self", "±", "Total", "Samples") if samples else ("Self", "Total", "Weight")
     columns = number_columns(*headings) + code_columns("Function", "Location")

@@ -50,7 +50,7 @@ def methodology_blocks(source: ReportInput) -> list[Block]:
 
 
 def _describe_profile(source: ReportInput) -> Iterator[str]:
-    counts, meta = source.counts, source.profile.meta
+    counts, meta = source.native.counts, source.profile.meta
     description = amount(sum(counts.values()), source.unit)
     if sampling := " at ".join(filter(None, (meta.event, meta.frequency))):
         description += f" of {sampling}"
@@ -70,7 +70,7 @@ def _describe_sampling(source: ReportInput, state: RunState) -> Iterator[str]:
     processes = plural(len({origin.pid for origin in state.ring.origins}), "process", "processes")
     yield (
         f"perf record sampled {stats.event} at {stats.rate_text} with {stats.call_graph} call "
-        f"graphs: {sum(source.counts.values()):,} samples from {processes} over "
+        f"graphs: {sum(source.native.counts.values()):,} samples from {processes} over "
         f"{span_text(source.seconds)}. Only time on a CPU is sampled."
     )
     if state.ring.event is not None:
@@ -98,7 +98,7 @@ def _describe_request_tracing(traffic: Traffic) -> str:
 
 
 def _describe_stack_quality(source: ReportInput) -> Iterator[str]:
-    counts, table = source.counts, source.table
+    counts, table = source.native.counts, source.table
     total = sum(counts.values())
     if not total:
         return

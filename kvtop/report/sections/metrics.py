@@ -135,7 +135,7 @@ def _samples_tile(source: ReportInput) -> Tile:
             note = f"{percent_text(lost / (samples + lost), 2)} lost"
         elif samples:
             note = "none lost"
-    total = amount(sum(source.counts.values()), source.unit)
+    total = amount(sum(source.profile.counts.values()), source.unit)
     if source.profile.is_time:
         return Tile(source.measure[0].upper() + source.measure[1:], total, note)
     weight, _, unit = total.partition(" ")

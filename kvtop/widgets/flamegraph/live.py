@@ -15,7 +15,7 @@ from kvtop.profile.frames import Frame
 from kvtop.profile.tree import ROOT
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.flamegraph.widget import Flamegraph
-from kvtop.widgets.samples import has_too_few_samples, location, samples
+from kvtop.widgets.samples import has_too_few_samples, location, shown_profile
 from kvtop.widgets.toolkit.line import width_of
 from kvtop.widgets.viewer import RunViewer
 
@@ -62,7 +62,7 @@ class LiveFlamegraph(Flamegraph):
             state.health("perf_record").health,
             self.visible_rows,
         )
-        revision = state.ring.revision, state.runtime_samples.revision, state.newest
+        revision = state.sample_revision, state.newest
         if view == self._built_for:
             if revision == self._built_revision:
                 return
@@ -92,7 +92,7 @@ class LiveFlamegraph(Flamegraph):
         is_unavailable = status.health is Health.UNAVAILABLE
         self.empty_message = safe_text(status.reason, 400) if is_unavailable else ""
         trimmer = trimmer_for(state.table)
-        counts = trimmer.trim(samples(self._viewer).counts, self._viewer.scope.all_frames)
+        counts = trimmer.trim(shown_profile(self._viewer).counts, self._viewer.scope.all_frames)
         self._compacted = compact(state.table, counts, self.visible_rows - 1, self._compacted)
         self.set_groups({"": self._compacted.counts})
 

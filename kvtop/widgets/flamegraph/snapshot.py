@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import cached_property
 
 from kvtop.analysis.profiles import Measure, profile_of
@@ -24,7 +25,7 @@ class Snapshot:
         self._selection = _selection(viewer)
         self._held = PinnedStacks(state.table)
         self.taken_at = state.newest
-        self.filter = viewer.scope.filter(state.newest, viewer.label)
+        self.filter = viewer.scope.filter(state.sampled_until, viewer.label)
         self.window_text = time_text(state, viewer.scope)
         self.title = self.window_text
         self.scope = viewer.scope
@@ -60,4 +61,4 @@ class Snapshot:
 
 
 def _selection(viewer: Viewer) -> object:
-    return viewer.scope.window, viewer.scope.range, viewer.label, viewer.state.ring.event
+    return replace(viewer.scope, all_frames=False), viewer.label, viewer.state.ring.event

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from math import ceil
 from typing import ClassVar
 
@@ -10,9 +10,10 @@ from textual import events
 from textual.message import Message
 from typing_extensions import override
 
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.profile.categories import Category, category
 from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.hotspots import Hotspot, hotspots
+from kvtop.profile.hotspots import Hotspot
 from kvtop.util.formatting import plural
 from kvtop.widgets.keys import Key
 from kvtop.widgets.samples import location, share_text
@@ -43,6 +44,7 @@ class FunctionTable(LiveTable[Hotspot]):
         self._viewer = viewer
         self._total = 0
         self._unit = "samples"
+        self._with_lines: Mapping[Frame, Frame] = {}
 
     @override
     def data_revision(self) -> object:
@@ -73,7 +75,9 @@ class FunctionTable(LiveTable[Hotspot]):
             "self": Cell(share_text(item.self_weight, self._total, self._unit)),
             "total": Cell(share_text(item.total, self._total, self._unit)),
             "function": Cell("", style, function=self.state.table.display_frame(item.frame).symbol),
-            "location": Cell(location(self._viewer, item.frame), "dim"),
+            "location": Cell(
+                location(self._viewer, self._with_lines.get(item.frame, item.frame)), "dim"
+            ),
         }
 
     @override
@@ -83,7 +87,7 @@ class FunctionTable(LiveTable[Hotspot]):
 
 
 class TopFunctions(FunctionTable):
-    """Every function in the flamegraph, by self or total weight."""
+    """The same functions or symbols as in perf top, by self or total weight."""
 
     NAME = "Top functions"
     COLUMNS: ClassVar[tuple[Column, ...]] = (
@@ -113,7 +117,6 @@ class TopFunctions(FunctionTable):
 
     def __init__(self, viewer: Viewer) -> None:
         super().__init__(viewer, id="functions")
-        self.counts: Mapping[int, int] = {}
         self._max_weights = {"self": 1, "total": 1}
 
     @override
@@ -130,12 +133,15 @@ class TopFunctions(FunctionTable):
         if self.chosen is not None and self.chosen is not self.shown[0]:
             self.reveal(self.chosen.frame)
 
-    def show_profile(self, counts: Mapping[int, int], unit: str) -> None:
-        """List the functions in stack counts whose weights are in ``unit``."""
-        self.counts, self._total, self._unit = counts, sum(counts.values()), unit
-        functions = hotspots(self.state.table, counts, skip_interpreter_frames=True)
+    def show_functions(self, rows: Sequence[AppFunction], total: int, unit: str) -> None:
+        """List the functions of a profile whose weight is ``total``, in ``unit``."""
+        self._total, self._unit = total, unit
+        self._with_lines = {row.frame: row.frame_with_line for row in rows}
+        frame_id = self.state.table.intern
         functions = [
-            function for function in functions if function.frame.kind is not FrameKind.GROUP
+            Hotspot(frame_id(row.frame), row.frame, row.samples, round(row.total_share * total))
+            for row in rows
+            if row.frame.kind is not FrameKind.GROUP
         ]
         self._max_weights = {
             "self": max((function.self_weight for function in functions), default=0) or 1,

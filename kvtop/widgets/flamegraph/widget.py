@@ -341,8 +341,6 @@ class Flamegraph(LineWidget):
         pieces = [
             ("total ", dim),
             (self._share(tree.total[node]), plain),
-            (", self ", dim),
-            (self._share(tree.self_weight[node]), plain),
         ]
         if has_too_few_samples(tree.total[ROOT], self.unit):
             pieces.append((" samples", dim))

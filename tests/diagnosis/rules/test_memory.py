@@ -10,6 +10,7 @@ from random import Random
 
 import pytest
 
+from kvtop.analysis.profiles import profile_of
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.profile_only import diagnose_event
 from kvtop.diagnosis.rules.cpu import CpuHotspot
@@ -198,7 +199,7 @@ def test_page_faults_do_not_stand_for_the_stacks_of_wall_time() -> None:
 
 def test_a_profile_of_page_faults_speaks_of_them() -> None:
     state = faulting_program().state
-    summary = diagnose_event(state.table, state.ring.stack_counts(), "page-faults").summary
+    summary = diagnose_event(profile_of(state), "page-faults").summary
 
     assert summary is not None
     assert summary.rule_id == EventHotspot.id
