@@ -118,8 +118,6 @@ class ThreadInterval:
     """None unless it was seen for this very wait."""
     waker: ProcessId = 0
     """The thread that ended the wait; 0 for a timer or a device, or if it was not seen."""
-    timeslices: int = 0
-    """How many times the thread was put on a CPU. Only traced, running intervals count them."""
     longest_delay: float = 0.0
     """The longest single wait for a CPU, in a traced, runnable interval."""
 

@@ -32,16 +32,17 @@ struct settings {
 	// An exchange of this duration or longer is always reported. The first value is for the
 	// requests of the user's targets, the second for calls and for the servers that they reach.
 	u64 keep_ns[2];
-	// 0 turns a resolution off.
-	u64 min_slice_ns[RESOLUTIONS];
+	// 0 turns fine slices off.
+	u64 min_fine_slice_ns;
 	// The inode of kvtop's PID namespace, or 0 for the initial one.
 	u32 pid_namespace;
 	u32 max_hops;
 	// Quiet threads are listed in turns: those whose TID modulo `turns` is `turn`.
 	u32 turn, turns;
+	u32 intervals_per_doubling;
 	// The hooks count these. An update that is lost in a race does no harm.
 	int life_events_left;
-	u32 slices[RESOLUTIONS];
+	u32 coarse_intervals, fine_slices;
 };
 
 struct counters {

@@ -10,11 +10,15 @@
 
 // The sums of a slice get less specific as they run out: the first ones keep the waker and the
 // object, the next ones the object, and the others only the kind of wait. The last one is unknown.
-#define SUMS_WITH_WAKER 8
-#define SUMS_WITH_OBJECT 12
-#define MAX_SUMS 20
-// Each time that so many slices have been reported since the last reading, their length doubles.
-#define SLICES_PER_DOUBLING(resolution) ((resolution) == COARSE ? 128 : 4096)
+#define SUMS_WITH_WAKER 16
+#define SUMS_WITH_OBJECT 22
+#define MAX_SUMS 32
+// A wait of this length ends a coarse slice, and so is exact. Between two readings, this minimum
+// and that of fine slices double again and again as more is reported.
+#define MIN_EXACT_WAIT_NS 250000
+#define FINE_SLICES_PER_DOUBLING 4096
+// Runnable, running and waiting.
+#define INTERVALS_BESIDES_SUMS 3
 #define MAX_DOUBLINGS 20
 // A thread that has run for this long since it was listed does not have to wait for its turn.
 #define MIN_CPU_NS_TO_LIST 20000000
@@ -123,7 +127,7 @@ static __always_inline u64 size_of_sums(struct slice_header *header)
 static __always_inline bool is_wanted(struct thread *thread, enum resolution resolution,
 				      struct settings *config)
 {
-	return resolution == COARSE ? thread->is_recorded : config->min_slice_ns[FINE] != 0;
+	return resolution == COARSE ? thread->is_recorded : config->min_fine_slice_ns != 0;
 }
 
 static __always_inline void end_slice(struct thread *thread, enum resolution resolution,
@@ -175,24 +179,45 @@ __noinline int add_to_sums(struct slice *slice, struct wait *wait, u64 ns)
 	return 0;
 }
 
+static __always_inline u64 doubled(u64 ns, u32 times)
+{
+	return ns << (times < MAX_DOUBLINGS ? times : MAX_DOUBLINGS);
+}
+
+// Returns whether the wait that ends now also ends a slice, and counts that.
+static __always_inline bool claim_record(struct thread *thread, enum resolution resolution, u64 now,
+					 struct settings *config)
+{
+	struct slice_header *header = &thread->slices[resolution].header;
+
+	if (resolution == FINE) {
+		u32 doublings = config->fine_slices / FINE_SLICES_PER_DOUBLING;
+
+		if (now - header->began < doubled(config->min_fine_slice_ns, doublings))
+			return 0;
+		config->fine_slices++;
+		return 1;
+	}
+	u32 doublings = config->coarse_intervals / config->intervals_per_doubling;
+	if (thread->wait.sleep == SLEEP_PREEMPTED ||
+	    now - thread->slept < doubled(MIN_EXACT_WAIT_NS, doublings))
+		return 0;
+	config->coarse_intervals += INTERVALS_BESIDES_SUMS + header->sum_count;
+	return 1;
+}
+
 // Short waits are only summed, so the number of records does not grow with the context switches.
 static __always_inline void end_wait(struct thread *thread, enum resolution resolution,
 				     struct task_struct *task, u64 now, struct settings *config)
 {
 	struct slice *slice = &thread->slices[resolution];
-	u32 doublings = config->slices[resolution] / SLICES_PER_DOUBLING(resolution);
 
-	if (doublings > MAX_DOUBLINGS)
-		doublings = MAX_DOUBLINGS;
-	u64 min_ns = config->min_slice_ns[resolution] << doublings;
-	if (!is_wanted(thread, resolution, config)) {
+	if (!is_wanted(thread, resolution, config))
 		begin_slice(slice, task, now);
-	} else if (slice->is_listed || now - slice->header.began >= min_ns) {
-		config->slices[resolution]++;
+	else if (slice->is_listed || claim_record(thread, resolution, now, config))
 		end_slice(thread, resolution, task, now, config);
-	} else if (thread->wait.sleep != SLEEP_PREEMPTED) {
+	else if (thread->wait.sleep != SLEEP_PREEMPTED)
 		add_to_sums(slice, &thread->wait, now - thread->slept);
-	}
 }
 
 // ---- Threads -----------------------------------------------------------------------------------
@@ -422,8 +447,8 @@ int exited(u64 *context)
 	if (!thread)
 		return 0;
 	u64 now = bpf_ktime_get_ns();
-	// The thread runs a little longer, but its parent may ask for the last reading before that.
-	if (thread->traced_since >= config->threads_since)
+	// A process runs a little longer, but the last reading may be taken before that.
+	if (group->flags & SIGNAL_GROUP_EXIT && thread->traced_since >= config->threads_since)
 		end_slice(thread, COARSE, task, now, config);
 	if (!thread->is_recorded)
 		return 0;

@@ -16,6 +16,8 @@ INTERVAL_SECONDS = 1.0
 FIRST_INTERVAL_SECONDS = 0.05
 """Until the rates are known, the kernel reports every exchange."""
 _MIN_AGE_TO_VERIFY_SECONDS = 0.1
+_MAX_SECONDS_LOST_BY_PAUSE = 2.5
+"""A pause discards what quiet threads have done since their last turn to be listed."""
 
 
 class TracingSession:
@@ -74,9 +76,7 @@ class TracingSession:
         """Return what every thread has done until now, even if it is not its turn."""
         tracer = self._tracer
         assert tracer is not None
-        tracer.settings.turn, tracer.settings.turns = 0, 1
-        tracer.apply_settings()
-        tracer.poll()
+        tracer.poll_all_threads()
         return self.threads.observe(tracer.take_thread_records(), time.monotonic())
 
     def end_interval(self) -> tuple[ThreadObservations, IntervalResult | None]:
@@ -96,6 +96,8 @@ class TracingSession:
 
         self._began = self._next_begins = now
         if self._traced_share < 1 and not self._is_first:
+            if tracer.settings.turns > 1 and now - tracer.since > _MAX_SECONDS_LOST_BY_PAUSE:
+                tracer.poll_all_threads()
             tracer.pause()
             self._next_begins = now + (1 - self._traced_share) * INTERVAL_SECONDS
         if reading.responses or requests:

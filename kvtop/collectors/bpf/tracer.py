@@ -41,7 +41,7 @@ _MAX_LISTING_BYTES = 16 << 20  # about 100,000 threads
 _NEVER = 1e10
 """A time in the future, which makes the program distrust all of its state."""
 _LAUNCHER_HOP = 255
-_SETTINGS = struct.Struct("=6Q4Ii12x")
+_SETTINGS = struct.Struct("=5Q5Ii8x")
 _COUNTERS = struct.Struct("=4Q")
 _U32, _U64 = struct.Struct("=I"), struct.Struct("=Q")
 _ONLY_KEY = _U32.pack(0)
@@ -79,10 +79,10 @@ class Settings:
     """A request of the user's targets that takes this long is always reported."""
     keep_others: float = 0.0
     """The same for calls, and for the requests of the servers that they reach."""
-    min_coarse_slice: float = 0.001
-    """A thread reports its waits for the timeline at most this often."""
     min_fine_slice: float = 0.001
-    """The same for explaining requests."""
+    """A thread reports its waits for explaining requests at most this often."""
+    intervals_per_doubling: int = 100
+    """After this many intervals for the timeline, a wait must be twice as long to be exact."""
     max_hops: int = 0
     turn: int = 0
     turns: int = 1
@@ -188,11 +188,16 @@ class Tracer:
             self.since,
             settings.keep_requests,
             settings.keep_others,
-            settings.min_coarse_slice,
             settings.min_fine_slice if self.measures_requests else 0.0,
         )
         nanoseconds = (round(seconds / NS) for seconds in times)
-        limits = settings.max_hops, settings.turn, settings.turns, settings.life_events
+        limits = (
+            settings.max_hops,
+            settings.turn,
+            settings.turns,
+            settings.intervals_per_doubling,
+            settings.life_events,
+        )
         self._settings.set(_ONLY_KEY, _SETTINGS.pack(*nanoseconds, self._pid_namespace, *limits))
 
     def resume(self, requests: bool = True) -> None:
@@ -216,7 +221,13 @@ class Tracer:
         for hook in (*_SCHEDULER_HOOKS, *self._request_hooks):
             self._object.detach(hook)
 
-    def poll(self) -> None:
+    def poll_all_threads(self) -> None:
+        """Fetch what every thread has done, even if it is not its turn."""
+        self.settings.turn, self.settings.turns = 0, 1
+        self.apply_settings()
+        self._poll()
+
+    def _poll(self) -> None:
         """Fetch the slices in progress, and then all records, so that none is missing before."""
         self._reading.slices_in_progress, self._thread_records.listed = [], []
         for name, data in split_listing(self._list_threads()):
@@ -229,7 +240,7 @@ class Tracer:
     def read(self) -> Reading:
         """Poll, and return what concerns requests and pacing."""
         self._count(self._reading)
-        self.poll()
+        self._poll()
         reading, self._reading = self._reading, Reading()
         exchanges, self._exchanges = self._exchanges, []
         labeler = labeler_within(_MAX_CPU_SECONDS_TO_LABEL)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import groupby
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 
-from kvtop.events import ThreadInterval
+from kvtop.collectors.scheduler.waits import Wait
+from kvtop.events import KernelState, ThreadInterval
 
 _RANGE = attrgetter("start", "end")
 _CAUSE = attrgetter("state", "waits_on", "waker")
@@ -54,13 +55,9 @@ def fit(threads: Iterable[Sequence[ThreadInterval]], limit: int) -> list[ThreadI
 
 def _summarize(intervals: Sequence[ThreadInterval], limit: int) -> Iterator[ThreadInterval]:
     ranges = max(1, limit // len(set(map(_CAUSE, intervals))))
-    groups = list(_groups(intervals, min_seconds=sum(map(_SECONDS, intervals)) / ranges))
-    causes = max(_MIN_CAUSES_KEPT, limit // ranges)
-    for group in groups:
-        sums = _sum_by_cause(group)
-        if len(sums) > causes:
-            sums = _forget_details(sums, causes)
-        yield from sums
+    max_causes = max(_MIN_CAUSES_KEPT, limit // ranges)
+    for group in _groups(intervals, min_seconds=sum(map(_SECONDS, intervals)) / ranges):
+        yield from group if len(group) == 1 else _sums(group, max_causes)
 
 
 def _groups(
@@ -78,27 +75,37 @@ def _groups(
     yield group
 
 
-def _sum_by_cause(group: Sequence[ThreadInterval]) -> list[ThreadInterval]:
-    by_cause = defaultdict[object, list[ThreadInterval]](list)
+def _sums(group: Sequence[ThreadInterval], max_causes: int) -> Iterator[ThreadInterval]:
+    totals = defaultdict[Wait, float](float)
     for interval in group:
-        by_cause[_CAUSE(interval)].append(interval)
-    return [
-        replace(
-            same[0],
-            start=group[0].start,
-            end=group[-1].end,
-            seconds=round(sum(map(_SECONDS, same)), 6),
-            timeslices=sum(interval.timeslices for interval in same),
-            longest_delay=max(interval.longest_delay for interval in same),
+        totals[_CAUSE(interval)] += interval.seconds
+    if len(totals) > max_causes:
+        _forget_details(totals, max_causes)
+    first, longest_delay = group[0], max(interval.longest_delay for interval in group)
+    for (state, waits_on, waker), seconds in totals.items():
+        yield ThreadInterval(
+            first.pid,
+            first.tid,
+            first.start,
+            group[-1].end,
+            round(seconds, 6),
+            state,
+            first.precision,
+            waits_on,
+            waker,
+            longest_delay if state is KernelState.RUNNABLE else 0.0,
         )
-        for same in by_cause.values()
-    ]
 
 
-def _forget_details(sums: list[ThreadInterval], limit: int) -> list[ThreadInterval]:
+def _forget_details(totals: defaultdict[Wait, float], limit: int) -> None:
     """Drop the wakers of the smaller sums, and then what the smallest ones wait on."""
-    sums = sorted(sums, key=_SECONDS, reverse=True)
-    sums[limit // 2 :] = [replace(small, waker=0) for small in sums[limit // 2 :]]
-    sums = sorted(_sum_by_cause(sums), key=_SECONDS, reverse=True)
-    sums[limit:] = [replace(small, waits_on=None, waker=0) for small in sums[limit:]]
-    return _sum_by_cause(sums)
+    for state, waits_on, waker in _all_but_largest(totals, limit // 2):
+        if waker:
+            totals[state, waits_on, 0] += totals.pop((state, waits_on, waker))
+    for state, waits_on, waker in _all_but_largest(totals, limit):
+        if waits_on is not None:
+            totals[state, None, 0] += totals.pop((state, waits_on, waker))
+
+
+def _all_but_largest(totals: dict[Wait, float], count: int) -> list[Wait]:
+    return [cause for cause, _ in sorted(totals.items(), key=itemgetter(1))[:-count]]

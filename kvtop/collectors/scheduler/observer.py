@@ -28,16 +28,16 @@ from kvtop.events import (
     ThreadStart,
 )
 
-INTERVALS_PER_SECOND, BURST_OF_INTERVALS = 250, 3000
+INTERVALS_PER_SECOND, BURST_OF_INTERVALS = 200, 2000
 """At this rate, the run state holds more than its ten minutes."""
-LIFE_EVENTS_PER_SECOND, BURST_OF_LIFE_EVENTS = 100, 6000
+LIFE_EVENTS_PER_SECOND, BURST_OF_LIFE_EVENTS = 60, 4000
 """Forks and execs. A thread beyond these is found only if it lives until its turn to be listed."""
 SHARE_OF_RATES_IN_LONG_RUNS = 0.25
 QUIET_THREADS_PER_READING = 100
 MAX_TURNS = 30
-_INTERVALS_PER_SLICE = 2
-_MIN_SLICE_SECONDS = 0.0001
-_MAX_CHANGE_OF_SLICE_LENGTH = 4
+_DOUBLINGS_PER_ALLOWANCE = 10
+"""By the time that it is used up, only waits of a quarter of a second are exact."""
+_MIN_INTERVALS_PER_DOUBLING = 4
 _MAX_THREADS = 100_000
 """Threads are forgotten at their exit, unless that record is lost."""
 
@@ -49,7 +49,7 @@ class ThreadObserver:
         self._observed_at = now
         self._intervals = Allowance(INTERVALS_PER_SECOND, BURST_OF_INTERVALS)
         self._life_events = Allowance(LIFE_EVENTS_PER_SECOND, BURST_OF_LIFE_EVENTS)
-        self._slices_per_second = 0.0
+        self._exited: list[int] = []
         self._names: dict[int, str] = {}
         self._progress: dict[int, Progress] = {}
 
@@ -72,9 +72,6 @@ class ThreadObserver:
         self._intervals.use(len(intervals))
         self._life_events.use(sum(data[0] != RECORD_EXIT for data in records.life_events))
         self._life_events.refill(seconds)
-        # An exit ends two slices, however long they are meant to be.
-        exits = sum(data[0] == RECORD_EXIT for data in records.life_events)
-        self._slices_per_second = (len(records.slices) - 2 * exits) / max(seconds, 1e-3)
         return ThreadObservations(now, tuple(intervals), life_events)
 
     def adjust(self, settings: Settings) -> None:
@@ -83,11 +80,8 @@ class ThreadObserver:
         settings.life_events = self._life_events.left
         settings.turns = min(MAX_TURNS, math.ceil(threads / QUIET_THREADS_PER_READING))
         settings.turn = (settings.turn + 1) % settings.turns
-        # Being listed also ends a slice.
-        wanted = self._intervals.per_second / _INTERVALS_PER_SLICE + threads / settings.turns
-        change = max(1 / _MAX_CHANGE_OF_SLICE_LENGTH, (self._slices_per_second / wanted) ** 2)
-        length = settings.min_coarse_slice * min(_MAX_CHANGE_OF_SLICE_LENGTH, change)
-        settings.min_coarse_slice = min(max(_MIN_SLICE_SECONDS, length), settings.turns)
+        per_doubling = self._intervals.left // _DOUBLINGS_PER_ALLOWANCE
+        settings.intervals_per_doubling = max(_MIN_INTERVALS_PER_DOUBLING, per_doubling)
 
     def _decode_slices(self, records: ThreadRecords) -> dict[int, list[ThreadInterval]]:
         by_tid = defaultdict[int, list[ThreadInterval]](list)
@@ -98,8 +92,8 @@ class ThreadObserver:
                 continue  # It was completed just after it had been listed.
             intervals, self._progress[tid] = decode_slice(data, before)
             by_tid[tid] += filter(_is_worth_reporting, intervals)
-        for tid in by_tid.keys() - self._names.keys() - _listed_tids(records):
-            del self._progress[tid]  # It may have exited.
+        while self._exited:  # Only now, because a thread's last slice ends after its exit.
+            self._progress.pop(self._exited.pop(), None)
         return by_tid
 
     def _new_life_events(
@@ -118,7 +112,7 @@ class ThreadObserver:
     ) -> Iterator[LifeEvent]:
         if isinstance(event, ThreadExit):
             self._names.pop(event.tid, None)
-            self._progress.pop(event.tid, None)
+            self._exited.append(event.tid)
             # It frees its memory after it has announced its exit.
             yield replace(event, time=max(event.time, intervals[-1].end)) if intervals else event
             return
@@ -131,10 +125,6 @@ class ThreadObserver:
             yield ThreadStart(first_seen, event.pid, event.tid, event.name)
         if event.command or known_name not in (None, event.name):
             yield event
-
-
-def _listed_tids(records: ThreadRecords) -> set[int]:
-    return {slice_range(data)[1] for _, data in records.listed}
 
 
 def _is_worth_reporting(interval: ThreadInterval) -> bool:

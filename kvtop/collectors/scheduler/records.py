@@ -10,7 +10,7 @@ import struct
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from kvtop.collectors.scheduler.waits import WAIT, decode_name, decode_wait
+from kvtop.collectors.scheduler.waits import WAIT, Wait, decode_name, decode_wait
 from kvtop.events import (
     KernelState,
     LifeEvent,
@@ -19,7 +19,6 @@ from kvtop.events import (
     ThreadInterval,
     ThreadRename,
     ThreadStart,
-    WaitObject,
 )
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
@@ -101,7 +100,7 @@ def decode_slice(
         running, later_delays = running + later_delays, 0
 
     ran = start + first_delay
-    builder = _IntervalBuilder(pid, tid, timeslices - before.timeslices, longest_delay)
+    builder = _IntervalBuilder(pid, tid, longest_delay)
     builder.add(start, ran, first_delay, (KernelState.RUNNABLE, None, 0))
     for length, cause in short_waits:
         builder.add(ran, slept, length, cause)
@@ -114,16 +113,13 @@ def decode_slice(
 class _IntervalBuilder:
     """Collects the intervals of one slice. Times are in microseconds."""
 
-    def __init__(self, pid: int, tid: int, timeslices: int, longest_delay: int) -> None:
+    def __init__(self, pid: int, tid: int, longest_delay: int) -> None:
         self.intervals: list[ThreadInterval] = []
         self._pid = pid
         self._tid = tid
-        self._timeslices = max(0, timeslices)
         self._longest_delay = longest_delay
 
-    def add(
-        self, start: int, end: int, length: int, cause: tuple[KernelState, WaitObject | None, int]
-    ) -> None:
+    def add(self, start: int, end: int, length: int, cause: Wait) -> None:
         if length <= 0:
             return
         state, waits_on, waker = cause
@@ -137,7 +133,6 @@ class _IntervalBuilder:
             Precision.TRACED,
             waits_on,
             waker,
-            self._timeslices if state is KernelState.RUNNING else 0,
             min(length, self._longest_delay) / 1e6 if state is KernelState.RUNNABLE else 0.0,
         )
         self.intervals.append(interval)

@@ -12,6 +12,9 @@ from kvtop.events import KernelState, OnChild, OnFile, OnFutex, OnSocket, OnTime
 from kvtop.linux import syscall_names
 from kvtop.util.sanitize import safe_text
 
+Wait = tuple[KernelState, WaitObject | None, int]
+"""A state, what the thread waits on, and its waker."""
+
 WAIT = struct.Struct("=HBBH??IHH48s")
 SLEEP_UNKNOWN, SLEEP_PREEMPTED = 0, 5
 _SYSCALL_NAMES = syscall_names.names("x86_64")
@@ -33,8 +36,8 @@ class ObjectType(IntEnum):
 
 
 @lru_cache(maxsize=4096)
-def decode_wait(data: bytes) -> tuple[KernelState, WaitObject | None, int]:
-    """Return a wait's state, what it waits on, and its waker."""
+def decode_wait(data: bytes) -> Wait:
+    """Decode and classify a wait."""
     syscall, sleep, file, second, has_value, has_timeout, waker, *target = WAIT.unpack(data)
     if sleep == SLEEP_PREEMPTED:
         return KernelState.RUNNABLE, None, 0
