@@ -19,6 +19,7 @@ from kvtop.profile.ring import SampleRing, WaitRing
 from kvtop.profile.stacks import MAX_STACK_BYTES, StackTable
 from kvtop.recording.aliases import aliases_for
 from kvtop.recording.codec import DecodeError, Decoder, Schema, decode_int
+from kvtop.recording.lines import decode_event
 from kvtop.recording.meta import MAGIC, VERSION, RecordingError, RecordingMeta
 from kvtop.recording.samples import SampleDecoder
 from kvtop.recording.writer import END, MAX_VALUES_PER_LINE
@@ -223,14 +224,9 @@ class _EventParser:
         if line[0] == END:
             self.saw_end = True
             return None
-        if self._samples.define(line):
-            return None
-        event: Event
-        if self._samples.is_batch(line):
-            event = self._samples.batch(line)
-        else:
-            event = self._decoder.value(Event, line)
-        self._extend_span(times_of(event))
+        event = decode_event(line, self._decoder, self._samples)
+        if event is not None:
+            self._extend_span(times_of(event))
         return event
 
     def _extend_span(self, times: tuple[float, ...]) -> None:

@@ -183,7 +183,7 @@ class SampleDecoder:
         if line_type == _FRAMES:
             self._frames += [_decode_frame(item) for item in items]
         elif line_type == _STACKS:
-            self._define_nodes(*_decode_columns(items, count=2))
+            self._define_nodes(*decode_columns(items, count=2))
         elif line_type == _ORIGINS:
             self._origins += [self._decode_origin(item) for item in items]
         else:
@@ -196,7 +196,7 @@ class SampleDecoder:
 
     def batch(self, line: Line) -> Batch:
         """Decode a line for which `is_batch` is true. Raises DecodeError and LimitError."""
-        deltas, origin_ids, periods, nodes = _decode_columns(line[1:], count=4)
+        deltas, origin_ids, periods, nodes = decode_columns(line[1:], count=4)
         if len(periods) == 1:
             periods = periods * len(deltas)
         if not len(deltas) == len(origin_ids) == len(periods) == len(nodes):
@@ -262,7 +262,8 @@ class SampleDecoder:
         raise DecodeError("expected an origin")
 
 
-def _decode_columns(columns: list[Any], count: int) -> list[list[int]]:
+def decode_columns(columns: list[Any], count: int) -> list[list[int]]:
+    """Return ``count`` lists of 64-bit integers. Raises DecodeError."""
     if len(columns) != count or not all(isinstance(column, list) for column in columns):
         raise DecodeError(f"expected {count} columns")
     for column in columns:

@@ -20,7 +20,8 @@ from typing import Any, BinaryIO, get_args, get_type_hints
 from kvtop.events import Batch, Event
 from kvtop.linux.output_files import create_file, remove_file
 from kvtop.profile.stacks import StackTable
-from kvtop.recording.codec import dump_line, field_names, pack
+from kvtop.recording.codec import dump_line, field_names
+from kvtop.recording.lines import encode_event
 from kvtop.recording.meta import MAGIC, RecordingError, RecordingMeta
 from kvtop.recording.samples import SampleEncoder
 from kvtop.util.bounded import BYTES_EXEMPT_FROM_RATIO, GZIP_FORMAT, MAX_COMPRESSION_RATIO
@@ -107,12 +108,9 @@ class RecordingWriter:
 
     def write(self, event: Event) -> None:
         """Encode an event and buffer it. Its stacks must still be in the stack table."""
-        if isinstance(event, Batch):
-            lines = self._samples.lines(type(event).__name__, event.samples)
-            self._pending_lines += map(dump_line, lines)
-        else:
-            line = dump_line(pack(event))
-            self._pending_lines.append(line if len(line) <= MAX_VALUES_PER_LINE else _OVERSIZED)
+        for line in map(dump_line, encode_event(event, self._samples)):
+            fits = isinstance(event, Batch) or len(line) <= MAX_VALUES_PER_LINE
+            self._pending_lines.append(line if fits else _OVERSIZED)
 
     def take(self) -> bytes:
         """Return the buffered lines, to be passed to `flush`, and clear the buffer."""

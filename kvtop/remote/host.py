@@ -32,6 +32,7 @@ from kvtop.events import (
 )
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.codec import DecodeError, Decoder
+from kvtop.recording.lines import decode_event
 from kvtop.recording.samples import SampleDecoder
 from kvtop.remote.agent import ProcessIdentity, pack_options
 from kvtop.remote.collectors import SSH_COLLECTOR, RemoteCollectors
@@ -304,13 +305,9 @@ class Host:
         if message[0] == RESET:
             self._samples = self._new_sample_decoder()
             return
-        if self._samples.define(message):
+        event = decode_event(message, self._decoder, self._samples)
+        if event is None:
             return
-        event: Event
-        if self._samples.is_batch(message):
-            event = self._samples.batch(message)
-        else:
-            event = self._decoder.value(Event, message)
         event = self._localize(shift_timestamps(event, connection.clock.offset))
 
         if self._buffered_events is not None:

@@ -5,14 +5,22 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kvtop.config.settings import Config
-from kvtop.events import Batch, Event, PipelineStats, StackIssue, StackIssueKind, TargetsChanged
-from kvtop.recording.codec import pack
+from kvtop.events import (
+    Batch,
+    Event,
+    PipelineStats,
+    StackIssue,
+    StackIssueKind,
+    TargetsChanged,
+    ThreadObservations,
+)
+from kvtop.recording.lines import encode_event
 from kvtop.recording.samples import SampleEncoder
 from kvtop.remote.messages import RESET, Outbox
 from kvtop.session.local import LocalSession
 
 MAX_BACKLOG_BYTES = 4 << 20
-"""With more unsent data than this, the connection is too slow and samples are dropped."""
+"""With more unsent data, the connection is too slow: samples and intervals are dropped."""
 
 
 class SendingSession(LocalSession):
@@ -31,12 +39,24 @@ class SendingSession(LocalSession):
         if isinstance(event, Batch):
             self._send_samples(event)
             return
+        if isinstance(event, ThreadObservations):
+            self._send_observations(event)
+            return
         if isinstance(event, TargetsChanged):
             self._retarget(event.targets)
         self.state.apply(event)
         if isinstance(event, PipelineStats) and self._dropped_samples:
             event = self._with_dropped_samples(event)
-        self.outbox.put(pack(event))
+        self._send(event)
+
+    def _send(self, event: Event) -> None:
+        for line in encode_event(event, self._encoder):
+            self.outbox.put(line)
+
+    def _send_observations(self, observations: ThreadObservations) -> None:
+        lives = replace(observations, intervals=())
+        self.state.apply(lives)
+        self._send(lives if self.outbox.backlog > MAX_BACKLOG_BYTES else observations)
 
     def _with_dropped_samples(self, stats: PipelineStats) -> PipelineStats:
         issue = StackIssue(
@@ -53,8 +73,7 @@ class SendingSession(LocalSession):
         if self.outbox.backlog > MAX_BACKLOG_BYTES:
             self._dropped_samples += len(batch.samples)
             return
-        for line in self._encoder.lines(type(batch).__name__, batch.samples):
-            self.outbox.put(line)
+        self._send(batch)
         # When the table drops its unused stacks, both sides drop their definitions too.
         # Otherwise these would grow for as long as the run lasts.
         if self._ring.table.maybe_compact():

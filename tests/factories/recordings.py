@@ -13,11 +13,19 @@ from hypothesis import strategies as st
 
 from kvtop.events import (
     Event,
+    KernelState,
+    Precision,
     RuntimeSampleBatch,
     SampleBatch,
     StackSample,
+    ThreadExit,
+    ThreadInterval,
+    ThreadObservations,
+    ThreadRename,
+    ThreadStart,
     UpstreamBatch,
     WaitBatch,
+    WaitObject,
 )
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.codec import MAX_LINE_NUMBER
@@ -66,6 +74,8 @@ def strategy(hint: Any, table: StackTable) -> st.SearchStrategy[Any]:
         if arguments[-1] is Ellipsis:
             return st.lists(strategy(arguments[0], table), max_size=4).map(tuple)
         return st.tuples(*(strategy(argument, table) for argument in arguments))
+    if hint is ThreadObservations:
+        return observations(table)
     if hint is StackSample:
         ids, weights = st.integers(0, 2**31), st.integers(0, 2**40)
         stacks = st.sampled_from(sorted(table._stacks))
@@ -83,6 +93,32 @@ def strategy(hint: Any, table: StackTable) -> st.SearchStrategy[Any]:
         type(None): st.none(),
     }
     return plain[hint]
+
+
+@st.composite
+def observations(draw: st.DrawFn, table: StackTable) -> ThreadObservations:
+    """Return a report whose times and IDs the reader accepts."""
+    ids, eighths = st.integers(0, 2**31), st.integers(1, 8).map(lambda count: count / 8)
+    interval = st.builds(
+        ThreadInterval,
+        ids,
+        ids,
+        st.sampled_from((STARTED, STARTED + 1)),
+        st.sampled_from((STARTED + 2, STARTED + 3)),
+        eighths,
+        strategy(KernelState, table),
+        strategy(Precision, table),
+        strategy(WaitObject | None, table),
+        ids,
+    )
+    thread = st.just(STARTED), ids, ids
+    life_event = st.one_of(
+        st.builds(ThreadStart, *thread, printable, ids),
+        st.builds(ThreadRename, *thread, printable, printable),
+        st.builds(ThreadExit, *thread, st.none() | st.integers(0, 0xFFFF)),
+    )
+    intervals, life_events = draw(st.lists(interval)), draw(st.lists(life_event))
+    return ThreadObservations(STARTED + 3, tuple(intervals), tuple(life_events))
 
 
 def field_strategy(name: str, hint: Any, table: StackTable) -> st.SearchStrategy[Any]:

@@ -1,0 +1,35 @@
+"""Chooses the encoding of each event, for recordings and for ``--ssh`` alike."""
+
+from __future__ import annotations
+
+from kvtop.events import Batch, Event, ThreadObservations
+from kvtop.recording.codec import Decoder, pack
+from kvtop.recording.samples import Line, SampleDecoder, SampleEncoder
+from kvtop.recording.threads import (
+    THREADS,
+    check_observations,
+    decode_observations,
+    encode_observations,
+)
+
+
+def encode_event(event: Event, samples: SampleEncoder) -> list[Line]:
+    """Return the lines of an event, including the definitions that it needs."""
+    if isinstance(event, Batch):
+        return samples.lines(type(event).__name__, event.samples)
+    if isinstance(event, ThreadObservations):
+        return list(encode_observations(event))
+    return [pack(event)]
+
+
+def decode_event(line: Line, decoder: Decoder, samples: SampleDecoder) -> Event | None:
+    """Return the event in a line, or None for definitions. Raises DecodeError and LimitError."""
+    if samples.define(line):
+        return None
+    if samples.is_batch(line):
+        return samples.batch(line)
+    is_columnar = line[0] == THREADS
+    event: Event = decode_observations(line, decoder) if is_columnar else decoder.value(Event, line)
+    if isinstance(event, ThreadObservations):
+        check_observations(event)
+    return event
