@@ -186,8 +186,8 @@ def test_a_field_that_an_older_version_lacks_gets_its_default(tmp_path: Path) ->
     path = write(tmp_path / "a.kvtop", [Marker(STARTED, MarkerKind.NOTE, "x", "node0")], table_of())
 
     def edit(lines: list[Any]) -> None:
+        del lines[1][1 + lines[0]["schema"]["Marker"].index("label")]
         lines[0]["schema"]["Marker"].remove("label")
-        lines[1].pop()
         del lines[0]["run"]["watched"]
 
     recording = Recording.open(edit_lines(path, edit))

@@ -34,6 +34,7 @@ struct sock {
 	struct sock_common __sk_common;
 	struct sk_buff_head sk_receive_queue;
 	u32 sk_max_ack_backlog;
+	u8 sk_userlocks : 4;
 	struct socket *sk_socket;
 };
 struct inet_connection_sock {
@@ -147,6 +148,7 @@ enum { AF_UNIX = 1, AF_INET = 2, AF_INET6 = 10 };
 enum { SOCK_STREAM = 1, MSG_PEEK = 2, S_IFMT = 0170000, S_IFSOCK = 0140000 };
 enum { TCP_FIN_WAIT1 = 4, TCP_CLOSE = 7, TCP_LAST_ACK = 9 };
 enum { TASK_INTERRUPTIBLE = 1, TASK_UNINTERRUPTIBLE = 2, TASK_STOPPED_OR_TRACED = 4 | 8 };
+enum { SOCK_DGRAM = 2, SOCK_BINDADDR_LOCK = 4, SOCK_BINDPORT_LOCK = 8 };
 enum { TASK_DEAD = 0x80, PF_EXITING = 4, PF_KTHREAD = 0x200000, SIGNAL_GROUP_EXIT = 4 };
 enum { S_IFIFO = 0010000, S_IFDIR = 0040000, S_IFREG = 0100000 };
 enum { CLOCK_MONOTONIC = 1, TIMER_ABSTIME = 1, TS_COMPAT = 2, TASK_COMM_LEN = 16 };

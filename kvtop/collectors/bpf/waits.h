@@ -109,6 +109,15 @@ static __always_inline bool has_sent_last(struct sock *sk)
 	return (int)(sent - received) >= 0 && BPF_CORE_READ((struct tcp_sock *)sk, data_segs_out);
 }
 
+// A server binds its UDP socket. A client's gets its port by sending.
+static __always_inline bool is_udp_client(struct socket *socket, struct sock *sk)
+{
+	u8 bound = SOCK_BINDADDR_LOCK | SOCK_BINDPORT_LOCK;
+
+	return BPF_CORE_READ(socket, type) == SOCK_DGRAM && BPF_CORE_READ(sk, __sk_common.skc_num) &&
+	       !(BPF_CORE_READ_BITFIELD_PROBED(sk, sk_userlocks) & bound);
+}
+
 // The addresses of a server's clients are never read.
 static __always_inline void describe_socket(struct wait *wait, struct socket *socket)
 {
@@ -123,11 +132,17 @@ static __always_inline void describe_socket(struct wait *wait, struct socket *so
 	if (family != AF_INET && family != AF_INET6)
 		return;
 	wait->port = read_peer(sk, family, wait->object);
-	if (!wait->port)
+	if (!wait->port) {
+		if (is_udp_client(socket, sk)) {
+			wait->file = FILE_AWAITED_CONNECTION;
+			wait->object_type = ON_NOTHING;
+		}
 		return;
+	}
 	wait->object_type = family == AF_INET ? ON_IPV4 : ON_IPV6;
 	bool is_stream = BPF_CORE_READ(socket, type) == SOCK_STREAM;
-	bool is_awaited = is_stream ? has_sent_last(sk) : wait->port == DNS_PORT;
+	bool is_awaited = is_stream ? has_sent_last(sk) :
+				      wait->port == DNS_PORT || is_udp_client(socket, sk);
 	wait->file = is_awaited ? FILE_AWAITED_CONNECTION : FILE_IDLE_CONNECTION;
 }
 

@@ -173,6 +173,19 @@ async def test_a_wait_for_a_client_has_no_peer() -> None:
     assert {each.waits_on for each in intervals(main, KernelState.OTHER)} == {OnFile("socket")}
 
 
+@pytest.mark.parametrize(("side", "is_call"), [("client", True), ("server", False)])
+async def test_only_a_udp_client_waits_for_a_response(side: str, is_call: bool) -> None:
+    main, _ = await trace_python(f"""
+client, server = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))
+server.bind(("127.0.0.1", 0))
+client.sendto(b"?", server.getsockname()); server.recv(1)
+once_blocked(45, lambda: server.sendto(b"!", ("127.0.0.1", {side}.getsockname()[1])))
+{side}.recv(1)
+""")
+
+    assert bool(intervals(main, KernelState.PEER)) is is_call
+
+
 async def test_forks_beyond_the_budget_are_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(observer, "BURST_OF_LIFE_EVENTS", 10)
     monkeypatch.setattr(observer, "LIFE_EVENTS_PER_SECOND", 0)
