@@ -260,7 +260,7 @@ class LocalCollectors(Collectors):
             await sampler.finish(within)
         if self._node is not None:
             await self._node.finish(within)
-        self._activity.threads.report(self._emit)
+        self._activity.threads.report(self._emit, is_last=True)
         if self._perf_tasks:
             await asyncio.wait(self._perf_tasks, timeout=within)
 

@@ -17,6 +17,7 @@ _MAX_PROCESSES = 256
 _MAX_PLACES_PER_PROCESS = 256
 _MAX_CPU_SHARE_OF_REREADING_MAPS = 0.0005
 """For each process whose stacks lead to addresses at which no code is known."""
+_CALLS_WITH_ONE_KERNEL_STACK = "futex", "epoll_wait", "epoll_pwait", "poll", "clock_nanosleep"
 _KERNEL_FUNCTION = re.compile(r"\] ([\w.]+)\+")  # as in "[<0>] do_wait+0x5d/0x130"
 
 
@@ -32,8 +33,8 @@ class Callchain(NamedTuple):
 class _Process:
     unwinder: Unwinder
     may_reread_at: float
-    places: dict[tuple[int, int], tuple[int, Callchain | None]] = field(default_factory=dict)
-    """The bytes to copy and the latest result, by stack pointer and program counter."""
+    places: dict[tuple[str, int, int], tuple[int, Callchain | None]] = field(default_factory=dict)
+    """The bytes to copy and the latest result, by call, stack pointer and program counter."""
 
 
 class BlockedStacks:
@@ -80,15 +81,18 @@ def _read(
     If the wait ends meanwhile, the result is the previous stack with the same registers. To drop
     the sample would leave only the long waits.
     """
-    place = call.stack_pointer, call.program_counter
+    place = call.name, call.stack_pointer, call.program_counter
     size, callchain = process.places.get(place, (_FIRST_COPY_BYTES, None))
     stack = StackCopy(memory, call.stack_pointer, size)
-    kernel_stack = proc_bytes(f"{tid}/stack")
+    if callchain is not None and call.name in _CALLS_WITH_ONE_KERNEL_STACK:
+        kernel_functions = callchain.kernel_functions
+    else:
+        kernel_functions = _kernel_functions(proc_bytes(f"{tid}/stack"))
     if read_blocked_call(tid, tid) != call:
         return callchain
     addresses = process.unwinder.unwind(stack, call.program_counter, cpu_deadline)
     if stack.size == size or read_blocked_call(tid, tid) == call:
-        callchain = Callchain(addresses, _kernel_functions(kernel_stack))
+        callchain = Callchain(addresses, kernel_functions)
     if len(process.places) >= _MAX_PLACES_PER_PROCESS:
         process.places.clear()
     process.places[place] = stack.size, callchain

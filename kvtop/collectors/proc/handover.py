@@ -22,7 +22,7 @@ class Handover:
 
     @property
     def runtime_threads(self) -> KeysView[int]:
-        """The threads that a runtime's sampler currently reports."""
+        """A live view of the threads that a runtime's sampler currently reports."""
         return self._runtime_spans.keys()
 
     def from_runtime(self, intervals: Iterable[ThreadInterval]) -> Iterator[ThreadInterval]:
@@ -45,7 +45,7 @@ class Handover:
                 sample.end = self._polled_until[sample.tid] = min(sample.end, since)
                 kept.append(sample)
         oldest = now - _SECONDS_TO_TAKE_BACK
-        spans, ends = self._runtime_spans.items(), self._polled_until.items()
-        self._runtime_spans = {tid: span for tid, span in spans if span[1] > oldest}
-        self._polled_until = {tid: end for tid, end in ends if end > oldest}
+        for tid in [tid for tid, (_, end) in self._runtime_spans.items() if end <= oldest]:
+            del self._runtime_spans[tid]
+        self._polled_until = {tid: end for tid, end in self._polled_until.items() if end > oldest}
         return kept

@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
+from heapq import nlargest
+from math import inf
+from operator import attrgetter
 
 from kvtop.collectors.proc.blocked_stacks import BlockedStacks, Callchain
 from kvtop.collectors.proc.thread_state import RUNNING, Wait, WaitClassifier
@@ -21,8 +24,10 @@ from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import is_forked_copy, proc_bytes, read_stat, read_wait_status, threads_of
 
 MAX_THREADS = 4096
-_PAUSE_PER_SECOND_BLOCKED = 0.1
+_PAUSE_PER_SECOND_BLOCKED = 0.05
 """The end of a wait is then known to within a twentieth of its length."""
+_MAX_IDLE_THREADS_PER_ROUND = 16
+"""Those that blocked last. The others are left to `ThreadSampler.catch_up`."""
 _MAX_INTERVALS_PER_SAMPLE = 4.0
 """If kvtop was held up for longer, the rest of that time is not observed."""
 _MAX_SECONDS_BETWEEN_NAME_CHECKS = 5.0
@@ -57,6 +62,8 @@ class _Thread:
     callchain: Callchain | None = None
     wait_read_at: float = 0.0
     due_at: float = 0.0
+    is_idle: bool = False
+    """Whether it did not run between its last two samples. Only then does ``due_at`` apply."""
     has_exited: bool = False
     has_run_since_discovery: bool = True
     found_at: float = 0.0
@@ -101,18 +108,38 @@ class ThreadSampler:
                 self._note_exit(thread, now)
             self._samples_of_removed += thread.samples
 
-    def sample(self, interval: float, skipped: Collection[int] = (), is_full: bool = False) -> None:
+    def sample(self, interval: float, skipped: Collection[int] = ()) -> float:
         """Take one round of samples, about ``interval`` seconds after the previous one.
 
-        A full round includes the threads that have been blocked for long.
+        Return the CPU seconds to expect of such a round, which idle threads hardly add to.
         """
         now = time.monotonic()
-        self._cpu_deadline = time.thread_time() + _MAX_CPU_SECONDS_OF_STACKS
-        for thread in self._threads.values():
-            if thread.has_exited or thread.tid in skipped:
-                continue
-            if is_full or now >= thread.due_at:
+        due = [
+            each
+            for each in self._threads.values()
+            if each.due_at <= now and each.tid not in skipped
+        ]
+        new = [thread for thread in due if not thread.counters]
+        active = [thread for thread in due if thread.counters and not thread.is_idle]
+        idle = (thread for thread in due if thread.is_idle)
+        chosen = nlargest(_MAX_IDLE_THREADS_PER_ROUND, idle, key=attrgetter("wait_read_at"))
+        cpu_seconds = self._sample_each(active + chosen, interval)
+        first_looks = self._sample_each(new, interval)
+        # A pool starts all at once, but a program may also start a few threads before every round.
+        return cpu_seconds + first_looks / max(1.0, len(new) / _MAX_IDLE_THREADS_PER_ROUND)
+
+    def catch_up(self, interval: float, is_last: bool) -> None:
+        """Sample the idle threads, or at the end of a run, all of them."""
+        own = (each for each in self._threads.values() if each.tid not in self.runtime_threads)
+        self._sample_each((thread for thread in own if thread.is_idle or is_last), interval)
+
+    def _sample_each(self, threads: Iterable[_Thread], interval: float) -> float:
+        cpu_before = time.thread_time()
+        self._cpu_deadline = cpu_before + _MAX_CPU_SECONDS_OF_STACKS
+        for thread in threads:
+            if not thread.has_exited:
                 self._sample_thread(thread, interval)
+        return time.thread_time() - cpu_before
 
     def latest_waits(self) -> list[tuple[int, int, Wait]]:
         """Return the PID, the TID and the most recent sample of each thread."""
@@ -164,17 +191,15 @@ class ThreadSampler:
             _add_sample(thread, now)
             if thread.name_checked_at < thread.wait_read_at:
                 self._check_name(thread, now)
-            thread.due_at = now + _PAUSE_PER_SECOND_BLOCKED * (now - thread.wait_read_at)
+            pause = _PAUSE_PER_SECOND_BLOCKED * (now - thread.wait_read_at)
+            thread.is_idle, thread.due_at = True, now + pause
             return
-        # If it was left out of some rounds, its wait ended halfway through them on average.
-        left_out = max(0.0, min(thread.due_at, now - interval) - thread.sampled_at)
-        _add_sample(thread, thread.sampled_at + left_out / 2)
         if not counters:
             self._note_exit(thread, now)
             return
-        earliest = now - left_out / 2 - _MAX_INTERVALS_PER_SAMPLE * interval
-        thread.sampled_at = max(thread.sampled_at, earliest)
-        thread.counters, thread.due_at = counters, now
+        if not thread.is_idle:
+            thread.sampled_at = max(thread.sampled_at, now - _MAX_INTERVALS_PER_SAMPLE * interval)
+        thread.counters, thread.is_idle, thread.due_at = counters, False, now
         thread.has_run_since_discovery = True
         self._read_wait(thread, now)
         _add_sample(thread, now)
@@ -225,7 +250,7 @@ class ThreadSampler:
         self._life_events.append(ThreadRename(thread.sampled_at, pid, tid, thread.name, command))
 
     def _note_exit(self, thread: _Thread, now: float, wait_status: int | None = None) -> None:
-        thread.has_exited, thread.wait = True, None
+        thread.has_exited, thread.wait, thread.due_at = True, None, inf
         self._life_events.append(ThreadExit(now, thread.pid, thread.tid, wait_status))
 
 

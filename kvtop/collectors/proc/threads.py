@@ -27,15 +27,18 @@ from kvtop.events import (
     WaitState,
 )
 from kvtop.linux.process_tree import TaskCreationWatch
+from kvtop.util.async_tasks import STARTUP_SECONDS
 
 _MIN_INTERVAL_SECONDS = 0.005
 _INTERVAL_PER_SECOND_OF_AGE = 0.02
 """A run of one second gets 120 rounds, and each doubling of its length 35 more."""
-_STEADY_INTERVAL_SECONDS = 0.1
-_CPU_SHARE = 0.004  # of one core
-_BURST_CPU_SECONDS = 0.15
-_ROUNDS_PER_DISCOVERY = 2
-_SPEEDUP_WHILE_WATCHED = 5
+_STEADY_INTERVAL_SECONDS = 0.25
+_WATCHED_INTERVAL_SECONDS = 0.025
+_CPU_SHARE = 0.003  # of one core
+_HIGH_CPU_SHARE = 0.015
+"""While the first diagnosis needs samples, and while waits are on the screen."""
+_BURST_CPU_SECONDS = 0.05
+_CPU_SHARE_OF_DISCOVERY = 0.001
 
 
 class ThreadMonitor:
@@ -49,11 +52,15 @@ class ThreadMonitor:
         self._sockets = sockets
         self._sampler = ThreadSampler(WaitClassifier(sockets))
         self._handover = Handover()
+        self._sampler.runtime_threads = self._handover.runtime_threads
         self._creation = TaskCreationWatch()
         self._budget = CpuBudget(_CPU_SHARE, _BURST_CPU_SECONDS, time.monotonic())
         self._started_at: float | None = None
         self._interval = _MIN_INTERVAL_SECONDS
-        self._rounds = 0
+        self._discovery_budget = CpuBudget(
+            _CPU_SHARE_OF_DISCOVERY, _BURST_CPU_SECONDS, time.monotonic()
+        )
+        self._discovery_due_at = 0.0
         self._callchains: CallchainNames | None = None
         self._is_watched = False
 
@@ -64,29 +71,35 @@ class ThreadMonitor:
     def set_watched(self, is_watched: bool) -> None:
         """Sample faster, and the stress clients too, while waits are on the screen."""
         self._is_watched = is_watched
-        self._budget.share = _CPU_SHARE * (_SPEEDUP_WHILE_WATCHED if is_watched else 1)
 
     def sample(self, targets: Sequence[Target], with_runtime_threads: bool, emit: Emit) -> None:
         """Take one round of samples."""
-        now, cpu_before = time.monotonic(), time.thread_time()
-        if self._started_at is None:
-            self._started_at = now
-        if self._rounds % _ROUNDS_PER_DISCOVERY == 0 and self._creation.should_scan(now):
-            clients = {target.pid for target in targets if target.role is Role.CLIENT}
-            excluded = set() if self._is_watched else clients
-            self._sampler.discover({target.pid for target in targets} - excluded, excluded, now)
-        self._rounds += 1
-        self._sampler.runtime_threads = self._handover.runtime_threads
+        now = time.monotonic()
+        if now >= self._discovery_due_at and self._creation.should_scan(now):
+            self._discover(targets, now)
         skipped = () if with_runtime_threads else self._handover.runtime_threads
-        self._sampler.sample(self._interval, skipped)
+        self._budget.charge(self._sampler.sample(self._interval, skipped), now)
         # At once, so that an old name cannot replace a newer one from perf.
         if life_events := self._sampler.take_life_events():
             emit(ThreadObservations(now, life_events=tuple(life_events)))
+        self._plan_next_round(now)
 
-        self._budget.charge(time.thread_time() - cpu_before, now)
-        by_age = _INTERVAL_PER_SECOND_OF_AGE * (now - self._started_at)
-        steady = _STEADY_INTERVAL_SECONDS / (_SPEEDUP_WHILE_WATCHED if self._is_watched else 1)
-        wanted = min(max(by_age, _MIN_INTERVAL_SECONDS), steady)
+    def _discover(self, targets: Sequence[Target], now: float) -> None:
+        cpu_before = time.thread_time()
+        clients = {target.pid for target in targets if target.role is Role.CLIENT}
+        excluded = set() if self._is_watched else clients
+        self._sampler.discover({target.pid for target in targets} - excluded, excluded, now)
+        self._discovery_budget.charge(time.thread_time() - cpu_before, now)
+        self._discovery_due_at = now + self._discovery_budget.min_interval
+
+    def _plan_next_round(self, now: float) -> None:
+        if self._started_at is None:
+            self._started_at = now
+        age = now - self._started_at
+        needs_samples = self._is_watched or age < STARTUP_SECONDS
+        self._budget.share = _HIGH_CPU_SHARE if needs_samples else _CPU_SHARE
+        steady = _WATCHED_INTERVAL_SECONDS if self._is_watched else _STEADY_INTERVAL_SECONDS
+        wanted = min(max(_INTERVAL_PER_SECOND_OF_AGE * age, _MIN_INTERVAL_SECONDS), steady)
         self._interval = max(wanted, self._budget.min_interval)
         self.due_at = now + self._interval * random.uniform(1 - JITTER, 1 + JITTER)
 
@@ -94,9 +107,9 @@ class ThreadMonitor:
         """Return the PID, the TID and the most recent sample of each thread."""
         return self._sampler.latest_waits()
 
-    def report(self, emit: Emit) -> None:
-        """Sample every thread once more, and emit everything since the previous report."""
-        self._sampler.sample(self._interval, is_full=True)
+    def report(self, emit: Emit, is_last: bool = False) -> None:
+        """Emit everything since the previous report, including the waits that still go on."""
+        self._sampler.catch_up(self._interval, is_last)
         now = time.monotonic()
         samples = self._handover.from_poller(self._sampler.take_samples(), now)
         intervals = tuple(self._name_object(_interval_of(sample)) for sample in samples)
