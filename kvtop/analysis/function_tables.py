@@ -24,7 +24,6 @@ from kvtop.analysis.wall_time.slices import (
     Slice,
     microseconds_by_stack,
     seconds_by,
-    with_reliable_stacks,
 )
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.profile.code_origin import CodeOrigin, code_origin
@@ -135,7 +134,9 @@ def _rank(function: AppFunction) -> tuple[int, float, str, str]:
 def wait_functions(slices: Iterable[Slice], locator: SourceLocator) -> tuple[WaitFunction, ...]:
     """Return the off-CPU rows of a wall-time breakdown, the longest wait first."""
     active = [
-        piece for piece in slices if piece.state not in (ThreadState.IDLE, ThreadState.RUNNABLE)
+        piece
+        for piece in slices
+        if piece.state.is_active and piece.state is not ThreadState.RUNNABLE
     ]
     groups = defaultdict[tuple[Frame, ThreadState], list[Slice]](list)
     for piece in active:
@@ -145,7 +146,7 @@ def wait_functions(slices: Iterable[Slice], locator: SourceLocator) -> tuple[Wai
     def locate_function(row: BreakdownRow) -> AppFunction | None:
         if row.function is None:
             return None
-        waits = with_reliable_stacks(groups[row.function.function, row.state])
+        waits = groups[row.function.function, row.state]
         frame = next(iter(seconds_by(waits, lambda piece: piece.traits.function))) or row.function
         function = AppFunction(frame.function, frame.file, frame.line)
         return locator.locate([function], microseconds_by_stack(waits))[0]

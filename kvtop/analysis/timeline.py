@@ -1,19 +1,52 @@
-"""The timeline of a run: what every thread did, and when."""
+"""The timeline of a run: what every thread did, and when.
+
+All views of thread time read it, and nothing else reads intervals. `kvtop.analysis.wall_time` has
+its steps, and docs/architecture.md explains the model.
+"""
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import cast
 from weakref import WeakKeyDictionary, proxy
 
-from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
-from kvtop.analysis.wall_time.process_totals import ProcessTotals, sum_intervals
-from kvtop.analysis.wall_time.slices import Slice
-from kvtop.events import KernelState, Precision, ThreadInterval
-from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, host_of
+from kvtop.analysis.cpu_profile import cpu_profile
+from kvtop.analysis.runtime_coverage import gap_seconds
+from kvtop.analysis.stack_cache import StackCache
+from kvtop.analysis.wall_time.accounts import account_for, divide
+from kvtop.analysis.wall_time.breakdown import Breakdown, correct_thread_counts
+from kvtop.analysis.wall_time.frame_files import SourceLine
+from kvtop.analysis.wall_time.hidden_waits import reveal_hidden_waits
+from kvtop.analysis.wall_time.ledger import Ledger, spans_of
+from kvtop.analysis.wall_time.library_calls import name_calls_below
+from kvtop.analysis.wall_time.measured_time import (
+    RESOLUTION_SECONDS,
+    Span,
+    seconds_within,
+    traced_intervals,
+)
+from kvtop.analysis.wall_time.process_time import ProcessTime, StackSources
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.analysis.wall_time.sightings import NOT_BLOCKED
+from kvtop.analysis.wall_time.slices import Slice, total_seconds
+from kvtop.analysis.wall_time.sqlite_backoff import reveal_sqlite_backoff
+from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
+from kvtop.analysis.wall_time.task_waits import TaskStack, attribute_to_tasks
+from kvtop.analysis.wall_time.wakers import WakerSearch
+from kvtop.events import ON_CPU, TASKS, KernelState, Precision, Role, ThreadInterval, WaitObject
+from kvtop.profile.frames import Frame
+from kvtop.profile.inlined import with_inlined
+from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter
+from kvtop.profile.scope import shown_event_other_than_time
 from kvtop.state.run_state import RunState
-from kvtop.state.threads import ObservedThread
+from kvtop.state.threads import ObservedProcess, ObservedThread
+
+_NO_TRAITS = StackTraits()
+_WEIGHT_TO_DIVIDE = 1_000_000
 
 
 class Timeline:
@@ -21,65 +54,242 @@ class Timeline:
 
     def __init__(self, state: RunState) -> None:
         self._state = state
-        self._builder = BreakdownBuilder(state)
+        self._traits = StackCache(state, self._source_line, inspect_stack)
+        self._calls = StackCache(state, self._source_line, _calls_by_depth)
+        self._ledgers: dict[ObservedProcess, Ledger] = {}
+        self._revision = state.threads.revision
+        self._generation = state.table.generation
 
     def threads(self, filter: SampleFilter = ALL_SAMPLES) -> list[ObservedThread]:
         """Return the threads that lived in the filter's range, oldest first."""
-        start, end = _bounds(filter)
-        threads = {}
-        for process in self._processes(filter):
-            since = process.intervals[0].time - process.intervals[0].interval
-            for tid, totals in process.threads.items():
-                threads[tid] = ObservedThread(process.pid, tid, since, name=totals.name)
         selected = [
             thread
-            for thread in (threads | self._state.threads.by_tid).values()
-            if thread.tid and thread.start < end and thread.end > start
-            if filter.pids is None or thread.pid in filter.pids
+            for process in self._select(filter)
+            for thread in process.threads_between(*_bounds(filter))
             if filter.tids is None or thread.tid in filter.tids
         ]
         return sorted(selected, key=lambda thread: thread.start)
 
     def intervals(self, tid: int, start: float, end: float) -> list[ThreadInterval]:
-        """Return intervals that add up to a thread's lifetime within a range, oldest first."""
+        """Return intervals that add up to a thread's lifetime within a range, oldest first.
+
+        Where the thread was not traced, several intervals share a range of about a second.
+        """
         thread = self._state.threads.by_tid.get(tid)
         if thread is None:
             return []
-        start, end = max(start, thread.start), min(end, thread.end, self._state.newest)
-        intervals = []
-
-        def add_gap(since: float, until: float) -> None:
-            if until > since:
-                unknown = KernelState.UNOBSERVED, Precision.SAMPLED
-                intervals.append(
-                    ThreadInterval(thread.pid, tid, since, until, until - since, *unknown)
-                )
-
+        process = self._state.threads.processes[thread.pid]
+        start, end = max(start, thread.start), min(end, process.end_of(thread))
+        intervals: list[ThreadInterval] = []
         position = start
-        for traced in thread.overlapping(Precision.TRACED, start, end):
-            add_gap(position, traced.start)
-            since, position = max(start, traced.start), min(end, traced.end)
-            seconds = traced.seconds * (position - since) / (traced.end - traced.start or 1)
-            intervals.append(replace(traced, start=since, end=position, seconds=seconds))
-        add_gap(position, end)
-        return intervals
+        for traced in traced_intervals(thread, start, end) if start < end else ():
+            if traced.start - position > RESOLUTION_SECONDS:
+                intervals += self._untraced_intervals(process, tid, position, traced.start)
+            position = min(end, traced.end)
+            if traced.start < start or traced.end > end:
+                seconds = seconds_within(traced, start, end)
+                traced = replace(
+                    traced, start=max(start, traced.start), end=position, seconds=seconds
+                )
+            intervals.append(traced)
+        return [*intervals, *self._untraced_intervals(process, tid, position, end)]
+
+    def processes(self, filter: SampleFilter = ALL_SAMPLES) -> list[ProcessTotals]:
+        """Return the totals of the selected processes, each with all of its threads."""
+        return [process.totals for process in self._process_times(filter)]
 
     def slices(self, filter: SampleFilter = ALL_SAMPLES, native: bool = False) -> list[Slice]:
         """Return the time of the selected threads by state, stack, wait object and waker.
 
-        With ``native``, waits have perf's stacks, where recorded, instead of a runtime's.
+        With ``native``, waits have perf's stacks, where recorded, instead of a runtime's. Many
+        short-lived threads are merged into `OTHER_THREADS`, unless the filter names them.
         """
-        slices = self._builder.build(self._processes(filter), *_bounds(filter), native).slices
+        processes = self._process_times(filter)
+        if not processes:
+            return []
+        pids = frozenset(process.totals.pid for process in processes)
+        samples = SampleFilter(filter.start, filter.end, pids=pids)
+        running = self._running_stacks(samples)
+        gaps = gap_seconds(self._state.runtime_samples, samples)
+        longest_lifetime = max(process.totals.seconds for process in processes)
+
+        slices: list[Slice] = []
+        for process in processes:
+            totals = process.totals
+            sources = StackSources(
+                running[totals.pid], self.traits, native, gaps.get(totals.pid, 0.0)
+            )
+            measured = reveal_sqlite_backoff(self._with_inlined_functions(process.slices(sources)))
+            measured = self._waker_search(filter).reveal_awaited_threads(totals, measured)
+            in_loop, other = reveal_hidden_waits(totals, measured)
+            if in_loop:
+                in_loop = attribute_to_tasks(in_loop, self._task_stacks(totals, samples), totals)
+            slices += correct_thread_counts(other + in_loop, totals, longest_lifetime)
         return [piece for piece in slices if filter.tids is None or piece.tid in filter.tids]
 
-    def _processes(self, filter: SampleFilter) -> list[ProcessTotals]:
+    def breakdown(self, filter: SampleFilter = ALL_SAMPLES) -> Breakdown:
+        """Return `slices` with their total."""
+        slices = self.slices(filter)
+        return Breakdown(total_seconds(slices), tuple(slices))
+
+    def wakers_during(
+        self, filter: SampleFilter, waits: Collection[Slice], slices: Iterable[Slice]
+    ) -> list[Slice]:
+        """Return what the threads that ended some waits did meanwhile; empty if that was not seen.
+
+        ``slices`` are those of ``filter``. Each result lasts as long as it delayed ``waits``.
+        """
+        return self._waker_search(filter).during(waits, slices)
+
+    def origin(self, pid: int, tid: int) -> Origin:
+        """Return the name of a thread of the timeline, with its process's label and role."""
+        process = self._state.threads.processes[pid]
+        main_thread = process.threads.get(pid, process.others)
+        label, role = self._state.label_and_role(pid, main_thread.name)
+        if readings := self._state.activity.processes.get(pid):
+            label = readings[-1].label
+        return Origin(pid, tid, process.threads.get(tid, process.others).name, "", label, role)
+
+    def traits(self, stack: int | None) -> StackTraits:
+        """Return the traits of a stack, or the defaults for None."""
+        return _NO_TRAITS if stack is None else self._traits.get(stack)
+
+    def calls_below(self, stack: int, depth: int) -> tuple[str, ...]:
+        """Return the library calls of the function at an index of a stack, outermost first."""
+        return self._calls.get(stack)(depth)
+
+    def was_seen_in(self, pid: int, state: KernelState, seconds: float) -> bool:
+        """Return whether a thread was in a state during a process's last seconds. This is cheap."""
+        process = self._state.threads.processes.get(pid)
+        if process is None:
+            return False
+        return any(
+            interval.state is state
+            for thread in (process.others, *process.threads.values())
+            for precision in Precision
+            for interval in thread.overlapping(precision, process.end - seconds, inf)
+        )
+
+    def _select(self, filter: SampleFilter) -> Iterator[ObservedProcess]:
+        start, end = _bounds(filter)
+        by_process = SampleFilter(labels=filter.labels, roles=filter.roles)
+        for pid, process in self._state.threads.processes.items():
+            if filter.pids is not None and pid not in filter.pids:
+                continue
+            if filter.tids is not None and process.threads.keys().isdisjoint(filter.tids):
+                continue
+            if process.start < end and process.end > start:
+                origin = self.origin(pid, pid)
+                # kvtop's own stress clients are not a part of the program.
+                if origin.role is not Role.CLIENT and by_process.accepts(origin):
+                    yield process
+
+    def _process_times(self, filter: SampleFilter) -> list[ProcessTime]:
+        start, end = _bounds(filter)
+        times = []
+        for process in self._select(filter):
+            ledger = self._ledger(process)
+            spans = self._spans(process, start, end)
+            if parts := [ledger.account_within(span, start, end) for span in spans]:
+                label = self.origin(process.pid, process.pid).label
+                times.append(
+                    ProcessTime(process, label, parts, ledger.total(parts), filter.tids or ())
+                )
+        return times
+
+    def _spans(self, process: ObservedProcess, start: float, end: float) -> list[Span]:
+        life = Span(max(process.start, process.end - self._state.ring.seconds), process.end)
+        return spans_of(life, self._state.activity.processes.get(process.pid, ()), start, end)
+
+    def _ledger(self, process: ObservedProcess) -> Ledger:
+        self._reopen_changed_spans()
+        if process not in self._ledgers:
+            accountant = partial(account_for, self._state, process, traits=self.traits)
+            self._ledgers[process] = Ledger(accountant)
+        return self._ledgers[process]
+
+    def _reopen_changed_spans(self) -> None:
+        history, table = self._state.threads, self._state.table
+        if table.generation != self._generation:  # Stack IDs may have become invalid.
+            self._generation = table.generation
+            self._ledgers.clear()
+        if history.revision == self._revision:
+            return
+        changed_from = history.earliest_change_since(self._revision)
+        self._revision = history.revision
+        for process, ledger in list(self._ledgers.items()):
+            if history.processes.get(process.pid) is not process:
+                del self._ledgers[process]
+            elif process.end > changed_from:
+                ledger.keep_only(process.end - self._state.ring.seconds, changed_from)
+
+    def _untraced_intervals(
+        self, process: ObservedProcess, tid: int, start: float, end: float
+    ) -> Iterator[ThreadInterval]:
+        for span in self._spans(process, start, end):
+            weights = defaultdict[tuple[KernelState, WaitObject | None], float](float)
+            for entry, seconds in self._ledger(process).account(span).untraced.get(tid, {}).items():
+                weights[entry.state or KernelState.UNOBSERVED, entry.waits_on] += seconds
+            if not weights:
+                weights[KernelState.UNOBSERVED, None] = 1.0
+            since, until = max(start, span.start), min(end, span.end)
+            for (state, waits_on), seconds in divide(until - since, weights):
+                yield ThreadInterval(
+                    process.pid, tid, since, until, seconds, state, Precision.SAMPLED, waits_on
+                )
+
+    def _running_stacks(self, samples: SampleFilter) -> dict[int, dict[int, Counter[int]]]:
+        """Return the stacks on a CPU by PID and TID: perf top's, or else a runtime sampler's."""
+        state = self._state
+        counts: dict[Origin, dict[int, int]] = {}
+        if not shown_event_other_than_time(state.ring):
+            counts |= cpu_profile(state, samples).counts_by_thread
+        profiled = {origin.tid for origin in counts}
+        on_cpu = replace(samples, events=frozenset([ON_CPU]))
+        for origin, stacks in state.runtime_samples.stack_counts_by_origin(on_cpu).items():
+            if origin.tid not in profiled:
+                counts[origin] = stacks
+        running = defaultdict[int, dict[int, Counter[int]]](dict)
+        for origin, stacks in counts.items():
+            running[origin.pid].setdefault(origin.tid, Counter()).update(stacks)
+        return running
+
+    def _with_inlined_functions(self, slices: list[Slice]) -> list[Slice]:
+        """Add inlined functions to the stacks of waits. Those on a CPU have them already."""
+        table = self._state.table
+        if not table.inlined or not slices:
+            return slices
+        origin, result = self.origin(slices[0].pid, slices[0].tid), []
+        expanded: dict[int, dict[int, int]] = {}
+        for piece in slices:
+            if piece.stack is None or piece.channel in NOT_BLOCKED:
+                result.append(piece)
+                continue
+            if piece.stack not in expanded:
+                counts = {origin: {piece.stack: _WEIGHT_TO_DIVIDE}}
+                expanded[piece.stack] = with_inlined(table, counts)[origin]
+            for stack, seconds in divide(piece.seconds, expanded[piece.stack]):
+                result.append(
+                    piece._replace(stack=stack, traits=self.traits(stack), seconds=seconds)
+                )
+        return result
+
+    def _task_stacks(self, process: ProcessTotals, samples: SampleFilter) -> list[TaskStack]:
+        tasks = replace(samples, pids=frozenset([process.pid]), events=frozenset([TASKS]))
+        counts = self._state.runtime_samples.stack_counts(tasks)
+        if not counts:
+            return []
+        snapshots = len(set(self._state.runtime_samples.times(tasks)))
         return [
-            process
-            for pid, intervals in self._state.activity.processes.items()
-            if filter.pids is None or pid in filter.pids
-            if (process := sum_intervals(intervals, *_bounds(filter))) is not None
-            if filter.labels is None or filter.labels & {process.label, host_of(process.label)}
+            TaskStack(stack, self.traits(stack), count / snapshots)
+            for stack, count in counts.items()
         ]
+
+    def _waker_search(self, filter: SampleFilter) -> WakerSearch:
+        return WakerSearch(self._state.threads, *_bounds(filter))
+
+    def _source_line(self, frame: Frame) -> str | None:
+        return self._state.sources.line(frame.file, frame.line, frame.symbol)
 
 
 _TIMELINES = WeakKeyDictionary[RunState, Timeline]()
@@ -90,6 +300,20 @@ def timeline_of(state: RunState) -> Timeline:
     if state not in _TIMELINES:
         _TIMELINES[state] = Timeline(cast(RunState, proxy(state)))
     return _TIMELINES[state]
+
+
+def _calls_by_depth(
+    frames: list[Frame], source_line: SourceLine
+) -> Callable[[int], tuple[str, ...]]:
+    line_of_leaf = source_line(frames[-1]) or ""
+    known: dict[int, tuple[str, ...]] = {}
+
+    def calls(depth: int) -> tuple[str, ...]:
+        if depth not in known:
+            known[depth] = name_calls_below(frames, depth, line_of_leaf)
+        return known[depth]
+
+    return calls
 
 
 def _bounds(filter: SampleFilter) -> tuple[float, float]:

@@ -18,8 +18,7 @@ from kvtop.analysis.run_metrics import (
     fdatasync_p99,
     median_of_known,
 )
-from kvtop.analysis.wall_time import process_totals
-from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
+from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.compare.model import (
     CPU,
@@ -107,7 +106,6 @@ class BlockReader:
         self._globs = selection.targets
         self._load_intervals = _load_intervals(state)
         self.counts_requests = state.serves_requests and bool(self._load_intervals)
-        self._breakdown_builder = BreakdownBuilder(state)
         self._wait_seconds: defaultdict[tuple[str, str], float] = defaultdict(float)
         """By thread state and function name."""
 
@@ -268,19 +266,18 @@ class BlockReader:
         return last - first
 
     def _add_waits(self, block: Block, start: float, end: float) -> None:
-        processes = [
-            process
-            for intervals in self._state.activity.processes.values()
-            if self._is_selected(intervals[-1].label)
-            if (process := process_totals.sum_intervals(intervals, start, end)) is not None
-        ]
-        breakdown = self._breakdown_builder.build(processes, start, end)
+        readings = self._state.activity.processes
+        pids = frozenset(pid for pid in readings if self._is_selected(readings[pid][-1].label))
+        breakdown = timeline_of(self._state).breakdown(SampleFilter(start, end, pids=pids))
         if not breakdown.seconds:
             return
         block.waits = dict.fromkeys(map(str, ThreadState), 0.0)
         for entry in breakdown.active:
             block.waits[entry.state] += entry.seconds / breakdown.seconds
-            if entry.traits.function is not None and entry.traits.possible_waits:
+            if entry.traits.function is not None and entry.state not in (
+                ThreadState.ON_CPU,
+                ThreadState.RUNNABLE,
+            ):
                 name = safe_text(entry.traits.function.symbol, MAX_NAME_LENGTH)
                 self._wait_seconds[str(entry.state), name] += entry.seconds
 

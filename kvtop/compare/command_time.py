@@ -18,15 +18,15 @@ from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.requests.evidence import MeasuredCause
 from kvtop.analysis.requests.routes import measure_traffic
-from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
-from kvtop.analysis.wall_time.process_totals import ProcessTotals, sum_intervals
+from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.compare.model import MICROSECONDS_PER_SECOND, NOT_SAMPLED, Block, Timing
 from kvtop.events import ON_CPU, WALL_CLOCK, CommandExit
 from kvtop.formats.model import measures_cpu_time
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.model import Profile, Split, total_weight
-from kvtop.profile.ring import ALL_SAMPLES, Origin
+from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter
 from kvtop.profile.scope import is_clock_event, shown_event
 from kvtop.profile.stacks import StackTable, merge_counts
 from kvtop.profile.units import NANOSECONDS_PER_UNIT, apportion
@@ -78,11 +78,7 @@ def command_timing(state: RunState, native_stacks_only: bool) -> Timing | None:
     if command is None or command.signal in _STOP_SIGNALS:
         return None
     cpu_seconds = command.user_seconds + command.system_seconds
-    processes = [
-        process
-        for intervals in state.activity.processes.values()
-        if (process := sum_intervals(intervals, -inf, inf)) is not None
-    ]
+    processes = [process for process in timeline_of(state).processes() if process.intervals]
     by_origin, samples = _cpu_by_origin(state, cpu_seconds, native_stacks_only)
     tools = set() if native_stacks_only else _system_tools(state, by_origin)
     waits: _Seconds = {}
@@ -300,7 +296,7 @@ def _native_waits(state: RunState, processes: Collection[ProcessTotals]) -> _Sec
     if not processes:
         return {}
     command = max(processes, key=lambda process: process.seconds)
-    slices = BreakdownBuilder(state).build(list(processes), -inf, inf).slices
+    slices = timeline_of(state).slices(SampleFilter(pids=frozenset(each.pid for each in processes)))
     waits = defaultdict[int, float](float)
     work_of_others = 0.0
     for piece in slices:

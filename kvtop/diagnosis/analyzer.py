@@ -13,7 +13,7 @@ from kvtop.analysis.requests.evidence import MeasuredCause
 from kvtop.analysis.requests.routes import Traffic, measure_traffic
 from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.analysis.wall_time.breakdown import Breakdown
-from kvtop.analysis.wall_time.process_totals import ProcessTotals, sum_intervals
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.engine import diagnose
@@ -27,7 +27,7 @@ from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.snapshot import StackQueries, take_snapshot
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.events import PYTHON_SAMPLER, WALL_CLOCK, Health, ProcessUsage, StallCause
-from kvtop.profile.ring import SampleFilter, host_of
+from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope
 from kvtop.state.run_state import RunState
 
@@ -186,12 +186,8 @@ class Analyzer:
         return result.summary and replace(result.summary, host=host)
 
     def _processes(self, host: str, start: float, end: float) -> list[ProcessTotals]:
-        histories = self.state.activity.processes.values()
-        on_host = (
-            history for history in histories if not host or host_of(history[-1].label) == host
-        )
-        totals = (sum_intervals(history, start, end) for history in on_host)
-        return [process for process in totals if process is not None]
+        on_host = SampleFilter(start, end, labels=frozenset([host]) if host else None)
+        return [each for each in self.stacks.timeline.processes(on_host) if each.intervals]
 
     def _has_enough_data(self, seconds: float) -> bool:
         if seconds < SECONDS_FOR_SUMMARY:

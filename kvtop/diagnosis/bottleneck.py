@@ -292,6 +292,8 @@ def _request_path_first(hot_functions: Sequence[Bottleneck]) -> Sequence[Bottlen
     The background thread takes more time, but it delays clients only through that lock.
     """
     match hot_functions:
+        case [background, handler, *rest] if handler.state is ThreadState.THREAD:
+            return [replace(handler, share=background.share), background, *rest]
         case [background, handler, *rest] if handler.state is ThreadState.LOCK:
             if _handles_requests(handler) and not _handles_requests(background):
                 return [replace(handler, share=background.share), background, *rest]

@@ -17,13 +17,13 @@ from kvtop.analysis.wall_time.slices import (
     majority,
     seconds_by,
     total_seconds,
-    with_reliable_stacks,
 )
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
-from kvtop.diagnosis.metrics import command_name
+from kvtop.diagnosis.metrics import ProgramMetrics, command_name
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.unnamed_code import busiest_jvm_threads, identify_unnamed_code
+from kvtop.events import KernelState, OnSocket
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import FrameKind
 
@@ -68,6 +68,17 @@ class Calls:
     """The deepest call below it that still does. It flips often, so hysteresis ignores it."""
 
 
+class Relation(StrEnum):
+    """What was observed about a thread that may be the reason for a wait."""
+
+    HOLDER = "holder"
+    """It woke the waiters of a lock, and so had held it."""
+    WAKER = "waker"
+    """It ended another kind of wait."""
+    CONCURRENT = "concurrent"
+    """It was merely busy in the same time range."""
+
+
 @dataclass(frozen=True)
 class Blocker:
     """The activity of the thread that blocks the others."""
@@ -75,8 +86,7 @@ class Blocker:
     wait: Wait
     function: AppFunction | None
     call: str = ""
-    holds_lock: bool = False
-    """True if it is inside the function that waits; False if it is merely busy at the time."""
+    relation: Relation = Relation.CONCURRENT
 
 
 @dataclass(frozen=True)
@@ -138,7 +148,7 @@ def find_calls(bottleneck: Bottleneck) -> Calls:
     if bottleneck.state is ThreadState.OUTPUT and not bottleneck.stack.in_library:
         # The source line names the wrong call: json.dumps in print(json.dumps(row)).
         return Calls()
-    slices = with_reliable_stacks(bottleneck.slices)
+    slices = bottleneck.slices
     if _dominant_calls(slices):
         return _main_calls(slices)
 
@@ -254,16 +264,21 @@ def _generic_name(slices: Collection[Slice]) -> str:
 def _describe_wait(snapshot: Snapshot, state: ThreadState, slices: Collection[Slice]) -> Wait:
     program = snapshot.program.only({piece.pid for piece in slices})
     if state is ThreadState.UPSTREAM:
-        return Wait(
-            state,
-            most_common_name(
-                interval.outbound.peer or interval.outbound.upstream
-                for interval in program.intervals
-            ),
-        )
+        return Wait(state, _peer_of(program, slices))
     if state is ThreadState.FILE_LOCK:
         return Wait(state, program.lock_holder)
     return Wait(state)
+
+
+def _peer_of(program: ProgramMetrics, waits: Collection[Slice]) -> str:
+    """Return the server that most of some waits were seen to be for, or "" if there is none."""
+    socket = majority(waits, lambda piece: piece.waits_on)
+    if isinstance(socket, OnSocket):
+        return socket.peer
+    if majority(waits, lambda piece: piece.channel is KernelState.PEER):
+        return ""
+    # An event loop waits on all of its sockets. These are the ones that owed it a response.
+    return most_common_name(interval.outbound.upstream for interval in program.intervals)
 
 
 def _is_mostly_in(function: AppFunction | None, slices: Collection[Slice]) -> bool:
@@ -310,31 +325,55 @@ def _find_blocker(
     snapshot: Snapshot, bottleneck: Bottleneck, function: AppFunction
 ) -> Blocker | None:
     """Return what the holder of a lock, or the consumer of a full queue, is doing."""
+    if waker := _find_waker(snapshot, bottleneck, function):
+        return waker
     if bottleneck.state is ThreadState.QUEUE:
         return _find_concurrent_work(snapshot, function, wait_seconds=0.0)
     if bottleneck.state not in LOCK_STATES:
         return None
     longest_wait = max(seconds_by(bottleneck.slices, lambda piece: piece.tid).values())
-    if holding := _holder_slices(snapshot, bottleneck, function, longest_wait):
-        return _describe_holder(snapshot, holding, function)
+    if holding := _slices_past_the_lock(snapshot, bottleneck, function, longest_wait):
+        return _describe_blocker(snapshot, holding, function, Relation.CONCURRENT)
     # Tasks share their thread's time.
     tasks = max(1.0, sum(piece.task_count for piece in bottleneck.slices))
     return _find_concurrent_work(snapshot, function, longest_wait / tasks)
 
 
-def _holder_slices(
+def _find_waker(
+    snapshot: Snapshot, bottleneck: Bottleneck, function: AppFunction
+) -> Blocker | None:
+    """Return what the threads that ended the waits did during them, if that was seen."""
+    state, waits = bottleneck.state, bottleneck.slices
+    if state not in (*LOCK_STATES, ThreadState.QUEUE, ThreadState.THREAD) or bottleneck.has_tasks:
+        return None
+    during = snapshot.stacks.timeline.wakers_during(snapshot.span, waits, snapshot.breakdown.slices)
+    if total_seconds(during) < total_seconds(waits) / 2:
+        return None
+    # Before its turn, the waker stood in the same queue.
+    own_turn = [piece for piece in during if piece.state is not state]
+    delaying = list(filter(_may_delay_others, own_turn))
+    if total_seconds(delaying) <= total_seconds(own_turn) / 2:
+        return None
+    relation = Relation.HOLDER if state in LOCK_STATES else Relation.WAKER
+    return _describe_blocker(snapshot, delaying, function, relation)
+
+
+def _may_delay_others(piece: Slice) -> bool:
+    if piece.state in (*LOCK_STATES, ThreadState.RUNNABLE):
+        return False
+    return piece.state.is_active or piece.is_sleep
+
+
+def _slices_past_the_lock(
     snapshot: Snapshot, bottleneck: Bottleneck, function: AppFunction, longest_wait: float
 ) -> list[Slice]:
-    """Return the time that is spent while holding the lock; empty if that cannot be told."""
+    """Return what other threads do in the function that waits, unless too many do it at once."""
     is_mutex = bottleneck.state is ThreadState.LOCK
     candidates = snapshot.work
     if is_mutex:
         # Idle time is included, because a holder that sleeps counts as idle.
         candidates = snapshot.stacks.within(function, snapshot.breakdown.slices)
-    not_holding = (*LOCK_STATES, ThreadState.IDLE)
-    holding = [
-        piece for piece in candidates if piece.state not in not_holding or piece.traits.sleeps
-    ]
+    holding = [piece for piece in candidates if _may_delay_others(piece)]
 
     cpu_seconds = total_seconds(piece for piece in holding if piece.state is ThreadState.ON_CPU)
     # An event loop computes for all of its tasks, not just for the holder.
@@ -346,20 +385,21 @@ def _holder_slices(
     return holding
 
 
-def _describe_holder(
-    snapshot: Snapshot, holding: Sequence[Slice], waiting_function: AppFunction
+def _describe_blocker(
+    snapshot: Snapshot, holding: Sequence[Slice], waiting_function: AppFunction, relation: Relation
 ) -> Blocker:
     state = main_state(holding)
     slices = [piece for piece in holding if piece.state is state]
     wait = _describe_wait(
         snapshot, ThreadState.SLEEP if state is ThreadState.IDLE else state, slices
     )
-    stack = max(slices, key=lambda piece: piece.seconds).traits
+    stack = next(iter(seconds_by(slices, lambda piece: piece.traits)))
     frame, call = stack.function, stack.calls[-1] if stack.calls else ""
     # The waiting function is named already, so its library call says more.
     if frame is None or (call and frame.function == waiting_function.frame):
-        return Blocker(wait, None, call, holds_lock=True)
-    return Blocker(wait, AppFunction(frame.function, frame.file, frame.line), holds_lock=True)
+        return Blocker(wait, None, call, relation)
+    function = AppFunction(frame.function, frame.file, frame.line)
+    return Blocker(wait, snapshot.stacks.locate(function, slices), relation=relation)
 
 
 def _find_concurrent_work(

@@ -11,7 +11,7 @@ from kvtop.analysis.app_frames import AppFunction, AppStacks, with_application_n
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
+from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.config.crash_log import report_crash
@@ -87,7 +87,7 @@ class Diagnoser:
         """
         self._state = state
         self._stacks = StackQueries(
-            BreakdownBuilder(state), stacks or AppStacks(state.table), SourceLocator(state, resolve)
+            timeline_of(state), stacks or AppStacks(state.table), SourceLocator(state, resolve)
         )
         self._cluster = ClusterMonitor(state)
         self._analyzer = Analyzer(state, self._stacks, self._cluster, is_final, exhaustive)

@@ -117,9 +117,9 @@ class ProgramMetrics:
         """The threads of all processes."""
         return [thread for process in self.processes for thread in process.threads.values()]
 
-    def polls_in(self, wait: KernelState) -> int:
-        """Return how many polls found a thread in this kind of wait."""
-        return sum(thread.wait_channels[wait] for thread in self.threads)
+    def seconds_in(self, wait: KernelState) -> float:
+        """Return the time that threads spent in this kind of wait."""
+        return sum(thread.blocked_seconds.get(wait, 0.0) for thread in self.threads)
 
     # CPU
 

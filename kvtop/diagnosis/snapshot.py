@@ -13,13 +13,14 @@ from kvtop.analysis.page_faults import FaultStacks, fault_stacks
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.wall_time.breakdown import Breakdown, BreakdownBuilder
+from kvtop.analysis.timeline import Timeline
+from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import (
     Slice,
     microseconds_by_stack,
+    slices_within,
     total_seconds,
-    with_reliable_stacks,
 )
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.metrics import HostMetrics, ProgramMetrics
@@ -42,7 +43,7 @@ MAX_CHILD_COMMANDS = 3
 class StackQueries:
     """Looks up functions in the stacks of a wall-time breakdown. Its caches outlive a snapshot."""
 
-    builder: BreakdownBuilder
+    timeline: Timeline
     app_stacks: AppStacks
     locator: SourceLocator
 
@@ -68,7 +69,7 @@ class StackQueries:
             frame_ids = table.frames(piece.stack)
             sampled_names.add(_last_name(table.frame(frame_ids[depth]).symbol))
             group = at_leaf if depth == len(frame_ids) - 1 else result
-            group.append(_with_calls(piece, self.builder.calls_below(piece.stack, depth)))
+            group.append(_with_calls(piece, self.timeline.calls_below(piece.stack, depth)))
         for piece in at_leaf:
             calls = (call for call in piece.traits.calls if _last_name(call) not in sampled_names)
             result.append(_with_calls(piece, tuple(calls)))
@@ -85,14 +86,13 @@ class StackQueries:
 
     def within(self, function: AppFunction, slices: Collection[Slice]) -> list[Slice]:
         """Return the slices that have a function on their stack."""
-        return self.builder.slices_within(function.frame, slices)
+        return slices_within(self.app_stacks.table, function.frame, slices)
 
     def locate(self, function: AppFunction, slices: Sequence[Slice]) -> AppFunction:
         """Set the file, and the line that takes most of these slices, as far as they are known."""
-        reliable = with_reliable_stacks(slices)
-        lines = {other.frame: other.line for other in self.functions(reliable)}
+        lines = {other.frame: other.line for other in self.functions(slices)}
         function = function._replace(line=lines.get(function.frame, function.line))
-        return self.locator.locate([function], microseconds_by_stack(reliable))[0]
+        return self.locator.locate([function], microseconds_by_stack(slices))[0]
 
 
 def _with_calls(piece: Slice, calls: tuple[str, ...]) -> Slice:
@@ -132,6 +132,7 @@ class Snapshot:
     host: HostMetrics
     breakdown: Breakdown
     """Every second of every thread, by state and stack."""
+    span: SampleFilter
     profile: Profile
     """The CPU samples, with native and kernel frames."""
     profile_of: Callable[[Collection[int]], Profile]
@@ -232,7 +233,8 @@ def take_snapshot(
         host=HostMetrics(
             [interval for interval in host_intervals if start <= interval.time <= end]
         ),
-        breakdown=stacks.builder.build(processes, start, end),
+        breakdown=stacks.timeline.breakdown(own_samples),
+        span=span,
         profile=profile,
         profile_of=profile_of_pids,
         children=children,

@@ -24,6 +24,7 @@ from kvtop.diagnosis.rules.summary import (
     Serving,
     Sleeping,
     Summary,
+    Unobserved,
 )
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
 from kvtop.diagnosis.statement import MIN_SAMPLES_FOR_SHARE
@@ -33,6 +34,8 @@ MAX_IDLE_SHARE = 0.005
 """Anything less is shown as 0%."""
 MAX_MOSTLY_IDLE_SHARE = 0.15
 """Below this there are so few samples that the hottest library function changes all the time."""
+MAX_UNOBSERVED_SHARE = 0.5
+"""A program is not called idle if more of one thread's time is unknown."""
 MIN_SHARE_OF_HOT_FUNCTION = 0.1
 """A function with less of the work says nothing about the program."""
 MIN_SAMPLES_OF_BRIEF_CHILDREN = 5
@@ -94,6 +97,10 @@ def _summarize_time(
 
 
 def _idle_or_busy(snapshot: Snapshot, busy_share: float, notable: Bottleneck | None) -> Detection:
+    unknown = (each for each in snapshot.breakdown.slices if each.state is ThreadState.UNOBSERVED)
+    unknown_share = busiest_thread_share(snapshot.program, unknown)
+    if busy_share < MAX_MOSTLY_IDLE_SHARE and unknown_share > MAX_UNOBSERVED_SHARE:
+        return Detection(Unobserved(unknown_share), Kind.SUMMARY, View.WALL_CLOCK, busy_share, None)
     if busy_share < MAX_IDLE_SHARE:
         return Detection(Idle(), Kind.SUMMARY, View.FLAMEGRAPH, busy_share, None)
 
@@ -171,9 +178,7 @@ def _find_sleep(snapshot: Snapshot) -> tuple[AppFunction | None, float]:
         return None, 0.0  # A server's sleeping threads are housekeeping.
     idle = (piece for piece in snapshot.breakdown.slices if piece.state is ThreadState.IDLE)
     sleeps = [
-        piece
-        for piece in idle
-        if piece.traits.sleeps and piece.traits.origin >= CodeOrigin.ENTRY_POINT
+        piece for piece in idle if piece.is_sleep and piece.traits.origin >= CodeOrigin.ENTRY_POINT
     ]
     frame = majority(sleeps, lambda piece: piece.traits.function)
     if frame is None:

@@ -79,6 +79,7 @@ from kvtop.events.source import FunctionLocation, FunctionSource, InlinedPath, S
 from kvtop.events.status import CollectorStatus, Health, HostStatus, LogLine, Marker, MarkerKind
 from kvtop.events.targets import CommandExit, ListedProcess, Role, Target, TargetsChanged
 from kvtop.events.threads import (
+    OTHER_THREADS,
     KernelState,
     LifeEvent,
     OnChild,
@@ -101,6 +102,7 @@ __all__ = [
     "EVENT_MODIFIERS",
     "ON_CPU",
     "OTHER_ROUTES",
+    "OTHER_THREADS",
     "PIDS_PER_HOST",
     "PORT_PREFIX",
     "PYTHON_SAMPLER",

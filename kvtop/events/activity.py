@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from kvtop.events.field_types import HostName, Label, ProcessId, Timestamp
-from kvtop.events.threads import KernelState
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +27,7 @@ class ProcessUsage:
 
 @dataclass(frozen=True, slots=True)
 class ThreadActivity:
-    """The scheduler statistics of one thread, and the states that polling found it in.
+    """The scheduler statistics of one thread.
 
     The entry with ``tid`` 0 aggregates all threads that are not listed individually: the least
     busy ones, and those that started or exited during the interval.
@@ -41,8 +40,6 @@ class ThreadActivity:
     """The time spent runnable but waiting for a CPU."""
     timeslices: int
     """How many times the thread was put on a CPU."""
-    wait_channels: tuple[tuple[KernelState, int], ...]
-    """The number of polls that found the thread in each wait channel."""
     thread_count: float = 1.0
     """The mean number of live threads that this entry stands for."""
 
@@ -160,6 +157,8 @@ class OutboundActivity:
     """A server that accepts no connections, or whose response the process stopped waiting for."""
     cannot_connect: bool = False
     """Whether ``unresponsive_server`` accepts no connections."""
+    blocked_polls: int = 0
+    """How many polls found a thread blocked on a connection to a server."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,9 @@ from enum import StrEnum
 
 from kvtop.events.field_types import ProcessId, Timestamp
 
+OTHER_THREADS = 0
+"""The pseudo TID that stands for those threads of a process that are not told apart."""
+
 
 class KernelState(StrEnum):
     """What the kernel does with a thread, or the class of system call that it is blocked in."""

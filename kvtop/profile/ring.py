@@ -335,6 +335,25 @@ class SampleRing:
         times, periods = self._select(filter, self._times), self._select(filter, self._periods)
         return zip(origins, times, periods, strict=True)
 
+    def rows(self, pid: int, after: float, until: float) -> list[tuple[Origin, float, int, int]]:
+        """Return the origin, time, period and stack of one process's samples, of all events.
+
+        Unlike a filter, this does not visit every origin, so it suits short ranges.
+        """
+        low = bisect_right(self._times, after, self._first_index)
+        high = bisect_right(self._times, min(until, self._visible_until), low)
+        origin_ids = self._origin_column[low:high]
+        own = {key for key in set(origin_ids) if self._origins[key].pid == pid}
+        return [
+            (
+                self._origins[origin_ids[index - low]],
+                self._times[index],
+                self._periods[index],
+                self._stacks[index],
+            )
+            for index in compress(range(low, high), map(own.__contains__, origin_ids))
+        ]
+
     def stack_counts_by(
         self, filter: SampleFilter, key: GroupKey, weight: Weight = "samples"
     ) -> dict[str, dict[int, int]]:

@@ -79,6 +79,14 @@ class Decoder:
         """Decode ``raw`` as ``value_type``. Raises DecodeError."""
         return self._decoder_for(value_type)(raw)
 
+    def stored_fields(self, cls: type) -> list[str]:
+        """Return the fields that the writer's version of a dataclass had."""
+        return field_names(cls) if self._schema is None else self._schema.get(cls.__name__, [])
+
+    def stored_values(self, cls: type, raw: object) -> dict[str, Any]:
+        """Return the raw values of a packed dataclass, by field. Raises DecodeError."""
+        return self._unpack(raw, cls.__name__, self.stored_fields(cls))
+
     def _decoder_for(self, value_type: Any) -> Decode:
         decode = self._decoders.get(value_type)
         if decode is None:
@@ -139,7 +147,7 @@ class Decoder:
         """
         decoders = {name: self._decoder_for(hint) for name, hint in _field_types(cls).items()}
         checks = {name: _RANGE_CHECKS[name] for name in decoders if name in _RANGE_CHECKS}
-        stored = field_names(cls) if self._schema is None else self._schema.get(cls.__name__, [])
+        stored = self.stored_fields(cls)
         has_moved_fields = any("." in name for name in stored)
 
         def decode(raw: object) -> Any:

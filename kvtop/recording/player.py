@@ -26,6 +26,8 @@ _LOADED_ONCE = Batch | FunctionLocation | FunctionSource | SourceExcerpt
 """Samples, and source information, which is valid at any position."""
 _LABELING_EVENTS = NodeStatus | TargetsChanged
 """These decide which label and role the following samples get."""
+_SECONDS_BEFORE_SAMPLE = 2.0
+"""A sample that becomes visible may stand for this much of the time before it."""
 
 
 class Player:
@@ -54,6 +56,7 @@ class Player:
         time = min(max(time, self.start), self.end)
         if time < self.position:
             self._rewind()
+        self.state.threads.note_change(self.position - _SECONDS_BEFORE_SAMPLE)
         self.position = time
         due_count = bisect_right(self._times, time)
         for event in self._events[self._applied_count : due_count]:
@@ -103,5 +106,6 @@ class Player:
         new.cluster.revision = old.cluster.revision + 1
         new.markers.revision = old.markers.revision + 1
         new.logs.revision = old.logs.revision + 1
+        new.threads.revision = old.threads.revision + 1
         vars(old).update(vars(new))
         self._applied_count = 0

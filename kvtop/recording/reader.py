@@ -13,7 +13,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from kvtop.events import Batch, Event
+from kvtop.events import PYTHON_SAMPLER, Batch, CollectorStatus, Event, Health, ProcessActivity
 from kvtop.events.trace import TraceReading
 from kvtop.profile.ring import SampleRing, WaitRing
 from kvtop.profile.stacks import MAX_STACK_BYTES, StackTable
@@ -22,8 +22,10 @@ from kvtop.recording.codec import DecodeError, Decoder, Schema, decode_int
 from kvtop.recording.lines import decode_event
 from kvtop.recording.meta import MAGIC, VERSION, RecordingError, RecordingMeta
 from kvtop.recording.samples import SampleDecoder
+from kvtop.recording.upgrade import stored_polls, with_polls
 from kvtop.recording.writer import END, MAX_VALUES_PER_LINE
 from kvtop.state.run_state import RunState
+from kvtop.state.threads import ThreadHistory
 from kvtop.util import budget
 from kvtop.util.bounded import (
     DamagedGzip,
@@ -109,6 +111,7 @@ class Recording:
         state = RunState(self.meta.run, ring, _MAX_POINTS)
         state.waits.ring = WaitRing(self.table, inf, _UNLIMITED_SAMPLES)
         state.runtime_samples = SampleRing(self.table, inf, _UNLIMITED_SAMPLES)
+        state.threads = ThreadHistory(inf, _UNLIMITED_SAMPLES, _MAX_POINTS)
         state.markers.items = deque(maxlen=_MAX_POINTS)
         state.logs.items = deque(maxlen=_MAX_POINTS)
         return state
@@ -193,6 +196,7 @@ class _EventParser:
         self._decoder = decoder
         self._samples = SampleDecoder(table, aliases=decoder.aliases)
         self._run_started = run_started
+        self._runs_python = False
         self.span: tuple[float, float] | None = None
         self.skipped = 0
         self.saw_end = False
@@ -211,11 +215,19 @@ class _EventParser:
                 return
             try:
                 event = self._parse(line)
+                events = () if event is None else self._upgrade(event, line)
             except DecodeError:
                 self.skipped += 1
                 continue
-            if event is not None:
-                yield event
+            yield from events
+
+    def _upgrade(self, event: Event, line: object) -> tuple[Event, ...]:
+        """Return an event as today's kvtop would have recorded it."""
+        if isinstance(event, CollectorStatus) and event.collector == PYTHON_SAMPLER:
+            self._runs_python |= event.health is Health.OK
+        if isinstance(event, ProcessActivity) and (polls := stored_polls(self._decoder, line)):
+            return with_polls(event, polls, self._runs_python)
+        return (event,)
 
     def _parse(self, line: Any) -> Event | None:
         """Return the event in a line, or None if the line has another purpose."""

@@ -12,9 +12,11 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
 
-from kvtop.analysis.wall_time.process_totals import ProcessTotals, sum_intervals
+from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, parse_comparison
 from kvtop.events import MarkerKind
+from kvtop.profile.ring import SampleFilter
 from kvtop.profile.series import Series
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import duration_text, number, percent_text, size_text
@@ -79,14 +81,8 @@ def _processes(state: RunState, since: float) -> list[ProcessTotals]:
         return []
     end = machine[-1].time
     start = min(since, end - _AVERAGING_SECONDS)
-    totals = (
-        sum_intervals(intervals, start, end) for intervals in state.activity.processes.values()
-    )
-    return [
-        process
-        for process in totals
-        if process is not None and process.seconds >= _MIN_PROCESS_SECONDS
-    ]
+    totals = timeline_of(state).processes(SampleFilter(start, end))
+    return [each for each in totals if each.intervals and each.seconds >= _MIN_PROCESS_SECONDS]
 
 
 def _cpu(state: RunState, since: float) -> Reading | None:

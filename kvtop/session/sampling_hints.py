@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from itertools import islice, takewhile
+from itertools import takewhile
 
-from kvtop.events import KernelState, ThreadActivity
+from kvtop.analysis.timeline import timeline_of
+from kvtop.events import KernelState
 from kvtop.state.run_state import RunState
 
 _CONTENTION_WINDOW_SECONDS = 5.0
@@ -16,9 +16,10 @@ _MIN_RUN_QUEUE_SHARE = 0.2
 """The CPUs are contended if the targets queue for this much of the time that they want to run."""
 
 
-_RECENT_INTERVALS = 3
+_RECENT_SECONDS = 3.0
 _BLOCKING_CHANNELS = frozenset(KernelState) - {
     KernelState.RUNNING,
+    KernelState.RUNNABLE,
     KernelState.EVENTS,
     KernelState.OTHER,
 }
@@ -49,7 +50,10 @@ def pids_with_blocking_calls(state: RunState) -> list[int]:
     return [
         pid
         for pid in state.activity.processes
-        if any(map(_runs_and_blocks, _recent_threads(state, pid)))
+        if any(
+            timeline_of(state).was_seen_in(pid, each, _RECENT_SECONDS)
+            for each in _BLOCKING_CHANNELS
+        )
     ]
 
 
@@ -58,21 +62,5 @@ def pids_with_event_loop(state: RunState) -> list[int]:
     return [
         target.pid
         for target in state.targets.values()
-        if any(map(_waits_for_events, _recent_threads(state, target.pid)))
+        if timeline_of(state).was_seen_in(target.pid, KernelState.EVENTS, _RECENT_SECONDS)
     ]
-
-
-def _recent_threads(state: RunState, pid: int) -> Iterator[ThreadActivity]:
-    intervals = state.activity.processes.get(pid, ())
-    for interval in islice(reversed(intervals), _RECENT_INTERVALS):
-        yield from interval.threads
-
-
-def _runs_and_blocks(thread: ThreadActivity) -> bool:
-    if not thread.timeslices:
-        return False
-    return any(channel in _BLOCKING_CHANNELS for channel, _ in thread.wait_channels)
-
-
-def _waits_for_events(thread: ThreadActivity) -> bool:
-    return any(channel is KernelState.EVENTS for channel, _ in thread.wait_channels)

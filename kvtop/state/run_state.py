@@ -243,6 +243,10 @@ class RunState:
             return frame
         return replace(frame, symbol=location.inlined_into)
 
+    def label_and_role(self, pid: int, name: str) -> tuple[str, Role]:
+        """Return those of a target, or else make them up from the name of the process."""
+        return self._labels.get(pid) or (self.info.name_process(name, pid), Role.OTHER)
+
     def health(self, collector: str) -> CollectorStatus:
         """Return the latest status of a collector, or ``STARTING`` if it has not reported yet."""
         starting = CollectorStatus(self.info.started, collector, Health.STARTING)
@@ -317,10 +321,13 @@ class RunState:
         match event:
             case SampleBatch():
                 self._add_perf_samples(event.samples)
+                self.threads.note_samples(event.samples, periods_are_time=False)
             case RuntimeSampleBatch():
                 self._add_samples(self.runtime_samples, event.samples)
+                self.threads.note_samples(event.samples, periods_are_time=True)
             case WaitBatch():
                 self._add_samples(self.waits.ring, event.samples)
+                self.threads.note_samples(event.samples, periods_are_time=True)
             case UpstreamBatch():
                 self._add_samples(self.upstream_samples, event.samples)
             case PipelineStats():
@@ -364,6 +371,7 @@ class RunState:
                 self.processes.add_usage(event)
             case ProcessActivity():
                 self.activity.add(event)
+                self.threads.add_reading(event)
             case ThreadObservations():
                 self.threads.add(event)
             case MachineActivity():
@@ -386,10 +394,7 @@ class RunState:
 
     def _add_samples(self, ring: SampleRing, samples: tuple[StackSample, ...]) -> None:
         for sample in samples:
-            label_and_role = self._labels.get(sample.pid)
-            if label_and_role is None:
-                label_and_role = self.info.name_process(sample.comm, sample.pid), Role.OTHER
-            ring.append(sample, *label_and_role)
+            ring.append(sample, *self.label_and_role(sample.pid, sample.comm))
 
     def _add_served_requests(self, served: ServedRequests) -> None:
         self.served.add(served)

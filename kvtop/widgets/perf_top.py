@@ -73,6 +73,7 @@ _WAIT_NAMES = {
     ThreadState.CHILD: "subprocess",
     ThreadState.OUTPUT: "full pipe",
     ThreadState.QUEUE: "full queue",
+    ThreadState.THREAD: "thread",
     ThreadState.SLEEP: "sleep",
     ThreadState.TASK: "await",
     ThreadState.CLIENT: "slow client",

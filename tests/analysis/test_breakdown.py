@@ -9,66 +9,16 @@ from typing import NamedTuple
 
 import psutil
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from kvtop.analysis.wall_time.breakdown import Breakdown, BreakdownBuilder
-from kvtop.analysis.wall_time.process_totals import ProcessTotals, sum_intervals
+from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.breakdown import Breakdown
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
 from kvtop.analysis.wall_time.slices import total_seconds
-from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.analysis.wall_time.thread_time import ThreadSlicer, divide_waits
-from kvtop.events import KernelState
+from kvtop.profile.ring import SampleFilter
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
-from tests.diagnosis.scenario import Scenario
-
-CHANNELS = st.sampled_from(
-    [KernelState.SLEEP, KernelState.PEER, KernelState.FUTEX, KernelState.DISK]
-)
-STACK_IDS = st.integers(0, 9)
-
-
-@given(
-    seconds_by_channel=st.dictionaries(CHANNELS, st.floats(0.01, 1000), min_size=1),
-    stack_weights=st.dictionaries(STACK_IDS, st.integers(1, 10_000)),
-    possible_waits=st.dictionaries(STACK_IDS, st.lists(CHANNELS, max_size=2, unique=True)),
-)
-def test_dividing_waits_preserves_the_totals_of_channels_and_stacks(
-    seconds_by_channel: dict[KernelState, float],
-    stack_weights: dict[int, int],
-    possible_waits: dict[int, list[KernelState]],
-) -> None:
-    waits = list(
-        divide_waits(
-            seconds_by_channel, stack_weights, lambda stack: tuple(possible_waits.get(stack, ()))
-        )
-    )
-
-    for channel, expected in seconds_by_channel.items():
-        seconds = sum(wait.seconds for wait in waits if wait.channel is channel)
-        assert seconds == pytest.approx(expected)
-    for stack, weight in stack_weights.items():
-        seconds = sum(wait.seconds for wait in waits if wait.stack == stack)
-        share = weight / sum(stack_weights.values())
-        assert seconds == pytest.approx(share * sum(seconds_by_channel.values()))
-
-
-def test_blocked_time_in_a_gap_of_the_runtime_sampler_has_no_stack() -> None:
-    scenario = Scenario().process({KernelState.SLEEP: 20}, cpu=0.0)
-    [intervals] = scenario.state.activity.processes.values()
-    process = sum_intervals(intervals, 0, scenario.seconds)
-    assert process is not None
-    [thread] = process.threads.values()
-    stack, gap = 1, thread.seconds / 4
-    sampled = {stack: round(1e9 * (thread.seconds - gap))}
-
-    slices = ThreadSlicer(process, thread, {}, sampled, lambda _: StackTraits(), gap).slices()
-
-    assert total_seconds(piece for piece in slices if piece.stack is None) == pytest.approx(gap)
-    assert total_seconds(slices) == pytest.approx(thread.seconds)
-
 
 PROGRAM = """
 import fcntl, os, queue, subprocess, tempfile, threading, time
@@ -114,6 +64,7 @@ class RecordedProgram(NamedTuple):
         return {
             row.function.symbol: row
             for row in reversed(breakdown_rows(self.breakdown.active))
+            if row.state is not ThreadState.RUNNABLE
             if row.function is not None and row.share > MIN_ROW_SHARE
         }
 
@@ -138,9 +89,8 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> RecordedProgram:
     player.seek(player.end)
     activity = player.state.activity
     start, end = activity.machine[0].time, activity.machine[-1].time
-    totals = (sum_intervals(intervals, start, end) for intervals in activity.processes.values())
-    processes = [process for process in totals if process is not None]
-    breakdown = BreakdownBuilder(player.state).build(processes, start, end)
+    timeline, span = timeline_of(player.state), SampleFilter(start, end)
+    processes, breakdown = timeline.processes(span), timeline.breakdown(span)
     return RecordedProgram(target.pid, processes, breakdown)
 
 
@@ -155,7 +105,12 @@ def test_slices_add_up_to_the_lifetime_of_all_threads(program: RecordedProgram) 
 
 @pytest.mark.e2e
 def test_on_cpu_slices_add_up_to_the_schedulers_cpu_time(program: RecordedProgram) -> None:
-    threads = [thread for process in program.processes for thread in process.threads.values()]
+    threads = [
+        thread
+        for process in program.processes
+        for each in process.intervals
+        for thread in each.threads
+    ]
     on_cpu = [piece for piece in program.breakdown.slices if piece.state is ThreadState.ON_CPU]
 
     cpu_seconds = sum(thread.cpu_seconds for thread in threads)

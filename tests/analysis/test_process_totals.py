@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from math import inf
 from typing import Any
 
 import pytest
 
-from kvtop.analysis.wall_time.process_totals import OTHER_THREADS, ProcessTotals, sum_intervals
-from kvtop.events import KernelState, ThreadActivity
-from tests.factories.activity import process_activity
+from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.events import OTHER_THREADS, KernelState
+from kvtop.profile.ring import SampleFilter
+from tests.diagnosis.scenario import Scenario
+from tests.factories.activity import PolledThread, process_activity
 
 
 def totals(seconds: Iterable[Mapping[str, Any]]) -> ProcessTotals:
@@ -19,13 +21,12 @@ def totals(seconds: Iterable[Mapping[str, Any]]) -> ProcessTotals:
         process_activity(float(time), 1.0, "shop", 7, **values)
         for time, values in enumerate(seconds, start=1)
     ]
-    process = sum_intervals(intervals, -inf, inf)
-    assert process is not None
-    return process
+    return ProcessTotals("shop", 7, len(intervals), {}, intervals)
 
 
 def test_a_range_without_intervals_has_no_totals() -> None:
-    assert sum_intervals([process_activity(1.0, 1.0, "shop", 7)], 2.0, 3.0) is None
+    state = Scenario(seconds=1).process({}).state
+    assert timeline_of(state).processes(SampleFilter(2.0, 3.0)) == []
 
 
 def test_each_interval_with_a_slow_response_counts_as_waiting_time() -> None:
@@ -87,5 +88,6 @@ def test_only_a_steady_rise_is_growth(open_files: list[int | None], expected: fl
 
 def test_the_run_queue_delay_of_exited_threads_is_estimated_from_polls() -> None:
     polls = (KernelState.RUNNING, 15), (KernelState.FUTEX, 5)
-    others = ThreadActivity(OTHER_THREADS, "", 0.25, 0.0, 1, polls)
-    assert totals([{"threads": (others,)}]).runnable_threads == pytest.approx(0.5)
+    others = PolledThread(OTHER_THREADS, "", 0.25, 0.0, 1, polls)
+    state = Scenario().process(more_threads=(others,)).state
+    assert timeline_of(state).processes()[0].runnable_threads == pytest.approx(0.5)

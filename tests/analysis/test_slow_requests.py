@@ -454,7 +454,7 @@ def test_a_leader_is_saturated_if_it_is_busy_and_all_requests_are_slow(
     state.apply(NodeStatus(1.0, LEADER, PID, NodeState.UP, Role.LEADER, 1))
     for second in range(1, 10):
         state.apply(StressStats(float(second), 1.0, 900, 0, 450, 450, p50, p50, p50, 800, 0, 0))
-        threads = (ThreadActivity(PID, "node", cpu_share, run_queue_share, 100, ()),)
+        threads = (ThreadActivity(PID, "node", cpu_share, run_queue_share, 100),)
         state.apply(
             process_activity(
                 float(second), 1.0, LEADER, PID, user_seconds=cpu_share, threads=threads

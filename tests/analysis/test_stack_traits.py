@@ -40,22 +40,14 @@ def test_a_call_without_a_frame_is_read_from_the_source_line(
 
 
 @pytest.mark.parametrize(
-    ("line", "channel"),
-    [
-        ("time.sleep(1)", KernelState.SLEEP),
-        ("with self._LOCK:", KernelState.MUTEX),
-        ("os.fsync(descriptor)", KernelState.SYNC),
-        ("data = connection.recv(4096)", KernelState.PEER),
-    ],
+    "line", ["time.sleep(1)", "with self._LOCK:", "jobs.blpop(key)", "to_thread(f)"]
 )
-def test_the_source_line_predicts_the_wait(line: str, channel: KernelState) -> None:
-    assert inspect(CHECKOUT, line=line).possible_waits[0] is channel
+def test_the_source_line_says_nothing_about_the_wait(line: str) -> None:
+    assert inspect(CHECKOUT, line=line)._replace(calls=()) == inspect(CHECKOUT)
 
 
-def test_an_unrecorded_line_may_wait_but_identifies_no_wait() -> None:
-    traits = inspect(CHECKOUT, line=None)
-    assert traits.possible_waits
-    assert not traits.identifies_wait
+def test_a_function_of_the_standard_library_names_its_wait() -> None:
+    assert KernelState.FUTEX in inspect(CHECKOUT, CONDITION_WAIT).blocks_in
 
 
 def test_a_call_into_an_http_library_is_a_client_call() -> None:

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from kvtop.analysis.wall_time.possible_waits import LOCK_WAITS, SOCKET_WAITS
+from kvtop.analysis.wall_time.blocking_calls import CONDITION_WAITS, LOCK_WAITS, SOCKET_WAITS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import ThreadState, classify_wait
-from kvtop.events import KernelState
+from kvtop.events import KernelState, OnFutex, WaitObject
 from kvtop.profile.code_origin import CodeOrigin
 from tests.analysis.profiles import python
 from tests.factories.activity import process_activity
@@ -18,24 +18,28 @@ from tests.factories.activity import process_activity
 IN_PYTHON = StackTraits(
     function=python("checkout"), origin=CodeOrigin.APPLICATION, is_managed=True, has_gil=True
 )
-AT_SLEEP = IN_PYTHON._replace(possible_waits=(KernelState.SLEEP,))
+AT_SLEEP = IN_PYTHON._replace(blocks_in=(KernelState.SLEEP,))
 
 
 def classify(
-    channel: KernelState, stack: StackTraits, cpu_share: float = 0.0, **counters: Any
+    channel: KernelState,
+    stack: StackTraits,
+    cpu_share: float = 0.0,
+    waits_on: WaitObject | None = None,
+    **counters: Any,
 ) -> ThreadState:
     """Classify the only thread of a process that was measured for one second."""
     thread = ThreadTotals(tid=7, cpu_seconds=cpu_share, seconds=1.0)
     interval = process_activity(1.0, 1.0, "shop", 7, **counters)
     process = ProcessTotals("shop", 7, 1.0, {thread.tid: thread}, [interval])
-    return classify_wait(channel, stack, process, thread)
+    return classify_wait(channel, stack, process, thread, waits_on)
 
 
 @pytest.mark.parametrize(
     "channel", [KernelState.PEER, KernelState.SLEEP, KernelState.FUTEX, KernelState.POLL]
 )
 def test_a_worker_without_a_job_is_idle(channel: KernelState) -> None:
-    worker = IN_PYTHON._replace(awaits_work=True, in_library=True, possible_waits=SOCKET_WAITS)
+    worker = IN_PYTHON._replace(awaits_work=True, in_library=True, blocks_in=SOCKET_WAITS)
     assert classify(channel, worker) is ThreadState.IDLE
 
 
@@ -49,14 +53,14 @@ def test_a_servers_socket_read_is_a_wait_only_below_application_code(
     assert classify(KernelState.PEER, IN_PYTHON._replace(origin=origin), polls=5) is expected
 
 
-@pytest.mark.parametrize("channel", [KernelState.MUTEX, KernelState.FUTEX_TIMED])
-def test_python_code_that_takes_no_lock_waits_for_the_gil(channel: KernelState) -> None:
-    assert classify(channel, IN_PYTHON) is ThreadState.GIL
+@pytest.mark.parametrize("channel", CONDITION_WAITS)
+def test_python_code_in_condition_wait_is_idle(channel: KernelState) -> None:
+    assert classify(channel, IN_PYTHON._replace(blocks_in=CONDITION_WAITS)) is ThreadState.IDLE
 
 
 @pytest.mark.parametrize("channel", LOCK_WAITS)
-def test_python_code_that_takes_a_lock_waits_for_that_lock(channel: KernelState) -> None:
-    assert classify(channel, IN_PYTHON._replace(possible_waits=LOCK_WAITS)) is ThreadState.LOCK
+def test_python_code_on_a_futex_of_its_own_waits_for_a_lock(channel: KernelState) -> None:
+    assert classify(channel, IN_PYTHON, waits_on=OnFutex(64)) is ThreadState.LOCK
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,6 @@ from kvtop.events import (
     SampleBatch,
     StackSample,
     TargetsChanged,
-    ThreadActivity,
 )
 from kvtop.events.trace import TraceView
 from kvtop.profile.frames import Frame, FrameKind, make_frame
@@ -49,6 +48,7 @@ from kvtop.widgets.keys import KEYS
 from kvtop.widgets.toolkit.pane import HasKeys
 from tests.app.python_program import python_program
 from tests.app.run import Run
+from tests.factories.activity import PolledThread, polled
 from tests.factories.run import START, filled, make_state
 from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
@@ -109,8 +109,11 @@ async def test_the_source_of_a_blocked_function_shows_wall_time_per_line(
     state.apply(
         RuntimeSampleBatch((StackSample(START, pid, pid, "python3", WALL_CLOCK, 1, waits),))
     )
-    thread = ThreadActivity(pid, "python3", 1.0, 0.0, 9, ((channel, 9),))
-    state.apply(ProcessActivity(START, 10.0, "python3(7)", pid, (thread,), cpu=CpuActivity(1.0)))
+    thread = PolledThread(pid, "python3", 1.0, 0.0, 9, ((channel, 9),))
+    for event in polled(
+        ProcessActivity(START, 10.0, "python3(7)", pid, cpu=CpuActivity(1.0)), thread
+    ):
+        state.apply(event)
     state.apply(MachineActivity(START, 10.0, 1.0, 2))
     run = Run(tmp_path, "--attach", "1", state=state)
     await run.session.collectors.read_sources()

@@ -8,7 +8,7 @@ from typing import Any, Self, TypeVar
 
 from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
+from kvtop.analysis.timeline import timeline_of
 from kvtop.diagnosis.analyzer import Analysis, Analyzer
 from kvtop.diagnosis.cluster_state import ClusterMonitor
 from kvtop.diagnosis.context import Context
@@ -24,14 +24,17 @@ from kvtop.events import (
     Event,
     KernelState,
     MachineActivity,
+    Precision,
     Role,
     RuntimeSampleBatch,
     SampleBatch,
     StackSample,
     Target,
     TargetsChanged,
-    ThreadActivity,
+    ThreadInterval,
+    ThreadObservations,
     WaitBatch,
+    WaitObject,
     WaitState,
 )
 from kvtop.profile.frames import Frame, make_frame
@@ -40,7 +43,7 @@ from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunInfo, RunState
 from tests.diagnosis.stacks import app, asyncio_call
-from tests.factories.activity import process_activity
+from tests.factories.activity import PolledThread, polled, process_activity
 
 PID = 7
 SECONDS = 30
@@ -84,6 +87,7 @@ class Scenario:
         self.state = RunState(info, SampleRing(StackTable()))
         self.seconds = seconds
         self._host = replace(MachineActivity(0.0, 1.0, busy_cores=0.4, cpus=2), **host)
+        self._sampled_shares: dict[int, float] = {}
         self._task_samples: list[StackSample] = []
         self.event(TargetsChanged(0.0, (Target("shop", PID, Role.OTHER),)))
         for second in range(1, seconds + 1):
@@ -110,7 +114,7 @@ class Scenario:
         until: int | None = None,
         label: str = "shop",
         pid: int = PID,
-        more_threads: tuple[ThreadActivity, ...] = (),
+        more_threads: tuple[PolledThread, ...] = (),
         growth: Mapping[str, float] | None = None,
         **fields: Any,
     ) -> Self:
@@ -120,23 +124,22 @@ class Scenario:
         """
         fields = {**_DEFAULT_FIELDS, "thread_count": len(threads), **fields}
         activities = tuple(
-            ThreadActivity(pid + index, "shop", cpu, runnable, 50, tuple(polls.items()))
+            PolledThread(pid + index, "shop", cpu, runnable, 50, tuple(polls.items()))
             for index, polls in enumerate(threads)
         )
         for second in range(since + 1, (until or self.seconds) + 1):
             grown = {name: fields[name] + step * second for name, step in (growth or {}).items()}
-            self.event(
-                process_activity(
-                    time=float(second),
-                    interval=1.0,
-                    label=label,
-                    pid=pid,
-                    user_seconds=cpu * len(threads) - kernel,
-                    system_seconds=kernel,
-                    threads=activities + more_threads,
-                    **fields | grown,
-                )
+            activity = process_activity(
+                time=float(second),
+                interval=1.0,
+                label=label,
+                pid=pid,
+                user_seconds=cpu * len(threads) - kernel,
+                system_seconds=kernel,
+                **fields | grown,
             )
+            for event in polled(activity, *activities, *more_threads):
+                self.event(event)
         return self
 
     def cpu_samples(self, count: int, *stack: Frame | str, **origin: Any) -> Self:
@@ -146,6 +149,35 @@ class Scenario:
     def wall_samples(self, count: int, *stack: Frame | str, **origin: Any) -> Self:
         """Add runtime samples of a thread that may be running or waiting."""
         return self._samples(RuntimeSampleBatch, WALL_CLOCK, count, stack, **origin)
+
+    def waits(
+        self,
+        share: float,
+        state: KernelState,
+        *stack: Frame,
+        tid: int = PID,
+        on: WaitObject | None = None,
+    ) -> Self:
+        """Add what a sampler sees of a thread, for a share of each second: a call and a stack."""
+        offset, stack_id = self._sampled_shares.get(tid, 0.0), self._stack_id(list(stack))
+        self._sampled_shares[tid] = offset + share
+        for second in range(self.seconds):
+            start, end = second + offset, second + offset + share
+            interval = ThreadInterval(PID, tid, start, end, share, state, Precision.SAMPLED, on)
+            sample = StackSample(end, PID, tid, "shop", WALL_CLOCK, round(1e9 * share), stack_id)
+            self.event(ThreadObservations(end, (interval,))).event(RuntimeSampleBatch((sample,)))
+        return self
+
+    def traced(
+        self, since: float, until: float, state: KernelState, tid: int = PID, **details: Any
+    ) -> Self:
+        """Add what the scheduler reports for a part of each second. See `ThreadInterval`."""
+        seconds = details.pop("seconds", until - since)
+        for second in range(self.seconds):
+            times = second + since, second + until, seconds
+            interval = ThreadInterval(PID, tid, *times, state, Precision.TRACED, **details)
+            self.event(ThreadObservations(interval.end, (interval,)))
+        return self
 
     def off_cpu_samples(self, count: int, *stack: Frame | str) -> Self:
         return self._samples(WaitBatch, WaitState.BLOCKED, count, stack)
@@ -185,7 +217,7 @@ class Scenario:
         """The data behind the first finding, or else behind the summary."""
         self._flush_tasks()
         state = self.state
-        stacks = StackQueries(BreakdownBuilder(state), AppStacks(state.table), SourceLocator(state))
+        stacks = StackQueries(timeline_of(state), AppStacks(state.table), SourceLocator(state))
         analyzer = Analyzer(state, stacks, ClusterMonitor(state), is_final=False, exhaustive=False)
         return analyzer.analyze(SCOPE, Analysis()).shown[0]
 

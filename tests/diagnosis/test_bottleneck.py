@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
+from kvtop.analysis.wait_stacks import nanoseconds_by_stack
 from kvtop.analysis.wall_time.rows import breakdown_rows
 from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.diagnosis.context import Blocker, Calls, Wait, Waiter
+from kvtop.diagnosis.context import Blocker, Calls, Relation, Wait, Waiter
 from kvtop.diagnosis.model import Finding, Kind
 from kvtop.diagnosis.rules.base import (
     Rule,
@@ -30,25 +30,25 @@ from kvtop.events import (
     FunctionLocation,
     InlinedPath,
     KernelState,
-    ThreadActivity,
 )
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import ALL_SAMPLES
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     IN_EPOLL,
-    PEER,
     PID,
     READING,
     SECONDS,
     SERVER,
     SLOW_CLIENTS,
+    UPSTREAM,
     Scenario,
     async_server,
     cpu_bound,
 )
 from tests.diagnosis.stacks import (
     AIOHTTP,
+    CONDITION_WAIT,
     EVENT_LOOP,
     FLASK,
     HTTP_POST,
@@ -61,6 +61,7 @@ from tests.diagnosis.stacks import (
     package,
     stdlib,
 )
+from tests.factories.activity import PolledThread
 
 
 def named(finding: Finding) -> tuple[str, int]:
@@ -161,10 +162,8 @@ def test_the_go_scheduler_is_not_a_lock() -> None:
 
 def test_waiting_for_the_next_job_is_not_blamed_on_the_code_that_handles_jobs() -> None:
     stack = app("<module>"), app("sell", 4), stdlib("PrettyPrinter.format", "pprint.py")
-    scenario = Scenario().process(
-        {KernelState.FUTEX: 12, KernelState.RUNNING: 8}, cpu=0.4, **SLOW_CLIENTS
-    )
-    scenario.wall_samples(900, *stack).cpu_samples(900, *stack)
+    scenario = Scenario().process({}, cpu=0.4, **SLOW_CLIENTS)
+    scenario.waits(0.6, KernelState.FUTEX, app("<module>"), CONDITION_WAIT).cpu_samples(900, *stack)
     assert (scenario.first.rule_id, named(scenario.first)) == (CpuHotspot.id, ("sell", 4))
 
 
@@ -210,7 +209,7 @@ def test_an_inlined_function_is_named_and_its_host_is_resolved() -> None:
 
 
 def test_waits_are_attributed_to_inlined_functions_too() -> None:
-    scenario = with_inlined_function().process({KernelState.MUTEX: 20})
+    scenario = with_inlined_function().extend(SECONDS, {KernelState.MUTEX: 20})
     finding = scenario.off_cpu_samples(9, "main shop", "Shop::price_of(int) shop").first
     assert (finding.kind, named(finding)) == (Kind.LOCK, ("tax_of", 8))
 
@@ -229,7 +228,7 @@ def test_workers_that_replace_one_another_count_as_one() -> None:
 
 def thread_per_request_server() -> Scenario:
     """Return a server with six threads at a time, none of which is sampled twice."""
-    threads = ThreadActivity(
+    threads = PolledThread(
         0, "others", 0.3, 0.0, 90, ((KernelState.OTHER, 110), (KernelState.RUNNING, 10)), 6.0
     )
     scenario = Scenario().process(
@@ -248,15 +247,13 @@ def test_threads_that_live_for_one_request_are_counted_together() -> None:
 
 def test_threads_that_live_for_one_request_keep_their_stacks_in_the_off_cpu_profile() -> None:
     state = thread_per_request_server().state
-    counts = BreakdownBuilder(state).nanoseconds_by_stack(
-        ALL_SAMPLES, None, waits_only=True, include_idle=False
-    )[""]
+    counts = nanoseconds_by_stack(state, ALL_SAMPLES, None, waits_only=True, include_idle=False)[""]
     heaviest = state.table.frames(max(counts, key=counts.__getitem__))
     assert state.table.frame(heaviest[-2]).symbol == "fetch_price"
 
 
 def test_a_thread_keeps_its_stack_after_it_is_merged_into_the_remaining_threads() -> None:
-    remaining = ThreadActivity(
+    remaining = PolledThread(
         0, "others", 0.0, 0.0, 9, ((KernelState.PEER, 20), (KernelState.FUTEX, 60)), 4.0
     )
     scenario = Scenario().process(READING, until=1, **SLOW_CLIENTS)
@@ -302,7 +299,10 @@ def test_a_request_that_waits_for_a_lock_comes_before_the_background_thread_that
     scenario.wall_samples(9, FLASK, app("sell"))
     scenario.process(READING, pid=99).wall_samples(900, app("refresh", 8), HTTP_POST, pid=99)
     assert list(map(named, scenario.diagnose().findings)) == [("sell", 1), ("refresh", 8)]
-    assert scenario.context.blocker is not None and not scenario.context.blocker.holds_lock
+    assert (
+        scenario.context.blocker is not None
+        and scenario.context.blocker.relation is Relation.CONCURRENT
+    )
 
 
 def test_an_event_loop_without_stacks_waits_for_its_upstream() -> None:
@@ -310,7 +310,7 @@ def test_an_event_loop_without_stacks_waits_for_its_upstream() -> None:
         {KernelState.EVENTS: 19, KernelState.RUNNING: 1}, cpu=0.02, packets_sent=9, **CALLS_UPSTREAM
     )
     assert (scenario.first.kind, scenario.first.function) == (Kind.NETWORK, None)
-    assert scenario.context.wait == Wait(ThreadState.UPSTREAM, PEER)
+    assert scenario.context.wait == Wait(ThreadState.UPSTREAM, UPSTREAM)
 
 
 # Tasks of an event loop
@@ -337,9 +337,7 @@ def test_an_idle_loop_waits_for_what_its_tasks_wait_for(
     context, breakdown = scenario.context, scenario.diagnose().breakdown
     assert named(scenario.first) == ("rate", 4)
     assert (context.wait.state, context.waiters, context.waiter) == (state, 9, Waiter.TASK)
-    assert context.blocker == Blocker(
-        Wait(ThreadState.UPSTREAM, PEER), None, "redis.Redis.get", holds_lock=True
-    )
+    assert context.blocker == Blocker(Wait(ThreadState.UPSTREAM, UPSTREAM), None, "redis.Redis.get")
     assert total_seconds(breakdown.slices) == pytest.approx(breakdown.seconds)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.diagnosis.context import Blocker, Calls, Wait, Waiter
+from kvtop.diagnosis.context import Blocker, Calls, Relation, Wait, Waiter
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.cpu import (
     JitSymbolsMissing,
@@ -25,6 +25,7 @@ from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     PEER,
     PID,
+    UPSTREAM,
     Scenario,
     async_server,
     blocked,
@@ -157,7 +158,7 @@ def test_a_native_client_library_in_poll_waits_for_its_server() -> None:
     stack = "send shop", "curl_easy_perform libcurl.so.4", "do_sys_poll [kernel.kallsyms]"
     scenario = Scenario().process({KernelState.POLL: 20}, cpu=0.01).off_cpu_samples(9, *stack)
     assert (scenario.context.wait, call_path(scenario)) == (
-        Wait(ThreadState.UPSTREAM, PEER),
+        Wait(ThreadState.UPSTREAM),
         ("curl_easy_perform",),
     )
 
@@ -166,7 +167,7 @@ def test_a_parked_java_client_waits_for_its_server() -> None:
     stack = java("LambdaForm$MH.run"), java("HttpClient.send"), *JAVA_PARK
     context = blocked(KernelState.FUTEX, *stack, **CALLS_UPSTREAM).context
     assert (context.wait, context.calls.entry_points) == (
-        Wait(ThreadState.UPSTREAM, PEER),
+        Wait(ThreadState.UPSTREAM, UPSTREAM),
         ("HttpClient.send",),
     )
 
@@ -178,23 +179,20 @@ def test_waiting_for_celery_results_is_not_waiting_for_a_job() -> None:
     assert (scenario.first.kind, call_path(scenario)[0]) == (Kind.NETWORK, "celery.ResultSet.get")
 
 
-@pytest.mark.parametrize(
-    ("name", "line"), [("redis", "s.connect(address)"), ("psycopg", "waiting.wait(self)")]
-)
-def test_a_packages_source_line_tells_what_it_waits_for(name: str, line: str) -> None:
-    call = package("Connection.ask", f"{name}/connection.py")
-    scenario = blocked(KernelState.POLL, call).event(
-        FunctionSource(1.0, call.symbol, call.file, 9, (line,))
-    )
+@pytest.mark.parametrize("name", ["redis", "psycopg"])
+def test_a_client_package_in_poll_waits_for_its_server(name: str) -> None:
+    scenario = blocked(KernelState.POLL, package("Connection.ask", f"{name}/connection.py"))
     assert (scenario.context.wait.state, call_path(scenario)) == (
         ThreadState.UPSTREAM,
         (f"{name}.Connection.ask",),
     )
 
 
-def test_the_line_that_can_wait_is_named_even_if_another_is_sampled_more_often() -> None:
-    scenario = Scenario().process({KernelState.SYNC: 10, KernelState.RUNNING: 10}, cpu=0.5)
-    scenario.wall_samples(600, app("sell", 4)).wall_samples(300, app("sell", 5))
+def test_the_line_that_waits_is_named_even_if_another_is_sampled_more_often() -> None:
+    scenario = Scenario().process({}, cpu=0.5)
+    scenario.waits(0.6, KernelState.RUNNING, app("sell", 4)).waits(
+        0.3, KernelState.SYNC, app("sell", 5)
+    )
     scenario.event(
         FunctionSource(
             1.0, "sell", "/srv/shop.py", 4, ("text = json.dumps(sale)", "os.fsync(file)")
@@ -219,39 +217,37 @@ def location(blocker: Blocker) -> tuple[str, int]:
     return blocker.function.symbol, blocker.function.line
 
 
-def test_the_holder_is_described_by_its_library_call() -> None:
+def test_a_thread_past_the_lock_is_described_by_its_library_call() -> None:
     emit = package("HTTPHandler.emit", "logs/handlers.py")
     blocker = contended(KernelState.PEER, app("<module>"), app("sell", 4), emit)
-    assert blocker == Blocker(
-        Wait(ThreadState.UPSTREAM, PEER), None, "logs.HTTPHandler.emit", holds_lock=True
-    )
+    assert blocker == Blocker(Wait(ThreadState.UPSTREAM, PEER), None, "logs.HTTPHandler.emit")
 
 
-def test_a_holder_that_sleeps_is_not_idle() -> None:
+def test_a_sleep_in_the_function_that_waits_is_mentioned() -> None:
     nanosleep = Frame("hrtimer_nanosleep", "[kernel]", FrameKind.KERNEL)
     blocker = contended(KernelState.SLEEP, app("<module>"), app("sell", 4), nanosleep)
-    assert (blocker.wait, location(blocker), blocker.holds_lock) == (
+    assert (blocker.wait, location(blocker), blocker.relation) == (
         Wait(ThreadState.SLEEP),
         ("sell", 4),
-        True,
+        Relation.CONCURRENT,
     )
 
 
-def test_the_holder_is_described_by_the_application_function_that_it_calls() -> None:
+def test_a_thread_past_the_lock_is_described_by_the_function_that_it_calls() -> None:
     blocker = contended(KernelState.PEER, app("sell", 5), app("ask", 8), HTTP_POST)
-    assert (blocker.wait.state, location(blocker), blocker.holds_lock) == (
+    assert (blocker.wait.state, location(blocker), blocker.relation) == (
         ThreadState.UPSTREAM,
         ("ask", 8),
-        True,
+        Relation.CONCURRENT,
     )
 
 
 def test_a_function_elsewhere_is_only_said_to_run_at_the_same_time() -> None:
     blocker = contended(KernelState.PEER, app("refresh", 8), HTTP_POST)
-    assert (blocker.wait.state, location(blocker), blocker.holds_lock) == (
+    assert (blocker.wait.state, location(blocker), blocker.relation) == (
         ThreadState.UPSTREAM,
         ("refresh", 8),
-        False,
+        Relation.CONCURRENT,
     )
 
 
@@ -280,5 +276,5 @@ def test_goroutines_at_a_full_channel_are_described_with_its_reader() -> None:
     assert context.blocker is not None
     assert (location(context.blocker), context.blocker.wait) == (
         ("main.pass", 0),
-        Wait(ThreadState.UPSTREAM, PEER),
+        Wait(ThreadState.UPSTREAM, UPSTREAM),
     )

@@ -83,7 +83,7 @@ def test_a_cluster_has_a_summary_after_five_seconds() -> None:
     assert young(5, has_cluster=True).diagnose().summary is not None
 
 
-@pytest.mark.parametrize(("seconds", "expected"), [(13, True), (12, False)])
+@pytest.mark.parametrize(("seconds", "expected"), [(14, True), (13, False)])
 def test_a_clusters_problems_are_reported_once_it_has_settled(seconds: int, expected: bool) -> None:
     assert bool(young(seconds, has_cluster=True).rule_ids) is expected
 

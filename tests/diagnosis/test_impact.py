@@ -22,7 +22,6 @@ from kvtop.diagnosis.rules.summary import Busy, LongPolling, Sleeping
 from kvtop.events import (
     KernelState,
     SourceExcerpt,
-    ThreadActivity,
 )
 from kvtop.profile.frames import Frame
 from tests.diagnosis.scenario import (
@@ -56,6 +55,7 @@ from tests.diagnosis.stacks import (
     package,
     stdlib,
 )
+from tests.factories.activity import PolledThread
 
 
 def impact_of(scenario: Scenario) -> object:
@@ -133,13 +133,11 @@ def test_a_worker_that_is_never_free_is_saturated_unless_it_only_relays(
 
 @pytest.mark.parametrize(("computes_in", "expected"), [("sign", True), ("render", False)])
 def test_a_lock_is_saturated_if_its_holder_computes(computes_in: str, expected: bool) -> None:
-    scenario = Scenario().process(
-        *[{KernelState.MUTEX: 8, KernelState.OTHER: 12}] * 4, cpu=0.1, **SERVER
-    )
+    scenario = Scenario().process(*[{}] * 4, cpu=0.1, **SERVER)
     for tid in range(PID, PID + 4):
-        scenario.cpu_samples(90, app(computes_in), tid=tid).wall_samples(
-            90, FLASK, app("sign"), tid=tid
-        )
+        scenario.cpu_samples(90, app(computes_in), tid=tid)
+        scenario.waits(0.4, KernelState.MUTEX, FLASK, app("sign"), tid=tid)
+        scenario.waits(0.6, KernelState.OTHER, FLASK, tid=tid)
     assert bool(scenario.rule_ids) is expected
 
 
@@ -157,7 +155,7 @@ def test_periodic_disk_stalls_make_clients_wait() -> None:
 
 
 def test_one_very_long_request_makes_clients_wait() -> None:
-    scenario = blocked(KernelState.PEER, polls=1, **CALLS_UPSTREAM)
+    scenario = blocked(KernelState.PEER, until=29, polls=1, **CALLS_UPSTREAM)
     scenario.process(PARKED, since=29, slow_latency=20.0, polls=1, **CALLS_UPSTREAM)
     assert (scenario.first.kind, scenario.detection.slow_clients) == (
         Kind.NETWORK,
@@ -246,7 +244,7 @@ def forked_worker() -> Scenario:
 
 
 def brief_burst_of_threads() -> Scenario:
-    burst = ThreadActivity(0, "others", 0.05, 0.0, 9, ((KernelState.PEER, 200),), 10.0)
+    burst = PolledThread(0, "others", 0.05, 0.0, 9, ((KernelState.PEER, 200),), 10.0)
     scenario = (
         Scenario().process(SLEEPING, until=28).process(SLEEPING, more_threads=(burst,), since=28)
     )

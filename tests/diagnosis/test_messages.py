@@ -34,7 +34,7 @@ from kvtop.analysis.requests.evidence import (
 from kvtop.analysis.spinning import CpuUse
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis import units
-from kvtop.diagnosis.context import Blocker, Calls, Context, Wait, Waiter
+from kvtop.diagnosis.context import Blocker, Calls, Context, Relation, Wait, Waiter
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
 from kvtop.diagnosis.messages.templates import TEMPLATES
@@ -91,6 +91,7 @@ from kvtop.diagnosis.rules.locks import (
     PoolExhausted,
     QueueFull,
     SqliteBusy,
+    ThreadWait,
 )
 from kvtop.diagnosis.rules.memory import Allocators, MemoryGrowth
 from kvtop.diagnosis.rules.network import (
@@ -146,6 +147,7 @@ from kvtop.diagnosis.rules.summary import (
     RequestsUnknown,
     Serving,
     Sleeping,
+    Unobserved,
 )
 from kvtop.diagnosis.statement import Tables
 from kvtop.events import (
@@ -231,6 +233,7 @@ EXAMPLES: list[Rule] = [
     PoolExhausted(),
     FileLockWait(),
     QueueFull(),
+    ThreadWait(),
     GilWait(),
     GilContention(3, 0.65),
     SqliteBusy(),
@@ -302,6 +305,7 @@ EXAMPLES: list[Rule] = [
     EventHotspot("page-faults", SELL, 0.66, unnamed_share=1.0),
     BriefChildren(("gzip",), 0.9, SELL),
     Idle(),
+    Unobserved(0.9),
     Busy(0.9, is_spread_out=True),
     Busy(0.5, is_mostly_runnable=True),
 ]
@@ -394,7 +398,9 @@ DETECTIONS = [
     about(OutputBlocked(), Context(Wait(ThreadState.OUTPUT), process="sort")),
     about(EventLoopBlocked(0.47), Context(Wait(ThreadState.DISK), SELL), cause=FsyncWait()),
     about(ThreadLeak(433, 18, clients_wait=False), None, process="worker(4211)"),
-    lock_wait(Blocker(FOR_SERVER, None, "logging.HTTPHandler.emit", holds_lock=True), waiters=8),
+    lock_wait(
+        Blocker(FOR_SERVER, None, "logging.HTTPHandler.emit", relation=Relation.HOLDER), waiters=8
+    ),
     lock_wait(
         Blocker(ON_CPU, REFRESH),
         waiters=9,

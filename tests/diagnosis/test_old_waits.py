@@ -1,4 +1,4 @@
-"""perf records off-CPU stacks in bursts, so the last ones may be older than the time window."""
+"""A stack from before the time window says nothing about the waits in it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,11 @@ def test_an_old_stack_is_dropped_when_the_thread_no_longer_waits_that_way() -> N
     assert "take_a_nap" not in functions_that_wait(scenario)
 
 
-def test_an_old_stack_is_kept_while_the_thread_still_waits_that_way() -> None:
+def test_an_old_stack_is_not_reused_although_the_thread_still_waits_that_way() -> None:
     scenario = program_that_slept().extend(60, SLEEPING, cpu=0.1)
 
-    assert "take_a_nap" in functions_that_wait(scenario)
+    assert "take_a_nap" not in functions_that_wait(scenario)
+
+
+def test_a_stack_from_within_the_window_is_used() -> None:
+    assert "take_a_nap" in functions_that_wait(program_that_slept())

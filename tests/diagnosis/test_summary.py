@@ -64,8 +64,9 @@ def test_a_healthy_server_is_summarized_by_its_hottest_function() -> None:
 def test_a_healthy_program_is_summarized_by_its_longest_wait() -> None:
     scenario = (
         Scenario()
-        .process({KernelState.EVENTS: 9, KernelState.DISK: 1})
-        .wall_samples(9, *EVENT_LOOP, app("save", 4))
+        .process({})
+        .waits(0.9, KernelState.EVENTS, *EVENT_LOOP)
+        .waits(0.1, KernelState.DISK, *EVENT_LOOP, app("save", 4))
     )
     assert (scenario.summary.evidence, function_of(scenario)) == (Busy(pytest.approx(0.1)), "save")
     assert scenario.context.wait == Wait(ThreadState.DISK)
@@ -154,24 +155,14 @@ def test_a_few_samples_of_a_child_leave_a_program_idle() -> None:
     assert wrapper_with_child_samples(2).summary.evidence == Idle()
 
 
-def sleeping_functions(cpu_samples: int, blocked_samples: int) -> set[str]:
-    """Return the location reported for a loop's sleep, given the samples of its busy line."""
-    lines = (3, "rows.append(make_row())"), (9, "time.sleep(0.04)")
-    scenario = (
-        Scenario()
-        .process(SLEEPING, cpu=0.4)
-        .event(SourceExcerpt(1.0, "/srv/shop.py", lines, ()))
-        .cpu_samples(cpu_samples, app("loop", 8), app("remember", 3))
-        .wall_samples(blocked_samples, app("loop", 8), app("remember", 3))
-        .wall_samples(300, app("loop", 9))
-    )
-    sleeps = (s for s in scenario.diagnose().breakdown.slices if s.channel is KernelState.SLEEP)
-    return {piece.traits.function.symbol for piece in sleeps if piece.traits.function}
-
-
 def test_a_line_that_computes_and_is_rarely_found_blocked_does_not_sleep() -> None:
-    assert sleeping_functions(cpu_samples=400, blocked_samples=20) == {"loop"}
+    scenario = Scenario().process({}, cpu=0.4).waits(0.58, KernelState.SLEEP, app("loop", 9))
+    scenario.waits(0.02, KernelState.DISK, app("loop", 8), app("remember", 3))
+
+    sleeps = [piece for piece in scenario.diagnose().breakdown.slices if piece.is_sleep]
+
+    assert {piece.traits.function for piece in sleeps} == {app("loop", 9)}
 
 
-def test_a_line_that_is_mostly_blocked_may_sleep_in_an_extension_module() -> None:
-    assert sleeping_functions(cpu_samples=400, blocked_samples=900) == {"loop", "remember"}
+def test_a_program_whose_waits_were_not_observed_is_not_called_idle() -> None:
+    assert Scenario().process({}).summary.rule_id == "unobserved"

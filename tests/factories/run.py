@@ -34,12 +34,11 @@ from kvtop.events import (
     StressStats,
     Target,
     TargetsChanged,
-    ThreadActivity,
 )
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunInfo, RunState
-from tests.factories.activity import process_activity
+from tests.factories.activity import PolledThread, polled, process_activity
 
 START = 1000.0
 WALL = 1_700_000_000.0 - START
@@ -229,11 +228,11 @@ def _tick(state: RunState, rng: random.Random, time: float, step: int) -> Iterat
     )
     yield MachineActivity(time, 0.5, 1.9 * wave, 8)
     for target in targets()[:3]:
-        thread = ThreadActivity(
+        thread = PolledThread(
             target.pid, "python3", 0.31 * wave, 0.01, 700, ((KernelState.RUNNING, 9),)
         )
-        idle = ThreadActivity(0, "others", 0.0, 0.0, 0, ((KernelState.FUTEX, 27),), 3.0)
-        yield process_activity(
+        idle = PolledThread(0, "others", 0.0, 0.0, 0, ((KernelState.FUTEX, 27),), 3.0)
+        activity = process_activity(
             time,
             0.5,
             target.label,
@@ -246,8 +245,8 @@ def _tick(state: RunState, rng: random.Random, time: float, step: int) -> Iterat
             io_calls=900,
             io_total_bytes=240_000,
             polls=2,
-            threads=(thread, idle),
         )
+        yield from polled(activity, thread, idle)
     yield Overhead(time, 9.4, 80 << 20, 5.1)
     if step % 8 == 0:
         yield LogLine(

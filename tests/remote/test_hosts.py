@@ -326,7 +326,7 @@ async def test_a_trace_view_has_the_rows_of_all_hosts(
 
 
 def busy(at: float, cpu_seconds: float, run_queue_seconds: float) -> ProcessActivity:
-    thread = ThreadActivity(PID, "shop", cpu_seconds, run_queue_seconds, 10, ())
+    thread = ThreadActivity(PID, "shop", cpu_seconds, run_queue_seconds, 10)
     cpu = CpuActivity(user_seconds=cpu_seconds)
     return ProcessActivity(at, 1.0, f"shop({PID})", PID, (thread,), cpu=cpu)
 

@@ -37,7 +37,7 @@ def state() -> RunState:
         ("p50 < 10 ms", "p50 2.2 ms"),
         ("request>4ms", "request 4.2 ms"),
         ("errors>1", None),
-        ("cpu>90%", "cpu 177%"),
+        ("cpu>90%", "cpu 178%"),
         ("cpu-wait>1%", "cpu-wait 2%"),
         ("memory>100MiB", "memory 192 MB"),
         ("memory>1GB", None),

@@ -109,7 +109,7 @@ def test_cpus_are_contended_if_a_busy_target_waits_in_the_run_queue(
     assert not collectors.is_cpu_contended
     now, threads = (
         time.monotonic(),
-        (ThreadActivity(7, "main", cpu_share, run_queue_share, 100, ()),),
+        (ThreadActivity(7, "main", cpu_share, run_queue_share, 100),),
     )
     for second in range(-9, 1):
         state.apply(MachineActivity(now + second, 1.0, 1.5, 2))

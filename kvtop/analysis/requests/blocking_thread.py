@@ -24,7 +24,8 @@ from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.requests.stages import Cause
 from kvtop.analysis.requests.tail_latency import Explanation, explain, find_slowest
 from kvtop.analysis.run_metrics import median_of_known
-from kvtop.analysis.wall_time.process_totals import ThreadTotals, sum_intervals
+from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.process_totals import ThreadTotals
 from kvtop.events import ON_CPU, WALL_CLOCK, Activity, StallCause, is_cpu_time
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_event_loop, is_package_code
 from kvtop.profile.model import Profile
@@ -147,8 +148,8 @@ def _find_saturated_leader(state: RunState, start: float, end: float) -> Saturat
 
 
 def _main_thread(state: RunState, pid: int, start: float, end: float) -> ThreadTotals | None:
-    process = sum_intervals(state.activity.processes.get(pid, ()), start, end)
-    return None if process is None else process.threads.get(pid)
+    processes = timeline_of(state).processes(SampleFilter(start, end, pids=frozenset([pid])))
+    return processes[0].threads.get(pid) if processes else None
 
 
 def functions_during_stalls(

@@ -28,7 +28,7 @@ MIN_UPSTREAM_COVERAGE = 0.75
 MIN_RELATIVE_CPU_OF_MAIN_LOOP = 0.1
 """A loop with less CPU time, relative to the busiest thread, is a helper thread of the runtime."""
 
-_NOT_BLOCKED = ThreadState.ON_CPU, ThreadState.RUNNABLE, ThreadState.IDLE
+_NOT_BLOCKED = ThreadState.ON_CPU, ThreadState.RUNNABLE
 
 
 class HiddenWait(NamedTuple):
@@ -52,7 +52,9 @@ class RevealedSlices(NamedTuple):
 
 def reveal_hidden_waits(process: ProcessTotals, slices: Sequence[Slice]) -> RevealedSlices:
     """Split each idle slice of a process into a hidden wait and the time that is truly idle."""
-    blocked = [piece for piece in slices if piece.state not in _NOT_BLOCKED]
+    blocked = [
+        piece for piece in slices if piece.state.is_active and piece.state not in _NOT_BLOCKED
+    ]
     is_explained = _explains_slow_requests(process, total_seconds(blocked))
     synchronous_threads = _find_synchronous_threads(process, blocked)
 
@@ -73,7 +75,7 @@ def unexplained_wait_share(process: ProcessTotals, idle_share: float = 1.0) -> f
     ``idle_share`` is the idle time as a share of the wall time.
     """
     unexplained = process.slow_request_share - process.cpu_cores - process.runnable_threads
-    return min(1.0, max(0.0, unexplained) / idle_share)
+    return min(1.0, max(0.0, unexplained) / idle_share) if idle_share > 0 else 0.0
 
 
 def _explains_slow_requests(process: ProcessTotals, blocked_seconds: float) -> bool:
@@ -108,9 +110,10 @@ def _split(idle: Slice, hidden: HiddenWait) -> Iterator[Slice]:
 def _find_hidden_wait(idle: Slice, process: ProcessTotals) -> HiddenWait:
     thread = process.threads[idle.tid]
     share = unexplained_wait_share(process, 1 - thread.cpu_demand_seconds / thread.seconds)
+    # A thread that sleeps through everything, as many a main thread does, serves nobody.
+    if idle.is_sleep and not idle.traits.awaits_work and thread.cpu_seconds:
+        return HiddenWait(ThreadState.SLEEP, share)
     match idle.channel:
-        case KernelState.SLEEP if not idle.traits.awaits_work:
-            return HiddenWait(ThreadState.SLEEP, share)
         case KernelState.OTHER if _is_stuck_on_one_client(idle.traits, process):
             return HiddenWait(ThreadState.CLIENT, share)
         case KernelState.EVENTS if _is_launcher(process):
@@ -125,7 +128,7 @@ def _is_stuck_on_one_client(stack: StackTraits, process: ProcessTotals) -> bool:
     """Return whether a server reads from one client while the requests of others stay unread."""
     if not process.unread_request_share:
         return False
-    return process.receives_requests or KernelState.PEER in stack.possible_waits
+    return process.receives_requests or KernelState.PEER in stack.blocks_in
 
 
 def _is_launcher(process: ProcessTotals) -> bool:

@@ -74,19 +74,14 @@ def is_idle_library_thread(managed_frames: Iterable[Frame]) -> bool:
     )
 
 
-def is_blocking_redis_read(call: str) -> bool:
-    """Return whether a call such as ``redis.blpop`` waits for an item in a Redis list or stream."""
-    return _BLOCKING_REDIS_READ.fullmatch(call) is not None
-
-
 def is_worker(frame: Frame) -> bool:
     """Return whether a frame belongs to the worker of a job queue, such as Celery or RQ."""
     return _WORKER_FILE.search(frame.file) is not None
 
 
-def delegates_to_pool(code: str) -> bool:
-    """Return whether a call path or source line waits for work that it gave to a thread pool."""
-    return _DELEGATES_TO_POOL.search(code) is not None
+def delegates_to_pool(call_path: str) -> bool:
+    """Return whether a call path waits for work that it gave to a thread pool."""
+    return _DELEGATES_TO_POOL.search(call_path) is not None
 
 
 def _is_stdlib_job_wait(frame: Frame) -> bool:

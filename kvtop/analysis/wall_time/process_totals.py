@@ -12,18 +12,12 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate, pairwise
 
-from kvtop.events import KernelState, ProcessActivity, ThreadActivity
-
-OTHER_THREADS = 0
-"""The pseudo TID under which the collector reports all short-lived and rarely active threads."""
+from kvtop.events import OTHER_THREADS, KernelState, ProcessActivity
 
 MIN_CPU_SHARE_OF_STALL = 0.9
 """A process that is on a CPU for this much of an interval had no time for other requests."""
 MAX_STALL_SHARE = 0.9
 """A stall comes and goes. Being occupied for longer than this is steady background work."""
-_STALLING_CHANNELS = frozenset(
-    (KernelState.MUTEX, KernelState.FILE_LOCK, KernelState.SYNC, KernelState.DISK)
-)
 
 MIN_SOCKET_POLLS = 5
 """Something that fewer polls have seen may be a coincidence."""
@@ -58,25 +52,13 @@ class ThreadTotals:
     """Its lifetime within the range. For several threads, the sum of their lifetimes."""
     present_seconds: float = 0.0
     """The same as `seconds`, but for several threads the time in which at least one existed."""
-    wait_channels: Counter[KernelState] = field(default_factory=Counter)
-    """The number of polls that found it in each wait channel."""
+    blocked_seconds: dict[KernelState, float] = field(default_factory=dict)
+    """The rest of its lifetime, by state."""
 
     @property
     def cpu_demand_seconds(self) -> float:
         """The time in which it was running or runnable."""
         return self.cpu_seconds + self.run_queue_seconds
-
-    def add(self, activity: ThreadActivity, interval_seconds: float) -> None:
-        """Add the measurements of one interval."""
-        self.name = activity.name
-        self.cpu_seconds += activity.cpu_seconds
-        self.run_queue_seconds += activity.run_queue_seconds
-        self.seconds += interval_seconds * activity.thread_count
-        self.present_seconds += interval_seconds * min(1.0, activity.thread_count)
-        if not activity.cpu_seconds:
-            self.dormant_seconds += interval_seconds * activity.thread_count
-        for channel, polls in activity.wait_channels:
-            self.wait_channels[channel] += polls
 
 
 @dataclass
@@ -90,6 +72,13 @@ class ProcessTotals:
     threads: dict[int, ThreadTotals]
     """By TID."""
     intervals: Sequence[ProcessActivity]
+    """The readings of its counters. A short-lived process has none."""
+    stalled_at: frozenset[float] = frozenset()
+    """The ends of the intervals throughout which a thread was stuck on a lock or a disk."""
+
+    @cached_property
+    def _counted_seconds(self) -> float:
+        return sum(interval.interval for interval in self.intervals) or self.seconds
 
     def total(self, metric: Metric) -> float:
         """Return the sum of a metric over all intervals."""
@@ -97,12 +86,12 @@ class ProcessTotals:
 
     def rate(self, metric: Metric) -> float:
         """Return the sum of a metric per second."""
-        return self.total(metric) / self.seconds
+        return self.total(metric) / self._counted_seconds
 
     def share_of_time(self, predicate: Callable[[ProcessActivity], object]) -> float:
         """Return the share of time taken by the intervals for which a predicate holds."""
         matching = (interval for interval in self.intervals if predicate(interval))
-        return sum(interval.interval for interval in matching) / self.seconds
+        return sum(interval.interval for interval in matching) / self._counted_seconds
 
     def share_of_wall_time(self, thread: ThreadTotals, seconds: float) -> float:
         """Convert some of a thread's seconds to a share. `OTHER_THREADS` counts as one thread."""
@@ -125,17 +114,19 @@ class ProcessTotals:
             return 0.0
         minimums = [min(values[start : start + third]) for start in (0, third, 2 * third)]
         smallest_rise = min(after - before for before, after in pairwise(minimums))
-        seconds_per_third = third * self.seconds / len(values)
+        seconds_per_third = third * self._counted_seconds / len(values)
         return smallest_rise / seconds_per_third
 
     # CPU
 
-    @property
+    @cached_property
     def cpu_cores(self) -> float:
         """The mean number of cores in use."""
-        return self.rate(_cpu_seconds)
+        if not self.threads:
+            return self.rate(_cpu_seconds)
+        return sum(thread.cpu_seconds for thread in self.threads.values()) / self.seconds
 
-    @property
+    @cached_property
     def runnable_threads(self) -> float:
         """The mean number of threads that wait for a CPU."""
         return sum(thread.run_queue_seconds for thread in self.threads.values()) / self.seconds
@@ -147,7 +138,7 @@ class ProcessTotals:
         """Whether it listens on a socket."""
         return any(interval.inbound.polls for interval in self.intervals)
 
-    @property
+    @cached_property
     def receives_requests(self) -> bool:
         """Whether clients sent it data. The master of a pre-fork server only listens."""
         return any(interval.inbound.packets_received for interval in self.intervals)
@@ -171,10 +162,14 @@ class ProcessTotals:
         strongest = max(completed, behind_upstream, self._stall_share, self.unread_request_share)
         return min(1.0, strongest)
 
+    def _is_stalled(self, interval: ProcessActivity) -> bool:
+        is_busy = _cpu_seconds(interval) >= MIN_CPU_SHARE_OF_STALL * interval.interval
+        return is_busy or interval.time in self.stalled_at
+
     @property
     def _stall_share(self) -> float:
         """The share of time in stalls (GC, lock, fsync), as far as they affected clients."""
-        stalled = self.share_of_time(_is_stalled)
+        stalled = self.share_of_time(self._is_stalled)
         if stalled >= MAX_STALL_SHARE:
             return 0.0
         affected = max(
@@ -226,7 +221,7 @@ class ProcessTotals:
     @property
     def is_delayed_by_nagle(self) -> bool:
         """Whether at least half of the socket polls found Nagle's algorithm holding data back."""
-        as_client = sum(thread.wait_channels[KernelState.PEER] for thread in self.threads.values())
+        as_client = self.total(lambda interval: interval.outbound.blocked_polls)
         as_server = self.total(lambda interval: interval.inbound.polls)
         delays = self.total(lambda interval: interval.nagle_delays)
         return delays >= max(MIN_SOCKET_POLLS, (as_server + as_client) / 2)
@@ -244,37 +239,10 @@ class ProcessTotals:
         return self.rate(lambda interval: interval.child_processes.cpu_seconds)
 
 
-def sum_intervals(
-    intervals: Iterable[ProcessActivity], start: float, end: float
-) -> ProcessTotals | None:
-    """Add up the intervals of one process that end in a time range; None if there are none."""
-    selected = [interval for interval in intervals if start <= interval.time <= end]
-    seconds = sum(interval.interval for interval in selected)
-    if seconds <= 0:
-        return None
-    threads: dict[int, ThreadTotals] = {}
-    for interval in selected:
-        for activity in interval.threads:
-            if activity.tid not in threads:
-                threads[activity.tid] = ThreadTotals(activity.tid)
-            threads[activity.tid].add(activity, interval.interval)
-    if OTHER_THREADS in threads:
-        _estimate_run_queue_delay(threads[OTHER_THREADS])
-    return ProcessTotals(selected[-1].label, selected[-1].pid, seconds, threads, selected)
-
-
 def most_common_name(names: Iterable[str]) -> str:
     """Return the most frequent non-empty name, or "" if there is none."""
     counts = Counter(name for name in names if name)
     return counts.most_common(1)[0][0] if counts else ""
-
-
-def _estimate_run_queue_delay(threads: ThreadTotals) -> None:
-    """Derive run-queue delay from polls, because the kernel discards it when a thread exits."""
-    polls = max(1, threads.wait_channels.total())
-    running_or_runnable = threads.wait_channels[KernelState.RUNNING] / polls * threads.seconds
-    estimate = running_or_runnable - threads.cpu_seconds
-    threads.run_queue_seconds = max(threads.run_queue_seconds, estimate)
 
 
 def _cpu_seconds(interval: ProcessActivity) -> float:
@@ -284,11 +252,3 @@ def _cpu_seconds(interval: ProcessActivity) -> float:
 def _always_had_unread_requests(interval: ProcessActivity) -> bool:
     inbound = interval.inbound
     return inbound.polls > 0 and inbound.polls_with_backlog == inbound.polls
-
-
-def _is_stalled(interval: ProcessActivity) -> bool:
-    """Return whether an interval was spent on a CPU, or with a thread stuck on a lock or disk."""
-    if _cpu_seconds(interval) >= MIN_CPU_SHARE_OF_STALL * interval.interval:
-        return True
-    polled = (thread.wait_channels for thread in interval.threads if thread.wait_channels)
-    return any(all(channel in _STALLING_CHANNELS for channel, _ in polls) for polls in polled)

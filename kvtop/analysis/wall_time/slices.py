@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple, TypeVar
 
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.events import KernelState, WaitObject
+from kvtop.profile.frames import Frame
+from kvtop.profile.stacks import StackTable
 
 Key = TypeVar("Key")
 
@@ -34,6 +36,13 @@ class Slice(NamedTuple):
     """None unless it was seen for these very waits."""
     waker: int = 0
     """The thread that ended these waits; 0 for a timer or a device, or if it was not seen."""
+
+    @property
+    def is_sleep(self) -> bool:
+        """Whether the thread or task sleeps, be it idle or not."""
+        if self.channel in (KernelState.RUNNING, KernelState.RUNNABLE):
+            return False
+        return self.channel is KernelState.SLEEP or self.traits.sleeps
 
     def without_stack(self) -> Slice:
         """Return a copy that is attributed to no function."""
@@ -91,16 +100,18 @@ def majority(slices: Iterable[Slice], key: Callable[[Slice], Key]) -> Key | None
     return next((value for value, seconds in groups.items() if seconds > half), None)
 
 
-def with_reliable_stacks(slices: Sequence[Slice]) -> Sequence[Slice]:
-    """Leave out waits whose stack is from just before or after them, unless there are no others.
-
-    Such slices exist because thread states and stacks are sampled at different moments.
-    """
-    reliable = [piece for piece in slices if _has_reliable_stack(piece)]
-    return reliable or slices
-
-
-def _has_reliable_stack(piece: Slice) -> bool:
-    if piece.state is ThreadState.ON_CPU or piece.task_count:
-        return True
-    return piece.traits.identifies_wait or piece.traits.is_client
+def slices_within(table: StackTable, function: Frame, slices: Collection[Slice]) -> list[Slice]:
+    """Return the slices that have a function anywhere on their stack, at any line."""
+    stacks = {piece.stack for piece in slices if piece.stack is not None}
+    frames_by_stack = {stack: table.frames(stack) for stack in stacks}
+    matching_frames = {
+        frame_id
+        for frame_id in set[int]().union(*frames_by_stack.values())
+        # Comparing names first is much faster, because `Frame.function` creates a frame.
+        if table.frame(frame_id).symbol == function.symbol
+        if table.frame(frame_id).function == function
+    }
+    matching_stacks = {
+        stack for stack in stacks if not matching_frames.isdisjoint(frames_by_stack[stack])
+    }
+    return [piece for piece in slices if piece.stack in matching_stacks]

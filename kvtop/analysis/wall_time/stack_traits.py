@@ -15,14 +15,12 @@ from functools import cached_property
 from typing import NamedTuple
 
 from kvtop.analysis.wall_time import job_waits, library_calls
-from kvtop.analysis.wall_time.frame_files import SourceLine, stdlib_file_name
-from kvtop.analysis.wall_time.possible_waits import (
-    CONDITION_WAITS,
-    SOCKET_WAITS,
-    UNKNOWN_LINE_WAITS,
-    Channels,
-    predict_waits,
+from kvtop.analysis.wall_time.blocking_calls import (
+    KernelStates,
+    is_in_queue_put,
+    states_of_blocking_call,
 )
+from kvtop.analysis.wall_time.frame_files import SourceLine, stdlib_file_name
 from kvtop.events import KernelState
 from kvtop.profile.code_origin import (
     CodeOrigin,
@@ -34,10 +32,6 @@ from kvtop.profile.code_origin import (
 )
 from kvtop.profile.frames import Frame, FrameKind
 
-_IDLE_RUNTIME_WAITS = (*CONDITION_WAITS, KernelState.EVENTS, KernelState.POLL, KernelState.OTHER)
-"""Where an event loop or a thread pool waits while it runs no other code."""
-_NEXT_REQUEST_WAITS = KernelState.OTHER, KernelState.POLL, KernelState.EVENTS, KernelState.PEER
-"""The socket waits, reordered for a thread that most likely reads its next request."""
 _THREAD_START_FILES = "threading.py", "thread.py", "Thread.java"
 _CELERY_RESULT_WAITS = "AsyncResult.", "ResultSet."
 _JAVA_SLEEP = re.compile(r"(Thread|TimeUnit)\.sleep")
@@ -59,7 +53,7 @@ class StackTraits(NamedTuple):
     callee_path: str = ""
     """All frames below `function`, as in ``wait_for>Queue.get``."""
     in_library: bool = False
-    """Whether library frames are below `function`. If not, `calls` comes from its source line."""
+    """Whether library frames are below `function`. If not, `calls` only quotes its source."""
     is_client: bool = False
     """Whether an application function is calling a library that sends requests to a server."""
 
@@ -74,8 +68,10 @@ class StackTraits(NamedTuple):
     in_worker: bool = False
     """Whether the worker of a job queue called the application, and so has a job already."""
 
-    possible_waits: Channels = ()
-    """The wait channels that fit the stack, most likely first; () if the stack gives no hint."""
+    blocks_in: KernelStates = ()
+    """The states of the runtime's blocking call that the stack ends in; () if there is none."""
+    awaits_queue_space: bool = False
+    """Whether it is putting an item into a bounded queue."""
     awaits_work: bool = False
     """Whether a thread that blocks here is waiting for its next job."""
     awaits_connection: bool = False
@@ -84,14 +80,9 @@ class StackTraits(NamedTuple):
     """Whether it waits for work that it has handed to a pool of threads or processes."""
 
     @property
-    def identifies_wait(self) -> bool:
-        """Whether the stack shows a blocking call, as opposed to code that merely might block."""
-        return self.possible_waits not in ((), UNKNOWN_LINE_WAITS)
-
-    @property
     def sleeps(self) -> bool:
-        """Whether the most likely wait is a sleep."""
-        return self.possible_waits[:1] == (KernelState.SLEEP,)
+        """Whether the stack ends in a runtime's function that sleeps."""
+        return KernelState.SLEEP in self.blocks_in
 
     @property
     def connects(self) -> bool:
@@ -107,25 +98,20 @@ def inspect_stack(frames: Sequence[Frame], source_line: SourceLine) -> StackTrai
     origins = [(code_origin(frame), is_dispatcher(frame)) for frame in frames]
     origin, indices = representative_frames(origins)
     if origin < CodeOrigin.LIBRARY or not indices:
-        return _inspect_runtime_stack(frames, origin, source_line)
+        return _inspect_runtime_stack(frames, origin)
     return _FunctionStack(frames, origin, indices[0], indices[-1], source_line).traits()
 
 
-def _inspect_runtime_stack(
-    frames: Sequence[Frame], origin: CodeOrigin, source_line: SourceLine
-) -> StackTraits:
+def _inspect_runtime_stack(frames: Sequence[Frame], origin: CodeOrigin) -> StackTraits:
     """Return the traits of a stack that has neither application nor library code."""
     is_managed = any(frame.kind is FrameKind.MANAGED for frame in frames)
-    possible_waits = predict_waits(frames, source_line)
-    if is_managed and not possible_waits:
-        possible_waits = _IDLE_RUNTIME_WAITS
     callee = runtime_callee(frames)
     return StackTraits(
         origin=origin,
         calls=(callee,) if callee else (),
         is_managed=is_managed,
         in_event_loop=any(map(is_event_loop, frames)),
-        possible_waits=possible_waits,
+        blocks_in=states_of_blocking_call(frames),
         awaits_work=True,
     )
 
@@ -155,7 +141,8 @@ class _FunctionStack:
             in_event_loop=any(map(is_event_loop, self.frames)),
             is_callback=self._is_callback(),
             in_worker=not self.is_library and any(map(job_waits.is_worker, self.managed_frames)),
-            possible_waits=self._possible_waits(),
+            blocks_in=states_of_blocking_call(self.frames),
+            awaits_queue_space=is_in_queue_put(self.frames),
             awaits_work=self._awaits_work(),
             awaits_connection=self.awaits_connection,
             awaits_thread=self.awaits_thread,
@@ -191,7 +178,7 @@ class _FunctionStack:
 
     @cached_property
     def awaits_thread(self) -> bool:
-        return job_waits.delegates_to_pool(self.callee_path or self.current_line)
+        return job_waits.delegates_to_pool(self.callee_path)
 
     def _calls(self) -> tuple[str, ...]:
         is_leaf = self.innermost_index == len(self.frames) - 1
@@ -207,12 +194,6 @@ class _FunctionStack:
             return False
         return code_origin(caller) is CodeOrigin.LIBRARY
 
-    def _possible_waits(self) -> Channels:
-        channels = predict_waits(self.frames, self.source_line)
-        if self.is_library and channels == SOCKET_WAITS:
-            return _NEXT_REQUEST_WAITS
-        return channels
-
     def _awaits_work(self) -> bool:
         if self.awaits_thread:
             return True  # The thread that does the work has slices of its own.
@@ -223,9 +204,4 @@ class _FunctionStack:
             return True
         if job_waits.is_idle_in_library(self.libraries):
             return True
-        if self.is_library and job_waits.is_idle_library_thread(self.managed_frames):
-            return True
-        if self.function.kind is not FrameKind.MANAGED:
-            return False
-        # With redis.asyncio, the command's name appears only in the source line.
-        return job_waits.is_blocking_redis_read(library_calls.first_call_in_line(self.current_line))
+        return self.is_library and job_waits.is_idle_library_thread(self.managed_frames)

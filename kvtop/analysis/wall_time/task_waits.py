@@ -156,7 +156,7 @@ def _classify_task(stack: StackTraits, process: ProcessTotals) -> ThreadState:
 
 
 def _sleep_delays_work(stack: StackTraits, process: ProcessTotals) -> bool:
-    if stack.is_client or _BACKOFF.search(stack.callee_path):
+    if stack.is_client or (stack.in_library and _BACKOFF.search(stack.callee_path)):
         return True
     return process.is_server and stack.is_callback
 

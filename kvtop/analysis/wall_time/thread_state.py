@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from enum import StrEnum
 
-from kvtop.analysis.wall_time.possible_waits import SERVER_CALL_WAITS
+from kvtop.analysis.wall_time.blocking_calls import LOCK_WAITS, SERVER_CALL_WAITS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits
-from kvtop.events import KernelState
+from kvtop.events import KernelState, OnSocket, WaitObject
 from kvtop.profile.code_origin import CodeOrigin
 
 MIN_BUSY_SHARE = 0.3
@@ -40,6 +40,7 @@ class ThreadState(StrEnum):
     CHILD = "waits for a child process"
     OUTPUT = "waits for its output to be read"
     QUEUE = "waits for space in a full queue"
+    THREAD = "waits for another thread"
     SLEEP = "sleeps"
     TASK = "waits for a timer or another task"
     CLIENT = "waits for one client while others queue"
@@ -73,26 +74,32 @@ _UNAMBIGUOUS_STATES = {
 
 
 def classify_wait(
-    channel: KernelState, stack: StackTraits, process: ProcessTotals, thread: ThreadTotals
+    channel: KernelState,
+    stack: StackTraits,
+    process: ProcessTotals,
+    thread: ThreadTotals,
+    waits_on: WaitObject | None = None,
 ) -> ThreadState:
-    """Return the state of a thread that is blocked in a wait channel with a given stack."""
+    """Return the state of a thread that was seen in a kernel state with a given stack."""
+    if channel in _UNAMBIGUOUS_STATES:
+        return _UNAMBIGUOUS_STATES[channel]
     match channel:
         case KernelState.PIPE:
             return ThreadState.QUEUE if "Queue.put" in stack.callee_path else ThreadState.OUTPUT
         case KernelState.MUTEX:
-            return ThreadState.GIL if _is_inside_gil(channel, stack) else ThreadState.LOCK
+            return ThreadState.LOCK
         case KernelState.PEER:
             return _classify_socket_read(stack, process)
         case KernelState.CHILD:
             return _classify_child_wait(stack, process)
         case KernelState.SLEEP:
             return _classify_sleep(stack, process, thread)
+        case KernelState.FUTEX_TIMED if stack.sleeps:  # As Java's Thread.sleep does.
+            return _classify_sleep(stack, process, thread)
         case KernelState.FUTEX | KernelState.FUTEX_TIMED:
-            return _classify_futex(channel, stack, process)
-        case KernelState.EVENTS | KernelState.POLL | KernelState.OTHER:
-            return _classify_poll(channel, stack)
+            return _classify_futex(channel, stack, process, waits_on)
         case _:
-            return _UNAMBIGUOUS_STATES[channel]
+            return _classify_poll(channel, stack, waits_on)
 
 
 def spawns_frequently(process: ProcessTotals) -> bool:
@@ -115,14 +122,6 @@ def _spawns_regularly(process: ProcessTotals) -> bool:
 def _is_idle_worker(stack: StackTraits) -> bool:
     """Return whether a thread waits for its next job, or runs nothing but runtime code."""
     return stack.awaits_work or stack.function is None
-
-
-def _is_inside_gil(channel: KernelState, stack: StackTraits) -> bool:
-    """Return whether a wait belongs to the GIL, which is a mutex and a condition variable.
-
-    That is the case if the thread runs Python code that makes no such call itself.
-    """
-    return stack.has_gil and channel not in stack.possible_waits
 
 
 def _classify_socket_read(stack: StackTraits, process: ProcessTotals) -> ThreadState:
@@ -152,54 +151,49 @@ def _classify_sleep(
         return ThreadState.IDLE
     schedulable_seconds = thread.seconds - thread.run_queue_seconds
     is_busy = thread.cpu_seconds >= MIN_BUSY_SHARE * schedulable_seconds
-    # If the source line has no sleep, the thread is in a C extension, such as SQLite.
-    in_extension = stack.is_managed and KernelState.SLEEP not in stack.possible_waits
     handles_request = process.is_server and stack.is_callback
-    delays_work = any(
-        (is_busy, stack.in_library, in_extension, handles_request, stack.in_event_loop)
-    )
+    delays_work = any((is_busy, stack.in_library, handles_request, stack.in_event_loop))
     return ThreadState.SLEEP if delays_work else ThreadState.IDLE
 
 
 def _classify_futex(
-    channel: KernelState, stack: StackTraits, process: ProcessTotals
+    channel: KernelState, stack: StackTraits, process: ProcessTotals, waits_on: WaitObject | None
 ) -> ThreadState:
+    if stack.awaits_queue_space:
+        return ThreadState.QUEUE
     if _is_idle_worker(stack):
         return ThreadState.IDLE
     if stack.awaits_connection:
         return ThreadState.CONNECTION
-    if _waits_for_client_thread(channel, stack, process):
-        return ThreadState.UPSTREAM
-    if _is_inside_gil(channel, stack):
-        # CPython always waits for the GIL with a timeout, the switch interval.
-        return ThreadState.GIL if channel is KernelState.FUTEX_TIMED else ThreadState.IDLE
-    is_lock = KernelState.MUTEX in stack.possible_waits or stack.in_library
+    if stack.is_client and (process.upstream_wait_share or process.sends_requests):
+        return ThreadState.UPSTREAM  # The library's I/O thread reads the response.
+    if stack.has_gil and not stack.blocks_in:
+        # Python's conditions, events and queues wait in ``Condition.wait``; a lock has no frame.
+        may_be_gil = channel is KernelState.FUTEX_TIMED and waits_on is None
+        is_lock = stack.origin >= CodeOrigin.ENTRY_POINT and not may_be_gil
+    else:
+        is_lock = stack.blocks_in == LOCK_WAITS or stack.in_library
     return ThreadState.LOCK if is_lock else ThreadState.IDLE
 
 
-def _waits_for_client_thread(
-    channel: KernelState, stack: StackTraits, process: ProcessTotals
-) -> bool:
-    """Return whether a client library waits on a futex while its I/O thread reads the response."""
-    if not stack.is_client:
-        return False
-    if not (process.upstream_wait_share or process.sends_requests):
-        return False
-    # A timed wait that the stack does not account for is more likely the GIL.
-    return channel is KernelState.FUTEX or channel in stack.possible_waits
-
-
-def _classify_poll(channel: KernelState, stack: StackTraits) -> ThreadState:
+def _classify_poll(
+    channel: KernelState, stack: StackTraits, waits_on: WaitObject | None
+) -> ThreadState:
     """Classify epoll, poll or an unrecognized call. Sockets with a timeout read through these."""
     if _is_idle_worker(stack):
         return ThreadState.IDLE
     is_poll = channel is KernelState.POLL
-    managed_code_reads = stack.is_managed and KernelState.PEER in stack.possible_waits
+    is_on_socket = KernelState.PEER in stack.blocks_in or isinstance(waits_on, OnSocket)
+    managed_code_reads = stack.is_managed and is_on_socket
     client_library_reads = stack.is_client and is_poll
     if not (managed_code_reads or client_library_reads):
-        return ThreadState.IDLE
+        # If Python code polls by itself, only the file could tell a response from new work.
+        polls_itself = (
+            stack.has_gil and stack.origin is CodeOrigin.APPLICATION and not stack.callee_path
+        )
+        return ThreadState.UNOBSERVED if is_poll and polls_itself else ThreadState.IDLE
     # A read is a wait for a response only if the thread has sent a request before.
     application_polls = is_poll and stack.origin is CodeOrigin.APPLICATION
-    calls_server = stack.possible_waits == SERVER_CALL_WAITS
+    calls_server = stack.blocks_in == SERVER_CALL_WAITS
     has_sent_request = any((stack.in_library, stack.in_event_loop, calls_server, application_polls))
     return ThreadState.UPSTREAM if has_sent_request else ThreadState.IDLE

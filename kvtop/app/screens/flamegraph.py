@@ -16,7 +16,7 @@ from typing_extensions import override
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import listed_symbols
 from kvtop.analysis.profiles import Measure
-from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
+from kvtop.analysis.wait_stacks import nanoseconds_by_stack
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.graph import GraphScreen
 from kvtop.config.layer_rules import load_rules
@@ -117,7 +117,6 @@ class FlamegraphScreen(GraphScreen):
         self.difference: Difference | None = None
         """The samples of both sides while `comparison` is set."""
         self._layers = Layers(self.state.table, load_rules(viewer.session.config.layers))
-        self._breakdown_builder = BreakdownBuilder(self.state)
         self._includes_idle = False
         self._records_wakers = False
         self._seen_revision: object = None
@@ -253,8 +252,13 @@ class FlamegraphScreen(GraphScreen):
     def _wait_groups(self, grouping: GroupKey | None, native: bool) -> Groups:
         """Return milliseconds off the CPU, and for the wall clock also those on it."""
         off_cpu_only = self.clock is Clock.OFF_CPU
-        folds = self._breakdown_builder.nanoseconds_by_stack(
-            self.snapshot.filter, grouping, off_cpu_only, self._includes_idle, native=native
+        folds = nanoseconds_by_stack(
+            self.state,
+            self.snapshot.filter,
+            grouping,
+            off_cpu_only,
+            self._includes_idle,
+            native=native,
         )
         return {name: to_milliseconds(counts) for name, counts in folds.items()}
 

@@ -12,7 +12,9 @@ from textual.app import ComposeResult
 from typing_extensions import override
 
 from kvtop.analysis.profiles import Measure
-from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
+from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wait_stacks import nanoseconds_by_stack
+from kvtop.analysis.wall_time.slices import seconds_by, slices_within
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.app.screens.base import PaneScreen
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
@@ -66,7 +68,6 @@ class Callers(LiveTable[Caller]):
         self.function = self.self_time = Function(0, 0, [], {})
         self.wait_seconds: dict[ThreadState, float] = {}
         """Seconds by thread state; empty if the function mostly runs on the CPU."""
-        self._breakdown_builder = BreakdownBuilder(viewer.state)
 
     @property
     def scope(self) -> Scope:
@@ -84,14 +85,17 @@ class Callers(LiveTable[Caller]):
     @override
     def update_data(self) -> None:
         window = self.scope.filter(self.state.newest, self._viewer.label)
-        seconds_by_state = self._breakdown_builder.seconds_by_state(self._frame.function, window)
+        slices = timeline_of(self.state).slices(window)
+        within = slices_within(self.state.table, self._frame.function, slices)
+        not_queued = (piece for piece in within if piece.state is not ThreadState.RUNNABLE)
+        seconds_by_state = seconds_by(not_queued, lambda piece: piece.state)
         if next(iter(seconds_by_state), ThreadState.ON_CPU) is ThreadState.ON_CPU:
             self.wait_seconds = {}
             counts = self._cpu_counts()
         else:
             self.wait_seconds = seconds_by_state
-            folds = self._breakdown_builder.nanoseconds_by_stack(
-                window, None, waits_only=False, include_idle=True
+            folds = nanoseconds_by_stack(
+                self.state, window, None, waits_only=False, include_idle=True
             )
             counts = folds.get("", {})
         self.function = function_in(self.state.table, counts, self._frame)

@@ -171,6 +171,7 @@ class NetworkMonitor:
             new_connections=tally.new_connections,
             unresponsive_server="" if unresponsive is None else self._describe(unresponsive.peer),
             cannot_connect=unresponsive is not None and unresponsive.cannot_connect,
+            blocked_polls=tally.waits_by_server.total(),
         )
 
     def _describe(self, address: str) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 import resource
-from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -85,7 +84,6 @@ class ProcessMonitor:
         self._rss = private_memory(pid)
 
         # The results of polls since the previous reading.
-        self._wait_channels: dict[int, Counter[KernelState]] = {}
         self._thread_counts: list[int] = []
         self._states: set[KernelState] = set()
 
@@ -109,7 +107,6 @@ class ProcessMonitor:
 
     def record_wait(self, tid: int, wait: Wait) -> None:
         """Record what a poll has found a thread doing."""
-        self._wait_channels.setdefault(tid, Counter())[wait.state] += 1
         self._states.add(wait.state)
         if isinstance(wait.waits_on, OnSocket):
             self.network.record_wait(wait.waits_on.peer, wait.socket)
@@ -153,7 +150,6 @@ class ProcessMonitor:
     def _read_threads(self, process_cpu_seconds: float) -> tuple[ThreadActivity, ...]:
         """Return the busiest threads that lived throughout the interval, then one for the rest."""
         previous, self._thread_times = self._thread_times, procfs.schedstat(self.pid)
-        wait_channels, self._wait_channels = self._wait_channels, {}
         thread_counts, self._thread_counts = self._thread_counts, []
         deltas = {
             tid: ThreadTimes(*map(sub, times, previous.get(tid, ThreadTimes())))
@@ -175,11 +171,10 @@ class ProcessMonitor:
                 cpu_seconds=times.ran_ns / _NS_PER_SECOND,
                 run_queue_seconds=times.queued_ns / _NS_PER_SECOND,
                 timeslices=times.runs,
-                wait_channels=tuple(wait_channels.pop(tid, Counter()).items()),
             )
             threads.append(thread)
 
-        # Only the unlisted threads are left in ``deltas`` and ``wait_channels``.
+        # Only the unlisted threads are left in ``deltas``.
         unlisted_count = fmean(thread_counts or [self.thread_count]) - len(threads)
         if unlisted_count > 0:
             # Threads that have exited no longer have a schedstat, so subtract from the total.
@@ -190,7 +185,6 @@ class ProcessMonitor:
                 cpu_seconds=max(0.0, process_cpu_seconds - listed_cpu_seconds),
                 run_queue_seconds=sum(rest.queued_ns for rest in deltas.values()) / _NS_PER_SECOND,
                 timeslices=sum(rest.runs for rest in deltas.values()),
-                wait_channels=tuple(sum(wait_channels.values(), Counter[KernelState]()).items()),
                 thread_count=unlisted_count,
             )
             threads.append(others)

@@ -8,12 +8,17 @@ from itertools import dropwhile
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.diagnosis.context import Blocker, Calls, Context, Wait, Waiter
+from kvtop.diagnosis.context import Blocker, Calls, Context, Relation, Wait, Waiter
 from kvtop.diagnosis.units import percent
 from kvtop.profile.code_origin import MAX_NAME_LENGTH, CodeOrigin, code_origin, is_anonymous
 from kvtop.profile.labels import shorten, strip_arguments
 from kvtop.profile.modules import installed_package
 
+_SUBJECT_OF_BLOCKER = {
+    Relation.HOLDER: "The holder",
+    Relation.WAKER: "The thread that ends the wait",
+    Relation.CONCURRENT: "Meanwhile, another one",
+}
 MAX_HOT_PATH_FUNCTIONS = 4
 """The function to fix is rarely more than three calls above the one that uses the time."""
 
@@ -30,6 +35,7 @@ STATE_NAMES = {
     ThreadState.CHILD: "a child process",
     ThreadState.OUTPUT: "blocked output",
     ThreadState.QUEUE: "a full queue",
+    ThreadState.THREAD: "another thread",
     ThreadState.SLEEP: "a sleep",
     ThreadState.TASK: "a timer or task",
     ThreadState.CLIENT: "a slow client",
@@ -193,8 +199,9 @@ def _call_path(calls: Calls) -> str:
 
 def _blocker_sentence(blocker: Blocker) -> str:
     place = function_location(blocker.function) if blocker.function else blocker.call
-    if not blocker.holds_lock:
+    if blocker.relation is Relation.CONCURRENT and blocker.function:
         return f"Meanwhile, {place} {activity(blocker.wait)}."
+    subject = _SUBJECT_OF_BLOCKER[blocker.relation]
     if not place:
-        return f"The holder {activity(blocker.wait)}."
-    return f"The holder {activity(blocker.wait)} in {place}."
+        return f"{subject} {activity(blocker.wait)}."
+    return f"{subject} {activity(blocker.wait)} in {place}."

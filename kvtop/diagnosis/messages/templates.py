@@ -291,6 +291,7 @@ fixed(
     Message(recommendation="return connections before doing other work, or enlarge the pool"),
 )
 fixed(locks.FileLockWait, Message(recommendation="make the holder release the lock sooner"))
+fixed(locks.ThreadWait, Message(recommendation="have that thread take up the work at once"))
 fixed(locks.QueueFull, Message(recommendation="speed up the queue's consumer, or add consumers"))
 fixed(locks.GilWait, Message(recommendation=_AVOID_GIL))
 fixed(
@@ -846,6 +847,11 @@ def _slow_endpoint(evidence: requests.SlowEndpoint) -> Message:
 # Summaries
 
 fixed(summary.Idle, Message("Idle: all threads are waiting for work"))
+
+
+@template(summary.Unobserved)
+def _unobserved(evidence: summary.Unobserved) -> Message:
+    return Message(f"Unknown: {percent(evidence.share)} of a thread's time was not observed")
 
 
 @template(summary.ClusterHealthy)

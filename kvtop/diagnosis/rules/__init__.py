@@ -107,6 +107,7 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
     ThreadState.CONNECTION: (locks.PoolExhausted,),
     ThreadState.FILE_LOCK: (locks.FileLockWait,),
     ThreadState.QUEUE: (locks.QueueFull,),
+    ThreadState.THREAD: (locks.ThreadWait,),
     ThreadState.TRANSACTION: (postgres.TransactionLockWait,),
     ThreadState.CLIENT: (event_loop.SlowClientBlocksServer,),
     # Neither of these is ever a bottleneck.
@@ -165,6 +166,7 @@ SUMMARIES: tuple[type[summary.Summary], ...] = (
     summary.Sleeping,
     summary.BriefChildren,
     summary.Idle,
+    summary.Unobserved,
     summary.Busy,
 )
 

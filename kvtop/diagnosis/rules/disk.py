@@ -43,9 +43,9 @@ class FsyncWait(BottleneckRule):
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Compare the polls that found a flush with those that found other disk I/O."""
-        syncs = bottleneck.program.polls_in(KernelState.SYNC)
-        others = bottleneck.program.polls_in(KernelState.DISK)
+        """Compare the time in flushes with that in other disk I/O."""
+        syncs = bottleneck.program.seconds_in(KernelState.SYNC)
+        others = bottleneck.program.seconds_in(KernelState.DISK)
         if not checks.passes(cls.MIN_SYNC_SHARE, ratio(syncs, syncs + others)):
             return None
         return cls()

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.wall_time.slices import waiter_count
+from kvtop.analysis.wall_time.sqlite_backoff import is_sqlite_backoff
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.context import find_calls
@@ -47,6 +48,14 @@ class QueueFull(FallbackRule):
 
     id = "queue-full"
     kind = Kind.OUTPUT
+
+
+@dataclass(frozen=True)
+class ThreadWait(FallbackRule):
+    """A request handler waits on a condition until another thread has done its part."""
+
+    id = "thread-wait"
+    kind = Kind.LOCK
 
 
 @dataclass(frozen=True)
@@ -100,9 +109,12 @@ class SqliteBusy(BottleneckRule):
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Check whether the sleep happens inside a DB-API call."""
+        """Check whether the sleep happens inside a DB-API call, or has SQLite's durations."""
         calls = find_calls(bottleneck)
         in_database = any(map(cls.DATABASE_CALL.search, (*calls.entry_points, calls.innermost)))
-        if not checks.holds("the sleep is inside execute() or commit()", in_database):
+        is_busy_handler = (in_database and bottleneck.stack.in_library) or is_sqlite_backoff(
+            bottleneck.slices
+        )
+        if not checks.holds("the sleep is inside execute() or commit()", is_busy_handler):
             return None
         return cls()

@@ -139,7 +139,7 @@ class ChattyCallsRule(BottleneckRule):
         cls, program: ProgramMetrics, upstream: UpstreamCalls, checks: Evaluation
     ) -> int:
         # Threads that block on a socket make one call at a time. Only event loops fan out.
-        if upstream.concurrency <= 1 or program.polls_in(KernelState.PEER):
+        if upstream.concurrency <= 1 or program.seconds_in(KernelState.PEER):
             return 0
         is_capped = checks.passes(cls.MIN_CAPPED_SHARE, upstream.capped_share)
         return upstream.concurrency if is_capped else 0

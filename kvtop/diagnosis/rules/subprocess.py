@@ -63,7 +63,9 @@ def _busiest_leaf_command(program: ProgramMetrics) -> tuple[str, ...]:
     leaves = [
         process
         for process in program.processes
-        if not any(KernelState.CHILD in thread.wait_channels for thread in process.threads.values())
+        if not any(
+            KernelState.CHILD in thread.blocked_seconds for thread in process.threads.values()
+        )
     ]
     if not leaves:
         return ()

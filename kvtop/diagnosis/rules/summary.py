@@ -113,6 +113,15 @@ class Idle(Summary):
 
 
 @dataclass(frozen=True)
+class Unobserved(Summary):
+    """The program does little work, and it is unknown what a thread waits for."""
+
+    id = "unobserved"
+
+    share: float
+
+
+@dataclass(frozen=True)
 class Busy(Summary):
     """The share of time in which the busiest thread runs, is runnable or is blocked."""
 

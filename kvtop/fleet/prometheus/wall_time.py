@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from math import inf, nextafter
+from math import inf
 
-from kvtop.analysis.wall_time.breakdown import Breakdown, BreakdownBuilder
-from kvtop.analysis.wall_time.process_totals import ProcessTotals, sum_intervals
+from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.breakdown import Breakdown
+from kvtop.analysis.wall_time.slices import Slice, total_seconds
 from kvtop.diagnosis.analyzer import stopped_targets
+from kvtop.profile.ring import SampleFilter
 from kvtop.state.run_state import RunState
 
 
@@ -15,29 +17,20 @@ class BreakdownReader:
 
     def __init__(self, state: RunState) -> None:
         self._state = state
-        self._builder = BreakdownBuilder(state)
         self._read_until: dict[int, float] = {}
         """By PID, because the intervals of ``--ssh`` hosts arrive with different delays."""
 
     def read(self, end: float) -> Breakdown:
         """Return the breakdown of the unread intervals that were over at ``end``."""
-        processes = self._take_unread(end)
+        histories, timeline = self._state.activity.processes, timeline_of(self._state)
+        self._read_until = {pid: self._read_until.get(pid, -inf) for pid in histories}
         # A stopped process is neither idle nor waiting, so the diagnosis leaves it out too.
         stopped = stopped_targets(self._state)
-        running = [process for process in processes if process.label not in stopped]
-        if not running:
-            return Breakdown()
-        first_intervals = (process.intervals[0] for process in running)
-        start = min(interval.time - interval.interval for interval in first_intervals)
-        return self._builder.build(running, start, end)
-
-    def _take_unread(self, end: float) -> list[ProcessTotals]:
-        histories = self._state.activity.processes
-        self._read_until = {pid: self._read_until.get(pid, -inf) for pid in histories}
-        processes = []
+        slices: list[Slice] = []
         for pid, history in histories.items():
-            process = sum_intervals(history, nextafter(self._read_until[pid], inf), end)
-            if process is not None:
-                self._read_until[pid] = max(interval.time for interval in process.intervals)
-                processes.append(process)
-        return processes
+            since = self._read_until[pid]
+            until = next((each.time for each in reversed(history) if each.time <= end), since)
+            self._read_until[pid] = max(since, until)
+            if until > since and history[-1].label not in stopped:
+                slices += timeline.slices(SampleFilter(since, until, pids=frozenset([pid])))
+        return Breakdown(total_seconds(slices), tuple(slices))

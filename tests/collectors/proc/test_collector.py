@@ -20,7 +20,8 @@ from kvtop.events import (
     ProcessActivity,
     Role,
     Target,
-    ThreadActivity,
+    ThreadInterval,
+    ThreadObservations,
 )
 from tests.collectors.helpers import SPIN, collect, processes, read_line
 from tests.machine import on_machine
@@ -36,15 +37,24 @@ def target(pid: int) -> Target:
     return Target(str(pid), pid, Role.OTHER)
 
 
-def activities(events: list[Event]) -> list[ProcessActivity]:
-    return [event for event in events if isinstance(event, ProcessActivity)]
+class Readings(list[ProcessActivity]):
+    """The readings among some events, and the intervals that came with them."""
+
+    sampled: list[ThreadInterval]
+
+
+def activities(events: list[Event]) -> Readings:
+    readings = Readings(event for event in events if isinstance(event, ProcessActivity))
+    reports = (event for event in events if isinstance(event, ThreadObservations))
+    readings.sampled = [interval for report in reports for interval in report.intervals]
+    return readings
 
 
 def has_activities(count: int) -> Callable[[list[Event]], bool]:
     return lambda events: len(activities(events)) >= count
 
 
-async def watch(*pids: int, intervals: int = 2) -> list[ProcessActivity]:
+async def watch(*pids: int, intervals: int = 2) -> Readings:
     """Return the given number of intervals for each process."""
     collector = ActivityCollector([target(pid) for pid in pids])
     events = await collect(collector, has_activities(intervals * len(pids)))
@@ -53,9 +63,7 @@ async def watch(*pids: int, intervals: int = 2) -> list[ProcessActivity]:
     return activities(events)
 
 
-async def watch_until(
-    pid: int, *conditions: Callable[[ProcessActivity], object]
-) -> list[ProcessActivity]:
+async def watch_until(pid: int, *conditions: Callable[[ProcessActivity], object]) -> Readings:
     """Watch a process until each condition has held in some interval."""
 
     def all_seen(events: list[Event]) -> bool:
@@ -66,22 +74,22 @@ async def watch_until(
     return activities(events)
 
 
-async def watch_program(command: list[str], intervals: int = 2) -> list[ProcessActivity]:
+async def watch_program(command: list[str], intervals: int = 2) -> Readings:
     """Start a program, wait for its first line of output, and watch it."""
     with processes(command) as (program,):
         read_line(program)
         return await watch(program.pid, intervals=intervals)
 
 
-def most_common_channel(threads: Iterable[ThreadActivity]) -> KernelState:
-    polls: Counter[KernelState] = Counter()
-    for thread in threads:
-        polls.update(dict(thread.wait_channels))
-    return polls.most_common(1)[0][0]
+def most_common_channel(intervals: Iterable[ThreadInterval]) -> KernelState:
+    microseconds: Counter[KernelState] = Counter()
+    for interval in intervals:
+        microseconds[interval.state] += round(1e6 * interval.seconds)
+    return microseconds.most_common(1)[0][0]
 
 
-def main_channel(intervals: Iterable[ProcessActivity]) -> KernelState:
-    return most_common_channel(thread for interval in intervals for thread in interval.threads)
+def main_channel(readings: Readings) -> KernelState:
+    return most_common_channel(readings.sampled)
 
 
 # Threads
@@ -94,8 +102,14 @@ async def test_a_running_process_is_distinguished_from_a_sleeping_one() -> None:
 
     busy = [interval for interval in intervals if interval.pid == spinner.pid]
     idle = [interval for interval in intervals if interval.pid == sleeper.pid]
-    assert main_channel(busy) is KernelState.RUNNING
-    assert main_channel(idle) is KernelState.SLEEP
+    assert (
+        most_common_channel(each for each in intervals.sampled if each.pid == spinner.pid)
+        is KernelState.RUNNING
+    )
+    assert (
+        most_common_channel(each for each in intervals.sampled if each.pid == sleeper.pid)
+        is KernelState.SLEEP
+    )
     busy_thread, idle_thread = busy[-1].threads[0], idle[-1].threads[0]
     busy_demand = busy_thread.cpu_seconds + busy_thread.run_queue_seconds
     assert busy_demand > 10 * (idle_thread.cpu_seconds + idle_thread.run_queue_seconds)
@@ -119,7 +133,10 @@ async def test_short_lived_threads_are_aggregated() -> None:
     assert intervals[-1].threads[0].tid == intervals[-1].pid
     others = [thread for interval in intervals for thread in interval.threads if thread.tid == 0]
     assert len(others) == 3
-    assert most_common_channel(others) is KernelState.SLEEP
+    assert (
+        most_common_channel(each for each in intervals.sampled if each.tid != each.pid)
+        is KernelState.SLEEP
+    )
     assert all(aggregate.thread_count <= 5 for aggregate in others)
     assert sum(aggregate.thread_count for aggregate in others) > 3
 

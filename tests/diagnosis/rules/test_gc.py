@@ -12,7 +12,6 @@ from kvtop.diagnosis.rules.cpu import (
 from kvtop.diagnosis.rules.gc import GarbageCollection
 from kvtop.events import (
     KernelState,
-    ThreadActivity,
 )
 from kvtop.profile.frames import Frame, FrameKind
 from tests.diagnosis.scenario import (
@@ -26,10 +25,11 @@ from tests.diagnosis.stacks import (
     JAVA_PARK,
     java,
 )
+from tests.factories.activity import PolledThread
 
 
-def collector_thread(name: str, cpu: float) -> tuple[ThreadActivity]:
-    return (ThreadActivity(99, name, cpu, 0.0, 9, ((KernelState.RUNNING, 20),)),)
+def collector_thread(name: str, cpu: float) -> tuple[PolledThread]:
+    return (PolledThread(99, name, cpu, 0.0, 9, ((KernelState.RUNNING, 20),)),)
 
 
 def stopped_workers(worker_cpu: float, collector_cpu: float) -> Scenario:
@@ -68,4 +68,4 @@ def test_the_collector_explains_lock_waits() -> None:
 def test_the_collector_explains_lock_waits_only_in_a_busy_process(
     cores: float, expected: bool
 ) -> None:
-    assert stopped_workers(cores / 3, collector_cpu=0.9).matches(GarbageCollection) is expected
+    assert stopped_workers(0.0, collector_cpu=cores).matches(GarbageCollection) is expected

@@ -14,7 +14,6 @@ from kvtop.diagnosis.rules.host import CpuSteal, HostCpuSaturated, PacketLoss, S
 from kvtop.events import (
     KernelState,
     MachineActivity,
-    ThreadActivity,
 )
 from tests.diagnosis.scenario import (
     RUNNING,
@@ -23,6 +22,7 @@ from tests.diagnosis.scenario import (
 from tests.diagnosis.stacks import (
     app,
 )
+from tests.factories.activity import PolledThread
 
 
 def starved(busy: float = 2.0, cpu: float = 0.3, runnable: float = 0.7, **host: Any) -> Scenario:
@@ -75,7 +75,7 @@ def test_a_neighbors_share_leaves_out_the_time_before_it_was_looked_for() -> Non
 
 
 def test_the_delay_of_short_lived_threads_is_not_saturation() -> None:
-    short_lived = ThreadActivity(0, "others", 0.01, 0.09, 9, ((KernelState.RUNNING, 2),), 0.1)
+    short_lived = PolledThread(0, "others", 0.01, 0.09, 9, ((KernelState.RUNNING, 2),), 0.1)
     scenario = Scenario(busy_cores=2.0).process(RUNNING, cpu=0.9, more_threads=(short_lived,))
     assert not scenario.cpu_samples(900, app("build_csv")).matches(HostCpuSaturated)
 

@@ -74,20 +74,20 @@ def test_a_full_queue_names_what_its_consumer_does() -> None:
 
 GIL_WAITS = pytest.mark.parametrize(
     ("wait", "callees"),
-    [(KernelState.FUTEX_TIMED, ()), (KernelState.MUTEX, (stdlib("SocketIO.write", "socket.py"),))],
-    ids=["condition", "the GIL's own mutex"],
+    [(KernelState.GIL, ()), (KernelState.GIL, (stdlib("SocketIO.write", "socket.py"),))],
+    ids=["in bytecode", "after a system call"],
 )
 
 
 def python_threads(
-    wait: KernelState = KernelState.FUTEX_TIMED,
+    wait: KernelState = KernelState.GIL,
     callees: Sequence[Frame] = (),
     waiters: int = 2,
     cpu: float = 0.35,
 ) -> Scenario:
-    scenario = Scenario().process(RUNNING, *[{wait: 20}] * waiters, cpu=cpu)
-    for tid in range(PID, PID + 1 + waiters):
-        scenario.wall_samples(900, app("<module>"), app("statistics", 4), *callees, tid=tid)
+    scenario = Scenario().process(RUNNING, *[{}] * waiters, cpu=cpu)
+    for tid in range(PID + 1, PID + 1 + waiters):
+        scenario.waits(1.0, wait, app("<module>"), app("statistics", 4), *callees, tid=tid)
     return scenario
 
 
@@ -121,7 +121,7 @@ def test_gil_contention_needs_two_waiting_threads(waiters: int, expected: bool) 
 
 @pytest.mark.parametrize(("share", "expected"), [(0.11, True), (0.09, False)])
 def test_gil_contention_needs_a_noticeable_wait(share: float, expected: bool) -> None:
-    scenario = Scenario().process(*[{KernelState.FUTEX_TIMED: 20}] * 2, cpu=1 - share)
+    scenario = Scenario().process(*[{KernelState.GIL: 20}] * 2, cpu=1 - share)
     for tid in (PID, PID + 1):
         scenario.wall_samples(900, app("statistics", 4), tid=tid)
     assert all_computing(scenario, threads=2).matches(GilContention) is expected

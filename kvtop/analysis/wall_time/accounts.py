@@ -1,0 +1,184 @@
+"""Accounts for one span of a process: the measured time of each thread, with the stacks seen."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple, TypeVar
+
+from kvtop.analysis.wall_time.measured_time import RESOLUTION_SECONDS, MeasuredTime, Span, measure
+from kvtop.analysis.wall_time.sightings import (
+    NOT_BLOCKED,
+    Sighting,
+    SightingIndex,
+    Sightings,
+    ThreadSamples,
+    TraitsOf,
+    join_with_trace,
+    read_samples,
+    sampled_waits,
+)
+from kvtop.events import OTHER_THREADS, KernelState, WaitObject
+from kvtop.state.run_state import RunState
+from kvtop.state.threads import ObservedProcess
+
+MIN_SHARE_OF_STALL = 0.9
+"""A thread that is held up for this much of a span had no time for other requests."""
+_STALLING_STATES = frozenset(
+    (KernelState.MUTEX, KernelState.FILE_LOCK, KernelState.SYNC, KernelState.DISK)
+)
+_ROUNDING_ERROR = 1e-10
+
+Key = TypeVar("Key")
+
+
+class Entry(NamedTuple):
+    """What a thread spent some of its time on."""
+
+    state: KernelState | None
+    """None for waits that were too short for any sample to hit them."""
+    waits_on: WaitObject | None = None
+    waker: int = 0
+    stack: int | None = None
+
+
+@dataclass(slots=True)
+class ThreadAccount:
+    """The time of one thread. Accounts of different times, or of a pool's threads, can be added."""
+
+    seconds: dict[Entry, float] = field(default_factory=dict)
+    """They add up to the thread's lifetime."""
+    sightings: Sightings = field(default_factory=dict)
+    """From polls of /proc and from a runtime's sampler."""
+    native_sightings: Sightings = field(default_factory=dict)
+    """The same with native stacks."""
+    dormant_seconds: float = 0.0
+    """The length of the spans in which it did not run at all."""
+
+    def add(self, other: ThreadAccount, sign: int = 1) -> None:
+        """Add another account, or subtract it if ``sign`` is -1."""
+        _add_weights(self.seconds, other.seconds, sign)
+        _add_weights(self.sightings, other.sightings, sign)
+        _add_weights(self.native_sightings, other.native_sightings, sign)
+        self.dormant_seconds += sign * other.dormant_seconds
+
+
+@dataclass(slots=True, eq=False)
+class SpanAccount:
+    """The accounts of a process's threads in one span."""
+
+    span: Span
+    threads: dict[int, ThreadAccount] = field(default_factory=dict)
+    untraced: dict[int, dict[Entry, float]] = field(default_factory=dict)
+    """By TID: the part of its account whose order in time is unknown."""
+    seconds_of_passing_threads: float = 0.0
+    """For how long threads existed that did not last through the span, or were not told apart."""
+    has_stalled_thread: bool = False
+
+
+def divide(seconds: float, weights: Mapping[Key, float]) -> Iterator[tuple[Key, float]]:
+    """Yield each key with its proportional part of some seconds."""
+    total = sum(weights.values())
+    return ((key, seconds * weight / total) for key, weight in weights.items() if weight > 0)
+
+
+def account_for(
+    state: RunState, process: ObservedProcess, span: Span, traits: TraitsOf
+) -> SpanAccount:
+    """Return the account of a span."""
+    samples = read_samples(state, process.pid, span)
+    threads = measure(process, span, {tid: each.cpu_seconds for tid, each in samples.items()})
+    for tid in samples.keys() - threads.keys():
+        samples[OTHER_THREADS].extend(samples[tid])
+
+    result, length, passing_seconds = SpanAccount(span), span.end - span.start, 0.0
+    for tid, measured in threads.items():
+        if not measured.traced and measured.untraced_seconds < RESOLUTION_SECONDS:
+            continue
+        account, untraced = _account_for_thread(measured, samples[tid], traits)
+        result.threads[tid] = account
+        if untraced:
+            result.untraced[tid] = untraced
+        lifetime = sum(account.seconds.values())
+        if Entry(KernelState.RUNNING) not in account.seconds:
+            account.dormant_seconds = lifetime
+        if tid == OTHER_THREADS or measured.end - measured.start < length:
+            passing_seconds += lifetime
+        stalls = (value for key, value in account.seconds.items() if key.state in _STALLING_STATES)
+        result.has_stalled_thread |= sum(stalls) >= MIN_SHARE_OF_STALL * max(length, lifetime)
+    result.seconds_of_passing_threads = min(length, passing_seconds)
+    return result
+
+
+def _account_for_thread(
+    measured: MeasuredTime, samples: ThreadSamples, traits: TraitsOf
+) -> tuple[ThreadAccount, dict[Entry, float]]:
+    sampled, unpaired = sampled_waits(measured, samples.runtime)
+    untraced = _untraced_entries(measured, sampled)
+    account = ThreadAccount(_traced_entries(measured, sampled), dict(sampled))
+    _add_weights(account.seconds, untraced)
+    if unpaired:
+        joined = join_with_trace(measured, unpaired, traits)
+        _add_weights(account.sightings, joined)
+    if samples.blocked:
+        paired, unpaired = sampled_waits(measured, samples.blocked)
+        _add_weights(account.native_sightings, paired)
+        _add_weights(account.native_sightings, join_with_trace(measured, unpaired, traits))
+    return account, untraced
+
+
+def _traced_entries(measured: MeasuredTime, sampled: Sightings) -> dict[Entry, float]:
+    """Add up the traced intervals, and divide each wait among the samples that hit it."""
+    traced = defaultdict[tuple[KernelState, WaitObject | None, int], float](float)
+    for interval in measured.traced:
+        traced[interval.state, interval.waits_on, interval.waker] += measured.seconds_of(interval)
+    if not traced:
+        return {}
+
+    index, entries = SightingIndex(sampled), defaultdict[Entry, float](float)
+    traced_states = {state for state, _, _ in traced}
+    traced_objects = {waits_on for _, waits_on, _ in traced} - {None}
+    for (state, waits_on, waker), seconds in traced.items():
+        if state in NOT_BLOCKED:
+            entries[Entry(state)] += seconds
+            continue
+        sightings = index.of_wait(state, waits_on)
+        if waits_on is None:
+            # Leave out the sightings of waits that have traced intervals of their own.
+            sightings = {
+                sighting: weight
+                for sighting, weight in sightings.items()
+                if sighting.waits_on not in traced_objects
+                if sighting.state is state or sighting.state not in traced_states
+            }
+        elif not sightings:
+            sightings = index.without_object(state)
+        for seen, part in divide(seconds, sightings or {Sighting(state, waits_on, None): 1.0}):
+            entries[Entry(seen.state, waits_on or seen.waits_on, waker, seen.stack)] += part
+    return dict(entries)
+
+
+def _untraced_entries(measured: MeasuredTime, sampled: Sightings) -> dict[Entry, float]:
+    if not measured.untraced_seconds:
+        return {}
+    entries = {
+        Entry(KernelState.RUNNING): measured.cpu_seconds,
+        Entry(KernelState.RUNNABLE): measured.run_queue_seconds,
+    }
+    blocked = measured.blocked_seconds
+    for seen, seconds in divide(blocked, sampled):
+        entries[Entry(seen.state, seen.waits_on, stack=seen.stack)] = seconds
+    if not sampled:
+        was_busy = bool(measured.sampled) or blocked < measured.untraced_seconds / 2
+        entries[Entry(None if was_busy else KernelState.UNOBSERVED)] = blocked
+    return {entry: seconds for entry, seconds in entries.items() if seconds > _ROUNDING_ERROR}
+
+
+def _add_weights(total: dict[Key, float], weights: Mapping[Key, float], sign: int = 1) -> None:
+    for key, weight in weights.items():
+        value = total.get(key, 0.0) + sign * weight
+        if value > _ROUNDING_ERROR:
+            total[key] = value
+        else:
+            total.pop(key, None)

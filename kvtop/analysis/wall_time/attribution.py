@@ -1,0 +1,145 @@
+"""Completes a thread's account of a time range from what was seen of that thread in that range.
+
+A thread that blocks for 1 ms in every second is rarely sampled while it does. Those waits get the
+stacks of the samples that did find it in the same state and on the same object, or else none.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+
+from kvtop.analysis.wall_time.accounts import Entry, ThreadAccount, divide
+from kvtop.analysis.wall_time.sightings import (
+    NOT_BLOCKED,
+    Sighting,
+    SightingIndex,
+    Sightings,
+    TraitsOf,
+)
+from kvtop.events import KernelState, OnSocket
+
+MAX_WAITS_WITH_DETAILS = 32
+"""Of one thread's waits without a stack, the shorter ones lose their futex, child and waker.
+
+Each is divided among many stacks, and some threads wait on a new object every time.
+"""
+_MARGIN = 1.25
+"""The two are sampled apart, so a small overlap may be a sampling error."""
+
+
+def with_known_states(account: ThreadAccount) -> dict[Entry, float]:
+    """Return an account's seconds, with its unsampled waits divided like the sampled ones."""
+    entries = dict(account.seconds)
+    if unsampled := entries.pop(Entry(None), 0.0):
+        seen = {key: value for key, value in account.sightings.items() if key.state is not None}
+        unobserved = {Sighting(KernelState.UNOBSERVED, None, None): 1.0}
+        for sighting, seconds in divide(unsampled, seen or unobserved):
+            entry = Entry(sighting.state, sighting.waits_on, stack=sighting.stack)
+            entries[entry] = entries.get(entry, 0.0) + seconds
+    return entries
+
+
+@dataclass
+class StackFinder:
+    """Finds the stacks of one thread's entries."""
+
+    entries: Mapping[Entry, float]
+    sightings: Sightings
+    traits: TraitsOf
+    missed_seconds: float = 0.0
+    """For how long the sampler of these stacks was not running. They say nothing about then."""
+
+    def waits(self) -> Iterator[tuple[Entry, float]]:
+        """Yield the thread's waits, each with a stack if one is known."""
+        stackless = {}
+        for entry, seconds in self.entries.items():
+            if entry.state in NOT_BLOCKED:
+                continue
+            if entry.stack is None:
+                stackless[entry] = seconds
+            else:
+                yield entry, seconds
+        covered_share = max(0.0, 1 - self.missed_seconds / (sum(stackless.values()) or 1.0))
+        for entry, seconds in _with_fewer_details(stackless).items():
+            sightings = self._sightings_of(entry)
+            covered = covered_share * seconds if sightings else 0.0
+            for seen, part in divide(covered, sightings):
+                yield entry._replace(state=seen.state or entry.state, stack=seen.stack), part
+            yield entry, seconds - covered
+
+    @cached_property
+    def _index(self) -> SightingIndex:
+        with_stack = {key: value for key, value in self.sightings.items() if key.stack is not None}
+        return SightingIndex(with_stack)
+
+    def _sightings_of(self, entry: Entry) -> Sightings:
+        state, waits_on = entry.state, entry.waits_on
+        assert state is not None
+        if waits_on is not None and (same_object := self._index.of_wait(state, waits_on)):
+            return same_object
+        by_stack = defaultdict[Sighting, float](float)
+        for sighting, seconds in self._index.of_state(state, waits_on).items():
+            by_stack[Sighting(None, None, sighting.stack)] += seconds
+        for sighting, seconds in self._stateless_stacks.get(state, {}).items():
+            by_stack[sighting] += seconds
+        return by_stack
+
+    @cached_property
+    def _stateless_stacks(self) -> Mapping[KernelState | None, Sightings]:
+        """The stacks that were sampled without a state, by the state that they must have had.
+
+        A runtime's blocking call names it. Any other stack is known to have had a state only if
+        the two together take more time than those calls leave, so that they must overlap.
+        """
+        by_state = defaultdict[KernelState | None, Sightings](dict)
+        seconds = defaultdict[KernelState | None, float](float)
+        for entry, value in self.entries.items():
+            if entry.state not in NOT_BLOCKED and entry.stack is None:
+                seconds[entry.state] += value
+
+        left, unnamed = dict(seconds), {}
+        stateless = self._index.of_state(None, None)
+        for sighting, part in divide(sum(seconds.values()), stateless):
+            states = self.traits(sighting.stack).blocks_in
+            if not states:
+                unnamed[sighting] = stateless[sighting]
+            # The call's usual state comes first, and gets whatever the others have no room for.
+            seen, weight = [state for state in states if state in left], stateless[sighting] / part
+            for state in seen:
+                if taken := min(part, left[state]):
+                    by_state[state][sighting] = weight * taken
+                    left[state] -= taken
+                    part -= taken
+            if seen and part:
+                by_state[seen[0]][sighting] = by_state[seen[0]].get(sighting, 0.0) + weight * part
+        for other, value in left.items():
+            if value:
+                by_state[other] |= _certain_part(unnamed, value / sum(left.values()))
+        return by_state
+
+
+def _certain_part(stacks: Sightings, share_of_state: float) -> Sightings:
+    """Return what is left of each stack even if all time in other states was spent in it."""
+    elsewhere = (1 - share_of_state) * sum(stacks.values())
+    return {key: value - elsewhere for key, value in stacks.items() if value > _MARGIN * elsewhere}
+
+
+def _with_fewer_details(waits: dict[Entry, float]) -> dict[Entry, float]:
+    if len(waits) <= MAX_WAITS_WITH_DETAILS:
+        return waits
+    by_waker = defaultdict[int, float](float)
+    for entry, seconds in waits.items():
+        by_waker[entry.waker] += seconds
+    wakers = sorted(by_waker, key=by_waker.__getitem__)[-MAX_WAITS_WITH_DETAILS:]
+    merged = defaultdict[Entry, float](float)
+    for rank, entry in enumerate(sorted(waits, key=waits.__getitem__, reverse=True)):
+        if rank < MAX_WAITS_WITH_DETAILS or isinstance(entry.waits_on, OnSocket):
+            merged[entry] += waits[entry]
+        else:
+            merged[Entry(entry.state, None, entry.waker if entry.waker in wakers else 0)] += waits[
+                entry
+            ]
+    return merged

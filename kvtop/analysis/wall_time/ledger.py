@@ -1,0 +1,119 @@
+"""Keeps the account of each second of a process, so that a window is a running sum."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise, takewhile
+from math import ceil, floor
+
+from kvtop.analysis.wall_time.accounts import SpanAccount, ThreadAccount
+from kvtop.analysis.wall_time.measured_time import RESOLUTION_SECONDS, Span
+from kvtop.events import ProcessActivity
+
+_MAX_RUNNING_SUMS = 3
+"""One each for the diagnosis, the current screen and an exporter."""
+_MIN_SPANS_OF_RUNNING_SUM = 4
+"""Fewer are added up anew, so that they do not displace the sum of a long window."""
+_MAX_SPANS_WITHOUT_READING = 600
+"""A longer time without readings gets longer spans. A recording can claim to last for years."""
+
+
+@dataclass(eq=False)
+class _RunningSum:
+    parts: set[SpanAccount] = field(default_factory=set)
+    threads: dict[int, ThreadAccount] = field(default_factory=dict)
+
+    def move_to(self, parts: Sequence[SpanAccount]) -> None:
+        for part in parts:
+            if part not in self.parts:
+                self._add(part, 1)
+        for part in self.parts.difference(parts):
+            self._add(part, -1)
+        self.parts = set(parts)
+
+    def _add(self, part: SpanAccount, sign: int) -> None:
+        for tid, account in part.threads.items():
+            if tid not in self.threads:
+                self.threads[tid] = ThreadAccount()
+            self.threads[tid].add(account, sign)
+            if not self.threads[tid].seconds:
+                del self.threads[tid]
+
+
+class Ledger:
+    """The accounts of one process."""
+
+    def __init__(self, account_for: Callable[[Span], SpanAccount]) -> None:
+        self._account_for = account_for
+        self._accounts: dict[tuple[float, float], SpanAccount] = {}
+        self._sums = deque[_RunningSum](maxlen=_MAX_RUNNING_SUMS)
+
+    def keep_only(self, start: float, end: float) -> None:
+        """Forget the spans that end outside of a range: they are too old, or have new data."""
+        self._accounts = {
+            key: each for key, each in self._accounts.items() if start < key[1] <= end
+        }
+
+    def account(self, span: Span) -> SpanAccount:
+        """Return the account of a whole span."""
+        key = span.start, span.end
+        if key not in self._accounts:
+            self._accounts[key] = self._account_for(span)
+        return self._accounts[key]
+
+    def account_within(self, span: Span, start: float, end: float) -> SpanAccount:
+        """Return the account of the part of a span that lies in a range."""
+        if start <= span.start + RESOLUTION_SECONDS and span.end - RESOLUTION_SECONDS <= end:
+            return self.account(span)
+        return self._account_for(Span(max(start, span.start), min(end, span.end), span.reading))
+
+    def total(self, parts: Sequence[SpanAccount]) -> dict[int, ThreadAccount]:
+        """Return the sum of some accounts by TID. It is valid until the next call."""
+        wanted = set(parts)
+        nearest = min(self._sums, key=lambda each: len(each.parts ^ wanted), default=None)
+        if nearest is not None and len(nearest.parts ^ wanted) < len(wanted) / 2:
+            self._sums.remove(nearest)
+        else:
+            nearest = _RunningSum()
+        if len(parts) >= _MIN_SPANS_OF_RUNNING_SUM:
+            self._sums.append(nearest)
+        nearest.move_to(parts)
+        return nearest.threads
+
+
+def spans_of(
+    life: Span, readings: Sequence[ProcessActivity], start: float, end: float
+) -> list[Span]:
+    """Return the spans of a process's life that overlap a range.
+
+    Each reading of its counters is one span. The time without readings is cut at whole seconds.
+    """
+    start, end = max(start, life.start), min(end, life.end)
+    if end <= start:
+        return []
+    position, limit = max(life.start, floor(start)), min(life.end, ceil(end))
+    recent = list(takewhile(lambda reading: reading.time > position, reversed(readings)))
+    spans: list[Span] = []
+    for reading in reversed(recent):
+        since = reading.time - reading.interval
+        if since >= limit:
+            break
+        if reading.time <= max(position, since):
+            continue
+        spans += _whole_seconds(position, since)
+        overlaps_previous = bool(spans) and since < position - RESOLUTION_SECONDS
+        spans.append(Span(position if overlaps_previous else since, reading.time, reading))
+        position = reading.time
+    spans += _whole_seconds(position, limit)
+    return [
+        span for span in spans if min(end, span.end) - max(start, span.start) > RESOLUTION_SECONDS
+    ]
+
+
+def _whole_seconds(start: float, end: float) -> Iterator[Span]:
+    if end - start > RESOLUTION_SECONDS:
+        step = ceil((end - start) / _MAX_SPANS_WITHOUT_READING)
+        for since, until in pairwise((start, *range(floor(start) + 1, ceil(end), step), end)):
+            yield Span(since, until)

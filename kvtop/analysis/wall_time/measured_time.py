@@ -1,0 +1,184 @@
+"""Measures the time of a process's threads by kernel state, for about a second at a time.
+
+Traced intervals count where they exist. For the rest of a thread's life, the kernel's counters give
+the time on a CPU and in the run queue, or perf's samples do if the thread has no counters. What
+then remains is blocked time, which only samples can divide further.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from kvtop.events import (
+    OTHER_THREADS,
+    KernelState,
+    Precision,
+    ProcessActivity,
+    ThreadInterval,
+)
+from kvtop.state.threads import ObservedProcess, ObservedThread
+
+RESOLUTION_SECONDS = 1e-5
+"""Shorter times are the rounding errors of timestamps."""
+
+
+class Span(NamedTuple):
+    """A time range, and the reading of the process's counters that covers it, if there is one."""
+
+    start: float
+    end: float
+    reading: ProcessActivity | None = None
+
+
+@dataclass(slots=True)
+class MeasuredTime:
+    """The part of a thread's life that lies in one span."""
+
+    start: float
+    end: float
+    traced: list[ThreadInterval] = field(default_factory=list)
+    sampled: list[ThreadInterval] = field(default_factory=list)
+    untraced_seconds: float = 0.0
+    cpu_seconds: float = 0.0
+    """A part of `untraced_seconds`, and so is `run_queue_seconds`."""
+    run_queue_seconds: float = 0.0
+
+    @property
+    def blocked_seconds(self) -> float:
+        """The untraced time in which the thread neither ran nor wanted to."""
+        return self.untraced_seconds - self.cpu_seconds - self.run_queue_seconds
+
+    def seconds_of(self, interval: ThreadInterval) -> float:
+        """Return the seconds of an interval that count here."""
+        return seconds_within(interval, self.start, self.end)
+
+    def seconds_in(self, state: KernelState, intervals: Iterable[ThreadInterval]) -> float:
+        """Add up the intervals that have a state."""
+        return sum(self.seconds_of(interval) for interval in intervals if interval.state is state)
+
+    def set_untraced(self, cpu_seconds: float, run_queue_seconds: float) -> None:
+        """Set the time on a CPU and in the run queue, as far as there is room for it."""
+        self.cpu_seconds = max(0.0, min(cpu_seconds, self.untraced_seconds))
+        room = self.untraced_seconds - self.cpu_seconds
+        self.run_queue_seconds = max(0.0, min(run_queue_seconds, room))
+
+
+def seconds_within(interval: ThreadInterval, start: float, end: float) -> float:
+    """Return the part of an interval's seconds that falls into a range."""
+    if start <= interval.start and interval.end <= end:
+        return interval.seconds
+    overlap = min(end, interval.end) - max(start, interval.start)
+    return interval.seconds * overlap / (interval.end - interval.start) if overlap > 0 else 0.0
+
+
+def traced_intervals(thread: ObservedThread, start: float, end: float) -> list[ThreadInterval]:
+    """Return what the scheduler reported about a range, without the times that it missed."""
+    intervals = thread.overlapping(Precision.TRACED, start, end)
+    return [interval for interval in intervals if interval.state is not KernelState.UNOBSERVED]
+
+
+def measure(
+    process: ObservedProcess, span: Span, sampled_cpu_seconds: Mapping[int, float]
+) -> dict[int, MeasuredTime]:
+    """Return the time of each thread by TID, including `OTHER_THREADS`.
+
+    ``sampled_cpu_seconds`` is the time that perf's samples stand for, by TID.
+    """
+    reading = span.reading
+    counters = {thread.tid: thread for thread in reading.threads} if reading else {}
+    share = (span.end - span.start) / reading.interval if reading else 0.0
+
+    listed, unlisted = {}, {}
+    for thread in process.threads_between(span.start, span.end):
+        measured = _observed_time(thread, span, process.end_of(thread))
+        if counted := counters.get(thread.tid):
+            listed[thread.tid] = measured
+            if measured.untraced_seconds:
+                running = measured.seconds_in(KernelState.RUNNING, measured.traced)
+                runnable = measured.seconds_in(KernelState.RUNNABLE, measured.traced)
+                measured.set_untraced(
+                    share * counted.cpu_seconds - running,
+                    share * counted.run_queue_seconds - runnable,
+                )
+        elif thread.has_life_events or measured.traced or measured.sampled:
+            unlisted[thread.tid] = measured
+
+    others = MeasuredTime(span.start, span.end)
+    others.sampled = process.others.overlapping(Precision.SAMPLED, span.start, span.end)
+    pool = counters.get(OTHER_THREADS)
+    if pool is not None and (others.sampled or not unlisted):
+        others.untraced_seconds = pool.thread_count * (span.end - span.start)
+
+    cpu = _untraced_cpu_seconds(unlisted, listed, sampled_cpu_seconds)
+    delay_per_cpu_second = 0.0
+    if pool is not None:
+        traced = sum(
+            each.seconds_in(KernelState.RUNNING, each.traced) for each in unlisted.values()
+        )
+        if cpu or not traced:
+            cpu = _scaled(cpu or _seen_running(unlisted), share * pool.cpu_seconds - traced)
+        delay_per_cpu_second = pool.run_queue_seconds / (pool.cpu_seconds or 1.0)
+    for tid, measured in unlisted.items():
+        _estimate(measured, cpu.get(tid, 0.0), delay_per_cpu_second)
+
+    # A sample can stand for more time than its thread lived: that of threads which no sample hit.
+    unclaimed = sum(cpu.values()) - sum(measured.cpu_seconds for measured in unlisted.values())
+    others.untraced_seconds = max(others.untraced_seconds, unclaimed)
+    _estimate(others, unclaimed, delay_per_cpu_second)
+    return listed | unlisted | {OTHER_THREADS: others}
+
+
+def _observed_time(thread: ObservedThread, span: Span, thread_end: float) -> MeasuredTime:
+    start, end = max(span.start, thread.start), min(span.end, thread_end)
+    sampled = thread.overlapping(
+        Precision.SAMPLED, start + RESOLUTION_SECONDS, end - RESOLUTION_SECONDS
+    )
+    measured = MeasuredTime(start, end, traced_intervals(thread, start, end), sampled)
+    untraced = end - start - sum(map(measured.seconds_of, measured.traced))
+    measured.untraced_seconds = untraced if untraced > RESOLUTION_SECONDS else 0.0
+    return measured
+
+
+def _untraced_cpu_seconds(
+    unlisted: Mapping[int, MeasuredTime],
+    listed: Mapping[int, MeasuredTime],
+    sampled_cpu_seconds: Mapping[int, float],
+) -> dict[int, float]:
+    """Return the CPU time that only perf has seen, by TID."""
+    cpu = defaultdict[int, float](float)
+    for tid, seconds in sampled_cpu_seconds.items():
+        if tid in listed:
+            continue
+        measured = unlisted.get(tid)
+        if measured is None:
+            cpu[OTHER_THREADS] += seconds
+        elif not measured.traced:
+            cpu[tid] = seconds
+        elif measured.untraced_seconds:
+            seconds -= measured.seconds_in(KernelState.RUNNING, measured.traced)
+            cpu[tid] = min(max(0.0, seconds), measured.untraced_seconds)
+    return {tid: seconds for tid, seconds in cpu.items() if seconds > 0}
+
+
+def _seen_running(threads: Mapping[int, MeasuredTime]) -> dict[int, float]:
+    return {
+        tid: each.seconds_in(KernelState.RUNNING, each.sampled) for tid, each in threads.items()
+    }
+
+
+def _scaled(weights: Mapping[int, float], seconds: float) -> dict[int, float]:
+    total, seconds = sum(weights.values()), max(0.0, seconds)
+    if not total:
+        return {OTHER_THREADS: seconds}
+    return {tid: seconds * weight / total for tid, weight in weights.items()}
+
+
+def _estimate(measured: MeasuredTime, cpu_seconds: float, delay_per_cpu_second: float) -> None:
+    """Complete a thread without counters. /proc calls a thread in the run queue "running" too."""
+    delay = delay_per_cpu_second * cpu_seconds
+    if cpu_seconds and not measured.traced:
+        delay = max(delay, measured.seconds_in(KernelState.RUNNING, measured.sampled) - cpu_seconds)
+    measured.set_untraced(cpu_seconds, delay)

@@ -1,0 +1,163 @@
+"""Turns the accounts of one process in one time range into its totals and its slices."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from kvtop.analysis.wall_time.accounts import Entry, SpanAccount, ThreadAccount, divide
+from kvtop.analysis.wall_time.attribution import StackFinder, with_known_states
+from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
+from kvtop.analysis.wall_time.sightings import TraitsOf
+from kvtop.analysis.wall_time.slices import Slice
+from kvtop.analysis.wall_time.thread_state import classify_wait
+from kvtop.events import OTHER_THREADS, KernelState
+from kvtop.state.threads import ObservedProcess
+
+MAX_SEPARATE_SHORT_THREADS = 8
+"""More are a pool, as in a server with a thread for each request, and count as one population."""
+MAX_SECONDS_OF_SHORT_THREAD = 2.0
+"""A thread that lives longer has readings of its counters, and enough samples of its own."""
+MIN_DEMAND_OF_PREEMPTED_THREAD = 0.9
+"""A thread that wants a CPU for less of its time also queues for one after each of its waits."""
+
+
+@dataclass(frozen=True)
+class StackSources:
+    """The stacks of a process that its accounts do not hold, and how to choose among stacks."""
+
+    running: Mapping[int, Mapping[int, int]]
+    """The weights of the stacks on a CPU, by TID."""
+    traits: TraitsOf
+    prefers_native: bool
+    missed_seconds: float
+    """For how long the runtime's sampler missed the process."""
+
+
+class ProcessTime:
+    """The time of one process in one time range."""
+
+    def __init__(
+        self,
+        process: ObservedProcess,
+        label: str,
+        parts: Sequence[SpanAccount],
+        accounts: Mapping[int, ThreadAccount],
+        separate_tids: Collection[int],
+    ) -> None:
+        """``accounts`` is the sum of ``parts``. ``separate_tids`` never become part of a pool."""
+        self._accounts = _with_pool(process, accounts, separate_tids)
+        self._entries = {tid: with_known_states(each) for tid, each in self._accounts.items()}
+        threads = {tid: self._thread_totals(process, tid) for tid in self._accounts}
+        if others := threads.get(OTHER_THREADS):
+            passing_seconds = sum(part.seconds_of_passing_threads for part in parts)
+            others.present_seconds = min(others.seconds, passing_seconds)
+        self.totals = ProcessTotals(
+            label,
+            process.pid,
+            seconds=sum(part.span.end - part.span.start for part in parts),
+            threads=threads,
+            intervals=[part.span.reading for part in parts if part.span.reading],
+            stalled_at=frozenset(part.span.end for part in parts if part.has_stalled_thread),
+        )
+
+    def _thread_totals(self, process: ObservedProcess, tid: int) -> ThreadTotals:
+        by_state = defaultdict[KernelState, float](float)
+        for entry, seconds in self._entries[tid].items():
+            by_state[entry.state or KernelState.UNOBSERVED] += seconds
+        lifetime = sum(by_state.values())
+        return ThreadTotals(
+            tid,
+            process.threads.get(tid, process.others).name,
+            cpu_seconds=by_state.pop(KernelState.RUNNING, 0.0),
+            run_queue_seconds=by_state.pop(KernelState.RUNNABLE, 0.0),
+            dormant_seconds=self._accounts[tid].dormant_seconds,
+            seconds=lifetime,
+            present_seconds=lifetime,
+            blocked_seconds=dict(by_state),
+        )
+
+    def slices(self, sources: StackSources) -> list[Slice]:
+        """Return slices that add up to the lifetime of each thread."""
+        process, slices = self.totals, []
+        running = defaultdict[int, Counter[int]](Counter)
+        for tid, weights in sources.running.items():
+            running[tid if tid in process.threads else OTHER_THREADS].update(weights)
+        sources = replace(sources, running=running)
+
+        for tid, thread in process.threads.items():
+            entries = defaultdict[Entry, float](float)
+            for entry, seconds in self._with_stacks(thread, sources):
+                if seconds > 0:
+                    entries[entry] += seconds
+            count = thread.seconds / process.seconds
+            for (channel, waits_on, waker, stack), seconds in entries.items():
+                assert channel is not None
+                traits = sources.traits(stack)
+                state = classify_wait(channel, traits, process, thread, waits_on)
+                where = stack, traits, channel
+                slices.append(
+                    Slice(process.pid, tid, count, state, seconds, *where, 0.0, waits_on, waker)
+                )
+        return slices
+
+    def _with_stacks(
+        self, thread: ThreadTotals, sources: StackSources
+    ) -> Iterator[tuple[Entry, float]]:
+        account, entries = self._accounts[thread.tid], self._entries[thread.tid]
+        running = sources.running[thread.tid]
+        yield from _spread(KernelState.RUNNING, thread.cpu_seconds, running)
+        yield Entry(KernelState.UNOBSERVED), thread.blocked_seconds.get(KernelState.UNOBSERVED, 0.0)
+
+        # To a runtime's sampler, a thread in the run queue is a running one. And a thread that
+        # hardly blocks is there because it was preempted, wherever it happened to be running.
+        is_preempted = thread.cpu_demand_seconds >= MIN_DEMAND_OF_PREEMPTED_THREAD * thread.seconds
+        is_known = is_preempted or any(sources.traits(stack).is_managed for stack in running)
+        yield from _spread(
+            KernelState.RUNNABLE, thread.run_queue_seconds, running if is_known else {}
+        )
+
+        has_runtime = any(sighting.stack is not None for sighting in account.sightings)
+        if has_runtime and not (sources.prefers_native and account.native_sightings):
+            finder = StackFinder(entries, account.sightings, sources.traits, sources.missed_seconds)
+            yield from finder.waits()
+            return
+        stackless = defaultdict[Entry, float](float)
+        for entry, seconds in entries.items():
+            stackless[entry._replace(stack=None)] += seconds
+        yield from StackFinder(stackless, account.native_sightings, sources.traits).waits()
+
+
+def _spread(
+    state: KernelState, seconds: float, stacks: Mapping[int, float]
+) -> Iterator[tuple[Entry, float]]:
+    if not any(stacks.values()):
+        yield Entry(state), seconds
+    elif seconds:
+        for stack, part in divide(seconds, stacks):
+            yield Entry(state, None, 0, stack), part
+
+
+def _with_pool(
+    process: ObservedProcess, accounts: Mapping[int, ThreadAccount], separate_tids: Collection[int]
+) -> Mapping[int, ThreadAccount]:
+    """Merge the short-lived threads into `OTHER_THREADS`, if there are many."""
+    max_seconds = min(MAX_SECONDS_OF_SHORT_THREAD, (process.end - process.start) / 2)
+    short = {
+        tid
+        for tid in accounts.keys() & process.threads.keys()
+        if process.end_of(process.threads[tid]) - process.threads[tid].start < max_seconds
+        if tid not in separate_tids
+    }
+    if len(short) <= MAX_SEPARATE_SHORT_THREADS:
+        return accounts
+    pool, separate = ThreadAccount(), {}
+    for tid, account in accounts.items():
+        if tid in short or tid == OTHER_THREADS:
+            pool.add(account)
+        else:
+            separate[tid] = account
+    # The members that a sample hit stand for those that none did.
+    pool.add(ThreadAccount({Entry(None): pool.seconds.pop(Entry(KernelState.UNOBSERVED), 0.0)}))
+    return separate | {OTHER_THREADS: pool}

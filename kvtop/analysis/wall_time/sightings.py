@@ -1,0 +1,203 @@
+"""Joins stack samples with the waits in which they were taken, by thread and time."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import NamedTuple
+
+from kvtop.analysis.wall_time.measured_time import MeasuredTime, Span
+from kvtop.analysis.wall_time.stack_traits import StackTraits
+from kvtop.events import (
+    ON_CPU,
+    WALL_CLOCK,
+    KernelState,
+    OnSocket,
+    ThreadInterval,
+    WaitObject,
+    WaitState,
+    is_cpu_time,
+)
+from kvtop.state.run_state import RunState
+
+NOT_BLOCKED = frozenset((KernelState.RUNNING, KernelState.RUNNABLE, KernelState.UNOBSERVED))
+MAX_SECONDS_PER_SAMPLE = 2.0
+"""A sample stands for the time before it, so a span also needs those that follow this closely."""
+_TOLERANCE_SECONDS = 2e-4
+"""A sample and its interval have the same time, except for rounding in a recording."""
+_REFINEMENTS = {
+    KernelState.FUTEX: (KernelState.GIL, KernelState.MUTEX),
+    KernelState.FUTEX_TIMED: (KernelState.GIL,),
+    KernelState.MUTEX: (KernelState.GIL,),
+    KernelState.EVENTS: (KernelState.TRANSACTION,),
+    KernelState.POLL: (KernelState.PEER, KernelState.CHILD, KernelState.OTHER),
+    KernelState.OTHER: (KernelState.PEER, KernelState.CHILD),
+}
+"""What a sampler, which can read memory and socket tables, may find a traced state to be."""
+_END = attrgetter("end")
+
+TraitsOf = Callable[[int | None], StackTraits]
+
+
+class Sighting(NamedTuple):
+    """What was seen of a thread at one moment."""
+
+    state: KernelState | None
+    """None for a stack that was sampled while nothing reported the state."""
+    waits_on: WaitObject | None
+    stack: int | None
+
+
+Sightings = dict[Sighting, float]
+"""The seconds that each sighting stands for."""
+
+
+class _Sample(NamedTuple):
+    time: float
+    seconds: float
+    stack: int
+
+    def seconds_within(self, measured: MeasuredTime) -> float:
+        return min(self.time, measured.end) - max(self.time - self.seconds, measured.start)
+
+
+@dataclass(slots=True)
+class ThreadSamples:
+    """The samples of one thread in one span."""
+
+    cpu_seconds: float = 0.0
+    runtime: list[_Sample] = field(default_factory=list)
+    """From a runtime's sampler, while the thread was not running."""
+    blocked: list[_Sample] = field(default_factory=list)
+    """The native stacks of its waits."""
+
+    def extend(self, other: ThreadSamples) -> None:
+        """Add the stacks of another thread."""
+        self.runtime += other.runtime
+        self.blocked += other.blocked
+
+
+def read_samples(state: RunState, pid: int, span: Span) -> defaultdict[int, ThreadSamples]:
+    """Return the samples that stand for some of a span, by TID."""
+    threads = defaultdict[int, ThreadSamples](ThreadSamples)
+    frequency = state.pipeline.frequency if state.pipeline else 0
+    time_event = None
+    for origin, _, period, _ in state.ring.rows(pid, span.start, span.end):
+        if time_event is None and is_cpu_time(origin.event):
+            time_event = origin.event
+        if origin.event != time_event:
+            continue
+        if "clock" in origin.event:
+            threads[origin.tid].cpu_seconds += period / 1e9
+        elif frequency:
+            threads[origin.tid].cpu_seconds += 1 / frequency
+
+    horizon = span.end + MAX_SECONDS_PER_SAMPLE
+    rows = list(state.runtime_samples.rows(pid, span.start, horizon))
+    running = {
+        (origin.tid, time, stack) for origin, time, _, stack in rows if origin.event == ON_CPU
+    }
+    for origin, time, period, stack in rows:
+        is_relevant = origin.event == WALL_CLOCK and time - period / 1e9 < span.end
+        if is_relevant and (origin.tid, time, stack) not in running:
+            threads[origin.tid].runtime.append(_Sample(time, period / 1e9, stack))
+
+    for origin, time, period, stack in state.waits.ring.rows(pid, span.start, horizon):
+        if origin.event == WaitState.BLOCKED and time - period / 1e9 < span.end:
+            threads[origin.tid].blocked.append(_Sample(time, period / 1e9, stack))
+    return threads
+
+
+def sampled_waits(
+    measured: MeasuredTime, samples: Iterable[_Sample]
+) -> tuple[Sightings, list[_Sample]]:
+    """Return a thread's sampled waits, and the samples that belong to none of them."""
+    stacks, unpaired = {}, []
+    for sample in samples:
+        index = _index_of_twin(measured.sampled, sample)
+        if index is None:
+            unpaired.append(sample)
+        else:
+            stacks[index] = sample.stack
+
+    sightings = defaultdict[Sighting, float](float)
+    for index, interval in enumerate(measured.sampled):
+        if interval.state not in NOT_BLOCKED and (seconds := measured.seconds_of(interval)):
+            sightings[Sighting(interval.state, interval.waits_on, stacks.get(index))] += seconds
+    return sightings, unpaired
+
+
+def _index_of_twin(intervals: Sequence[ThreadInterval], sample: _Sample) -> int | None:
+    """Find the interval that was read together with a sample."""
+    first = bisect_left(intervals, sample.time - _TOLERANCE_SECONDS, key=_END)
+    for index in range(first, len(intervals)):
+        if intervals[index].end > sample.time + _TOLERANCE_SECONDS:
+            break
+        if abs(intervals[index].seconds - sample.seconds) < _TOLERANCE_SECONDS:
+            return index
+    return None
+
+
+def join_with_trace(
+    measured: MeasuredTime, samples: Iterable[_Sample], traits: TraitsOf
+) -> Sightings:
+    """Give each stack the traced wait that contains its time, if there is just one kind of it."""
+    sightings = defaultdict[Sighting, float](float)
+    for sample in samples:
+        seconds = sample.seconds_within(measured)
+        if seconds <= 0:
+            continue
+        around = _intervals_around(measured.traced, sample.time)
+        if states := traits(sample.stack).blocks_in:
+            around = [interval for interval in around if interval.state in states]
+        if len({interval.state for interval in around}) != 1:
+            sightings[Sighting(None, None, sample.stack)] += seconds
+        elif around[0].state not in NOT_BLOCKED:
+            objects = {interval.waits_on for interval in around}
+            waits_on = objects.pop() if len(objects) == 1 else None
+            sightings[Sighting(around[0].state, waits_on, sample.stack)] += seconds
+    return sightings
+
+
+def _intervals_around(intervals: Sequence[ThreadInterval], time: float) -> Sequence[ThreadInterval]:
+    first = last = bisect_left(intervals, time, key=_END)
+    while last < len(intervals) and intervals[last].start < time:
+        last += 1
+    return intervals[first:last]
+
+
+class SightingIndex:
+    """Finds the sightings of a wait among those of its thread."""
+
+    def __init__(self, sightings: Mapping[Sighting, float]) -> None:
+        self._by_state = defaultdict[KernelState | None, Sightings](dict)
+        self._by_object = defaultdict[WaitObject | None, Sightings](dict)
+        for sighting, seconds in sightings.items():
+            self._by_state[sighting.state][sighting] = seconds
+            self._by_object[sighting.waits_on][sighting] = seconds
+
+    def of_wait(self, state: KernelState, waits_on: WaitObject | None) -> Sightings:
+        """Return the sightings with the same object and state, or a refinement of that state."""
+        states = state, *_REFINEMENTS.get(state, ())
+        if waits_on is None:
+            return {key: value for each in states for key, value in self._by_state[each].items()}
+        return {
+            key: value for key, value in self._by_object[waits_on].items() if key.state in states
+        }
+
+    def without_object(self, state: KernelState) -> Sightings:
+        """Return the sightings of a state in which the sampler could not tell the object."""
+        return {key: value for key, value in self._by_object[None].items() if key.state is state}
+
+    def of_state(self, state: KernelState | None, waits_on: WaitObject | None) -> Sightings:
+        """Return the sightings with the same state.
+
+        One line may wait on a new futex, timer or child each time, but hardly on a new peer.
+        """
+        sightings = self._by_state[state]
+        if not isinstance(waits_on, OnSocket):
+            return sightings
+        return {key: value for key, value in sightings.items() if key.waits_on in (None, waits_on)}

@@ -1,0 +1,38 @@
+"""Recognizes SQLite's wait for a locked database, which has no frame in a Python stack."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+from kvtop.analysis.wall_time.slices import Slice
+from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.events import OnTimer
+
+_DELAYS_MS = frozenset((1, 2, 5, 10, 15, 20, 25, 50, 100))
+"""The successive sleeps of its default busy handler."""
+MIN_DISTINCT_DELAYS = 4
+"""Any program may sleep for a few such round numbers."""
+
+
+def is_sqlite_backoff(sleeps: Iterable[Slice]) -> bool:
+    """Return whether the durations of some sleeps are those of SQLite's busy handler."""
+    timers = (piece.waits_on for piece in sleeps if isinstance(piece.waits_on, OnTimer))
+    delays = {round(1000 * timer.seconds, 2) for timer in timers}
+    # Its last sleep is cut short, to end with the timeout.
+    return len(delays & _DELAYS_MS) >= MIN_DISTINCT_DELAYS and len(delays - _DELAYS_MS) <= 1
+
+
+def reveal_sqlite_backoff(slices: list[Slice]) -> list[Slice]:
+    """Keep those sleeps from counting as idle pauses between two rounds of work."""
+    pauses = defaultdict[int, list[Slice]](list)
+    for piece in slices:
+        if piece.state is ThreadState.IDLE and piece.is_sleep and piece.stack is not None:
+            pauses[piece.stack].append(piece)
+    stacks = {stack for stack, sleeps in pauses.items() if is_sqlite_backoff(sleeps)}
+    return [
+        piece._replace(state=ThreadState.SLEEP)
+        if piece.stack in stacks and piece.is_sleep
+        else piece
+        for piece in slices
+    ]

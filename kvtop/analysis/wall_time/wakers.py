@@ -1,0 +1,147 @@
+"""Finds what a thread did while the threads that it woke were waiting for it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from kvtop.analysis.wall_time.blocking_calls import CONDITION_WAITS
+from kvtop.analysis.wall_time.measured_time import traced_intervals
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
+from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.events import OTHER_THREADS, KernelState, ThreadInterval
+from kvtop.profile.code_origin import CodeOrigin
+from kvtop.state.threads import ThreadHistory
+
+MAX_EXAMINED_WAITS = 100
+"""So many waits, spread evenly over the waiting time, give shares to within about five points."""
+_WAITS_FOR_INPUT = KernelState.EVENTS, KernelState.POLL, KernelState.OTHER
+_WAITS_FOR_THREAD = ThreadState.LOCK, ThreadState.CONNECTION, ThreadState.QUEUE, ThreadState.THREAD
+
+
+@dataclass(frozen=True)
+class WakerSearch:
+    """Looks at the traced intervals of one time range."""
+
+    history: ThreadHistory
+    start: float
+    end: float
+
+    def during(self, waits: Collection[Slice], slices: Iterable[Slice]) -> list[Slice]:
+        """Return the ``slices`` of the wakers, each with the seconds of ``waits`` that it overlaps.
+
+        The result is empty if no waker was seen.
+        """
+        return [piece._replace(seconds=seconds) for piece, seconds in self._overlaps(waits, slices)]
+
+    def reveal_awaited_threads(self, process: ProcessTotals, slices: list[Slice]) -> list[Slice]:
+        """Correct the idle time of request handlers that wait for a thread, and of such threads."""
+        handoffs = set(self._handoffs(process, slices))
+        if handoffs:
+            slices = [
+                piece._replace(state=ThreadState.THREAD) if piece in handoffs else piece
+                for piece in slices
+            ]
+        if not any(map(_is_pause, slices)):
+            return slices
+        waits = [piece for piece in slices if piece.state in _WAITS_FOR_THREAD]
+        awaited = dict(self._overlaps(waits, slices))
+        corrected = []
+        for piece in slices:
+            seconds = min(piece.seconds, awaited.get(piece, 0.0)) if _is_pause(piece) else 0.0
+            if seconds:
+                corrected.append(piece._replace(state=ThreadState.SLEEP, seconds=seconds))
+                piece = piece._replace(seconds=piece.seconds - seconds)
+            if piece.seconds:
+                corrected.append(piece)
+        return corrected
+
+    def _handoffs(self, process: ProcessTotals, slices: Sequence[Slice]) -> Iterator[Slice]:
+        """Yield the waits on a condition that are part of handling a request.
+
+        An idle worker waits on a condition too. But a handler gets its work from a socket instead,
+        and the thread that wakes it was not itself waiting for work.
+        """
+        if not process.receives_requests:
+            return
+        candidates = defaultdict[object, list[Slice]](list)
+        for piece in slices:
+            if piece.waker and piece.state is ThreadState.IDLE and piece.channel in CONDITION_WAITS:
+                waits, stack = process.threads[piece.tid].blocked_seconds, piece.traits
+                is_handler = any(state in waits for state in _WAITS_FOR_INPUT)
+                if is_handler and stack.origin is CodeOrigin.APPLICATION and not stack.awaits_work:
+                    candidates[stack.function].append(piece)
+        for group in candidates.values():
+            wakers = self.during(group, slices)
+            delaying = (piece for piece in wakers if piece.state.is_active or _is_pause(piece))
+            if total_seconds(delaying) > total_seconds(group) / 2:
+                yield from group
+
+    def _overlaps(
+        self, waits: Collection[Slice], slices: Iterable[Slice]
+    ) -> Iterator[tuple[Slice, float]]:
+        woken = [piece for piece in waits if piece.waker]
+        examined = _evenly_spread(self._intervals_of(woken))
+        if not examined:
+            return
+        groups = defaultdict[tuple[int, int], list[Slice]](list)
+        for piece in slices:
+            groups[piece.pid, piece.tid].append(piece)
+
+        shares = defaultdict[tuple[int, int, KernelState, object], float](float)
+        for wait in examined:
+            if (waker := self.history.by_tid.get(wait.waker)) is not None:
+                tid = waker.tid if (waker.pid, waker.tid) in groups else OTHER_THREADS
+                for other in traced_intervals(waker, wait.start, wait.end):
+                    share = _certain_overlap(wait, other) / wait.seconds / len(examined)
+                    shares[waker.pid, tid, other.state, other.waits_on] += share
+
+        overlaps, waited = defaultdict[Slice, float](float), total_seconds(woken)
+        for (pid, tid, state, waits_on), share in shares.items():
+            in_state = [piece for piece in groups[pid, tid] if piece.channel is state]
+            same = [piece for piece in in_state if piece.waits_on == waits_on] or in_state
+            if share and (total := total_seconds(same)):
+                for piece in same:
+                    overlaps[piece] += waited * share * piece.seconds / total
+        yield from overlaps.items()
+
+    def _intervals_of(self, waits: Collection[Slice]) -> list[ThreadInterval]:
+        """Return the intervals behind some slices."""
+        wanted = {(piece.waker, piece.waits_on or piece.channel) for piece in waits}
+        intervals = []
+        for pid, tid in seconds_by(waits, lambda piece: (piece.pid, piece.tid)):
+            threads = self.history.processes[pid].threads
+            for thread in [threads[tid]] if tid in threads else threads.values():
+                intervals += [
+                    each
+                    for each in traced_intervals(thread, self.start, self.end)
+                    if each.waker
+                    if (each.waker, each.waits_on) in wanted or (each.waker, each.state) in wanted
+                ]
+        return intervals
+
+
+def _is_pause(piece: Slice) -> bool:
+    return piece.state is ThreadState.IDLE and piece.is_sleep and not piece.traits.awaits_work
+
+
+def _evenly_spread(waits: Sequence[ThreadInterval]) -> list[ThreadInterval]:
+    """Pick waits in proportion to their lengths. A long one may be picked several times."""
+    total, so_far = sum(wait.seconds for wait in waits), 0.0
+    picked: list[ThreadInterval] = []
+    for wait in waits:
+        so_far += wait.seconds
+        picked += [wait] * (round(MAX_EXAMINED_WAITS * so_far / total) - len(picked))
+    return picked
+
+
+def _certain_overlap(first: ThreadInterval, second: ThreadInterval) -> float:
+    """Return for how long two threads must both have been in these states.
+
+    An interval that sums up many short waits does not say when in its range they were.
+    """
+    common = min(first.end, second.end) - max(first.start, second.start)
+    elsewhere = sum(each.end - each.start - each.seconds for each in (first, second))
+    return max(0.0, common - elsewhere)
