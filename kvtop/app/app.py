@@ -265,22 +265,12 @@ class KvtopApp(SessionApp):
         self.notify(f"Samples of {shown_event(ring)}", timeout=3, markup=False)
         self.top.on_scope_changed()
 
-    def action_keep_waits(self) -> None:
-        """Toggle whether off-CPU time is recorded while no screen shows it."""
-        if self.session.recorder is None:
-            text = "Off-CPU time can only be recorded in a live run."
-            self.notify(text, severity="warning")
-            return
-        self.waits_kept = not self.waits_kept
-        self.follow_waits(self.waits_kept)
-        self.tick()
-
     def follow_waits(self, on: bool) -> None:
-        """Start or stop recording off-CPU time. It continues while anything needs it."""
+        """Have waits sampled faster for as long as any screen shows them."""
         from kvtop.app.screens.flamegraph import FlamegraphScreen
 
         graphs = [graph for graph in self.screen_stack if isinstance(graph, FlamegraphScreen)]
-        on = on or self.waits_kept or any(graph.clock != "CPU" for graph in graphs)
+        on = on or any(graph.clock != "CPU" for graph in graphs)
         stopped = self.state.health("off_cpu").health is Health.UNAVAILABLE
         if on != self._waits_followed or (on and stopped):
             self._waits_followed = on

@@ -7,7 +7,6 @@ class, so they do not depend on `KvtopApp`, which binds them to keys.
 from __future__ import annotations
 
 from kvtop.app.base import ScreenApp
-from kvtop.events import Health
 from kvtop.profile.scope import Scope
 from kvtop.session.base import Session
 from kvtop.state.run_state import RunState
@@ -23,7 +22,6 @@ class SessionApp(ScreenApp):
         self.scope = Scope(session.config.window)
         self.label: str | None = None
         self.paused = False
-        self.waits_kept = False
         """Whether off-CPU time is recorded even while no screen shows it."""
 
     @property
@@ -35,9 +33,6 @@ class SessionApp(ScreenApp):
     def banner(self) -> str:
         """The notice at the right end of the footer, such as REC or PAUSED."""
         text = self.session.banner
-        if self.waits_kept:
-            stopped = self.state.health("off_cpu").health is Health.UNAVAILABLE
-            text += "WAITS STOPPED" if stopped else " ● WAITS "
         return f"{text} PAUSED (space resumes) " if self.paused else text
 
     def tick(self) -> None:

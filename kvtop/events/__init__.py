@@ -54,6 +54,7 @@ from kvtop.events.requests import (
     TimedRequest,
 )
 from kvtop.events.samples import (
+    BLOCKED,
     ENOUGH_SAMPLES,
     EVENT_MODIFIERS,
     ON_CPU,
@@ -71,8 +72,6 @@ from kvtop.events.samples import (
     StackSample,
     UpstreamBatch,
     WaitBatch,
-    WaitState,
-    WaitStats,
     is_cpu_time,
 )
 from kvtop.events.source import FunctionLocation, FunctionSource, InlinedPath, SourceExcerpt
@@ -98,6 +97,7 @@ from kvtop.events.threads import (
 from kvtop.events.trace import TraceReading
 
 __all__ = [
+    "BLOCKED",
     "ENOUGH_SAMPLES",
     "EVENT_MODIFIERS",
     "ON_CPU",
@@ -182,8 +182,6 @@ __all__ = [
     "UpstreamBatch",
     "WaitBatch",
     "WaitObject",
-    "WaitState",
-    "WaitStats",
     "is_cpu_time",
     "pid_on_host",
 ]
@@ -191,7 +189,6 @@ __all__ = [
 Event = (
     Batch
     | PipelineStats
-    | WaitStats
     | TraceReading
     | CounterReading
     | FunctionLocation

@@ -29,8 +29,8 @@ class ProcessUsage:
 class ThreadActivity:
     """The scheduler statistics of one thread.
 
-    The entry with ``tid`` 0 aggregates all threads that are not listed individually: the least
-    busy ones, and those that started or exited during the interval.
+    The entry with ``tid`` 0 aggregates all threads that are not listed individually: those that
+    exited during the interval, and the least busy ones beyond a limit.
     """
 
     tid: ProcessId

@@ -24,6 +24,9 @@ WALL_CLOCK = "wall clock"
 ON_CPU = "on-cpu"
 """The event name of runtime samples of running threads. `WALL_CLOCK` covers that time too."""
 
+BLOCKED = "blocked"
+"""The event name of the samples in a `WaitBatch`. kvtop 1.0 also recorded "ready" ones."""
+
 PYTHON_SAMPLER = "python"
 """The name of the collector that reads Python stacks."""
 
@@ -72,18 +75,9 @@ class RuntimeSampleBatch:
     samples: tuple[StackSample, ...]
 
 
-class WaitState(StrEnum):
-    """Why a thread is off the CPU. This is the ``event`` of the samples in a `WaitBatch`."""
-
-    BLOCKED = "blocked"
-    """The thread waits for input, a lock or a timer."""
-    READY = "ready"
-    """The thread is runnable and waits for a CPU."""
-
-
 @dataclass(frozen=True, slots=True)
 class WaitBatch:
-    """Off-CPU samples: ``period`` is the length of a wait in nanoseconds, ``time`` is its end.
+    """Native stacks of blocked threads. Each stands for ``period`` nanoseconds up to ``time``.
 
     A long wait is reported in several consecutive samples.
     """
@@ -172,27 +166,6 @@ class PipelineStats:
     def rate_text(self) -> str:
         """The sampling rate for display: "99 Hz" or "every 1,000"."""
         return f"every {self.period:,}" if self.period else f"{self.frequency} Hz"
-
-
-@dataclass(frozen=True, slots=True)
-class WaitStats:
-    """The state of the off-CPU stream. It restarts when the targets create new threads."""
-
-    time: Timestamp
-    since: Timestamp
-    """The time of the stream's first wait."""
-    switch_rate: float
-    """Context switches per second, over the last second."""
-    stack_rate: float
-    """How many of these switches per second were recorded with a stack."""
-    stack_every: int
-    """For busy threads, only one in this many switches is recorded with a stack."""
-    threads: int
-    lost: int
-    """Records of this stream that the kernel dropped."""
-    waits_with_stacks: int = 0
-    """The waits in this stream that have a stack. ``stack_issues`` counts among these."""
-    stack_issues: tuple[StackIssue, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,6 +41,8 @@ class Aliases:
 
 
 NO_ALIASES = Aliases()
+RETIRED_EVENTS = frozenset(["WaitStats"])
+"""Older recordings have these, but nothing is lost by ignoring them."""
 
 _FORMAT_1 = Aliases(
     classes={
@@ -114,13 +116,6 @@ _FORMAT_1 = Aliases(
             "copied": "copied_bytes",
             "sampled": "sampled_seconds",
             "every": "unwind_every",
-        },
-        "WaitStats": {
-            "told": "waits_with_stacks",
-            "flaws": "stack_issues",
-            "every": "stack_every",
-            "switches": "switch_rate",
-            "stacks": "stack_rate",
         },
         "StackIssue": {"remedy": "hint"},
         "FunctionLocation": {"within": "inlined_into"},

@@ -41,7 +41,6 @@ from kvtop.events import (
     ThreadObservations,
     UpstreamBatch,
     WaitBatch,
-    WaitStats,
 )
 from kvtop.events.trace import TraceReading, TraceView
 from kvtop.profile.ring import SampleFilter, SampleRing
@@ -177,7 +176,7 @@ def _sticky_key(event: Event) -> object:
             return HostStatus, event.host
         case FunctionLocation():
             return FunctionLocation, event.symbol, event.object
-        case TargetsChanged() | PipelineStats() | WaitStats():
+        case TargetsChanged() | PipelineStats():
             return type(event)
         case _:
             return None

@@ -178,8 +178,6 @@ async def _call_collectors(session: SendingSession, method: str, arguments: tupl
             collectors.boost_sampling()
         case AgentMethod.FOLLOW_WAITS, (bool() as on,):
             collectors.follow_waits(on)
-        case AgentMethod.FOLLOW_WAKERS, (bool() as on,):
-            collectors.follow_wakers(on)
         case AgentMethod.FOLLOW_TOOL, (view,):
             collectors.follow_tool(None if view is None else TraceView(view))
         case AgentMethod.ANNOTATE, (frame, start, end, pids):

@@ -78,14 +78,8 @@ class RemoteCollectors(Collectors):
         self._send(AgentMethod.BOOST_SAMPLING)
 
     def follow_waits(self, on: bool) -> None:
-        """Start or stop off-CPU recording. Stopping it also stops the recording of wakers."""
-        if not on:
-            self._settings.pop(AgentMethod.FOLLOW_WAKERS, None)
+        """Have the agent sample waits faster, or stop doing so."""
         self._set(AgentMethod.FOLLOW_WAITS, on)
-
-    def follow_wakers(self, on: bool) -> None:
-        """Start or stop recording which thread ends each wait."""
-        self._set(AgentMethod.FOLLOW_WAKERS, on)
 
     def follow_tool(self, tool: TraceView | None) -> None:
         """Replace the running trace. None only stops it."""
@@ -179,14 +173,9 @@ class MultiHostCollectors(Collectors):
             host.boost_sampling()
 
     def follow_waits(self, on: bool) -> None:
-        """Start or stop off-CPU recording on all hosts."""
+        """Sample waits faster on all hosts, or stop doing so."""
         for host in self._hosts:
             host.follow_waits(on)
-
-    def follow_wakers(self, on: bool) -> None:
-        """Start or stop recording wakers on all hosts."""
-        for host in self._hosts:
-            host.follow_wakers(on)
 
     def follow_tool(self, tool: TraceView | None) -> None:
         """Replace the running trace on all hosts. None only stops it."""

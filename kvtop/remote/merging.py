@@ -20,7 +20,6 @@ from kvtop.events import (
     Role,
     StackIssue,
     TargetsChanged,
-    WaitStats,
 )
 from kvtop.events.trace import TraceReading, TraceView
 from kvtop.profile.ring import host_of
@@ -67,10 +66,6 @@ class Merger:
                 streams = self._remember(PipelineStats, host, event)
                 is_due = self._completes_round(PipelineStats, host)
                 return _merge_pipeline_stats(list(streams.values())) if is_due else None
-            case WaitStats():
-                streams = self._remember(WaitStats, host, event)
-                is_due = self._completes_round(WaitStats, host)
-                return _merge_wait_stats(self._of_connected(streams)) if is_due else None
             case Overhead():
                 latest: list[Overhead] = self._of_connected(self._remember(Overhead, host, event))
                 return max(latest, key=lambda overhead: overhead.cpu_percent)
@@ -179,20 +174,6 @@ def _merge_pipeline_stats(streams: Sequence[PipelineStats]) -> PipelineStats:
         call_graph=", ".join(dict.fromkeys(stream.call_graph for stream in streams)),
         events=tuple(dict.fromkeys(name for stream in streams for name in stream.events)),
         sampled_seconds=max(stream.sampled_seconds for stream in streams),
-    )
-
-
-def _merge_wait_stats(streams: Sequence[WaitStats]) -> WaitStats:
-    return WaitStats(
-        time=max(stream.time for stream in streams),
-        since=min(stream.since for stream in streams),
-        switch_rate=sum(stream.switch_rate for stream in streams),
-        stack_rate=sum(stream.stack_rate for stream in streams),
-        stack_every=max(stream.stack_every for stream in streams),
-        threads=sum(stream.threads for stream in streams),
-        lost=sum(stream.lost for stream in streams),
-        waits_with_stacks=sum(stream.waits_with_stacks for stream in streams),
-        stack_issues=tuple(issue for stream in streams for issue in stream.stack_issues),
     )
 
 

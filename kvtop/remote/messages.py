@@ -44,7 +44,6 @@ class AgentMethod(StrEnum):
     REDUCE_OVERHEAD = "reduce_overhead"
     BOOST_SAMPLING = "boost_sampling"
     FOLLOW_WAITS = "follow_waits"
-    FOLLOW_WAKERS = "follow_wakers"
     FOLLOW_TOOL = "follow_tool"
     ANNOTATE = "annotate"
     LIST_TASKS = "list_tasks"

@@ -62,10 +62,7 @@ class Collectors:
         """Sample Python more often for a while, because an incident has begun."""
 
     def follow_waits(self, on: bool) -> None:
-        """Start or stop recording off-CPU stacks. What was recorded is kept for ten minutes."""
-
-    def follow_wakers(self, on: bool) -> None:
-        """Start or stop recording which threads end the waits that are being followed."""
+        """Say whether waits are on the screen. They are sampled faster meanwhile."""
 
     def follow_tool(self, tool: TraceView | None) -> None:
         """Record the data of a trace view instead of the previous one's. None just stops."""

@@ -17,13 +17,6 @@ _MIN_RUN_QUEUE_SHARE = 0.2
 
 
 _RECENT_SECONDS = 3.0
-_BLOCKING_CHANNELS = frozenset(KernelState) - {
-    KernelState.RUNNING,
-    KernelState.RUNNABLE,
-    KernelState.EVENTS,
-    KernelState.OTHER,
-}
-"""The waits whose stacks can name a bottleneck. That of an idle event loop cannot."""
 
 
 def is_cpu_contended(state: RunState) -> bool:
@@ -43,18 +36,6 @@ def is_cpu_contended(state: RunState) -> bool:
     if wanted_seconds < _MIN_CORES_WANTED * _CONTENTION_WINDOW_SECONDS:
         return False
     return queued_seconds >= _MIN_RUN_QUEUE_SHARE * wanted_seconds
-
-
-def pids_with_blocking_calls(state: RunState) -> list[int]:
-    """Return the processes with a thread that both runs and blocks, so that perf sees its waits."""
-    return [
-        pid
-        for pid in state.activity.processes
-        if any(
-            timeline_of(state).was_seen_in(pid, each, _RECENT_SECONDS)
-            for each in _BLOCKING_CHANNELS
-        )
-    ]
 
 
 def pids_with_event_loop(state: RunState) -> list[int]:

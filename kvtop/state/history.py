@@ -21,7 +21,6 @@ from kvtop.events import (
     Role,
     ServedRequests,
     StressStats,
-    WaitStats,
 )
 from kvtop.events.trace import TraceReading, TraceView
 from kvtop.profile.ring import SampleRing, WaitRing
@@ -226,23 +225,10 @@ class TimeSpans:
 
 
 class WaitHistory:
-    """The off-CPU samples (see `WaitBatch`), and the periods in which they were recorded."""
+    """The off-CPU samples (see `WaitBatch`)."""
 
     def __init__(self, table: StackTable) -> None:
         self.ring: SampleRing = WaitRing(table, max_samples=_MAX_WAIT_SAMPLES)
-        self._recorded = TimeSpans()
-
-    def add(self, stats: WaitStats) -> None:
-        """Extend the recorded period, but only up to the newest sample that has arrived."""
-        newest_sample = self.ring.last_time
-        until = stats.time if newest_sample is None else min(stats.time, newest_sample)
-        self._recorded.add(stats.since, until)
-
-    def recorded(self, start: float, end: float) -> float:
-        """Return how many seconds of a time range are covered by the samples in the ring."""
-        if self.ring.last_time is not None:
-            start = max(start, self.ring.last_time - self.ring.seconds)
-        return self._recorded.within(start, end)
 
 
 class TraceReadings:

@@ -45,7 +45,6 @@ from kvtop.events import (
     ThreadObservations,
     UpstreamBatch,
     WaitBatch,
-    WaitStats,
     pid_on_host,
 )
 from kvtop.events.trace import TraceReading
@@ -88,7 +87,6 @@ _ProfileEvent = (
     | WaitBatch
     | UpstreamBatch
     | PipelineStats
-    | WaitStats
     | FunctionLocation
     | FunctionSource
     | SourceExcerpt
@@ -332,8 +330,6 @@ class RunState:
                 self._add_samples(self.upstream_samples, event.samples)
             case PipelineStats():
                 self._add_pipeline_stats(event)
-            case WaitStats():
-                self.waits.add(event)
             case FunctionLocation():
                 self._add_location(event)
             case FunctionSource():

@@ -18,6 +18,7 @@ from kvtop.diagnosis.model import Diagnosis, Finding
 from kvtop.diagnosis.rules.base import Rule
 from kvtop.diagnosis.snapshot import StackQueries
 from kvtop.events import (
+    BLOCKED,
     TASKS,
     WALL_CLOCK,
     Batch,
@@ -35,7 +36,6 @@ from kvtop.events import (
     ThreadObservations,
     WaitBatch,
     WaitObject,
-    WaitState,
 )
 from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.ring import SampleRing
@@ -180,7 +180,7 @@ class Scenario:
         return self
 
     def off_cpu_samples(self, count: int, *stack: Frame | str) -> Self:
-        return self._samples(WaitBatch, WaitState.BLOCKED, count, stack)
+        return self._samples(WaitBatch, BLOCKED, count, stack)
 
     def tasks(self, count: float, *stack: Frame | str) -> Self:
         """Add coroutines or goroutines that wait in one stack; ``count`` is their mean number."""

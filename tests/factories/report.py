@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kvtop.events import (
+    BLOCKED,
     CollectorStatus,
     CounterReading,
     Event,
@@ -27,8 +28,6 @@ from kvtop.events import (
     Target,
     TargetsChanged,
     WaitBatch,
-    WaitState,
-    WaitStats,
 )
 from kvtop.events.trace import (
     BlockRow,
@@ -206,11 +205,8 @@ def events(stacks: Stacks) -> Iterator[Event]:
         )
         yield Overhead(end, 12.0, 80 << 20, 5.0)
         nanoseconds = 300_000_000
-        blocked = StackSample(
-            end, 101, 101, "python", WaitState.BLOCKED.value, nanoseconds, stacks.wait
-        )
+        blocked = StackSample(end, 101, 101, "python", BLOCKED, nanoseconds, stacks.wait)
         yield WaitBatch((blocked,))
-        yield WaitStats(end, STARTED, 900.0, 900.0, 1, 4, 0)
     yield from tool_readings()
 
 

@@ -69,9 +69,6 @@ class FakeCollectors(LocalCollectors):
     def follow_waits(self, on: bool) -> None:
         self.followed.append(on)
 
-    def follow_wakers(self, on: bool) -> None:
-        """Nothing is recorded."""
-
     def follow_tool(self, tool: TraceView | None) -> None:
         self.tools.append(tool)
 

@@ -22,7 +22,6 @@ from kvtop.events import (
     Step,
     TimedRequest,
     Timestamp,
-    WaitStats,
     pid_on_host,
 )
 from kvtop.recording.reader import times_of
@@ -55,14 +54,6 @@ def request_trace(start: float) -> RequestTrace:
 
 def test_timestamps_nested_in_a_request_trace_are_shifted() -> None:
     assert shift_timestamps(request_trace(10.0), OFFSET) == request_trace(10.0 + OFFSET)
-
-
-def test_the_start_of_the_off_cpu_stream_is_shifted() -> None:
-    stats = WaitStats(10.0, 4.0, 100.0, 50.0, 2, 1, 0)
-
-    shifted = shift_timestamps(stats, OFFSET)
-
-    assert shifted == dataclasses.replace(stats, time=10.0 + OFFSET, since=4.0 + OFFSET)
 
 
 def leaves(value: Any, declared_type: object = None) -> list[tuple[object, Any]]:

@@ -25,8 +25,6 @@ from kvtop.events import (
     StressStats,
     Target,
     TargetsChanged,
-    WaitBatch,
-    WaitStats,
 )
 from kvtop.profile.ring import ALL_SAMPLES, GroupKey, SampleRing
 from kvtop.profile.stacks import StackTable
@@ -226,19 +224,6 @@ def test_sampled_time_excludes_the_gaps_between_streams(state: RunState) -> None
     assert state.sampled_spans.within(0, 100) == 2 + 1.5, (
         "samples extend the span beyond the statistics"
     )
-
-
-def test_recorded_wait_time_covers_only_samples_that_are_still_held(state: RunState) -> None:
-    def stats(time: float, since: float) -> WaitStats:
-        return WaitStats(time, since, 1.0, 1.0, 1, 1, 0)
-
-    for update in (stats(20, 20), stats(21, 20.5), stats(30, 20.5), stats(50, 49), stats(55, 49)):
-        state.apply(update)
-    waits = state.waits
-    assert waits.recorded(0, 100) == 9.5 + 6
-    assert waits.recorded(25, 50) == 5 + 1 and waits.recorded(31, 48) == 0
-    state.apply(WaitBatch((sample(state, 625, 7),)))
-    assert waits.recorded(0, 100) == 5 + 6
 
 
 def test_usage_and_labels_of_exited_processes_are_bounded(state: RunState) -> None:

@@ -12,13 +12,13 @@ from typing import NamedTuple
 from kvtop.analysis.wall_time.measured_time import MeasuredTime, Span
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.events import (
+    BLOCKED,
     ON_CPU,
     WALL_CLOCK,
     KernelState,
     OnSocket,
     ThreadInterval,
     WaitObject,
-    WaitState,
     is_cpu_time,
 )
 from kvtop.state.run_state import RunState
@@ -106,7 +106,7 @@ def read_samples(state: RunState, pid: int, span: Span) -> defaultdict[int, Thre
             threads[origin.tid].runtime.append(_Sample(time, period / 1e9, stack))
 
     for origin, time, period, stack in state.waits.ring.rows(pid, span.start, horizon):
-        if origin.event == WaitState.BLOCKED and time - period / 1e9 < span.end:
+        if origin.event == BLOCKED and time - period / 1e9 < span.end:
             threads[origin.tid].blocked.append(_Sample(time, period / 1e9, stack))
     return threads
 

@@ -134,8 +134,6 @@ class FlamegraphScreen(GraphScreen):
     def on_unmount(self) -> None:
         """Release the snapshot and stop what was recorded only for this screen."""
         self.snapshot.release()
-        if self._records_wakers:
-            self.viewer.session.collectors.follow_wakers(False)
         self.viewer.follow_waits(False)
 
     @property
@@ -397,7 +395,6 @@ class FlamegraphScreen(GraphScreen):
     def action_wakers(self) -> None:
         """Start or stop recording which threads end the waits."""
         self._records_wakers = not self._records_wakers
-        self.viewer.session.collectors.follow_wakers(self._records_wakers)
         if self._records_wakers:
             self.notify("Recording wakers. Each new wait ends in a frame for its waker.", timeout=4)
         else:

@@ -1,7 +1,7 @@
 """Turns successive readings of one process into `ProcessActivity` events.
 
 Most values are differences between cumulative kernel counters, such as CPU time and page faults.
-The rest are tallied from the polls between two readings, such as the wait channels of threads.
+The rest are tallied from the polls between two readings, such as the servers that it waits for.
 """
 
 from __future__ import annotations
@@ -49,8 +49,10 @@ CountStarted = Callable[[int, bool], int | None]
 The count comes from perf, so it includes short-lived ones. It is None if it is unknown.
 """
 
-_MAX_LISTED_THREADS = 24
+_MAX_LISTED_THREADS = 1000
 """The remaining threads are aggregated, which bounds the size of an event."""
+_CPU_TIME_RESOLUTION = 0.02
+"""The user and the system time of a process are each rounded to 10 ms."""
 _LIMITS_INTERVAL = 5.0
 """Seconds between two lookups of the cgroup and the resource limits, which rarely change."""
 _MIN_CPU_SHARE_FOR_QUERY = 0.1
@@ -148,7 +150,7 @@ class ProcessMonitor:
         )
 
     def _read_threads(self, process_cpu_seconds: float) -> tuple[ThreadActivity, ...]:
-        """Return the busiest threads that lived throughout the interval, then one for the rest."""
+        """Return the threads that are alive, the busiest first, and then one for the rest."""
         previous, self._thread_times = self._thread_times, procfs.schedstat(self.pid)
         thread_counts, self._thread_counts = self._thread_counts, []
         deltas = {
@@ -161,9 +163,8 @@ class ProcessMonitor:
             times = deltas[tid]
             return times.ran_ns + times.queued_ns, times.runs
 
-        long_lived = [tid for tid in deltas if tid in previous]
         threads = []
-        for tid in nlargest(_MAX_LISTED_THREADS, long_lived, key=demand):
+        for tid in nlargest(_MAX_LISTED_THREADS, deltas, key=demand):
             times = deltas.pop(tid)
             thread = ThreadActivity(
                 tid=tid,
@@ -175,14 +176,16 @@ class ProcessMonitor:
             threads.append(thread)
 
         # Only the unlisted threads are left in ``deltas``.
-        unlisted_count = fmean(thread_counts or [self.thread_count]) - len(threads)
-        if unlisted_count > 0:
-            # Threads that have exited no longer have a schedstat, so subtract from the total.
-            listed_cpu_seconds = sum(thread.cpu_seconds for thread in threads)
+        # Threads that have exited no longer have a schedstat, so subtract from the total.
+        unlisted_cpu_seconds = process_cpu_seconds - sum(thread.cpu_seconds for thread in threads)
+        have_exited = previous.keys() - self._thread_times.keys()
+        if deltas or have_exited or unlisted_cpu_seconds > _CPU_TIME_RESOLUTION:
+            long_lived = sum(thread.tid in previous for thread in threads)
+            unlisted_count = max(0.0, fmean(thread_counts or [self.thread_count]) - long_lived)
             others = ThreadActivity(
                 tid=0,
                 name="others",
-                cpu_seconds=max(0.0, process_cpu_seconds - listed_cpu_seconds),
+                cpu_seconds=max(0.0, unlisted_cpu_seconds),
                 run_queue_seconds=sum(rest.queued_ns for rest in deltas.values()) / _NS_PER_SECOND,
                 timeslices=sum(rest.runs for rest in deltas.values()),
                 thread_count=unlisted_count,

@@ -14,6 +14,7 @@ from kvtop.collectors.proc.thread_sampler import StateSample, ThreadSampler
 from kvtop.collectors.proc.thread_state import Wait, WaitClassifier
 from kvtop.collectors.runtimes.pacing import JITTER, CpuBudget
 from kvtop.events import (
+    BLOCKED,
     Emit,
     KernelState,
     OnFutex,
@@ -24,7 +25,6 @@ from kvtop.events import (
     ThreadInterval,
     ThreadObservations,
     WaitBatch,
-    WaitState,
 )
 from kvtop.linux.process_tree import TaskCreationWatch
 from kvtop.util.async_tasks import STARTUP_SECONDS
@@ -147,5 +147,5 @@ def _interval_of(sample: StateSample) -> ThreadInterval:
 def _without_stack(sample: StateSample) -> StackSample:
     nanoseconds = round(1e9 * (sample.end - sample.start))
     return StackSample(
-        sample.end, sample.pid, sample.tid, sample.name, WaitState.BLOCKED, nanoseconds, stack=0
+        sample.end, sample.pid, sample.tid, sample.name, BLOCKED, nanoseconds, stack=0
     )

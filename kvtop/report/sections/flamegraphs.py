@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from math import inf
 
 from kvtop.analysis.function_tables import shown_stacks
 from kvtop.formats.svg.write import SvgView, write_svg
@@ -14,7 +13,6 @@ from kvtop.profile.stacks import remap_counts
 from kvtop.profile.tree import Groups
 from kvtop.report.blocks import Block, Flamegraph
 from kvtop.report.source import ReportInput
-from kvtop.util.formatting import span_text
 
 _VIEW = SvgView(inverted=True, show_runtime=False)
 """The root is at the top, because a page is read downwards."""
@@ -55,8 +53,8 @@ def _off_cpu(source: ReportInput) -> list[Block]:
     groups = {name: counts for name, counts in milliseconds.items() if counts}
     if not groups:
         return []
-    title, window = "Off-CPU", span_text(waits.recorded(-inf, inf))
-    meta = replace(_meta(source, title), unit="ms", event="waiting", frequency="", window=window)
+    title = "Off-CPU"
+    meta = replace(_meta(source, title), unit="ms", event="waiting", frequency="")
     return [Flamegraph(title, _OFF_CPU_CAPTION, write_svg(groups, source.table, meta, _VIEW))]
 
 

@@ -117,6 +117,19 @@ async def test_a_running_process_is_distinguished_from_a_sleeping_one() -> None:
     assert all(interval.thread_count == 1 for interval in intervals)
 
 
+IDLE_POOL = """
+import threading, time
+for _ in range(40): threading.Thread(target=time.sleep, args=(60,)).start()
+print("ready")
+"""
+
+
+async def test_each_thread_of_a_large_pool_has_its_own_counters() -> None:
+    reading = (await watch_program(python(IDLE_POOL)))[-1]
+
+    assert len({thread.tid for thread in reading.threads}) == 41
+
+
 THREAD_PER_REQUEST = """
 import threading, time
 print("ready")
@@ -130,7 +143,7 @@ while True:
 async def test_short_lived_threads_are_aggregated() -> None:
     intervals = await watch_program(python(THREAD_PER_REQUEST), intervals=3)
 
-    assert intervals[-1].threads[0].tid == intervals[-1].pid
+    assert intervals[-1].pid in [thread.tid for thread in intervals[-1].threads]
     others = [thread for interval in intervals for thread in interval.threads if thread.tid == 0]
     assert len(others) == 3
     assert (
@@ -144,10 +157,10 @@ async def test_short_lived_threads_are_aggregated() -> None:
 @pytest.mark.parametrize(
     ("syscall", "state", "wchan", "expected"),
     [
-        ("17 0x3 0 0 0 0 0 0 0", "D", "folio_wait_bit_common", KernelState.DISK),
+        ("17 0x3 0 0 0 0 0 0x7ffc 0x55b5", "D", "folio_wait_bit_common", KernelState.DISK),
         ("-1 0x7ffc 0x55b5", "D", "folio_wait_bit_common", KernelState.DISK),
         ("-1 0x7ffc 0x55b5", "D", "madvise_do_behavior", KernelState.MUTEX),
-        ("17 0x3 0 0 0 0 0 0 0", "S", "0", KernelState.OTHER),
+        ("17 0x3 0 0 0 0 0 0x7ffc 0x55b5", "S", "0", KernelState.OTHER),
     ],
 )
 def test_uninterruptible_sleep_means_a_disk_or_a_kernel_lock(

@@ -11,7 +11,7 @@ from urllib.parse import quote
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.events import WALL_CLOCK, RuntimeSampleBatch, StackSample, WaitBatch, WaitState
+from kvtop.events import BLOCKED, WALL_CLOCK, RuntimeSampleBatch, StackSample, WaitBatch
 from kvtop.fleet.clickhouse import queries
 from kvtop.fleet.clickhouse.address import parse_destination
 from kvtop.fleet.clickhouse.batch import Batch
@@ -126,7 +126,7 @@ def test_names_and_labels_are_not_interpreted_as_sql(url: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("event", "batch_type", "sample_event"),
-    [("off-cpu", WaitBatch, WaitState.BLOCKED), ("wall", RuntimeSampleBatch, WALL_CLOCK)],
+    [("off-cpu", WaitBatch, BLOCKED), ("wall", RuntimeSampleBatch, WALL_CLOCK)],
 )
 def test_waits_are_stored_as_counts_and_time(
     url: str, event: str, batch_type: type[WaitBatch], sample_event: str
