@@ -22,7 +22,6 @@ class SessionApp(ScreenApp):
         self.scope = Scope(session.config.window)
         self.label: str | None = None
         self.paused = False
-        """Whether off-CPU time is recorded even while no screen shows it."""
 
     @property
     def state(self) -> RunState:

@@ -17,7 +17,7 @@ from kvtop.events import PYTHON_SAMPLER, Batch, CollectorStatus, Event, Health, 
 from kvtop.events.trace import TraceReading
 from kvtop.profile.ring import SampleRing, WaitRing
 from kvtop.profile.stacks import MAX_STACK_BYTES, StackTable
-from kvtop.recording.aliases import aliases_for
+from kvtop.recording.aliases import RETIRED_EVENTS, aliases_for
 from kvtop.recording.codec import DecodeError, Decoder, Schema, decode_int
 from kvtop.recording.lines import decode_event
 from kvtop.recording.meta import MAGIC, VERSION, RecordingError, RecordingMeta
@@ -233,6 +233,8 @@ class _EventParser:
         """Return the event in a line, or None if the line has another purpose."""
         if not isinstance(line, list) or not line or not isinstance(line[0], str):
             raise DecodeError("expected an array that starts with a type")
+        if line[0] in RETIRED_EVENTS:
+            return None
         if line[0] == END:
             self.saw_end = True
             return None

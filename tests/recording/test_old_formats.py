@@ -13,7 +13,7 @@ from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.rules.network import FixedConcurrency
 from kvtop.events import ON_CPU, WALL_CLOCK, ProcessActivity, RuntimeSampleBatch
 from kvtop.profile.scope import WHOLE_RUN
-from kvtop.recording.aliases import aliases_for
+from kvtop.recording.aliases import RETIRED_EVENTS, aliases_for
 from kvtop.recording.reader import Recording
 from kvtop.recording.writer import schema
 
@@ -72,7 +72,7 @@ def current_field_paths(class_name: str) -> set[str]:
     return paths
 
 
-@pytest.mark.parametrize("stored_class", STORED_SCHEMA)
+@pytest.mark.parametrize("stored_class", sorted(STORED_SCHEMA.keys() - RETIRED_EVENTS))
 def test_every_field_of_format_1_maps_to_a_distinct_current_field(stored_class: str) -> None:
     """Unknown fields are ignored, so a rename without an alias would silently lose data."""
     aliases = aliases_for(1)

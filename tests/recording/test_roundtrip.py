@@ -182,6 +182,15 @@ def test_additions_of_a_newer_minor_version_are_skipped(tmp_path: Path) -> None:
     assert not recording.warning
 
 
+def test_a_retired_event_is_ignored_without_a_warning(tmp_path: Path) -> None:
+    path = write(tmp_path / "a.kvtop", [], table_of())
+
+    recording = Recording.open(edit_lines(path, lambda lines: lines.insert(1, ["WaitStats", 1.0])))
+
+    assert list(recording.events()) == []
+    assert recording.skipped == 0
+
+
 def test_a_field_that_an_older_version_lacks_gets_its_default(tmp_path: Path) -> None:
     path = write(tmp_path / "a.kvtop", [Marker(STARTED, MarkerKind.NOTE, "x", "node0")], table_of())
 
