@@ -35,7 +35,14 @@ from kvtop.analysis.requests.tail_latency import Explanation, explain
 from kvtop.cli.main import build_parser
 from kvtop.config.settings import load
 from kvtop.diagnosis.messages.requests import describe_explanation
-from kvtop.events import Event, RequestTrace, StallCause, StressStats
+from kvtop.events import (
+    Event,
+    RequestTrace,
+    StallCause,
+    StallKind,
+    StressStats,
+    ThreadState,
+)
 from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor.protocol import Start, Stress
 from kvtop.workload.supervisor.temporary_cluster import TemporaryCluster
@@ -62,7 +69,7 @@ class Cause(NamedTuple):
 
     stall_signal: int | None
     targets: tuple[int, ...]
-    expected: StallCause | None
+    expected: StallKind | None
     """None if the stall must not be blamed, because it does not delay any request."""
     paused: tuple[int, ...] = ()
 
@@ -78,15 +85,15 @@ class Cause(NamedTuple):
 
 CAUSES = {
     "the only follower's disk": Cause(
-        DISK, (FOLLOWER,), StallCause.FDATASYNC, paused=(OTHER_FOLLOWER,)
+        DISK, (FOLLOWER,), ThreadState.DISK, paused=(OTHER_FOLLOWER,)
     ),
-    "both followers' disks": Cause(DISK, FOLLOWERS, StallCause.FDATASYNC),
+    "both followers' disks": Cause(DISK, FOLLOWERS, ThreadState.DISK),
     "blocking call": Cause(BLOCK, (LEADER,), StallCause.BLOCKED),
     "other code": Cause(COMPUTE, (LEADER,), StallCause.CODE),
     "garbage collection": Cause(COLLECT, (LEADER,), StallCause.GC),
     "apply": Cause(APPLY, (LEADER,), StallCause.APPLY),
     "network of both followers": Cause(CUT, FOLLOWERS, StallCause.NETWORK),
-    "GIL": Cause(GIL, (LEADER,), StallCause.GIL),
+    "GIL": Cause(GIL, (LEADER,), ThreadState.GIL),
     "large value": Cause(LARGE, (CLIENT,), StallCause.LARGE),
     "one of two followers' disks": Cause(DISK, (FOLLOWER,), None),
     "nothing": Cause(None, (), None),
@@ -165,7 +172,7 @@ async def check_causes(runs: int, chosen: list[str], rate: int) -> int:
             explanation, targets = await cluster.plant(CAUSES[name])
             pressure = (_cpu_pressure_seconds() - pressure_before) / WINDOW_SECONDS
             total[name] += 1
-            if explanation.kind is StallCause.NO_CPU and pressure > SATURATED_SHARE:
+            if explanation.kind is ThreadState.RUNNABLE and pressure > SATURATED_SHARE:
                 saturated[name] += 1
                 outcome = "saturated"
             elif CAUSES[name].is_explained_by(explanation, targets):

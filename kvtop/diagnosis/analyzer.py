@@ -26,7 +26,13 @@ from kvtop.diagnosis.rules.cluster import SlowRequests
 from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.snapshot import StackQueries, take_snapshot
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events import PYTHON_SAMPLER, WALL_CLOCK, Health, ProcessUsage, StallCause
+from kvtop.events import (
+    PYTHON_SAMPLER,
+    WALL_CLOCK,
+    Health,
+    ProcessUsage,
+    ThreadState,
+)
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope
 from kvtop.state.run_state import RunState
@@ -236,7 +242,7 @@ def _add_slow_requests(analysis: Analysis, requests: Explanation) -> None:
     if evidence is None:
         return
     host_is_saturated = any(problem.kind is Kind.CPU_WAIT for problem in analysis.problems)
-    if evidence.cause is StallCause.NO_CPU and host_is_saturated:
+    if evidence.cause is ThreadState.RUNNABLE and host_is_saturated:
         checks.reject("superseded by host-cpu-saturated")
     else:
         analysis.problems.append(standalone_detection(evidence, checks))

@@ -19,7 +19,6 @@ from kvtop.diagnosis.rules.event_loop import WorkersBusy
 from kvtop.diagnosis.rules.network import BusyUpstream, TooFewConnections
 from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events import Activity
 
 _SUPERSEDED_BY_MEASUREMENT = BusyUpstream, TooFewConnections
 """These estimate from polls what the requests show directly."""
@@ -58,7 +57,7 @@ def _is_refuted(problem: Detection, cause: MeasuredCause) -> bool:
         return True
     if problem.kind is not Kind.CPU or problem.evidence.has_own_headline:
         return False
-    needs_cpu = cause.activity in (Activity.ON_CPU, Activity.RUNNABLE)
+    needs_cpu = cause.activity in (ThreadState.ON_CPU, ThreadState.RUNNABLE)
     if needs_cpu and not cause.hops and not cause.is_garbage_collection:
         return False
     problem.evaluation.reject("the slow requests spend their time elsewhere")
@@ -68,7 +67,7 @@ def _is_refuted(problem: Detection, cause: MeasuredCause) -> bool:
 def _is_related(problem: Detection, measured: SlowEndpoint) -> bool:
     cause = measured.cause
     if problem.kind in _CAUSES_OF_RUN_QUEUE_DELAY:
-        return cause.activity is Activity.RUNNABLE
+        return cause.activity is ThreadState.RUNNABLE
     if not isinstance(problem.evidence, BottleneckRule):
         return problem.kind in _CAUSES_OF_ANY_DELAY
     if not measured.is_tail or _is_about_parked_wait(problem, cause):
@@ -81,7 +80,7 @@ def _is_related(problem: Detection, measured: SlowEndpoint) -> bool:
 
 def _is_about_parked_wait(problem: Detection, cause: MeasuredCause) -> bool:
     """Return whether a problem is about waiting goroutines or tasks, which the kernel misses."""
-    is_parked = cause.activity is Activity.PARKED and not cause.hops
+    is_parked = cause.activity is ThreadState.IDLE and not cause.hops
     return is_parked and problem.kind is not Kind.CPU
 
 
@@ -93,7 +92,7 @@ def _is_client_of_idle_thread(problem: Detection, cause: MeasuredCause) -> bool:
     """
     if problem.context is None or problem.context.wait.state is not ThreadState.UPSTREAM:
         return False
-    return cause.activity is Activity.PARKED and not cause.hops and cause.function is not None
+    return cause.activity is ThreadState.IDLE and not cause.hops and cause.function is not None
 
 
 def _says_more(problem: Detection, measured: SlowEndpoint) -> bool:
@@ -107,5 +106,7 @@ def _says_more(problem: Detection, measured: SlowEndpoint) -> bool:
     if _is_about_parked_wait(problem, measured.cause):
         return problem.function is not None
     # The breakdown has more samples of the program's own functions, and knows more kinds of waits.
-    is_in_program = not measured.cause.hops and measured.cause.activity is not Activity.CONNECTION
+    is_in_program = (
+        not measured.cause.hops and measured.cause.activity is not ThreadState.CONNECTION
+    )
     return is_in_program and not measured.is_tail and problem.function is not None

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import Literal
 
 from kvtop.events.field_types import Label, ProcessId, Timestamp
+from kvtop.events.threads import ThreadState
 
 REQUEST_TRACER = "requests"
 """The name of the collector that measures requests in the kernel."""
@@ -16,45 +18,58 @@ PORT_PREFIX, UNIX_SOCKET = "port ", "Unix socket"
 _MIN_TRACED_SECONDS = 0.001
 
 
-class Activity(StrEnum):
-    """The state of the thread that a request depended on."""
+StepState = Literal[
+    ThreadState.ON_CPU,
+    ThreadState.RUNNABLE,
+    ThreadState.DISK,
+    ThreadState.KERNEL,
+    ThreadState.LOCK,
+    ThreadState.FILE_LOCK,
+    ThreadState.SLEEP,
+    ThreadState.INPUT,
+    ThreadState.OUTPUT,
+    ThreadState.CHILD,
+    ThreadState.STOPPED,
+    ThreadState.IDLE,
+    ThreadState.UPSTREAM,
+    ThreadState.CONNECTION,
+    ThreadState.UNOBSERVED,
+]
+"""The state of the thread that a request depended on.
 
-    ON_CPU = "on CPU"
-    RUNNABLE = "waiting for a CPU"
-    DISK = "waiting for the disk"
-    KERNEL = "blocked in the kernel"
-    LOCK = "waiting for a lock"
-    FILE_LOCK = "waiting for a file lock"
-    SLEEP = "sleeping"
-    READ = "blocked reading"
-    WRITE = "blocked writing"
-    CHILD = "waiting for a child process"
-    STOPPED = "stopped by a signal"
-    PARKED = "not being worked on"
-    """The thread was idle: the request waited for a timer or an event."""
-    UPSTREAM = "waiting for a response"
-    """The time of a call that is not explained by the other server's own request."""
-    CONNECTION = "queued for a connection"
-    UNKNOWN = "not traced"
+If that is idle, the request waited for a timer or an event. `ThreadState.UPSTREAM` is the time of a
+call that is not explained by the other server's own request.
+"""
+STEP_NAMES: dict[StepState, str] = {
+    ThreadState.ON_CPU: "on CPU",
+    ThreadState.RUNNABLE: "waiting for a CPU",
+    ThreadState.DISK: "waiting for the disk",
+    ThreadState.KERNEL: "blocked in the kernel",
+    ThreadState.LOCK: "waiting for a lock",
+    ThreadState.FILE_LOCK: "waiting for a file lock",
+    ThreadState.SLEEP: "sleeping",
+    ThreadState.INPUT: "blocked reading",
+    ThreadState.OUTPUT: "blocked writing",
+    ThreadState.CHILD: "waiting for a child process",
+    ThreadState.STOPPED: "stopped by a signal",
+    ThreadState.IDLE: "not being worked on",
+    ThreadState.UPSTREAM: "waiting for a response",
+    ThreadState.CONNECTION: "queued for a connection",
+    ThreadState.UNOBSERVED: "not traced",
+}
 
 
 class StallCause(StrEnum):
-    """Why a thread, or a whole node, made no progress."""
+    """What held up the requests of a cluster, if no state of a thread says it."""
 
-    FDATASYNC = "fdatasync"
     GC = "garbage collection"
     APPLY = "apply"
     """The state machine was applying writes."""
     SNAPSHOT = "snapshot"
-    NO_CPU = "no CPU"
     NO_LEADER = "no leader"
     """The cluster had no leader, as reported by the node that was elected next."""
-    PAUSED = "paused"
-    """A signal had stopped the process."""
     CODE = "other code"
     BLOCKED = "a blocking call"
-    GIL = "the GIL"
-    """Another thread of the process held the GIL."""
     LARGE = "a large value"
     NETWORK = "the network"
     """Packets were lost and retransmitted."""
@@ -63,11 +78,25 @@ class StallCause(StrEnum):
     QUEUE = "other requests"
 
 
+StallKind = (
+    StallCause
+    | Literal[ThreadState.DISK, ThreadState.RUNNABLE, ThreadState.STOPPED, ThreadState.GIL]
+)
+STALL_NAMES: dict[StallKind, str] = {
+    ThreadState.DISK: "fdatasync",
+    ThreadState.RUNNABLE: "no CPU",
+    ThreadState.STOPPED: "paused",
+    ThreadState.GIL: "the GIL",
+    **{cause: cause.value for cause in StallCause},
+}
+"""As the store reports them, and as waterfalls show them."""
+
+
 @dataclass(frozen=True, slots=True)
 class Stall:
     """A period in which a thread could not make progress. Stalls under 2 ms are not reported."""
 
-    kind: StallCause
+    kind: StallKind
     began: Timestamp
     ended: Timestamp
     on_event_loop: bool
@@ -135,18 +164,18 @@ class Step:
     ended: Timestamp
     thread: ProcessId = 0
     """The kernel's ID of the thread that executed it, or 0 if unknown."""
-    activity: Activity | None = None
+    activity: StepState | None = None
     """This and the following fields are set only for steps that the kernel measured."""
     hops: tuple[Hop, ...] = ()
     """The chain of servers that leads to the thread; empty for the target's own threads."""
     queued_at: str = ""
     """The server that had not read the request yet, if any."""
     behind: str = ""
-    """The other request that the thread served. For `Activity.CONNECTION`: the server to call."""
+    """The other request that the thread served. For `ThreadState.CONNECTION`: the server."""
     other_thread: str = ""
     """The thread's name, if the request's own thread was waiting for this one."""
     connection_limit: int = 0
-    """For `Activity.CONNECTION`: how many calls were in flight."""
+    """For `ThreadState.CONNECTION`: how many calls were in flight."""
 
     @property
     def seconds(self) -> float:

@@ -52,6 +52,44 @@ class KernelState(StrEnum):
     """The thread existed, but nothing saw what it did."""
 
 
+class ThreadState(StrEnum):
+    """What a thread does with its time. The values appear in tables and in JSON output."""
+
+    ON_CPU = "on CPU"
+    RUNNABLE = "waits for a CPU"
+    LOCK = "waits for a lock"
+    GIL = "waits for Python's GIL"
+    CONNECTION = "waits for a free pool connection"
+    FILE_LOCK = "waits for a file lock"
+    TRANSACTION = "waits for another transaction's lock"
+    DISK = "waits for disk I/O"
+    UPSTREAM = "waits for a response"
+    CHILD = "waits for a child process"
+    OUTPUT = "waits for its output to be read"
+    QUEUE = "waits for space in a full queue"
+    THREAD = "waits for another thread"
+    SLEEP = "sleeps"
+    TASK = "waits for a timer or another task"
+    CLIENT = "waits for one client while others queue"
+    KERNEL = "is blocked in the kernel"
+    INPUT = "waits for input"
+    """Only the steps of requests have these two. Without a request, a reading thread is idle."""
+    IDLE = "idle"
+    """It waits for work."""
+    STOPPED = "is stopped"
+    """By a signal or a debugger."""
+    UNOBSERVED = "not observed"
+    """The thread existed, but nothing saw what it did."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the thread is known to work, or to wait for something that delays its work."""
+        return self not in _INACTIVE_STATES
+
+
+_INACTIVE_STATES = frozenset((ThreadState.IDLE, ThreadState.STOPPED, ThreadState.UNOBSERVED))
+
+
 class Precision(StrEnum):
     """How the length of an interval is known."""
 

@@ -14,6 +14,7 @@ from math import inf
 from typing import Any
 
 from kvtop.events import (
+    STALL_NAMES,
     CounterReading,
     Event,
     Marker,
@@ -152,7 +153,9 @@ class _Converter:
             yield from self._span(label, "leader", "quorum", batch.received_at, quorum_at, args)
             yield from self._span(label, "leader", "response", quorum_at, batch.answered_at, {})
         for stall in trace.stalls:
-            yield from self._span(label, "stall", stall.kind.value, stall.began, stall.ended, {})
+            yield from self._span(
+                label, "stall", STALL_NAMES[stall.kind], stall.began, stall.ended, {}
+            )
 
     def _marker(self, marker: Marker) -> Iterator[_TraceEvent]:
         name = f"{marker.kind.value}: {marker.text}"

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from kvtop.analysis.requests.stages import Request, Stage
+from kvtop.events import STALL_NAMES
 from kvtop.util.formatting import duration_text
 
 # Both are shares of the request's latency.
@@ -70,7 +71,7 @@ def _cause_bars(request: Request, stage: Stage) -> list[Bar]:
     spans_by_cause: defaultdict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
     for cause in stage.causes:
         span = cause.began - request.began, cause.ended - request.began
-        spans_by_cause[cause.kind.value, cause.process].append(span)
+        spans_by_cause[STALL_NAMES[cause.kind], cause.process].append(span)
     causes = _bars_of(spans_by_cause, is_cause=True)
     min_seconds = _MIN_CAUSE_SHARE * request.seconds
     rows = [bar for bar in causes if bar.seconds >= min_seconds and bar.name != stage.name]

@@ -13,12 +13,12 @@ import dataclasses
 import json
 import reprlib
 from collections.abc import Callable, Mapping
-from enum import Enum
+from enum import Enum, EnumType
 from functools import cache
 from types import NoneType, UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
-from kvtop.recording.aliases import NO_ALIASES, Aliases
+from kvtop.recording.aliases import FORMER_VALUES, NO_ALIASES, Aliases
 from kvtop.util.sanitize import safe_text
 
 Decode = Callable[[object], Any]
@@ -104,17 +104,17 @@ class Decoder:
             return self._build_tuple(arguments)
         if value_type == Mapping[int, int]:
             return _decode_counts
-        if isinstance(value_type, type):
-            if dataclasses.is_dataclass(value_type):
-                return self._build_dataclass(value_type)
-            if issubclass(value_type, Enum):
-                return _build_enum(value_type)
-        return _SCALAR_DECODERS[value_type]
+        if isinstance(value_type, type) and dataclasses.is_dataclass(value_type):
+            return self._build_dataclass(value_type)
+        members = _enum_members(value_type)
+        return _build_enum(members) if members else _SCALAR_DECODERS[value_type]
 
     def _build_union(self, choices: list[Any]) -> Decode:
-        """Build a decoder for a single type, or for a union of dataclasses."""
+        """Build a decoder for a single type, or for a union of dataclasses or of enums."""
         if len(choices) == 1:
             return self._decoder_for(choices[0])
+        if members := [member for choice in choices for member in _enum_members(choice)]:
+            return _build_enum(members)
         classes = {choice.__name__: choice for choice in choices}
 
         def decode(raw: object) -> Any:
@@ -203,12 +203,22 @@ def _nest(values: dict[str, object]) -> dict[str, object]:
     return {**plain, **groups}
 
 
-def _build_enum(enum: type[Enum]) -> Decode:
-    members: dict[object, Enum] = {member.value: member for member in enum}
+def _enum_members(value_type: Any) -> list[Enum]:
+    """Return the members of an enum, or those that a ``Literal`` lists. Other types have none."""
+    if get_origin(value_type) is Literal:
+        return list(get_args(value_type))
+    return list(value_type) if isinstance(value_type, EnumType) else []
+
+
+def _build_enum(allowed: list[Enum]) -> Decode:
+    members: dict[object, Enum] = {member.value: member for member in allowed}
+    for value, member in FORMER_VALUES.items():
+        if members.get(member.value) is member:
+            members[value] = member
 
     def decode(raw: object) -> Enum:
         if not isinstance(raw, str | int) or raw not in members:
-            raise DecodeError(f"unknown {enum.__name__}")
+            raise DecodeError(f"unknown {type(allowed[0]).__name__}")
         return members[raw]
 
     return decode

@@ -20,6 +20,7 @@ from pathlib import Path
 from kvtop.collectors.cluster.etcd_log import to_trace
 from kvtop.config.settings import Config
 from kvtop.events import (
+    STALL_NAMES,
     ClientRequest,
     CollectorStatus,
     Emit,
@@ -32,7 +33,6 @@ from kvtop.events import (
     RequestTrace,
     Role,
     Stall,
-    StallCause,
     StressStats,
     Target,
     TargetsChanged,
@@ -52,6 +52,7 @@ MAX_SECONDS_TO_STOP = 10.0
 _MAX_MESSAGE_BYTES = 1 << 20
 _MAX_ERRORS_KEPT = 20
 _MAX_EXIT_REASON_LENGTH = 200
+_STALL_KINDS = {name: kind for kind, name in STALL_NAMES.items()}
 _CRASH_SIGNALS = signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL
 
 
@@ -339,7 +340,7 @@ class SupervisorProcess:
                 label=event.name,
                 requests=tuple(ClientRequest(*row) for row in event.requests),
                 batches=tuple(batches),
-                stalls=tuple(Stall(StallCause(row[0]), *row[1:]) for row in event.stalls),
+                stalls=tuple(Stall(_STALL_KINDS[row[0]], *row[1:]) for row in event.stalls),
             )
         )
 

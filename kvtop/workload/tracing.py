@@ -54,7 +54,7 @@ Row = tuple[Any, ...]
 
 
 class Cause(StrEnum):
-    """Why a thread stalled. The store imports nothing above it, so this mirrors `StallCause`."""
+    """Why a thread stalled. The store imports nothing above it, so this mirrors `STALL_NAMES`."""
 
     FDATASYNC = "fdatasync"
     GC = "garbage collection"

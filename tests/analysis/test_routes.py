@@ -5,7 +5,12 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.requests.routes import CPU, QUEUED, Traffic, measure_traffic
-from kvtop.events import Activity, Hop, RouteStats, ServedRequests
+from kvtop.events import (
+    Hop,
+    RouteStats,
+    ServedRequests,
+    ThreadState,
+)
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import part, route, serve
 
@@ -43,9 +48,9 @@ def test_an_unanswered_request_counts_once_with_its_latest_age() -> None:
 def test_the_time_of_a_route_is_divided_among_servers_cpu_and_queues() -> None:
     scenario = serve(
         Scenario(),
-        part(Activity.ON_CPU, 0.01, queued_at="shop"),
-        part(Activity.ON_CPU, 0.03),
-        part(Activity.DISK, 0.06, hops=(Hop("postgres", 9),)),
+        part(ThreadState.ON_CPU, 0.01, queued_at="shop"),
+        part(ThreadState.ON_CPU, 0.03),
+        part(ThreadState.DISK, 0.06, hops=(Hop("postgres", 9),)),
     )
 
     [orders] = traffic_of(scenario).routes

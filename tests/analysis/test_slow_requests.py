@@ -23,11 +23,13 @@ from kvtop.events import (
     Role,
     Stall,
     StallCause,
+    StallKind,
     Step,
     StressStats,
     Target,
     TargetsChanged,
     ThreadActivity,
+    ThreadState,
     TimedRequest,
 )
 from kvtop.formats.waterfall import lines
@@ -79,7 +81,7 @@ class Cluster:
                 LeaderBatch(received_at, quorum_at, quorum_at, voter, write, numbers)
             )
 
-    def stall(self, label: str, kind: StallCause, began: float, ended: float, loop: bool) -> None:
+    def stall(self, label: str, kind: StallKind, began: float, ended: float, loop: bool) -> None:
         self.stalls[label].append(Stall(kind, began, ended, loop))
 
     def explain(self, median_seconds: float = MEDIAN_SECONDS, *markers: Marker) -> Explanation:
@@ -148,7 +150,7 @@ def test_requests_that_are_slow_in_different_stages_have_no_common_cause() -> No
     ],
 )
 def test_a_common_cause_outranks_a_single_much_slower_request(
-    kind: StallCause | None, text: str, delay: str
+    kind: StallKind | None, text: str, delay: str
 ) -> None:
     cluster = Cluster()
     for second in range(5):
@@ -167,7 +169,7 @@ def test_queued_requests_do_not_dilute_the_cause_of_their_predecessor() -> None:
     cluster = Cluster()
     for second in range(5):
         cluster.request(float(second), majority=0.2)
-        cluster.stall(FOLLOWER, StallCause.FDATASYNC, second + 0.001, second + 0.2, loop=False)
+        cluster.stall(FOLLOWER, ThreadState.DISK, second + 0.001, second + 0.2, loop=False)
         for _ in range(9):
             queued = ClientRequest(second + 0.01, second + 0.203, True, PORT, 99, second + 0.201)
             cluster.requests.append(queued)
@@ -183,21 +185,21 @@ def test_names_the_disk_of_the_follower_that_completed_the_majority() -> None:
     cluster = Cluster()
     for second in range(10):
         cluster.request(float(second), majority=0.041)
-        cluster.stall(FOLLOWER, StallCause.FDATASYNC, second + 0.001, second + 0.041, loop=False)
-        cluster.stall(OTHER, StallCause.FDATASYNC, second + 0.001, second + 0.4, loop=False)
+        cluster.stall(FOLLOWER, ThreadState.DISK, second + 0.001, second + 0.041, loop=False)
+        cluster.stall(OTHER, ThreadState.DISK, second + 0.001, second + 0.4, loop=False)
     explanation = cluster.explain()
     assert headline_and_detail(explanation) == (
         "p99 spike: fdatasync on node1 stalled for 40 ms",
         "10 of the 10 slowest writes spent 40 ms of 42 ms on this.",
     )
-    assert (explanation.kind, explanation.process) == (StallCause.FDATASYNC, FOLLOWER)
+    assert (explanation.kind, explanation.process) == (ThreadState.DISK, FOLLOWER)
     assert explanation.requests[0].longest_stage.name == "majority"
 
 
 def test_the_waterfall_shows_stages_causes_and_unexplained_time() -> None:
     cluster = Cluster()
     cluster.request(1.0, majority=0.039)
-    cluster.stall(FOLLOWER, StallCause.FDATASYNC, 1.0105, 1.0305, loop=False)
+    cluster.stall(FOLLOWER, ThreadState.DISK, 1.0105, 1.0305, loop=False)
     assert lines(cluster.explain().requests[0], 60) == [
         "40 ms: write of client0",
         "to the leader        node0    █                       500 µs",
@@ -214,7 +216,7 @@ def test_names_both_disks_if_either_follower_completes_the_majority() -> None:
     for second in range(10):
         voter = (FOLLOWER, OTHER)[second % 2]
         cluster.request(float(second), majority=0.041, voter=voter)
-        cluster.stall(voter, StallCause.FDATASYNC, second + 0.001, second + 0.041, loop=False)
+        cluster.stall(voter, ThreadState.DISK, second + 0.001, second + 0.041, loop=False)
     assert "fdatasync on node1 or node2" in headline_of(cluster.explain())
 
 
@@ -223,13 +225,13 @@ EVENT_LOOP_STALLS = (
     StallCause.APPLY,
     StallCause.CODE,
     StallCause.BLOCKED,
-    StallCause.GIL,
+    ThreadState.GIL,
     StallCause.LARGE,
 )
 
 
 @pytest.mark.parametrize("kind", EVENT_LOOP_STALLS)
-def test_names_the_stall_of_the_leaders_event_loop(kind: StallCause) -> None:
+def test_names_the_stall_of_the_leaders_event_loop(kind: StallKind) -> None:
     cluster = Cluster()
     for second in range(10):
         cluster.request(float(second), before=0.04, write=False, is_reported=second % 2 == 0)
@@ -246,7 +248,7 @@ def test_run_queue_delay_takes_precedence_over_a_simultaneous_fdatasync() -> Non
     cluster = Cluster()
     for second in range(10):
         cluster.request(float(second), majority=0.041)
-        for kind in (StallCause.FDATASYNC, StallCause.NO_CPU):
+        for kind in (ThreadState.DISK, ThreadState.RUNNABLE):
             cluster.stall(FOLLOWER, kind, second + 0.001, second + 0.041, loop=False)
     assert "waited 40 ms for a CPU" in headline_of(cluster.explain())
 
@@ -330,7 +332,7 @@ def test_retries_before_the_first_election_are_ignored() -> None:
         cluster.request(1.0, retried=3.0)
     for second in range(5, 15):
         cluster.request(float(second), majority=0.041)
-        cluster.stall(FOLLOWER, StallCause.FDATASYNC, second + 0.001, second + 0.041, loop=False)
+        cluster.stall(FOLLOWER, ThreadState.DISK, second + 0.001, second + 0.041, loop=False)
     explanation = cluster.explain()
     assert headline_of(explanation).startswith("p99 spike: fdatasync on node1")
     assert len(explanation.requests) == 10
@@ -362,7 +364,7 @@ def test_uniformly_slow_writes_are_disk_bound() -> None:
     cluster = Cluster()
     for second in range(10):
         cluster.request(float(second), majority=0.038)
-        cluster.stall(FOLLOWER, StallCause.FDATASYNC, second + 0.001, second + 0.033, loop=False)
+        cluster.stall(FOLLOWER, ThreadState.DISK, second + 0.001, second + 0.033, loop=False)
     assert (
         headline_of(cluster.explain(0.039))
         == "Writes are disk-bound: fdatasync takes 82% of their latency"
@@ -419,7 +421,7 @@ def test_the_step_of_unusually_slow_requests_outranks_an_always_long_step() -> N
     assert detail_of(explanation).startswith("7 of the 7 slowest requests")
 
 
-def functions_during_one_stall(kind: StallCause) -> list[StallFunction]:
+def functions_during_one_stall(kind: StallKind) -> list[StallFunction]:
     state = filled()
     change(state, START + 60, 1.0, 2, 300)  # In this second, node1 runs mostly one function.
     stall = Cause(StallCause.CODE, "node1", START + 60.1, START + 60.9)
@@ -434,7 +436,7 @@ def test_functions_during_a_stall_are_compared_with_their_usual_share() -> None:
 
 
 def test_no_function_is_named_for_a_stall_that_is_off_the_cpu() -> None:
-    assert functions_during_one_stall(StallCause.FDATASYNC) == []
+    assert functions_during_one_stall(ThreadState.DISK) == []
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,6 @@ from kvtop.compare.model import Selection
 from kvtop.events import (
     ON_CPU,
     WALL_CLOCK,
-    Activity,
     CommandExit,
     Event,
     RequestTrace,
@@ -28,6 +27,7 @@ from kvtop.events import (
     ServedRequests,
     StackSample,
     Step,
+    ThreadState,
 )
 from kvtop.formats.schemas import DIFF
 from kvtop.profile.frames import managed_frame
@@ -102,7 +102,7 @@ class Command:
         if not self.acceptor:
             return []
         seconds = sum(self.waits.values())
-        step = Step("idle", 0.0, seconds, WORKER, Activity.PARKED, other_thread="python")
+        step = Step("idle", 0.0, seconds, WORKER, ThreadState.IDLE, other_thread="python")
         request = timed("GET /", [step], STARTED + sum(self.cpu.values()))
         return [
             RequestTrace(end, "python", timed=(request,), is_measured=True),

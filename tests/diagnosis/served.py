@@ -6,7 +6,15 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from kvtop.events import Activity, RequestTrace, RouteStats, ServedRequests, Step, TimedRequest
+from kvtop.events import (
+    STEP_NAMES,
+    RequestTrace,
+    RouteStats,
+    ServedRequests,
+    Step,
+    StepState,
+    TimedRequest,
+)
 from kvtop.util.histogram import Histogram
 from tests.diagnosis.scenario import IN_EPOLL, PID, SERVER, Scenario
 
@@ -17,9 +25,9 @@ def light_server(**fields: Any) -> Scenario:
     return Scenario().process(IN_EPOLL, cpu=0.05, **{**SERVER, **fields})
 
 
-def part(activity: Activity, seconds: float, **fields: Any) -> Step:
+def part(activity: StepState, seconds: float, **fields: Any) -> Step:
     """Return a step that starts at 0. `serve` moves it into place."""
-    return Step(activity.value, 0.0, seconds, PID, activity, **fields)
+    return Step(STEP_NAMES[activity], 0.0, seconds, PID, activity, **fields)
 
 
 def route(name: str, seconds: float, count: int, **fields: Any) -> RouteStats:

@@ -64,8 +64,14 @@ def test_every_rule_class_is_registered_under_its_own_id() -> None:
     assert len({rule.id for rule in ALL_RULES}) == len(ALL_RULES)
 
 
+ONLY_IN_STEPS = ThreadState.KERNEL, ThreadState.INPUT
+
+
 @pytest.mark.parametrize(
-    "state", sorted({state for state in ThreadState if state.is_active} - {ThreadState.RUNNABLE})
+    "state",
+    sorted(
+        {state for state in ThreadState if state.is_active} - {ThreadState.RUNNABLE, *ONLY_IN_STEPS}
+    ),
 )
 def test_every_thread_state_ends_with_a_rule_that_always_matches(state: ThreadState) -> None:
     assert issubclass(BOTTLENECK_RULES[state][-1], FallbackRule)

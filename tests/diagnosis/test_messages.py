@@ -151,10 +151,9 @@ from kvtop.diagnosis.rules.summary import (
 )
 from kvtop.diagnosis.statement import Tables
 from kvtop.events import (
-    Activity,
     Hop,
     MemoryLimit,
-    StallCause,
+    StepState,
 )
 from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.profile.interpreters import RUBY
@@ -198,7 +197,7 @@ def cluster_examples() -> list[Rule]:
         )
         for rule in NodeRule.__subclasses__()
     ]
-    stall = CommonStall(StallCause.FDATASYNC, ("node2",), Affected(12, 71, "write", 0.203, 0.205))
+    stall = CommonStall(ThreadState.DISK, ("node2",), Affected(12, 71, "write", 0.203, 0.205))
     return [
         NoQuorum(no_quorum),
         NoLeader(healthy),
@@ -207,7 +206,7 @@ def cluster_examples() -> list[Rule]:
         NodeRestarted(healthy, "node0", ELECTION),
         Overloaded(healthy, LoadSummary(10_000, 5200, is_overloaded=True, p99_bound=None)),
         ClusterHealthy(healthy, None, has_new_load=True),
-        SlowRequests(StallCause.FDATASYNC, stall, 0.9),
+        SlowRequests(ThreadState.DISK, stall, 0.9),
         ClusterHealthy(healthy, LoadSummary(1000, 1000, is_overloaded=False, p99_bound=0.01)),
     ]
 
@@ -347,7 +346,7 @@ def lock_wait(blocker: Blocker, **fields: Any) -> Detection:
     return about(LockContention(), Context(Wait(ThreadState.LOCK), SELL, blocker=blocker, **fields))
 
 
-def slow_endpoint(activity: Activity, statistic: Statistic, **fields: Any) -> Detection:
+def slow_endpoint(activity: StepState, statistic: Statistic, **fields: Any) -> Detection:
     latency = Latency(statistic, 0.25, unanswered=7 if statistic is Statistic.UNANSWERED else 0)
     cause = MeasuredCause("GET /orders", latency, activity, 0.9, 0.002, server_share=0.96, **fields)
     return about(SlowEndpoint(cause), None)
@@ -407,18 +406,22 @@ DETECTIONS = [
         waiter=Waiter.TASK,
         calls=Calls(("asyncio.Semaphore.acquire",)),
     ),
-    slow_endpoint(Activity.ON_CPU, Statistic.P50, hops=TO_DATABASE, is_one_call=True, work=SORTING),
-    slow_endpoint(Activity.DISK, Statistic.UNANSWERED, hops=TO_DATABASE, queued_at="php-fpm"),
-    slow_endpoint(Activity.UPSTREAM, Statistic.P50, hops=(Hop("10.0.0.5:5432", 0),)),
-    slow_endpoint(Activity.ON_CPU, Statistic.P99, function=SELL, queued_at="node", behind="GET /x"),
-    slow_endpoint(Activity.SLEEP, Statistic.MAX, function=SELL, other_thread="worker"),
-    slow_endpoint(Activity.ON_CPU, Statistic.P99, is_garbage_collection=True),
-    slow_endpoint(Activity.ON_CPU, Statistic.P99, unnamed_runtime="Ruby"),
-    slow_endpoint(Activity.CONNECTION, Statistic.P50, behind="nginx", connection_limit=4),
-    slow_endpoint(Activity.PARKED, Statistic.P50),
-    slow_endpoint(Activity.PARKED, Statistic.P50, hops=TO_DATABASE, other_thread="mariadbd"),
-    slow_endpoint(Activity.PARKED, Statistic.P50, function=SELL, other_thread="acceptor"),
-    slow_endpoint(Activity.SLEEP, Statistic.P50, function=SELL, delays_others=True),
+    slow_endpoint(
+        ThreadState.ON_CPU, Statistic.P50, hops=TO_DATABASE, is_one_call=True, work=SORTING
+    ),
+    slow_endpoint(ThreadState.DISK, Statistic.UNANSWERED, hops=TO_DATABASE, queued_at="php-fpm"),
+    slow_endpoint(ThreadState.UPSTREAM, Statistic.P50, hops=(Hop("10.0.0.5:5432", 0),)),
+    slow_endpoint(
+        ThreadState.ON_CPU, Statistic.P99, function=SELL, queued_at="node", behind="GET /x"
+    ),
+    slow_endpoint(ThreadState.SLEEP, Statistic.MAX, function=SELL, other_thread="worker"),
+    slow_endpoint(ThreadState.ON_CPU, Statistic.P99, is_garbage_collection=True),
+    slow_endpoint(ThreadState.ON_CPU, Statistic.P99, unnamed_runtime="Ruby"),
+    slow_endpoint(ThreadState.CONNECTION, Statistic.P50, behind="nginx", connection_limit=4),
+    slow_endpoint(ThreadState.IDLE, Statistic.P50),
+    slow_endpoint(ThreadState.IDLE, Statistic.P50, hops=TO_DATABASE, other_thread="mariadbd"),
+    slow_endpoint(ThreadState.IDLE, Statistic.P50, function=SELL, other_thread="acceptor"),
+    slow_endpoint(ThreadState.SLEEP, Statistic.P50, function=SELL, delays_others=True),
     about(Serving(428, 0.002, 0.0084, 0.1), Context(ON_CPU, SELL)),
     about(RequestsUnknown(0, "Requests are not measured: it needs root; run it with sudo."), None),
     about(RequestsUnknown(0.05, multiplexed=("port 8080 (HTTP/2)",)), None),
@@ -433,6 +436,7 @@ def tables(*functions: AppFunction) -> Tables:
         for function in (SELL, None)
         for state in ThreadState
         if state not in (ThreadState.STOPPED, ThreadState.UNOBSERVED)
+        if state not in (ThreadState.KERNEL, ThreadState.INPUT)  # Only requests have these.
     ]
     profile = Profile(StackTable(), counts_by_thread={Origin(): {0: 1000}})
     return Tables(cpu=lambda: CpuFunctions(functions, profile), waits=lambda: waits)
@@ -457,7 +461,7 @@ def is_unexplained_cpu_time(detection: Detection) -> bool:
     match detection.evidence:
         case CpuHotspot():
             return detection.function in (None, SELL, NATIVE)
-        case SlowEndpoint(cause) if cause.activity is Activity.ON_CPU:
+        case SlowEndpoint(cause) if cause.activity is ThreadState.ON_CPU:
             return cause.work is None and not cause.is_garbage_collection
     return False
 

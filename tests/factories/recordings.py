@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from enum import Enum
 from pathlib import Path
 from types import UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from hypothesis import strategies as st
 
@@ -76,6 +76,8 @@ def strategy(hint: Any, table: StackTable) -> st.SearchStrategy[Any]:
         return st.tuples(*(strategy(argument, table) for argument in arguments))
     if hint is ThreadObservations:
         return observations(table)
+    if get_origin(hint) is Literal:
+        return st.sampled_from(get_args(hint))
     if hint is StackSample:
         ids, weights = st.integers(0, 2**31), st.integers(0, 2**40)
         stacks = st.sampled_from(sorted(table._stacks))

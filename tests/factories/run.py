@@ -30,10 +30,10 @@ from kvtop.events import (
     SampleBatch,
     StackSample,
     Stall,
-    StallCause,
     StressStats,
     Target,
     TargetsChanged,
+    ThreadState,
 )
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
@@ -263,7 +263,7 @@ def _traces(time: float, step: int) -> Iterator[Event]:
     numbers = ((4000, 2 * step, 2 * step),)
     batch = LeaderBatch(began + 0.0002, committed, committed + 0.0001, "node2", True, numbers)
     yield RequestTrace(time, "node1", batches=(batch,))
-    stall = Stall(StallCause.FDATASYNC, began + 0.0004, committed - 0.0001, False)
+    stall = Stall(ThreadState.DISK, began + 0.0004, committed - 0.0001, False)
     yield RequestTrace(time, "node2", stalls=(stall,))
 
 

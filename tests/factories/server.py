@@ -6,13 +6,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from kvtop.events import (
-    Activity,
     Event,
     Hop,
     RequestTrace,
     RouteStats,
     ServedRequests,
     Step,
+    ThreadState,
     TimedRequest,
 )
 from kvtop.state.run_state import RunState
@@ -52,8 +52,10 @@ def served(
             began = end - ORDERS.max_seconds
             called = began + ORDERS.max_seconds / 10
             steps = (
-                Step("on CPU", began, called, activity=Activity.ON_CPU),
-                Step("query", called, end, activity=Activity.ON_CPU, hops=(Hop("postgres", 880),)),
+                Step("on CPU", began, called, activity=ThreadState.ON_CPU),
+                Step(
+                    "query", called, end, activity=ThreadState.ON_CPU, hops=(Hop("postgres", 880),)
+                ),
             )
             yield RequestTrace(end, "node0", timed=(TimedRequest(ORDERS.name, began, end, steps),))
 

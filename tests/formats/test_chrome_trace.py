@@ -22,10 +22,10 @@ from kvtop.events import (
     SampleBatch,
     StackSample,
     Stall,
-    StallCause,
     StressStats,
     Target,
     TargetsChanged,
+    ThreadState,
     WaitBatch,
 )
 from kvtop.formats.chrome_trace import write_chrome_trace
@@ -51,7 +51,7 @@ def events(table: StackTable) -> list[Event]:
         ClientRequest(STARTED + 1.1, STARTED + 1.6, False, 9, 2, STARTED + 1.1),
     )
     batch = LeaderBatch(STARTED + 1.3, STARTED + 1.4, STARTED + 1.45, "node1", True, ((9, 1, 3),))
-    stall = Stall(StallCause.FDATASYNC, STARTED + 1.3, STARTED + 1.35, False)
+    stall = Stall(ThreadState.DISK, STARTED + 1.3, STARTED + 1.35, False)
     return [
         TargetsChanged(STARTED, (Target("node0", PID, Role.OTHER),)),
         # The second wait starts before the first ends, as can happen with two CPUs' clocks.

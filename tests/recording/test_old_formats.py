@@ -11,9 +11,18 @@ import pytest
 
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.rules.network import FixedConcurrency
-from kvtop.events import ON_CPU, WALL_CLOCK, ProcessActivity, RuntimeSampleBatch
+from kvtop.events import (
+    ON_CPU,
+    WALL_CLOCK,
+    ProcessActivity,
+    RuntimeSampleBatch,
+    StallKind,
+    StepState,
+    ThreadState,
+)
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.recording.aliases import RETIRED_EVENTS, aliases_for
+from kvtop.recording.codec import Decoder
 from kvtop.recording.reader import Recording
 from kvtop.recording.writer import schema
 
@@ -83,3 +92,8 @@ def test_every_field_of_format_1_maps_to_a_distinct_current_field(stored_class: 
     # kvtop.recording.upgrade reads the polls.
     assert set(paths) - {"wait_channels"} <= current_field_paths(class_name)
     assert len(set(paths)) == len(paths)
+
+
+def test_steps_and_stalls_that_were_stored_by_name_get_their_thread_state() -> None:
+    assert Decoder().value(StepState, "not being worked on") is ThreadState.IDLE
+    assert Decoder().value(StallKind, "no CPU") is ThreadState.RUNNABLE

@@ -10,7 +10,11 @@ from pathlib import Path
 import pytest
 
 from kvtop.analysis.requests.tail_latency import explain
-from kvtop.events import Event, RequestTrace, StallCause
+from kvtop.events import (
+    Event,
+    RequestTrace,
+    ThreadState,
+)
 from kvtop.session.supervisor import SupervisorProcess
 from tests.factories.session import config
 
@@ -34,7 +38,7 @@ async def test_slow_writes_are_blamed_on_fdatasync(
     def on_event(event: Event) -> None:
         if isinstance(event, RequestTrace):
             traces.append(event)
-            if explain(traces, -inf, inf, median_seconds=0.02).kind is StallCause.FDATASYNC:
+            if explain(traces, -inf, inf, median_seconds=0.02).kind is ThreadState.DISK:
                 is_diagnosed.set()
 
     cluster = SupervisorProcess(on_event, lambda member: None, python_frames=False)

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvtop.events.requests import StallCause
+from kvtop.events.requests import STALL_NAMES
 from kvtop.workload import tracing
 from kvtop.workload.clerk.load import Load, Mix
 from kvtop.workload.node.batch_tracer import BatchTracer
@@ -24,7 +24,7 @@ SO_ATTACH_FILTER = 26
 
 
 def test_every_cause_is_known_to_the_analysis() -> None:
-    assert set(Cause) <= set(StallCause)
+    assert set(Cause) <= set(STALL_NAMES.values())
 
 
 @pytest.mark.parametrize("stall", [(-0.05, 0.0), (0.03, 0.04)], ids=["before", "during"])

@@ -26,7 +26,13 @@ from kvtop.analysis.requests.tail_latency import Explanation, explain, find_slow
 from kvtop.analysis.run_metrics import median_of_known
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ThreadTotals
-from kvtop.events import ON_CPU, WALL_CLOCK, Activity, StallCause, is_cpu_time
+from kvtop.events import (
+    ON_CPU,
+    WALL_CLOCK,
+    StallCause,
+    ThreadState,
+    is_cpu_time,
+)
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_event_loop, is_package_code
 from kvtop.profile.model import Profile
 from kvtop.profile.ring import Origin, SampleFilter, SampleRing
@@ -49,21 +55,21 @@ MIN_SHARE_OF_NATIVE_WORK = 0.3
 """With less of the samples, a recognized activity is not what makes the requests slow."""
 
 _WITHOUT_FUNCTION = (
-    Activity.RUNNABLE,
-    Activity.UPSTREAM,
-    Activity.CONNECTION,
-    Activity.STOPPED,
-    Activity.UNKNOWN,
+    ThreadState.RUNNABLE,
+    ThreadState.UPSTREAM,
+    ThreadState.CONNECTION,
+    ThreadState.STOPPED,
+    ThreadState.UNOBSERVED,
 )
 """The stack that a thread has during these says nothing about the cause."""
-_SYMPTOMS_OF_OVERLOAD = None, StallCause.NO_CPU, StallCause.FDATASYNC
+_SYMPTOMS_OF_OVERLOAD = None, ThreadState.RUNNABLE, ThreadState.DISK
 """The causes that an overloaded leader also produces. Any other one is a stall in its own right."""
 _ON_CPU_CAUSES = (
     StallCause.CODE,
     StallCause.APPLY,
     StallCause.GC,
     StallCause.LARGE,
-    StallCause.GIL,
+    ThreadState.GIL,
     StallCause.STEP,
 )
 
@@ -207,7 +213,7 @@ def _with_functions(
     """Add what the stack samples say about the periods of a measured cause."""
     if evidence.activity in _WITHOUT_FUNCTION or evidence.is_garbage_collection:
         return evidence
-    if evidence.activity is Activity.PARKED and not evidence.other_thread:
+    if evidence.activity is ThreadState.IDLE and not evidence.other_thread:
         # The timer belongs to a task, of which the thread's stack shows nothing. The stack of
         # another thread does show why it has not ended the wait yet.
         return evidence
@@ -216,9 +222,9 @@ def _with_functions(
         stalls[cause.thread].append(cause)
     runtime_ring = state.upstream_samples if evidence.hops else state.runtime_samples
     sources = [_Source(runtime_ring, frozenset([WALL_CLOCK]))]
-    if evidence.activity is Activity.PARKED:
+    if evidence.activity is ThreadState.IDLE:
         return replace(evidence, function=_idle_function(state, sources[0].during(stalls)))
-    if evidence.activity is Activity.ON_CPU:
+    if evidence.activity is ThreadState.ON_CPU:
         perf_ring = state.upstream_samples if evidence.hops else state.ring
         perf = _Source(perf_ring, frozenset(filter(is_cpu_time, perf_ring.events)))
         sources = [_Source(runtime_ring, frozenset([ON_CPU])), *sources, perf]
@@ -287,7 +293,7 @@ def _stalls_by_thread(
 
     without_thread = by_thread.pop(0, [])
     main_tid = target.pid
-    if explanation.kind is StallCause.GIL:
+    if explanation.kind is ThreadState.GIL:
         # Any thread but the main one may have held the GIL.
         tids = {origin.tid for origin in state.ring.origins if origin.pid == target.pid}
         return by_thread | dict.fromkeys(tids - {main_tid}, without_thread)

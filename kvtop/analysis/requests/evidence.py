@@ -7,7 +7,7 @@ from enum import Enum, auto
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.native_work import NativeWork
-from kvtop.events import Activity, Hop, StallCause
+from kvtop.events import Hop, StallKind, StepState
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +29,7 @@ class Affected:
 class CommonStall:
     """Slow requests waited for the same kind of stall."""
 
-    kind: StallCause
+    kind: StallKind
     processes: tuple[str, ...]
     affected: Affected
 
@@ -44,7 +44,7 @@ class LeaderChange:
     """The text of the marker that ended the old leader, if there is one."""
     election: str = ""
     """The text of the marker of the election, if there is one."""
-    stall: StallCause | None = None
+    stall: StallKind | None = None
     stall_seconds: float = 0.0
     """Without a fault: what kept the old leader from sending heartbeats, if that is known."""
 
@@ -105,7 +105,7 @@ class MeasuredCause:
     route: str
     """Empty if the slow requests have many routes."""
     latency: Latency
-    activity: Activity
+    activity: StepState
     share: float
     """The share of that activity, in the last server of ``hops``."""
     median_seconds: float

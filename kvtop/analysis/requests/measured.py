@@ -14,7 +14,14 @@ from typing import NamedTuple, TypeVar
 from kvtop.analysis.requests.evidence import Latency, MeasuredCause, Statistic
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.stages import Cause, Request, total_duration
-from kvtop.events import PORT_PREFIX, UNIX_SOCKET, Activity, StallCause, Step
+from kvtop.events import (
+    PORT_PREFIX,
+    UNIX_SOCKET,
+    StallCause,
+    Step,
+    StepState,
+    ThreadState,
+)
 from kvtop.profile.runtime_frames import COLLECTOR_THREADS
 
 SLOW_SECONDS = 0.05
@@ -139,13 +146,13 @@ def _mostly(steps: Sequence[Step], field: Callable[[Step], str], any_value: bool
     return value if _seconds(supporting) >= MIN_SHARE_TO_MENTION * _seconds(steps) else ""
 
 
-def _kind_of(step: Step) -> tuple[Activity, bool]:
+def _kind_of(step: Step) -> tuple[StepState, bool]:
     """Return a step's activity, and whether it is a wait for a garbage collector's thread."""
     # The JVM's main service thread also takes thread dumps, so its name alone proves nothing.
     is_collector = step.other_thread != _JVM_SAFEPOINT_THREAD
     if is_collector and COLLECTOR_THREADS.match(step.other_thread):
-        return Activity.ON_CPU, True
-    return step.activity or Activity.UNKNOWN, False
+        return ThreadState.ON_CPU, True
+    return step.activity or ThreadState.UNOBSERVED, False
 
 
 def _slow_route(slow: Sequence[Request], traffic: Traffic) -> Route:

@@ -6,7 +6,14 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from kvtop.events import OTHER_ROUTES, Activity, RouteStats, ServedRequests, Step, TimedRequest
+from kvtop.events import (
+    OTHER_ROUTES,
+    RouteStats,
+    ServedRequests,
+    Step,
+    ThreadState,
+    TimedRequest,
+)
 from kvtop.state.run_state import RunState
 from kvtop.util.histogram import Histogram
 
@@ -163,8 +170,8 @@ def _time_shares(requests: Iterable[TimedRequest]) -> tuple[tuple[str, float], .
 def _category(step: Step) -> str:
     if step.hops:
         return step.hops[-1].server
-    if step.queued_at or step.activity in (Activity.RUNNABLE, Activity.CONNECTION):
+    if step.queued_at or step.activity in (ThreadState.RUNNABLE, ThreadState.CONNECTION):
         return QUEUED
-    if step.activity is Activity.ON_CPU:
+    if step.activity is ThreadState.ON_CPU:
         return CPU
-    return DISK if step.activity is Activity.DISK else WAITING
+    return DISK if step.activity is ThreadState.DISK else WAITING

@@ -9,7 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from kvtop.events import Activity, StallCause, Step, TimedRequest
+from kvtop.events import (
+    StallKind,
+    Step,
+    ThreadState,
+    TimedRequest,
+)
 
 QUEUED = "queued"
 """The name of the stage in which a request waits for the same client's previous request."""
@@ -19,7 +24,7 @@ QUEUED = "queued"
 class Cause:
     """A period in which one process was stalled for a known reason."""
 
-    kind: StallCause
+    kind: StallKind
     process: str
     """The label of the stalled process, such as "node2"."""
     began: float
@@ -145,7 +150,7 @@ def _stage_of(step: Step, process: str, began: float, ended: float) -> Stage:
     if step.activity is None:
         return Stage(step.name, process, began, ended, thread=step.thread)
     name = step.name
-    if step.activity is Activity.UPSTREAM and step.hops and step.hops[-1].request:
+    if step.activity is ThreadState.UPSTREAM and step.hops and step.hops[-1].request:
         name = step.hops[-1].request
     if step.other_thread:
         name = f"{step.other_thread} thread {name}"

@@ -33,7 +33,15 @@ from kvtop.analysis.requests.stages import (
     total_duration,
 )
 from kvtop.analysis.requests.traces import TraceIndex
-from kvtop.events import ClientRequest, Marker, MarkerKind, RequestTrace, StallCause
+from kvtop.events import (
+    ClientRequest,
+    Marker,
+    MarkerKind,
+    RequestTrace,
+    StallCause,
+    StallKind,
+    ThreadState,
+)
 from kvtop.state.leadership import LEADER_LOSS_MARKERS
 
 MAX_REQUESTS = 200
@@ -62,7 +70,7 @@ class Explanation:
 
     evidence: Evidence | None = None
     """None if no cause stands out."""
-    kind: StallCause | None = None
+    kind: StallKind | None = None
     """None if it is known only where the time went, but not why."""
     process: str = ""
     """The label of the process in which the requests were held up."""
@@ -192,7 +200,7 @@ def _explain_by_stalls(slow: Sequence[Request]) -> Explanation:
 
 
 def _explain_by_worst_stall(slow: Sequence[Request]) -> Explanation:
-    weights = defaultdict[StallCause, float](float)
+    weights = defaultdict[StallKind, float](float)
     for request in slow:
         for cause in request.causes:
             # Squaring favors the one long stall that makes a request slow over its many short ones.
@@ -204,7 +212,7 @@ def _explain_by_worst_stall(slow: Sequence[Request]) -> Explanation:
     return Explanation()
 
 
-def _explain_by_stall(kind: StallCause, slow: Sequence[Request]) -> Explanation:
+def _explain_by_stall(kind: StallKind, slow: Sequence[Request]) -> Explanation:
     """Explain the slow requests by one kind of stall, if enough of them waited for it."""
     processes = _most_stalled_processes(kind, slow)
     stalls = [
@@ -223,7 +231,7 @@ def _explain_by_stall(kind: StallCause, slow: Sequence[Request]) -> Explanation:
     return Explanation(evidence, kind, processes[0], share, tuple(chain.from_iterable(stalls)))
 
 
-def _most_stalled_processes(kind: StallCause, slow: Iterable[Request]) -> list[str]:
+def _most_stalled_processes(kind: StallKind, slow: Iterable[Request]) -> list[str]:
     """Return the processes that had a significant amount of one kind of stall, the worst first."""
     seconds = defaultdict[str, float](float)
     for request in slow:
@@ -231,7 +239,7 @@ def _most_stalled_processes(kind: StallCause, slow: Iterable[Request]) -> list[s
             if cause.kind is kind:
                 seconds[cause.process] += cause.seconds
     processes = sorted(seconds, key=seconds.__getitem__, reverse=True)
-    if kind is StallCause.NO_CPU:
+    if kind is ThreadState.RUNNABLE:
         return processes  # A lack of CPUs is the host's problem, whichever process it hits.
     min_seconds = MIN_RELATIVE_STALL_TIME * seconds[processes[0]]
     return [process for process in processes if seconds[process] >= min_seconds]
@@ -305,9 +313,9 @@ def _explain_by_slow_disk(requests: Iterable[Request], median_seconds: float) ->
     if len(writes) < MIN_SLOW_REQUESTS:
         return Explanation()
     syncs = tuple(
-        cause for write in writes for cause in write.causes if cause.kind is StallCause.FDATASYNC
+        cause for write in writes for cause in write.causes if cause.kind is ThreadState.DISK
     )
     share = total_duration(syncs) / total_duration(writes)
     if share < MIN_EXPLAINED_SHARE:
         return Explanation()
-    return Explanation(DiskBoundWrites(share), StallCause.FDATASYNC, syncs[0].process, share, syncs)
+    return Explanation(DiskBoundWrites(share), ThreadState.DISK, syncs[0].process, share, syncs)

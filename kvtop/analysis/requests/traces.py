@@ -15,7 +15,15 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from kvtop.analysis.requests.stages import QUEUED, Cause, Request, Stage, total_duration
-from kvtop.events import ClientRequest, LeaderBatch, RequestTrace, Stall, StallCause
+from kvtop.events import (
+    ClientRequest,
+    LeaderBatch,
+    RequestTrace,
+    Stall,
+    StallCause,
+    StallKind,
+    ThreadState,
+)
 
 MIN_ELECTION_TIMEOUT = 0.25
 """No follower starts an election sooner than this many seconds after the last heartbeat."""
@@ -24,15 +32,15 @@ MAX_GAP_WITHIN_STALL = 0.01
 
 _PRECEDENCE = (
     # A process that cannot run also appears to wait for everything below.
-    StallCause.PAUSED,
-    StallCause.NO_CPU,
+    ThreadState.STOPPED,
+    ThreadState.RUNNABLE,
     StallCause.GC,
     StallCause.LARGE,
-    StallCause.FDATASYNC,
+    ThreadState.DISK,
     StallCause.APPLY,
     StallCause.SNAPSHOT,
     # These are inferred from a late timer, which every stall above causes too.
-    StallCause.GIL,
+    ThreadState.GIL,
     StallCause.CODE,
     StallCause.BLOCKED,
     StallCause.NETWORK,
@@ -199,7 +207,7 @@ class TraceIndex:
         """Return the main kind of stall after a leader's last heartbeat, or else packet loss."""
         last_heartbeat = election.began
         deadline = last_heartbeat + MIN_ELECTION_TIMEOUT
-        by_kind = defaultdict[StallCause, list[Cause]](list)
+        by_kind = defaultdict[StallKind, list[Cause]](list)
         for run in _group_adjacent(self._stalls[_Resource(leader, _Part.EVENT_LOOP)].causes):
             if run[0].began < deadline and run[-1].ended > last_heartbeat:
                 for cause in run:

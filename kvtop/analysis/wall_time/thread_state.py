@@ -7,12 +7,11 @@ process's counters decide between the two.
 
 from __future__ import annotations
 
-from enum import StrEnum
-
 from kvtop.analysis.wall_time.blocking_calls import LOCK_WAITS, SERVER_CALL_WAITS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.events import KernelState, OnSocket, WaitObject
+from kvtop.events import ThreadState as ThreadState
 from kvtop.profile.code_origin import CodeOrigin
 
 MIN_BUSY_SHARE = 0.3
@@ -23,41 +22,6 @@ MIN_CORES_OF_WORKING_CHILDREN = 0.05
 """Child processes that use less CPU than this are idle."""
 MIN_SHARE_OF_SECONDS_WITH_SPAWN = 0.3
 """A program that starts a process this regularly runs commands, even if they use no CPU."""
-
-
-class ThreadState(StrEnum):
-    """What a thread does with its time. The values appear in tables and in JSON output."""
-
-    ON_CPU = "on CPU"
-    RUNNABLE = "waits for a CPU"
-    LOCK = "waits for a lock"
-    GIL = "waits for Python's GIL"
-    CONNECTION = "waits for a free pool connection"
-    FILE_LOCK = "waits for a file lock"
-    TRANSACTION = "waits for another transaction's lock"
-    DISK = "waits for disk I/O"
-    UPSTREAM = "waits for a response"
-    CHILD = "waits for a child process"
-    OUTPUT = "waits for its output to be read"
-    QUEUE = "waits for space in a full queue"
-    THREAD = "waits for another thread"
-    SLEEP = "sleeps"
-    TASK = "waits for a timer or another task"
-    CLIENT = "waits for one client while others queue"
-    IDLE = "idle"
-    """It waits for work."""
-    STOPPED = "is stopped"
-    """By a signal or a debugger."""
-    UNOBSERVED = "not observed"
-    """The thread existed, but nothing saw what it did."""
-
-    @property
-    def is_active(self) -> bool:
-        """Whether the thread is known to work, or to wait for something that delays its work."""
-        return self not in _INACTIVE_STATES
-
-
-_INACTIVE_STATES = frozenset((ThreadState.IDLE, ThreadState.STOPPED, ThreadState.UNOBSERVED))
 
 
 _UNAMBIGUOUS_STATES = {

@@ -2,32 +2,39 @@
 
 from __future__ import annotations
 
-from kvtop.events import Activity, KernelState, OnFile, OnFutex, ThreadInterval
+from kvtop.events import (
+    KernelState,
+    OnFile,
+    OnFutex,
+    StepState,
+    ThreadInterval,
+    ThreadState,
+)
 
-_ACTIVITIES = {
-    KernelState.RUNNING: Activity.ON_CPU,
-    KernelState.RUNNABLE: Activity.RUNNABLE,
-    KernelState.MUTEX: Activity.LOCK,
-    KernelState.FUTEX: Activity.LOCK,
-    KernelState.FUTEX_TIMED: Activity.LOCK,
-    KernelState.SYNC: Activity.DISK,
-    KernelState.DISK: Activity.DISK,
-    KernelState.SLEEP: Activity.SLEEP,
-    KernelState.FILE_LOCK: Activity.FILE_LOCK,
-    KernelState.CHILD: Activity.CHILD,
-    KernelState.PEER: Activity.READ,
-    KernelState.PIPE: Activity.WRITE,
-    KernelState.STOPPED: Activity.STOPPED,
-    KernelState.UNOBSERVED: Activity.UNKNOWN,
+_ACTIVITIES: dict[KernelState, StepState] = {
+    KernelState.RUNNING: ThreadState.ON_CPU,
+    KernelState.RUNNABLE: ThreadState.RUNNABLE,
+    KernelState.MUTEX: ThreadState.LOCK,
+    KernelState.FUTEX: ThreadState.LOCK,
+    KernelState.FUTEX_TIMED: ThreadState.LOCK,
+    KernelState.SYNC: ThreadState.DISK,
+    KernelState.DISK: ThreadState.DISK,
+    KernelState.SLEEP: ThreadState.SLEEP,
+    KernelState.FILE_LOCK: ThreadState.FILE_LOCK,
+    KernelState.CHILD: ThreadState.CHILD,
+    KernelState.PEER: ThreadState.INPUT,
+    KernelState.PIPE: ThreadState.OUTPUT,
+    KernelState.STOPPED: ThreadState.STOPPED,
+    KernelState.UNOBSERVED: ThreadState.UNOBSERVED,
 }
 
 
-def activity_of(interval: ThreadInterval) -> Activity:
+def activity_of(interval: ThreadInterval) -> StepState:
     """Return the activity of a step that consists of this interval."""
     state, waits_on = interval.state, interval.waits_on
     if state is KernelState.MUTEX and not isinstance(waits_on, OnFutex):
-        return Activity.KERNEL
+        return ThreadState.KERNEL
     if state in _ACTIVITIES:
         return _ACTIVITIES[state]
     is_event_loop = state is KernelState.POLL and isinstance(waits_on, OnFile)
-    return Activity.PARKED if waits_on is None or is_event_loop else Activity.READ
+    return ThreadState.IDLE if waits_on is None or is_event_loop else ThreadState.INPUT

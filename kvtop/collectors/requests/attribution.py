@@ -18,7 +18,14 @@ from kvtop.collectors.requests.exchange_index import ExchangeIndex, overlap
 from kvtop.collectors.requests.own_calls import CallMatcher, OwnCalls
 from kvtop.collectors.requests.records import Exchange
 from kvtop.collectors.scheduler.recent import RecentIntervals, with_range
-from kvtop.events import Activity, Hop, Step, ThreadInterval
+from kvtop.events import (
+    STEP_NAMES,
+    Hop,
+    Step,
+    StepState,
+    ThreadInterval,
+    ThreadState,
+)
 
 MAX_STEPS = 40
 """A request with more is summarized, so that its waterfall fits on a screen."""
@@ -34,7 +41,7 @@ MIN_IDLE_SHARE_OF_PARKED = 0.2
 MAX_SECONDS_BETWEEN_RETRIES = 0.0002
 """A thread whose timed wait expires, as for Python's GIL, waits again within this time."""
 _MAX_KNOWN_SERVERS = 1000
-_WAITS_FOR_THREAD = Activity.LOCK, Activity.PARKED
+_WAITS_FOR_THREAD = ThreadState.LOCK, ThreadState.IDLE
 
 
 class _Context(NamedTuple):
@@ -99,7 +106,7 @@ class Attributor:
         """Return the calls of a request, unless its thread blocks on them."""
         if request.first_thread == request.last_thread:
             intervals = self._recent.intervals(request.last_thread, request.read, request.ended)
-            if not any(activity_of(interval) is Activity.PARKED for interval in intervals):
+            if not any(activity_of(interval) is ThreadState.IDLE for interval in intervals):
                 return OwnCalls()
         return self._matcher.calls_of(request)
 
@@ -118,8 +125,8 @@ class Attributor:
     ) -> Iterator[Step]:
         """Explain a thread's time. ``may_park`` is set if it may be idle while a request waits."""
         for interval in _with_final_wakers(intervals):
-            is_blocked = activity_of(interval) is Activity.READ
-            if activity_of(interval) is Activity.PARKED and not may_park and not context.threads:
+            is_blocked = activity_of(interval) is ThreadState.INPUT
+            if activity_of(interval) is ThreadState.IDLE and not may_park and not context.threads:
                 is_blocked = True  # A worker that ignores its queue may be in epoll for a call.
             call = self._awaited_call(thread, interval) if is_blocked else None
             if call is not None:
@@ -133,7 +140,7 @@ class Attributor:
     def _awaited_call(self, thread: int, interval: ThreadInterval) -> Exchange | None:
         if (
             interval.seconds < MAX_SECONDS_TO_NEAREST_CALL
-            and activity_of(interval) is Activity.READ
+            and activity_of(interval) is ThreadState.INPUT
         ):
             margin = MAX_SECONDS_TO_NEAREST_CALL
             exact = self._index.on_thread(thread, interval.start, interval.end, is_call=True)
@@ -158,18 +165,18 @@ class Attributor:
     def _step(self, context: _Context, thread: int, interval: ThreadInterval) -> Step:
         activity = activity_of(interval)
         if (
-            activity is Activity.LOCK
+            activity is ThreadState.LOCK
             and not interval.waker
             and interval.seconds >= MIN_SECONDS_TO_FOLLOW
         ):
-            activity = Activity.PARKED  # No thread released it: this was a timed wait.
+            activity = ThreadState.IDLE  # No thread released it: this was a timed wait.
         behind = ""
         if (context.queued_at or context.threads) and interval.seconds >= MIN_SECONDS_TO_FOLLOW:
             other = self._index.on_thread(thread, interval.start, interval.end, is_call=False)
             if other is not None and other is not context.request:
                 behind = other.name
         return Step(
-            activity.value,
+            STEP_NAMES[activity],
             interval.start,
             interval.end,
             interval.tid,
@@ -189,8 +196,8 @@ class Attributor:
 
         def waiting(first: float, last: float) -> Iterator[Step]:
             if first < last:
-                activity = Activity.UPSTREAM
-                yield Step(activity.value, first, last, 0, activity, hops, context.queued_at)
+                activity: StepState = ThreadState.UPSTREAM
+                yield Step(STEP_NAMES[activity], first, last, 0, activity, hops, context.queued_at)
 
         if served is None or ended - began < MIN_SECONDS_TO_FOLLOW or len(hops) > MAX_HOPS:
             yield from waiting(began, ended)
@@ -217,10 +224,10 @@ class Attributor:
         if began >= ended:
             return
         yield Step(
-            Activity.CONNECTION.value,
+            STEP_NAMES[ThreadState.CONNECTION],
             began,
             ended,
-            activity=Activity.CONNECTION,
+            activity=ThreadState.CONNECTION,
             hops=context.hops,
             queued_at=context.queued_at,
             behind=self._hop(call, self._index.other_end(call)).server,
@@ -233,7 +240,7 @@ def _fold_parked(intervals: Sequence[ThreadInterval]) -> Sequence[ThreadInterval
     idle = [
         index
         for index, interval in enumerate(intervals)
-        if activity_of(interval) is Activity.PARKED
+        if activity_of(interval) is ThreadState.IDLE
     ]
     if len(idle) <= 1:
         return intervals
@@ -248,13 +255,13 @@ def _with_final_wakers(intervals: Sequence[ThreadInterval]) -> list[ThreadInterv
     """Give the attempts to get a lock that timed out the waker of the attempt that succeeded."""
     result, waker, seconds_since_wait = [], 0, 0.0
     for interval in reversed(intervals):
-        if activity_of(interval) is Activity.LOCK:
+        if activity_of(interval) is ThreadState.LOCK:
             is_retried = not interval.waker and seconds_since_wait <= MAX_SECONDS_BETWEEN_RETRIES
             waker = waker if is_retried else interval.waker
             seconds_since_wait = 0.0
             result.append(replace(interval, waker=waker) if waker != interval.waker else interval)
             continue
-        if activity_of(interval) is not Activity.RUNNABLE:
+        if activity_of(interval) is not ThreadState.RUNNABLE:
             seconds_since_wait += interval.seconds
         result.append(interval)
     return result[::-1]

@@ -13,7 +13,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import Activity, Step
+from kvtop.events import Step, ThreadState
 
 MIN_SECONDS = 0.1
 """Shorter requests are not examined: they do not distort the percentiles much."""
@@ -26,7 +26,7 @@ MAX_SECONDS_AFTER_EVENT = 0.003
 """A server passes an event on, and answers all of its subscribers, within this time."""
 _VERDICTS_PER_ROUTE = 10
 _MAX_ROUTES = 1000
-_IDLE_OTHER_THREAD = Activity.PARKED, Activity.SLEEP, Activity.READ
+_IDLE_OTHER_THREAD = ThreadState.IDLE, ThreadState.SLEEP, ThreadState.INPUT
 
 
 class _Moment(NamedTuple):
@@ -79,10 +79,10 @@ def _is_idle(steps: Sequence[Step]) -> bool:
             return False
         if step.other_thread:  # It may be the publisher, which waits for the next event.
             return step.activity in _IDLE_OTHER_THREAD and not step.behind
-        return step.activity is Activity.PARKED
+        return step.activity is ThreadState.IDLE
 
     # A long poll outlasts the history of its thread, so its beginning may be unknown.
-    known = [step for step in steps if step.activity is not Activity.UNKNOWN]
+    known = [step for step in steps if step.activity is not ThreadState.UNOBSERVED]
     idle_seconds = sum(step.seconds for step in known if is_idle(step))
     return idle_seconds >= MIN_IDLE_SHARE * max(MIN_SECONDS, sum(step.seconds for step in known))
 

@@ -15,7 +15,7 @@ from kvtop.collectors.requests.activities import activity_of
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
 from kvtop.collectors.requests.records import Exchange
 from kvtop.collectors.scheduler.recent import RecentIntervals
-from kvtop.events import Activity
+from kvtop.events import ThreadState
 
 MAX_REACTION_SECONDS = 0.002
 """A server that idles for longer after a response was not waiting for it."""
@@ -24,7 +24,7 @@ MAX_BATCH = 64
 """How many responses an event loop may read before it acts on the first."""
 MIN_CALLS_PER_REQUEST_IN_FLIGHT = 0.5
 """With fewer, most requests are waiting for their turn and not for a response."""
-_IDLE = Activity.PARKED, Activity.LOCK, Activity.SLEEP
+_IDLE = ThreadState.IDLE, ThreadState.LOCK, ThreadState.SLEEP
 
 
 class OwnCalls(NamedTuple):

@@ -9,28 +9,28 @@ from kvtop.analysis.requests.evidence import Latency, MeasuredCause, Statistic
 from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.diagnosis.messages.phrases import function_location, function_name
 from kvtop.diagnosis.units import percent
-from kvtop.events import Activity, Hop
+from kvtop.events import STEP_NAMES, Hop, ThreadState
 from kvtop.util.formatting import duration_text, plural
 
 _MAX_ROUTE_IN_HEADLINE = 28
-_BLOCKING_CALLS = Activity.SLEEP, Activity.READ, Activity.CHILD
+_BLOCKING_CALLS = ThreadState.SLEEP, ThreadState.INPUT, ThreadState.CHILD
 _USE_ASYNC = "move the call out of the thread that serves other requests, or add workers"
 _RECOMMENDATIONS = {
-    Activity.ON_CPU: "",
-    Activity.RUNNABLE: "stop or move the other workloads, or give the server more CPUs",
-    Activity.DISK: "flush less often, cache frequent reads, or use a faster disk",
-    Activity.KERNEL: "press w to see the kernel function that it waits in",
-    Activity.LOCK: "hold the lock for less time",
-    Activity.FILE_LOCK: "release the lock sooner; lslocks shows the file and its holder",
-    Activity.SLEEP: "wait for the event itself, or shorten the delay",
-    Activity.READ: "find out what it reads from: a name server, a pipe or a slow client",
-    Activity.WRITE: "speed up the reader, or write less",
-    Activity.CHILD: "speed up that process, or do the work in-process",
-    Activity.STOPPED: "find out what sent it SIGSTOP",
-    Activity.PARKED: "check the server's rate limits, queues and timers",
-    Activity.UPSTREAM: "make fewer calls, or profile that server",
-    Activity.CONNECTION: "raise the connection limit or pool size, or speed up that server",
-    Activity.UNKNOWN: "keep kvtop running: these requests began before it could trace them",
+    ThreadState.ON_CPU: "",
+    ThreadState.RUNNABLE: "stop or move the other workloads, or give the server more CPUs",
+    ThreadState.DISK: "flush less often, cache frequent reads, or use a faster disk",
+    ThreadState.KERNEL: "press w to see the kernel function that it waits in",
+    ThreadState.LOCK: "hold the lock for less time",
+    ThreadState.FILE_LOCK: "release the lock sooner; lslocks shows the file and its holder",
+    ThreadState.SLEEP: "wait for the event itself, or shorten the delay",
+    ThreadState.INPUT: "find out what it reads from: a name server, a pipe or a slow client",
+    ThreadState.OUTPUT: "speed up the reader, or write less",
+    ThreadState.CHILD: "speed up that process, or do the work in-process",
+    ThreadState.STOPPED: "find out what sent it SIGSTOP",
+    ThreadState.IDLE: "check the server's rate limits, queues and timers",
+    ThreadState.UPSTREAM: "make fewer calls, or profile that server",
+    ThreadState.CONNECTION: "raise the connection limit or pool size, or speed up that server",
+    ThreadState.UNOBSERVED: "keep kvtop running: these requests began before it could trace them",
 }
 
 
@@ -75,7 +75,7 @@ def _predicates(cause: MeasuredCause) -> Iterator[str]:
         yield f"queued in {cause.queued_at}"
         return
     place = f"{share} in {server}"
-    if cause.activity is Activity.UPSTREAM:
+    if cause.activity is ThreadState.UPSTREAM:
         yield f"{share} waiting for {server}"
         return
     yield from (f"{place}, {text}" for text in work)
@@ -90,19 +90,19 @@ def _work(cause: MeasuredCause, with_location: bool) -> str:
     """Return a phrase such as "sorting rows" or "sleeping in retry (mail.py:12)"."""
     if cause.is_garbage_collection:
         return "in garbage collection"
-    if cause.activity is Activity.CONNECTION:
+    if cause.activity is ThreadState.CONNECTION:
         return f"queued for a connection to {cause.behind or 'another server'}"
-    if cause.activity is Activity.PARKED:
+    if cause.activity is ThreadState.IDLE:
         if not cause.other_thread:
             return "waiting for a timer or event"
         if cause.function is None:
             return "waiting for a lock's idle holder"
         return f"waiting for {_name(cause.function, with_location)}"
-    doing = cause.work.description if cause.work else cause.activity.value
+    doing = cause.work.description if cause.work else STEP_NAMES[cause.activity]
     if cause.function is None or (cause.work is not None and not cause.function.file):
         return doing
     name = _name(cause.function, with_location)
-    return f"in {name}" if doing == Activity.ON_CPU.value else f"{doing} in {name}"
+    return f"in {name}" if doing == STEP_NAMES[ThreadState.ON_CPU] else f"{doing} in {name}"
 
 
 def _name(function: AppFunction, with_location: bool) -> str:
@@ -125,7 +125,7 @@ def _sentences(cause: MeasuredCause, headline: str) -> Iterator[str]:
 
 def _cause_sentences(cause: MeasuredCause, headline: str) -> Iterator[str]:
     work = _work(cause, with_location=True)
-    is_explained = cause.activity is not Activity.UPSTREAM
+    is_explained = cause.activity is not ThreadState.UPSTREAM
     if _queues_before_server(cause):
         yield f"The requests ahead of them {_chain(cause)}."
         if is_explained:
@@ -135,9 +135,9 @@ def _cause_sentences(cause: MeasuredCause, headline: str) -> Iterator[str]:
         yield f"They {_chain(cause)}."
     if is_explained and work not in headline:
         yield f"{percent(cause.share)} of their time is spent {work}."
-    if cause.activity is Activity.CONNECTION:
+    if cause.activity is ThreadState.CONNECTION:
         yield f"Only {plural(cause.connection_limit, 'call')} at a time are passed on."
-    elif cause.activity is not Activity.PARKED:
+    elif cause.activity is not ThreadState.IDLE:
         yield from _waiting_sentences(cause)
     elif cause.other_thread:
         yield "Another thread or process ends their wait, but is itself idle for most of it."
@@ -175,13 +175,13 @@ def _recommendation(cause: MeasuredCause) -> str:
         return cause.work.recommendation
     if _queues_before_server(cause):
         return f"give {cause.queued_at} more workers, or speed up {cause.hops[-1].server}"
-    if cause.activity is Activity.PARKED and cause.other_thread:
+    if cause.activity is ThreadState.IDLE and cause.other_thread:
         if cause.function is not None:
             return "shorten that wait, or do not hold a lock or a connection during it"
         return "release the lock, or commit the transaction, before waiting for anything else"
     if cause.hops and cause.function is None:
         last = cause.hops[-1]
-        if last.pid and cause.activity in (Activity.ON_CPU, Activity.UPSTREAM):
+        if last.pid and cause.activity in (ThreadState.ON_CPU, ThreadState.UPSTREAM):
             return f"profile that server: kvtop --attach {last.pid}"
         if not last.pid and ":" in last.server:
             return _remote_command(last.server)

@@ -39,6 +39,8 @@ STATE_NAMES = {
     ThreadState.SLEEP: "a sleep",
     ThreadState.TASK: "a timer or task",
     ThreadState.CLIENT: "a slow client",
+    ThreadState.KERNEL: "the kernel",
+    ThreadState.INPUT: "input",
     ThreadState.IDLE: "idle time",
     ThreadState.STOPPED: "stopped time",
     ThreadState.UNOBSERVED: "unobserved time",

@@ -16,36 +16,36 @@ from kvtop.analysis.requests.stages import Request
 from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.diagnosis.messages import endpoints
 from kvtop.diagnosis.messages.base import Message, first_that_fits
-from kvtop.events import StallCause
+from kvtop.events import STALL_NAMES, StallCause, ThreadState
 from kvtop.util.formatting import duration_text, plural
 
 _STALLS = {
-    StallCause.FDATASYNC: "fdatasync on {process} stalled for {time}",
+    ThreadState.DISK: "fdatasync on {process} stalled for {time}",
     StallCause.GC: "garbage collection on {process} took {time}",
     StallCause.APPLY: "applying entries on {process} took {time}",
     StallCause.SNAPSHOT: "a snapshot blocked {process} for {time}",
-    StallCause.NO_CPU: "requests waited {time} for a CPU",
+    ThreadState.RUNNABLE: "requests waited {time} for a CPU",
     StallCause.NO_LEADER: "requests waited {time} for a new leader",
-    StallCause.PAUSED: "{process} was paused for {time}",
+    ThreadState.STOPPED: "{process} was paused for {time}",
     StallCause.CODE: "other code blocked the event loop of {process} for {time}",
     StallCause.BLOCKED: "a blocking call stalled {process} for {time}",
-    StallCause.GIL: "another thread of {process} held the GIL for {time}",
+    ThreadState.GIL: "another thread of {process} held the GIL for {time}",
     StallCause.LARGE: "a large value blocked {process} for {time}",
     StallCause.NETWORK: "TCP retransmits to {process} cost {time}",
     StallCause.STEP: "one step in {process} took {time}",
     StallCause.QUEUE: "requests queued at {process} for {time}",
 }
 RECOMMENDATIONS = {
-    StallCause.FDATASYNC: "use a faster disk, or find out what else writes to it",
+    ThreadState.DISK: "use a faster disk, or find out what else writes to it",
     StallCause.GC: "keep fewer objects, or collect less often",
     StallCause.APPLY: "make commands cheaper to apply: each one delays all others",
     StallCause.SNAPSHOT: "take snapshots less often",
-    StallCause.NO_CPU: "stop other programs, or add CPUs",
+    ThreadState.RUNNABLE: "stop other programs, or add CPUs",
     StallCause.NO_LEADER: "read the old leader's log to see why it was lost",
-    StallCause.PAUSED: "find out what sent it SIGSTOP",
+    ThreadState.STOPPED: "find out what sent it SIGSTOP",
     StallCause.CODE: "move that code to another thread or process",
     StallCause.BLOCKED: "move the call to a thread, or use its asynchronous form",
-    StallCause.GIL: "move that thread's work to another process",
+    ThreadState.GIL: "move that thread's work to another process",
     StallCause.LARGE: "split the value, or store it elsewhere",
     StallCause.NETWORK: "run ss -ti to see which connections retransmit",
     StallCause.STEP: "profile that step",
@@ -107,7 +107,7 @@ def _leader_change(change: LeaderChange) -> Message:
         cause = f"Leader {change.fault}"
     elif change.stall is not None:
         stalled = f"stalled for {duration_text(change.stall_seconds)}"
-        cause = f"Leader {change.old_leader} {stalled} ({change.stall})"
+        cause = f"Leader {change.old_leader} {stalled} ({STALL_NAMES[change.stall]})"
     else:
         cause = f"Leader {change.old_leader} lost"
     headline = first_that_fits(f"{cause}; {election}", cause)
@@ -126,7 +126,7 @@ def _disk_bound_writes(writes: DiskBoundWrites) -> Message:
     return Message(
         f"Writes are disk-bound: fdatasync takes {writes.share_of_latency:.0%} of their latency",
         "A write completes only when a majority of the nodes has synced it.",
-        RECOMMENDATIONS[StallCause.FDATASYNC],
+        RECOMMENDATIONS[ThreadState.DISK],
     )
 
 

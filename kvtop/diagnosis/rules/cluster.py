@@ -27,7 +27,7 @@ from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.rules.base import StandaloneRule
 from kvtop.diagnosis.thresholds import AtLeast, AtMost, Evaluation
 from kvtop.diagnosis.units import Unit
-from kvtop.events import StallCause
+from kvtop.events import StallCause, StallKind
 from kvtop.state.leadership import Election
 
 _HAS_LEADER = "the cluster has a leader"
@@ -317,7 +317,7 @@ class SlowRequests(StandaloneRule):
     kind = Kind.REQUESTS
     view = View.SLOW_REQUESTS
 
-    cause: StallCause
+    cause: StallKind
     details: Evidence
     explained_share: float = field(compare=False)
     """The share of the slow requests' latency."""

@@ -11,7 +11,7 @@ from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import StandaloneRule
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import Activity
+from kvtop.events import ThreadState
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class SlowEndpoint(StandaloneRule):
         if not checks.passes(cls.MIN_EPISODES, cause.episodes):
             return None
         slow_share = ratio(cause.slow_requests, cause.all_requests)
-        if cause.activity is Activity.RUNNABLE:
+        if cause.activity is ThreadState.RUNNABLE:
             return cls(cause) if checks.passes(cls.MIN_SLOW_SHARE_WITHOUT_CPU, slow_share) else None
         if checks.passes(cls.MIN_SLOW_SHARE, slow_share):
             return cls(cause)

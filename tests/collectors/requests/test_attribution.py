@@ -11,7 +11,13 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.requests.attribution import MAX_HOPS, MAX_STEPS, Attributor
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import Activity, Hop, KernelState, Step
+from kvtop.events import (
+    Hop,
+    KernelState,
+    Step,
+    StepState,
+    ThreadState,
+)
 from tests.collectors.requests.synthetic import (
     DATABASE,
     DATABASE_ENDPOINT,
@@ -36,14 +42,18 @@ def explain(
     return [step for step in attributor.steps(served) if step.seconds > 1e-9]
 
 
-def seconds_in(steps: Sequence[Step], activity: Activity) -> float:
+def seconds_in(steps: Sequence[Step], activity: StepState) -> float:
     return sum(step.seconds for step in steps if step.activity is activity)
 
 
 def test_the_steps_are_what_the_serving_thread_did() -> None:
     steps = explain(request(1, 7), [raw_slice(SERVER, (1, 2, 4, 7), KernelState.DISK)])
 
-    assert [step.activity for step in steps] == [Activity.RUNNABLE, Activity.ON_CPU, Activity.DISK]
+    assert [step.activity for step in steps] == [
+        ThreadState.RUNNABLE,
+        ThreadState.ON_CPU,
+        ThreadState.DISK,
+    ]
     assert [step.seconds for step in steps] == pytest.approx([1, 2, 3])
 
 
@@ -64,7 +74,7 @@ def test_a_wait_for_a_lock_is_charged_to_the_thread_that_released_it() -> None:
 
     [step] = explain(request(1, 2), slices)
 
-    assert (step.activity, step.thread, step.other_thread) == (Activity.DISK, WORKER, "worker")
+    assert (step.activity, step.thread, step.other_thread) == (ThreadState.DISK, WORKER, "worker")
 
 
 def test_attempts_that_timed_out_are_charged_to_the_final_waker() -> None:
@@ -75,13 +85,13 @@ def test_attempts_that_timed_out_are_charged_to_the_final_waker() -> None:
 
     steps = explain(request(1, 3), [*attempts, running(WORKER, 1, 3)])
 
-    assert seconds_in(steps, Activity.ON_CPU) == pytest.approx(2)
+    assert seconds_in(steps, ThreadState.ON_CPU) == pytest.approx(2)
 
 
 def test_a_timed_wait_that_nobody_ends_is_not_a_lock() -> None:
     [step] = explain(request(1, 2), [waiting(SERVER, 1, 2, KernelState.FUTEX)])
 
-    assert step.activity is Activity.PARKED
+    assert step.activity is ThreadState.IDLE
 
 
 def test_threads_that_wake_each_other_are_followed_only_once() -> None:
@@ -92,7 +102,7 @@ def test_threads_that_wake_each_other_are_followed_only_once() -> None:
 
     [step] = explain(request(1, 2), slices)
 
-    assert (step.activity, step.thread) == (Activity.LOCK, WORKER)
+    assert (step.activity, step.thread) == (ThreadState.LOCK, WORKER)
 
 
 @pytest.mark.parametrize(
@@ -104,14 +114,14 @@ def test_a_call_to_a_local_server_is_explained_by_that_server(wait: KernelState)
 
     *steps, _ = explain(request(1, 4.001), slices, exchanges)
 
-    assert [step.activity for step in steps] == [Activity.UPSTREAM, Activity.ON_CPU]
+    assert [step.activity for step in steps] == [ThreadState.UPSTREAM, ThreadState.ON_CPU]
     assert {step.hops for step in steps} == {(Hop("postgres", DATABASE, "SELECT ?"),)}
 
 
 def test_a_call_to_another_machine_is_named_by_its_address() -> None:
     [step] = explain(request(1, 2), [waiting(SERVER, 1, 2, KernelState.PEER)], [call(1, 2)])
 
-    assert step.activity is Activity.UPSTREAM
+    assert step.activity is ThreadState.UPSTREAM
     assert step.hops == (Hop(DATABASE_ENDPOINT, 0, "SELECT ?"),)
 
 
@@ -131,7 +141,7 @@ def test_what_a_mostly_idle_event_loop_does_meanwhile_is_not_charged() -> None:
 
     [step] = explain(request(1, 4), slices)
 
-    assert step.activity is Activity.PARKED
+    assert step.activity is ThreadState.IDLE
 
 
 def test_many_short_steps_are_summarized_with_the_same_totals() -> None:
@@ -140,8 +150,8 @@ def test_many_short_steps_are_summarized_with_the_same_totals() -> None:
     steps = explain(request(1, 401), [raw_slice(SERVER, four, KernelState.DISK) for four in times])
 
     assert len(steps) <= MAX_STEPS
-    assert seconds_in(steps, Activity.ON_CPU) == pytest.approx(100)
-    assert seconds_in(steps, Activity.DISK) == pytest.approx(300)
+    assert seconds_in(steps, ThreadState.ON_CPU) == pytest.approx(100)
+    assert seconds_in(steps, ThreadState.DISK) == pytest.approx(300)
 
 
 THREADS = st.sampled_from(list(NAMES))

@@ -8,20 +8,20 @@ import pytest
 
 from kvtop.collectors.requests.long_polls import LongPollDetector
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import Activity, Step
+from kvtop.events import STEP_NAMES, Step, StepState, ThreadState
 from tests.collectors.requests.synthetic import request
 
 POLL = request(10, 10.3, "GET /poll")
 TIMED_OUT = request(10, 40, "GET /poll")
 
 
-def step(activity: Activity, began: float, ended: float) -> Step:
-    return Step(activity.value, began, ended, activity=activity)
+def step(activity: StepState, began: float, ended: float) -> Step:
+    return Step(STEP_NAMES[activity], began, ended, activity=activity)
 
 
 def after_idle(judged: Exchange, *others: Exchange) -> LongPollDetector:
     detector = LongPollDetector()
-    steps = [step(Activity.PARKED, judged.began, judged.ended)]
+    steps = [step(ThreadState.IDLE, judged.began, judged.ended)]
     detector.observe([(judged, steps)], [judged, *others])
     return detector
 
@@ -51,11 +51,11 @@ def test_requests_that_a_rate_limit_releases_one_by_one_are_not_long_polls() -> 
 @pytest.mark.parametrize(
     "whole",
     [
-        step(Activity.ON_CPU, 10, 40),
-        step(Activity.UPSTREAM, 10, 40),
-        step(Activity.UNKNOWN, 10, 40),
-        replace(step(Activity.PARKED, 10, 40), queued_at="server"),
-        replace(step(Activity.SLEEP, 10, 40), other_thread="worker", behind="GET /report"),
+        step(ThreadState.ON_CPU, 10, 40),
+        step(ThreadState.UPSTREAM, 10, 40),
+        step(ThreadState.UNOBSERVED, 10, 40),
+        replace(step(ThreadState.IDLE, 10, 40), queued_at="server"),
+        replace(step(ThreadState.SLEEP, 10, 40), other_thread="worker", behind="GET /report"),
     ],
 )
 def test_a_request_that_is_not_idle_is_not_a_long_poll(whole: Step) -> None:
@@ -68,7 +68,7 @@ def test_a_request_that_is_not_idle_is_not_a_long_poll(whole: Step) -> None:
 
 def test_a_long_poll_may_outlast_the_history_of_its_thread() -> None:
     detector = LongPollDetector()
-    steps = [step(Activity.UNKNOWN, 10, 25), step(Activity.PARKED, 25, 40)]
+    steps = [step(ThreadState.UNOBSERVED, 10, 25), step(ThreadState.IDLE, 25, 40)]
 
     detector.observe([(TIMED_OUT, steps)], [TIMED_OUT])
 
@@ -82,7 +82,7 @@ def test_one_idle_client_does_not_hide_the_fast_requests_of_its_route() -> None:
 def test_a_route_stops_being_a_long_poll_when_its_requests_do_work() -> None:
     detector = after_idle(TIMED_OUT)
 
-    detector.observe([(TIMED_OUT, [step(Activity.ON_CPU, 10, 40)])] * 2, [TIMED_OUT])
+    detector.observe([(TIMED_OUT, [step(ThreadState.ON_CPU, 10, 40)])] * 2, [TIMED_OUT])
 
     assert not detector.is_long_poll(TIMED_OUT)
 

@@ -19,7 +19,7 @@ from kvtop.collectors.bpf import tracer as tracer_module
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.requests.intervals import IntervalResult
 from kvtop.collectors.scheduler.records import slice_range
-from kvtop.events import Activity, Hop, Step
+from kvtop.events import Hop, Step, ThreadState
 from kvtop.linux.libbpf import load_library
 from kvtop.linux.procfs import proc_text
 from tests.collectors.helpers import processes, read_line, send_line, until
@@ -125,7 +125,7 @@ def test_a_sleep_in_the_handler_is_measured_and_named() -> None:
 
     assert result.stats.routes[0].max_seconds >= SLEEP_SECONDS
     assert server.pid in [
-        step.thread for step in steps_of(result) if step.activity is Activity.SLEEP
+        step.thread for step in steps_of(result) if step.activity is ThreadState.SLEEP
     ]
 
 
@@ -248,7 +248,9 @@ async def test_a_call_to_a_local_server_is_followed(family: socket.AddressFamily
         result = await trace_call(front, upstream, max_hops=1)
         hop = Hop(psutil.Process(upstream.pid).name(), upstream.pid, "GET /sleep")
 
-    assert {step.hops for step in steps_of(result) if step.activity is Activity.SLEEP} == {(hop,)}
+    assert {step.hops for step in steps_of(result) if step.activity is ThreadState.SLEEP} == {
+        (hop,)
+    }
     assert result.upstream_pids == (upstream.pid,)
     assert counts(result) == {"GET /call": 1}
 

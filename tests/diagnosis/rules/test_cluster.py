@@ -11,7 +11,17 @@ from kvtop.diagnosis.model import Severity
 from kvtop.diagnosis.rules.cluster import NewLeader, NodeDown, NoQuorum, Overloaded, SlowRequests
 from kvtop.diagnosis.rules.cpu import CpuHotspot
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events import Marker, MarkerKind, NodeState, NodeStatus, Role, StallCause, StressStats
+from kvtop.events import (
+    Marker,
+    MarkerKind,
+    NodeState,
+    NodeStatus,
+    Role,
+    StallCause,
+    StallKind,
+    StressStats,
+    ThreadState,
+)
 from kvtop.profile.scope import Scope, TimeRange
 from tests.diagnosis.scenario import SCOPE, SECONDS, Scenario, cpu_bound
 from tests.diagnosis.stacks import app
@@ -98,8 +108,8 @@ def test_a_hot_function_is_a_problem_only_if_the_stress_clients_suffer(
     assert scenario.rule_ids == rule_ids
 
 
-@pytest.mark.parametrize(("cause", "cost"), [(StallCause.FDATASYNC, 0.8), (StallCause.QUEUE, 1.8)])
-def test_slow_requests_cost_their_share_and_a_queue_leads(cause: StallCause, cost: float) -> None:
+@pytest.mark.parametrize(("cause", "cost"), [(ThreadState.DISK, 0.8), (StallCause.QUEUE, 1.8)])
+def test_slow_requests_cost_their_share_and_a_queue_leads(cause: StallKind, cost: float) -> None:
     explanation = Explanation(DiskBoundWrites(0.8), cause, "node2", 0.8)
     evidence = SlowRequests.detect(explanation, Evaluation(SlowRequests.id))
     assert evidence is not None and evidence.cost == cost

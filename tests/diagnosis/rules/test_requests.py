@@ -15,7 +15,6 @@ from kvtop.events import (
     ON_CPU,
     REQUEST_TRACER,
     WALL_CLOCK,
-    Activity,
     CollectorStatus,
     Health,
     Hop,
@@ -25,6 +24,7 @@ from kvtop.events import (
     RuntimeSampleBatch,
     ServedRequests,
     StackSample,
+    ThreadState,
     UpstreamBatch,
 )
 from kvtop.profile.frames import Frame, make_frame
@@ -50,7 +50,7 @@ from tests.diagnosis.stacks import (
     stdlib,
 )
 
-COMPUTING = part(Activity.ON_CPU, 0.06)
+COMPUTING = part(ThreadState.ON_CPU, 0.06)
 TO_DATABASE = Hop("php-fpm", 41, SLOW_ROUTE), Hop("mariadbd", 88, "SELECT ?")
 
 
@@ -82,7 +82,7 @@ def test_the_tail_is_blamed_on_what_ran_then_and_not_on_the_hottest_function() -
 
 
 def test_a_chain_ends_with_what_the_last_server_does() -> None:
-    scenario = serve(light_server(), part(Activity.ON_CPU, 0.25, hops=TO_DATABASE))
+    scenario = serve(light_server(), part(ThreadState.ON_CPU, 0.25, hops=TO_DATABASE))
     sorting = samples(scenario, "cpu-clock", [0.1], make_frame("filesort", "mariadbd"))
     scenario.event(UpstreamBatch(sorting))
 
@@ -93,18 +93,18 @@ def test_a_chain_ends_with_what_the_last_server_does() -> None:
 
 
 def test_a_wait_for_a_collector_thread_is_garbage_collection() -> None:
-    waiting = part(Activity.ON_CPU, 0.06, other_thread="GC Thread#0")
+    waiting = part(ThreadState.ON_CPU, 0.06, other_thread="GC Thread#0")
     assert cause_of(serve(light_server(), waiting, fast=99)).is_garbage_collection
 
 
 def test_a_safepoint_alone_is_not_called_garbage_collection() -> None:
-    waiting = part(Activity.ON_CPU, 0.06, other_thread="VM Thread")
+    waiting = part(ThreadState.ON_CPU, 0.06, other_thread="VM Thread")
     assert not cause_of(serve(light_server(), waiting, fast=99)).is_garbage_collection
 
 
 def test_the_route_that_holds_up_others_is_named_instead_of_its_victims() -> None:
     scenario = serve(light_server(), COMPUTING, fast=99)
-    queued = [part(Activity.ON_CPU, 0.05, queued_at="shop", behind=SLOW_ROUTE)]
+    queued = [part(ThreadState.ON_CPU, 0.05, queued_at="shop", behind=SLOW_ROUTE)]
     for second in range(1, scenario.seconds):
         victims = (timed("GET /", queued, second + 0.01),) * 3
         scenario.event(RequestTrace(second + 1, "shop", timed=victims, is_measured=True))
@@ -114,7 +114,7 @@ def test_the_route_that_holds_up_others_is_named_instead_of_its_victims() -> Non
 
 def test_requests_without_any_response_are_reported_with_their_age() -> None:
     scenario = light_server()
-    stuck = timed(SLOW_ROUTE, [part(Activity.LOCK, 11.0)], 19.0, is_unanswered=True)
+    stuck = timed(SLOW_ROUTE, [part(ThreadState.LOCK, 11.0)], 19.0, is_unanswered=True)
     waiting = RouteStats(SLOW_ROUTE, (), 0.0, unanswered_seconds=(11.0, 9.0))
     scenario.event(RequestTrace(30.0, "shop", timed=(stuck,), is_measured=True))
     scenario.event(ServedRequests(30.0, 1.0, 1.0, (waiting,)))
@@ -126,7 +126,7 @@ def test_requests_without_any_response_are_reported_with_their_age() -> None:
 
 @pytest.mark.parametrize(("seconds", "expected"), [(0.022, True), (0.018, False)])
 def test_a_tail_begins_at_twenty_milliseconds(seconds: float, expected: bool) -> None:
-    scenario = serve(light_server(), part(Activity.ON_CPU, seconds), fast=99)
+    scenario = serve(light_server(), part(ThreadState.ON_CPU, seconds), fast=99)
     assert (scenario.rule_ids == [SlowEndpoint.id]) is expected
 
 
@@ -149,7 +149,7 @@ def test_a_rare_stall_counts_at_a_hundred_times_the_median(median: float, expect
 
 @pytest.mark.parametrize(("fast", "expected"), [(30, True), (35, False)])
 def test_run_queue_delay_must_affect_more_requests(fast: int, expected: bool) -> None:
-    scenario = serve(light_server(), part(Activity.RUNNABLE, 0.06), fast=fast)
+    scenario = serve(light_server(), part(ThreadState.RUNNABLE, 0.06), fast=fast)
     assert scenario.matches(SlowEndpoint) is expected
 
 
@@ -167,14 +167,14 @@ def test_a_few_slow_requests_are_not_a_problem(count: int, expected: bool) -> No
 
 @pytest.mark.parametrize(("seconds", "expected"), [(1.0, True), (0.9, False)])
 def test_a_single_stall_counts_from_one_second(seconds: float, expected: bool) -> None:
-    scenario = serve(light_server(), part(Activity.DISK, seconds), fast=99, slow_in=[5])
+    scenario = serve(light_server(), part(ThreadState.DISK, seconds), fast=99, slow_in=[5])
     assert scenario.matches(SlowEndpoint) is expected
 
 
 def test_a_specific_rule_leads_and_gets_the_latency_as_evidence() -> None:
     scenario = Scenario().process({KernelState.PEER: 14, KernelState.EVENTS: 6}, **SERVER)
     scenario.wall_samples(700, *EVENT_LOOP, app("handle", 8), app("charge_card", 4))
-    serve(scenario.wall_samples(300, *EVENT_LOOP, SELECT), part(Activity.READ, 0.7))
+    serve(scenario.wall_samples(300, *EVENT_LOOP, SELECT), part(ThreadState.INPUT, 0.7))
 
     assert scenario.rule_ids == [EventLoopBlocked.id]
     assert SLOW_ROUTE in scenario.first.detail
@@ -184,7 +184,7 @@ def test_the_hottest_function_is_not_blamed_while_requests_wait_elsewhere() -> N
     scenario = Scenario().process(RUNNING, cpu=0.95, **SERVER).cpu_samples(900, "parse shop")
     assert scenario.rule_ids == [CpuHotspot.id]
 
-    serve(scenario, part(Activity.UPSTREAM, 0.4, hops=(Hop("10.0.0.5:80", 0),)))
+    serve(scenario, part(ThreadState.UPSTREAM, 0.4, hops=(Hop("10.0.0.5:80", 0),)))
 
     assert scenario.rule_ids == [SlowEndpoint.id]
 
@@ -237,7 +237,7 @@ def test_a_server_is_idle_if_it_was_traced_and_got_no_requests() -> None:
 @pytest.mark.parametrize(("cpu", "expected"), [(0.11, True), (0.09, False)])
 def test_the_cpu_time_of_a_light_server_does_not_explain_waits(cpu: float, expected: bool) -> None:
     scenario = Scenario().process(RUNNING, cpu=cpu, **SERVER).cpu_samples(900, "parse shop")
-    serve(scenario, part(Activity.RUNNABLE, 0.4))
+    serve(scenario, part(ThreadState.RUNNABLE, 0.4))
 
     rule_ids = {evaluation.rule_id for evaluation in scenario.diagnose().evaluations}
 
@@ -246,7 +246,7 @@ def test_the_cpu_time_of_a_light_server_does_not_explain_waits(cpu: float, expec
 
 def test_the_stacks_of_tasks_explain_a_tail_in_which_no_thread_works() -> None:
     scenario = async_server().tasks(14, AIOHTTP, app("handle", 8), asyncio_call("sleep"))
-    serve(scenario, part(Activity.PARKED, 0.3), fast=99)
+    serve(scenario, part(ThreadState.IDLE, 0.3), fast=99)
 
     assert scenario.first.function is not None and scenario.first.function.symbol == "handle"
     assert SLOW_ROUTE in scenario.first.detail
@@ -258,7 +258,7 @@ POLLING = package("next_connection", "server/loop.py"), SELECT
 
 def held_by_idle_thread(scenario: Scenario, *stack: Frame) -> Scenario:
     """Let every request wait for another thread, which is idle in this stack."""
-    serve(scenario, replace(part(Activity.PARKED, 0.5, other_thread="shop"), thread=ACCEPTOR))
+    serve(scenario, replace(part(ThreadState.IDLE, 0.5, other_thread="shop"), thread=ACCEPTOR))
     idle = (
         sample._replace(tid=ACCEPTOR) for sample in samples(scenario, WALL_CLOCK, [0.2], *stack)
     )
@@ -275,7 +275,7 @@ def test_an_idle_thread_in_the_standard_library_alone_is_not_named() -> None:
 
 
 def test_the_stack_of_an_event_loop_does_not_explain_its_own_timers() -> None:
-    scenario = serve(light_server(), part(Activity.PARKED, 0.5))
+    scenario = serve(light_server(), part(ThreadState.IDLE, 0.5))
     scenario.event(RuntimeSampleBatch(samples(scenario, WALL_CLOCK, [0.2], *POLLING)))
     assert cause_of(scenario).function is None
 
