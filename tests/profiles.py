@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvtop.profile.model import Profile, ProfileMeta
-from kvtop.profile.ring import Origin, SampleRing
+from kvtop.profile.model import Profile, ProfileMeta, Split
+from kvtop.profile.ring import Origin, SampleFilter, SampleRing, Weight
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import Groups
 from kvtop.state.run_state import RunInfo, RunState
@@ -20,3 +20,11 @@ def profile_from(groups: Groups, table: StackTable, meta: ProfileMeta, **fields:
 def empty_state(table: StackTable) -> RunState:
     """Return a run in which nothing has happened yet."""
     return RunState(RunInfo("app", "", "", "", "", 0.0, 0.0, has_cluster=False), SampleRing(table))
+
+
+def grouped(
+    ring: SampleRing, samples: SampleFilter, split: Split, weight: Weight = "samples"
+) -> Groups:
+    """Return the stack counts of a ring by group."""
+    threads = ring.stack_counts_by_origin(samples, weight)
+    return Profile(ring.table, counts_by_thread=threads).groups(split)

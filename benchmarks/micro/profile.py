@@ -15,7 +15,7 @@ from kvtop.formats.svg.write import read_svg, write_svg
 from kvtop.profile.hotspots import hotspots
 from kvtop.profile.layout import layout
 from kvtop.profile.model import ProfileMeta
-from kvtop.profile.ring import GroupKey, SampleFilter, SampleRing
+from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, call_tree
 
@@ -178,7 +178,7 @@ def profile_benchmarks(scale: float = 1.0) -> tuple[Benchmark, ...]:
         Benchmark(
             "fold.by_node",
             "fold the last 30 s by node",
-            _with_data(ring, lambda r: r.stack_counts_by(_LAST_30_SECONDS, GroupKey.LABEL)),
+            _with_data(ring, lambda r: r.stack_counts_by_origin(_LAST_30_SECONDS)),
         ),
         Benchmark(
             "tree.build", "call tree of 20,000 stacks", _with_data(profile, lambda p: _build(*p))

@@ -44,7 +44,7 @@ def cpu_profile(
     if has_runtime and is_cpu_time(perf.event):
         return perf.profile(*with_runtime_names(state, perf.stacks, samples, perf.weight, fallback))
     if has_runtime and is_page_fault_event(perf.event) and weight == "samples":
-        faults = fault_stacks(state.ring, state.runtime_samples, samples)
+        faults = fault_stacks(state, samples)
         matched = faults.matched_by_time
         naming = RuntimeNaming(matched / (perf.count or 1), matched, matched)
         return perf.profile(with_inlined(state.table, faults.by_origin), naming)

@@ -19,6 +19,7 @@ from kvtop.events import ON_CPU, WALL_CLOCK, StackSample, is_cpu_time
 from kvtop.profile.frames import FrameKind
 from kvtop.profile.ring import Origin, SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
+from kvtop.state.run_state import RunState
 
 MAX_SECONDS_TO_RUNTIME_SAMPLE = 0.005
 """Half of the runtime samplers' usual interval."""
@@ -55,24 +56,22 @@ def is_page_fault_event(event: str) -> bool:
     return event.partition(":")[0] in _PAGE_FAULT_EVENTS
 
 
-def fault_stacks(
-    perf_samples: SampleRing, runtime_samples: SampleRing, samples: SampleFilter
-) -> FaultStacks:
+def fault_stacks(state: RunState, samples: SampleFilter) -> FaultStacks:
     """Count the stacks of the page faults that match a filter, whichever event was sampled.
 
     perf sees only the interpreter of a Python, Java or Node.js program. A fault there gets the
     stack that the runtime's sampler read from the same thread at nearly the same time, but only
     if that match is reliable. Otherwise it keeps perf's stack.
     """
-    table = perf_samples.table
+    table = state.table
     timelines = defaultdict[tuple[int, int], list[StackSample]](list)
     of_threads = replace(samples, events=frozenset([ON_CPU, WALL_CLOCK]), comms=None)
-    for sample, _, _ in runtime_samples.iter_samples(of_threads):
+    for sample, _, _ in state.runtime_samples.iter_samples(of_threads):
         timelines[sample.pid, sample.tid].append(sample)
 
     by_origin = defaultdict[Origin, Counter[int]](Counter)
     to_match = defaultdict[Origin, list[StackSample]](list)
-    for fault, origin in _faults(perf_samples, samples):
+    for fault, origin in _faults(state.ring, samples):
         has_timeline = (fault.pid, fault.tid) in timelines
         if has_timeline and not table.has_managed_frames(fault.stack):
             to_match[origin].append(fault)

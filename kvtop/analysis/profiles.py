@@ -6,6 +6,8 @@ from enum import Enum, auto
 from functools import lru_cache
 
 from kvtop.analysis.cpu_profile import cpu_profile, native_profile
+from kvtop.analysis.wall_profile import WaitOptions, wall_profile
+from kvtop.events import StackSample
 from kvtop.profile.model import Profile
 from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, Weight
 from kvtop.state.run_state import RunState
@@ -18,6 +20,10 @@ class Measure(Enum):
     """The samples of the shown event, normally CPU time, with the best names that are known."""
     NATIVE = auto()
     """The same samples with perf's own stacks, or those of the event that the filter selects."""
+    WALL = auto()
+    """The time of the threads, on a CPU or not, from the timeline."""
+    WAIT = auto()
+    """The part of `WALL` that is not on a CPU."""
 
 
 def profile_of(
@@ -25,9 +31,20 @@ def profile_of(
     samples: SampleFilter = ALL_SAMPLES,
     measure: Measure = Measure.CPU,
     weight: Weight = "samples",
+    waits: WaitOptions | None = None,
 ) -> Profile:
-    """Return the profile of a time range, and of some processes or threads."""
+    """Return the profile of a time range, and of some processes or threads.
+
+    ``weight`` applies to the measures of samples. The others are always in nanoseconds.
+    """
+    if measure in (Measure.WALL, Measure.WAIT):
+        return wall_profile(state, samples, waits or WaitOptions(), measure is Measure.WAIT)
     return _sampled_profile(state, samples, measure, weight, state.sample_revision)
+
+
+def timed_samples(state: RunState, samples: SampleFilter) -> list[StackSample]:
+    """Return perf's individual samples of all events, for formats that store their times."""
+    return [sample for sample, _, _ in state.ring.iter_samples(samples)]
 
 
 @lru_cache(maxsize=4)

@@ -67,7 +67,7 @@ class KvtopApp(SessionApp):
     def _await_data(self, until: float) -> None:
         """Do not wait for the next refresh to show the first samples."""
         self.tick()
-        if self.state.ring.last_time is None and time.monotonic() < until:
+        if self.state.perf.last_time is None and time.monotonic() < until:
             self.set_timer(_FIRST_DATA_INTERVAL, partial(self._await_data, until))
 
     def _show_cluster_changes(self) -> None:
@@ -104,7 +104,7 @@ class KvtopApp(SessionApp):
         if action == "toggle_processes":
             return self.state.serves_requests
         if action == "next_event":
-            return len(self.state.ring.events) > 1
+            return len(self.state.perf.events) > 1
         return True
 
     # The `RunViewer` protocol
@@ -254,15 +254,15 @@ class KvtopApp(SessionApp):
 
     def action_next_event(self) -> None:
         """Switch to the samples of the next event, if several are sampled."""
-        ring = self.state.ring
-        events = ring.events
+        sampled = self.state.perf
+        events = sampled.events
         if len(events) < 2:
             self.notify("Only one event was sampled: start kvtop with --event a,b.", markup=False)
             return
-        shown = shown_event(ring)
+        shown = shown_event(sampled)
         index = events.index(shown) if shown in events else -1
-        ring.show_event(events[(index + 1) % len(events)])
-        self.notify(f"Samples of {shown_event(ring)}", timeout=3, markup=False)
+        sampled.show_event(events[(index + 1) % len(events)])
+        self.notify(f"Samples of {shown_event(sampled)}", timeout=3, markup=False)
         self.top.on_scope_changed()
 
     def follow_waits(self, on: bool) -> None:

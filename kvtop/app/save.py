@@ -83,7 +83,7 @@ def _request_or_warn(app: SessionApp) -> SaveRequest | None:
     request = _request(app)
     if request.counts:
         return request
-    oldest = app.state.ring.first_time
+    oldest = app.state.perf.first_time
     if oldest is not None and request.until is not None and request.until < oldest:
         app.notify("The samples of that time have been discarded.", severity="warning")
     else:
@@ -111,7 +111,7 @@ def _request(app: SessionApp) -> SaveRequest:
         until=end,
         label=app.label,
         unit=unit,
-        event=shown_event(state.ring),
+        event=shown_event(state.perf),
         shown=shown,
     )
 

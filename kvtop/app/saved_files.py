@@ -106,7 +106,7 @@ def perf_data_warning(session: Session, request: SaveRequest) -> str:
     Stacks are kept for ten minutes. Raw samples are a hundred times larger, and kept for about one.
     """
     until = session.now if request.until is None else request.until
-    since, first = session.collectors.oldest_raw_sample_time, session.state.ring.first_time
+    since, first = session.collectors.oldest_raw_sample_time, session.state.perf.first_time
     if request.unit != "samples":
         return "perf.data and perf.unfold were not written: they hold CPU samples only."
     if since is None or first is None:
@@ -163,7 +163,7 @@ def _meta_of_run(state: RunState, subject: str, window: str) -> ProfileMeta:
         command=shlex.join(["kvtop", *redact.arguments(sys.argv[1:])]),
         host=state.info.host,
         kernel=state.info.kernel,
-        event=state.ring.event or (pipeline.event if pipeline else shown_event(state.ring)),
+        event=state.perf.event or (pipeline.event if pipeline else shown_event(state.perf)),
         frequency=pipeline.rate_text if pipeline else "",
         window=window,
         version=__version__,

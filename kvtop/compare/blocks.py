@@ -8,7 +8,6 @@ from fnmatch import fnmatchcase
 from itertools import pairwise
 from math import inf, nextafter
 
-from kvtop.analysis.merge_stacks import runtime_threads
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.run_metrics import (
@@ -81,7 +80,7 @@ def measured_span(state: RunState) -> tuple[float, float]:
     intervals = _load_intervals(state)
     if first_busy := next((interval for interval in intervals if interval.operations), None):
         spans.append((first_busy.time - first_busy.interval, intervals[-1].time))
-    first_sample, last_sample = state.ring.first_time, state.ring.last_time
+    first_sample, last_sample = state.perf.first_time, state.perf.last_time
     if first_sample is not None and last_sample is not None:
         # An idle target has no samples, although perf is still running.
         sampled_until = max(last_sample, state.pipeline.time) if state.pipeline else last_sample
@@ -109,7 +108,7 @@ class BlockReader:
         self._wait_seconds: defaultdict[tuple[str, str], float] = defaultdict(float)
         """By thread state and function name."""
 
-        sampled_labels = frozenset(self._selected(origin.label for origin in state.ring.origins))
+        sampled_labels = frozenset(self._selected(origin.label for origin in state.perf.origins))
         self._label_filter = sampled_labels if selection.targets else None
         self._event_filter = None if selection.event is None else frozenset((event,))
         self._native_stacks_only = selection.everything or selection.event is not None
@@ -198,8 +197,9 @@ class BlockReader:
         return profile_of(self._state, self._filter(start, end), measure)
 
     def _runtime_sampled_pids(self, start: float, end: float) -> set[int]:
-        samples = SampleFilter(start, end, self._label_filter)
-        return {pid for pid, _ in runtime_threads(self._state.runtime_samples, samples, ON_CPU)}
+        samples = SampleFilter(start, end, self._label_filter, events=frozenset([ON_CPU]))
+        profile = profile_of(self._state, samples, Measure.NATIVE)
+        return {thread.pid for thread in profile.counts_by_thread}
 
     def _request_rates(self, start: float, end: float) -> dict[str, float]:
         traffic = measure_traffic(self._state, start, end)
@@ -238,7 +238,9 @@ class BlockReader:
         state = self._state
         self._add_waits(block, start, end)
         if self._cpu_from_samples:
-            nanoseconds = sum(state.ring.stack_counts(self._filter(start, end), "period").values())
+            nanoseconds = profile_of(
+                state, self._filter(start, end), Measure.NATIVE, "period"
+            ).total
             has_periods = nanoseconds > block.samples  # perf script can omit them.
             if has_periods:
                 block.totals[CPU] = nanoseconds / 1e9
@@ -260,7 +262,7 @@ class BlockReader:
         return sum(known) if known else None
 
     def _run_time(self) -> float | None:
-        first, last = self._state.ring.first_time, self._state.ring.last_time
+        first, last = self._state.perf.first_time, self._state.perf.last_time
         if self._state.ended is None or first is None or last is None:
             return None
         return last - first

@@ -142,7 +142,7 @@ class Analyzer:
         newest = state.activity.machine[-1].time
         if state.ended is not None:
             # perf samples a process up to its exit, which is later than the last poll.
-            newest = max(state.ended, state.ring.last_time or 0.0)
+            newest = max(state.ended, state.perf.last_time or 0.0)
         start, end = scope.bounds(newest)
         assert start is not None and end is not None
         if state.info.has_cluster and scope.range is None:
@@ -214,7 +214,7 @@ def awaits_python_stacks(state: RunState) -> bool:
     status = state.collectors.get(PYTHON_SAMPLER)
     if status is None or status.health not in (Health.STARTING, Health.OK):
         return False
-    return WALL_CLOCK not in state.runtime_samples.events
+    return WALL_CLOCK not in state.runtimes.events
 
 
 def stopped_targets(state: RunState) -> dict[str, ProcessUsage]:

@@ -202,7 +202,7 @@ class Diagnoser:
             period = age // SECONDS_BETWEEN_ANALYSES
         return (
             period,
-            state.ring.event,
+            state.perf.event,
             bool(state.targets),
             state.command_exit,
             sorted(stopped_targets(state)),
@@ -290,7 +290,7 @@ class Diagnoser:
         return f"Measured for only {duration_text(seconds)} ({self._sample_count()})."
 
     def _sample_count(self) -> str:
-        return plural(len(self._state.ring) or len(self._state.runtime_samples), "sample")
+        return plural(len(self._state.perf) or len(self._state.runtimes), "sample")
 
 
 def _without_repetitions(findings: Sequence[Finding]) -> list[Finding]:

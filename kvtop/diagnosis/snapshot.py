@@ -207,7 +207,7 @@ def take_snapshot(
     pids = frozenset(process.pid for process in processes)
     host_intervals = [interval for interval in state.activity.machine if interval.host == host]
     children = ShortLivedChildren((), None, Profile(state.table))
-    event = shown_event_other_than_time(state.ring)
+    event = shown_event_other_than_time(state.perf)
     # A short command can start a child and exit between two polls. perf has still seen the child.
     may_have_children = program.processes_started_per_second or state.command_exit is not None
     if may_have_children and not event:
@@ -226,7 +226,7 @@ def take_snapshot(
         return profile_of(state, replace(span, pids=frozenset(selected)), Measure.NATIVE)
 
     def page_faults(pid: int) -> FaultStacks:
-        return fault_stacks(state.ring, state.runtime_samples, replace(span, pids=frozenset([pid])))
+        return fault_stacks(state, replace(span, pids=frozenset([pid])))
 
     return Snapshot(
         program=program,

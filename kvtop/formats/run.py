@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from math import inf, nextafter
 
-from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.analysis.profiles import Measure, profile_of, timed_samples
 from kvtop.events import TASKS, WALL_CLOCK, StackSample
 from kvtop.formats.model import ProfileError, ReadOptions, RecordedProfile
 from kvtop.formats.perf.samples import other_events_note, unit_of_event, unknown_event_error
@@ -33,14 +33,14 @@ def read_run(path: str, options: ReadOptions) -> RecordedProfile:
         raise ProfileError(str(error)) from error
     selection = _time_filter(recording, options)
     event = _select_event(state, options.event)
-    is_from_perf = event in state.ring.events
+    is_from_perf = event in state.perf.events
     selection = replace(selection, events=frozenset((event,)))
     measure = Measure.CPU if is_from_perf and options.event is None else Measure.NATIVE
     weight: Weight = "period" if options.weight_by_period else "samples"
     profile = profile_of(state, selection, measure, weight)
 
-    runtime_events = state.runtime_samples.events if profile.runtime.share else ()
-    times = (state.ring if is_from_perf else state.runtime_samples).times(selection)
+    runtime_events = state.runtimes.events if profile.runtime.share else ()
+    times = (state.perf if is_from_perf else state.runtimes).times(selection)
     seconds = state.sampled_seconds(selection.start or -inf, selection.end or inf)
     pipeline = state.pipeline if is_from_perf else None
     meta = ProfileMeta(
@@ -81,9 +81,7 @@ def _without_default_labels(state: RunState, threads: CountsByThread) -> CountsB
 
 def recorded_samples(profile: RecordedProfile, options: ReadOptions) -> list[StackSample]:
     """Return perf's samples of all events in the selected time range of a recording."""
-    ring = profile.state.ring
-    selection = replace(_time_filter(profile.recording, options), events=frozenset(ring.events))
-    return [sample for sample, _, _ in ring.iter_samples(selection)]
+    return timed_samples(profile.state, _time_filter(profile.recording, options))
 
 
 def _time_filter(recording: Recording, options: ReadOptions) -> SampleFilter:
@@ -95,12 +93,12 @@ def _time_filter(recording: Recording, options: ReadOptions) -> SampleFilter:
 
 
 def _all_events(state: RunState) -> list[str]:
-    return [*state.ring.events, *state.runtime_samples.events]
+    return [*state.perf.events, *state.runtimes.events]
 
 
 def _select_event(state: RunState, wanted: str | None) -> str:
     if wanted is None:
-        return shown_event(state.ring) or shown_event(state.runtime_samples)
+        return shown_event(state.perf) or shown_event(state.runtimes)
     for event in _all_events(state):
         if wanted in (event, event.partition(":")[0]):
             return event

@@ -48,6 +48,7 @@ class Split(StrEnum):
     PROCESS = "process"
     THREAD = "thread"
     HOST = "host"
+    ROLE = "role"
     NONE = "none"
 
     def group_of(self, thread: Origin) -> str:
@@ -59,6 +60,8 @@ class Split(StrEnum):
         match self:
             case Split.HOST:
                 return host
+            case Split.ROLE:
+                return thread.role.value
             case Split.COMMAND:
                 return program
             case Split.PROCESS:
@@ -157,6 +160,14 @@ class Profile:
         """The IDs of all stacks that have a weight, samples or time."""
         measures = self.counts_by_thread, self.samples_by_thread, self.nanoseconds_by_thread
         return {stack for measure in measures for counts in measure.values() for stack in counts}
+
+    def scaled(self, factor: float, unit: str) -> Self:
+        """Return a copy whose weights are converted to another unit."""
+        threads = {
+            thread: {stack: round(weight * factor) for stack, weight in counts.items()}
+            for thread, counts in self.counts_by_thread.items()
+        }
+        return replace(self, meta=replace(self.meta, unit=unit), counts_by_thread=threads)
 
     def with_only(self, stacks: Set[int]) -> Self:
         """Return a copy without all other stacks."""

@@ -1,4 +1,4 @@
-"""A bounded, time-ordered buffer of stack samples, which every view aggregates from.
+"""A bounded, time-ordered buffer of stack samples, from which profiles are built.
 
 Samples are stored in parallel arrays, at 28 bytes each. The attributes that many samples share
 (process, thread, event, label and role) are stored once, as an `Origin` with a small integer ID.
@@ -12,12 +12,11 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from enum import StrEnum
 from itertools import compress
 from math import inf
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple, Protocol, TypeVar
 
-from kvtop.events import Role, StackSample, pid_on_host
+from kvtop.events import Role, StackSample
 from kvtop.profile.stacks import StackTable
 
 Weight = Literal["samples", "period"]
@@ -29,22 +28,11 @@ _Number = TypeVar("_Number", int, float)
 _MAX_EVICTED_SLOTS = 65536
 """Evicted samples are deleted from the arrays in batches, because that moves all the others."""
 _APPENDS_PER_COMPACTION_CHECK = 256
-_NS_PER_SECOND = 1e9
 
 
 def host_of(label: str) -> str:
     """Return the host in the label of a remote target. Other labels are returned unchanged."""
     return label.partition(HOST_SEPARATOR)[0]
-
-
-class GroupKey(StrEnum):
-    """An attribute that samples can be grouped by."""
-
-    HOST = "host"
-    LABEL = "label"
-    ROLE = "role"
-    THREAD = "thread"
-    EVENT = "event"
 
 
 class Origin(NamedTuple):
@@ -59,38 +47,6 @@ class Origin(NamedTuple):
     event: str = ""
     label: str = ""
     role: Role = Role.OTHER
-
-    def group(self, key: GroupKey) -> str:
-        """Return the display name of the group that this origin belongs to."""
-        match key:
-            case GroupKey.HOST:
-                return host_of(self.label)
-            case GroupKey.LABEL:
-                return self.label
-            case GroupKey.ROLE:
-                return self.role.value
-            case GroupKey.THREAD:
-                return self._thread_name()
-            case GroupKey.EVENT:
-                return self.event
-
-    def _thread_name(self) -> str:
-        tid = pid_on_host(self.tid)
-        name = f"{self.comm} ({tid})"
-        is_remote = tid != self.tid
-        return host_of(self.label) + HOST_SEPARATOR + name if is_remote else name
-
-
-def group_counts(
-    counts_by_origin: Mapping[Origin, Mapping[int, int]], key: GroupKey
-) -> dict[str, dict[int, int]]:
-    """Merge the stack counts of all origins in the same group. Groups are sorted by name."""
-    groups: dict[str, dict[int, int]] = {}
-    for origin, counts in counts_by_origin.items():
-        group = groups.setdefault(origin.group(key), {})
-        for stack, weight in counts.items():
-            group[stack] = group.get(stack, 0) + weight
-    return dict(sorted(groups.items()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +80,38 @@ class SampleFilter:
 
 
 ALL_SAMPLES = SampleFilter()
+
+
+class SampleIndex(Protocol):
+    """What was sampled, and when: the part of a `SampleRing` that has no stacks."""
+
+    def __len__(self) -> int: ...
+
+    @property
+    def first_time(self) -> float | None:
+        """The time of the oldest sample."""
+
+    @property
+    def last_time(self) -> float | None:
+        """The time of the newest sample."""
+
+    @property
+    def origins(self) -> Mapping[Origin, int]:
+        """The number of samples from each origin."""
+
+    @property
+    def events(self) -> list[str]:
+        """The events that have samples."""
+
+    @property
+    def event(self) -> str | None:
+        """The event that is counted, if there are several."""
+
+    def show_event(self, event: str) -> None:
+        """Count this event from now on."""
+
+    def times(self, filter: SampleFilter = ALL_SAMPLES) -> array[float]:
+        """Return the times of the selected samples."""
 
 
 class SampleRing:
@@ -292,28 +280,6 @@ class SampleRing:
             counts_by_origin.setdefault(self._origins[origin_id], {})[stack] = total
         return counts_by_origin
 
-    def time_weighted_counts(
-        self, filter: SampleFilter = ALL_SAMPLES
-    ) -> dict[Origin, dict[int, int]]:
-        """Return counts that add up to the number of samples, in the proportions of their periods.
-
-        Use this where the sampling rate varies. With equal periods it is the plain count.
-        """
-        periods = self.stack_counts_by_origin(filter, "period")
-        total_period = sum(sum(stacks.values()) for stacks in periods.values())
-        if total_period <= 0:
-            return self.stack_counts_by_origin(filter)
-        samples = len(self.times(filter))
-        counts: dict[Origin, dict[int, int]] = {}
-        period_so_far = samples_so_far = 0
-        for origin, stacks in periods.items():
-            for stack, period in stacks.items():
-                period_so_far += period
-                if count := round(samples * period_so_far / total_period) - samples_so_far:
-                    counts.setdefault(origin, {})[stack] = count
-                    samples_so_far += count
-        return counts
-
     def period_counts(self, filter: SampleFilter = ALL_SAMPLES) -> Counter[int]:
         """Return how many of the selected samples have each period."""
         return Counter(self._select(filter, self._periods))
@@ -353,12 +319,6 @@ class SampleRing:
             )
             for index in compress(range(low, high), map(own.__contains__, origin_ids))
         ]
-
-    def stack_counts_by(
-        self, filter: SampleFilter, key: GroupKey, weight: Weight = "samples"
-    ) -> dict[str, dict[int, int]]:
-        """Return separate `stack_counts` for each group, sorted by the group's name."""
-        return group_counts(self.stack_counts_by_origin(filter, weight), key)
 
     def times(self, filter: SampleFilter = ALL_SAMPLES) -> array[float]:
         """Return the times of the selected samples, oldest first."""
@@ -458,24 +418,3 @@ class SampleRing:
             del self._samples_per_origin[origin_id]
             self._free_origin_ids.append(origin_id)
         self._first_index += 1
-
-
-class WaitRing(SampleRing):
-    """Holds off-CPU samples: the time is when a wait ended, and the period is its length in ns.
-
-    When weighted by period, a wait counts only as far as it overlaps the filter's time range. A
-    thread that woke up after a minute did not wait for a minute in the last five seconds.
-    """
-
-    def _select_periods(self, filter: SampleFilter) -> Iterator[tuple[int, int]]:
-        start, end = self._time_range(filter)
-        low, _ = self._index_range(filter)
-        # A wait that ended after the range may have started inside it.
-        high = len(self._times)
-        for index in self._select_indexes(low, high, self._for_shown_event(filter)):
-            wait_end, period = self._times[index], self._periods[index]
-            wait_start = wait_end - period / _NS_PER_SECOND
-            if wait_start >= start and wait_end <= end:
-                yield index, period
-            elif (overlap := min(wait_end, end) - max(wait_start, start)) > 0:
-                yield index, round(overlap * _NS_PER_SECOND)

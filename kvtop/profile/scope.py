@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from math import inf, nextafter
 
 from kvtop.events import is_cpu_time
-from kvtop.profile.ring import SampleFilter, SampleRing
+from kvtop.profile.ring import SampleFilter, SampleIndex
 
 WINDOWS = (5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 """The window lengths that the user can step through, in seconds."""
@@ -106,14 +106,14 @@ def to_milliseconds(counts: Mapping[int, int]) -> dict[int, int]:
     return rounded
 
 
-def shown_event(ring: SampleRing) -> str:
-    """Return the perf event whose samples the views show, or '' if the ring is empty."""
-    return ring.event or next(iter(ring.events), "")
+def shown_event(sampled: SampleIndex) -> str:
+    """Return the perf event whose samples the views show, or '' if there are none."""
+    return sampled.event or next(iter(sampled.events), "")
 
 
-def shown_event_other_than_time(ring: SampleRing) -> str:
+def shown_event_other_than_time(sampled: SampleIndex) -> str:
     """Return the shown event if its samples say nothing about CPU time, and otherwise ''."""
-    event = shown_event(ring)
+    event = shown_event(sampled)
     return "" if is_cpu_time(event) else event
 
 

@@ -112,7 +112,7 @@ class EventHistory:
         rings: _Rings = {
             SampleBatch: state.ring.copy(),
             RuntimeSampleBatch: state.runtime_samples.copy(),
-            WaitBatch: state.waits.ring.copy(),
+            WaitBatch: state.wait_samples.copy(),
             UpstreamBatch: state.upstream_samples.copy(),
         }
         chunks = list(self._chunks)

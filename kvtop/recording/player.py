@@ -41,7 +41,7 @@ class Player:
         self._times: list[float] = []
         """When each event is due. This never decreases, so late events keep their order."""
         self._load()
-        wait_times = self._preloaded.waits.ring.times()
+        wait_times = self._preloaded.wait_samples.times()
         self.wait_span = (wait_times[0], wait_times[-1]) if wait_times else None
         """The times of the first and last off-CPU sample, if there are any."""
         self.start, self.end = recording.span
@@ -62,7 +62,7 @@ class Player:
         for event in self._events[self._applied_count : due_count]:
             self.state.apply(event)
         self._applied_count = due_count
-        for ring in (self.state.ring, self.state.runtime_samples, self.state.waits.ring):
+        for ring in (self.state.ring, self.state.runtime_samples, self.state.wait_samples):
             ring.show_until(time)
 
     def first_use_of(self, view: TraceView) -> float | None:
@@ -88,7 +88,7 @@ class Player:
         state = self.recording.empty_state()
         state.ring = self._preloaded.ring
         state.runtime_samples = self._preloaded.runtime_samples
-        state.waits.ring = self._preloaded.waits.ring
+        state.wait_samples = self._preloaded.wait_samples
         state.upstream_samples = self._preloaded.upstream_samples
         state.locations = self._preloaded.locations
         state.sources = self._preloaded.sources

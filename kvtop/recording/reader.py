@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 
 from kvtop.events import PYTHON_SAMPLER, Batch, CollectorStatus, Event, Health, ProcessActivity
 from kvtop.events.trace import TraceReading
-from kvtop.profile.ring import SampleRing, WaitRing
+from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import MAX_STACK_BYTES, StackTable
 from kvtop.recording.aliases import RETIRED_EVENTS, aliases_for
 from kvtop.recording.codec import DecodeError, Decoder, Schema, decode_int
@@ -109,7 +109,7 @@ class Recording:
         """Return a state for this run that, unlike a live one, does not discard old data."""
         ring = SampleRing(self.table, inf, _UNLIMITED_SAMPLES)
         state = RunState(self.meta.run, ring, _MAX_POINTS)
-        state.waits.ring = WaitRing(self.table, inf, _UNLIMITED_SAMPLES)
+        state.wait_samples = SampleRing(self.table, inf, _UNLIMITED_SAMPLES)
         state.runtime_samples = SampleRing(self.table, inf, _UNLIMITED_SAMPLES)
         state.threads = ThreadHistory(inf, _UNLIMITED_SAMPLES, _MAX_POINTS)
         state.markers.items = deque(maxlen=_MAX_POINTS)

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.events import PIDS_PER_HOST, CollectorStatus, Emit, Health, LogLine, pid_on_host
@@ -217,7 +218,7 @@ class MultiHostCollectors(Collectors):
         table = self._state.table
         return sum(
             samples
-            for ring in (self._state.ring, self._state.runtime_samples)
-            for stack, samples in ring.stack_counts(sample_filter).items()
+            for measure in (Measure.CPU, Measure.NATIVE)
+            for stack, samples in profile_of(self._state, sample_filter, measure).counts.items()
             if any(table.frame(frame_id).function == function for frame_id in table.frames(stack))
         )

@@ -403,7 +403,8 @@ class LocalCollectors(Collectors):
             return listing
         place = self._state.locations[frame.symbol, frame.object]
         files = sorted(listing.files, key=lambda file: file.name != place.file)
-        return replace(listing, files=tuple(files), line=place.line)
+        remark = f"It is inlined, so shares are of {sampled.symbol}'s own code. {listing.remark}"
+        return replace(listing, files=tuple(files), line=place.line, remark=remark.rstrip())
 
     async def annotate_processes(self, frame: Frame, span: SampleRange) -> Listing:
         """Annotate a function for the given processes and time range."""

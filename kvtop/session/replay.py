@@ -176,7 +176,7 @@ class ReplayCollectors(Collectors):
 
     def follow_waits(self, on: bool) -> None:
         """If there are no off-CPU stacks at this position, report when there are some."""
-        if on and self._player.state.waits.ring.last_time is None:
+        if on and self._player.state.wait_samples.last_time is None:
             reason = "No waits were recorded. kvtop records them while their view is open."
             if (waits := self._player.wait_span) is not None:
                 first, last = map(self._clock, waits)

@@ -23,9 +23,7 @@ from kvtop.events import (
     StressStats,
 )
 from kvtop.events.trace import TraceReading, TraceView
-from kvtop.profile.ring import SampleRing, WaitRing
 from kvtop.profile.series import Cumulative, Series
-from kvtop.profile.stacks import StackTable
 from kvtop.state.leadership import LeaderTracker
 from kvtop.util.histogram import Histogram
 
@@ -38,7 +36,6 @@ _MAX_FDATASYNC_TOTALS = 40
 _MAX_EXITED_PROCESSES = 50
 _MAX_PROCESSES_PER_HOST = 50
 _MAX_TIME_SPANS = 100
-_MAX_WAIT_SAMPLES = 500_000
 _MIN_RELATIVE_COVERAGE = 0.9
 """A newer trace reading is preferred to an older one even if it covers slightly less time."""
 
@@ -222,13 +219,6 @@ class TimeSpans:
     def within(self, start: float, end: float) -> float:
         """Return how many seconds between ``start`` and ``end`` were recorded."""
         return sum(max(0.0, min(end, until) - max(start, since)) for since, until in self._spans)
-
-
-class WaitHistory:
-    """The off-CPU samples (see `WaitBatch`)."""
-
-    def __init__(self, table: StackTable) -> None:
-        self.ring: SampleRing = WaitRing(table, max_samples=_MAX_WAIT_SAMPLES)
 
 
 class TraceReadings:

@@ -49,7 +49,7 @@ from kvtop.events import (
 )
 from kvtop.events.trace import TraceReading
 from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.ring import HOST_SEPARATOR, SampleRing
+from kvtop.profile.ring import HOST_SEPARATOR, SampleIndex, SampleRing
 from kvtop.profile.series import Series
 from kvtop.profile.stacks import StackTable
 from kvtop.state.history import (
@@ -61,7 +61,6 @@ from kvtop.state.history import (
     ThroughputHistory,
     TimeSpans,
     TraceReadings,
-    WaitHistory,
 )
 from kvtop.state.leadership import Election, describe_election
 from kvtop.state.sources import SourceIndex
@@ -71,6 +70,7 @@ from kvtop.util.formatting import plural
 DEFAULT_POINTS = 2400
 """20 minutes at two readings per second."""
 _MAX_UPSTREAM_SAMPLES = 500_000
+_MAX_WAIT_SAMPLES = 500_000
 _MAX_MARKERS = 500
 _MAX_LOG_LINES = 2000
 _MAX_COLLECTOR_STATUSES = 1000
@@ -150,7 +150,8 @@ class RunState:
         """Stacks that were read from a runtime. They are never added to perf's samples."""
         self.runtime_samples.separate_events()
         self.runtime_samples.show_event(ON_CPU)
-        self.waits = WaitHistory(ring.table)
+        self.wait_samples = SampleRing(ring.table, max_samples=_MAX_WAIT_SAMPLES)
+        """The native stacks of blocked threads, which the timeline joins with their intervals."""
         self.upstream_samples = SampleRing(ring.table, max_samples=_MAX_UPSTREAM_SAMPLES)
         """The stacks of the servers that slow requests wait for. Always select an event."""
 
@@ -228,6 +229,16 @@ class RunState:
     def table(self) -> StackTable:
         """The frames and stacks that all sample rings refer to."""
         return self.ring.table
+
+    @property
+    def perf(self) -> SampleIndex:
+        """What perf has sampled. `kvtop.analysis.profiles` has the stacks."""
+        return self.ring
+
+    @property
+    def runtimes(self) -> SampleIndex:
+        """What the samplers of language runtimes have sampled."""
+        return self.runtime_samples
 
     def source_of(self, frame: Frame) -> str:
         """Return ``file:line`` of a native function, or "" if it has not been looked up yet."""
@@ -324,7 +335,7 @@ class RunState:
                 self._add_samples(self.runtime_samples, event.samples)
                 self.threads.note_samples(event.samples, periods_are_time=True)
             case WaitBatch():
-                self._add_samples(self.waits.ring, event.samples)
+                self._add_samples(self.wait_samples, event.samples)
                 self.threads.note_samples(event.samples, periods_are_time=True)
             case UpstreamBatch():
                 self._add_samples(self.upstream_samples, event.samples)

@@ -205,7 +205,7 @@ class PerfTopPane(LiveTable[TopRow]):
         """Return what the percentages are shares of."""
         if self.mode is Mode.WAITS:
             return "of non-idle time"
-        event = shown_event(self.state.ring)
+        event = shown_event(self.state.perf)
         samples = plural(self._samples, "sample")
         return samples if not event or is_cpu_time(event) else f"{samples} of {safe_text(event)}"
 

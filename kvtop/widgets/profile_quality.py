@@ -91,7 +91,7 @@ class ProfileQuality:
             if not host.connected:
                 return safe_text(f"{host.host} is missing: {host.reason}", 300)
         status = state.health("perf_record")
-        ended_with_samples = state.ended is not None and state.ring.last_time is not None
+        ended_with_samples = state.ended is not None and state.perf.last_time is not None
         if (
             status.health is Health.UNAVAILABLE
             and not state.is_perf_starting

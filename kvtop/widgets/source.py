@@ -13,9 +13,8 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.profile.listing import Instruction, Listing, SourceFile
-from kvtop.util.formatting import plural
 from kvtop.widgets.keys import NEXT_MATCH_HELP, Key
-from kvtop.widgets.samples import has_too_few_samples, share_text
+from kvtop.widgets.samples import share_text
 from kvtop.widgets.toolkit.line import Piece, clip_middle, fit, strip_of, wrap
 from kvtop.widgets.toolkit.pane import LineWidget
 from kvtop.widgets.toolkit.syntax import highlight_lines
@@ -339,20 +338,19 @@ def _location(instruction: Instruction) -> str:
 
 
 def describe_listing(listing: Listing) -> list[str]:
-    """Return sentences on where a listing's samples come from and what is missing."""
+    """Return sentences on where a listing's samples come from and what is missing.
+
+    The number of samples is left to the screen, which has that of the whole function.
+    """
     sentences = []
     samples = listing.total or listing.samples
     if samples:
-        text = plural(samples, "sample")
-        if has_too_few_samples(samples):
-            text = f"Only {text}"
+        text = f"Lines are from the {listing.sampler}" if listing.sampler else "Lines are from perf"
         if listing.seconds is not None:
-            text += f" in {listing.seconds:.0f} s"
-        if listing.sampler:
-            text += f" ({listing.sampler})"
+            text += f", over {listing.seconds:.0f} s"
         without_line = listing.samples - sum(file.weight for file in listing.files)
         if listing.files and not listing.sampler and without_line > 0:
-            text += f", {without_line:,} without a line number"
+            text += f"; {share_text(without_line, listing.samples)} had no line number"
         sentences.append(f"{text}.")
     missing = [file.name for file in listing.files if not file.lines]
     if missing:

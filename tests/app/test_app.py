@@ -446,7 +446,8 @@ async def test_a_baseline_includes_the_stacks_of_the_runtime_sampler(run: Run) -
     table = state.table
     native = table.stack_id([table.intern(make_frame("_PyEval_EvalFrameDefault", "python3"))])
     python = table.stack_id([table.intern(Frame("sell", "", FrameKind.MANAGED, "a.py"))])
-    state.apply(SampleBatch((StackSample(START + 60, 9, 9, "app", "cpu-clock", 1, native),)))
+    [period] = state.ring.period_counts()
+    state.apply(SampleBatch((StackSample(START + 60, 9, 9, "app", "cpu-clock", period, native),)))
     state.apply(RuntimeSampleBatch((StackSample(START + 60, 9, 9, "app", ON_CPU, 1, python),)))
     state.apply(ProcessUsage(START + 61, "app", 9, 1.0, 1, 1, "running"))
     async with run.app.run_test(size=SIZE) as run.pilot:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.wait_stacks import nanoseconds_by_stack
+from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.wall_time.rows import breakdown_rows
 from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.analysis.wall_time.thread_state import ThreadState
@@ -32,7 +32,6 @@ from kvtop.events import (
     KernelState,
 )
 from kvtop.profile.frames import Frame
-from kvtop.profile.ring import ALL_SAMPLES
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     IN_EPOLL,
@@ -247,7 +246,7 @@ def test_threads_that_live_for_one_request_are_counted_together() -> None:
 
 def test_threads_that_live_for_one_request_keep_their_stacks_in_the_off_cpu_profile() -> None:
     state = thread_per_request_server().state
-    counts = nanoseconds_by_stack(state, ALL_SAMPLES, None, waits_only=True, include_idle=False)[""]
+    counts = profile_of(state, measure=Measure.WAIT).counts
     heaviest = state.table.frames(max(counts, key=counts.__getitem__))
     assert state.table.frame(heaviest[-2]).symbol == "fetch_price"
 

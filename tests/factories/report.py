@@ -12,12 +12,14 @@ from kvtop.events import (
     CounterReading,
     Event,
     Health,
+    KernelState,
     Marker,
     MarkerKind,
     NodeState,
     NodeStatus,
     Overhead,
     PipelineStats,
+    Precision,
     ProcessUsage,
     Role,
     SampleBatch,
@@ -27,6 +29,8 @@ from kvtop.events import (
     StressStats,
     Target,
     TargetsChanged,
+    ThreadInterval,
+    ThreadObservations,
     WaitBatch,
 )
 from kvtop.events.trace import (
@@ -207,6 +211,8 @@ def events(stacks: Stacks) -> Iterator[Event]:
         nanoseconds = 300_000_000
         blocked = StackSample(end, 101, 101, "python", BLOCKED, nanoseconds, stacks.wait)
         yield WaitBatch((blocked,))
+        wait = ThreadInterval(101, 101, end - 0.3, end, 0.3, KernelState.SYNC, Precision.SAMPLED)
+        yield ThreadObservations(end, (wait,))
     yield from tool_readings()
 
 

@@ -6,9 +6,11 @@ import pytest
 
 from kvtop.events import Role, StackSample
 from kvtop.profile.layout import layout
-from kvtop.profile.ring import ALL_SAMPLES, GroupKey, SampleRing
+from kvtop.profile.model import Split
+from kvtop.profile.ring import ALL_SAMPLES, SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import call_tree
+from tests.profiles import grouped
 
 
 def append(ring: SampleRing, time: float, role: Role) -> int:
@@ -24,7 +26,7 @@ def test_sample_keeps_the_role_that_its_node_had_at_the_time() -> None:
     stack = append(ring, 1.0, Role.FOLLOWER)
     append(ring, 2.0, Role.LEADER)
 
-    by_role = ring.stack_counts_by(ALL_SAMPLES, GroupKey.ROLE)
+    by_role = grouped(ring, ALL_SAMPLES, Split.ROLE)
     assert by_role == {"follower": {stack: 1}, "leader": {stack: 1}}
 
 

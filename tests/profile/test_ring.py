@@ -9,8 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.events import Role, StackSample
-from kvtop.profile.ring import ALL_SAMPLES, GroupKey, SampleFilter, SampleRing
+from kvtop.profile.model import Split
+from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
+from tests.profiles import grouped
 
 Entry = tuple[StackSample, str, Role]
 Row = tuple[float, int, int, str, int, int, Role]
@@ -83,11 +85,11 @@ def test_every_query_agrees_with_a_plain_list(filter: SampleFilter, rows: list[R
     assert ring.stack_counts(filter, "period") == dict(periods)
     assert list(ring.times(filter)) == [sample.time for sample, _, _ in expected]
     assert Counter(ring.iter_samples(filter)) == Counter(expected)
-    by_role = ring.stack_counts_by(filter, GroupKey.ROLE)
+    by_role = grouped(ring, filter, Split.ROLE)
     assert {name: sum(counts.values()) for name, counts in by_role.items()} == dict(
         Counter(role.value for _, _, role in expected)
     )
-    by_period = ring.stack_counts_by(filter, GroupKey.LABEL, "period")
+    by_period = grouped(ring, filter, Split.COMMAND, "period")
     assert sum(sum(counts.values()) for counts in by_period.values()) == sum(periods.values())
     assert list(by_period) == sorted(by_period)
 

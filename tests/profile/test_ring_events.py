@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 
 from kvtop.events import Role, StackSample
-from kvtop.profile.ring import GroupKey, SampleFilter, SampleRing
+from kvtop.profile.model import Split
+from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
+from tests.profiles import grouped
 
 
 def make_ring(*events: str, separate_events: bool = True) -> tuple[SampleRing, int]:
@@ -33,7 +35,7 @@ def test_only_the_shown_event_is_counted() -> None:
     ring.show_event("page-faults")
     assert ring.revision > revision
     assert ring.stack_counts() == {stack: 1}
-    assert ring.stack_counts_by(SampleFilter(), GroupKey.LABEL) == {"a": {stack: 1}}
+    assert grouped(ring, SampleFilter(), Split.COMMAND) == {"a": {stack: 1}}
 
 
 def test_a_filter_and_iteration_can_reach_all_events() -> None:

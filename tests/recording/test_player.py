@@ -7,12 +7,14 @@ from pathlib import Path
 import pytest
 
 from kvtop.events import SampleBatch, TargetsChanged, WaitBatch
-from kvtop.profile.ring import GroupKey, SampleFilter
+from kvtop.profile.model import Split
+from kvtop.profile.ring import SampleFilter
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
 from kvtop.state.run_state import RunState
 from tests.factories.recordings import write
 from tests.factories.run import START, make_state, play, targets
+from tests.profiles import grouped
 
 END = START + 40
 
@@ -50,7 +52,7 @@ def counts_by_symbols(state: RunState, counts: dict[int, int]) -> dict[tuple[str
 
 
 def samples_per_label(state: RunState) -> list[tuple[str, int]]:
-    counts = state.ring.stack_counts_by(SampleFilter(), GroupKey.LABEL)
+    counts = grouped(state.ring, SampleFilter(), Split.COMMAND)
     return [(label, sum(stacks.values())) for label, stacks in counts.items()]
 
 
@@ -65,7 +67,7 @@ def assert_matches_live_run(player: Player, time: float) -> None:
     )
     assert samples_per_label(replayed) == samples_per_label(expected)
     assert len(list(replayed.ring.iter_samples())) == len(expected.ring)
-    assert len(replayed.waits.ring) == len(expected.waits.ring)
+    assert len(replayed.wait_samples) == len(expected.wait_samples)
     assert list(replayed.markers.items) == list(expected.markers.items)
     assert list(replayed.logs.items) == list(expected.logs.items)
     assert replayed.cluster.nodes == expected.cluster.nodes

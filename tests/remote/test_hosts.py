@@ -39,7 +39,8 @@ from kvtop.events import (
 from kvtop.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Listing
-from kvtop.profile.ring import GroupKey, SampleFilter
+from kvtop.profile.model import Split
+from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.codec import dump_line, pack
@@ -54,6 +55,7 @@ from kvtop.state.run_state import RunInfo
 from kvtop.workload.external.monitor import ExternalStore
 from tests.collectors.helpers import until
 from tests.faults.helpers import started
+from tests.profiles import grouped
 from tests.widgets.render import screen_text, widget_text
 
 PID = 7
@@ -149,13 +151,13 @@ async def test_the_same_pid_on_two_hosts_is_two_processes(connections: Connectio
         state, ring = run.state, run.state.ring
         assert list(state.targets) == ["db1: shop(7)", "db2: shop(7)"]
         assert {pid_on_host(target.pid) for target in state.targets.values()} == {PID}
-        by_host = ring.stack_counts_by(SampleFilter(), GroupKey.HOST)
+        by_host = grouped(ring, SampleFilter(), Split.HOST)
         assert [(host, *counts.values()) for host, counts in by_host.items()] == [
             ("db1", 30),
             ("db2", 10),
         ]
-        assert list(ring.stack_counts_by(SampleFilter(), GroupKey.LABEL)) == list(state.targets)
-        assert list(ring.stack_counts_by(SampleFilter(), GroupKey.THREAD)) == [
+        assert list(grouped(ring, SampleFilter(), Split.COMMAND)) == list(state.targets)
+        assert list(grouped(ring, SampleFilter(), Split.THREAD)) == [
             "db1: shop (7)",
             "db2: shop (7)",
         ]

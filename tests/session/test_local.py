@@ -240,7 +240,7 @@ async def test_readonly_refuses_every_fault(fault: type[Kill | Pause | Resume | 
 async def test_native_waits_are_recorded_without_being_asked_for() -> None:
     with processes(["sleep", "600"]) as (sleeper,):
         async with attached(sleeper.pid) as session:
-            ring = session.state.waits.ring
+            ring = session.state.wait_samples
             await until(lambda: sum(ring.stack_counts(weight="period").values()) > 0.5e9)
 
     assert {origin.label for origin in ring.origins} == {f"sleep({sleeper.pid})"}

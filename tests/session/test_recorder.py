@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.events import Health, MarkerKind, NodeState, NodeStatus, Role, TargetsChanged
-from kvtop.profile.ring import ALL_SAMPLES, GroupKey, SampleRing
+from kvtop.profile.model import Split
+from kvtop.profile.ring import ALL_SAMPLES, SampleRing
 from kvtop.recording.history import EventHistory
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
@@ -19,6 +20,7 @@ from kvtop.state.run_state import RunState
 from tests.factories.run import START, make_state, play, targets
 from tests.factories.session import config
 from tests.machine import leave_room, on_machine
+from tests.profiles import grouped
 
 
 def resolved_samples(ring: SampleRing) -> list[tuple[object, ...]]:
@@ -37,9 +39,9 @@ def resolved_samples(ring: SampleRing) -> list[tuple[object, ...]]:
 
 def assert_same_state(left: RunState, right: RunState) -> None:
     assert resolved_samples(left.ring) == resolved_samples(right.ring)
-    assert resolved_samples(left.waits.ring) == resolved_samples(right.waits.ring)
-    for key in (GroupKey.LABEL, GroupKey.ROLE):
-        sides = [side.ring.stack_counts_by(ALL_SAMPLES, key).items() for side in (left, right)]
+    assert resolved_samples(left.wait_samples) == resolved_samples(right.wait_samples)
+    for key in (Split.COMMAND, Split.ROLE):
+        sides = [grouped(side.ring, ALL_SAMPLES, key).items() for side in (left, right)]
         sums = [[(group, sum(counts.values())) for group, counts in groups] for groups in sides]
         assert sums[0] == sums[1]
     assert list(left.markers.items) == list(right.markers.items)

@@ -26,9 +26,11 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.profile.ring import ALL_SAMPLES, GroupKey, SampleRing
+from kvtop.profile.model import Split
+from kvtop.profile.ring import ALL_SAMPLES, SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunInfo, RunState
+from tests.profiles import grouped
 
 INFO = RunInfo("t", "host", "6.1", "6.1", "on", 100.0, 1_000_000.0, has_cluster=True)
 
@@ -142,8 +144,8 @@ def test_a_restarted_node_is_recognized_by_its_new_pid(state: RunState) -> None:
     state.apply(status("node0", Role.LEADER, pid=10))
     state.apply(TargetsChanged(2.0, (Target("node0", 11, Role.UNKNOWN),)))
     state.apply(SampleBatch((sample(state, 2.0, 11),)))
-    assert list(state.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)) == ["node0"]
-    assert list(state.ring.stack_counts_by(ALL_SAMPLES, GroupKey.ROLE)) == ["unknown"]
+    assert list(grouped(state.ring, ALL_SAMPLES, Split.COMMAND)) == ["node0"]
+    assert list(grouped(state.ring, ALL_SAMPLES, Split.ROLE)) == ["unknown"]
     assert state.targets["node0"].pid == 11
 
 
@@ -235,7 +237,7 @@ def test_usage_and_labels_of_exited_processes_are_bounded(state: RunState) -> No
             state.apply(ProcessUsage(time, target.label, target.pid, 1.0, 1, 1, "running"))
     assert len(state.processes.usage) < 700 and len(state._labels) <= 5000
     state.apply(SampleBatch((sample(state, 6000, 1), sample(state, 6000, 6001))))
-    assert set(state.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)) == {"db(1)", "db(6001)"}
+    assert set(grouped(state.ring, ALL_SAMPLES, Split.COMMAND)) == {"db(1)", "db(6001)"}
 
 
 def test_counters_of_processes_that_exited_long_ago_are_dropped(state: RunState) -> None:

@@ -63,7 +63,7 @@ async def test_the_hottest_line_is_marked_and_scrolled_into_view() -> None:
         (line,) = (line for line in harness.text.splitlines() if "▶" in line)
         assert "▶  89.1%     90     60     total += table[60]" in line
         assert harness.cursor_line == 60
-        assert "101 samples in 30 s, 1 without a line number." in harness.text
+        assert "Lines are from perf, over 30 s; 1.0% had no line number." in harness.text
 
 
 async def test_n_visits_the_lines_with_samples_and_arrows_visit_all() -> None:
@@ -131,7 +131,7 @@ async def test_python_lines_fill_in_as_samples_arrive() -> None:
         assert "Collecting samples…" in harness.text
         assert harness.cursor_line == 1 and "%" not in harness.text.partition("recording")[2]
         await update((4, 0, 140), (6, 60, 60))
-        assert "200 samples in 4 s (stack sampler)." in harness.text
+        assert "Lines are from the stack sampler, over 4 s." in harness.text
         assert "▶  70.0%            140      4         answer = apply(request)" in harness.text
         assert "   30.0%   30.0%     60      6         send(answer)" in harness.text
         assert harness.cursor_line == 4
@@ -185,7 +185,7 @@ async def test_disassembly_is_offered_only_if_there_is_one(
 
 async def test_a_stray_sample_is_not_shown_as_a_percentage() -> None:
     async with showing(sampled_listing((4, 1, 1))) as harness:
-        assert "Only 1 sample" in harness.text and "%" not in harness.text
+        assert "1 of 1" in harness.text and "%" not in harness.text
 
 
 async def test_keywords_are_drawn_in_color() -> None:

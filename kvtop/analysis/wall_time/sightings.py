@@ -105,7 +105,7 @@ def read_samples(state: RunState, pid: int, span: Span) -> defaultdict[int, Thre
         if is_relevant and (origin.tid, time, stack) not in running:
             threads[origin.tid].runtime.append(_Sample(time, period / 1e9, stack))
 
-    for origin, time, period, stack in state.waits.ring.rows(pid, span.start, horizon):
+    for origin, time, period, stack in state.wait_samples.rows(pid, span.start, horizon):
         if origin.event == BLOCKED and time - period / 1e9 < span.end:
             threads[origin.tid].blocked.append(_Sample(time, period / 1e9, stack))
     return threads

@@ -15,15 +15,15 @@ from typing_extensions import override
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import listed_symbols
-from kvtop.analysis.profiles import Measure
-from kvtop.analysis.wait_stacks import nanoseconds_by_stack
+from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.analysis.wall_profile import WaitOptions, with_pools_merged
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.graph import GraphScreen
 from kvtop.config.layer_rules import load_rules
 from kvtop.events import Health
 from kvtop.profile.frames import Frame
 from kvtop.profile.layers import Layers
-from kvtop.profile.ring import GroupKey, Origin, group_counts
+from kvtop.profile.model import Split
 from kvtop.profile.scope import to_milliseconds
 from kvtop.profile.stacks import merge_counts
 from kvtop.profile.tree import ROOT, Groups
@@ -60,11 +60,11 @@ class Clock(StrEnum):
 
 _CLOCK_OF_SCREEN_NAME = {"waits": Clock.OFF_CPU, "all_time": Clock.WALL}
 _GROUPING_NAMES = {
-    None: "",
-    GroupKey.LABEL: "by process",
-    GroupKey.THREAD: "by thread",
-    GroupKey.HOST: "by host",
-    GroupKey.ROLE: "by role",
+    Split.NONE: "",
+    Split.COMMAND: "by process",
+    Split.THREAD: "by thread",
+    Split.HOST: "by host",
+    Split.ROLE: "by role",
 }
 _MIN_NEW_SHARE_OF_WINDOW = 1 / 200
 """Less new data would not move a frame by one cell, and ten minutes of waits take 0.1 s to sum."""
@@ -107,7 +107,7 @@ class FlamegraphScreen(GraphScreen):
         self.clock = clock
         self.is_live = clock is not Clock.CPU  # Waits are recorded only from now on.
         self.snapshot = Snapshot(viewer)
-        self.grouping: GroupKey | None = None
+        self.grouping = Split.NONE
         self.native = NativeGraph(self.state.table, id="native")
         self.diff = DiffGraph(self.state.table, id="difference")
         for graph in self.native, self.diff:
@@ -183,7 +183,7 @@ class FlamegraphScreen(GraphScreen):
             return
         revision = (
             state.newest,
-            state.ring.revision,
+            state.sample_revision,
             state.health("off_cpu"),
             state.table.rename_count,
         )
@@ -235,11 +235,11 @@ class FlamegraphScreen(GraphScreen):
     def _groups(self) -> tuple[Groups, Groups]:
         """Return the raw stacks of the main graph and of the native graph."""
         by_layer = self.flamegraph.color_by_layer
-        grouping = None if by_layer else self.grouping
+        grouping = Split.NONE if by_layer else self.grouping
         if self.clock is Clock.CPU:
-            groups = _grouped(self.snapshot.cpu.counts_by_thread, grouping)
-            native = self.snapshot.profile(Measure.NATIVE).counts_by_thread
-            native_groups = _grouped(native if self.snapshot.cpu.runtime.share else {}, grouping)
+            cpu, native = self.snapshot.cpu, self.snapshot.profile(Measure.NATIVE)
+            groups: Groups = cpu.groups(grouping)
+            native_groups: Groups = native.groups(grouping) if cpu.runtime.share else {}
         else:
             groups = self._wait_groups(grouping, native=False)
             native_groups = self._native_wait_groups(groups, grouping)
@@ -247,22 +247,18 @@ class FlamegraphScreen(GraphScreen):
             return self._by_layer(groups), self._by_layer(native_groups)
         return groups, native_groups
 
-    def _wait_groups(self, grouping: GroupKey | None, native: bool) -> Groups:
+    def _wait_groups(self, grouping: Split, native: bool) -> Groups:
         """Return milliseconds off the CPU, and for the wall clock also those on it."""
-        off_cpu_only = self.clock is Clock.OFF_CPU
-        folds = nanoseconds_by_stack(
-            self.state,
-            self.snapshot.filter,
-            grouping,
-            off_cpu_only,
-            self._includes_idle,
-            native=native,
-        )
-        return {name: to_milliseconds(counts) for name, counts in folds.items()}
+        measure = Measure.WAIT if self.clock is Clock.OFF_CPU else Measure.WALL
+        options = WaitOptions(self._includes_idle, native)
+        profile = profile_of(self.state, self.snapshot.filter, measure, waits=options)
+        if grouping is Split.THREAD:
+            profile = with_pools_merged(profile)
+        return {name: to_milliseconds(counts) for name, counts in profile.groups(grouping).items()}
 
-    def _native_wait_groups(self, shown: Groups, grouping: GroupKey | None) -> Groups:
+    def _native_wait_groups(self, shown: Groups, grouping: Split) -> Groups:
         """Return perf's stacks of the waits that the main graph shows with runtime stacks."""
-        if not len(self.state.runtime_samples):
+        if not len(self.state.runtimes):
             return {}
         shown_stacks = merge_counts(shown.values())
         table = self.state.table
@@ -286,7 +282,7 @@ class FlamegraphScreen(GraphScreen):
         """Return the untrimmed, ungrouped stacks of the main graph."""
         if self.clock is Clock.CPU:
             return self.snapshot.cpu.counts
-        return self._wait_groups(None, native=False).get("", {})
+        return self._wait_groups(Split.NONE, native=False).get("", {})
 
     # Text
 
@@ -374,9 +370,9 @@ class FlamegraphScreen(GraphScreen):
         """Switch to the next way of grouping the stacks."""
         groupings = list(_GROUPING_NAMES)
         if not self.state.info.hosts:
-            groupings.remove(GroupKey.HOST)
+            groupings.remove(Split.HOST)
         if not self.state.info.has_cluster:
-            groupings.remove(GroupKey.ROLE)
+            groupings.remove(Split.ROLE)
         self.grouping = groupings[(groupings.index(self.grouping) + 1) % len(groupings)]
         self.flamegraph.color_by_layer = self.native.color_by_layer = False
         self.rebuild()
@@ -460,14 +456,6 @@ class FlamegraphScreen(GraphScreen):
         else:
             self._end_comparison()
             self.rebuild()
-
-
-def _grouped(threads: Mapping[Origin, Mapping[int, int]], grouping: GroupKey | None) -> Groups:
-    return (
-        {"": merge_counts(threads.values())}
-        if grouping is None
-        else group_counts(threads, grouping)
-    )
 
 
 def show(viewer: RunViewer, name: str) -> None:

@@ -11,9 +11,9 @@ from textual import work
 from textual.app import ComposeResult
 from typing_extensions import override
 
-from kvtop.analysis.profiles import Measure
+from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.timeline import timeline_of
-from kvtop.analysis.wait_stacks import nanoseconds_by_stack
+from kvtop.analysis.wall_profile import WaitOptions
 from kvtop.analysis.wall_time.slices import seconds_by, slices_within
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.app.screens.base import PaneScreen
@@ -63,8 +63,6 @@ class Callers(LiveTable[Caller]):
         self._viewer = viewer
         self._frame = frame
         self.snapshot = snapshot
-        self.shows_count = True
-        """False while the source states the number of samples."""
         self.function = self.self_time = Function(0, 0, [], {})
         self.wait_seconds: dict[ThreadState, float] = {}
         """Seconds by thread state; empty if the function mostly runs on the CPU."""
@@ -94,10 +92,8 @@ class Callers(LiveTable[Caller]):
             counts = self._cpu_counts()
         else:
             self.wait_seconds = seconds_by_state
-            folds = nanoseconds_by_stack(
-                self.state, window, None, waits_only=False, include_idle=True
-            )
-            counts = folds.get("", {})
+            with_idle = WaitOptions(includes_idle=True)
+            counts = profile_of(self.state, window, Measure.WALL, waits=with_idle).counts
         self.function = function_in(self.state.table, counts, self._frame)
         own = self_stacks(self.state.table, counts, self._frame, self._viewer.scope.all_frames)
         self.self_time = function_in(self.state.table, own, self._frame)
@@ -132,7 +128,7 @@ class Callers(LiveTable[Caller]):
         function = self.function
         total = share_text(function.total, function.profile_total)
         self_share = share_text(self.self_time.total, function.profile_total)
-        count = plural(function.total, "sample") if self.shows_count else ""
+        count = plural(function.total, "sample")
         self.set_subtitle(f"total {total}, self {self_share}", count, window)
 
     @override
@@ -251,14 +247,12 @@ class FunctionScreen(PaneScreen):
             collectors = viewer.session.collectors
             listing = await collectors.annotate(self.frame, start or 0.0, end, viewer.label)
         except (AnnotateError, OSError) as error:
-            listing = Listing(remark=str(error))
-        listing = self._with_lines_of_profile(listing)
-        self.callers.shows_count = not (listing.total or listing.samples)
-        self.callers.update_border()
-        return listing
+            return Listing(remark=str(error))
+        return self._with_lines_of_profile(listing)
 
     def _with_lines_of_profile(self, listing: Listing) -> Listing:
         """Count the same samples as every other view, if they have lines."""
+        self.callers.refresh_data()
         function, self_time = self.callers.function, self.callers.self_time
         has_lines = self.frame.kind is FrameKind.MANAGED and bool(function.lines)
         if self.callers.wait_seconds or not has_lines or not listing.files:

@@ -83,7 +83,7 @@ class RequestsScreen(PaneScreen):
         if not self.explanation.requests:
             findings = self._diagnosis.findings
             return findings[0].text if findings else self._diagnosis.pending
-        start, end = self.viewer.scope.bounds(self.state.ring.last_time)
+        start, end = self.viewer.scope.bounds(self.state.perf.last_time)
         headline = describe_explanation(self.explanation).headline
         if self.explanation.evidence is None or start is None or end is None:
             return headline

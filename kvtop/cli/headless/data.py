@@ -130,7 +130,7 @@ def _profile(session: Session, window: float) -> ProfileSummary:
         seconds=seconds,
         samples=samples,
         no_samples=None if samples else reason_for_no_samples(state),
-        event=state.ring.event or (stats.event if stats else None),
+        event=state.perf.event or (stats.event if stats else None),
         events=_samples_by_event(state, selection),
         stream=stats,
         functions=[_function_row(state, function) for function in functions],
@@ -144,7 +144,7 @@ def _profile(session: Session, window: float) -> ProfileSummary:
 def _sampled_seconds(session: Session, window: float) -> float:
     """Return the sampled part of the window. perf also runs before a command and after it."""
     state, start = session.state, session.measured_until - window
-    command, last_sample = state.command_exit, state.ring.last_time
+    command, last_sample = state.command_exit, state.perf.last_time
     if command is None:
         return state.sampled_seconds(max(start, session.command_started_at))
     # Its children may have been sampled for longer.
@@ -154,7 +154,7 @@ def _sampled_seconds(session: Session, window: float) -> float:
 
 def _samples_by_event(state: RunState, selection: SampleFilter) -> dict[str, int]:
     counts = {}
-    for event in state.ring.events:
+    for event in state.perf.events:
         of_event = replace(selection, events=frozenset([event]))
         if samples := profile_of(state, of_event, Measure.NATIVE).total:
             counts[event] = samples

@@ -68,7 +68,7 @@ async def print_reports(session: Session, config: Config) -> int:
     try:
         seconds = await _sample(session, config)
         # perf may still have samples in its buffer.
-        if config.once or session.state.ring.last_time is None:
+        if config.once or session.state.perf.last_time is None:
             await session.finish()
         diagnosis = await session.final_diagnosis(WHOLE_RUN) if config.once else None
     except asyncio.CancelledError:

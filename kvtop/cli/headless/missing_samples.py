@@ -38,12 +38,12 @@ def report_missing_samples(session: Session) -> int:
     # perf starts before a command and keeps running after it. Only the time between counts.
     sampled_seconds = state.sampled_seconds(session.command_started_at, state.targets_exited_at)
     exited_early = session.ended and sampled_seconds < _MIN_SECONDS_TO_BE_IDLE
-    is_nearly_empty = len(state.ring) < _MAX_MISSED_SAMPLES and not len(state.runtime_samples)
+    is_nearly_empty = len(state.perf) < _MAX_MISSED_SAMPLES and not len(state.runtimes)
     if exited_early and is_nearly_empty and not _has_perf_failed(state):
-        amount = "too few" if len(state.ring) else "no"
+        amount = "too few" if len(state.perf) else "no"
         print(f"kvtop: {amount} samples: {_early_exit_reason(state)}", file=sys.stderr)
         return 0 if session.config.command else 1
-    has_samples = state.ring.last_time is not None or state.runtime_samples.last_time is not None
+    has_samples = state.perf.last_time is not None or state.runtimes.last_time is not None
     if has_samples or _idle_reason(state):
         return 0
     print(f"kvtop: no samples: {_failure_reason(state)}", file=sys.stderr)
@@ -68,7 +68,7 @@ def _has_perf_failed(state: RunState) -> bool:
 
 def reason_for_no_samples(state: RunState) -> str:
     """Explain why a time window has no perf samples."""
-    if state.ring.last_time is not None:
+    if state.perf.last_time is not None:
         return "none in this time window"
     return _idle_reason(state) or _failure_reason(state)
 

@@ -20,7 +20,7 @@ from kvtop.util.sanitize import safe_text
 
 CPU_EVENT = "cpu"
 OFF_CPU_EVENT = "off-cpu"
-"""The waits that perf records in short bursts, in processes without a Python sampler."""
+"""The waits of the timeline, other than idle ones. They have time, but no sample counts."""
 WALL_EVENT = "wall"
 """A runtime's samples of all threads, whether they run or wait."""
 EVENTS = CPU_EVENT, OFF_CPU_EVENT, WALL_EVENT

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
+from dataclasses import replace
 from functools import cache
 from math import floor, inf, nextafter
-from typing import NamedTuple
 
 from kvtop.analysis.cpu_profile import cpu_profile
+from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.routes import Route, measure_traffic
-from kvtop.events import ON_CPU, OTHER_ROUTES, TASK_CLOCK, WALL_CLOCK, is_cpu_time, pid_on_host
+from kvtop.events import OTHER_ROUTES, TASK_CLOCK, WALL_CLOCK, pid_on_host
 from kvtop.fleet.clickhouse.address import Destination
 from kvtop.fleet.clickhouse.batch import CPU_EVENT, OFF_CPU_EVENT, WALL_EVENT, Batch, frame_text
 from kvtop.fleet.clickhouse.client import Row
-from kvtop.profile.ring import Origin, SampleFilter
-from kvtop.profile.scope import is_clock_event, shown_event
+from kvtop.profile.model import CountsByThread, Profile, total_weight
+from kvtop.profile.ring import SampleFilter
+from kvtop.profile.scope import shown_event_other_than_time
 from kvtop.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 
@@ -30,16 +32,6 @@ _EARLIER_STACKS_SECONDS = 300.0
 _ROUNDING_SECONDS = 0.001
 """Converting a boundary between the clocks may move it to just before its second."""
 _NS_PER_SECOND = 1e9
-
-_Weights = Mapping[Origin, Mapping[int, int]]
-
-
-class _Measured(NamedTuple):
-    """The stacks of one event, and for how many seconds they were recorded."""
-
-    samples: _Weights
-    nanoseconds: _Weights
-    seconds: float
 
 
 class BatchCutter:
@@ -56,7 +48,7 @@ class BatchCutter:
 
     def complete_batches(self, now: float) -> Iterator[Batch]:
         """Yield the intervals that have become complete since the last call."""
-        newest_sample = self._state.ring.last_time or -inf
+        newest_sample = self._state.perf.last_time or -inf
         complete_until = max(newest_sample - _SECONDS_OUT_OF_ORDER, now - _MAX_SAMPLE_DELAY_SECONDS)
         while (end := self._next_boundary()) <= complete_until:
             yield from self._cut(end)
@@ -89,41 +81,39 @@ def fill_batch(batch: Batch, state: RunState, start: float, last: float) -> None
         request_seconds = sum(served.interval for served in intervals)
         batch.requests = _request_rows(traffic.routes, request_seconds)
     cpu = _cpu(state, start, last)
-    if cpu.seconds or request_seconds:
+    if cpu.duration or request_seconds:
         row = _profile_row(batch, state, cpu)
         row["is_multiplexed"] = int(traffic is not None and bool(traffic.multiplexed))
         batch.profiles.append(row | {"event": CPU_EVENT, "request_seconds": request_seconds})
     waits = {
         OFF_CPU_EVENT: _off_cpu(state, start, last),
-        WALL_EVENT: _runtime_samples(state, WALL_CLOCK, start, last),
+        WALL_EVENT: _wall_clock(state, start, last),
     }
-    for event, measured in waits.items():
-        if measured.nanoseconds:
-            batch.profiles.append(_profile_row(batch, state, measured) | {"event": event})
+    for event, profile in waits.items():
+        if profile.counts_by_thread:
+            batch.profiles.append(_profile_row(batch, state, profile) | {"event": event})
 
 
-def _runtime_samples(state: RunState, event: str, start: float, last: float) -> _Measured:
-    ring, selection = state.runtime_samples, SampleFilter(start, last, events=frozenset((event,)))
-    samples = ring.stack_counts_by_origin(selection)
-    seconds = state.sampled_seconds(start, last) or (last - start if samples else 0.0)
-    return _Measured(samples, ring.stack_counts_by_origin(selection, "period"), seconds)
+def _sampled(state: RunState, profile: Profile, start: float, last: float) -> Profile:
+    """Add for how long a profile was being sampled."""
+    seconds = state.sampled_seconds(start, last) or (last - start if profile.counts else 0.0)
+    return replace(profile, duration=seconds)
 
 
-def _cpu(state: RunState, start: float, last: float) -> _Measured:
-    selection = SampleFilter(start, last)
-    if not len(state.ring):
-        # Without permission to use perf, a runtime's samples of running threads stand for it.
-        return _runtime_samples(state, ON_CPU, start, last)
-    if not is_cpu_time(shown_event(state.ring)):
-        return _Measured({}, {}, 0.0)
+def _wall_clock(state: RunState, start: float, last: float) -> Profile:
+    selection = SampleFilter(start, last, events=frozenset([WALL_CLOCK]))
+    return _sampled(state, profile_of(state, selection, Measure.NATIVE, "period"), start, last)
+
+
+def _cpu(state: RunState, start: float, last: float) -> Profile:
+    if shown_event_other_than_time(state.perf):
+        return Profile(state.table)
     earlier = SampleFilter(start - _EARLIER_STACKS_SECONDS, start)
-    profile = cpu_profile(state, selection, "period", earlier)
-    samples, periods = profile.samples_by_thread, profile.counts_by_thread
-    seconds = state.sampled_seconds(start, last) or (last - start if samples else 0.0)
-    if is_clock_event(shown_event(state.ring)):
-        return _Measured(samples, periods, seconds)
-    cpu_seconds = _cpu_seconds(state, start, last, _total(samples))
-    return _Measured(samples, _scaled(periods, cpu_seconds * _NS_PER_SECOND), seconds)
+    profile = cpu_profile(state, SampleFilter(start, last), "period", earlier)
+    if not profile.is_time:
+        cpu_seconds = _cpu_seconds(state, start, last, total_weight(profile.samples_by_thread))
+        profile = profile.scaled(cpu_seconds * _NS_PER_SECOND / (profile.total or 1), "ns")
+    return _sampled(state, profile, start, last)
 
 
 def _cpu_seconds(state: RunState, start: float, last: float, samples: int) -> float:
@@ -137,29 +127,12 @@ def _cpu_seconds(state: RunState, start: float, last: float, samples: int) -> fl
     return samples / pipeline.frequency
 
 
-def _total(weights: _Weights) -> int:
-    return sum(sum(counts.values()) for counts in weights.values())
+def _off_cpu(state: RunState, start: float, last: float) -> Profile:
+    profile = profile_of(state, SampleFilter(start, last), Measure.WAIT)
+    return replace(profile, duration=last - start)
 
 
-def _scaled(weights: _Weights, new_total: float) -> _Weights:
-    factor = new_total / (_total(weights) or 1)
-    return {
-        origin: {stack: round(weight * factor) for stack, weight in counts.items()}
-        for origin, counts in weights.items()
-    }
-
-
-def _off_cpu(state: RunState, start: float, last: float) -> _Measured:
-    ring, selection = state.waits.ring, SampleFilter(start, last)
-    times = ring.times(selection)
-    return _Measured(
-        ring.stack_counts_by_origin(selection),
-        ring.stack_counts_by_origin(selection, "period"),
-        seconds=times[-1] - times[0] if times else 0.0,  # A burst reports no span of its own.
-    )
-
-
-def _profile_row(batch: Batch, state: RunState, measured: _Measured) -> Row:
+def _profile_row(batch: Batch, state: RunState, profile: Profile) -> Row:
     """Add the stacks to the batch, and return their weights. PIDs and threads are not stored."""
     table = state.table
 
@@ -172,7 +145,7 @@ def _profile_row(batch: Batch, state: RunState, measured: _Measured) -> Row:
         frames = [text_of(frame_id) for frame_id in table.frames(stack)]
         return batch.add_stack(safe_text(program), frames)
 
-    def by_hash(weights: _Weights) -> Counter[int]:
+    def by_hash(weights: CountsByThread) -> Counter[int]:
         totals = Counter[int]()
         for origin, counts in weights.items():
             program = origin.label.removesuffix(f"({pid_on_host(origin.pid)})")
@@ -180,10 +153,10 @@ def _profile_row(batch: Batch, state: RunState, measured: _Measured) -> Row:
                 totals[hash_of(program, stack)] += weight
         return totals
 
-    samples, nanoseconds = by_hash(measured.samples), by_hash(measured.nanoseconds)
+    samples, nanoseconds = by_hash(profile.samples_by_thread), by_hash(profile.counts_by_thread)
     hashes = sorted(samples.keys() | nanoseconds.keys())  # The same order compresses better.
     return {
-        "seconds": measured.seconds,
+        "seconds": profile.duration,
         "stacks": hashes,
         "samples": [samples[stack_hash] for stack_hash in hashes],
         "nanoseconds": [nanoseconds[stack_hash] for stack_hash in hashes],

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kvtop.analysis.function_tables import shown_stacks
+from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.formats.svg.write import SvgView, write_svg
 from kvtop.profile.model import ProfileMeta, Split
-from kvtop.profile.ring import ALL_SAMPLES, GroupKey
 from kvtop.profile.scope import to_milliseconds
 from kvtop.profile.stacks import remap_counts
 from kvtop.profile.tree import Groups
@@ -17,7 +17,7 @@ from kvtop.report.source import ReportInput
 _VIEW = SvgView(inverted=True, show_runtime=False)
 """The root is at the top, because a page is read downwards."""
 _ON_CPU_CAPTION = "A frame's width is its share. Click to zoom, / to search, Esc to go back."
-_OFF_CPU_CAPTION = "Where threads were blocked, weighted by time. The leaf frames are the kernel's."
+_OFF_CPU_CAPTION = "Where threads waited, other than while idle, weighted by time."
 
 
 def application(source: ReportInput) -> list[Block]:
@@ -47,8 +47,7 @@ def _on_cpu(source: ReportInput, title: str, groups: Groups) -> Flamegraph:
 def _off_cpu(source: ReportInput) -> list[Block]:
     if source.recorded is None:
         return []
-    waits = source.recorded.state.waits
-    nanoseconds = waits.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL, "period")
+    nanoseconds = profile_of(source.recorded.state, measure=Measure.WAIT).groups(Split.COMMAND)
     milliseconds = {name: to_milliseconds(counts) for name, counts in nanoseconds.items()}
     groups = {name: counts for name, counts in milliseconds.items() if counts}
     if not groups:

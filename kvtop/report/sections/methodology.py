@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.run_metrics import median_of_known
+from kvtop.analysis.timeline import timeline_of
 from kvtop.events import CollectorStatus, Health, PipelineStats, StackIssueKind
 from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns, text_columns
 from kvtop.report.sections.requests import served_traffic
@@ -67,14 +68,14 @@ def _describe_sampling(source: ReportInput, state: RunState) -> Iterator[str]:
     if stats is None:
         yield "perf took no samples; see the missing data below."
         return
-    processes = plural(len({origin.pid for origin in state.ring.origins}), "process", "processes")
+    processes = plural(len({origin.pid for origin in state.perf.origins}), "process", "processes")
     yield (
         f"perf record sampled {stats.event} at {stats.rate_text} with {stats.call_graph} call "
         f"graphs: {sum(source.native.counts.values()):,} samples from {processes} over "
         f"{span_text(source.seconds)}. Only time on a CPU is sampled."
     )
-    if state.ring.event is not None:
-        yield f"Several events were sampled; this report shows only {state.ring.event}."
+    if state.perf.event is not None:
+        yield f"Several events were sampled; this report shows only {state.perf.event}."
     yield from _describe_stack_quality(source)
     if throttled := sum(stream.throttled for stream in state.streams):
         yield f"The kernel throttled sampling {plural(throttled, 'time')}."
@@ -154,7 +155,7 @@ def _missing_data(recorded: RecordedRun) -> Iterator[tuple[str, str]]:
         has_cluster = state.info.has_cluster
         reason = "kvtop's stress clients did not run" if has_cluster else "no request was measured"
         yield "throughput and latency", reason
-    if not len(state.waits.ring):
+    if not timeline_of(state).processes():
         yield "off-CPU time", "it was not recorded"
 
 

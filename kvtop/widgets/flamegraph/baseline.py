@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvtop.profile.diff import Side
-from kvtop.profile.ring import SampleRing
+from kvtop.profile.ring import SampleIndex
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import PinnedStacks
 from kvtop.state.run_state import RunState
@@ -19,7 +19,7 @@ class Baseline:
     def __init__(
         self, state: RunState, counts: Mapping[int, int], scope: Scope, label: str | None
     ) -> None:
-        self.side = Side(counts, sampled_seconds(state.ring, scope, state.newest))
+        self.side = Side(counts, sampled_seconds(state.perf, scope, state.newest))
         end = scope.bounds(state.newest)[1] or state.newest
         target = "" if label is None else f" of {safe_text(label)}"
         self.description = clock(state.wall_time(end)) + target
@@ -30,10 +30,10 @@ class Baseline:
         self._held.release()
 
 
-def sampled_seconds(ring: SampleRing, scope: Scope, until: float | None) -> float:
-    """Return how many seconds of a scope lie between the ring's oldest and newest sample."""
+def sampled_seconds(sampled: SampleIndex, scope: Scope, until: float | None) -> float:
+    """Return how many seconds of a scope lie between the oldest and newest sample."""
     start, end = scope.bounds(until)
-    first, last = ring.first_time, ring.last_time
+    first, last = sampled.first_time, sampled.last_time
     if start is None or end is None or first is None or last is None:
         return 0.0
     return max(0.0, min(end, last) - max(start, first))

@@ -9,7 +9,8 @@ from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.events import Role
 from kvtop.profile.diff import Normalise, Side
-from kvtop.profile.ring import GroupKey, SampleFilter, SampleRing
+from kvtop.profile.model import Split
+from kvtop.profile.ring import SampleFilter, SampleIndex
 from kvtop.profile.scope import Scope
 from kvtop.profile.tree import TreeOptions
 from kvtop.state.run_state import RunState
@@ -44,13 +45,15 @@ def available_comparisons(
     state: RunState, has_baseline: bool, scope: Scope, label: str | None = None
 ) -> list[Comparison]:
     """Return the comparisons that have data, the most relevant first."""
-    ring, current = state.ring, Selector(label=label)
+    sampled, current = state.perf, Selector(label=label)
     with_baseline, by_time, by_role = [], [], []
     if has_baseline:
         with_baseline = [Comparison(Selector(baseline=True), current)]
-    if sampled_seconds(ring, scope, ring.last_time) < _retained_seconds(ring, ring.last_time):
+    if sampled_seconds(sampled, scope, sampled.last_time) < _retained_seconds(
+        sampled, sampled.last_time
+    ):
         by_time = [Comparison(replace(current, outside_window=True), current)]
-    if {Role.LEADER, Role.FOLLOWER} <= {origin.role for origin in ring.origins}:
+    if {Role.LEADER, Role.FOLLOWER} <= {origin.role for origin in sampled.origins}:
         by_role = [Comparison(Selector(role=Role.FOLLOWER), Selector(role=Role.LEADER))]
     labels = [target.label for target in state.targets.values() if target.role is not Role.CLIENT]
     by_target = [
@@ -102,8 +105,8 @@ def _select(viewer: RunViewer, selector: Selector) -> NamedSide:
     state, scope = viewer.state, viewer.scope
     if selector.baseline and viewer.baseline is not None:
         return NamedSide(viewer.baseline.side, f"baseline {viewer.baseline.description}")
-    window = scope.filter(state.newest, selector.label)
-    seconds = sampled_seconds(state.ring, scope, state.newest)
+    window = scope.filter(state.sampled_until, selector.label)
+    seconds = sampled_seconds(state.perf, scope, state.sampled_until)
     if selector.outside_window:
         return _outside_window(state, window, seconds, scope.range is not None)
     if selector.role is Role.FOLLOWER:
@@ -121,18 +124,17 @@ def _counts(state: RunState, window: SampleFilter) -> dict[int, int]:
     return dict(profile_of(state, window).counts)
 
 
-def _retained_seconds(ring: SampleRing, until: float | None) -> float:
-    return 0.0 if ring.first_time is None or until is None else until - ring.first_time
+def _retained_seconds(sampled: SampleIndex, until: float | None) -> float:
+    return 0.0 if sampled.first_time is None or until is None else until - sampled.first_time
 
 
 def _followers(state: RunState, window: SampleFilter, seconds: float) -> NamedSide:
     """Select all followers. Three followers over 10 s count as 30 s, which yields their mean."""
     window = replace(window, roles=frozenset((Role.FOLLOWER,)))
-    counts = _counts(state, window)
-    followers = state.ring.stack_counts_by(window, GroupKey.LABEL)
-    leaders = state.ring.stack_counts_by(
-        replace(window, roles=frozenset((Role.LEADER,))), GroupKey.LABEL
-    )
+    profile = profile_of(state, window)
+    counts, followers = profile.counts, profile.groups(Split.COMMAND)
+    as_leader = replace(window, roles=frozenset((Role.LEADER,)))
+    leaders = profile_of(state, as_leader).groups(Split.COMMAND)
     if followers.keys() & leaders.keys():
         # A mean would need the time that each node spent as a follower, which is unknown.
         return NamedSide(Side(counts, seconds), "all followers", "the leader changed meanwhile")
@@ -145,10 +147,10 @@ def _outside_window(
     state: RunState, window: SampleFilter, seconds: float, is_fixed: bool
 ) -> NamedSide:
     """Select the samples before a moving window, or before and after a fixed one."""
-    end = state.ring.last_time if is_fixed else window.end
+    end = state.perf.last_time if is_fixed else window.end
     counts = _counts(state, replace(window, start=None, end=None if is_fixed else window.end))
     for stack, samples in _counts(state, window).items():
         counts[stack] = counts.get(stack, 0) - samples
     counts = {stack: samples for stack, samples in counts.items() if samples > 0}
-    side = Side(counts, max(0.0, _retained_seconds(state.ring, end) - seconds))
+    side = Side(counts, max(0.0, _retained_seconds(state.perf, end) - seconds))
     return NamedSide(side, "all other times" if is_fixed else "before")

@@ -57,7 +57,7 @@ class LiveFlamegraph(Flamegraph):
         view = (
             viewer.scope,
             viewer.label,
-            state.ring.event,
+            state.perf.event,
             state.table.rename_count,
             state.health("perf_record").health,
             self.visible_rows,

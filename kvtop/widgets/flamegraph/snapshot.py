@@ -61,4 +61,4 @@ class Snapshot:
 
 
 def _selection(viewer: Viewer) -> object:
-    return replace(viewer.scope, all_frames=False), viewer.label, viewer.state.ring.event
+    return replace(viewer.scope, all_frames=False), viewer.label, viewer.state.perf.event

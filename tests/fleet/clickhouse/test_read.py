@@ -11,7 +11,17 @@ from urllib.parse import quote
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.events import BLOCKED, WALL_CLOCK, RuntimeSampleBatch, StackSample, WaitBatch
+from kvtop.events import (
+    BLOCKED,
+    WALL_CLOCK,
+    KernelState,
+    Precision,
+    RuntimeSampleBatch,
+    StackSample,
+    ThreadInterval,
+    ThreadObservations,
+    WaitBatch,
+)
 from kvtop.fleet.clickhouse import queries
 from kvtop.fleet.clickhouse.address import parse_destination
 from kvtop.fleet.clickhouse.batch import Batch
@@ -124,22 +134,29 @@ def test_names_and_labels_are_not_interpreted_as_sql(url: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("event", "batch_type", "sample_event"),
-    [("off-cpu", WaitBatch, BLOCKED), ("wall", RuntimeSampleBatch, WALL_CLOCK)],
-)
-def test_waits_are_stored_as_counts_and_time(
-    url: str, event: str, batch_type: type[WaitBatch], sample_event: str
-) -> None:
-    state, period, ends = busy_host(["parse"]), NS_PER_SECOND // 4, (2, 3, 11)
+def test_waits_are_stored_with_their_time_on_the_timeline(url: str) -> None:
+    state, end = busy_host(["parse"]), START + 2
+    wait = ThreadInterval(PID, PID, end - 1, end, 1.0, KernelState.SYNC, Precision.TRACED)
+    state.apply(ThreadObservations(end, (wait,)))
     stack = stack_of(state, "fsync")
-    waits = (
-        StackSample(START + end, PID, PID, "shop", sample_event, period, stack) for end in ends
-    )
-    state.apply(batch_type(tuple(waits)))
+    state.apply(WaitBatch((StackSample(end, PID, PID, "shop", BLOCKED, NS_PER_SECOND, stack),)))
     push(url, state)
 
-    profile = open_fleet(url, ReadOptions(event=event)).profile()
+    profile = open_fleet(url, ReadOptions(event="off-cpu")).profile()
+
+    assert leaf_shares(profile) == {"fsync": 1.0}
+    assert profile.total == pytest.approx(NS_PER_SECOND)
+
+
+@pytest.mark.slow
+def test_wall_clock_samples_are_stored_as_counts_and_time(url: str) -> None:
+    state, period, ends = busy_host(["parse"]), NS_PER_SECOND // 4, (2, 3, 11)
+    stack = stack_of(state, "fsync")
+    waits = (StackSample(START + end, PID, PID, "shop", WALL_CLOCK, period, stack) for end in ends)
+    state.apply(RuntimeSampleBatch(tuple(waits)))
+    push(url, state)
+
+    profile = open_fleet(url, ReadOptions(event="wall")).profile()
 
     assert leaf_shares(profile) == {"fsync": 1.0}
     assert total_samples(profile) == len(ends)

@@ -12,7 +12,7 @@ from kvtop.linux.procfs import process_exists
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Listing, SourceFile
 from kvtop.profile.ring import SampleFilter, SampleRing
-from kvtop.profile.stacks import merge_counts
+from kvtop.profile.units import apportion
 from kvtop.symbols.source_text import SourceError, read_source
 from kvtop.util.sanitize import safe_text
 
@@ -40,7 +40,9 @@ def line_samples(ring: SampleRing, function: Frame, selection: SampleFilter) -> 
     """Count a function's samples by line, in a ring of runtime stack samples."""
     table, function = ring.table, function.function
     samples = LineSamples()
-    for stack, count in merge_counts(ring.time_weighted_counts(selection).values()).items():
+    # The sampling rate varies, so each sample counts by its period.
+    counts = apportion({"": ring.stack_counts(selection, "period")}, len(ring.times(selection)))
+    for stack, count in counts[""].items():
         frames = [table.frame(frame_id) for frame_id in table.frames(stack)]
         lines = {
             frame.line

@@ -1,0 +1,63 @@
+"""Builds wall-clock and off-CPU profiles from the timeline, for `analysis.profiles`."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from dataclasses import dataclass
+
+from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.events import WALL_CLOCK
+from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.model import CountsByThread, Profile, ProfileMeta
+from kvtop.profile.ring import Origin, SampleFilter
+from kvtop.profile.stacks import merge_counts
+from kvtop.state.run_state import RunState
+
+MAX_SEPARATE_POOL_THREADS = 16
+"""More threads whose names differ only by a number would crowd a flamegraph, so they are merged."""
+
+
+@dataclass(frozen=True, slots=True)
+class WaitOptions:
+    """Selects how a profile shows waits."""
+
+    includes_idle: bool = False
+    native: bool = False
+    """Whether they have native stacks, where recorded, instead of a runtime's."""
+
+
+def wall_profile(
+    state: RunState, samples: SampleFilter, options: WaitOptions, waits_only: bool
+) -> Profile:
+    """Return the nanoseconds of each stack. Time without a stack is named after its state."""
+    timeline, table = timeline_of(state), state.table
+    threads = defaultdict[tuple[int, int], dict[int, int]](dict)
+    for piece in timeline.slices(samples, options.native):
+        if waits_only and piece.state is ThreadState.ON_CPU:
+            continue
+        if piece.state.is_active or options.includes_idle:
+            stack = piece.stack
+            if stack is None:
+                stack = table.stack_id(
+                    [table.intern(Frame(f"[{piece.state}]", "", FrameKind.UNKNOWN))]
+                )
+            counts = threads[piece.pid, piece.tid]
+            counts[stack] = counts.get(stack, 0) + round(1e9 * piece.seconds)
+    meta = ProfileMeta(event="off-cpu" if waits_only else WALL_CLOCK, unit="ns")
+    return Profile(table, meta, {timeline.origin(*ids): counts for ids, counts in threads.items()})
+
+
+def with_pools_merged(profile: Profile) -> Profile:
+    """Replace the threads of each large pool by one with a name such as ``worker-N × 40``."""
+    pools = defaultdict[str, CountsByThread](dict)
+    for thread, counts in profile.counts_by_thread.items():
+        pools[re.sub(r"\d+", "N", thread.comm)][thread] = counts
+    threads: CountsByThread = {}
+    for pattern, pool in pools.items():
+        if len(pool) > MAX_SEPARATE_POOL_THREADS:
+            threads[Origin(comm=f"{pattern} × {len(pool)}")] = merge_counts(pool.values())
+        else:
+            threads |= pool
+    return Profile(profile.table, profile.meta, threads)
