@@ -27,7 +27,6 @@ from typing import Any, NamedTuple
 import psutil
 
 from kvtop.cli.main import build_parser
-from kvtop.collectors.trace.run_queue import SchedLatency
 from kvtop.collectors.trace.syscalls import Syscalls
 from kvtop.config.settings import load
 from kvtop.events import Event, SampleBatch
@@ -56,8 +55,7 @@ with tempfile.TemporaryFile(dir="/var/tmp") as file:
     work(file)
 """
 SAMPLING_MODES = "attach", "command", "cluster"
-TOOLS = {TraceView.SYSCALLS: Syscalls, TraceView.RUN_QUEUE: SchedLatency}
-MODES = *SAMPLING_MODES, TraceView.LOCKS, *TOOLS, TraceView.BLOCK_IO
+MODES = *SAMPLING_MODES, TraceView.LOCKS, TraceView.SYSCALLS, TraceView.BLOCK_IO
 TIMEOUT_SECONDS = 60.0
 PERF_STARTUP_SECONDS = 10.0
 """Plain perf gives no sign that it has started, so it gets a generous time."""
@@ -210,7 +208,7 @@ def perf_event_options(mode: str, pids: list[int]) -> list[str]:
         return ["-e", "syscalls:sys_enter_futex", "--filter", "op != 1 && op != 129", *target]
     if mode == TraceView.BLOCK_IO:
         return ["-a", "-e", "block:block_rq_issue", "--filter", 'comm == "paced"']
-    command = TOOLS[TraceView(mode)](pids).command(tuple(pids))
+    command = Syscalls(pids).command(tuple(pids))
     output = command.index("-o")
     return command[command.index("-e") : output] + command[output + 2 :]
 

@@ -1,4 +1,4 @@
-"""The check of the BPF program that measures requests."""
+"""The check of the BPF program that traces threads and measures requests."""
 
 from __future__ import annotations
 

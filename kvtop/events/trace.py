@@ -21,6 +21,11 @@ class TraceView(StrEnum):
     BLOCK_IO = "block_io"
     MEMORY = "memory"
 
+    @property
+    def has_collector(self) -> bool:
+        """Whether it is recorded only while it is open. Otherwise it reads the timeline."""
+        return self is not TraceView.RUN_QUEUE
+
 
 @dataclass(frozen=True, slots=True)
 class TraceCoverage:
@@ -94,7 +99,7 @@ class QueueRow:
     wait_seconds: float
     """The time spent runnable but waiting for a CPU."""
     longest: float | None
-    """The longest single wait. This is the only field that needs tracepoints."""
+    """The longest single wait. This is the only field that needs BPF."""
     seconds: float
     """The length of the period that the other fields cover."""
 

@@ -67,6 +67,8 @@ class Player:
 
     def first_use_of(self, view: TraceView) -> float | None:
         """Return the time of a trace view's first reading, or None if it was never opened."""
+        if not view.has_collector:
+            return self.start
         for time, event in zip(self._times, self._events, strict=True):
             if isinstance(event, TraceReading) and event.view is view:
                 return time

@@ -369,13 +369,12 @@ class LocalCollectors(Collectors):
         from kvtop.collectors.trace.block_io import BlockIo
         from kvtop.collectors.trace.locks import Locks
         from kvtop.collectors.trace.memory import MemoryAccesses
-        from kvtop.collectors.trace.run_queue import SchedLatency
         from kvtop.collectors.trace.syscalls import Syscalls
 
         if tool is TraceView.LOCKS:
             graph = self._call_graph(record)
             return Locks(self._state.table, self._pids, record.substitutes, graph)
-        traced = {kind.TOOL: kind for kind in (Syscalls, SchedLatency, BlockIo)}
+        traced = {kind.TOOL: kind for kind in (Syscalls, BlockIo)}
         return MemoryAccesses(self._pids) if tool is TraceView.MEMORY else traced[tool](self._pids)
 
     def _call_graph(self, record: PerfRecord) -> str:

@@ -33,12 +33,15 @@ from kvtop.events import (
     KernelState,
     MachineActivity,
     PipelineStats,
+    Precision,
     ProcessActivity,
     ProcessUsage,
     RuntimeSampleBatch,
     SampleBatch,
     StackSample,
     TargetsChanged,
+    ThreadInterval,
+    ThreadObservations,
 )
 from kvtop.events.trace import TraceView
 from kvtop.profile.frames import Frame, FrameKind, make_frame
@@ -291,6 +294,18 @@ def test_a_letter_means_the_same_everywhere() -> None:
 
 def test_every_global_key_has_a_footer_label_and_a_help_text() -> None:
     assert all(key.footer and key.text for key in KEYS)
+
+
+async def test_the_run_queue_view_needs_no_collector(run: Run) -> None:
+    end = run.app.state.newest
+    times = end - 1, end, 1.0
+    delay = ThreadInterval(7, 7, *times, KernelState.RUNNABLE, Precision.TRACED, None, 0, 0.123)
+    run.app.state.apply(ThreadObservations(end, (delay,)))
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        run.app.action_trace(TraceView.RUN_QUEUE)
+
+        assert "123 ms" in await run.press("g")
+        assert run.session.collectors.tools == []
 
 
 async def test_the_command_list_finds_and_runs_a_command(run: Run) -> None:

@@ -11,9 +11,10 @@ from typing import ClassVar
 
 from typing_extensions import override
 
+from kvtop.analysis.run_queue import run_queue_table
 from kvtop.app.screens.base import PaneScreen
 from kvtop.events import Health
-from kvtop.events.trace import TraceCoverage, TraceView
+from kvtop.events.trace import TraceCoverage, TraceReading, TraceView
 from kvtop.formats.trace_tables import LAYOUTS, METRICS, TEXT_COLUMNS, TraceLine, merged
 from kvtop.util.formatting import count, duration_text, percent_text, size_text, span_text
 from kvtop.util.sanitize import safe_text
@@ -21,6 +22,7 @@ from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell, widened
 from kvtop.widgets.viewer import RunViewer
 
+_WINDOW_SECONDS = 10.0  # as in the views that have a collector
 _FULL_COVERAGE = 0.995  # would be shown as 100%
 _FORMAT_BY_UNIT: dict[str, Callable[[float | None], str]] = {
     "count": count,
@@ -44,12 +46,19 @@ class TraceTable(LiveTable[TraceLine]):
 
     @override
     def data_revision(self) -> object:
+        if not self.tool.has_collector:
+            return int(self.state.newest), self.grouping
         health = self.state.health(self.tool)
         return id(self.state.traces.reading(self.tool)), self.grouping, health
 
+    def _reading(self) -> TraceReading | None:
+        if self.tool.has_collector:
+            return self.state.traces.reading(self.tool)
+        return run_queue_table(self.state, self.state.newest - _WINDOW_SECONDS, self.state.newest)
+
     @override
     def update_data(self) -> None:
-        reading = self.state.traces.reading(self.tool)
+        reading = self._reading()
         labels = {target.pid: target.label for target in self.state.targets.values()}
 
         def name_process(pid: int, comm: str) -> str:
@@ -121,7 +130,7 @@ class TraceTable(LiveTable[TraceLine]):
 
 
 class TraceScreen(PaneScreen):
-    """Shows one trace view, which is recorded only while this screen is open."""
+    """Shows one trace view, and runs its collector while it is open."""
 
     FOOTER_LABELS: ClassVar[dict[str, str]] = {"enter": ""}
     KEYS: ClassVar[tuple[Key, ...]] = (Key("g", "group", "Change how rows are grouped", "group"),)
@@ -134,7 +143,8 @@ class TraceScreen(PaneScreen):
 
     @override
     def on_mount(self) -> None:
-        self.viewer.session.collectors.follow_tool(self.table.tool)
+        if self.table.tool.has_collector:
+            self.viewer.session.collectors.follow_tool(self.table.tool)
 
     def on_unmount(self) -> None:
         """Stop tracing."""

@@ -40,7 +40,6 @@ class Totals:
     total: int = 0
     longest: int = 0
     size: int = 0
-    waited: int = 0
     breakdown: Counter[int] = field(default_factory=Counter)
 
     def add(self, duration: int | None) -> None:
@@ -63,7 +62,6 @@ class Totals:
         self.total += other.total
         self.longest = max(self.longest, other.longest)
         self.size += other.size
-        self.waited += other.waited
         self.breakdown.update(other.breakdown)
 
     @property
@@ -162,10 +160,6 @@ class TraceCollector(RestartingCollector):
         """Close a slice that lasted ``seconds``, of which ``seconds_recorded`` were recorded."""
         self._totals.end_slice(seconds_recorded, seconds)
 
-    def covered(self) -> tuple[float, float]:
-        """Return the seconds recorded for the table, and their share of the window from 0 to 1."""
-        return self._totals.recorded, self._totals.share
-
     @property
     def child_pids(self) -> tuple[int, ...]:
         """The PIDs of the running perf processes."""
@@ -210,7 +204,7 @@ class TraceCollector(RestartingCollector):
     def emit_rows(self, emit: Emit, rate: float, lost: int) -> None:
         """Emit the table, with the events per recorded second and the total of lost events."""
         now = time.monotonic()
-        seconds, share = self.covered()
+        seconds, share = self._totals.recorded, self._totals.share
         emit(TraceReading(self.TOOL, TraceCoverage(now, seconds, share, rate, lost), self.rows()))
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
+from kvtop.analysis.run_queue import run_queue_table
 from kvtop.events import pid_on_host
-from kvtop.events.trace import TraceCoverage, TraceReading
+from kvtop.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
 from kvtop.formats.trace_tables import (
     LAYOUTS,
     METRICS,
@@ -27,6 +28,8 @@ from kvtop.util.formatting import (
 )
 
 _MAX_ROWS = 8
+_MIN_RUN_QUEUE_SHARE = 0.3
+"""Shorter delays are normal on a shared host, and get no section."""
 _FULL_COVERAGE = 0.995
 """Anything above this would be printed as 100%."""
 _FORMATTERS: dict[str, Callable[[float | None], str]] = {
@@ -41,12 +44,23 @@ def trace_sections(recorded: RecordedRun) -> Iterator[Section]:
     """Yield a section for each trace view that recorded something, from its fullest reading."""
     labels = {pid: label for label, pid in recorded.state.all_targets}
     for view, layout in LAYOUTS.items():
-        if reading := recorded.state.traces.most_complete(view):
+        if reading := _reading(recorded, view):
             description = _describe_coverage(reading.coverage, recorded.start)
             if layout.note:
                 description += f" {_capitalize(layout.note)}."
             blocks = Text(description), _table(reading, labels, layout)
             yield Section(str(view).replace("_", ""), layout.name, blocks)
+
+
+def _reading(recorded: RecordedRun, view: TraceView) -> TraceReading | None:
+    stored = recorded.state.traces.most_complete(view)
+    if stored is not None or view.has_collector:  # kvtop 1.0 stored the run queue too.
+        return stored
+    table = run_queue_table(recorded.state, recorded.start, recorded.end)
+    if table is None:
+        return None
+    waited = max(row.wait_seconds for row in table.rows if isinstance(row, QueueRow))
+    return table if waited >= _MIN_RUN_QUEUE_SHARE * table.coverage.seconds else None
 
 
 def _describe_coverage(coverage: TraceCoverage, start: float) -> str:

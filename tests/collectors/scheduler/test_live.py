@@ -119,6 +119,18 @@ async def test_running_time_is_the_kernels_count(work: str) -> None:
     assert seconds(thread, KernelState.RUNNING) == pytest.approx(cpu_seconds, rel=0.05)
 
 
+async def test_threads_that_share_a_cpu_have_run_queue_delays() -> None:
+    main, _ = await trace_python("""
+os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+child = os.fork()
+while time.process_time() < 0.2: pass
+if child: os.wait()
+""")
+
+    longest = max(interval.longest_delay for interval in intervals(main))
+    assert 0 < longest < seconds(main, KernelState.RUNNABLE)
+
+
 async def test_a_lock_has_its_address_and_the_thread_that_released_it() -> None:
     main, holder = await trace_python(
         "lock = threading.Lock(); lock.acquire(); once_blocked(202, lock.release); lock.acquire()"
