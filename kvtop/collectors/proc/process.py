@@ -88,6 +88,7 @@ class ProcessMonitor:
         # The results of polls since the previous reading.
         self._thread_counts: list[int] = []
         self._states: set[KernelState] = set()
+        self._polled_tids: set[int] = set()
 
         self._max_open_files: int | None = None
         self._cpu_cgroup: Path | None = None
@@ -110,6 +111,7 @@ class ProcessMonitor:
     def record_wait(self, tid: int, wait: Wait) -> None:
         """Record what a poll has found a thread doing."""
         self._states.add(wait.state)
+        self._polled_tids.add(tid)
         if isinstance(wait.waits_on, OnSocket):
             self.network.record_wait(wait.waits_on.peer, wait.socket)
         is_main_loop = wait.state is KernelState.EVENTS and tid == self.pid and not self.is_postgres
@@ -178,7 +180,8 @@ class ProcessMonitor:
         # Only the unlisted threads are left in ``deltas``.
         # Threads that have exited no longer have a schedstat, so subtract from the total.
         unlisted_cpu_seconds = process_cpu_seconds - sum(thread.cpu_seconds for thread in threads)
-        have_exited = previous.keys() - self._thread_times.keys()
+        have_exited = self._polled_tids.union(previous).difference(self._thread_times)
+        self._polled_tids.clear()
         if deltas or have_exited or unlisted_cpu_seconds > _CPU_TIME_RESOLUTION:
             long_lived = sum(thread.tid in previous for thread in threads)
             unlisted_count = max(0.0, fmean(thread_counts or [self.thread_count]) - long_lived)
