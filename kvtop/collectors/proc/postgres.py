@@ -22,7 +22,6 @@ from kvtop.linux.procfs import (
     read_stat,
 )
 from kvtop.linux.sock_diag import Connection
-from kvtop.symbols.elf import read_object
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
@@ -148,5 +147,8 @@ def _active_backends(server_pid: int) -> list[_Backend]:
 @lru_cache(maxsize=16)
 def _find_query_variable(pid: int, executable: str) -> int | None:
     """Return the address of ``debug_query_string`` in PostgreSQL's executable."""
+    # Imported only now, so that the Python sampler's helper starts sooner.
+    from kvtop.symbols.elf import read_object
+
     variables = read_object(pid, executable, lambda elf: dict(elf.variables(b"debug_query_string")))
     return (variables or {}).get("debug_query_string")

@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 from kvtop.collectors.runtimes.python.protocol import WaitRow
 
-MAX_THREADS_PER_REQUEST = 64
+MAX_THREADS_PER_REQUEST = 16
+"""Few enough to be answered in time on a slow machine."""
 MAX_MESSAGE_BYTES = 256 << 10
 _MAX_SECONDS_TO_ANSWER = 0.01
 """No samples are taken meanwhile. A socket table, the slowest part, takes a few milliseconds."""
