@@ -58,7 +58,7 @@ class WaitFunction:
     """The innermost application function; None if there is none, or if no stack was recorded."""
     state: ThreadState
     share: float
-    """The share of all threads' active time, which excludes idle and runnable time."""
+    """The share of all threads' active time, which excludes idle and unobserved time."""
     seconds: float
     threads: int
 
@@ -133,11 +133,7 @@ def _rank(function: AppFunction) -> tuple[int, float, str, str]:
 
 def wait_functions(slices: Iterable[Slice], locator: SourceLocator) -> tuple[WaitFunction, ...]:
     """Return the off-CPU rows of a wall-time breakdown, the longest wait first."""
-    active = [
-        piece
-        for piece in slices
-        if piece.state.is_active and piece.state is not ThreadState.RUNNABLE
-    ]
+    active = [piece for piece in slices if piece.state.is_active]
     groups = defaultdict[tuple[Frame, ThreadState], list[Slice]](list)
     for piece in active:
         if piece.traits.function is not None and piece.state is not ThreadState.ON_CPU:

@@ -52,7 +52,7 @@ class ReplayApp(KvtopApp):
         if name == "trace":
             return self.replay.player.first_use_of(TraceView(argument)) is not None
         if argument == "waits":
-            return self.replay.player.wait_span is not None
+            return self.replay.player.has_waits
         return _LIVE_ONLY_ACTIONS.isdisjoint((name, argument)) and super().offers(action)
 
     @override

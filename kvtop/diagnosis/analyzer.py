@@ -176,7 +176,7 @@ class Analyzer:
             SampleFilter(start, end),
             analysis.traffic,
         )
-        analysis.breakdowns.append(snapshot.breakdown)
+        analysis.breakdowns.append(snapshot.whole_breakdown)
         if not is_complete and not self._has_enough_data(snapshot.program.seconds):
             return None
 

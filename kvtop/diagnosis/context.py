@@ -237,7 +237,9 @@ def _describe_function(
 
 
 def _describe_unnamed_code(snapshot: Snapshot, bottleneck: Bottleneck) -> Context:
-    on_cpu = (piece for piece in snapshot.breakdown.active if piece.state is ThreadState.ON_CPU)
+    on_cpu = (
+        piece for piece in snapshot.whole_breakdown.active if piece.state is ThreadState.ON_CPU
+    )
     cpu_share = total_seconds(bottleneck.slices) / total_seconds(on_cpu)
     if busiest_jvm_threads(snapshot, bottleneck.slices) is not None:
         return Context(Wait(ThreadState.ON_CPU), code="The JVM itself", code_cpu_share=cpu_share)

@@ -128,7 +128,11 @@ class Diagnoser:
     def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[WaitFunction, ...]:
         """Return where threads are blocked, for one target or host, or for all."""
         self.diagnosis(scope)
-        return self._wait_table(self._cache(scope), label)
+        cache = self._cache(scope.of_threads(None))
+        if scope.tids is None:
+            return self._wait_table(cache, label)
+        slices = self._stacks.timeline.slices(scope.filter(self._state.newest, label))
+        return wait_functions(slices, self._stacks.locator)
 
     def _wait_table(self, cache: _ScopeCache, label: str | None) -> tuple[WaitFunction, ...]:
         if label not in cache.wait_tables:
@@ -141,7 +145,8 @@ class Diagnoser:
         return cache.wait_tables[label]
 
     def _pids(self, label: str | None) -> set[int]:
-        labels = {pid: history[-1].label for pid, history in self._state.activity.processes.items()}
+        timeline = self._stacks.timeline
+        labels = {pid: timeline.origin(pid, pid).label for pid in self._state.threads.processes}
         return {pid for pid, name in labels.items() if label in (None, name, host_of(name))}
 
     def _cache(self, scope: Scope) -> _ScopeCache:

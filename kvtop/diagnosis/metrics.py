@@ -87,8 +87,9 @@ class ProgramMetrics:
     processes: tuple[ProcessTotals, ...]
 
     def only(self, pids: Collection[int]) -> ProgramMetrics:
-        """Return the metrics of some of the processes."""
-        return ProgramMetrics(tuple(process for process in self.processes if process.pid in pids))
+        """Return the metrics of some of the processes, or of all if none of those has counters."""
+        selected = tuple(process for process in self.processes if process.pid in pids)
+        return ProgramMetrics(selected or self.processes)
 
     def total(self, metric: Metric) -> float:
         """Add up a counter."""

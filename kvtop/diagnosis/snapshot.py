@@ -18,6 +18,7 @@ from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import (
     Slice,
+    main_state,
     microseconds_by_stack,
     slices_within,
     total_seconds,
@@ -151,6 +152,16 @@ class Snapshot:
     """Finds the sampled page faults of a process. It looks at every sample, so it is slow."""
     ran_to_exit: bool = False
     """Whether the program is a command that has ended by itself."""
+    other_slices: Sequence[Slice] = ()
+    """The time of the processes that are too young or too short-lived to be in ``program``."""
+    short_workers: frozenset[int] = frozenset()
+    """Those of them that were forked to run the program's own code, and have exited."""
+
+    @property
+    def whole_breakdown(self) -> Breakdown:
+        """The time of all processes, as tables show it."""
+        slices = *self.breakdown.slices, *self.other_slices
+        return Breakdown(total_seconds(slices), slices)
 
     @property
     def has_measured_requests(self) -> bool:
@@ -175,6 +186,14 @@ class Snapshot:
         active = [
             piece for piece in self.breakdown.active if piece.state is not ThreadState.RUNNABLE
         ]
+        # If the parent waits for them, that wait stands for their time.
+        if main_state(active) is not ThreadState.CHILD:
+            workers = (piece for piece in self.other_slices if piece.pid in self.short_workers)
+            active += [
+                each
+                for each in workers
+                if each.state.is_active and each.state is not ThreadState.RUNNABLE
+            ]
         useful = [piece for piece in active if not self._is_overhead(piece)]
         return useful if total_seconds(useful) >= self.min_relevant_seconds else active
 
@@ -228,12 +247,20 @@ def take_snapshot(
     def page_faults(pid: int) -> FaultStacks:
         return fault_stacks(state, replace(span, pids=frozenset([pid])))
 
+    everything = replace(span, labels=frozenset([host]) if host else None)
+    slices = stacks.timeline.slices(everything)
+    own_slices = tuple(piece for piece in slices if piece.pid in pids)
+    forks = (thread for thread in stacks.timeline.threads(everything) if thread.tid == thread.pid)
     return Snapshot(
         program=program,
         host=HostMetrics(
             [interval for interval in host_intervals if start <= interval.time <= end]
         ),
-        breakdown=stacks.timeline.breakdown(own_samples),
+        breakdown=Breakdown(total_seconds(own_slices), own_slices),
+        other_slices=[piece for piece in slices if piece.pid not in pids],
+        short_workers=frozenset(
+            each.pid for each in forks if not each.command and each.creator and each.end <= end
+        ),
         span=span,
         profile=profile,
         profile_of=profile_of_pids,

@@ -17,6 +17,7 @@ from kvtop.events import (
     NodeStatus,
     SourceExcerpt,
     TargetsChanged,
+    ThreadObservations,
 )
 from kvtop.events.trace import TraceReading, TraceView
 from kvtop.recording.reader import Recording, times_of
@@ -41,9 +42,7 @@ class Player:
         self._times: list[float] = []
         """When each event is due. This never decreases, so late events keep their order."""
         self._load()
-        wait_times = self._preloaded.wait_samples.times()
-        self.wait_span = (wait_times[0], wait_times[-1]) if wait_times else None
-        """The times of the first and last off-CPU sample, if there are any."""
+        self.has_waits = any(isinstance(event, ThreadObservations) for event in self._events)
         self.start, self.end = recording.span
         self.position = self.start
         self._applied_count = 0

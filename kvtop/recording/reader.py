@@ -13,7 +13,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from kvtop.events import PYTHON_SAMPLER, Batch, CollectorStatus, Event, Health, ProcessActivity
+from kvtop.events import Batch, Event
 from kvtop.events.trace import TraceReading
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import MAX_STACK_BYTES, StackTable
@@ -22,7 +22,7 @@ from kvtop.recording.codec import DecodeError, Decoder, Schema, decode_int
 from kvtop.recording.lines import decode_event
 from kvtop.recording.meta import MAGIC, VERSION, RecordingError, RecordingMeta
 from kvtop.recording.samples import SampleDecoder
-from kvtop.recording.upgrade import stored_polls, with_polls
+from kvtop.recording.upgrade import Upgrader
 from kvtop.recording.writer import END, MAX_VALUES_PER_LINE
 from kvtop.state.run_state import RunState
 from kvtop.state.threads import ThreadHistory
@@ -196,7 +196,7 @@ class _EventParser:
         self._decoder = decoder
         self._samples = SampleDecoder(table, aliases=decoder.aliases)
         self._run_started = run_started
-        self._runs_python = False
+        self._upgrader = Upgrader(decoder)
         self.span: tuple[float, float] | None = None
         self.skipped = 0
         self.saw_end = False
@@ -215,19 +215,11 @@ class _EventParser:
                 return
             try:
                 event = self._parse(line)
-                events = () if event is None else self._upgrade(event, line)
+                events = () if event is None else self._upgrader.upgrade(event, line)
             except DecodeError:
                 self.skipped += 1
                 continue
             yield from events
-
-    def _upgrade(self, event: Event, line: object) -> tuple[Event, ...]:
-        """Return an event as today's kvtop would have recorded it."""
-        if isinstance(event, CollectorStatus) and event.collector == PYTHON_SAMPLER:
-            self._runs_python |= event.health is Health.OK
-        if isinstance(event, ProcessActivity) and (polls := stored_polls(self._decoder, line)):
-            return with_polls(event, polls, self._runs_python)
-        return (event,)
 
     def _parse(self, line: Any) -> Event | None:
         """Return the event in a line, or None if the line has another purpose."""

@@ -10,6 +10,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from kvtop.events import (
+    OTHER_THREADS,
+    PYTHON_SAMPLER,
+    CollectorStatus,
+    Event,
+    Health,
     KernelState,
     OnSocket,
     Precision,
@@ -27,7 +32,36 @@ _MIN_WAKEUPS_PER_SECOND_AT_GIL = 100
 """A thread that waits for the GIL wakes up every 5 ms, CPython's switch interval. This is half."""
 
 
-def stored_polls(decoder: Decoder, line: object) -> list[Polls] | None:
+class Upgrader:
+    """Upgrades the events of one recording, in their order."""
+
+    def __init__(self, decoder: Decoder) -> None:
+        self._decoder = decoder
+        self._runs_python = False
+        self._excess_cpu_seconds: dict[int, float] = {}
+
+    def upgrade(self, event: Event, line: object) -> tuple[Event, ...]:
+        """Return the event of a line as today's kvtop would record it. Raises DecodeError."""
+        if isinstance(event, CollectorStatus) and event.collector == PYTHON_SAMPLER:
+            self._runs_python |= event.health is Health.OK
+        if isinstance(event, ProcessActivity) and (polls := _stored_polls(self._decoder, line)):
+            return with_polls(self._without_rounding_errors(event), polls, self._runs_python)
+        return (event,)
+
+    def _without_rounding_errors(self, reading: ProcessActivity) -> ProcessActivity:
+        """Correct `OTHER_THREADS`, which got whatever the process's clock ticks had rounded up."""
+        *listed, last = reading.threads
+        excess = self._excess_cpu_seconds.get(reading.pid, 0.0)
+        excess += sum(thread.cpu_seconds for thread in reading.threads)
+        excess -= reading.cpu.user_seconds + reading.cpu.system_seconds
+        error = max(0.0, min(excess, last.cpu_seconds)) if last.tid == OTHER_THREADS else 0.0
+        self._excess_cpu_seconds[reading.pid] = excess - error
+        return replace(
+            reading, threads=(*listed, replace(last, cpu_seconds=last.cpu_seconds - error))
+        )
+
+
+def _stored_polls(decoder: Decoder, line: object) -> list[Polls] | None:
     """Return the polls of each thread in a valid `ProcessActivity`; None in later formats."""
     if _POLLS_FIELD not in decoder.stored_fields(ThreadActivity):
         return None

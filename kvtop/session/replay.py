@@ -100,7 +100,7 @@ class ReplaySession(Session):
 
     def _was_recorded(self, view: str) -> bool:
         if view == "off_cpu":
-            return self.player.wait_span is not None
+            return self.player.has_waits
         if view in tuple(TraceView):
             return self.player.first_use_of(TraceView(view)) is not None
         return True
@@ -175,13 +175,7 @@ class ReplayCollectors(Collectors):
         raise ValueError("a recording has no raw samples to write perf.data from")
 
     def follow_waits(self, on: bool) -> None:
-        """If there are no off-CPU stacks at this position, report when there are some."""
-        if on and self._player.state.wait_samples.last_time is None:
-            reason = "No waits were recorded. kvtop records them while their view is open."
-            if (waits := self._player.wait_span) is not None:
-                first, last = map(self._clock, waits)
-                reason = f"Waits were recorded from {first} to {last}. Seek with the , and . keys."
-            self._report_missing("off_cpu", reason)
+        """Do nothing: waits are recorded throughout a run."""
 
     def follow_tool(self, tool: TraceView | None) -> None:
         """If a trace view has no data at this position, report when it has some."""

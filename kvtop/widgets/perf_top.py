@@ -63,6 +63,7 @@ _STYLE_OF_CATEGORY = {
     Category.KERNEL: "kernel",
 }
 _WAIT_NAMES = {
+    ThreadState.RUNNABLE: "a CPU",
     ThreadState.LOCK: "lock",
     ThreadState.GIL: "GIL",
     ThreadState.CONNECTION: "conn. pool",
@@ -139,9 +140,11 @@ class PerfTopPane(LiveTable[TopRow]):
         blamed = findings[0].function if findings else None
         if blamed is None or self.state.info.has_cluster:
             return
-        waits = session.wait_functions(scope)
+        all_waits = session.wait_functions(scope)
+        waits = [wait for wait in all_waits if wait.state is not ThreadState.RUNNABLE]
+        on_cpu = 1 - sum(wait.share for wait in all_waits)
         waits_there = any(wait.function and wait.function.frame == blamed.frame for wait in waits)
-        mostly_waits = sum(wait.share for wait in waits) > 0.5
+        mostly_waits = sum(wait.share for wait in waits) > on_cpu
         self.mode = Mode.WAITS if waits_there and mostly_waits else Mode.FUNCTIONS
 
     def _function_rows(self) -> list[TopRow]:
@@ -204,7 +207,8 @@ class PerfTopPane(LiveTable[TopRow]):
     def _basis_text(self) -> str:
         """Return what the percentages are shares of."""
         if self.mode is Mode.WAITS:
-            return "of non-idle time"
+            note = self._viewer.session.diagnosis(self._viewer.scope).breakdown.unobserved_note
+            return f"of active time; {note}" if note else "of active time"
         event = shown_event(self.state.perf)
         samples = plural(self._samples, "sample")
         return samples if not event or is_cpu_time(event) else f"{samples} of {safe_text(event)}"

@@ -15,6 +15,7 @@ from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import Role
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.profile.stacks import StackTable
+from kvtop.recording.reader import Recording
 from kvtop.report.blocks import Block, Chart, Flamegraph, Report, Table, Text
 from kvtop.report.compose import compose
 from kvtop.report.source import open_input
@@ -170,7 +171,7 @@ def test_findings_equal_those_of_the_live_ui(report: Report, tmp_path: Path) -> 
     path = write(tmp_path / "run.kvtop", events, state.table)
     for event in events:
         state.apply(event)
-    whole = Scope(range=TimeRange(START - 1, START + 31))
+    whole = Scope(range=TimeRange(*Recording.open(path).span))
     live = Diagnoser(state).diagnosis(whole)
     reported = compose(open_input(str(path), ()), with_flamegraphs=False).diagnosis
     assert reported.summary is not None and live.summary is not None

@@ -9,7 +9,11 @@ from kvtop.analysis.wall_time.process_totals import (
     ProcessTotals,
 )
 from kvtop.analysis.wall_time.slices import Slice, total_seconds
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.events import OTHER_THREADS
+
+MIN_UNOBSERVED_SHARE = 0.05
+"""The last moments before a thread's next sample are always unobserved."""
 
 
 @dataclass(frozen=True)
@@ -25,6 +29,15 @@ class Breakdown:
     def active(self) -> tuple[Slice, ...]:
         """The slices of threads that work, or wait for something that delays their work."""
         return tuple(piece for piece in self.slices if piece.state.is_active)
+
+    @property
+    def unobserved_note(self) -> str:
+        """Says how much of the time is unknown, and so is in no table; "" if hardly any is."""
+        unknown = total_seconds(
+            each for each in self.slices if each.state is ThreadState.UNOBSERVED
+        )
+        share = unknown / (self.seconds or 1.0)
+        return f"{share:.0%} of thread time not observed" if share >= MIN_UNOBSERVED_SHARE else ""
 
 
 def correct_thread_counts(

@@ -14,7 +14,7 @@ from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import ThreadState, spawns_frequently
-from kvtop.events import KernelState
+from kvtop.events import OTHER_THREADS, KernelState
 from kvtop.profile.code_origin import CodeOrigin
 
 MIN_RELIABLE_SLOW_REQUEST_SHARE = 0.7
@@ -111,7 +111,10 @@ def _find_hidden_wait(idle: Slice, process: ProcessTotals) -> HiddenWait:
     thread = process.threads[idle.tid]
     share = unexplained_wait_share(process, 1 - thread.cpu_demand_seconds / thread.seconds)
     # A thread that sleeps through everything, as many a main thread does, serves nobody.
-    if idle.is_sleep and not idle.traits.awaits_work and thread.cpu_seconds:
+    wakes_up = thread.cpu_seconds and (
+        idle.tid != OTHER_THREADS or idle.channel is KernelState.SLEEP
+    )
+    if idle.is_sleep and not idle.traits.awaits_work and wakes_up:
         return HiddenWait(ThreadState.SLEEP, share)
     match idle.channel:
         case KernelState.OTHER if _is_stuck_on_one_client(idle.traits, process):

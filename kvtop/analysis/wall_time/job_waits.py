@@ -32,7 +32,7 @@ _TAKES_JOB = re.compile(
     # Message brokers and listening sockets
     r"|(.*\.)?(listen|get_message|notifies|drain_events|Accept"
     r"|\w*(consum|dequeue|subscri)\w*|receive(_?messages?)?|take|awaitTermination)"
-    r"|ServerSocket\w*\.accept"
+    r"|ServerSocket\w*\.accept|StandardServer\.await"
     # java.util.concurrent, and Go's idle scheduler
     r"|\w+(Queue|Deque)\.poll\w*|Thread\.join|CountDownLatch\.await|runtime\.futex.*"
 )

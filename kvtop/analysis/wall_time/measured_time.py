@@ -96,20 +96,23 @@ def measure(
         measured = _observed_time(thread, span, process.end_of(thread))
         if counted := counters.get(thread.tid):
             listed[thread.tid] = measured
-            if measured.untraced_seconds:
+            if reading is not None and measured.untraced_seconds:
+                counted_life = min(reading.interval, reading.time - thread.start)
+                part = (measured.end - measured.start) / counted_life
                 running = measured.seconds_in(KernelState.RUNNING, measured.traced)
                 runnable = measured.seconds_in(KernelState.RUNNABLE, measured.traced)
                 measured.set_untraced(
-                    share * counted.cpu_seconds - running,
-                    share * counted.run_queue_seconds - runnable,
+                    part * counted.cpu_seconds - running,
+                    part * counted.run_queue_seconds - runnable,
                 )
         elif thread.has_life_events or measured.traced or measured.sampled:
             unlisted[thread.tid] = measured
 
     others = MeasuredTime(span.start, span.end)
     others.sampled = process.others.overlapping(Precision.SAMPLED, span.start, span.end)
+    knows_lives = any(process.threads[tid].has_life_events for tid in listed)
     pool = counters.get(OTHER_THREADS)
-    if pool is not None and (others.sampled or not unlisted):
+    if pool is not None and (others.sampled or not (unlisted or knows_lives)):
         others.untraced_seconds = pool.thread_count * (span.end - span.start)
 
     cpu = _untraced_cpu_seconds(unlisted, listed, sampled_cpu_seconds)
@@ -121,6 +124,10 @@ def measure(
         if cpu or not traced:
             cpu = _scaled(cpu or _seen_running(unlisted), share * pool.cpu_seconds - traced)
         delay_per_cpu_second = pool.run_queue_seconds / (pool.cpu_seconds or 1.0)
+    elif reading is not None and cpu:
+        counted = reading.cpu.user_seconds + reading.cpu.system_seconds
+        room = share * (counted - sum(thread.cpu_seconds for thread in reading.threads))
+        cpu = _scaled(cpu, min(room, sum(cpu.values())))
     for tid, measured in unlisted.items():
         _estimate(measured, cpu.get(tid, 0.0), delay_per_cpu_second)
 

@@ -62,6 +62,8 @@ def classify_wait(
             return _classify_sleep(stack, process, thread)
         case KernelState.FUTEX | KernelState.FUTEX_TIMED:
             return _classify_futex(channel, stack, process, waits_on)
+        case KernelState.OTHER if waits_on is None and _blocks_loop_during_call(stack, process):
+            return ThreadState.UPSTREAM
         case _:
             return _classify_poll(channel, stack, waits_on)
 
@@ -86,6 +88,15 @@ def _spawns_regularly(process: ProcessTotals) -> bool:
 def _is_idle_worker(stack: StackTraits) -> bool:
     """Return whether a thread waits for its next job, or runs nothing but runtime code."""
     return stack.awaits_work or stack.function is None
+
+
+def _blocks_loop_during_call(stack: StackTraits, process: ProcessTotals) -> bool:
+    """Return whether an event loop's callback blocks, while a server owes the process a response.
+
+    A sampler cannot classify a read from a socket that is newer than its table of sockets.
+    """
+    is_callback = stack.in_event_loop and stack.origin is CodeOrigin.APPLICATION
+    return is_callback and not stack.awaits_work and process.upstream_wait_share > 0
 
 
 def _classify_socket_read(stack: StackTraits, process: ProcessTotals) -> ThreadState:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from kvtop.analysis.wall_time.rows import UNSYMBOLIZED_CODE, BreakdownRow
+from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.cli.headless.model import (
     ProfileSummary,
@@ -175,7 +175,9 @@ def _profile(report: RunReport) -> Iterator[Block]:
     # As in the UI, run-queue delay is not attributed to functions.
     wall_time = [row for row in report.wall_time if row.state is not ThreadState.RUNNABLE]
     if _has_relevant_waits(wall_time, profile.seconds):
-        yield _wall_time_table(wall_time)
+        yield _wall_time_table(report.wall_time)
+        if note := report.diagnosis.breakdown.unobserved_note:
+            yield Text(note)
     else:
         yield _function_table("Function", profile.functions[:_MAX_FUNCTION_ROWS])
     symbols = profile.hot_symbols[:_MAX_SYMBOL_ROWS]
@@ -190,13 +192,12 @@ def _has_relevant_waits(wall_time: Sequence[BreakdownRow], sampled_seconds: floa
 
 
 def _wall_time_table(wall_time: Sequence[BreakdownRow]) -> Table:
-    total_seconds = sum(row.seconds for row in wall_time)
     rows = []
     for row in wall_time[:_MAX_FUNCTION_ROWS]:
-        share, function = row.seconds / total_seconds, row.function
+        share, function = row.share, row.function
         if share < _MIN_ROW_SHARE:
             continue
-        name = shorten(function.symbol if function else row.other or UNSYMBOLIZED_CODE, 30)
+        name = shorten(function.symbol if function else row.other or "(no stack)", 30)
         location = _location(function.file, function.line) if function else ""
         rows.append([f"{share:.0%}", str(row.threads), f"{name} {row.state}", location])
     columns = number_columns("Time", "Threads")

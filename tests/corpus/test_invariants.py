@@ -1,0 +1,144 @@
+"""What must hold for the timeline of every recording in the corpus."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from keyword import iskeyword
+from math import inf
+from typing import NamedTuple
+
+import pytest
+
+from corpus.case import read_cases
+from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.slices import seconds_by, total_seconds
+from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.events import (
+    Event,
+    FunctionSource,
+    KernelState,
+    OnFutex,
+    Precision,
+    ProcessActivity,
+    SourceExcerpt,
+    ThreadActivity,
+    ThreadInterval,
+    ThreadObservations,
+)
+from kvtop.profile.ring import SampleFilter
+from kvtop.profile.scope import WHOLE_RUN
+from kvtop.recording.reader import Recording
+from kvtop.state.run_state import RunState
+
+CASES = read_cases()
+IDLE_TIDS = range(4_000_000, 4_000_040)
+CLOCK_TICKS_SECONDS = 0.02
+"""The kernel rounds a process's user time and its system time to 10 ms."""
+GROUPS_IN_GATE = "timeline", "reported"
+
+
+class Run(NamedTuple):
+    recording: Recording
+    events: list[Event]
+    state: RunState
+    verdict: list[object]
+
+
+def state_of(recording: Recording, events: Iterable[Event]) -> RunState:
+    state = recording.empty_state()
+    for event in events:
+        state.apply(event)
+    return state
+
+
+def verdict_of(state: RunState) -> list[object]:
+    diagnosis = Diagnoser(state, is_final=True).diagnosis(WHOLE_RUN)
+    shown = [*diagnosis.findings, *filter(None, [diagnosis.summary])]
+    assert shown, diagnosis.pending
+    return [
+        (each.rule_id, each.function and (each.function.symbol, each.function.line))
+        for each in shown
+    ]
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param(name, marks=[pytest.mark.slow] if case.group not in GROUPS_IN_GATE else [])
+        for name, case in CASES.items()
+    ],
+)
+def run(request: pytest.FixtureRequest) -> Run:
+    recording = Recording.open(CASES[request.param].recording)
+    state, events = recording.empty_state(), []
+    for event in recording.events():
+        state.apply(event)
+        events.append(event)
+    return Run(recording, events, state, verdict_of(state))
+
+
+def test_the_states_of_a_thread_add_up_to_its_lifetime(run: Run) -> None:
+    timeline = timeline_of(run.state)
+    threads = timeline.threads()
+    slices = timeline.slices(SampleFilter(tids=frozenset(thread.tid for thread in threads)))
+    sliced = seconds_by(slices, lambda piece: piece.tid)
+
+    for thread in threads:
+        seconds = max(0.0, run.state.threads.processes[thread.pid].end_of(thread) - thread.start)
+        lifetime = pytest.approx(seconds, rel=0.01, abs=0.001)
+        assert sum(each.seconds for each in timeline.intervals(thread.tid, -inf, inf)) == lifetime
+        if thread.has_life_events:  # kvtop 1.0 told a thread apart only while it was busy.
+            assert sliced.get(thread.tid, 0.0) == lifetime
+
+
+def test_cpu_time_is_within_five_percent_of_the_kernels_count(run: Run) -> None:
+    for pid, readings in run.state.activity.processes.items():
+        counted = sum(each.cpu.user_seconds + each.cpu.system_seconds for each in readings)
+        span = readings[0].time - readings[0].interval, readings[-1].time
+
+        slices = timeline_of(run.state).slices(SampleFilter(*span, pids=frozenset([pid])))
+
+        on_cpu = total_seconds(piece for piece in slices if piece.state is ThreadState.ON_CPU)
+        assert on_cpu == pytest.approx(counted, rel=0.05, abs=CLOCK_TICKS_SECONDS)
+
+
+def renamed(event: Event) -> Event:
+    """Replace every name in recorded source text, even those of methods."""
+
+    def rename(line: str) -> str:
+        return re.sub(r"[A-Za-z_]\w*", lambda name: name[0] if iskeyword(name[0]) else "x", line)
+
+    if isinstance(event, FunctionSource):
+        return replace(event, lines=tuple(map(rename, event.lines)))
+    if isinstance(event, SourceExcerpt):
+        return replace(event, lines=tuple((number, rename(line)) for number, line in event.lines))
+    return event
+
+
+def test_the_verdict_does_not_depend_on_names_in_the_source(run: Run) -> None:
+    assert verdict_of(state_of(run.recording, map(renamed, run.events))) == run.verdict
+
+
+def with_idle_threads(run: Run) -> Iterator[Event]:
+    pid = next(iter(run.state.activity.processes), 0)
+    counters = tuple(ThreadActivity(tid, "pool", 0.0, 0.0, 0) for tid in IDLE_TIDS)
+    for event in run.events:
+        if isinstance(event, ProcessActivity) and event.pid == pid:
+            times = event.time - event.interval, event.time, event.interval
+            wait = KernelState.FUTEX, Precision.SAMPLED, OnFutex(64)
+            yield ThreadObservations(
+                event.time, tuple(ThreadInterval(pid, tid, *times, *wait) for tid in IDLE_TIDS)
+            )
+            event = replace(
+                event,
+                threads=event.threads + counters,
+                thread_count=event.thread_count + len(counters),
+            )
+        yield event
+
+
+def test_the_verdict_does_not_change_with_forty_idle_threads(run: Run) -> None:
+    assert verdict_of(state_of(run.recording, with_idle_threads(run))) == run.verdict

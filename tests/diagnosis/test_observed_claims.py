@@ -1,0 +1,107 @@
+"""A holder, a waker or a peer is named only if it was seen for that wait."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.diagnosis.context import Relation, Wait
+from kvtop.diagnosis.rules.locks import SqliteBusy, ThreadWait
+from kvtop.events import (
+    KernelState,
+    OnFutex,
+    OnSocket,
+    OnTimer,
+    Precision,
+    ThreadExit,
+    ThreadInterval,
+    ThreadObservations,
+    ThreadStart,
+)
+from tests.diagnosis.scenario import PID, SECONDS, SLOW_CLIENTS, Scenario
+from tests.diagnosis.stacks import CONDITION_WAIT, app
+
+OTHER = PID + 1
+FUTEX = OnFutex(64)
+
+
+def blocker_of(scenario: Scenario) -> tuple[Relation, ThreadState, str]:
+    blocker = scenario.context.blocker
+    assert blocker is not None and blocker.function is not None
+    return blocker.relation, blocker.wait.state, blocker.function.symbol
+
+
+def bookings() -> Scenario:
+    scenario = Scenario().process({}, {}).waits(1, KernelState.FUTEX, app("book"), on=FUTEX)
+    scenario.waits(0.4, KernelState.SLEEP, app("book", 2), app("save"), tid=OTHER)
+    return scenario.waits(0.6, KernelState.EVENTS, app("work"), tid=OTHER)
+
+
+def test_without_a_waker_nobody_is_called_the_holder() -> None:
+    assert blocker_of(bookings()) == (Relation.CONCURRENT, ThreadState.SLEEP, "save")
+
+
+def test_the_holder_is_what_the_waker_did_during_the_wait() -> None:
+    scenario = bookings().traced(0, 0.4, KernelState.FUTEX, waits_on=FUTEX, waker=OTHER)
+    scenario.traced(0.4, 1, KernelState.EVENTS).traced(0, 0.35, KernelState.SLEEP, OTHER)
+    scenario.traced(0.35, 1, KernelState.EVENTS, OTHER)
+    assert blocker_of(scenario) == (Relation.HOLDER, ThreadState.SLEEP, "save")
+
+
+def test_sums_of_short_waits_do_not_show_what_the_holder_did() -> None:
+    scenario = bookings().traced(0, 1, KernelState.FUTEX, seconds=0.4, waits_on=FUTEX, waker=OTHER)
+    scenario.traced(0, 1, KernelState.SLEEP, OTHER, seconds=0.4)
+    for tid in PID, OTHER:
+        scenario.traced(0, 1, KernelState.EVENTS, tid, seconds=0.6)
+    assert blocker_of(scenario)[0] is Relation.CONCURRENT
+
+
+def handler_woken_by(state: KernelState) -> Scenario:
+    scenario = Scenario().process({}, {}, packets_received=40, **SLOW_CLIENTS)
+    scenario.traced(0, 0.1, KernelState.EVENTS).traced(0, 1, state, OTHER)
+    scenario.traced(0.1, 1, KernelState.FUTEX, waits_on=FUTEX, waker=OTHER)
+    scenario.waits(1, KernelState.FUTEX, app("put"), CONDITION_WAIT, on=FUTEX)
+    return scenario.waits(1, state, app("apply"), tid=OTHER)
+
+
+def test_a_sleeping_thread_that_a_handler_waits_for_is_not_idle() -> None:
+    scenario = handler_woken_by(KernelState.SLEEP)
+    states = {piece.state for piece in scenario.diagnose().breakdown.active}
+    assert states == {ThreadState.THREAD, ThreadState.SLEEP}
+    assert scenario.first.rule_id == ThreadWait.id
+    assert blocker_of(scenario) == (Relation.WAKER, ThreadState.SLEEP, "apply")
+
+
+def test_a_worker_that_an_idle_listener_wakes_is_idle() -> None:
+    active = handler_woken_by(KernelState.OTHER).diagnose().breakdown.active
+    assert ThreadState.THREAD not in {piece.state for piece in active}
+
+
+@pytest.mark.parametrize(("socket", "peer"), [(OnSocket("bank:80"), "bank:80"), (None, "")])
+def test_the_peer_is_that_of_the_wait_and_not_of_the_process(
+    socket: OnSocket | None, peer: str
+) -> None:
+    scenario = Scenario().process({}, cpu=0.05).waits(1, KernelState.PEER, app("pay"), on=socket)
+    assert scenario.context.wait == Wait(ThreadState.UPSTREAM, peer)
+
+
+@pytest.mark.parametrize(
+    ("delays", "expected"), [((15, 25, 50, 100), [SqliteBusy.id]), ((100, 200, 400, 800), [])]
+)
+def test_sqlites_busy_handler_is_known_by_its_delays(
+    delays: tuple[int, ...], expected: list[str]
+) -> None:
+    scenario = Scenario().process({}, cpu=0.01)
+    for delay in delays:
+        scenario.waits(0.25, KernelState.SLEEP, app("store"), on=OnTimer(delay / 1000))
+    assert scenario.rule_ids == expected
+
+
+def test_the_waits_of_a_process_for_each_request_count() -> None:
+    scenario = Scenario().process({KernelState.OTHER: 1}, **SLOW_CLIENTS)
+    for second in range(SECONDS):
+        pid, end = 100 + second, second + 0.5
+        wait = ThreadInterval(pid, pid, second, end, 0.5, KernelState.FILE_LOCK, Precision.TRACED)
+        life = ThreadStart(second, pid, pid, "shop", PID), ThreadExit(end, pid, pid)
+        scenario.event(ThreadObservations(end, (wait,), life))
+    assert scenario.context.wait.state is ThreadState.FILE_LOCK
