@@ -158,18 +158,6 @@ class Timeline:
         """Return the library calls of the function at an index of a stack, outermost first."""
         return self._calls.get(stack)(depth)
 
-    def was_seen_in(self, pid: int, state: KernelState, seconds: float) -> bool:
-        """Return whether a thread was in a state during a process's last seconds. This is cheap."""
-        process = self._state.threads.processes.get(pid)
-        if process is None:
-            return False
-        return any(
-            interval.state is state
-            for thread in (process.others, *process.threads.values())
-            for precision in Precision
-            for interval in thread.overlapping(precision, process.end - seconds, inf)
-        )
-
     def _select(self, filter: SampleFilter) -> Iterator[ObservedProcess]:
         start, end = _bounds(filter)
         by_process = SampleFilter(labels=filter.labels, roles=filter.roles)

@@ -7,8 +7,9 @@ from collections import defaultdict
 from dataclasses import dataclass
 
 from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.slices import Slice
 from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.events import WALL_CLOCK
+from kvtop.events import WALL_CLOCK, pid_on_host
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.model import CountsByThread, Profile, ProfileMeta
 from kvtop.profile.ring import Origin, SampleFilter
@@ -26,6 +27,8 @@ class WaitOptions:
     includes_idle: bool = False
     native: bool = False
     """Whether they have native stacks, where recorded, instead of a runtime's."""
+    shows_wakers: bool = False
+    """Whether a wait ends in a frame for the thread that ended it, where that was seen."""
 
 
 def wall_profile(
@@ -38,15 +41,25 @@ def wall_profile(
         if waits_only and piece.state is ThreadState.ON_CPU:
             continue
         if piece.state.is_active or options.includes_idle:
-            stack = piece.stack
-            if stack is None:
-                stack = table.stack_id(
-                    [table.intern(Frame(f"[{piece.state}]", "", FrameKind.UNKNOWN))]
-                )
+            stack = _shown_stack(state, piece, options)
             counts = threads[piece.pid, piece.tid]
             counts[stack] = counts.get(stack, 0) + round(1e9 * piece.seconds)
     meta = ProfileMeta(event="off-cpu" if waits_only else WALL_CLOCK, unit="ns")
     return Profile(table, meta, {timeline.origin(*ids): counts for ids, counts in threads.items()})
+
+
+def _shown_stack(state: RunState, piece: Slice, options: WaitOptions) -> int:
+    table, added = state.table, []
+    if piece.stack is None or piece.state is ThreadState.RUNNABLE:
+        added.append(Frame(f"[{piece.state}]", "", FrameKind.GROUP))
+    if options.shows_wakers and piece.waker:
+        waker = state.threads.by_tid.get(piece.waker)
+        name = waker.name if waker and waker.name else "thread"
+        added.append(Frame(f"woken by {name} ({pid_on_host(piece.waker)})", "", FrameKind.GROUP))
+    if piece.stack is not None and not added:
+        return piece.stack
+    frames = () if piece.stack is None else table.frames(piece.stack)
+    return table.stack_id([*frames, *map(table.intern, added)])
 
 
 def with_pools_merged(profile: Profile) -> Profile:

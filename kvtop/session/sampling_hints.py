@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from itertools import takewhile
 
-from kvtop.analysis.timeline import timeline_of
 from kvtop.events import KernelState
 from kvtop.state.run_state import RunState
 
@@ -43,5 +42,5 @@ def pids_with_event_loop(state: RunState) -> list[int]:
     return [
         target.pid
         for target in state.targets.values()
-        if timeline_of(state).was_seen_in(target.pid, KernelState.EVENTS, _RECENT_SECONDS)
+        if state.threads.was_seen_in(target.pid, KernelState.EVENTS, _RECENT_SECONDS)
     ]

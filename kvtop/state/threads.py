@@ -12,6 +12,7 @@ from operator import attrgetter
 
 from kvtop.events import (
     OTHER_THREADS,
+    KernelState,
     LifeEvent,
     Precision,
     ProcessActivity,
@@ -150,6 +151,18 @@ class ThreadHistory:
         if not 0 <= count <= len(self._changes):
             return -inf
         return min(islice(reversed(self._changes), count), default=inf)
+
+    def was_seen_in(self, pid: int, state: KernelState, seconds: float) -> bool:
+        """Return whether a thread was in a state during a process's last seconds."""
+        process = self.processes.get(pid)
+        if process is None:
+            return False
+        return any(
+            interval.state is state
+            for thread in (process.others, *process.threads.values())
+            for precision in Precision
+            for interval in thread.overlapping(precision, process.end - seconds, inf)
+        )
 
     def _see(self, pid: int, tid: int, since: float, until: float) -> ObservedThread:
         process = self.processes.get(pid)

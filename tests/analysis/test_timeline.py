@@ -7,9 +7,12 @@ from unittest.mock import Mock
 import pytest
 
 from kvtop.analysis import timeline as timeline_module
+from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_profile import WaitOptions
 from kvtop.analysis.wall_time.slices import seconds_by
 from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import (
     OTHER_THREADS,
     WALL_CLOCK,
@@ -24,6 +27,7 @@ from kvtop.events import (
     ThreadStart,
 )
 from kvtop.profile.ring import ALL_SAMPLES, SampleFilter
+from kvtop.profile.scope import WHOLE_RUN
 from tests.diagnosis.scenario import PID, SECONDS, SLEEPING, Scenario
 from tests.diagnosis.stacks import app
 
@@ -167,3 +171,22 @@ def test_many_short_threads_are_one_population_unless_one_is_asked_for() -> None
     timeline = timeline_of(scenario.state)
     assert {piece.tid for piece in timeline.slices()} == {OTHER_THREADS}
     assert {piece.tid for piece in timeline.slices(SampleFilter(tids=frozenset([105])))} == {105}
+
+
+def test_the_table_of_waits_and_the_off_cpu_profile_give_one_account() -> None:
+    scenario = (
+        Scenario().process({}, SLEEPING, {}, runnable=0.1).waits(1, KernelState.SYNC, app("save"))
+    )
+
+    rows = Diagnoser(scenario.state).wait_functions(WHOLE_RUN)
+    counts = profile_of(scenario.state, measure=Measure.WAIT).counts
+
+    assert [row.seconds for row in rows] == pytest.approx([27, 9])
+    assert sorted(counts.values(), reverse=True) == pytest.approx([27e9, 9e9])
+    assert scenario.diagnose().breakdown.unobserved_note == "30% of thread time not observed"
+
+
+def test_the_off_cpu_profile_can_end_in_the_waker() -> None:
+    state = Scenario().process({}, {}).traced(0, 1, KernelState.MUTEX, waker=PID + 1).state
+    [stack] = profile_of(state, measure=Measure.WAIT, waits=WaitOptions(shows_wakers=True)).counts
+    assert state.table.frame(state.table.frames(stack)[-1]).symbol == "woken by shop (8)"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from math import sqrt
 from pathlib import Path
 from statistics import median
@@ -15,12 +16,11 @@ from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import Role
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.profile.stacks import StackTable
-from kvtop.recording.reader import Recording
 from kvtop.report.blocks import Block, Chart, Flamegraph, Report, Table, Text
 from kvtop.report.compose import compose
 from kvtop.report.source import open_input
 from tests.factories import report as factory
-from tests.factories.recordings import write
+from tests.factories.recordings import META, write
 from tests.factories.run import START, make_state, play
 
 SECONDS = range(factory.SECONDS)
@@ -168,10 +168,10 @@ def test_layer_shares_add_up(report: Report) -> None:
 def test_findings_equal_those_of_the_live_ui(report: Report, tmp_path: Path) -> None:
     state = make_state(has_cluster=False)
     events = list(play(state, START, START + 30))
-    path = write(tmp_path / "run.kvtop", events, state.table)
+    path = write(tmp_path / "run.kvtop", events, state.table, replace(META, run=state.info))
     for event in events:
         state.apply(event)
-    whole = Scope(range=TimeRange(*Recording.open(path).span))
+    whole = Scope(range=TimeRange(START - 1, START + 31))
     live = Diagnoser(state).diagnosis(whole)
     reported = compose(open_input(str(path), ()), with_flamegraphs=False).diagnosis
     assert reported.summary is not None and live.summary is not None

@@ -69,6 +69,7 @@ async def test_a_finding_opens_the_flamegraph_if_its_view_was_not_recorded(tmp_p
     await recorder.stop()
     session = ReplaySession(config(), Recording.open(tmp_path / "run.kvtop"), inf)
     await session.start()
-    # No waits and no system calls were recorded: their tables would be empty.
-    assert session.available_view("off_cpu") == session.available_view("syscalls") == "flamegraph"
+    # No system calls were recorded: their table would be empty.
+    assert session.available_view("off_cpu") == "off_cpu"
+    assert session.available_view("syscalls") == "flamegraph"
     assert session.available_view("time_map") == "time_map"

@@ -125,8 +125,8 @@ def measure(
             cpu = _scaled(cpu or _seen_running(unlisted), share * pool.cpu_seconds - traced)
         delay_per_cpu_second = pool.run_queue_seconds / (pool.cpu_seconds or 1.0)
     elif reading is not None and cpu:
-        counted = reading.cpu.user_seconds + reading.cpu.system_seconds
-        room = share * (counted - sum(thread.cpu_seconds for thread in reading.threads))
+        total = reading.cpu.user_seconds + reading.cpu.system_seconds
+        room = share * (total - sum(thread.cpu_seconds for thread in reading.threads))
         cpu = _scaled(cpu, min(room, sum(cpu.values())))
     for tid, measured in unlisted.items():
         _estimate(measured, cpu.get(tid, 0.0), delay_per_cpu_second)

@@ -11,6 +11,7 @@ from kvtop.analysis.wall_time.attribution import StackFinder, with_known_states
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.sightings import TraitsOf
 from kvtop.analysis.wall_time.slices import Slice
+from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import classify_wait
 from kvtop.events import OTHER_THREADS, KernelState
 from kvtop.state.threads import ObservedProcess
@@ -96,6 +97,9 @@ class ProcessTime:
                 assert channel is not None
                 traits = sources.traits(stack)
                 state = classify_wait(channel, traits, process, thread, waits_on)
+                if channel is KernelState.MUTEX and _is_idle_java_worker(traits):
+                    # The mutex is the JVM's, as at a safepoint. The Java stack has no part in it.
+                    stack, traits = None, sources.traits(None)
                 where = stack, traits, channel
                 slices.append(
                     Slice(process.pid, tid, count, state, seconds, *where, 0.0, waits_on, waker)
@@ -127,6 +131,10 @@ class ProcessTime:
         for entry, seconds in entries.items():
             stackless[entry._replace(stack=None)] += seconds
         yield from StackFinder(stackless, account.native_sightings, sources.traits).waits()
+
+
+def _is_idle_java_worker(traits: StackTraits) -> bool:
+    return traits.awaits_work and traits.is_managed and not traits.has_gil
 
 
 def _spread(

@@ -86,7 +86,7 @@ class NativeGraph(Flamegraph):
 
 
 class FlamegraphScreen(GraphScreen):
-    """The flamegraph of a run. Off-CPU time is recorded while it is shown."""
+    """The flamegraph of a run. Waits are sampled faster while they are shown."""
 
     KEYS: ClassVar[tuple[Key, ...]] = (
         Key("l", "toggle_live", "Follow new samples, or hold a snapshot", "live", rank=1),
@@ -98,14 +98,14 @@ class FlamegraphScreen(GraphScreen):
         Key("c", "toggle_layers", "Group the stacks by layer: network, locks, memory and so on",
             "layers", rank=8),
         Key("", "idle", "Include or exclude idle waits, such as event loops without work"),
-        Key("", "wakers", "Record which thread ends each wait (needs root)"),
+        Key("", "wakers", "Show which thread ended each wait (needs root)"),
     )  # fmt: skip
     viewer: RunViewer
 
     def __init__(self, viewer: RunViewer, clock: Clock = Clock.CPU) -> None:
         super().__init__(viewer)
         self.clock = clock
-        self.is_live = clock is not Clock.CPU  # Waits are recorded only from now on.
+        self.is_live = clock is not Clock.CPU
         self.snapshot = Snapshot(viewer)
         self.grouping = Split.NONE
         self.native = NativeGraph(self.state.table, id="native")
@@ -118,7 +118,7 @@ class FlamegraphScreen(GraphScreen):
         """The samples of both sides while `comparison` is set."""
         self._layers = Layers(self.state.table, load_rules(viewer.session.config.layers))
         self._includes_idle = False
-        self._records_wakers = False
+        self._shows_wakers = False
         self._seen_revision: object = None
         self._seen_renames = self.state.table.rename_count
 
@@ -250,7 +250,7 @@ class FlamegraphScreen(GraphScreen):
     def _wait_groups(self, grouping: Split, native: bool) -> Groups:
         """Return milliseconds off the CPU, and for the wall clock also those on it."""
         measure = Measure.WAIT if self.clock is Clock.OFF_CPU else Measure.WALL
-        options = WaitOptions(self._includes_idle, native)
+        options = WaitOptions(self._includes_idle, native, self._shows_wakers)
         profile = profile_of(self.state, self.snapshot.filter, measure, waits=options)
         if grouping is Split.THREAD:
             profile = with_pools_merged(profile)
@@ -301,7 +301,11 @@ class FlamegraphScreen(GraphScreen):
             "" if label is None else f"only {label}",
             "by layer" if self.flamegraph.color_by_layer else _GROUPING_NAMES[self.grouping],
             "including idle waits" if shows_idle else "",
+            "" if self.clock is Clock.CPU else self._unobserved_note(),
         ]
+
+    def _unobserved_note(self) -> str:
+        return self.viewer.session.diagnosis(self.viewer.scope).breakdown.unobserved_note
 
     def _empty_message(self) -> str:
         """Explain an empty graph; '' if there merely are no samples in the time window."""
@@ -310,8 +314,8 @@ class FlamegraphScreen(GraphScreen):
             return safe_text(status.reason, 400)
         if self.clock is Clock.CPU:
             return ""
-        if status.health is Health.STARTING:
-            return "Recording. A wait appears once it has ended."
+        if not self.state.threads.processes:
+            return "No thread has been observed yet."
         if self._includes_idle:
             return ""
         return "All waits were idle. To include them, press ? and type idle."
@@ -389,12 +393,9 @@ class FlamegraphScreen(GraphScreen):
         self.rebuild()
 
     def action_wakers(self) -> None:
-        """Start or stop recording which threads end the waits."""
-        self._records_wakers = not self._records_wakers
-        if self._records_wakers:
-            self.notify("Recording wakers. Each new wait ends in a frame for its waker.", timeout=4)
-        else:
-            self.notify("Stopped recording wakers.", timeout=4)
+        """Show or hide the threads that ended the waits."""
+        self._shows_wakers = not self._shows_wakers
+        self.rebuild()
 
     # Comparisons
 

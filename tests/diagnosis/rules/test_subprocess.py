@@ -30,20 +30,22 @@ from tests.diagnosis.scenario import (
 )
 from tests.diagnosis.stacks import (
     COMMUNICATE,
-    SELECT,
     app,
     package,
+    stdlib,
 )
+
+POLL = stdlib("_PollLikeSelector.select", "selectors.py")
 
 
 def test_a_wait_for_an_unknown_child() -> None:
-    scenario = blocked(KernelState.CHILD, COMMUNICATE, SELECT, child_processes_started=1)
+    scenario = blocked(KernelState.CHILD, COMMUNICATE, POLL, child_processes_started=1)
     assert scenario.rule_ids == [ChildWait.id]
     assert scenario.context.calls == Calls(("subprocess.Popen._communicate",))
 
 
 def test_a_long_lived_child_is_named_by_its_command() -> None:
-    scenario = blocked(KernelState.CHILD, COMMUNICATE, SELECT, child_processes_cpu_seconds=1)
+    scenario = blocked(KernelState.CHILD, COMMUNICATE, POLL, child_processes_cpu_seconds=1)
     scenario.process(RUNNING, pid=9, label="xz(9)")
     assert scenario.first.evidence == SlowChild(("xz",), None, 0.0)
 
