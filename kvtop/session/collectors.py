@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from kvtop.collectors.cluster.etcd_log import EtcdLogs
 from kvtop.collectors.perf.errors import PerfSupport
 from kvtop.collectors.perf.record import PerfRecord
+from kvtop.collectors.perf.short_run import MIN_BUFFER_BYTES, ShortRun
 from kvtop.collectors.perf.stat import PerfStat
 from kvtop.collectors.perf.stream import write_script_text
 from kvtop.collectors.proc.collector import ActivityCollector
@@ -43,6 +44,7 @@ from kvtop.events import (
 from kvtop.events.trace import TraceView
 from kvtop.linux import gateway
 from kvtop.linux.output_files import OutputDirectory
+from kvtop.linux.permissions import buffer_size
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.ring import SampleFilter
 from kvtop.session.base import Collectors
@@ -125,6 +127,7 @@ class LocalCollectors(Collectors):
             first_graph=first_graph,
             may_downsample=self._may_downsample,
             all_cpus=not perf.hardware,
+            short_run=ShortRun(perf.hardware) if self._may_sample_faster() else None,
         )
         # perf stat slows down a program that runs already, but hardly one that starts under it.
         self._stat.uses_proc = not perf.hardware and not config.command
@@ -133,9 +136,19 @@ class LocalCollectors(Collectors):
 
     def _may_downsample(self) -> bool:
         """Return whether to drop samples to save CPU, which never overrides the user's options."""
+        return not self._has_explicit_rate() and self.is_cpu_contended
+
+    def _may_sample_faster(self) -> bool:
+        """Return whether to prepare for a short command, whose samples nobody reads meanwhile."""
         config = self._config
-        is_explicit = config.event or config.period or config.frequency != Config().frequency
-        return not is_explicit and self.is_cpu_contended
+        if not config.command or not config.once or config.delay or self._has_explicit_rate():
+            return False
+        has_own_sampler = self._state.info.python_frames == "sampled"
+        return not has_own_sampler and buffer_size() >= MIN_BUFFER_BYTES
+
+    def _has_explicit_rate(self) -> bool:
+        config = self._config
+        return bool(config.event or config.period) or config.frequency != Config().frequency
 
     @property
     def is_cpu_contended(self) -> bool:

@@ -53,6 +53,8 @@ class Sampling:
     call_graph: str = "fp"
     event: str | None = None
     period: int = 0
+    extra_event: str = ""
+    """Sampled as well, at a frequency of its own. It needs an ``event``."""
 
     def command(self, start_disabled: bool = False, all_cpus: bool = False) -> list[str]:
         """Return the command line.
@@ -62,10 +64,12 @@ class Sampling:
         events = ["-c", str(self.period)] if self.period else ["-F", str(self.frequency)]
         if all_cpus:
             events += _ALL_CPUS
-            return record_command(events, (EVERY_PID,), self.call_graph, start_disabled)
-        if self.event is not None:
+        elif self.event is not None:
             events += ["-e", self.event]
-        return record_command(events, self.pids, self.call_graph, start_disabled)
+        if self.extra_event:
+            events += ["-e", self.extra_event]
+        pids = (EVERY_PID,) if all_cpus else self.pids
+        return record_command(events, pids, self.call_graph, start_disabled)
 
 
 def tracepoints_command(

@@ -71,6 +71,11 @@ class Control:
         self._socket.setblocking(False)
         self._usage_at_last_ack: _Usage | None = None
         self._stop_when_idle = False
+        self._queued_commands: list[str] = []
+
+    def disable(self, *events: str) -> None:
+        """Stop recording some events, along with the next ping. perf skips unknown names."""
+        self._queued_commands += [f"disable {event}" for event in events]
 
     async def spawn(self, args: Sequence[str], stdout: int) -> Child:
         """Start perf with the control socket as its standard input. Raises OSError."""
@@ -109,7 +114,8 @@ class Control:
                 await asyncio.sleep(aligned_delay(min(interval, _MAX_STOPPED_SECONDS)))
             else:
                 await asyncio.sleep(poll_delay(began_at, interval, _LATER_INTERVAL))
-            await self._execute("ping")
+            commands, self._queued_commands = self._queued_commands, []
+            await self._execute(*commands, "ping")
 
     async def _execute(self, *commands: str) -> None:
         """Send commands and wait for each acknowledgement. Raises ConnectionError if perf exits."""

@@ -20,6 +20,7 @@ from kvtop.linux.permissions import Permissions, perf_errno, read_paranoid, read
 from kvtop.linux.subprocesses import output_of
 from kvtop.util.sanitize import safe_text
 
+_REPLY_TO_DISABLE = re.compile(r"^(Event \S+ disabled|failed: can't find '\S+' event)$", re.M)
 OLDEST_PERF = (5, 12)  # the first version that supports "ping" on its control pipe
 PROBE_SECONDS = 60.0
 """How long perf may take to answer. A failed probe disables perf for the whole run, and a
@@ -200,7 +201,7 @@ def explain(stderr: str, code: int | None = None) -> str:
 
     ``code`` is perf's exit code, or a negated signal number. It is used if perf printed nothing.
     """
-    text = stderr.strip()
+    text = _REPLY_TO_DISABLE.sub("", stderr).strip()
     if not text:
         return _explain_silent_exit(code)
     if message := _explain_access_error(text) or _explain_other_error(text):

@@ -33,6 +33,7 @@ from kvtop.collectors.perf.lost_mappings import LostMappings
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.rewriter import Rewriter
 from kvtop.collectors.perf.script import ScriptParser
+from kvtop.collectors.perf.short_run import FAST_EVENT, FAST_EVENT_NAMES, MAX_SECONDS, ShortRun
 from kvtop.collectors.perf.short_threads import Coverage, ProcessTreeFilter
 from kvtop.collectors.perf.stream import ENDED, Stream
 from kvtop.collectors.perf.stream_stats import StreamStats
@@ -92,12 +93,14 @@ class PerfRecord(StatusReporter):
         first_graph: str = "",
         may_downsample: Callable[[], bool] = bool,
         all_cpus: bool = False,
+        short_run: ShortRun | None = None,
     ) -> None:
         """Configure the collector. ``delay`` is in milliseconds.
 
         ``may_downsample`` returns whether samples may be skipped to save CPU time. With
         ``all_cpus``, all CPUs are sampled from the start if that is permitted and cheap. Otherwise
         that happens only once most of the targets' CPU time turns out to have no samples.
+        ``short_run`` is for a command that may exit too soon for ``frequency``.
         """
         self.options = Sampling(tuple(pids), frequency, call_graph, event, period)
         self.attached = asyncio.Event()
@@ -117,6 +120,8 @@ class PerfRecord(StatusReporter):
         self._unwinding = Unwinding(call_graph, first_graph)
         self._stats = StreamStats(self._parser, self._unwinding)
 
+        self._short_run = short_run
+        self._control: Control | None = None
         self._stream: Stream | None = None
         self._changed = asyncio.Event()
         """Set when perf must be restarted."""
@@ -271,8 +276,10 @@ class PerfRecord(StatusReporter):
             self._parser.issues.archive()
             self._restart_quality_window()
         sampling = replace(self.options, pids=pids, call_graph=call_graph)
+        if self._short_run is not None and self._short_run.is_undecided:
+            sampling = replace(sampling, event=self._short_run.normal_event, extra_event=FAST_EVENT)
         command = sampling.command(start_disabled=delay > 0, all_cpus=all_cpus)
-        control = Control(self.attached, delay, self.spawned)
+        self._control = control = Control(self.attached, delay, self.spawned)
         self.window.clear()
         tree_filter = ProcessTreeFilter(pids) if all_cpus else None
         self.callchains.begin_stream()
@@ -296,6 +303,8 @@ class PerfRecord(StatusReporter):
             self.attached.clear()
             if life_events is not None:
                 life_events.close()
+            is_over = self._finished_at < inf or not any(map(process_exists, pids))
+            self._choose_frequency(mappings, emit, is_short=is_over)
             if self._sampling_since is not None:
                 self._emit_stats(emit)
                 self._sampling_since = None
@@ -323,6 +332,21 @@ class PerfRecord(StatusReporter):
         if self.options.pids == (EVERY_PID,):
             table = self._table
             samples = [s for s in samples if s.pid or not is_idle(table, s.stack)]
+        if self._short_run is not None:
+            samples = self._short_run.add(samples)
+            # Samples reveal child processes, so they must not be held back once there are any.
+            has_children = any(self.started(pid, processes=True) for pid in self.options.pids)
+            if has_children or self._short_run.has_enough_normal_samples:
+                self._choose_frequency(mappings, emit, is_short=False)
+        self._emit_samples(mappings, emit, samples)
+
+    def _choose_frequency(self, mappings: LostMappings, emit: Emit, is_short: bool) -> None:
+        if self._short_run is not None and self._short_run.is_undecided:
+            assert self._control is not None
+            self._control.disable(*FAST_EVENT_NAMES)
+            self._emit_samples(mappings, emit, self._short_run.decide(is_short))
+
+    def _emit_samples(self, mappings: LostMappings, emit: Emit, samples: list[StackSample]) -> None:
         if not samples:
             return
         if self._stats.add(samples):
@@ -338,6 +362,8 @@ class PerfRecord(StatusReporter):
         await asyncio.sleep(max(0.0, self._delay_until - time.monotonic()))
         self._sampling_since = time.monotonic()
         while True:
+            if min(time.monotonic(), self._finished_at) - self._sampling_since >= MAX_SECONDS:
+                self._choose_frequency(mappings, emit, is_short=False)
             if mappings.send_after_loss():
                 # The stacks so far were truncated by the lost records, not by the program.
                 self._parser.issues.archive()
@@ -353,6 +379,8 @@ class PerfRecord(StatusReporter):
         assert self._stream is not None
         rewriter = self._stream.rewriter
         is_worthwhile = rewriter.downsampler.is_worthwhile(_STATS_INTERVAL)
+        if self._short_run is not None and self._short_run.is_undecided:
+            return
         rewriter.set_downsampling(2 if is_worthwhile and self._may_downsample() else 1)
 
     def _check_coverage(self, emit: Emit) -> None:
@@ -379,7 +407,8 @@ class PerfRecord(StatusReporter):
     def _emit_stats(self, emit: Emit) -> None:
         assert self._sampling_since is not None
         now = min(time.monotonic(), self._finished_at)
-        emit(self._stats.read(self.options, now, max(0.0, now - self._sampling_since)))
+        stats = self._stats.read(self.options, now, max(0.0, now - self._sampling_since))
+        emit(stats if self._short_run is None else self._short_run.of_chosen_event(stats))
 
     def _restart_quality_window(self) -> None:
         self._quality_window_start = time.monotonic(), self._parser.samples, self._parser.truncated

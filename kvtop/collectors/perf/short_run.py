@@ -1,0 +1,78 @@
+"""Gets enough samples of a command that runs for only a fraction of a second.
+
+perf cannot change its frequency. So a second, faster event runs beside the normal one at first,
+and the samples of both are held back. If the command exits soon, those of the fast event are used.
+Otherwise that event is disabled and its samples are discarded. Either way, the whole run has one
+frequency, so that its start-up does not weigh more than the rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from kvtop.events import PipelineStats, StackSample
+
+FAST_FREQUENCY = 397
+"""100 samples in a quarter of a second. It is prime, so it is in step with no timer."""
+MAX_NORMAL_SAMPLES = 100
+"""From here on, the normal event tells a share to within ten points."""
+MAX_SECONDS = 2.0
+"""A command that mostly waits must not have its few samples held back for long."""
+MIN_BUFFER_BYTES = 2 << 20
+"""Holds a CPU's stack copies of 0.1 s. With less, samples of the normal event would be lost too."""
+
+_CLOCK, _NAME = "cpu-clock", "short_run"
+FAST_EVENT = f"{_CLOCK}/freq={FAST_FREQUENCY},name={_NAME}/I"
+FAST_EVENT_NAMES = _NAME, f"{_NAME}:u"
+"""perf renames the event if it may not sample the kernel."""
+
+
+class ShortRun:
+    """Chooses between the samples of the two events."""
+
+    def __init__(self, has_cycles: bool) -> None:
+        self.normal_event = "cycles:P" if has_cycles else _CLOCK
+        """perf's default, which has to be named once there is a second event."""
+        self.is_undecided = True
+        self._normal: list[StackSample] = []
+        self._fast: list[StackSample] = []
+        self._used_count = 0
+        self._uses_fast_event = False
+
+    @property
+    def has_enough_normal_samples(self) -> bool:
+        """Whether the fast event is no longer needed."""
+        return len(self._normal) >= MAX_NORMAL_SAMPLES
+
+    def add(self, samples: Iterable[StackSample]) -> list[StackSample]:
+        """Take samples of both events, and return those that can be used now."""
+        for sample in samples:
+            if not sample.event.startswith(_NAME):
+                self._normal.append(sample)
+            elif self.is_undecided:
+                self._fast.append(sample._replace(event=sample.event.replace(_NAME, _CLOCK)))
+        return [] if self.is_undecided else self._release(self._normal)
+
+    def decide(self, is_short: bool) -> list[StackSample]:
+        """Choose the event of the whole run, and return its samples so far."""
+        self.is_undecided, self._uses_fast_event = False, is_short
+        return self._release(self._fast if is_short else self._normal)
+
+    def _release(self, samples: list[StackSample]) -> list[StackSample]:
+        self._normal, self._fast = [], []
+        self._used_count += len(samples)
+        return samples
+
+    def of_chosen_event(self, stats: PipelineStats) -> PipelineStats:
+        """Reduce the statistics of both events to the chosen one. Both have the same problems."""
+        share = min(1.0, self._used_count / max(stats.samples, 1))
+        issues = (replace(one, samples=round(share * one.samples)) for one in stats.stack_issues)
+        return replace(
+            stats,
+            samples=round(share * stats.samples),
+            truncated=round(share * stats.truncated),
+            unsymbolized=round(share * stats.unsymbolized),
+            stack_issues=tuple(issue for issue in issues if issue.samples),
+            frequency=FAST_FREQUENCY if self._uses_fast_event else stats.frequency,
+        )
