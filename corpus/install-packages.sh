@@ -3,7 +3,7 @@
 set -eu
 packages="
     apache2-bin curl default-jdk-headless esbuild g++ golang-go haproxy iproute2 libhikaricp-java
-    libnginx-mod-http-echo libpostgresql-jdbc-java mariadb-server nginx nodejs openssl php-cli
+    libnginx-mod-http-echo libpostgresql-jdbc-java make mariadb-server nginx nodejs openssl php-cli
     php-fpm php-mysql php-twig postgresql puma python3-venv redis-server ruby-sinatra
     tomcat10-common
 "

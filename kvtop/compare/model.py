@@ -12,8 +12,7 @@ from math import sqrt
 from statistics import fmean
 
 from kvtop.analysis.requests.evidence import MeasuredCause
-from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.events import TASK_CLOCK, FunctionLocation
+from kvtop.events import TASK_CLOCK, FunctionLocation, ThreadState
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable, merge_counts, remap_counts
 from kvtop.profile.units import SAMPLES_UNIT
@@ -119,7 +118,7 @@ class Timing:
     """The part of these microseconds that is waiting."""
     cpu_seconds: float | None = None
     run_queue_seconds: float = 0.0
-    """A lower bound of the time in which it waited for a CPU."""
+    """The time in which its critical path waited for a CPU."""
     is_cpu_only: bool = False
     """Whether the elapsed time is unknown, so that CPU time takes its place."""
     extension_seconds: Mapping[str, float] = field(default_factory=dict)

@@ -211,7 +211,9 @@ class Config:
         Group.OUTPUT, "print the findings as one JSON object per line instead of starting the UI",
     )] = False
     full: Annotated[bool, Option(
-        Group.OUTPUT, "with --json: add all measurements, such as functions, routes and counters",
+        Group.OUTPUT,
+        "with --json: add all measurements, such as functions, routes and counters; "
+        "with --once -- COMMAND: add the tables of functions",
     )] = False
     once: Annotated[bool, Option(
         Group.OUTPUT,
@@ -469,8 +471,8 @@ def _check_applies(option: Option, config: Config, has_target: bool) -> None:
     """Reject a flag that would be silently ignored."""
     if has_target and option.group in (Group.CLUSTER, Group.STRESS):
         raise UsageError(f"{option.flag} only applies to a cluster that kvtop starts; remove it.")
-    if option.name == "full" and not config.json:
-        raise UsageError("--full only applies to JSON; add --json.")
+    if option.name == "full" and not config.json and not config.runs_foreground_command:
+        raise UsageError("--full only applies to JSON and to --once -- COMMAND; add --json.")
     if config.cluster.endswith(".toml") and option.name in _BUILT_IN_STORE_OPTIONS:
         raise UsageError(f"{option.flag} has no effect on your own store: use {config.cluster}.")
 

@@ -35,6 +35,8 @@ class Detection:
     slow_clients: SlowClients | None = None
     process: str = ""
     """The process that a `ProcessRule` matched, if the program has several."""
+    pid: int = field(default=0, compare=False)
+    """The process that it is mostly about; 0 for a host or a cluster."""
     host: str = ""
     other_hosts: tuple[str, ...] = ()
     """Hosts with the same problem, at a lower cost."""

@@ -8,12 +8,13 @@ from itertools import chain
 from math import ceil, inf
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, with_application_names
+from kvtop.analysis.command.account import account_for_run
+from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import total_seconds
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.config.crash_log import report_crash
 from kvtop.diagnosis.analyzer import (
     SECONDS_FOR_PROBLEMS,
@@ -24,18 +25,18 @@ from kvtop.diagnosis.analyzer import (
     stopped_targets,
 )
 from kvtop.diagnosis.cluster_state import ClusterMonitor
+from kvtop.diagnosis.command import command_findings, command_summary
 from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.engine import diagnose_cluster
-from kvtop.diagnosis.model import Diagnosis, Finding, Kind
-from kvtop.diagnosis.profile_only import hot_path_detection
-from kvtop.diagnosis.ranking import pair_with_cpu_saturation, with_cpu_saturation_last
+from kvtop.diagnosis.model import Diagnosis, Finding
+from kvtop.diagnosis.ranking import pair_with_cpu_saturation
 from kvtop.diagnosis.render import render
 from kvtop.diagnosis.rules.resources import ProcessStopped
 from kvtop.diagnosis.rules.subprocess import ProcessCrashed
 from kvtop.diagnosis.snapshot import StackQueries
 from kvtop.diagnosis.statement import Tables
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events import pid_on_host
+from kvtop.events import ThreadState, pid_on_host
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import host_of
 from kvtop.profile.scope import Scope
@@ -92,6 +93,8 @@ class Diagnoser:
         self._cluster = ClusterMonitor(state)
         self._analyzer = Analyzer(state, self._stacks, self._cluster, is_final, exhaustive)
         self._caches: dict[Scope, _ScopeCache] = {}
+        self._account: tuple[object, RunAccount | None] = None, None
+        """With the revision that it was computed for."""
         self._failure = "", Diagnosis()
 
     def diagnosis(self, scope: Scope) -> Diagnosis:
@@ -209,15 +212,25 @@ class Diagnoser:
             period,
             state.perf.event,
             bool(state.targets),
-            state.command_exit,
+            self._command_revision(),
             sorted(stopped_targets(state)),
         )
 
     def _render(self, scope: Scope, cache: _ScopeCache) -> Diagnosis:
         analysis = cache.analysis
         tables = Tables(lambda: self.cpu_functions(scope), lambda: self._wait_table(cache, None))
+        if scope.range is None and (account := self._command_account()) is not None:
+            detections = [*self._crash(scope), *analysis.problems]
+            return Diagnosis(
+                findings=tuple(command_findings(account, detections, tables)),
+                summary=command_summary(account, tables),
+                account=account,
+                breakdown=analysis.breakdown,
+                requests=analysis.requests,
+                evaluations=tuple(analysis.evaluations),
+            )
         caveat = self._caveat(scope, analysis)
-        problems = self._problems(scope, analysis)
+        problems = pair_with_cpu_saturation(analysis.problems)
         findings = [render(problem, tables, caveat) for problem in problems[:1]]
         findings += [render(problem, tables) for problem in problems[1:]]
         # The current state outranks the time window, but a fixed range is history.
@@ -246,17 +259,29 @@ class Diagnoser:
             evaluations=tuple(evaluations),
         )
 
-    def _problems(self, scope: Scope, analysis: Analysis) -> Sequence[Detection]:
-        """Return the problems in the order in which they are shown."""
-        if self._state.command_exit is None:
-            return pair_with_cpu_saturation(analysis.problems)
-        problems = with_cpu_saturation_last(analysis.problems)
-        has_only_saturation = bool(problems) and problems[0].kind is Kind.CPU_WAIT
-        if analysis.summary is not None and not has_only_saturation:
-            return problems
-        # The command ran too briefly for a wall-time breakdown, but it may have been sampled.
-        path = self._stacks.hot_paths.find(self.cpu_functions(scope).profile.counts)
-        return problems if path is None else [hot_path_detection(path), *problems]
+    def _command_account(self) -> RunAccount | None:
+        """Return the account of a command that somebody waited for, as opposed to a server."""
+        state, queries = self._state, self._stacks
+        if state.command_exit is None:
+            return None
+        revision = self._command_revision()
+        if revision != self._account[0]:
+            account = account_for_run(state, queries.app_stacks, queries.hot_paths, queries.locator)
+            self._account = revision, account
+        account = self._account[1]
+        awaits_work = account is not None and account.main_part.state is ThreadState.IDLE
+        return None if awaits_work and state.serves_requests else account
+
+    def _command_revision(self) -> object:
+        """Return a value that changes while samples and lines arrive after a command's exit."""
+        state = self._state
+        if state.command_exit is None:
+            return None
+        observed = state.sample_revision, state.threads.revision
+        # Children that it left running keep adding samples, but not to its run.
+        is_settled = state.newest > state.command_exit.time + SECONDS_BETWEEN_ANALYSES
+        lines = state.sources.revision, tuple(state.locations.values())
+        return state.command_exit, is_settled or observed, lines
 
     def _stopped_process(self) -> list[Detection]:
         """Return the detection of the first target that is stopped now, if there is one."""

@@ -8,8 +8,7 @@ from statistics import fmean
 
 from kvtop.analysis.app_frames import MIN_DOMINANT_SHARE, AppFunction
 from kvtop.analysis.cluster_health import ClusterCondition
-from kvtop.analysis.wall_time.slices import majority
-from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.analysis.wall_time.slices import majority, seconds_by
 from kvtop.diagnosis.bottleneck import Bottleneck, find_hot_functions, select_bottlenecks
 from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.context import Context, Wait, describe
@@ -24,6 +23,7 @@ from kvtop.diagnosis.rules.summary import ClusterHealthy
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.summary import MAX_MOSTLY_IDLE_SHARE, summarize
 from kvtop.diagnosis.thresholds import Evaluation
+from kvtop.events import ThreadState
 
 IMPACT_ID = "impact"
 """The ID under which ``--explain`` lists the checks of `kvtop.diagnosis.impact`."""
@@ -87,6 +87,7 @@ class _RuleRunner:
             function=context.function,
             context=context,
             cause=cause,
+            pid=next(iter(seconds_by(bottleneck.slices, lambda piece: piece.pid)), 0),
             evaluation=evaluation,
         )
 
@@ -97,12 +98,13 @@ class _RuleRunner:
             for rule in PROCESS_RULES:
                 checks = self.start(rule.id, label)
                 checks.evidence = evidence = rule.detect(self.snapshot, process, checks)
+                if evidence is None:
+                    continue
+                detection = replace(standalone_detection(evidence, checks), pid=process.pid)
                 if isinstance(evidence, BusyPolling):  # Its headline names the function instead.
-                    yield replace(
-                        standalone_detection(evidence, checks), function=evidence.function
-                    )
-                elif evidence is not None:
-                    yield replace(standalone_detection(evidence, checks), process=label)
+                    yield replace(detection, function=evidence.function)
+                else:
+                    yield replace(detection, process=label)
 
     def check_host(self) -> Iterator[Detection]:
         for rule in HOST_RULES:

@@ -73,7 +73,8 @@ def assess_impact(
     factor = RELEASE_FACTOR if was_problem else 1.0
     if _clients_wait(snapshot, factor, checks):
         return Impact.CLIENTS_WAIT
-    if _job_is_busy(snapshot, factor, checks):
+    is_awaited_command = snapshot.ran_to_exit and not snapshot.program.is_server
+    if is_awaited_command or _job_is_busy(snapshot, factor, checks):
         return Impact.BATCH_JOB_BUSY
     utilization = _highest_utilization(snapshot, hot_functions)
     if checks.passes(ImpactThresholds.MIN_UTILIZATION.scaled(factor), utilization):

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.diagnosis.thresholds import Evaluation
@@ -117,6 +118,8 @@ class Diagnosis:
     """Where the time goes, whether or not there is a problem."""
     pending: str = ""
     """Why there are neither findings nor a summary; otherwise empty."""
+    account: RunAccount | None = None
+    """Where the run time went, if the program is a command that ran to its end."""
     breakdown: Breakdown = field(default=Breakdown(), compare=False)
     """The wall-time breakdown; of the busiest host if there are several."""
     requests: Explanation = field(default=Explanation(), compare=False)

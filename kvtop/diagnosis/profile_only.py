@@ -6,7 +6,6 @@ from dataclasses import replace
 
 from kvtop.analysis.function_tables import CpuFunctions, listed_functions
 from kvtop.analysis.hot_path import HotPath, hot_paths_for
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Context, Wait
 from kvtop.diagnosis.detection import Detection
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
@@ -16,6 +15,7 @@ from kvtop.diagnosis.render import render
 from kvtop.diagnosis.rules.cpu import CpuHotspot, FlatProfile, SlowImport
 from kvtop.diagnosis.rules.summary import EventHotspot
 from kvtop.diagnosis.statement import Tables
+from kvtop.events import ThreadState
 from kvtop.profile.model import Profile
 from kvtop.util.sanitize import safe_text
 
@@ -35,14 +35,14 @@ def diagnose_profile(profile: Profile, samples: int | None, is_cpu_time: bool) -
         return Diagnosis(pending="No function stands out")
     functions = listed_functions(profile.table, profile.counts)
     cpu = CpuFunctions(tuple(functions), profile)
-    finding = render(hot_path_detection(path), Tables(cpu=lambda: cpu, waits=lambda: ()))
+    finding = render(_hot_path_detection(path), Tables(cpu=lambda: cpu, waits=lambda: ()))
     if not is_cpu_time:
         headline = f"{function_location(path.end)} takes {path.end.total_share:.0%} of the time"
         finding = replace(finding, headline=safe_text(headline, MAX_HEADLINE_LENGTH), detail="")
     return Diagnosis((finding,))
 
 
-def hot_path_detection(path: HotPath) -> Detection:
+def _hot_path_detection(path: HotPath) -> Detection:
     """Return what a hot path shows without any other measurement."""
     evidence = SlowImport.on_path(path) or (FlatProfile() if path.is_flat else CpuHotspot())
     context = Context(Wait(ThreadState.ON_CPU), path.end, hot_path=path)

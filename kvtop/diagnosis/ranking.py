@@ -34,14 +34,6 @@ def _merge(worst: Detection, *others: Detection) -> Detection:
     return replace(worst, other_hosts=tuple(hosts))
 
 
-def with_cpu_saturation_last(problems: Sequence[Detection]) -> Sequence[Detection]:
-    """Move host CPU saturation behind the other problems.
-
-    Whoever profiles a command asks where its own time went, however busy the host was meanwhile.
-    """
-    return sorted(problems, key=lambda problem: problem.kind is Kind.CPU_WAIT)
-
-
 def pair_with_cpu_saturation(problems: Sequence[Detection]) -> Sequence[Detection]:
     """Combine the top two problems into one if either is host CPU saturation.
 

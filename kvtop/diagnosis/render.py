@@ -20,22 +20,28 @@ from kvtop.diagnosis.rules.cluster import Overloaded
 from kvtop.diagnosis.rules.cpu import SlowImport
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.statement import Statement, Tables, make_statement
+from kvtop.events import ThreadState
 from kvtop.util.formatting import duration_text, listing, significant
 from kvtop.util.sanitize import safe_text
 
 
-def render(detection: Detection, tables: Tables, note: str = "") -> Finding:
-    """Return the finding for a detection. ``note`` is a last sentence for its detail."""
-    finding = _render_alone(detection, tables)
+def render(detection: Detection, tables: Tables, note: str = "", headline: str = "") -> Finding:
+    """Return the finding for a detection. ``note`` is a last sentence for its detail.
+
+    ``headline`` says where the time goes in other words, and replaces the detection's.
+    """
+    finding = _render_alone(detection, tables, headline)
     if detection.companion is not None:
         finding = _combine(finding, _render_alone(detection.companion, tables))
     return replace(finding, detail=_join([finding.detail, note]))
 
 
-def _render_alone(detection: Detection, tables: Tables) -> Finding:
+def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> Finding:
     message = message_for(detection.evidence)
     statement = make_statement(detection.context, tables) if detection.context else None
-    if detection.evidence.has_own_headline:
+    if headline:
+        sentences = _what_statement_adds(detection, statement)
+    elif detection.evidence.has_own_headline:
         headline, sentences = _lead_with_own_headline(detection, message, statement)
     else:
         headline, sentences = _lead_with_statement(detection, message, statement)
@@ -77,6 +83,15 @@ def _combine(first: Finding, second: Finding) -> Finding:
 
 def _join(sentences: Iterable[str]) -> str:
     return safe_text(" ".join(filter(None, sentences)))
+
+
+def _what_statement_adds(detection: Detection, statement: Statement | None) -> list[str]:
+    """Return the statement if it has a share, a peer or a waiting function to add to a headline."""
+    if statement is None or detection.context is None:
+        return []
+    wait = detection.context.wait
+    adds_facts = wait.counterpart or wait.state in (ThreadState.ON_CPU, ThreadState.CHILD)
+    return [f"{statement.full}."] if adds_facts else []
 
 
 def _lead_with_own_headline(

@@ -23,9 +23,8 @@ from kvtop.analysis.wall_time.slices import (
     slices_within,
     total_seconds,
 )
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.metrics import HostMetrics, ProgramMetrics
-from kvtop.events import REQUEST_TRACER, WALL_CLOCK, Health, StackIssue
+from kvtop.events import REQUEST_TRACER, WALL_CLOCK, Health, StackIssue, ThreadState
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.model import CountsByThread, Profile
 from kvtop.profile.ring import SampleFilter
@@ -227,9 +226,7 @@ def take_snapshot(
     host_intervals = [interval for interval in state.activity.machine if interval.host == host]
     children = ShortLivedChildren((), None, Profile(state.table))
     event = shown_event_other_than_time(state.perf)
-    # A short command can start a child and exit between two polls. perf has still seen the child.
-    may_have_children = program.processes_started_per_second or state.command_exit is not None
-    if may_have_children and not event:
+    if program.processes_started_per_second and not event:
         on_host = replace(span, labels=frozenset([host]) if host else None)
         children = _find_children(state, stacks, on_host, pids)
     tracer = state.health(REQUEST_TRACER)

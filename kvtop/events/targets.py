@@ -72,11 +72,19 @@ class CommandExit:
     """The name of the signal that killed the command, or "" if it exited by itself."""
     peak_rss: int | None = None
     """In bytes, of the largest process. None if it is below kvtop's own, which then hides it."""
+    cpus: int = 0
+    """How many CPUs it was allowed to run on; 0 in older recordings."""
 
     @property
     def wall_seconds(self) -> float:
         """The time from execve(2) to the exit."""
         return self.time - self.started_at
+
+    @property
+    def cores_used(self) -> float:
+        """The CPU time per second of run time."""
+        cpu_seconds = self.user_seconds + self.system_seconds
+        return cpu_seconds / self.wall_seconds if self.wall_seconds > 0 else 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from kvtop.profile.scope import WHOLE_RUN
 from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.report.blocks import Report, Section
 from kvtop.report.sections import (
+    command,
     environment,
     flamegraphs,
     fleet,
@@ -37,6 +38,9 @@ def compose(
     file_title = source.recorded.meta.run.title if source.recorded else source.profile.meta.title
     sections = [section for section in _sections(source, with_flamegraphs) if section.blocks]
     diagnosis = diagnosis or _diagnose(source)
+    if diagnosis.account is not None:
+        run_time = list(command.run_time_blocks(diagnosis.account))
+        sections.insert(0, Section("run-time", "Run time", run_time, collapsed=False))
     return Report(
         title=title or file_title or source.name,
         subtitle=_subtitle(source),
@@ -78,7 +82,7 @@ def _sections(source: ReportInput, with_flamegraphs: bool) -> Iterator[Section]:
 
 def _diagnose(source: ReportInput) -> Diagnosis:
     recorded = source.recorded
-    if recorded is not None and recorded.state.activity.machine:
+    if recorded is not None and (recorded.state.activity.machine or recorded.state.command_exit):
         return Diagnoser(recorded.state, is_final=True).diagnosis(WHOLE_RUN)
     # Other profiles, and old recordings, have only stacks.
     return _diagnose_stacks(source)

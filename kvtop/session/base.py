@@ -189,6 +189,8 @@ class Session(ABC):
 
     async def final_diagnosis(self, scope: Scope) -> Diagnosis:
         """Diagnose what has been measured, however little, and wait for its source lines."""
+        if self.state.command_exit is not None:  # Its hot function may have run long ago.
+            self.native_lines.since = self.state.command_exit.started_at
         # The first pass only finds out which compiled functions need a line.
         self._new_diagnoser(is_final=True).diagnosis(scope)
         await self.native_lines.wait_until_idle()

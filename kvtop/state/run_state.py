@@ -42,7 +42,9 @@ from kvtop.events import (
     StressStats,
     Target,
     TargetsChanged,
+    ThreadExit,
     ThreadObservations,
+    ThreadStart,
     UpstreamBatch,
     WaitBatch,
     pid_on_host,
@@ -353,7 +355,7 @@ class RunState:
             case TargetsChanged():
                 self._set_targets(event)
             case CommandExit():
-                self.command_exit = event
+                self._add_command_exit(event)
             case Marker():
                 self._add_marker(event)
             case LogLine():
@@ -393,6 +395,14 @@ class RunState:
                 self.overhead = event
                 self.overhead_history.append(event)
                 self.revision += 1
+
+    def _add_command_exit(self, run: CommandExit) -> None:
+        """Keep it, also as the life of the command's process, which no collector may have seen."""
+        self.command_exit = run
+        if self.all_targets:
+            _, pid = next(iter(self.all_targets))
+            life = ThreadStart(run.started_at, pid, pid, ""), ThreadExit(run.time, pid, pid)
+            self.threads.add(ThreadObservations(run.time, life_events=life))
 
     def _add_perf_samples(self, samples: tuple[StackSample, ...]) -> None:
         self._add_samples(self.ring, samples)

@@ -13,7 +13,7 @@ from typing import TextIO
 _ERROR_HANDLER = "kvtop.ascii_fallback"
 _LOOKALIKES = {
     "╭╮╰╯┏┓┗┛┌┐└┘├": "+",
-    "─╌╸–▁▂": "-",
+    "─╌╸–▁▂░": "-",
     "━▃▄▅": "=",
     "│┃‖▏▎▍▕": "|",
     "▆▇█▉▊▋▌▐▀": "#",

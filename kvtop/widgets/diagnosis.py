@@ -11,9 +11,9 @@ from typing_extensions import override
 
 from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.wall_time.slices import total_seconds
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.messages.phrases import abbreviated_paths
 from kvtop.diagnosis.model import Diagnosis, Finding, Severity
+from kvtop.events import ThreadState
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
 from kvtop.widgets.profile_quality import ProfileQuality
@@ -216,6 +216,8 @@ def _shown_findings(diagnosis: Diagnosis) -> Sequence[Finding]:
 
 def _unsymbolized_share(diagnosis: Diagnosis) -> float:
     """Return the share (0..1) of on-CPU time that no named function accounts for."""
+    if diagnosis.account is not None and diagnosis.account.is_mostly_children:
+        return 0.0  # Commands account for it.
     on_cpu = [piece for piece in diagnosis.breakdown.active if piece.state is ThreadState.ON_CPU]
     unnamed = [piece for piece in on_cpu if piece.traits.function is None]
     return total_seconds(unnamed) / (total_seconds(on_cpu) or 1.0)

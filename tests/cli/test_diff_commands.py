@@ -21,12 +21,19 @@ from kvtop.events import (
     WALL_CLOCK,
     CommandExit,
     Event,
+    KernelState,
+    Precision,
     RequestTrace,
+    Role,
     RuntimeSampleBatch,
     SampleBatch,
     ServedRequests,
     StackSample,
     Step,
+    Target,
+    TargetsChanged,
+    ThreadInterval,
+    ThreadObservations,
     ThreadState,
 )
 from kvtop.formats.schemas import DIFF
@@ -39,6 +46,22 @@ from tests.schemas import parse_valid
 PERIOD = 0.01
 PID, WORKER = 100, 101
 LINE = 7
+JOIN = "join;threading.Thread.join"
+TARGET = TargetsChanged(STARTED, (Target("app", PID, Role.OTHER),))
+
+
+def sampled_states(samples: list[StackSample], joins: int | None = None) -> ThreadObservations:
+    """Return what a sampler reads with its stacks. A thread sleeps, unless it runs or joins."""
+    running = {(sample.tid, sample.time) for sample in samples if sample.event == ON_CPU}
+    intervals = []
+    for sample in samples:
+        state = KernelState.FUTEX if sample.stack == joins else KernelState.SLEEP
+        if (sample.tid, sample.time) in running:
+            state = KernelState.RUNNING
+        if sample.event == WALL_CLOCK:
+            times = sample.time - PERIOD, sample.time, PERIOD
+            intervals.append(ThreadInterval(PID, sample.tid, *times, state, Precision.SAMPLED))
+    return ThreadObservations(samples[-1].time if samples else STARTED, tuple(intervals))
 
 
 @dataclass(frozen=True)
@@ -86,12 +109,14 @@ class Command:
                     elif self.acceptor:
                         add(runtime, time, WORKER, WALL_CLOCK, self._stack(table, self.acceptor))
                     if tid == WORKER:
-                        add(runtime, time, PID, WALL_CLOCK, self._stack(table, "join"))
+                        add(runtime, time, PID, WALL_CLOCK, self._stack(table, JOIN))
         cpu_seconds = sum(self.cpu.values()) + sum(self.worker.values())
         end = STARTED + cpu_seconds + sum(self.waits.values()) + self.off_cpu
         events: list[Event] = [
+            TARGET,
             SampleBatch(tuple(perf)),
             RuntimeSampleBatch(tuple(runtime)),
+            sampled_states(runtime, joins=self._stack(table, JOIN)),
             *self._requests(end),
             CommandExit(end, STARTED, self.exit_status, cpu_seconds, 0.0, self.signal),
         ]
@@ -113,10 +138,11 @@ class Command:
         files = {
             "pkg": f"{self.environment}/lib/python3.11/site-packages/pkg/core.py",
             "npm": "/srv/node_modules/tables/index.js",
+            "threading": "/usr/lib/python3.11/threading.py",
             "std": "/usr/lib/python3.11/re.py",
             "": "/srv/app.py",
         }
-        parts = (name.rpartition(".") for name in names.split(";"))
+        parts = ((name if "." in name else f".{name}").partition(".") for name in names.split(";"))
         frames = (managed_frame(name, files[place], LINE) for place, _, name in parts)
         return table.stack_id([table.intern(frame) for frame in frames])
 
@@ -289,9 +315,10 @@ def nodejs_waits(path: Path, on_cpu_share: float) -> dict[str, float]:
     events: list[Event] = [
         SampleBatch(perf),
         RuntimeSampleBatch(tuple(samples)),
+        sampled_states(samples),
         CommandExit(STARTED + 3, STARTED, 0, 2.0, 0.0),
     ]
-    name = str(write(path / "node.kvtop", events, table))
+    name = str(write(path / "node.kvtop", [TARGET, *events], table))
     pair = open_pair([name], [name], Selection())
     timing = pair.after[0].timing
     assert timing is not None

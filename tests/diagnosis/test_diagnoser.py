@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.diagnosis.rules.cpu import (
@@ -28,6 +27,7 @@ from kvtop.events import (
     Role,
     Target,
     TargetsChanged,
+    ThreadState,
 )
 from kvtop.profile.frames import Frame
 from kvtop.profile.scope import Scope, TimeRange
@@ -119,8 +119,9 @@ def test_a_program_that_ended_early_is_diagnosed_with_a_caveat() -> None:
     assert finding.detail == "Measured for only 3 s (300 samples)."
 
 
-def test_the_caveat_of_a_command_gives_its_whole_run_time() -> None:
-    scenario = young(3).event(TargetsChanged(3.0, ())).event(CommandExit(3.8, 0.0, 0, 3.8, 0.0))
+def test_the_caveat_of_an_interrupted_command_gives_its_whole_run_time() -> None:
+    interrupted = CommandExit(3.8, 0.0, 130, 3.8, 0.0, "SIGINT")
+    scenario = young(3).event(TargetsChanged(3.0, ())).event(interrupted)
 
     assert "Measured for only 3.8 s" in scenario.first.detail
 

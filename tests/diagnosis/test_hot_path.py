@@ -12,6 +12,7 @@ from kvtop.diagnosis.rules.cpu import CpuHotspot, FlatProfile, SlowImport
 from kvtop.diagnosis.rules.host import HostCpuSaturated
 from kvtop.events import CommandExit, SourceExcerpt, TargetsChanged
 from kvtop.profile.frames import managed_frame
+from tests.diagnosis.command_run import CommandRun
 from tests.diagnosis.scenario import RUNNING, SCOPE, Scenario, cpu_bound
 from tests.diagnosis.stacks import app, package
 
@@ -75,7 +76,9 @@ def test_host_saturation_comes_after_the_function_of_a_command() -> None:
 
 
 def test_a_command_that_exits_before_the_first_poll_is_diagnosed_from_its_samples() -> None:
-    finding = exited(Scenario(seconds=1).cpu_samples(30, app("check", 4), FIND)).first
+    finding = (
+        CommandRun("app", is_traced=False).runs(0.3, app("check", 4), FIND).diagnose().findings[0]
+    )
     assert "find" in finding.headline and "30 samples" in finding.detail
 
 

@@ -20,6 +20,7 @@ from kvtop.analysis.cluster_health import (
     NodeProblem,
     ProblemKind,
 )
+from kvtop.analysis.command.parts import InChildren, RunAccount
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
 from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.jvm_threads import JIT_COMPILER
@@ -32,7 +33,6 @@ from kvtop.analysis.requests.evidence import (
     Statistic,
 )
 from kvtop.analysis.spinning import CpuUse
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis import units
 from kvtop.diagnosis.context import Blocker, Calls, Context, Relation, Wait, Waiter
 from kvtop.diagnosis.detection import Detection, SlowClients
@@ -141,6 +141,7 @@ from kvtop.diagnosis.rules.summary import (
     BriefChildren,
     Busy,
     ClusterHealthy,
+    CommandTime,
     EventHotspot,
     Idle,
     LongPolling,
@@ -154,6 +155,7 @@ from kvtop.events import (
     Hop,
     MemoryLimit,
     StepState,
+    ThreadState,
 )
 from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.profile.interpreters import RUBY
@@ -302,6 +304,7 @@ EXAMPLES: list[Rule] = [
     EventHotspot("page-faults", SELL, 0.66),
     EventHotspot("page-faults", SELL, 0.66, unnamed_share=0.2),
     EventHotspot("page-faults", SELL, 0.66, unnamed_share=1.0),
+    CommandTime(RunAccount("make", 6.1, (InChildren(6.1, "cc a.c", ((0, 6.1),)),), 1.1, 2, True)),
     BriefChildren(("gzip",), 0.9, SELL),
     Idle(),
     Unobserved(0.9),

@@ -6,14 +6,13 @@ from typing import Any
 
 import pytest
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.rules.gc import GarbageCollection
 from kvtop.diagnosis.rules.summary import BriefChildren, Busy, Idle, Sleeping
 from kvtop.events import (
-    CommandExit,
     KernelState,
     SourceExcerpt,
+    ThreadState,
 )
 from kvtop.profile.frames import Frame
 from tests.diagnosis.scenario import (
@@ -141,14 +140,6 @@ def test_a_wrapper_is_not_idle_while_a_child_that_only_perf_saw_works() -> None:
 
     assert scenario.summary.rule_id == BriefChildren.id
     assert function_of(scenario) == "pack"
-
-
-def test_the_child_of_a_command_counts_even_if_no_poll_saw_it_start() -> None:
-    scenario = Scenario().process({KernelState.CHILD: 20})
-    scenario.cpu_samples(60, app("main"), app("pack"), pid=PID + 50, comm="packer")
-    scenario.event(CommandExit(scenario.seconds, 0.0, 3, 0.6, 0.0))
-
-    assert scenario.summary.rule_id == BriefChildren.id
 
 
 def test_a_few_samples_of_a_child_leave_a_program_idle() -> None:

@@ -11,10 +11,12 @@ from dataclasses import asdict
 from typing import Any
 
 from kvtop import __version__
+from kvtop.analysis.command.parts import InChildren, InFunction, RunAccount, RunPart
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.cli.headless.model import ProfileSummary, RequestSummary, RunOutcome, RunReport
+from kvtop.diagnosis.messages.command import part_name
 from kvtop.diagnosis.model import Finding
-from kvtop.events import CommandExit, PipelineStats, StressStats
+from kvtop.events import CommandExit, PipelineStats, StressStats, ThreadState
 from kvtop.formats.routes import RouteRow
 from kvtop.formats.schemas import REPORT, finding_keys, source_location
 
@@ -25,7 +27,7 @@ def format_json(report: RunReport, is_full: bool) -> str:
     content = {
         "time": report.unix_time,
         "target": report.target,
-        "command": _command(report.command),
+        "command": _command(report.command, diagnosis.account),
         "findings": [_finding(finding, is_full) for finding in diagnosis.findings],
         "no_findings": report.no_findings,
         "summary": _finding(diagnosis.summary, is_full) if diagnosis.summary else None,
@@ -75,7 +77,7 @@ def _run(outcome: RunOutcome) -> dict[str, Any]:
     }
 
 
-def _command(ending: CommandExit | None) -> dict[str, Any] | None:
+def _command(ending: CommandExit | None, account: RunAccount | None) -> dict[str, Any] | None:
     if ending is None:
         return None
     return {
@@ -85,6 +87,19 @@ def _command(ending: CommandExit | None) -> dict[str, Any] | None:
         "user_seconds": ending.user_seconds,
         "system_seconds": ending.system_seconds,
         "peak_rss": ending.peak_rss,
+        "cores_used": ending.cores_used,
+        "cores": ending.cpus or None,
+        "parts": [_part(part) for part in account.parts] if account else [],
+    }
+
+
+def _part(part: RunPart) -> dict[str, Any]:
+    return {
+        "seconds": part.seconds,
+        "state": "waits" if part.state is ThreadState.IDLE else part.state,
+        "text": part_name(part),
+        **source_location(part.function if isinstance(part, InFunction) else None),
+        "command": part.command if isinstance(part, InChildren) else None,
     }
 
 

@@ -167,4 +167,5 @@ def _print(report: RunReport, config: Config) -> None:
     if config.json:
         print(format_json(report, config.full), flush=True)
     else:
-        print(format_report(report, stdout_width()), end="" if config.once else "\n", flush=True)
+        text = format_report(report, stdout_width(), config.full)
+        print(text, end="" if config.once else "\n", flush=True)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.wall_time.rows import BreakdownRow
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.cli.headless.model import (
     ProfileSummary,
     ReportedFunction,
@@ -13,9 +13,10 @@ from kvtop.cli.headless.model import (
     RunOutcome,
     RunReport,
 )
-from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN
+from kvtop.diagnosis.messages.command import part_headline
+from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding, Kind
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
-from kvtop.events import CommandExit, Health, HostStatus, NodeStatus, StressStats
+from kvtop.events import CommandExit, Health, HostStatus, NodeStatus, StressStats, ThreadState
 from kvtop.formats.routes import NOT_MEASURABLE, RouteRow, method_text, shares_text
 from kvtop.profile.labels import shorten
 from kvtop.report.blocks import (
@@ -29,6 +30,7 @@ from kvtop.report.blocks import (
     number_columns,
     text_columns,
 )
+from kvtop.report.sections.command import run_time_blocks
 from kvtop.report.text import MAX_WIDTH, write_text
 from kvtop.util.formatting import (
     MISSING,
@@ -56,15 +58,24 @@ _MIN_MISSED_PERCENT = 2.0
 _MIN_STACK_ISSUE_SHARE = 0.05
 
 
-def format_report(report: RunReport, width: int = MAX_WIDTH) -> str:
+def format_report(report: RunReport, width: int = MAX_WIDTH, is_full: bool = False) -> str:
     """Return the report as printable lines."""
-    return write_text(report_blocks(report), width)
+    return write_text(report_blocks(report, is_full), width)
 
 
-def report_blocks(report: RunReport) -> Iterator[Block]:
-    """Yield the diagnosis, the measurements, and then what limits them."""
-    yield Text(f"{clock(report.unix_time)}  {report.target}")
-    yield _diagnosis(report)
+def report_blocks(report: RunReport, is_full: bool) -> Iterator[Block]:
+    """Yield the diagnosis, the measurements, and then what limits them.
+
+    The account of a command's run time replaces the tables of functions, unless ``is_full``.
+    """
+    account = report.diagnosis.account
+    if account is None:
+        yield Text(f"{clock(report.unix_time)}  {report.target}")
+        yield (
+            Text(report.no_findings) if report.no_findings else _findings(report.diagnosis.findings)
+        )
+    else:
+        yield from _run_time(report.diagnosis, account)
     if report.command is not None:
         yield _command(report.command)
     yield from map(_host, report.hosts)
@@ -73,25 +84,46 @@ def report_blocks(report: RunReport) -> Iterator[Block]:
     yield _node_table(report.nodes)
     if report.requests is not None:
         yield from _requests(report.requests)
-    yield from _profile(report)
+    is_brief = account is not None and not is_full
+    if is_brief:
+        hint = "; --full lists the functions" if report.profile.functions else ""
+        yield Text(_sample_count(report.profile) + hint)
+    else:
+        yield from _profile(report)
     yield from map(Text, _collector_problems(report))
-    yield from map(Text, _stack_issues(report))
+    if account is None or is_full or not account.is_mostly_children:
+        yield from map(Text, _stack_issues(report))
     if report.outcome is not None:
         yield from _outcome(report.outcome, has_run_time=report.command is not None)
     if report.explain:
         yield Code(["RULES", *report.explain])
 
 
-def _diagnosis(report: RunReport) -> Block:
-    if report.no_findings:
-        return Text(report.no_findings)
-    items = []
-    for number, finding in enumerate(report.diagnosis.findings[:MAX_FINDINGS_SHOWN], 1):
-        details = [finding.detail] if finding.detail else []
-        if finding.recommendation:
-            details.append(f"Try: {finding.recommendation}")
-        items.append(Item(f"{number}.", finding.headline, details))
-    return Items(items)
+def _run_time(diagnosis: Diagnosis, account: RunAccount) -> Iterator[Block]:
+    """Yield a command's headline, its parts, and the findings that say more than a part does."""
+    assert diagnosis.summary is not None
+    yield Text(diagnosis.summary.text)
+    yield from run_time_blocks(account)
+    others = []
+    for finding in diagnosis.findings:
+        if finding.headline == diagnosis.summary.headline:
+            yield from map(Text, _details(finding))
+        elif finding.headline not in map(part_headline, account.parts) or finding.kind is Kind.LOCK:
+            others.append(finding)
+    shown = others[:MAX_FINDINGS_SHOWN]
+    yield Items([Item("▲", finding.headline, _details(finding)) for finding in shown])
+
+
+def _findings(findings: Sequence[Finding]) -> Items:
+    numbered = enumerate(findings[:MAX_FINDINGS_SHOWN], 1)
+    return Items([Item(f"{number}.", one.headline, _details(one)) for number, one in numbered])
+
+
+def _details(finding: Finding) -> list[str]:
+    details = [finding.detail] if finding.detail else []
+    if finding.recommendation:
+        details.append(f"Try: {finding.recommendation}")
+    return details
 
 
 def _command(command: CommandExit) -> Text:

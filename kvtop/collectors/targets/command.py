@@ -299,6 +299,7 @@ class Command:
             system_seconds=max(0.0, end.system - start.system),
             signal="" if code >= 0 else signal_name(-code),
             peak_rss=round(end.max_rss_kib) * 1024 if has_own_peak else None,
+            cpus=len(os.sched_getaffinity(0)),
         )
 
     async def follow(self, emit: Emit) -> None:

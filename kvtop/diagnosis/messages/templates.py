@@ -16,6 +16,7 @@ from kvtop.analysis.spinning import CpuUse
 from kvtop.diagnosis.messages import cluster as cluster_messages
 from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.diagnosis.messages.base import Message, first_that_fits
+from kvtop.diagnosis.messages.command import cores_sentence, run_headline
 from kvtop.diagnosis.messages.phrases import function_location
 from kvtop.diagnosis.rules import (
     busy_loop,
@@ -889,6 +890,11 @@ def _long_polling(evidence: summary.LongPolling) -> Message:
     if evidence.latency_seconds is not None:
         detail += f"Each request takes about {duration_text(evidence.latency_seconds)}."
     return Message("Clients wait for events (long polling) or for a timer", detail.strip())
+
+
+@template(summary.CommandTime)
+def _command_time(evidence: summary.CommandTime) -> Message:
+    return Message(run_headline(evidence.account), cores_sentence(evidence.account))
 
 
 @template(summary.Sleeping)

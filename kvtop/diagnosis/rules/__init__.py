@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import chain
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.rules import (
     busy_loop,
     cluster,
@@ -24,6 +23,7 @@ from kvtop.diagnosis.rules import (
     summary,
 )
 from kvtop.diagnosis.rules.base import BottleneckRule, HostRule, ProcessRule, Rule
+from kvtop.events import ThreadState
 
 BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
     ThreadState.ON_CPU: (
@@ -160,6 +160,7 @@ CLUSTER_RULES: tuple[type[cluster.ClusterRule], ...] = (
 SUMMARIES: tuple[type[summary.Summary], ...] = (
     summary.ClusterHealthy,
     summary.EventHotspot,
+    summary.CommandTime,
     summary.Serving,
     summary.RequestsUnknown,
     summary.LongPolling,

@@ -9,6 +9,7 @@ from typing import Self
 from kvtop.analysis.app_frames import AppFunction, with_application_names
 from kvtop.analysis.client_load import LoadSummary
 from kvtop.analysis.cluster_health import ClusterHealth
+from kvtop.analysis.command.parts import RunAccount
 from kvtop.diagnosis.model import Kind, Severity
 from kvtop.diagnosis.rules.base import Rule
 
@@ -42,6 +43,16 @@ class ClusterHealthy(Summary):
     def is_slow(self) -> bool:
         """Whether it keeps up only with a high latency."""
         return self.load is not None and self.load.is_slow
+
+
+@dataclass(frozen=True)
+class CommandTime(Summary):
+    """A command ran to its end, and this is the main part of its run time."""
+
+    id = "command-time"
+    has_own_headline = True
+
+    account: RunAccount
 
 
 @dataclass(frozen=True)

@@ -46,6 +46,8 @@ class NativeLines:
         self._code_address = code_address
         self._find_hottest = find_hottest
         self._emit = emit
+        self.since: float | None = None
+        """The time from which on samples count; None for the last few seconds."""
         self._first_lines: dict[Frame, SourceLocation] = {}
         self._hottest_requested_at: dict[Frame, float] = {}
         self._hottest_pending: set[Frame] = set()
@@ -101,11 +103,10 @@ class NativeLines:
     async def _resolve_hottest_lines(self, now: float) -> None:
         async with self._lookup_lock:
             wanted, self._hottest_pending = self._hottest_pending, set()
+            since = now - _SAMPLE_WINDOW_SECONDS if self.since is None else self.since
             # If this fails, the function is reported without a line.
             with suppress(OSError):
-                for location in await self._find_hottest(
-                    wanted, SampleRange(now - _SAMPLE_WINDOW_SECONDS, now)
-                ):
+                for location in await self._find_hottest(wanted, SampleRange(since, now)):
                     self._emit(location)
 
     async def wait_until_idle(self) -> None:

@@ -1,0 +1,5 @@
+app: main.o parser.o cart.o price.o stock.o
+	g++ -o app $^
+
+%.o: %.cpp
+	g++ -O1 -c $<

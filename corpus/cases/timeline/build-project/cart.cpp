@@ -1,0 +1,1 @@
+int cart() { return 1; }

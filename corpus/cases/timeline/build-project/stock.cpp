@@ -1,0 +1,1 @@
+int stock() { return 1; }

@@ -1,0 +1,182 @@
+"""Divides the run time of a command into a short list of parts that add up to it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
+
+from kvtop.analysis.app_frames import AppStacks
+from kvtop.analysis.command.family import Family, FamilyMember
+from kvtop.analysis.command.function_parts import FunctionParts
+from kvtop.analysis.command.parts import Elsewhere, InChildren, Remainder, RunAccount, RunPart
+from kvtop.analysis.command.path_slices import finished_command, path_slices, scaled_to
+from kvtop.analysis.hot_path import HotPathFinder
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.slices import Slice, majority, seconds_by, total_seconds
+from kvtop.events import ThreadState
+from kvtop.profile.scope import shown_event_other_than_time
+from kvtop.state.run_state import RunState
+
+MAX_PARTS = 8
+MAX_PARTS_IN_PARALLEL = 3
+MAX_FUNCTIONS_TO_FIND_SOURCE = 3
+MIN_SHARE_OF_PART = 0.03
+"""A smaller part is a sample or two of a short run, and no fix there would be noticed."""
+MIN_SHARE_OF_SINGLE_COMMAND = 0.2
+"""A command with this much of the run is listed apart from those that are like it."""
+MIN_SHARE_OF_WRAPPED_PROGRAM = 0.8
+"""If one child command takes this much, what is around it is only a wrapper."""
+
+
+def account_for_run(
+    state: RunState, app_stacks: AppStacks, hot_paths: HotPathFinder, locator: SourceLocator
+) -> RunAccount | None:
+    """Return where a command's time went; None unless there is one that has ended by itself."""
+    run, family = state.command_exit, finished_command(state)
+    if run is None or family is None or shown_event_other_than_time(state.ring):
+        return None
+    cores = run.cpus or (state.activity.machine[-1].cpus if state.activity.machine else 0)
+    min_seconds = MIN_SHARE_OF_PART * run.wall_seconds
+    slices = path_slices(state, family)
+    own_pids = _pids_of_program(state, family, slices, locator)
+
+    own = [piece for piece in slices if piece.pid in own_pids]
+    own = _without_self_contention(state, family, own, own_pids, cores)
+    path = own + [piece for piece in slices if piece.pid not in own_pids]
+    functions = FunctionParts(app_stacks, hot_paths, locator, min_seconds).of(own)
+    children = list(_child_parts(family, slices, own_pids))
+    parts = _longest([*functions, *children], run.wall_seconds)
+    in_parallel = [
+        part
+        for part in sorted(children, key=lambda part: part.lifetime_seconds, reverse=True)
+        if part not in parts and part.lifetime_seconds - part.seconds >= min_seconds
+    ]
+    account = RunAccount(
+        family.program,
+        run.wall_seconds,
+        parts,
+        cores_used=run.cores_used,
+        cores=cores,
+        has_several_threads=len(family.threads) > 1,
+        run_queue_seconds=total_seconds(one for one in path if one.state is ThreadState.RUNNABLE),
+        in_parallel=tuple(in_parallel[:MAX_PARTS_IN_PARALLEL]),
+        child_pids=frozenset(family.members.keys() - own_pids),
+    )
+    if (function := account.main_function) is None:
+        return account
+    line = state.sources.line(function.file, function.line, function.symbol)
+    return replace(account, source_line=line or "")
+
+
+def _longest(parts: Iterable[RunPart], run_seconds: float) -> tuple[RunPart, ...]:
+    """Keep the longest parts, and add up the others."""
+    large = (part for part in parts if part.seconds >= MIN_SHARE_OF_PART * run_seconds)
+    kept = sorted(large, key=lambda part: part.seconds, reverse=True)[:MAX_PARTS]
+    rest = run_seconds - sum(part.seconds for part in kept)
+    return (*kept, Elsewhere(rest, None, Remainder.OTHER)) if round(rest, 6) > 0 else tuple(kept)
+
+
+def _pids_of_program(
+    state: RunState, family: Family, slices: Sequence[Slice], locator: SourceLocator
+) -> set[int]:
+    """Return the processes that are explained by their functions, and not as child commands.
+
+    Besides the command itself, these are its workers and a program that it only wraps. Both must
+    have source lines, because those without are tools that the user cannot change.
+    """
+    run_seconds = total_seconds(slices)
+    by_program = defaultdict[str, list[Slice]](list)
+    for piece in slices:
+        by_program[family.members[piece.pid].program].append(piece)
+    pids = family.members.keys() - family.commands.keys()
+    outermost: dict[int, FamilyMember] = {}
+    for pid, member in family.members.items():
+        parent = member.parent
+        is_worker = parent is not None and parent.program == member.program
+        outermost[pid] = outermost[parent.pid] if parent and is_worker else member
+    for leader, seconds in seconds_by(slices, lambda piece: outermost[piece.pid]).items():
+        is_candidate = (
+            leader is family.root or seconds >= MIN_SHARE_OF_WRAPPED_PROGRAM * run_seconds
+        )
+        if is_candidate and _has_source(state, by_program[leader.program], locator):
+            pids |= {pid for pid, other in outermost.items() if other is leader}
+    return pids
+
+
+def _has_source(state: RunState, slices: Sequence[Slice], locator: SourceLocator) -> bool:
+    named = [piece for piece in slices if piece.traits.function is not None]
+    if majority(named, lambda piece: bool(piece.traits.function and piece.traits.function.file)):
+        return True
+    by_seconds = filter(None, seconds_by(named, lambda piece: piece.traits.function))
+    hottest = list(by_seconds)[:MAX_FUNCTIONS_TO_FIND_SOURCE]
+    for function in hottest:
+        locator.request(function)
+    return any(map(state.source_of, hottest))
+
+
+def _without_self_contention(
+    state: RunState, family: Family, path: Sequence[Slice], pids: Collection[int], cores: int
+) -> list[Slice]:
+    """Count the time in which the program's other threads had the CPUs, or the GIL, as theirs.
+
+    Four busy threads on two cores are runnable half of the time, but only less work can help them.
+    """
+    seconds = defaultdict(float, seconds_by(path, lambda piece: piece.state))
+    running, runnable = seconds[ThreadState.ON_CPU], seconds[ThreadState.RUNNABLE]
+    run = replace(family.samples, pids=frozenset(pids))
+    others = _cpu_off_path(timeline_of(state).slices(run), path)
+    if not others:
+        return list(path)
+    # The CPU time that was available to others: all cores while the path waited, or all but one.
+    capacity = cores * runnable + (cores - 1) * running
+    own_share = min(1.0, total_seconds(others) / capacity) if capacity > 0 else 0.0
+    moved_shares = {ThreadState.RUNNABLE: own_share}
+    if gil_seconds := seconds[ThreadState.GIL]:
+        moved_shares[ThreadState.GIL] = min(1.0, total_seconds(others) / gil_seconds)
+    kept = [
+        piece._replace(seconds=piece.seconds * (1 - moved_shares.get(piece.state, 0.0)))
+        for piece in path
+    ]
+    return kept + scaled_to(total_seconds(path) - total_seconds(kept), others)
+
+
+def _cpu_off_path(everything: Sequence[Slice], path: Sequence[Slice]) -> list[Slice]:
+    def cpu_by_thread(slices: Sequence[Slice]) -> dict[int, float]:
+        on_cpu = (piece for piece in slices if piece.state is ThreadState.ON_CPU)
+        return seconds_by(on_cpu, lambda piece: piece.tid)
+
+    total, on_path = cpu_by_thread(everything), defaultdict(float, cpu_by_thread(path))
+    return [
+        piece._replace(seconds=piece.seconds * (1 - on_path[piece.tid] / total[piece.tid]))
+        for piece in everything
+        if piece.state is ThreadState.ON_CPU and total[piece.tid] > on_path[piece.tid]
+    ]
+
+
+def _child_parts(
+    family: Family, slices: Sequence[Slice], own_pids: Collection[int]
+) -> Iterator[InChildren]:
+    root = family.root
+    commands = {pid: command for pid, command in family.commands.items() if pid not in own_pids}
+    seconds = defaultdict(float, seconds_by(slices, lambda piece: commands.get(piece.pid)))
+    runners = {
+        family.commands.get(command.parent.pid)
+        for command in family.commands.values()
+        if command.parent is not None
+    }
+    groups = defaultdict[object, list[FamilyMember]](list)
+    for command in dict.fromkeys(commands.values()):
+        share = seconds[command] / (root.end - root.start)
+        if command in runners and share < MIN_SHARE_OF_PART:
+            continue  # Its commands are listed in its place.
+        options = (word for word in command.command.split() if word.startswith("-"))
+        is_single = share >= MIN_SHARE_OF_SINGLE_COMMAND
+        groups[command.command if is_single else (command.program, *options)].append(command)
+    for group in groups.values():
+        yield InChildren(
+            sum(seconds[command] for command in group),
+            max(group, key=seconds.__getitem__).short_command,
+            tuple((command.start - root.start, command.end - root.start) for command in group),
+        )

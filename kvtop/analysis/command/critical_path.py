@@ -1,0 +1,310 @@
+"""Finds the critical path of a command: at each moment, the thread that the run was waiting for.
+
+The run is cut into short steps. Each step belongs to the main thread. The time in which a thread
+waits for another one is passed on to that one, and so on. The other thread is, in this order:
+
+1. a child whose exit it went on to wait for, even if it reaped smaller ones meanwhile;
+2. the thread that woke it;
+3. the child that exited next;
+4. a thread that was working meanwhile.
+
+No thread takes more of a step than it lived in it, so the path adds up to the run. A wait for a
+lock is not passed on, because the contention is what can be fixed.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from itertools import groupby, pairwise
+from math import inf
+from typing import NamedTuple
+
+from kvtop.analysis.command.family import Family
+from kvtop.analysis.timeline import Timeline
+from kvtop.analysis.wall_time.slices import Slice, seconds_by
+from kvtop.events import KernelState, OnChild, OnFutex, OnTimer, ThreadInterval, ThreadState
+from kvtop.state.threads import ObservedThread
+
+MAX_STEPS = 200
+"""The order of events within a step is lost, which moves at most 0.5% of the run each time."""
+MAX_THREAD_STEPS = 400_000
+"""Bounds the work: a run with thousands of threads gets fewer steps."""
+MAX_UNCERTAIN_SHARE = 0.1
+"""A range with less time outside of its main state is as good as exact."""
+MAX_CHAIN_LENGTH = 32
+MAX_CANDIDATES = 16
+"""A wait is offered to this many of the working threads, the busiest first."""
+MIN_SHARE_OF_STEP = 0.001
+"""A shorter wait is not followed any further."""
+MIN_SHARE_AWAITED_ALONE = 0.1
+"""A child that outlived its siblings by less of its life may just have been told to stop."""
+MIN_SHARE_OF_WORKING_THREADS = 0.5
+"""Threads that compute for less of a step do housekeeping, which no timed wait is polling for."""
+MAX_SHARE_OF_POLLING_SLEEP = 0.1
+"""One sleep that takes more of the run is a delay in its own right, whoever works meanwhile."""
+PROCESS_EXIT_SECONDS = 0.002
+"""A thread that ends this close to its creator may have been killed instead of joined."""
+
+_COMPUTING = KernelState.RUNNING, KernelState.RUNNABLE, KernelState.GIL
+_UNTIMED_WAITS = KernelState.CHILD, KernelState.FUTEX, KernelState.UNOBSERVED
+_MAY_AWAIT_THREAD = (
+    ThreadState.IDLE,
+    ThreadState.THREAD,
+    ThreadState.CHILD,
+    ThreadState.QUEUE,
+    ThreadState.OUTPUT,
+    ThreadState.TASK,
+    ThreadState.SLEEP,
+    ThreadState.UNOBSERVED,
+)
+
+
+class _Dependency(Enum):
+    """Whether a thread in some state is waiting for another one."""
+
+    NONE = auto()
+    POSSIBLE = auto()
+    """A timer or another program may end the wait as well."""
+    CERTAIN = auto()
+
+
+class _Doing(NamedTuple):
+    state: KernelState
+    cause: ThreadState | None
+    dependency: _Dependency
+    awaited_tid: int
+
+
+@dataclass(slots=True)
+class ThreadOnPath:
+    """The part of the run that one thread is responsible for."""
+
+    start: float = inf
+    end: float = -inf
+    seconds: defaultdict[tuple[KernelState, ThreadState | None], float] = field(
+        default_factory=lambda: defaultdict(float)
+    )
+    """By the observed state, and by its cause if the timeline knows one."""
+
+
+@dataclass(slots=True)
+class _Step:
+    start: float
+    end: float
+    threads: dict[int, defaultdict[_Doing, float]] = field(default_factory=dict)
+    """The seconds of each thread that is alive, by TID."""
+    taken: defaultdict[int, float] = field(default_factory=lambda: defaultdict(float))
+    """How many of them have been offered to the path already."""
+    computing: Sequence[int] = ()
+    occupied: Sequence[int] = ()
+    """The threads that are not just waiting for another one."""
+
+
+def critical_path(
+    timeline: Timeline, family: Family, slices: Mapping[int, Sequence[Slice]]
+) -> dict[int, ThreadOnPath]:
+    """Return the path by TID. Time that it lacks was not observed. ``slices`` are by TID."""
+    walk = _Walk(family)
+    for step in _steps(timeline, family, slices):
+        _rank_threads(step)
+        walk.assign(step, (family.root.pid,), step.end - step.start)
+    return walk.path
+
+
+def _steps(
+    timeline: Timeline, family: Family, slices: Mapping[int, Sequence[Slice]]
+) -> list[_Step]:
+    start, end = family.root.start, family.root.end
+    bounds = _step_bounds(family, timeline.intervals(family.root.pid, start, end))
+    steps = [_Step(*pair) for pair in pairwise(bounds)]
+    for tid in family.threads:
+        intervals = timeline.intervals(tid, start, end)
+        causes = _Causes(intervals, slices.get(tid, ()))
+        for interval, waker in _with_wakers(intervals):
+            state, cause = causes.of(interval)
+            if not waker and isinstance(interval.waits_on, OnChild):
+                waker = interval.waits_on.pid
+            waker = waker if waker in family.threads else 0
+            dependency = _dependency(state, cause, bool(waker))
+            if state is KernelState.SLEEP and not _may_be_polling(interval, end - start):
+                dependency = _Dependency.NONE
+            doing = _Doing(state, cause, dependency, waker)
+            first = max(0, bisect_right(bounds, interval.start) - 1)
+            for step in steps[first : bisect_left(bounds, interval.end)]:
+                overlap = min(step.end, interval.end) - max(step.start, interval.start)
+                if overlap > 0:
+                    seconds = step.threads.setdefault(tid, defaultdict(float))
+                    seconds[doing] += interval.seconds * overlap / (interval.end - interval.start)
+    return steps
+
+
+def _step_bounds(family: Family, of_main_thread: Sequence[ThreadInterval]) -> list[float]:
+    """Cut the run evenly, but not within a range whose order of states is unknown."""
+    start, end = family.root.start, family.root.end
+    count = max(1, min(MAX_STEPS, MAX_THREAD_STEPS // max(1, len(family.threads))))
+    length = (end - start) / count
+    bounds = {start + index * length for index in range(count)} | {end}
+    for (since, until), states in groupby(of_main_thread, lambda one: (one.start, one.end)):
+        uncertain_seconds = until - since - max(interval.seconds for interval in states)
+        if uncertain_seconds > max(length, MAX_UNCERTAIN_SHARE * (until - since)):
+            bounds = {time for time in bounds if not since < time < until} | {since, until}
+    return sorted(bounds)
+
+
+class _Causes:
+    """Finds what the slices of a thread say about its intervals.
+
+    Samples may have refined a traced state: a futex can turn out to be the GIL.
+    """
+
+    def __init__(self, intervals: Sequence[ThreadInterval], slices: Sequence[Slice]) -> None:
+        observed = {interval.state for interval in intervals}
+        self._longest: dict[object, tuple[KernelState, ThreadState | None]] = {}
+        self._refined: tuple[KernelState, ThreadState | None] | None = None
+        longest_first = seconds_by(slices, lambda one: (one.channel, one.waits_on, one.state))
+        for state, waits_on, cause in longest_first:
+            for key in state, (state, waits_on), waits_on:
+                self._longest.setdefault(key, (state, cause))
+            if state not in observed:
+                self._refined = self._refined or (state, cause)
+
+    def of(self, interval: ThreadInterval) -> tuple[KernelState, ThreadState | None]:
+        """Return the state under which the slices have an interval's time, and its cause."""
+        state, waits_on = interval.state, interval.waits_on
+        exact = waits_on if isinstance(waits_on, OnFutex) else (state, waits_on)
+        for key in exact, waits_on, state:
+            if key is not None and key in self._longest:
+                return self._longest[key]
+        return self._refined or (state, None)
+
+
+def _with_wakers(intervals: Sequence[ThreadInterval]) -> Iterator[tuple[ThreadInterval, int]]:
+    """Give all parts of a long wait the waker of the last one."""
+    following, waker = None, 0
+    for interval in reversed(intervals):
+        if interval.waker or following != (interval.end, interval.state, interval.waits_on):
+            waker = interval.waker
+        following = interval.start, interval.state, interval.waits_on
+        yield interval, waker
+
+
+def _dependency(state: KernelState, cause: ThreadState | None, has_waker: bool) -> _Dependency:
+    if state in _COMPUTING:
+        return _Dependency.NONE
+    if cause is ThreadState.UPSTREAM and has_waker:
+        return _Dependency.CERTAIN
+    if cause is not None and cause not in _MAY_AWAIT_THREAD:
+        return _Dependency.NONE
+    if has_waker or state in _UNTIMED_WAITS or cause in (ThreadState.CHILD, ThreadState.THREAD):
+        return _Dependency.CERTAIN
+    return _Dependency.POSSIBLE
+
+
+def _may_be_polling(sleep: ThreadInterval, run_seconds: float) -> bool:
+    """Return whether a sleep is a short one of a main thread, as in a loop that shows progress."""
+    if sleep.tid != sleep.pid or not isinstance(sleep.waits_on, OnTimer):
+        return False
+    return sleep.waits_on.seconds <= MAX_SHARE_OF_POLLING_SLEEP * run_seconds
+
+
+def _rank_threads(step: _Step) -> None:
+    computing, occupied = defaultdict[int, float](float), defaultdict[int, float](float)
+    for tid, doings in step.threads.items():
+        for doing, seconds in doings.items():
+            if doing.state in _COMPUTING:
+                computing[tid] += seconds
+            if doing.dependency is _Dependency.NONE or doing.state is KernelState.SLEEP:
+                occupied[tid] += seconds
+    if sum(computing.values()) >= MIN_SHARE_OF_WORKING_THREADS * (step.end - step.start):
+        step.computing = sorted(computing, key=lambda tid: -computing[tid])[:MAX_CANDIDATES]
+    step.occupied = sorted(occupied, key=lambda tid: -occupied[tid])[:MAX_CANDIDATES]
+
+
+class _Walk:
+    """Passes the time of steps along the threads' waits."""
+
+    def __init__(self, family: Family) -> None:
+        self.path = defaultdict[int, ThreadOnPath](ThreadOnPath)
+        self._family = family
+        self._joined = {tid: _joined(family, thread) for tid, thread in family.threads.items()}
+        self._stragglers = {tid: _stragglers(joined) for tid, joined in self._joined.items()}
+
+    def assign(self, step: _Step, chain: tuple[int, ...], offered: float) -> float:
+        """Offer seconds to the last of a chain of waiting threads. Return how many it explains."""
+        tid = chain[-1]
+        doings = {
+            doing: seconds
+            for doing, seconds in step.threads.get(tid, {}).items()
+            if doing.dependency is _Dependency.NONE or doing.awaited_tid not in chain[:-1]
+        }
+        available = sum(doings.values())
+        taken = min(offered, available - step.taken[tid])
+        if taken <= 0:
+            return 0.0
+        step.taken[tid] += taken
+        explained = taken
+        for doing, seconds in doings.items():
+            rest = self._pass_on(step, chain, doing, taken * seconds / available)
+            is_idle_worker = doing.state is KernelState.FUTEX and doing.cause is ThreadState.IDLE
+            if is_idle_worker and len(chain) > 1:
+                explained -= rest
+            elif rest > 0:
+                own = self.path[tid]
+                own.start, own.end = min(own.start, step.start), step.end
+                own.seconds[doing.state, doing.cause] += rest
+        return explained
+
+    def _pass_on(self, step: _Step, chain: tuple[int, ...], doing: _Doing, seconds: float) -> float:
+        """Return the seconds of a state that no other thread explains."""
+        if doing.dependency is _Dependency.NONE or len(chain) >= MAX_CHAIN_LENGTH:
+            return seconds
+        for other in self._awaited(step, chain[-1], doing):
+            if seconds < MIN_SHARE_OF_STEP * (step.end - step.start):
+                break
+            if other in step.threads and other not in chain:
+                seconds -= self.assign(step, (*chain, other), seconds)
+        return seconds
+
+    def _awaited(self, step: _Step, tid: int, doing: _Doing) -> Iterator[int]:
+        """Yield the threads that a thread may be waiting for, the most likely first."""
+        if doing.dependency is _Dependency.POSSIBLE:
+            # A sleep command is not waiting for its siblings.
+            if doing.state is not KernelState.SLEEP or self._family.created_by(tid):
+                yield from step.computing
+            return
+        joined = self._joined[tid]
+        if not doing.awaited_tid or doing.awaited_tid in joined:
+            yield from self._stragglers[tid]
+        yield doing.awaited_tid
+        yield from joined
+        yield from step.computing
+        if doing.state is not KernelState.UNOBSERVED:
+            yield from step.occupied
+
+
+def _joined(family: Family, creator: ObservedThread) -> dict[int, ObservedThread]:
+    """Return the threads that a thread started and outlived, by TID in the order of their exits."""
+    end = min(creator.end, family.root.end)
+    outlived = (
+        thread
+        for thread in family.created_by(creator.tid)
+        if thread.end <= end - (PROCESS_EXIT_SECONDS if thread.pid == creator.pid else 0.0)
+    )
+    return {thread.tid: thread for thread in sorted(outlived, key=lambda thread: thread.end)}
+
+
+def _stragglers(joined: dict[int, ObservedThread]) -> list[int]:
+    """Return the children that held their creator up from their start on. They do not overlap."""
+    by_exit = list(joined.values())
+    stragglers, explained_since = [], inf
+    for index, child in reversed(list(enumerate(by_exit))):
+        alone = child.end - by_exit[index - 1].end if index else inf
+        is_late = alone >= MIN_SHARE_AWAITED_ALONE * (child.end - child.start)
+        if is_late and child.end <= explained_since:
+            stragglers.append(child.tid)
+            explained_since = child.start
+    return stragglers

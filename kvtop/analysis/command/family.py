@@ -1,0 +1,147 @@
+"""The processes of a command, and the child commands that they belong to.
+
+A build runs ``cc1plus`` below ``g++`` below ``make`` below ``make``. Its author thinks of that as
+the command ``g++ -c parser.cpp``: the outermost process that does not just run other commands.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from kvtop.events import OTHER_THREADS, CommandExit, Target
+from kvtop.profile.ring import SampleFilter
+from kvtop.state.threads import ObservedThread
+
+MIN_COMMANDS_OF_RUNNER = 4
+"""A compiler driver starts up to three: the compiler, the assembler and the linker."""
+
+
+@dataclass(eq=False, slots=True)
+class FamilyMember:
+    """A process of the command."""
+
+    pid: int
+    start: float
+    end: float
+    command: str
+    """Its command line, or only its name if that was not seen."""
+    parent: FamilyMember | None = field(default=None, repr=False)
+    children: list[FamilyMember] = field(default_factory=list, repr=False)
+
+    @property
+    def program(self) -> str:
+        """The first word of the command line, without a directory."""
+        return self.command.partition(" ")[0].rpartition("/")[2]
+
+    @property
+    def short_command(self) -> str:
+        """The command line without the program's directory."""
+        return f"{self.program} {self.command.partition(' ')[2]}".rstrip()
+
+    @property
+    def is_fork(self) -> bool:
+        """Whether it still runs what its parent does, as a subshell or a pool's worker."""
+        return self.parent is not None and self.command == self.parent.command
+
+
+class Family:
+    """The command's process and all of its descendants."""
+
+    def __init__(
+        self, run: CommandExit, targets: Sequence[Target], threads: Sequence[ObservedThread]
+    ) -> None:
+        """``targets`` begins with the command itself, and ``threads`` are oldest first."""
+        self.root = FamilyMember(targets[0].pid, run.started_at, run.time, targets[0].command)
+        self.program = self.root.program
+        """As the user named it. `root` has what it became, such as a script's interpreter."""
+        self.members = {self.root.pid: self.root}
+        """By PID. A parent comes before its children."""
+        self._add_descendants({target.pid: target for target in targets}, threads)
+        self.threads = {thread.tid: thread for thread in threads if thread.pid in self.members}
+        self._created = defaultdict[int, list[ObservedThread]](list)
+        for thread in self.threads.values():
+            self._created[self._creator_of(thread)].append(thread)
+        self.commands = _child_commands(list(self.members.values()))
+        """The child command that each PID is a part of. The root and its forks have none."""
+
+    @property
+    def samples(self) -> SampleFilter:
+        """Selects the run. It names each thread, so that the timeline merges none of them."""
+        pids = frozenset(thread.pid for thread in self.threads.values())
+        tids = frozenset([*self.threads, OTHER_THREADS])
+        return SampleFilter(self.root.start, self.root.end, pids=pids, tids=tids)
+
+    def leave_out(self, pids: Collection[int]) -> None:
+        """Keep processes off the critical path, so that their time counts for whoever waits."""
+        self.threads = {tid: one for tid, one in self.threads.items() if one.pid not in pids}
+
+    def created_by(self, tid: int) -> Sequence[ObservedThread]:
+        """Return the threads and processes that a thread has started."""
+        return self._created.get(tid, ())
+
+    def _add_descendants(
+        self, targets: dict[int, Target], threads: Sequence[ObservedThread]
+    ) -> None:
+        by_tid = {thread.tid: thread for thread in threads}
+        if self.root.pid in by_tid:
+            self.root.command = by_tid[self.root.pid].command or self.root.command
+        for thread in threads:
+            if thread.tid != thread.pid or thread.pid in self.members:
+                continue
+            target, creator = targets.get(thread.pid), by_tid.get(thread.creator)
+            parent = self.members.get(creator.pid) if creator else None
+            if parent is None and target is not None:
+                parent = self.members.get(target.parent or 0, self.root)
+            if parent is None:
+                continue  # A server that the command talks to.
+            command = thread.command or (target.command if target else "")
+            if not command:
+                has_inherited_name = creator is not None and thread.name in ("", creator.name)
+                command = parent.command if has_inherited_name else thread.name
+            start, end = max(thread.start, self.root.start), min(thread.end, self.root.end)
+            self.members[thread.pid] = FamilyMember(thread.pid, start, end, command, parent)
+            parent.children.append(self.members[thread.pid])
+
+    def _creator_of(self, thread: ObservedThread) -> int:
+        if thread.creator:
+            return thread.creator
+        if thread.tid != thread.pid:
+            return thread.pid
+        parent = self.members[thread.pid].parent
+        return parent.pid if parent else 0
+
+
+def _child_commands(parents_first: Sequence[FamilyMember]) -> dict[int, FamilyMember]:
+    runners = _runners(parents_first)
+    commands: dict[int, FamilyMember] = {}
+    for member in parents_first:
+        if member.parent is None:
+            continue
+        outer = commands.get(member.parent.pid)
+        if outer is None and member.is_fork:
+            continue
+        is_part_of_outer = outer is not None and (member.is_fork or outer not in runners)
+        commands[member.pid] = outer if outer and is_part_of_outer else member
+    return commands
+
+
+def _runners(parents_first: Sequence[FamilyMember]) -> set[FamilyMember]:
+    """Return the processes that are better explained by the commands that they start."""
+    runners: set[FamilyMember] = set()
+    for member in reversed(parents_first):
+        started = [child for child in member.children if not child.is_fork]
+        if _are_many(started) or not runners.isdisjoint(member.children):
+            runners.add(member)
+    # What a wrapper such as time or timeout starts takes the place of the root.
+    wrapper = parents_first[0]
+    while len(wrapper.children) == 1 and wrapper.command.endswith(wrapper.children[0].command):
+        [wrapper] = wrapper.children
+        runners.add(wrapper)
+    return runners
+
+
+def _are_many(commands: Iterable[FamilyMember]) -> bool:
+    programs = [command.program for command in commands]
+    return len(programs) >= MIN_COMMANDS_OF_RUNNER or len(set(programs)) < len(programs)

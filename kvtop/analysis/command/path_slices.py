@@ -1,0 +1,98 @@
+"""Adds stacks to the critical path of a command."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from kvtop.analysis.command.critical_path import ThreadOnPath, critical_path
+from kvtop.analysis.command.family import Family
+from kvtop.analysis.timeline import Timeline, timeline_of
+from kvtop.analysis.wall_time.slices import Slice, total_seconds
+from kvtop.events import OTHER_THREADS, KernelState, ThreadState
+from kvtop.profile.ring import SampleFilter
+from kvtop.state.run_state import RunState
+
+MIN_SHARE_FOR_OWN_RANGE = 0.05
+"""A thread with less of the path gets the stacks of its whole life, which saves a query."""
+MIN_RUN_SECONDS = 1e-6
+_FUTEXES = KernelState.FUTEX, KernelState.FUTEX_TIMED
+_STOP_SIGNALS = "SIGINT", "SIGTERM", "SIGKILL", "SIGHUP"
+"""Somebody stopped such a command, so its run time says nothing about its speed."""
+
+
+def finished_command(state: RunState) -> Family | None:
+    """Return the processes of the run's command; None unless it has ended by itself."""
+    run, targets = state.command_exit, list(state.all_targets.values())
+    if run is None or run.signal in _STOP_SIGNALS:
+        return None
+    if not targets or not run.wall_seconds >= MIN_RUN_SECONDS:
+        return None
+    return Family(run, targets, timeline_of(state).threads(SampleFilter(run.started_at, run.time)))
+
+
+def path_slices(state: RunState, family: Family) -> list[Slice]:
+    """Return the slices on a command's critical path. They add up to its run time."""
+    timeline, root = timeline_of(state), family.root
+    run_seconds = root.end - root.start
+    everything = timeline.slices(family.samples)
+    by_thread = defaultdict[int, list[Slice]](list)
+    for piece in everything:
+        by_thread[piece.tid].append(piece)
+
+    slices: list[Slice] = []
+    for tid, part in critical_path(timeline, family, by_thread).items():
+        pid, sources = family.threads[tid].pid, [by_thread[tid]]
+        if sum(part.seconds.values()) >= MIN_SHARE_FOR_OWN_RANGE * run_seconds:
+            sources.insert(0, _slices_during(timeline, pid, tid, part))
+        slices += _with_stacks(pid, tid, part, sources)
+    missing = run_seconds - total_seconds(slices)
+    if missing > 0:
+        slices.append(Slice(root.pid, root.pid, 1, ThreadState.UNOBSERVED, missing))
+    return _with_unlisted_threads(slices, by_thread[OTHER_THREADS])
+
+
+def _with_unlisted_threads(path: list[Slice], unlisted: Sequence[Slice]) -> list[Slice]:
+    """Explain open waits by the CPU time of threads that left nothing but samples.
+
+    Recordings of kvtop 1.0 have no starts and exits of threads.
+    """
+    running = [piece for piece in unlisted if piece.state is ThreadState.ON_CPU]
+    explained, unexplained = list[Slice](), list[Slice]()
+    for piece in path:
+        is_join = piece.state is ThreadState.IDLE and piece.channel is KernelState.FUTEX
+        (unexplained if is_join or piece.state is ThreadState.UNOBSERVED else explained).append(
+            piece
+        )
+    seconds = min(total_seconds(running), total_seconds(unexplained))
+    if seconds <= 0:
+        return path
+    rest = scaled_to(total_seconds(unexplained) - seconds, unexplained)
+    return explained + scaled_to(seconds, running) + rest
+
+
+def _slices_during(timeline: Timeline, pid: int, tid: int, part: ThreadOnPath) -> list[Slice]:
+    thread = SampleFilter(part.start, part.end, pids=frozenset([pid]), tids=frozenset([tid]))
+    return timeline.slices(thread)
+
+
+def _with_stacks(
+    pid: int, tid: int, part: ThreadOnPath, sources: Sequence[Sequence[Slice]]
+) -> Iterator[Slice]:
+    """Spread the seconds of each state over its slices in the first source that has any."""
+    for (channel, cause), seconds in part.seconds.items():
+        for source in sources:
+            matching = [piece for piece in source if piece.channel is channel and piece.seconds > 0]
+            if channel in _FUTEXES:  # Joins have been passed on, but locks have not.
+                matching = [piece for piece in matching if piece.state is cause] or matching
+            if matching:
+                yield from scaled_to(seconds, matching)
+                break
+        else:
+            yield Slice(pid, tid, 1, cause or ThreadState.UNOBSERVED, seconds, channel=channel)
+
+
+def scaled_to(seconds: float, slices: Sequence[Slice]) -> list[Slice]:
+    """Return slices in the same proportions that add up to ``seconds``."""
+    factor = seconds / (total_seconds(slices) or 1.0)
+    return [piece._replace(seconds=piece.seconds * factor) for piece in slices]

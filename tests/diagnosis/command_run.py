@@ -1,0 +1,100 @@
+"""Builds the observations of a command, thread by thread."""
+
+from __future__ import annotations
+
+from typing import Self
+
+from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.messages.command import part_name
+from kvtop.diagnosis.model import Diagnosis
+from kvtop.events import (
+    CommandExit,
+    KernelState,
+    Precision,
+    Role,
+    SampleBatch,
+    StackSample,
+    Target,
+    TargetsChanged,
+    ThreadExit,
+    ThreadInterval,
+    ThreadObservations,
+    ThreadRename,
+    ThreadStart,
+    WaitBatch,
+)
+from kvtop.profile.frames import Frame
+from kvtop.profile.ring import SampleRing
+from kvtop.profile.scope import WHOLE_RUN
+from kvtop.profile.stacks import StackTable
+from kvtop.state.run_state import RunInfo, RunState
+
+ROOT = 10
+_PERIOD_SECONDS = 0.01
+
+
+class CommandRun:
+    """Each thread is started, and then does one thing after another until its exit."""
+
+    def __init__(self, command: str, knows_wakers: bool = True, is_traced: bool = True) -> None:
+        info = RunInfo(command, "lab", "6.1", "6.1", "on", 0.0, 0.0, False)
+        self.state = RunState(info, SampleRing(StackTable()))
+        self.state.apply(TargetsChanged(0.0, (Target("root", ROOT, Role.OTHER, command),)))
+        self._knows_wakers = knows_wakers
+        self._is_traced = is_traced
+        self._clocks: dict[tuple[int, int], float] = {}
+        self._cpu_seconds = 0.0
+        self.process(ROOT, command, parent=0)
+
+    def process(self, pid: int, command: str, at: float = 0.0, parent: int = ROOT) -> Self:
+        self._thread = pid, pid
+        self._clocks[self._thread] = at
+        events = ThreadStart(at, pid, pid, "", parent), ThreadRename(at, pid, pid, "", command)
+        self.state.apply(ThreadObservations(at, life_events=events))
+        return self
+
+    def thread(self, tid: int) -> Self:
+        self._thread = ROOT, tid
+        self._clocks[self._thread] = 0.0
+        self.state.apply(ThreadObservations(0.0, (), (ThreadStart(0.0, ROOT, tid, "", ROOT),)))
+        return self
+
+    def runs(self, seconds: float, *stack: Frame) -> Self:
+        self._cpu_seconds += seconds
+        return self.waits(seconds, KernelState.RUNNING, *stack)
+
+    def waits(self, seconds: float, state: KernelState, *stack: Frame, waker: int = 0) -> Self:
+        start = self._clocks[self._thread]
+        end = self._clocks[self._thread] = start + seconds
+        if state is KernelState.UNOBSERVED:
+            return self
+        waker = waker if self._knows_wakers else 0
+        interval = ThreadInterval(
+            *self._thread, start, end, seconds, state, Precision.TRACED, waker=waker
+        )
+        if self._is_traced:
+            self.state.apply(ThreadObservations(end, (interval,)))
+        if stack:
+            is_running, table = state is KernelState.RUNNING, self.state.table
+            batch, event = (SampleBatch, "cpu-clock") if is_running else (WaitBatch, "blocked")
+            stack_id = table.stack_id([table.intern(frame) for frame in stack])
+            count, period = round(seconds / _PERIOD_SECONDS), round(1e9 * _PERIOD_SECONDS)
+            times = (start + (index + 0.5) * _PERIOD_SECONDS for index in range(count))
+            samples = (StackSample(at, *self._thread, "", event, period, stack_id) for at in times)
+            self.state.apply(batch(tuple(samples)))
+        return self
+
+    def diagnose(self, signal: str = "") -> Diagnosis:
+        end = self._clocks[ROOT, ROOT]
+        exits = tuple(ThreadExit(at, *thread) for thread, at in self._clocks.items())
+        self.state.apply(ThreadObservations(end, life_events=exits))
+        self.state.apply(CommandExit(end, 0.0, 0, self._cpu_seconds, 0.0, signal, cpus=2))
+        self.state.apply(TargetsChanged(end, ()))
+        return Diagnoser(self.state, is_final=True).diagnosis(WHOLE_RUN)
+
+    def parts(self) -> dict[str, float]:
+        """Return the seconds of each row, to a tenth."""
+        diagnosis = self.diagnose()
+        assert diagnosis.account is not None, diagnosis.pending
+        rows = {part_name(part): round(part.seconds, 1) for part in diagnosis.account.parts}
+        return {name: seconds for name, seconds in rows.items() if seconds}

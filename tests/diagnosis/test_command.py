@@ -1,0 +1,142 @@
+"""The account of a command's run time, and the findings that follow from it."""
+
+import pytest
+
+from kvtop.diagnosis.model import Kind
+from kvtop.events import KernelState, SourceExcerpt
+from kvtop.profile.frames import make_frame
+from kvtop.report.sections.command import run_time_blocks
+from kvtop.report.text import write_text
+from tests.diagnosis.command_run import ROOT, CommandRun
+from tests.diagnosis.stacks import app
+
+CHILD, FUTEX, SLEEP = KernelState.CHILD, KernelState.FUTEX, KernelState.SLEEP
+WORK, WORK_ROW = app("work", 5), "work (shop.py:5)"
+COMPILER_PASS = make_frame("execute_one_pass", "/opt/gcc/cc1plus")
+with_and_without_wakers = pytest.mark.parametrize("knows_wakers", [True, False])
+
+
+def suite() -> CommandRun:
+    run = CommandRun("/bin/pytest -q")
+    run.state.apply(SourceExcerpt(0.0, "/srv/shop.py", ((3, "    time.sleep(delay)"),), ()))
+    return run.waits(1.5, SLEEP, app("test_retry", 9), app("backoff", 3)).runs(1.0, WORK)
+
+
+def build(knows_wakers: bool = True) -> CommandRun:
+    run = CommandRun("make -j2", knows_wakers)
+    run.waits(1, CHILD, waker=20).waits(1, CHILD, waker=21).waits(3, CHILD, waker=30)
+    run.process(20, "g++ -c a.cpp").runs(1).process(21, "g++ -c b.cpp", at=1).runs(1)
+    run.process(30, "g++ -c parser.cpp").waits(5, CHILD, waker=31)
+    return run.process(31, "/opt/gcc/cc1plus parser.cpp", parent=30).runs(5, COMPILER_PASS)
+
+
+def printed(run: CommandRun) -> list[str]:
+    account = run.diagnose().account
+    assert account is not None
+    return write_text(run_time_blocks(account)).splitlines()
+
+
+def test_sleep_and_computation_are_listed_with_the_line_of_the_longer_one() -> None:
+    assert printed(suite()) == [
+        "1.5 s  60%  ████████████  sleep  backoff (shop.py:3), from test_retry",
+        "  1 s  40%  ████████      CPU    work (shop.py:5)",
+        "",
+        "shop.py:3   time.sleep(delay)",
+    ]
+
+
+def test_the_first_finding_and_the_summary_have_the_same_headline() -> None:
+    diagnosis = suite().diagnose()
+    assert diagnosis.summary is not None
+    assert diagnosis.summary.headline == "pytest took 2.5 s: 1.5 s sleeping in backoff (shop.py:3)"
+    assert diagnosis.findings[0].headline == diagnosis.summary.headline
+    assert [finding.kind for finding in diagnosis.findings] == [Kind.SLEEP, Kind.CPU]
+
+
+def test_a_command_that_was_stopped_has_no_account() -> None:
+    assert suite().diagnose(signal="SIGINT").account is None
+
+
+def test_time_that_nothing_observed_is_a_row() -> None:
+    run = CommandRun("app").runs(1, WORK).waits(2, KernelState.UNOBSERVED)
+    assert run.parts() == {"not observed": 2, WORK_ROW: 1}
+
+
+@with_and_without_wakers
+def test_a_build_waits_for_its_slow_file_from_that_files_start_on(knows_wakers: bool) -> None:
+    assert printed(build(knows_wakers)) == [
+        "5 s  100%  ████████████████████  g++ -c parser.cpp",
+        "           ░░░░░░░░············  in parallel, 2 s: g++ -c a.cpp, and 1 more like it",
+    ]
+
+
+def test_the_summary_of_a_build_says_how_many_cores_it_used() -> None:
+    summary = build().diagnose().summary
+    assert summary is not None
+    assert summary.text == "make took 5 s: 5 s in g++ -c parser.cpp. It used 1.4 of 2 cores."
+
+
+def test_a_nested_build_is_explained_by_its_commands() -> None:
+    run = CommandRun("sh ci.sh").waits(3, CHILD).process(20, "make").waits(3, CHILD)
+    run.process(21, "cc a.c", parent=20).runs(1).process(22, "cc b.c", at=1, parent=20).runs(2)
+    assert run.parts() == {"cc b.c": 2, "cc a.c": 1}
+
+
+def test_many_tiny_children_share_a_row() -> None:
+    run = CommandRun("sh loop.sh").waits(1, CHILD)
+    for index in range(500):
+        run.process(100 + index, "date", at=index / 500).runs(1 / 500)
+    assert run.parts() == {"date, and 499 more like it": 1}
+
+
+@with_and_without_wakers
+def test_a_pipeline_is_explained_by_its_slow_stage(knows_wakers: bool) -> None:
+    run = CommandRun("sh pipe.sh", knows_wakers).waits(2.01, CHILD, waker=21)
+    run.process(20, "xz").runs(2).process(21, "wc").waits(2, KernelState.OTHER, waker=20).runs(0.01)
+    assert run.parts() == {"xz": 2}
+
+
+def test_a_wrapped_program_with_source_lines_gets_its_functions() -> None:
+    run = CommandRun("sh start.sh").waits(2, CHILD).process(20, "python3 shop.py").runs(2, WORK)
+    assert run.parts() == {WORK_ROW: 2}
+
+
+def test_workers_that_run_the_same_interpreter_get_their_functions() -> None:
+    run = CommandRun("python3 shop.py").waits(2, CHILD)
+    run.process(20, "python3 -c spawn").runs(1, WORK)
+    run.process(21, "python3 -c spawn", at=1).runs(1, WORK)
+    assert run.parts() == {WORK_ROW: 2}
+
+
+@with_and_without_wakers
+def test_a_join_counts_for_the_thread_that_ends_last(knows_wakers: bool) -> None:
+    run = CommandRun("app", knows_wakers).waits(2, FUTEX, waker=12).runs(0.01)
+    run.thread(11).runs(1, WORK).thread(12).waits(2, SLEEP, app("retry", 2))
+    assert run.parts() == {"retry (shop.py:2)": 2}
+
+
+@with_and_without_wakers
+def test_forty_idle_threads_change_nothing(knows_wakers: bool) -> None:
+    run = CommandRun("app", knows_wakers).waits(2, FUTEX, waker=99).runs(0.02)
+    for tid in range(20, 60):
+        run.thread(tid).waits(2.005, FUTEX, waker=ROOT)
+    run.thread(99).runs(2, WORK).waits(0.01, FUTEX, waker=ROOT)
+    assert run.parts() == {WORK_ROW: 2}
+
+
+def test_a_background_thread_that_is_joined_at_the_end_gets_only_that_wait() -> None:
+    run = CommandRun("app").runs(2, WORK).waits(0.2, FUTEX, waker=11).runs(0.01)
+    run.thread(11).waits(2.2, SLEEP, app("heartbeat", 2))
+    assert run.parts() == {WORK_ROW: 2, "heartbeat (shop.py:2)": 0.2}
+
+
+def test_waiting_for_a_cpu_behind_its_own_threads_counts_for_their_function() -> None:
+    run = CommandRun("app").waits(1, KernelState.RUNNABLE).runs(1, WORK)
+    run.thread(11).runs(2, WORK).thread(12).runs(1, WORK)
+    assert run.parts() == {WORK_ROW: 2}
+
+
+def test_waiting_for_a_cpu_on_a_busy_host_is_a_row_but_not_the_headline() -> None:
+    run = CommandRun("app").waits(3, KernelState.RUNNABLE).runs(1, WORK)
+    assert run.parts() == {"waiting for a CPU": 3, WORK_ROW: 1}
+    assert run.diagnose().findings[0].headline == f"app took 4 s: 1 s computing in {WORK_ROW}"
