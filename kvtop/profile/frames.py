@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, replace
 from enum import IntEnum
+from functools import lru_cache
 
 from kvtop.profile.cython import source_name
 from kvtop.profile.demangle import CLONE_SUFFIX, MANGLED_PREFIXES, demangle
@@ -69,8 +70,13 @@ class Frame:
     def function(self) -> Frame:
         """The frame that all lines of a managed function have in common."""
         if self.line and self.kind is FrameKind.MANAGED:
-            return replace(self, line=0)
+            return _without_line(self)
         return self
+
+
+@lru_cache(maxsize=16384)
+def _without_line(frame: Frame) -> Frame:
+    return replace(frame, line=0)
 
 
 NO_PYTHON_FRAME = Frame("[no Python frame]", "python", FrameKind.NATIVE)

@@ -96,6 +96,16 @@ class StackTags(Generic[Tag]):
     """Whether the stack ends before the function in which its thread started."""
 
 
+@dataclass(frozen=True)
+class _StackTagger(Generic[Tag]):
+    tags_of: Callable[[Frame], frozenset[Tag]]
+
+    def __call__(self, table: StackTable, stack: int) -> StackTags[Tag]:
+        frames = map(table.frame, set(table.frames(stack)))
+        tags = frozenset[Tag]().union(*map(self.tags_of, frames))
+        return StackTags(tags, table.is_truncated(stack))
+
+
 def share_with(profile: Profile, functions: str) -> float:
     """Return the share (0..1) of the weight with a function that fully matches a regex."""
     table, matches = profile.table, re.compile(functions).fullmatch
@@ -109,16 +119,11 @@ def share_with(profile: Profile, functions: str) -> float:
 def count_by_tags(
     profile: Profile, tags_of: Callable[[Frame], frozenset[Tag]]
 ) -> Counter[StackTags[Tag]]:
-    """Tag every frame, and return the weight of each combination of tags."""
-    table = profile.table
-    tags = {frame: tags_of(table.frame(frame)) for frame in profile.frame_ids}
-    tagged = {frame for frame in profile.frame_ids if tags[frame]}
-    is_truncated = table.cached(StackTable.is_truncated)
+    """Return the weight of each combination of tags. ``tags_of`` identifies a cache of them."""
+    tags_of_stack = profile.table.cached(_StackTagger(tags_of))
     weights = Counter[StackTags[Tag]]()
     for stack, weight in profile.counts.items():
-        frames = tagged.intersection(table.frames(stack))
-        combined = frozenset(tag for frame in frames for tag in tags[frame])
-        weights[StackTags(combined, is_truncated(stack))] += weight
+        weights[tags_of_stack(stack)] += weight
     return weights
 
 

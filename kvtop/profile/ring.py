@@ -258,8 +258,8 @@ class SampleRing:
         if weight == "samples":
             return dict(Counter(self._select(filter, self._stacks)))
         counts: dict[int, int] = {}
-        for index, period in self._select_periods(filter):
-            stack = self._stacks[index]
+        stacks, periods = self._select(filter, self._stacks), self._select(filter, self._periods)
+        for stack, period in zip(stacks, periods, strict=True):
             counts[stack] = counts.get(stack, 0) + period
         return counts
 
@@ -267,13 +267,13 @@ class SampleRing:
         self, filter: SampleFilter = ALL_SAMPLES, weight: Weight = "samples"
     ) -> dict[Origin, dict[int, int]]:
         """Return separate `stack_counts` for each origin."""
+        origin_ids = self._select(filter, self._origin_column)
+        keys = zip(origin_ids, self._select(filter, self._stacks), strict=True)
         weights: dict[tuple[int, int], int] = {}
         if weight == "samples":
-            origin_ids = self._select(filter, self._origin_column)
-            weights = Counter(zip(origin_ids, self._select(filter, self._stacks), strict=True))
+            weights = Counter(keys)
         else:
-            for index, period in self._select_periods(filter):
-                key = self._origin_column[index], self._stacks[index]
+            for key, period in zip(keys, self._select(filter, self._periods), strict=True):
                 weights[key] = weights.get(key, 0) + period
         counts_by_origin: dict[Origin, dict[int, int]] = {}
         for (origin_id, stack), total in weights.items():
@@ -344,12 +344,6 @@ class SampleRing:
         low, high = self._index_range(filter)
         mask = self._origin_mask(low, high, self._for_shown_event(filter))
         return column[low:high] if mask is None else compress(column[low:high], mask)
-
-    def _select_periods(self, filter: SampleFilter) -> Iterator[tuple[int, int]]:
-        """Return the index and the period of each selected sample."""
-        low, high = self._index_range(filter)
-        indexes = self._select_indexes(low, high, self._for_shown_event(filter))
-        return ((index, self._periods[index]) for index in indexes)
 
     def _select_indexes(self, low: int, high: int, filter: SampleFilter) -> Iterable[int]:
         mask = self._origin_mask(low, high, filter)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 
 from kvtop.analysis.wall_time.frame_files import package_name
 from kvtop.profile.code_origin import CodeOrigin, code_origin, library_calls_at_leaf, library_name
@@ -103,6 +104,7 @@ def checks_out_connection(libraries: Iterable[Frame]) -> bool:
     return any(_POOL_CHECKOUT.fullmatch(frame.symbol) for frame in libraries)
 
 
+@lru_cache(maxsize=16384)
 def _is_managed_library(frame: Frame) -> bool:
     if frame.kind is not FrameKind.MANAGED:
         return False
@@ -111,6 +113,7 @@ def _is_managed_library(frame: Frame) -> bool:
     return not is_runtime_frame(frame) or "Semaphore" in frame.symbol
 
 
+@lru_cache(maxsize=16384)
 def _qualified_name(frame: Frame) -> str:
     """Return ``requests.Session.post`` for the frame of ``Session.post``."""
     if frame.kind is not FrameKind.MANAGED:
