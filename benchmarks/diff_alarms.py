@@ -34,6 +34,7 @@ from kvtop.compare.gate import Status
 from kvtop.compare.headline import headline, main_culprit
 from kvtop.compare.inputs import open_pair
 from kvtop.compare.model import Block, Pair, Run, Selection
+from kvtop.profile.model import Profile
 from kvtop.profile.stacks import StackTable, merge_counts
 from kvtop.profile.statistics import Estimate, Observation, difference, estimate
 
@@ -169,8 +170,10 @@ def detected_function(
             shares = [share, *((1 - share) * weight / sum(weights) for weight in weights)]
             shares[1] *= max(0.0, rng.gauss(1.0, bursts))
             drawn = rng.choices(stacks, shares, k=samples // 6)
-            blocks.append(Block(2.0, dict(Counter(drawn))))
-        whole = Block(12.0, merge_counts(block.counts for block in blocks))
+            blocks.append(Block(2.0, Profile.from_counts(table, dict(Counter(drawn)))))
+        whole = Block(
+            12.0, Profile.from_counts(table, merge_counts(block.profile.counts for block in blocks))
+        )
         runs.append(Run("run", whole, blocks, blocks))
     culprit = main_culprit(compare(Pair(runs[:1], runs[1:], table)))
     return "" if culprit is None else culprit.frame.symbol

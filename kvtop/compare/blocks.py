@@ -118,7 +118,7 @@ class BlockReader:
 
     def whole(self, start: float, end: float) -> Block:
         """Read a whole run, with the values that other commands show."""
-        block = Block(end - start, self._stacks(start, end).counts)
+        block = Block(end - start, self._stacks(start, end))
         rates = {
             name: combined_rate(counters, start, end) for name, counters in self._counters.items()
         }
@@ -139,7 +139,7 @@ class BlockReader:
     def block(self, start: float, end: float) -> Block:
         """Read one block. A sample at ``end`` belongs to the next one."""
         stacks = self._stacks(start, nextafter(end, -inf))
-        block = Block(end - start, stacks.counts)
+        block = Block(end - start, stacks)
         if stacks.runtime.share:
             replaced_samples = stacks.runtime.share * block.samples
             block.runtime_sample_ratio = stacks.runtime.effective_samples / replaced_samples

@@ -66,7 +66,8 @@ def command_timing(state: RunState, native_stacks_only: bool) -> Timing | None:
         on_cpu[state.table.stack_id([state.table.intern(NOT_SAMPLED)])] = not_sampled
 
     wait_weights = microseconds_by_stack(waits)
-    block = Block(command.wall_seconds, merge_counts([_microseconds(on_cpu), wait_weights]))
+    weights = merge_counts([_microseconds(on_cpu), wait_weights])
+    block = Block(command.wall_seconds, Profile.from_counts(state.table, weights, "us"))
     samples += round(sum(wait_weights.values()) / _MIN_MICROSECONDS)
     block.samples_per_weight = max(samples, 1) / max(block.samples, _MIN_MICROSECONDS)
     return Timing(
@@ -88,7 +89,9 @@ def profile_timing(profile: Profile) -> Timing | None:
     seconds = {stack: weight * seconds_per_weight for stack, weight in weights.get("", {}).items()}
     if not seconds:
         return None
-    block = Block(sum(seconds.values()), _microseconds(seconds))
+    block = Block(
+        sum(seconds.values()), Profile.from_counts(profile.table, _microseconds(seconds), "us")
+    )
     block.samples_per_weight = profile.sample_count / max(block.samples, 1)
     return Timing(block, is_cpu_only=measures_cpu_time(profile.meta.event))
 

@@ -10,6 +10,7 @@ from kvtop.fleet.clickhouse.batch import CPU_EVENT
 from kvtop.fleet.clickhouse.read import FleetReader, TimeSlice, open_fleet
 from kvtop.formats.model import ReadOptions
 from kvtop.profile.matching import move_stacks
+from kvtop.profile.model import Profile
 from kvtop.profile.stacks import StackTable, merge_counts
 from kvtop.util.histogram import Histogram
 
@@ -46,7 +47,11 @@ def fleet_run(reader: FleetReader, table: StackTable) -> Run:
     def block(parts: Sequence[TimeSlice]) -> Block:
         seconds = sum(part.coverage.seconds for part in parts)
         counts = merge_counts(part.nanoseconds for part in parts)
-        result = Block(seconds, counts, samples_per_weight=samples_per_weight)
+        result = Block(
+            seconds,
+            Profile.from_counts(profile.table, counts, "ns"),
+            samples_per_weight=samples_per_weight,
+        )
         if reader.event == CPU_EVENT:
             result.totals[CPU] = result.samples / _NS_PER_SECOND
         if not reason:
@@ -57,7 +62,7 @@ def fleet_run(reader: FleetReader, table: StackTable) -> Run:
     run = Run(reader.query.title, block(slices), blocks, blocks, "ns", reader.event, notes=notes)
     run.counts_requests = not reason
     run.host_count = reader.coverage.hosts
-    run.remap(move_stacks(profile.table, table, run.stacks))
+    run.remap(table, move_stacks(profile.table, table, run.stacks))
     return run
 
 

@@ -196,7 +196,8 @@ def group_change(
 
     before, after = (
         SampleCounts(
-            matching_samples(side.counts), [matching_samples(block.counts) for block in side.blocks]
+            matching_samples(side.counts),
+            [matching_samples(block.profile.counts) for block in side.blocks],
         )
         for side in normalizer.sides
     )
@@ -247,7 +248,7 @@ class _Side:
 
     @cached_property
     def _hotspots(self) -> list[list[Hotspot]]:
-        all_counts = (self.counts, *(block.counts for block in self.blocks))
+        all_counts = (self.counts, *(block.profile.counts for block in self.blocks))
         return [hotspots(self.pair.table, counts) for counts in all_counts]
 
 

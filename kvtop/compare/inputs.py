@@ -33,7 +33,7 @@ from kvtop.loader import load_profile
 from kvtop.profile.code_origin import is_compiled_python, is_package_code
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.matching import match_stacks, move_stacks
-from kvtop.profile.model import Profile, Split
+from kvtop.profile.model import Profile
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.scope import is_clock_event
 from kvtop.profile.stacks import StackTable, remap_counts
@@ -64,14 +64,14 @@ def open_pair(
     # Lines move between versions, so functions are matched without them.
     finder = hot_paths_for(table)
     hottest_lines = _hottest_lines(table, finder, before, after)
-    _remap(runs, match_stacks(table, _stacks(before), _stacks(after)))
+    _remap(runs, table, match_stacks(table, _stacks(before), _stacks(after)))
     if selection.everything:
         return Pair(before, after, table, hottest_lines, everything=True, per_run=per_run)
 
     attributed = shown_stacks(table, dict.fromkeys(_stacks(runs), 0) | total_counts(runs))
     detailed = {stack: _detailed_stack(table, stack, new) for stack, new in attributed.items()}
-    detailed_sides = [[run.remapped(detailed) for run in side] for side in (before, after)]
-    _remap(runs, attributed)
+    detailed_sides = [[run.remapped(table, detailed) for run in side] for side in (before, after)]
+    _remap(runs, table, attributed)
     unsymbolized = _unsymbolized_share(table, before), _unsymbolized_share(table, after)
     pair = Pair(before, after, table, hottest_lines, unsymbolized=unsymbolized, per_run=per_run)
     return replace(pair, detailed=replace(pair, before=detailed_sides[0], after=detailed_sides[1]))
@@ -110,9 +110,9 @@ def _frames(table: StackTable, stacks: Iterable[int]) -> set[int]:
     return {frame_id for stack in stacks for frame_id in table.frames(stack)}
 
 
-def _remap(runs: Iterable[Run], new_ids: Mapping[int, int]) -> None:
+def _remap(runs: Iterable[Run], table: StackTable, new_ids: Mapping[int, int]) -> None:
     for run in runs:
-        run.remap(new_ids)
+        run.remap(table, new_ids)
 
 
 def _hottest_lines(
@@ -194,7 +194,7 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     elif selection.skip:
         raise UsageError(f"--skip needs timestamps, which {shown_path} lacks; remove the option.")
     else:
-        whole = Block(profile.duration, dict(profile.groups(Split.NONE).get("", {})))
+        whole = Block(profile.duration, profile)
         whole.samples_per_weight = profile.sample_count / (whole.samples or 1)
         run = Run(short_name(path), whole, [whole], [replace(whole)], notes=profile.notes)
 
@@ -207,10 +207,10 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     if selection.everything:
         run.hidden_managed = _functions_missing_from(run, profile)
     run.is_recording = isinstance(profile, RecordedProfile)
-    run.remap(move_stacks(profile.table, table, run.stacks))
+    run.remap(table, move_stacks(profile.table, table, run.stacks))
     if timing is not None:
-        new_ids = move_stacks(profile.table, table, timing.block.counts)
-        timing.block.counts = remap_counts(timing.block.counts, new_ids)
+        new_ids = move_stacks(profile.table, table, timing.block.profile.counts)
+        timing.block.profile = timing.block.profile.remapped(table, new_ids)
         timing.waits = remap_counts(timing.waits, new_ids)
         run.timing = timing
     return run

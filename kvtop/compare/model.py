@@ -14,6 +14,7 @@ from statistics import fmean
 from kvtop.analysis.requests.evidence import MeasuredCause
 from kvtop.events import TASK_CLOCK, FunctionLocation, ThreadState
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.model import Profile
 from kvtop.profile.stacks import StackTable, merge_counts, remap_counts
 from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.state.sources import SourceIndex
@@ -83,8 +84,7 @@ class Block:
 
     seconds: float = 0.0
     """The length, or 0 if the profile has no timestamps."""
-    counts: Mapping[int, int] = field(default_factory=dict)
-    """The weight of each stack ID, in the run's unit."""
+    profile: Profile = field(default_factory=lambda: Profile(StackTable()))
     totals: dict[str, float] = field(default_factory=dict)
     """Counters: operations, CPU seconds and perf events."""
     gauges: dict[str, tuple[float, float]] = field(default_factory=dict)
@@ -99,7 +99,7 @@ class Block:
     @property
     def samples(self) -> int:
         """The total weight of all stacks."""
-        return sum(self.counts.values())
+        return self.profile.total
 
     def set_latencies(self, histogram: Histogram) -> None:
         """Set the gauges of `LATENCIES` to the percentiles of some requests."""
@@ -182,23 +182,25 @@ class Run:
     @property
     def stacks(self) -> set[int]:
         """The IDs of all stacks. A block can have some that the whole run lacks."""
-        return {stack for block in (self.whole, *self.stack_blocks) for stack in block.counts}
+        return {
+            stack for block in (self.whole, *self.stack_blocks) for stack in block.profile.counts
+        }
 
     def scale(self, factor: float, unit: str) -> None:
         """Convert all weights to another unit."""
         self.unit = unit
         for block in (self.whole, *self.stack_blocks):
-            block.counts = {stack: round(weight * factor) for stack, weight in block.counts.items()}
+            block.profile = block.profile.scaled(factor, unit)
             block.samples_per_weight /= factor
 
-    def remap(self, new_ids: Mapping[int, int]) -> None:
+    def remap(self, table: StackTable, new_ids: Mapping[int, int]) -> None:
         """Replace the stack IDs."""
         for block in (self.whole, *self.stack_blocks):
-            block.counts = remap_counts(block.counts, new_ids)
+            block.profile = block.profile.remapped(table, new_ids)
         if self.timing is not None:
             self.timing.waits = remap_counts(self.timing.waits, new_ids)
 
-    def remapped(self, new_ids: Mapping[int, int]) -> Run:
+    def remapped(self, table: StackTable, new_ids: Mapping[int, int]) -> Run:
         """Return a copy with other stack IDs."""
         copy = replace(
             self,
@@ -206,7 +208,7 @@ class Run:
             stack_blocks=[replace(block) for block in self.stack_blocks],
             timing=None if self.timing is None else replace(self.timing),
         )
-        copy.remap(new_ids)
+        copy.remap(table, new_ids)
         return copy
 
     def use_timing(self) -> None:
@@ -214,7 +216,7 @@ class Run:
         assert self.timing is not None
         timed = self.timing.block
         self.unit = "us"
-        self.whole.seconds, self.whole.counts = timed.seconds, timed.counts
+        self.whole.seconds, self.whole.profile = timed.seconds, timed.profile
         self.whole.samples_per_weight = timed.samples_per_weight
         if self.timing.cpu_seconds is not None:  # Counters cover only a part of the run.
             self.whole.totals[CPU] = self.timing.cpu_seconds
@@ -227,7 +229,7 @@ class Run:
 
 def total_counts(runs: Sequence[Run]) -> dict[int, int]:
     """Return the weight of each stack, summed over the runs."""
-    return merge_counts(run.whole.counts for run in runs)
+    return merge_counts(run.whole.profile.counts for run in runs)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from typing import Self
 from kvtop.events import pid_on_host
 from kvtop.profile.differences import is_difference, split_by_sign
 from kvtop.profile.ring import HOST_SEPARATOR, Origin, host_of
-from kvtop.profile.stacks import StackTable, merge_counts
+from kvtop.profile.stacks import StackTable, merge_counts, remap_counts
 from kvtop.profile.tree import Groups
 from kvtop.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 
@@ -114,6 +114,13 @@ class Profile:
     """The time that the samples stand for, if the weights are samples and it is known."""
     runtime: RuntimeNaming = field(default_factory=RuntimeNaming)
 
+    @classmethod
+    def from_counts(
+        cls, table: StackTable, counts: Mapping[int, int], unit: str = SAMPLES_UNIT
+    ) -> Self:
+        """Return the profile of stacks whose threads are unknown."""
+        return cls(table, ProfileMeta(unit=unit), {Origin(): dict(counts)})
+
     @cached_property
     def counts(self) -> Mapping[int, int]:
         """The weight of each stack ID, in all threads together."""
@@ -168,6 +175,11 @@ class Profile:
             for thread, counts in self.counts_by_thread.items()
         }
         return replace(self, meta=replace(self.meta, unit=unit), counts_by_thread=threads)
+
+    def remapped(self, table: StackTable, new_ids: Mapping[int, int]) -> Profile:
+        """Return only the weights, of all threads together, on other stacks of ``table``."""
+        threads = {Origin(): remap_counts(self.counts, new_ids)}
+        return Profile(table, self.meta, threads, runtime=self.runtime)
 
     def with_only(self, stacks: Set[int]) -> Self:
         """Return a copy without all other stacks."""

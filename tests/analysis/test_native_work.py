@@ -7,7 +7,6 @@ import pytest
 from kvtop.analysis.native_work import MIN_SHARE, TABLE_SCAN, recognize, share_of
 from kvtop.profile.frames import make_frame, managed_frame
 from kvtop.profile.model import Profile
-from kvtop.profile.ring import Origin
 from kvtop.profile.stacks import StackTable
 
 
@@ -18,7 +17,7 @@ def profile(stacks: dict[str, int]) -> Profile:
         names = (frame.partition(" in ") for frame in stack.split(";"))
         frames = [make_frame(symbol, library or "server") for symbol, _, library in names]
         counts[table.stack_id([table.intern(frame) for frame in frames])] = samples
-    return Profile(table, counts_by_thread={Origin(): counts})
+    return Profile.from_counts(table, counts)
 
 
 def described(stacks: dict[str, int]) -> tuple[str, float] | None:
@@ -71,7 +70,7 @@ def test_an_empty_profile_shows_nothing() -> None:
 def test_the_name_of_a_python_function_is_no_evidence() -> None:
     table = StackTable()
     stack = table.stack_id([table.intern(managed_frame("deflate", "/srv/prices.py"))])
-    assert recognize(Profile(table, counts_by_thread={Origin(): {stack: 10}})) is None
+    assert recognize(Profile.from_counts(table, {stack: 10})) is None
 
 
 @pytest.mark.parametrize(("surplus", "is_recognized"), [(0, True), (-1, False)])

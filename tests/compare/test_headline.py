@@ -10,6 +10,7 @@ from kvtop.compare.headline import headline
 from kvtop.compare.model import CPU, Block, Pair, Run
 from kvtop.compare.text import assessment
 from kvtop.profile.frames import managed_frame
+from kvtop.profile.model import Profile
 from kvtop.profile.stacks import StackTable, merge_counts
 
 BLOCKS = 10
@@ -21,10 +22,18 @@ def cpu_comparison(before: float, after: float) -> Comparison:
     counts = {table.stack_id([table.intern(managed_frame("parse", "/srv/shop.py", 7))]): 1000}
 
     def run(cores: float) -> Run:
-        blocks = [Block(1.0, counts, {CPU: cores + 0.01 * (n % 2)}) for n in range(BLOCKS)]
+        blocks = [
+            Block(1.0, Profile.from_counts(table, counts), {CPU: cores + 0.01 * (n % 2)})
+            for n in range(BLOCKS)
+        ]
         total = sum(block.totals[CPU] for block in blocks)
         return Run(
-            "shop", Block(BLOCKS, merge_counts([counts] * BLOCKS), {CPU: total}), blocks, blocks
+            "shop",
+            Block(
+                BLOCKS, Profile.from_counts(table, merge_counts([counts] * BLOCKS)), {CPU: total}
+            ),
+            blocks,
+            blocks,
         )
 
     return compare(Pair([run(before)], [run(after)], table), basis=Basis.SHARE)

@@ -12,6 +12,7 @@ from kvtop.compare.metrics import metric_changes
 from kvtop.compare.model import MEMORY, RUN_TIME, Block, Pair, Run, Selection
 from kvtop.compare.text import assessment
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.model import Profile
 from kvtop.profile.stacks import StackTable, merge_counts
 
 
@@ -47,7 +48,11 @@ def test_python_functions_use_the_runtime_sample_count() -> None:
     # The program waited for a CPU most of the time, so perf has few samples of it.
     runs = []
     for counts in ((10, 80, 10), (20, 60, 20)):
-        block = Block(12.0, dict(zip(stacks, counts, strict=True)), runtime_sample_ratio=10.0)
+        block = Block(
+            12.0,
+            Profile.from_counts(table, dict(zip(stacks, counts, strict=True))),
+            runtime_sample_ratio=10.0,
+        )
         runs.append(Run("run", block, [block], [block]))
     pair = Pair(runs[:1], runs[1:], table)
     changes = function_changes(Normalizer(pair, Basis.SHARE))
@@ -57,12 +62,12 @@ def test_python_functions_use_the_runtime_sample_count() -> None:
 
 
 def test_different_sampling_periods_give_equal_rates() -> None:
-    blocks = [Block(2.0, {0: samples}) for samples in (200, 2000)]
+    table = StackTable()
+    blocks = [Block(2.0, Profile.from_counts(table, {0: samples})) for samples in (200, 2000)]
     runs = [
         Run("run", block, [block], [block], event="cycles", period=period)
         for block, period in zip(blocks, (1e6, 1e5), strict=True)
     ]
-    table = StackTable()
     assert table.stack_id([table.frame_id("f", "/bin/x")]) == 0
     normalizer = Normalizer(Pair(runs[:1], runs[1:], table), Basis.SECOND)
     change = normalizer.compare(SampleCounts(200, [200]), SampleCounts(2000, [2000]), [0])
@@ -71,7 +76,7 @@ def test_different_sampling_periods_give_equal_rates() -> None:
 
 
 def test_times_do_not_depend_on_the_sampling_rate() -> None:
-    block = Block(2.0, {0: 100})
+    block = Block(2.0, Profile.from_counts(StackTable(), {0: 100}))
     runs = [Run("run", block, [block], [block], unit="ns", period=p) for p in (1e7, 1e6)]
     assert Pair(runs[:1], runs[1:], StackTable()).period_ratio == 1
 
@@ -105,9 +110,17 @@ def test_start_up_is_not_mistaken_for_noise() -> None:
     ]
 
     def run_with_steady_counts(load: int, build: int) -> Run:
-        start_up = Block(2.0, {stacks[0]: 100})
-        blocks = [start_up, *(Block(2.0, {stacks[1]: load, stacks[2]: build}) for _ in range(5))]
-        whole = Block(12.0, merge_counts(block.counts for block in blocks))
+        start_up = Block(2.0, Profile.from_counts(table, {stacks[0]: 100}))
+        blocks = [
+            start_up,
+            *(
+                Block(2.0, Profile.from_counts(table, {stacks[1]: load, stacks[2]: build}))
+                for _ in range(5)
+            ),
+        ]
+        whole = Block(
+            12.0, Profile.from_counts(table, merge_counts(block.profile.counts for block in blocks))
+        )
         return Run("run", whole, blocks, blocks)
 
     pair = Pair([run_with_steady_counts(70, 30)], [run_with_steady_counts(45, 55)], table)

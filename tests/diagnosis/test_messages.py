@@ -160,7 +160,6 @@ from kvtop.events import (
 from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.profile.interpreters import RUBY
 from kvtop.profile.model import Profile
-from kvtop.profile.ring import Origin
 from kvtop.profile.stacks import StackTable
 from kvtop.state.leadership import Election
 from kvtop.symbols.runtimes import RUNTIMES
@@ -441,7 +440,7 @@ def tables(*functions: AppFunction) -> Tables:
         if state not in (ThreadState.STOPPED, ThreadState.UNOBSERVED)
         if state not in (ThreadState.KERNEL, ThreadState.INPUT)  # Only requests have these.
     ]
-    profile = Profile(StackTable(), counts_by_thread={Origin(): {0: 1000}})
+    profile = Profile.from_counts(StackTable(), {0: 1000})
     return Tables(cpu=lambda: CpuFunctions(functions, profile), waits=lambda: waits)
 
 

@@ -35,7 +35,7 @@ from kvtop.events import (
 )
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_event_loop, is_package_code
 from kvtop.profile.model import Profile
-from kvtop.profile.ring import Origin, SampleFilter, SampleRing
+from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.stacks import merge_counts
 from kvtop.state.run_state import RunState
 
@@ -255,7 +255,7 @@ def _with_native_work(
 ) -> MeasuredCause:
     if sum(counts.values()) < MIN_SAMPLES:
         return evidence
-    profile = Profile(state.table, counts_by_thread={Origin(): dict(counts)})
+    profile = Profile.from_counts(state.table, counts)
     work = recognize(profile)
     if work is not None and work.share < MIN_SHARE_OF_NATIVE_WORK:
         work = None

@@ -18,7 +18,6 @@ from kvtop.diagnosis.units import Unit
 from kvtop.events import KernelState, Marker
 from kvtop.profile.hotspots import share_with
 from kvtop.profile.model import Profile
-from kvtop.profile.ring import Origin
 from kvtop.profile.stacks import merge_counts
 
 
@@ -94,9 +93,7 @@ class SlowImports(BottleneckRule):
         others = {process.pid for process in snapshot.program.processes} - bottleneck.pids
         profiles = snapshot.profile_of(others), snapshot.children.profile
         counts = (profile.counts for profile in profiles)
-        children = Profile(
-            snapshot.stacks.app_stacks.table, counts_by_thread={Origin(): merge_counts(counts)}
-        )
+        children = Profile.from_counts(snapshot.stacks.app_stacks.table, merge_counts(counts))
         share = share_with(children, cls.IMPORT_FUNCTIONS)
         if not checks.passes(cls.MIN_CPU_SHARE, share):
             return None
