@@ -198,7 +198,7 @@ def test_an_interpreter_without_python_frames_shows_native_functions(tmp_path: P
     hot = next(section for section in report.sections if section.id == "functions").blocks
     functions = hot[1]
     assert isinstance(functions, Table)
-    assert [row[4] for row in functions.rows][:2] == ["_PyEval_EvalFrameDefault", "python3"]
+    assert [row[4] for row in functions.rows][:2] == ["_PyEval_EvalFrameDefault", "main"]
 
 
 def test_one_command_writes_a_report_and_what_flame_writes(recording: Path, tmp_path: Path) -> None:
