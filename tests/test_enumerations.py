@@ -8,14 +8,22 @@ from enum import Enum
 from functools import cache
 from importlib import import_module
 from pathlib import Path
+from typing import get_args
 
 import kvtop
+from kvtop.events import STALL_NAMES, StepState
 
 INTENTIONALLY_PARTIAL = {
     "_SINGLE_EVENT_READERS",  # The other formats need options.
     "GROUP_NAMES",  # It has only the groupings that the user can choose.
 }
 """Tables that are never indexed with a missing member, although no ``in`` check shows that."""
+KEYED_BY_SOME_STATES = {
+    ("kvtop.diagnosis.messages.requests", "_STALLS"): set(STALL_NAMES),
+    ("kvtop.diagnosis.messages.requests", "RECOMMENDATIONS"): set(STALL_NAMES),
+    ("kvtop.diagnosis.messages.endpoints", "_RECOMMENDATIONS"): set(get_args(StepState)),
+}
+"""The keys that these tables need."""
 PACKAGE = Path(kvtop.__file__).parent
 SOURCES = {
     ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts): path
@@ -58,11 +66,13 @@ def dict_literals(module: str) -> Iterator[tuple[str, ast.Dict]]:
             yield ast.unparse(target), node.value
 
 
-def missing_members(module: str, table: ast.Dict) -> set[str]:
+def missing_members(module: str, name: str, table: ast.Dict) -> set[str]:
     """Return the enum members that a dict lacks. The set is empty if its keys are not an enum's."""
     keys = [key for key in table.keys if isinstance(key, ast.Attribute)]
     if not keys or len(keys) < len(table.keys):
         return set()
+    if needed := KEYED_BY_SOME_STATES.get((module, name)):
+        return {member.name for member in needed} - {key.attr for key in keys}
     enum = getattr(import_module(module), ast.unparse(keys[0].value), None)
     if not isinstance(enum, type) or not issubclass(enum, Enum):
         return set()
@@ -73,7 +83,7 @@ def test_tables_keyed_by_an_enum_cover_all_its_members() -> None:
     lookups = {table for module in SOURCES for table in unchecked_lookups(module)}
 
     missing = {
-        (module, name): missing_members(module, table)
+        (module, name): missing_members(module, name, table)
         for module in SOURCES
         for name, table in dict_literals(module)
         if (module, name) in lookups and name not in INTENTIONALLY_PARTIAL

@@ -39,24 +39,18 @@ class SendingSession(LocalSession):
         if isinstance(event, Batch):
             self._send_samples(event)
             return
-        if isinstance(event, ThreadObservations):
-            self._send_observations(event)
-            return
         if isinstance(event, TargetsChanged):
             self._retarget(event.targets)
         self.state.apply(event)
         if isinstance(event, PipelineStats) and self._dropped_samples:
             event = self._with_dropped_samples(event)
+        if isinstance(event, ThreadObservations) and self.outbox.backlog > MAX_BACKLOG_BYTES:
+            event = replace(event, intervals=())
         self._send(event)
 
     def _send(self, event: Event) -> None:
         for line in encode_event(event, self._encoder):
             self.outbox.put(line)
-
-    def _send_observations(self, observations: ThreadObservations) -> None:
-        lives = replace(observations, intervals=())
-        self.state.apply(lives)
-        self._send(lives if self.outbox.backlog > MAX_BACKLOG_BYTES else observations)
 
     def _with_dropped_samples(self, stats: PipelineStats) -> PipelineStats:
         issue = StackIssue(

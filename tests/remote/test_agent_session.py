@@ -8,11 +8,22 @@ from typing import Any
 import pytest
 
 from kvtop.config.settings import Config
-from kvtop.events import PipelineStats, SampleBatch, StackIssueKind, StackSample
+from kvtop.events import (
+    KernelState,
+    PipelineStats,
+    Precision,
+    SampleBatch,
+    StackIssueKind,
+    StackSample,
+    ThreadExit,
+    ThreadInterval,
+    ThreadObservations,
+)
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.codec import Decoder
 from kvtop.recording.samples import SampleDecoder
+from kvtop.recording.threads import decode_observations
 from kvtop.remote.agent import AgentSession, pack_options
 from kvtop.remote.messages import RESET, Outbox
 from kvtop.remote.sending import MAX_BACKLOG_BYTES
@@ -86,6 +97,17 @@ def test_samples_dropped_on_a_slow_connection_are_counted_as_lost(session: Agent
     assert stats.lost == STATS.lost + 7
     (issue,) = stats.stack_issues
     assert (issue.kind, issue.object, issue.samples) == (StackIssueKind.LOST, "ssh", 7)
+
+
+def test_a_slow_connection_gets_life_events_but_no_intervals(session: AgentSession) -> None:
+    session.outbox.backlog = MAX_BACKLOG_BYTES + 1
+    ran = ThreadInterval(7, 7, 1.0, 2.0, 1.0, KernelState.RUNNING, Precision.TRACED)
+    exits = (ThreadExit(2.0, 7, 7),)
+
+    session.emit(ThreadObservations(2.0, (ran,), exits))
+
+    (message,) = take_messages(session)
+    assert decode_observations(message, Decoder()) == ThreadObservations(2.0, (), exits)
 
 
 def test_only_options_that_concern_the_host_are_forwarded() -> None:
