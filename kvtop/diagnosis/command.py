@@ -8,7 +8,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from kvtop.analysis.command.parts import Elsewhere, InChildren, InFunction, RunAccount, RunPart
+from kvtop.analysis.command.parts import (
+    MIN_NOTABLE_SECONDS,
+    Elsewhere,
+    InChildren,
+    InFunction,
+    RunAccount,
+    RunPart,
+)
 from kvtop.diagnosis.context import Context, Wait
 from kvtop.diagnosis.detection import Detection
 from kvtop.diagnosis.messages.command import part_headline, run_headline
@@ -25,8 +32,8 @@ from kvtop.diagnosis.statement import Tables
 from kvtop.events import ThreadState
 from kvtop.util.formatting import plural
 
-MIN_SECONDS_OF_FINDING = 0.03
-"""Nobody notices a shorter part, and it has hardly any samples."""
+MAX_SECONDS_OF_SMALL_TASK = 0.1
+"""Starting a process takes a few milliseconds, which does not matter if it then runs longer."""
 MIN_SAMPLES_WITHOUT_CAVEAT = 100
 """With fewer, a share is uncertain by more than ten points."""
 
@@ -46,9 +53,10 @@ def command_findings(
     """Return a finding for each large part of the run, and then the other specific problems."""
     tables = replace(tables, waits=lambda: ())  # A wait is stated in seconds of the run instead.
     others = [problem for problem in problems if not _is_inside_child(problem, account)]
+    others = [problem for problem in others if not _is_harmless_churn(problem, account.main_part)]
     findings = []
     for part in sorted(account.parts, key=lambda part: part is not account.main_part):
-        if part.seconds < MIN_SECONDS_OF_FINDING or not account.stands_out(part):
+        if part.seconds < MIN_NOTABLE_SECONDS or not account.stands_out(part):
             continue
         explanation = next((problem for problem in others if _explains(problem, part)), None)
         if explanation is not None:
@@ -79,6 +87,15 @@ def _is_inside_child(problem: Detection, account: RunAccount) -> bool:
         problem.evaluation.reject("it is inside of a child command")
         return True
     return False
+
+
+def _is_harmless_churn(problem: Detection, main: RunPart) -> bool:
+    if problem.kind is not Kind.PROCESSES or not isinstance(main, InChildren):
+        return False
+    if main.lifetime_seconds / len(main.spans) <= MAX_SECONDS_OF_SMALL_TASK:
+        return False
+    problem.evaluation.reject("the run waited for commands that are slow by themselves")
+    return True
 
 
 def _only_says_where(problem: Detection) -> bool:

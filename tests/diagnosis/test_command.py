@@ -96,6 +96,19 @@ def test_a_pipeline_is_explained_by_its_slow_stage(knows_wakers: bool) -> None:
     assert run.parts() == {"xz": 2}
 
 
+@with_and_without_wakers
+def test_a_producer_that_keeps_ahead_of_its_consumer_gets_no_time(knows_wakers: bool) -> None:
+    run = CommandRun("sh pipe.sh", knows_wakers).waits(2, CHILD, waker=20).waits(0.01, CHILD)
+    run.process(20, "seq").runs(1).waits(1, KernelState.PIPE, waker=21).process(21, "xz").runs(2.01)
+    assert run.parts() == {"xz": 2}
+
+
+def test_a_command_that_is_over_at_once_is_not_blamed_for_anything() -> None:
+    diagnosis = CommandRun("true").runs(0.01, WORK).diagnose()
+    assert diagnosis.summary is not None
+    assert (diagnosis.summary.text, diagnosis.findings) == ("true took 10 ms", ())
+
+
 def test_a_wrapped_program_with_source_lines_gets_its_functions() -> None:
     run = CommandRun("sh start.sh").waits(2, CHILD).process(20, "python3 shop.py").runs(2, WORK)
     assert run.parts() == {WORK_ROW: 2}

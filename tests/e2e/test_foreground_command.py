@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from corpus.case import GROUPS
+from kvtop.collectors.perf.short_run import FAST_FREQUENCY
 from kvtop.linux.procfs import process_exists
 from kvtop.recording.reader import Recording
 from tests.collectors.helpers import KVTOP, kvtop, needs_perf
@@ -128,3 +131,32 @@ def test_a_duration_ends_the_descendants_of_a_command_on_a_terminal(tmp_path: Pa
 
         assert terminal.wait_exit() == 0
         assert not process_exists(child)
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.skipif(shutil.which("g++") is None, reason="needs g++")
+def test_a_quarter_of_a_second_is_enough_for_an_inlined_function_and_its_line(
+    tmp_path: Path,
+) -> None:
+    source, program = GROUPS / "timeline" / "stress.cpp", tmp_path / "stress"
+    subprocess.run(["g++", "-g", "-O2", "-pthread", "-o", program, source], check=True)
+
+    report = json.loads(kvtop("--once", "--json", "--full", "--", program, "500").stdout)
+
+    first, command = report["findings"][0], report["command"]
+    assert (first["function"], first["line"]) == ("SimpleStressTester::SortBlock", 39)
+    assert report["profile"]["stream"]["frequency"] == FAST_FREQUENCY
+    seconds = sum(part["seconds"] for part in command["parts"])
+    assert seconds == pytest.approx(command["wall_seconds"], abs=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "has_tables"), [((), False), (("--full",), True)])
+def test_the_tables_of_functions_are_one_option_away(
+    options: tuple[str, ...], has_tables: bool
+) -> None:
+    result = kvtop("--once", *options, "--", sys.executable, "-c", "sum(range(10**7))")
+
+    assert " took " in result.stderr
+    assert ("SELF" in result.stderr) is has_tables

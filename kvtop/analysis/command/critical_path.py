@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from kvtop.analysis.command.family import Family
 from kvtop.analysis.timeline import Timeline
-from kvtop.analysis.wall_time.slices import Slice, seconds_by
+from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.events import KernelState, OnChild, OnFutex, OnTimer, ThreadInterval, ThreadState
 from kvtop.state.threads import ObservedThread
 
@@ -108,7 +108,11 @@ def critical_path(
     timeline: Timeline, family: Family, slices: Mapping[int, Sequence[Slice]]
 ) -> dict[int, ThreadOnPath]:
     """Return the path by TID. Time that it lacks was not observed. ``slices`` are by TID."""
-    walk = _Walk(family)
+    cpu_seconds = {
+        tid: total_seconds(piece for piece in slices.get(tid, ()) if piece.channel in _COMPUTING)
+        for tid in family.threads
+    }
+    walk = _Walk(family, cpu_seconds)
     for step in _steps(timeline, family, slices):
         _rank_threads(step)
         walk.assign(step, (family.root.pid,), step.end - step.start)
@@ -227,11 +231,13 @@ def _rank_threads(step: _Step) -> None:
 class _Walk:
     """Passes the time of steps along the threads' waits."""
 
-    def __init__(self, family: Family) -> None:
+    def __init__(self, family: Family, cpu_seconds: Mapping[int, float]) -> None:
         self.path = defaultdict[int, ThreadOnPath](ThreadOnPath)
         self._family = family
         self._joined = {tid: _joined(family, thread) for tid, thread in family.threads.items()}
-        self._stragglers = {tid: _stragglers(joined) for tid, joined in self._joined.items()}
+        self._stragglers = {
+            tid: _stragglers(joined, cpu_seconds) for tid, joined in self._joined.items()
+        }
 
     def assign(self, step: _Step, chain: tuple[int, ...], offered: float) -> float:
         """Offer seconds to the last of a chain of waiting threads. Return how many it explains."""
@@ -297,14 +303,23 @@ def _joined(family: Family, creator: ObservedThread) -> dict[int, ObservedThread
     return {thread.tid: thread for thread in sorted(outlived, key=lambda thread: thread.end)}
 
 
-def _stragglers(joined: dict[int, ObservedThread]) -> list[int]:
-    """Return the children that held their creator up from their start on. They do not overlap."""
+def _stragglers(joined: dict[int, ObservedThread], cpu_seconds: Mapping[int, float]) -> list[int]:
+    """Return the children that held their creator up from their start on. They do not overlap.
+
+    Of children that end together, as in a pipeline, it is the first, or a clearly busier one.
+    """
     by_exit = list(joined.values())
-    stragglers, explained_since = [], inf
+    stragglers, together, explained_since = [], [], inf
     for index, child in reversed(list(enumerate(by_exit))):
-        alone = child.end - by_exit[index - 1].end if index else inf
-        is_late = alone >= MIN_SHARE_AWAITED_ALONE * (child.end - child.start)
-        if is_late and child.end <= explained_since:
-            stragglers.append(child.tid)
-            explained_since = child.start
+        if child.end > explained_since:
+            continue
+        together.append(child)
+        margin = MIN_SHARE_AWAITED_ALONE * (child.end - child.start)
+        if index and child.end - by_exit[index - 1].end < margin:
+            continue
+        busiest = max(together, key=lambda thread: cpu_seconds.get(thread.tid, 0.0))
+        lead = cpu_seconds.get(busiest.tid, 0.0) - cpu_seconds.get(child.tid, 0.0)
+        straggler = busiest if lead > margin else child
+        stragglers.append(straggler.tid)
+        together, explained_since = [], straggler.start
     return stragglers

@@ -9,6 +9,9 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import MIN_SELF_SHARE, HotPath
 from kvtop.events import ThreadState
 
+MIN_NOTABLE_SECONDS = 0.03
+"""Nobody notices a shorter part, and it has hardly any samples."""
+
 
 @dataclass(frozen=True)
 class InFunction:

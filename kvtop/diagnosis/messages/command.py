@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvtop.analysis.command.parts import (
+    MIN_NOTABLE_SECONDS,
     Elsewhere,
     InChildren,
     InFunction,
@@ -33,7 +34,7 @@ def run_headline(account: RunAccount) -> str:
     """Return ``pytest took 3.2 s: 1.5 s sleeping in backoff (shop.py:3)``."""
     program = safe_text(account.program, _MAX_PROGRAM_LENGTH) or "The command"
     took = f"{program} took {duration_text(account.seconds)}"
-    if account.main_part.state is None:
+    if account.main_part.state is None or account.main_part.seconds < MIN_NOTABLE_SECONDS:
         return took
     return part_headline(account.main_part, f"{took}: ")
 
