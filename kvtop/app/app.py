@@ -19,8 +19,10 @@ from kvtop.events.trace import TraceView
 from kvtop.profile.frames import Frame
 from kvtop.profile.scope import Scope, TimeRange, shown_event
 from kvtop.session.base import Session
+from kvtop.util.sanitize import safe_text
 from kvtop.widgets.dialogs import YES_OR_NO, AskScreen, TextScreen
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS, Key
+from kvtop.widgets.toolkit.line import shorten
 from kvtop.widgets.toolkit.pane import LineWidget
 from kvtop.workload.supervisor.protocol import Fault
 
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
 _FIRST_DATA_INTERVAL, _FIRST_DATA_TIMEOUT = 0.02, 10.0  # seconds
 _CLUSTER_CHECK_INTERVAL = 0.25
 """Seconds. A lost quorum must not wait for the next refresh, which may be ten seconds away."""
+_MAX_THREAD_NAME_WIDTH = 20
 _SCREEN_BY_VIEW = {
     "wall_clock": "all_time",
     "off_cpu": "waits",
@@ -124,8 +127,8 @@ class KvtopApp(SessionApp):
         """Open a screen, or return to the one of its class that is already open."""
         assert isinstance(screen, ProfileScreen)
         if self.opened(type(screen)) is None:
-            screen.set_banner(self.banner)
             self.push_screen(screen, self._refresh_after_repaint)
+            screen.set_banner(self.banner)
 
     def _refresh_after_repaint(self, _result: None) -> None:
         """Show the uncovered screen as it was, and only then spend time on its new data."""
@@ -156,9 +159,15 @@ class KvtopApp(SessionApp):
         self.scope = scope
         self.top.on_scope_changed()
 
+    def select_threads(self, tids: frozenset[int] | None, name: str = "") -> None:
+        """Show the stacks of only some threads, or of all for None."""
+        self.thread_name = shorten(safe_text(name), _MAX_THREAD_NAME_WIDTH)
+        self.set_scope(self.scope.of_threads(tids))
+
     def set_label(self, label: str | None) -> None:
         """Limit all views to one process, or show all processes if ``label`` is None."""
         self.label = label
+        self.scope = self.scope.of_threads(None)
         self.top.on_scope_changed()
 
     # Global keys

@@ -21,6 +21,7 @@ class SessionApp(ScreenApp):
         self.saved_paths = session.saved_paths
         self.scope = Scope(session.config.window)
         self.label: str | None = None
+        self.thread_name = ""
         self.paused = False
 
     @property
@@ -32,6 +33,8 @@ class SessionApp(ScreenApp):
     def banner(self) -> str:
         """The notice at the right end of the footer, such as REC or PAUSED."""
         text = self.session.banner
+        if self.scope.tids is not None and not self.top.HAS_HEADER:
+            text += f" only {self.thread_name} "
         return f"{text} PAUSED (space resumes) " if self.paused else text
 
     def tick(self) -> None:

@@ -62,7 +62,9 @@ class Header(Pane, can_focus=False):
     def _items(self) -> list[_Item]:
         state, viewer = self.state, self._viewer
         items = self._state()
-        if viewer.label is not None:
+        if viewer.scope.tids is not None:
+            items.append(_Item(f" only {viewer.thread_name} (esc: all) ", "brand"))
+        elif viewer.label is not None:
             items.append(_Item(f" only {safe_text(viewer.label)} (esc: all) ", "brand"))
         items.append(_Item(f"up {moment(state.newest - state.info.started)[1:]}", rank=1))
         if state.pipeline is not None:

@@ -50,6 +50,7 @@ KEYS = (
     Key("escape", "back", "Go back", "back"),
     Key("f", "open('flamegraph')", "Take a flamegraph snapshot of CPU time", "flamegraph"),
     Key("s", "save", "Save the flamegraph as SVG", "save SVG"),
+    Key("H", "open('threads')", "Show each thread's states over time", "threads", rank=1),
     Key("r,W", "open('requests')", "Show the slowest requests", "requests", rank=3),
     Key("t,T", "open('time')", "Show the timeline and choose a moment", "timeline", rank=4),
     Key("w,o", "open('waits')", "Show a flamegraph of off-CPU time", "waits", rank=6),

@@ -50,6 +50,15 @@ class RunViewer(Viewer, Protocol):
     session: Session
     baseline: Baseline | None
     paused: bool
+    thread_name: str
+    """What to call the threads that the scope selects."""
+
+    @property
+    def top(self) -> Screen[None]:
+        """The topmost screen that is not a dialog."""
+
+    def select_threads(self, tids: frozenset[int] | None, name: str = "") -> None:
+        """Show the stacks of only some threads, or of all for None."""
 
     def inject(self, fault: Fault) -> None:
         """Inject a fault into the cluster, or tell the user why that is not possible."""

@@ -23,6 +23,7 @@ SCREENS = {
     "all_time": "flamegraph",
     "time": "timeline",
     "requests": "requests",
+    "threads": "threads",
 }
 """Name of a screen -> module in this package, whose ``show(viewer, name)`` opens it."""
 Command = tuple[str, str, Callable[[], object]]  # key, text, and what it runs
@@ -32,6 +33,8 @@ class ProfileScreen(DismissesOnce, HasKeys, Screen[None]):
     """A view of the run. The application refreshes it and forwards the global keys to it."""
 
     BLANK = True
+    HAS_HEADER: ClassVar[bool] = False
+    """Whether a header says which threads are selected. If not, the footer does."""
     FOOTER_LABELS: ClassVar[Mapping[str, str]] = {}
     """Footer labels of global keys that differ on this screen; '' hides the key."""
 

@@ -63,6 +63,7 @@ class DashboardScreen(ProfileScreen):
     """Places its panes by `dashboard_layout`, and refreshes those that are visible."""
 
     AUTO_FOCUS = None
+    HAS_HEADER = True
     FOOTER_LABELS: ClassVar[dict[str, str]] = {"enter": "", "esc": ""}
     KEYS: ClassVar[tuple[Key, ...]] = (
         Key(
@@ -237,7 +238,7 @@ class DashboardScreen(ProfileScreen):
 
     @override
     def back(self) -> None:
-        """Undo the newest of these: search, zoom, maximizing, one target, a chosen time."""
+        """Undo the newest of these: search, zoom, maximizing, threads, a target, a time."""
         viewer = self.viewer
         tables = self.perf_top, self.targets, self.routes
         if any(table.pattern is not None for table in tables):
@@ -249,6 +250,8 @@ class DashboardScreen(ProfileScreen):
             return
         elif self.maximized_slot is not None:
             self._set_maximized(None)
+        elif viewer.scope.tids is not None:
+            viewer.select_threads(None)
         elif viewer.label is not None:
             viewer.set_label(None)
         elif viewer.scope.range is not None and not viewer.paused:

@@ -235,6 +235,15 @@ class LiveTable(Pane, Generic[Item]):
         """Return the columns that fit into the pane, each with its width."""
         return fit_columns(self.columns(), self.inner_width)
 
+    def cells_of(self, key: str) -> range:
+        """Return where a column was drawn in each line; empty if it was not."""
+        left = 0
+        for column, cells in self._column_widths:
+            if column.key == key:
+                return range(left, left + cells)
+            left += cells + _COLUMN_GAP
+        return range(0)
+
     @property
     def has_titles(self) -> bool:
         """Whether the first line names the columns."""

@@ -1,0 +1,109 @@
+"""The threads screen: each thread's states over time, above the profile of the selected ones."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from textual.app import ComposeResult
+from typing_extensions import override
+
+from kvtop.app.screens.base import PaneScreen
+from kvtop.app.screens.dashboard import DashboardPane, FlamegraphPane
+from kvtop.widgets.header import Header
+from kvtop.widgets.key_bar import KeyBar
+from kvtop.widgets.keys import Key
+from kvtop.widgets.perf_top import PerfTopPane
+from kvtop.widgets.threads import ThreadsPane
+from kvtop.widgets.viewer import RunViewer
+
+_BORDER_AND_TITLE_LINES = 3
+_MIN_HEIGHT_FOR_FLAMEGRAPH = 36
+
+
+class ThreadsScreen(PaneScreen):
+    """What is selected here applies to all screens, until escape clears it."""
+
+    SEARCH = "Search threads"
+    AUTO_FOCUS = "ThreadsPane"
+    HAS_HEADER = True
+    FOOTER_LABELS: ClassVar[dict[str, str]] = {"enter": "source", "H": "close"}
+    DEFAULT_CSS = """
+    ThreadsScreen {
+        & > ThreadsPane { max-height: 55%; }
+        & > PerfTopPane, & > FlamegraphPane { height: 1fr; }
+    }
+    """
+    viewer: RunViewer
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer)
+        self.header = Header(viewer)
+        self.pane = self.threads = ThreadsPane(viewer)
+        self.perf_top = PerfTopPane(viewer)
+        self.flamegraph = FlamegraphPane(viewer)
+        self._rows = 1
+        """The most rows that the table has needed. It never shrinks, so nothing jumps."""
+
+    @override
+    def compose(self) -> ComposeResult:
+        yield from (self.header, self.threads, self.perf_top, self.flamegraph, KeyBar())
+
+    def on_resize(self) -> None:
+        """Lay the panes out for the new size."""
+        self.refresh_data()
+
+    @override
+    def refresh_data(self) -> None:
+        self.flamegraph.display = self.app.size.height >= _MIN_HEIGHT_FOR_FLAMEGRAPH
+        for pane in self.header, self.threads, self.perf_top, self.flamegraph:
+            if pane.is_mounted and pane.display:
+                pane.refresh_data()
+        self._rows = max(self._rows, len(self.threads.items))
+        self.threads.styles.height = _BORDER_AND_TITLE_LINES + self._rows
+
+    @override
+    def on_scope_changed(self) -> None:
+        self.refresh_data()
+        self.threads.follow_scope()
+        self.threads.redraw()
+        self.show_hints()
+
+    @property
+    def _has_selection(self) -> bool:
+        scope = self.viewer.scope
+        return scope.tids is not None or (scope.range is not None and not self.viewer.paused)
+
+    @override
+    def footer_label(self, key: Key) -> str:
+        if key.label == "esc" and self._has_selection:
+            return "clear"
+        return super().footer_label(key)
+
+    @override
+    def open_selection(self) -> None:
+        if isinstance(self.focused, DashboardPane):
+            self.focused.open_selection()
+
+    @override
+    def back(self) -> None:
+        """Undo the first of these: search, zoom, selected threads, a selected time. Then close."""
+        viewer = self.viewer
+        if self.threads.pattern is not None:
+            self.threads.set_filter(None)
+        elif self.flamegraph.zoom_out():
+            return
+        elif viewer.scope.tids is not None:
+            self.threads.scroll_home(animate=False)
+            viewer.select_threads(None)
+        elif self._has_selection:
+            viewer.set_scope(viewer.scope.limited_to(None))
+        else:
+            self.dismiss()
+
+
+def show(viewer: RunViewer, name: str) -> None:
+    """Open the threads screen, or close it and keep its selection."""
+    if isinstance(viewer.top, ThreadsScreen):
+        viewer.top.dismiss()
+    else:
+        viewer.open_screen(ThreadsScreen(viewer))

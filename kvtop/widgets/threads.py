@@ -1,0 +1,380 @@
+"""The threads pane: a row for each thread or pool, with its states over time."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import groupby
+from typing import ClassVar, NamedTuple
+
+from textual import events
+from typing_extensions import override
+
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.analysis.thread_groups import MainActivity, ThreadGroup, ThreadOverview
+from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.diagnosis.messages.phrases import function_location, function_name
+from kvtop.events import pid_on_host
+from kvtop.profile.scope import TimeRange
+from kvtop.util.formatting import clock, span_text
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.keys import Key
+from kvtop.widgets.toolkit.border import Label, key_label
+from kvtop.widgets.toolkit.line import Span, fit, shorten, width_of
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, widened
+from kvtop.widgets.tracks import cpu_text, shown_time
+from kvtop.widgets.viewer import RunViewer
+
+
+class _Glyph(NamedTuple):
+    character: str
+    style: str
+    meaning: str
+
+
+_CPU = _Glyph("█", "third", "CPU")
+_RUN_QUEUE = _Glyph("▓", "bad", "run queue")
+_LOCK = _Glyph("▒", "second", "lock")
+_BLOCKED = _Glyph("░", "first", "I/O or sleep")
+_IDLE = _Glyph("·", "dim", "idle")
+_UNOBSERVED = _Glyph("?", "dim", "unobserved")
+_ABSENT = _Glyph(" ", "", "")
+_LEGEND = _CPU, _RUN_QUEUE, _LOCK, _BLOCKED, _IDLE, _UNOBSERVED
+_GLYPHS = {
+    ThreadState.ON_CPU: _CPU,
+    ThreadState.RUNNABLE: _RUN_QUEUE,
+    ThreadState.LOCK: _LOCK,
+    ThreadState.GIL: _LOCK,
+    ThreadState.CONNECTION: _LOCK,
+    ThreadState.FILE_LOCK: _LOCK,
+    ThreadState.TRANSACTION: _LOCK,
+    ThreadState.QUEUE: _LOCK,
+    ThreadState.THREAD: _LOCK,
+    ThreadState.IDLE: _IDLE,
+    ThreadState.UNOBSERVED: _UNOBSERVED,
+}
+"""All other states are `_BLOCKED`."""
+_SHORT_VERBS = {_CPU: "CPU", _RUN_QUEUE: "run queue", _IDLE: "idle"}
+_MIN_THREADS_TO_SHOW_WORK = 0.25
+"""A cell shows work if that fills this much of it, however many threads of a pool are idle."""
+_RANGES_PER_AXIS = 6
+_MIN_AXIS_SECONDS = 0.001
+_NARROW_WIDTH = 100
+_ALL = "all"
+
+
+class ThreadRow(NamedTuple):
+    """A group as it is listed."""
+
+    key: Hashable
+    group: ThreadGroup
+    is_member: bool = False
+
+
+class ThreadsPane(LiveTable[ThreadRow]):
+    """Lists the threads. The row under the cursor and the marked time become the viewer's scope."""
+
+    NAME = "Threads"
+    SORTABLE = False
+    ALLOW_SELECT = False
+    DEFAULT_CSS = "ThreadsPane { padding: 0 1; }"
+    KEYS: ClassVar[tuple[Key, ...]] = (
+        *LiveTable.KEYS,
+        Key("e", "expand", "Expand or collapse a pool of threads"),
+        Key("left right", "move_range(-1) move_range(1)", "Select an earlier or later time range"),
+    )
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer.state)
+        self._viewer = viewer
+        self._locator = SourceLocator(
+            viewer.state, viewer.session.native_lines.request_hottest_line
+        )
+        self._axis = self._shown_range()
+        """It stands still while a part of it is selected."""
+        self._overview: ThreadOverview
+        self._selected_time: ThreadOverview
+        self._expanded: set[Hashable] = set()
+        self._tracks: dict[tuple[Hashable, int], list[_Glyph]] = {}
+        self._activities: dict[Hashable, tuple[float, MainActivity | None]] = {}
+        self._drag_start: float | None = None
+
+    # Data
+
+    @override
+    def data_revision(self) -> object:
+        viewer, state = self._viewer, self.state
+        return int(state.newest), len(state.locations), viewer.scope.of_threads(None), viewer.label
+
+    def _shown_range(self) -> TimeRange:
+        start, end = shown_time(self._viewer)
+        return TimeRange(start, max(start + _MIN_AXIS_SECONDS, end))
+
+    @override
+    def update_data(self) -> None:
+        shown = self._shown_range()
+        is_part = self._axis.start <= shown.start and shown.end <= self._axis.end
+        if self._viewer.scope.range is None or not is_part:
+            self._axis = shown
+        self._overview = self._selected_time = self._read(self._axis)
+        if shown != self._axis:
+            self._selected_time = self._read(shown)
+        self._tracks.clear()
+        self._activities.clear()
+        self.update_items(list(self._rows()))
+        self.follow_scope()
+
+    def _read(self, span: TimeRange) -> ThreadOverview:
+        scope = self._viewer.scope.of_threads(None).limited_to(span)
+        return ThreadOverview(self.state, scope.filter(None, self._viewer.label), self._locator)
+
+    def _rows(self) -> Iterator[ThreadRow]:
+        if self._overview.everything.tids:
+            yield ThreadRow(_ALL, self._overview.everything)
+        for group in self._overview.groups():
+            key = group.process, group.name
+            yield ThreadRow(key, group)
+            if key in self._expanded:
+                yield from (ThreadRow(one.tids[0], one, is_member=True) for one in group.members)
+
+    def _activity(self, item: ThreadRow) -> tuple[float, MainActivity | None]:
+        """Return a row's CPU usage in cores and its main activity, in the selected time."""
+        if item.key not in self._activities:
+            group, span = self._selected_time.part_of(item.group), self._shown_range()
+            activity = None if item.key == _ALL else self._selected_time.main_activity(group)
+            self._activities[item.key] = group.cpu_seconds / (span.end - span.start), activity
+        return self._activities[item.key]
+
+    @override
+    def identity(self, item: ThreadRow) -> Hashable:
+        return item.key
+
+    @override
+    def filter_text(self, item: ThreadRow) -> str:
+        return f"{item.group.name} {item.group.process}"
+
+    # Drawing
+
+    @override
+    def columns(self) -> Sequence[Column]:
+        is_narrow = self.inner_width < _NARROW_WIDTH
+        name = Column("name", "thread", 18, align_right=False)
+        columns = [
+            name
+            if is_narrow
+            else widened(name, (f"▸ {item.group.name} (99)" for item in self.items))
+        ]
+        processes = {item.group.process for item in self.items} - {""}
+        if len(processes) > 1 and not is_narrow:
+            columns.append(
+                widened(Column("process", "process", 7, rank=2, align_right=False), processes)
+            )
+        return [
+            *columns,
+            Column("cpu", "CPU", 4),
+            Column("track", "", 12, align_right=False, grow=1),
+            Column("mostly", "mostly", 32, rank=1, align_right=False, grow=1),
+        ]
+
+    @override
+    def fitting_columns(self) -> list[tuple[Column, int]]:
+        return [
+            (
+                replace(column, title=self._axis_title(width)) if column.key == "track" else column,
+                width,
+            )
+            for column, width in super().fitting_columns()
+        ]
+
+    def _axis_title(self, width: int) -> str:
+        start = f"-{span_text(max(1, round(self._axis.end - self._axis.start)))}"
+        is_now = self._viewer.scope.range is None and self.state.ended is None
+        end = "now" if is_now else clock(self.state.wall_time(self._axis.end))
+        return start + end.rjust(width - len(start))
+
+    @override
+    def row(self, item: ThreadRow) -> Row:
+        cores, activity = self._activity(item)
+        return {
+            "name": Cell("", draw=partial(self._name_spans, item)),
+            "process": Cell(safe_text(item.group.process), "dim"),
+            "cpu": Cell(cpu_text(cores)),
+            "track": Cell("", draw=self._ruler if item.key == _ALL else partial(self._track, item)),
+            "mostly": Cell("", draw=partial(_activity_spans, activity) if activity else None),
+        }
+
+    def _name_spans(self, item: ThreadRow, width: int) -> list[Span]:
+        group, prefix, suffix = item.group, "", ""
+        if len(group.tids) > 1:
+            suffix = f" ({len(group.tids):,})"
+        if item.is_member:
+            prefix, suffix = "  ", suffix or f" {pid_on_host(group.tids[0])}"
+        elif _is_expandable(item):
+            prefix = "▾ " if item.key in self._expanded else "▸ "
+        name = prefix + shorten(safe_text(group.name), width - len(prefix + suffix))
+        return [
+            (name, "" if item.is_member else "bold"),
+            (fit(suffix, width - width_of(name)), "dim"),
+        ]
+
+    def _ruler(self, width: int) -> list[Span]:
+        shown, axis = self._shown_range(), self._axis
+        if self._viewer.scope.range is None:
+            return [("─" * width, "faint")]
+        cells_per_second = width / (axis.end - axis.start)
+        left = max(0, min(width - 1, round((shown.start - axis.start) * cells_per_second)))
+        right = max(left + 1, min(width, round((shown.end - axis.start) * cells_per_second)))
+        return [
+            ("─" * left, "faint"),
+            ("━" * (right - left), "accent"),
+            ("─" * (width - right), "faint"),
+        ]
+
+    def _track(self, item: ThreadRow, width: int) -> list[Span]:
+        if (item.key, width) not in self._tracks:
+            cells = self._overview.track(item.group, self._axis, width)
+            self._tracks[item.key, width] = [_glyph_for(cell) for cell in cells]
+        runs = groupby(self._tracks[item.key, width])
+        return [(glyph.character * len(list(run)), glyph.style) for glyph, run in runs]
+
+    @override
+    def status_labels(self) -> Sequence[Label]:
+        return [
+            Label(((glyph.character, glyph.style), (f" {glyph.meaning}", "dim")))
+            for glyph in _LEGEND
+        ]
+
+    @override
+    def footer_labels(self) -> Sequence[Label]:
+        labels = [
+            key_label("↑↓", "select thread"),
+            key_label("←→", "select time", "move_range(-1)"),
+        ]
+        if self.chosen is not None and _is_expandable(self.chosen):
+            verb = "collapse" if self.chosen.key in self._expanded else "expand"
+            labels.insert(0, key_label("e", verb, "expand"))
+        return labels
+
+    @override
+    def empty_text(self, width: int) -> list[str]:
+        return ["No matches" if self.pattern else "No thread was observed in this time"]
+
+    # Selecting threads
+
+    def follow_scope(self) -> None:
+        """Put the cursor on the row with the selected threads, which may have joined a group."""
+        tids = self._viewer.scope.tids
+        if tids is None:
+            self.select(None)
+            return
+        rows = [
+            row for row in self.shown if row.key != _ALL and not tids.isdisjoint(row.group.tids)
+        ]
+        if rows and all(row is not self.chosen for row in rows):
+            self.select(rows[0].key)
+
+    @override
+    def move_cursor_to(self, index: int) -> None:
+        super().move_cursor_to(index)
+        if (item := self.chosen) is not None:
+            tids = None if item.key == _ALL else frozenset(item.group.tids)
+            self._viewer.select_threads(tids, item.group.name)
+
+    def action_expand(self) -> None:
+        """Show or hide the threads of the group under the cursor."""
+        if self.chosen is not None and _is_expandable(self.chosen):
+            self._expanded ^= {self.chosen.key}
+            self.update_items(list(self._rows()))
+            self._viewer.set_scope(self._viewer.scope)  # The screen makes room for the rows.
+
+    @override
+    def open_selection(self) -> None:
+        """Open the source of the row's function. A group without one is expanded."""
+        activity = self._activity(self.chosen)[1] if self.chosen else None
+        if activity is None or activity.function is None:
+            self.action_expand()
+        else:
+            self._viewer.show_function(activity.function.frame)
+
+    # Selecting time
+
+    def action_move_range(self, step: int) -> None:
+        """Select the previous or next part of the axis. After the last comes the live window."""
+        axis, shown = self._axis, self._shown_range()
+        seconds = (axis.end - axis.start) / _RANGES_PER_AXIS
+        is_whole = self._viewer.scope.range is None or shown == axis
+        current = _RANGES_PER_AXIS if is_whole else round((shown.start - axis.start) / seconds)
+        part = max(0, current + step)
+        if part >= _RANGES_PER_AXIS:
+            self._select_time(None)
+        else:
+            start = axis.start + part * seconds
+            self._select_time(TimeRange(start, min(axis.end, start + seconds)))
+
+    @override
+    async def on_mouse_down(self, event: events.MouseDown) -> None:
+        self._drag_start = self._position_of(event)
+
+    def on_mouse_up(self, event: events.MouseUp) -> None:
+        """Select the time over which the mouse was dragged."""
+        start, end, self._drag_start = self._drag_start, self._position_of(event), None
+        if start is not None and end is not None and start != end:
+            axis = self._axis
+            first, last = (
+                axis.start + share * (axis.end - axis.start) for share in sorted((start, end))
+            )
+            self._select_time(TimeRange(first, min(axis.end, last)))
+
+    def _position_of(self, event: events.MouseEvent) -> float | None:
+        """Return the position of the mouse on the axis, from 0 to 1."""
+        offset, cells = event.get_content_offset(self), self.cells_of("track")
+        if offset is None or not cells:
+            return None
+        return max(0.0, min(1.0, (offset.x - cells.start) / len(cells)))
+
+    def _select_time(self, span: TimeRange | None) -> None:
+        self._viewer.set_scope(self._viewer.scope.limited_to(span))
+
+
+def _is_expandable(item: ThreadRow) -> bool:
+    return bool(item.group.members) and item.key != _ALL
+
+
+def _glyph_for(cell: Mapping[ThreadState, float]) -> _Glyph:
+    threads = defaultdict[_Glyph, float](float)
+    for state, count in cell.items():
+        threads[_GLYPHS.get(state, _BLOCKED)] += count
+    work = {glyph: count for glyph, count in threads.items() if glyph not in (_IDLE, _UNOBSERVED)}
+    shown = work if sum(work.values()) >= _MIN_THREADS_TO_SHOW_WORK else threads
+    return max(shown, key=shown.__getitem__, default=_ABSENT)
+
+
+def _activity_spans(activity: MainActivity, width: int) -> list[Span]:
+    texts = [safe_text(text) for text in _activity_texts(activity)]
+    text = next((text for text in texts if width_of(text) <= width), texts[-1])
+    return [(fit(text, width), "" if activity.state.is_active else "dim")]
+
+
+def _activity_texts(activity: MainActivity) -> Iterator[str]:
+    """Yield ways to say what a thread does, from the most detailed to the shortest."""
+    state, function = activity.state, activity.function
+    glyph = _GLYPHS.get(state, _BLOCKED)
+    verb = _SHORT_VERBS.get(glyph, state.value)
+    short_verb = verb.removeprefix("waits for ").removeprefix("a ")
+    if activity.counterpart and state in (
+        ThreadState.THREAD,
+        ThreadState.LOCK,
+        ThreadState.UPSTREAM,
+    ):
+        verb = f"waits for {activity.counterpart}"
+        short_verb = f"waits for {activity.counterpart.rpartition('::')[2]}"
+    if function is None:
+        yield verb
+        return
+    name = function_name(function).replace("::", ".").rpartition(".")[2]
+    yield f"{verb} in {function_location(function)}"
+    yield f"{verb} in {function_location(function, name)}"
+    yield f"{short_verb} in {function_location(function, name)}"
+    yield f"{short_verb} in {name}"
