@@ -1,7 +1,7 @@
 """Finds the source line to show for a function: its busiest line, wherever that is known.
 
 There are three sources. Runtime samples have lines. Compiled functions are resolved in the
-background, and the result arrives as a `FunctionLocation` event. Python functions that perf names
+background, as `FunctionLocation` and `WaitSite` events. Python functions that perf names
 (``-X perf``) have no lines at all, but their callee often identifies one: time in ``fdatasync``
 belongs to the only line of the function that calls ``fdatasync``.
 """
@@ -15,7 +15,10 @@ from itertools import islice
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.stack_cache import StackCache
+from kvtop.events import WaitSite
+from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunState
 
 MIN_SHARE_OF_CALL_SITE = 0.5
@@ -49,7 +52,27 @@ class SourceLocator:
             function.frame.kind is FrameKind.MANAGED and not function.line for function in functions
         )
         call_sites = self._busiest_call_sites(weights) if lacks_lines else {}
-        return [self._locate(function, call_sites) for function in functions]
+        located = (self._locate(function, call_sites) for function in functions)
+        return [self._at_wait_site(function, weights) for function in located]
+
+    def wait_sites(self, function: Frame, weights: Mapping[int, int]) -> Counter[WaitSite | None]:
+        """Return a compiled function's weight by blocking call; None stands for anything else."""
+        table, sites = self._state.table, self._state.wait_sites.of(function)
+        by_site = Counter[WaitSite | None]()
+        if not sites:
+            return by_site
+        function_id = table.intern(function)
+        for stack, weight in weights.items():
+            callees = table.cached(_callees)(stack)
+            if function_id in callees:
+                by_site[sites.get(callees[function_id])] += weight
+        return by_site
+
+    def _at_wait_site(self, function: AppFunction, weights: Mapping[int, int]) -> AppFunction:
+        for site, _ in self.wait_sites(function.frame, weights).most_common(1):
+            if site is not None:
+                return function._replace(file=site.file, line=site.line)
+        return function
 
     def _locate(self, function: AppFunction, call_sites: Mapping[Frame, int]) -> AppFunction:
         frame = function.frame
@@ -85,6 +108,17 @@ class SourceLocator:
             for name in set(_CALLED_NAME.findall(text)):
                 lines[name] = 0 if name in lines else number
         return lines
+
+
+def _callees(table: StackTable, stack: int) -> dict[int, str]:
+    """Return the name of what each of the application's frames calls; "" for the leaf."""
+    frame_ids = table.frames(stack)
+    names = [*(table.frame(frame_id).symbol for frame_id in frame_ids[1:]), ""]
+    return {
+        frame_id: name
+        for frame_id, name in zip(frame_ids, names, strict=False)
+        if code_origin(table.frame(frame_id)) >= CodeOrigin.ENTRY_POINT
+    }
 
 
 def _find_call_sites(

@@ -19,8 +19,7 @@ from kvtop.analysis.wall_time.slices import (
     seconds_by,
     total_seconds,
 )
-from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.events import OTHER_THREADS, KernelState, OnSocket
+from kvtop.events import OTHER_THREADS, KernelState, OnSocket, ThreadState
 from kvtop.profile.code_origin import CodeOrigin
 from kvtop.profile.labels import strip_arguments
 from kvtop.profile.ring import SampleFilter
@@ -33,6 +32,8 @@ MIN_SHARE_TO_DESCRIBE_WORK = 0.01
 """Threads that work for less of the time have too few samples to say on what."""
 MAX_THREADS_IN_TRACK = 32
 """The track of a larger group is drawn from its busiest threads, to bound the cost."""
+MAX_SHORT_LIVED_THREADS_IN_TRACK = 2000
+"""Each has only a few intervals. Of more, the newest are drawn."""
 _SERIAL_NUMBER = re.compile(r"[-_ #:/]*\d+(?!.*\d)")
 _PID_SUFFIX = re.compile(r"\(\d+\)$")
 
@@ -49,10 +50,16 @@ class ThreadGroup:
     slices: Sequence[Slice]
     members: tuple[ThreadGroup, ...] = ()
 
+    @property
+    def short_process(self) -> str:
+        """The PID if the label ends with one, and otherwise the label, such as a node's name."""
+        suffix = _PID_SUFFIX.search(self.process)
+        return suffix[0].strip("()") if suffix else self.process
+
     @cached_property
     def active_seconds(self) -> float:
-        """The time in which its threads were not known to be idle."""
-        return total_seconds(piece for piece in self.slices if piece.state is not ThreadState.IDLE)
+        """The time in which its threads worked, or waited for something that delayed work."""
+        return total_seconds(piece for piece in self.slices if piece.state.is_active)
 
     @cached_property
     def cpu_seconds(self) -> float:
@@ -133,7 +140,8 @@ class ThreadOverview:
         }
         step = (span.end - span.start) / cells
         track: list[dict[ThreadState, float]] = [defaultdict(float) for _ in range(cells)]
-        for tid in group.tids[:MAX_THREADS_IN_TRACK]:
+        limit = MAX_THREADS_IN_TRACK if group.members else MAX_SHORT_LIVED_THREADS_IN_TRACK
+        for tid in group.tids[:limit]:
             for interval in self._timeline.intervals(tid, span.start, span.end):
                 left, right = (
                     (interval.start - span.start) / step,
@@ -159,7 +167,7 @@ class ThreadOverview:
             ThreadGroup(
                 self._name(pid, tid, slices),
                 self._timeline.origin(pid, pid).label,
-                tuple(merged[pid]) if tid == OTHER_THREADS else (tid,),
+                tuple(reversed(merged[pid])) if tid == OTHER_THREADS else (tid,),
                 slices,
             )
             for (pid, tid), slices in by_thread.items()

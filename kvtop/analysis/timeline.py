@@ -37,6 +37,7 @@ from kvtop.analysis.wall_time.sqlite_backoff import reveal_sqlite_backoff
 from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
 from kvtop.analysis.wall_time.task_waits import TaskStack, attribute_to_tasks
 from kvtop.analysis.wall_time.wakers import WakerSearch
+from kvtop.analysis.wall_time.wrappers import WrapperMarker
 from kvtop.events import ON_CPU, TASKS, KernelState, Precision, Role, ThreadInterval, WaitObject
 from kvtop.profile.frames import Frame
 from kvtop.profile.inlined import with_inlined
@@ -56,6 +57,7 @@ class Timeline:
         self._state = state
         self._traits = StackCache(state, self._source_line, inspect_stack)
         self._calls = StackCache(state, self._source_line, _calls_by_depth)
+        self._wrappers = WrapperMarker(state.table, state.wait_sites)
         self._ledgers: dict[ObservedProcess, Ledger] = {}
         self._revision = state.threads.revision
         self._generation = state.table.generation
@@ -120,6 +122,7 @@ class Timeline:
                 running[totals.pid], self.traits, native, gaps.get(totals.pid, 0.0)
             )
             measured = reveal_sqlite_backoff(self._with_inlined_functions(process.slices(sources)))
+            measured = list(map(self._with_wrappers_marked, measured))
             measured = self._waker_search(filter).reveal_awaited_threads(totals, measured)
             in_loop, other = reveal_hidden_waits(totals, measured)
             if in_loop:
@@ -261,6 +264,16 @@ class Timeline:
                     piece._replace(stack=stack, traits=self.traits(stack), seconds=seconds)
                 )
         return result
+
+    def _with_wrappers_marked(self, piece: Slice) -> Slice:
+        if piece.stack is None or piece.channel in NOT_BLOCKED:
+            return piece
+        stack = self._wrappers.mark(piece.stack)
+        return (
+            piece
+            if stack == piece.stack
+            else piece._replace(stack=stack, traits=self.traits(stack))
+        )
 
     def _task_stacks(self, process: ProcessTotals, samples: SampleFilter) -> list[TaskStack]:
         tasks = replace(samples, pids=frozenset([process.pid]), events=frozenset([TASKS]))

@@ -12,6 +12,7 @@ from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.requests.evidence import MeasuredCause
 from kvtop.analysis.requests.routes import Traffic, measure_traffic
 from kvtop.analysis.requests.tail_latency import Explanation
+from kvtop.analysis.requests.waiting_functions import with_waiting_functions
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
@@ -113,6 +114,9 @@ class Analyzer:
 
         analysis.requests = explain_slow_requests(
             state, start, self._requests_end(scope, end), analysis.traffic
+        )
+        analysis.requests = with_waiting_functions(
+            analysis.requests, self.stacks.timeline, analysis.breakdown.slices, self.stacks.locator
         )
         # A live diagnosis leaves out what led up to the last fault, which may have been undone.
         recent = start if self.is_complete(scope) else max(start, self.cluster.settled_at())

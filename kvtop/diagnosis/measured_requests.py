@@ -16,6 +16,7 @@ from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.rules.event_loop import WorkersBusy
+from kvtop.diagnosis.rules.locks import ThreadWait
 from kvtop.diagnosis.rules.network import BusyUpstream, TooFewConnections
 from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.thresholds import Evaluation
@@ -35,6 +36,11 @@ def add_measured_finding(
         return list(problems)
     measured = replace(standalone_detection(evidence, checks), function=cause.function)
     problems = [problem for problem in problems if not _is_refuted(problem, cause)]
+    if cause.function is not None and cause.waiting_function is not None and _is_handoff(problems):
+        return [
+            measured,
+            *(problem for problem in problems if not _repeats_handoff(problem, cause)),
+        ]
     related = (problem for problem in problems if _is_related(problem, evidence))
     other = max(related, key=lambda problem: problem.cost, default=None)
     rest = [problem for problem in problems if problem is not other]
@@ -48,6 +54,19 @@ def add_measured_finding(
         other.evaluation.reject(f"superseded by {evidence.id}")
         return [measured, *rest]
     return [replace(measured, companion=other, cost=cost), *rest]
+
+
+def _is_handoff(problems: Sequence[Detection]) -> bool:
+    return any(isinstance(problem.evidence, ThreadWait) for problem in problems)
+
+
+def _repeats_handoff(problem: Detection, cause: MeasuredCause) -> bool:
+    """Return whether a problem only names one side of a wait, of which the requests name both."""
+    is_awaited = cause.function is not None and problem.frame == cause.function.frame
+    if isinstance(problem.evidence, FallbackRule if is_awaited else ThreadWait):
+        problem.evaluation.reject(f"superseded by {SlowEndpoint.id}")
+        return True
+    return False
 
 
 def _is_refuted(problem: Detection, cause: MeasuredCause) -> bool:

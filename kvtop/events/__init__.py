@@ -77,7 +77,13 @@ from kvtop.events.samples import (
     WaitBatch,
     is_cpu_time,
 )
-from kvtop.events.source import FunctionLocation, FunctionSource, InlinedPath, SourceExcerpt
+from kvtop.events.source import (
+    FunctionLocation,
+    FunctionSource,
+    InlinedPath,
+    SourceExcerpt,
+    WaitSite,
+)
 from kvtop.events.status import CollectorStatus, Health, HostStatus, LogLine, Marker, MarkerKind
 from kvtop.events.targets import CommandExit, ListedProcess, Role, Target, TargetsChanged
 from kvtop.events.threads import (
@@ -190,6 +196,7 @@ __all__ = [
     "UpstreamBatch",
     "WaitBatch",
     "WaitObject",
+    "WaitSite",
     "is_cpu_time",
     "pid_on_host",
 ]
@@ -200,6 +207,7 @@ Event = (
     | TraceReading
     | CounterReading
     | FunctionLocation
+    | WaitSite
     | FunctionSource
     | SourceExcerpt
     | TargetsChanged

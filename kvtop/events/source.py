@@ -33,6 +33,21 @@ class FunctionLocation:
 
 
 @dataclass(frozen=True, slots=True)
+class WaitSite:
+    """The line at which a native function calls another, on the stack of a blocked thread."""
+
+    time: Timestamp
+    symbol: str
+    object: str
+    callee: str
+    file: str
+    line: int
+    """0 if threads were blocked in this callee from several lines."""
+    function_lines: int = 0
+    """How many source lines the whole function spans; 0 if unknown."""
+
+
+@dataclass(frozen=True, slots=True)
 class FunctionSource:
     """The source text of a function at the time of recording."""
 

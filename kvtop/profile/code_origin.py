@@ -69,6 +69,7 @@ _SYSTEM_OBJECT = re.compile(
 _LIBRARY_FUNCTION = re.compile(
     # The standard libraries of C++ and Rust.
     r"[<&]*(mut )?(std|core|alloc|hashbrown|__gnu_cxx|__cxxabiv1|compiler_builtins)::.*"
+    r"|__gthread_\w+"
     # Only Rust's standard library has methods on a type without a module: `<str>::to_lowercase`.
     r"|<[&*]*(mut |const )?\[?\w+\]?( as (std|core|alloc)::.*)?>::.*"
     # Statically linked allocators.
@@ -89,6 +90,8 @@ _GO_RUNTIME_FUNCTION = re.compile(
 @lru_cache(maxsize=16384)
 def code_origin(frame: Frame) -> CodeOrigin:
     """Classify a frame by its source file if it has one, and otherwise by its object and name."""
+    if frame.is_wrapper:
+        return CodeOrigin.LIBRARY
     if frame.kind is FrameKind.INTERPRETER:
         return CodeOrigin.RUNTIME
     if frame.kind is FrameKind.MANAGED:

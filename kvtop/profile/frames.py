@@ -59,6 +59,8 @@ class Frame:
     """The source file, or empty if it is unknown."""
     line: int = 0
     """0 if unknown. For a managed frame, it is the line that was executing."""
+    is_wrapper: bool = False
+    """Whether it only passes a blocking call on. The analysis sets this; it is never recorded."""
 
     @property
     def name_bytes(self) -> int:

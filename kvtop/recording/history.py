@@ -41,6 +41,7 @@ from kvtop.events import (
     ThreadObservations,
     UpstreamBatch,
     WaitBatch,
+    WaitSite,
 )
 from kvtop.events.trace import TraceReading, TraceView
 from kvtop.profile.ring import SampleFilter, SampleRing
@@ -174,6 +175,8 @@ def _sticky_key(event: Event) -> object:
             return CollectorStatus, event.collector
         case HostStatus():
             return HostStatus, event.host
+        case WaitSite():
+            return WaitSite, event.symbol, event.object, event.callee
         case FunctionLocation():
             return FunctionLocation, event.symbol, event.object
         case TargetsChanged() | PipelineStats():

@@ -18,12 +18,13 @@ from kvtop.events import (
     SourceExcerpt,
     TargetsChanged,
     ThreadObservations,
+    WaitSite,
 )
 from kvtop.events.trace import TraceReading, TraceView
 from kvtop.recording.reader import Recording, times_of
 from kvtop.state.run_state import RunState
 
-_LOADED_ONCE = Batch | FunctionLocation | FunctionSource | SourceExcerpt
+_LOADED_ONCE = Batch | FunctionLocation | WaitSite | FunctionSource | SourceExcerpt
 """Samples, and source information, which is valid at any position."""
 _LABELING_EVENTS = NodeStatus | TargetsChanged
 """These decide which label and role the following samples get."""
@@ -92,6 +93,7 @@ class Player:
         state.wait_samples = self._preloaded.wait_samples
         state.upstream_samples = self._preloaded.upstream_samples
         state.locations = self._preloaded.locations
+        state.wait_sites = self._preloaded.wait_sites
         state.sources = self._preloaded.sources
         return state
 

@@ -11,6 +11,7 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kvtop.events import WaitSite
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.session import debug_log
 from kvtop.session.errors import FaultError
@@ -93,7 +94,7 @@ class Collectors:
 
     async def find_hottest_lines(
         self, frames: Iterable[Frame], span: SampleRange
-    ) -> list[FunctionLocation]:
+    ) -> list[FunctionLocation | WaitSite]:
         """Return the hottest lines of compiled functions, and of the functions inlined in them."""
         return []
 
@@ -203,7 +204,7 @@ class Session(ABC):
         # Imported late, so that the first samples arrive sooner.
         from kvtop.collectors.perf.annotate.resolver import NativeLines
 
-        def emit_location(place: FunctionLocation) -> None:
+        def emit_location(place: FunctionLocation | WaitSite) -> None:
             self.emit(place)
             self.on_location_resolved()
 

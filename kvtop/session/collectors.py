@@ -40,6 +40,7 @@ from kvtop.events import (
     Target,
     ThreadObservations,
     WaitBatch,
+    WaitSite,
 )
 from kvtop.events.trace import TraceView
 from kvtop.linux import gateway
@@ -310,10 +311,9 @@ class LocalCollectors(Collectors):
         """Queue the source files that an event of the targets refers to for reading."""
         if isinstance(event, SampleBatch | RuntimeSampleBatch | WaitBatch):
             self._sources.note_samples(event.samples)
-        elif isinstance(event, FunctionLocation):
-            code = self.code_address(
-                Frame(event.inlined_into or event.symbol, event.object, FrameKind.NATIVE)
-            )
+        elif isinstance(event, FunctionLocation | WaitSite):
+            outer = event.inlined_into if isinstance(event, FunctionLocation) else ""
+            code = self.code_address(Frame(outer or event.symbol, event.object, FrameKind.NATIVE))
             if code is not None:
                 frame = Frame(event.symbol, event.object, FrameKind.NATIVE, event.file, event.line)
                 self._sources.note_frame(code.pid, frame)
@@ -447,7 +447,7 @@ class LocalCollectors(Collectors):
 
     async def find_hottest_lines(
         self, frames: Iterable[Frame], span: SampleRange
-    ) -> list[FunctionLocation]:
+    ) -> list[FunctionLocation | WaitSite]:
         """Resolve the hottest lines of compiled functions from perf's raw samples."""
         return [] if self.record is None else await self.record.find_hottest_lines(frames, span)
 

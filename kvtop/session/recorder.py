@@ -22,9 +22,11 @@ from kvtop import __version__
 from kvtop.config.crash_log import report_crash
 from kvtop.config.safeguard import Safeguard
 from kvtop.config.settings import Config, UsageError
-from kvtop.events import CollectorStatus, Event, FunctionSource, Health, LogLine
+from kvtop.events import WALL_CLOCK, CollectorStatus, Event, FunctionSource, Health, LogLine
 from kvtop.linux.output_files import open_own_file, rename_file
+from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.ring import SampleFilter
 from kvtop.recording.history import EventHistory
 from kvtop.recording.meta import RecordingError, RecordingMeta
 from kvtop.recording.writer import RecordingWriter, starts_like_recording
@@ -186,7 +188,7 @@ async def _write_in_batches(writer: RecordingWriter, events: Iterator[Event]) ->
 
 
 def _hot_function_sources(state: RunState) -> Iterator[FunctionSource]:
-    """Yield the source of the hottest functions, so that a replay can show it."""
+    """Yield the source of the functions that run or wait most, so that a replay can show it."""
     # Imported here, because --ssh ships this module but not these.
     from kvtop.analysis.function_tables import listed_functions
     from kvtop.analysis.profiles import profile_of
@@ -194,8 +196,14 @@ def _hot_function_sources(state: RunState) -> Iterator[FunctionSource]:
     counts = profile_of(state).counts
     functions = listed_functions(state.table, counts)
     functions.sort(key=lambda function: function.total_share, reverse=True)
-    for function in functions[:_MAX_FUNCTION_SOURCES]:
-        if (source := _function_source(state, function.frame)) is not None:
+    wall_clock = state.runtime_samples.stack_counts(SampleFilter(events=frozenset([WALL_CLOCK])))
+    waiting = listed_functions(state.table, state.wait_samples.stack_counts() | wall_clock)
+    own = [
+        function for function in waiting if code_origin(function.frame) is CodeOrigin.APPLICATION
+    ]
+    wanted = functions[:_MAX_FUNCTION_SOURCES] + own[:_MAX_FUNCTION_SOURCES]
+    for frame in dict.fromkeys(function.frame for function in wanted):
+        if (source := _function_source(state, frame)) is not None:
             yield source
 
 
@@ -210,7 +218,11 @@ def _function_source(state: RunState, frame: Frame) -> FunctionSource | None:
         first, last = source.python_function(frame.symbol)
     else:
         first = int(native_line or 0)
-        last = first + _ASSUMED_LINES_OF_COMPILED_FUNCTION
+        waits = [site.line for site in state.wait_sites.of(frame).values() if site.line]
+        first, last = (
+            min([first, *waits]),
+            max([first + _ASSUMED_LINES_OF_COMPILED_FUNCTION, *waits]),
+        )
     if not first:
         return None
     lines = source.lines[first - 1 : min(last, first + _MAX_SOURCE_LINES)]

@@ -47,6 +47,7 @@ from kvtop.events import (
     ThreadStart,
     UpstreamBatch,
     WaitBatch,
+    WaitSite,
     pid_on_host,
 )
 from kvtop.events.trace import TraceReading
@@ -65,7 +66,7 @@ from kvtop.state.history import (
     TraceReadings,
 )
 from kvtop.state.leadership import Election, describe_election
-from kvtop.state.sources import SourceIndex
+from kvtop.state.sources import SourceIndex, WaitSites
 from kvtop.state.threads import ThreadHistory
 from kvtop.util.formatting import plural
 
@@ -90,6 +91,7 @@ _ProfileEvent = (
     | UpstreamBatch
     | PipelineStats
     | FunctionLocation
+    | WaitSite
     | FunctionSource
     | SourceExcerpt
 )
@@ -192,6 +194,7 @@ class RunState:
 
         self.locations: dict[tuple[str, str], FunctionLocation] = {}
         """The source locations of native functions, by symbol and object."""
+        self.wait_sites = WaitSites()
         self.sources = SourceIndex()
 
         self.targets: dict[str, Target] = {}
@@ -244,7 +247,8 @@ class RunState:
 
     def source_of(self, frame: Frame) -> str:
         """Return ``file:line`` of a native function, or "" if it has not been looked up yet."""
-        location = self.locations.get((frame.symbol, frame.object))
+        sites = (site for site in self.wait_sites.of(frame).values() if site.line)
+        location = self.locations.get((frame.symbol, frame.object)) or next(sites, None)
         return "" if location is None else f"{location.file}:{location.line}"
 
     def sampled_as(self, frame: Frame) -> Frame:
@@ -345,6 +349,8 @@ class RunState:
                 self._add_pipeline_stats(event)
             case FunctionLocation():
                 self._add_location(event)
+            case WaitSite():
+                self.wait_sites.add(event)
             case FunctionSource():
                 self.sources.add_function(event)
             case SourceExcerpt():

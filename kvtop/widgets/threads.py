@@ -14,9 +14,8 @@ from typing_extensions import override
 
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.thread_groups import MainActivity, ThreadGroup, ThreadOverview
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.messages.phrases import function_location, function_name
-from kvtop.events import pid_on_host
+from kvtop.events import ThreadState, pid_on_host
 from kvtop.profile.scope import TimeRange
 from kvtop.util.formatting import clock, span_text
 from kvtop.util.sanitize import safe_text
@@ -62,6 +61,7 @@ _MIN_THREADS_TO_SHOW_WORK = 0.25
 _RANGES_PER_AXIS = 6
 _MIN_AXIS_SECONDS = 0.001
 _NARROW_WIDTH = 100
+_MIN_WIDTH_FOR_PROCESS_NAMES = 150
 _ALL = "all"
 
 
@@ -106,7 +106,8 @@ class ThreadsPane(LiveTable[ThreadRow]):
     @override
     def data_revision(self) -> object:
         viewer, state = self._viewer, self.state
-        return int(state.newest), len(state.locations), viewer.scope.of_threads(None), viewer.label
+        lines = len(state.locations), state.wait_sites.revision
+        return int(state.newest), lines, viewer.scope.of_threads(None), viewer.label
 
     def _shown_range(self) -> TimeRange:
         start, end = shown_time(self._viewer)
@@ -166,7 +167,7 @@ class ThreadsPane(LiveTable[ThreadRow]):
             if is_narrow
             else widened(name, (f"▸ {item.group.name} (99)" for item in self.items))
         ]
-        processes = {item.group.process for item in self.items} - {""}
+        processes = {self._process(item) for item in self.items} - {""}
         if len(processes) > 1 and not is_narrow:
             columns.append(
                 widened(Column("process", "process", 7, rank=2, align_right=False), processes)
@@ -188,6 +189,10 @@ class ThreadsPane(LiveTable[ThreadRow]):
             for column, width in super().fitting_columns()
         ]
 
+    def _process(self, item: ThreadRow) -> str:
+        has_room = self.inner_width >= _MIN_WIDTH_FOR_PROCESS_NAMES
+        return safe_text(item.group.process if has_room else item.group.short_process)
+
     def _axis_title(self, width: int) -> str:
         start = f"-{span_text(max(1, round(self._axis.end - self._axis.start)))}"
         is_now = self._viewer.scope.range is None and self.state.ended is None
@@ -199,7 +204,7 @@ class ThreadsPane(LiveTable[ThreadRow]):
         cores, activity = self._activity(item)
         return {
             "name": Cell("", draw=partial(self._name_spans, item)),
-            "process": Cell(safe_text(item.group.process), "dim"),
+            "process": Cell(self._process(item), "dim"),
             "cpu": Cell(cpu_text(cores)),
             "track": Cell("", draw=self._ruler if item.key == _ALL else partial(self._track, item)),
             "mostly": Cell("", draw=partial(_activity_spans, activity) if activity else None),

@@ -19,6 +19,6 @@ int main(int count, char **arguments) {
   start_worker(60, SIGTERM);
   for (int round = 0; round < 20; round++) {
     start_worker(3, atoi(arguments[1 + round % (count - 1)]));
-    wait(NULL);
+    while (waitpid(-1, NULL, WNOHANG) == 0) usleep(200000);
   }
 }

@@ -131,6 +131,8 @@ class MeasuredCause:
     work: NativeWork | None = None
     unnamed_runtime: str = ""
     """The language, if the thread ran an interpreter whose functions kvtop cannot name."""
+    waiting_function: AppFunction | None = None
+    """Where the requests' own threads wait for ``other_thread``."""
 
 
 Evidence = (

@@ -34,6 +34,7 @@ from kvtop.profile.frames import Frame, FrameKind
 
 _THREAD_START_FILES = "threading.py", "thread.py", "Thread.java"
 _CELERY_RESULT_WAITS = "AsyncResult.", "ResultSet."
+_CPP_THREAD_CALL = re.compile(r"std::(_\w+::)?(this_thread|j?thread|condition_variable\w*)::")
 _JAVA_SLEEP = re.compile(r"(Thread|TimeUnit)\.sleep")
 _OPENS_CONNECTION = re.compile(r"(?!.*(Engine|Pool|Signal)).*\.(connect|(create|open)_connection)")
 
@@ -134,7 +135,7 @@ class _FunctionStack:
             origin=self.origin,
             calls=self._calls(),
             callee_path=self.callee_path,
-            in_library=any(not _JAVA_SLEEP.match(frame.symbol) for frame in self.libraries),
+            in_library=self._is_in_library(),
             is_client=is_application and library_calls.calls_server(self.libraries),
             is_managed=bool(self.managed_frames),
             has_gil=any(frame.file.endswith((".py", ">")) for frame in self.managed_frames),
@@ -179,6 +180,12 @@ class _FunctionStack:
     @cached_property
     def awaits_thread(self) -> bool:
         return job_waits.delegates_to_pool(self.callee_path)
+
+    def _is_in_library(self) -> bool:
+        """Return whether it calls a library, other than the language's own sleeps and joins."""
+        if self.libraries and _CPP_THREAD_CALL.match(self.libraries[0].symbol):
+            return False
+        return any(not _JAVA_SLEEP.match(frame.symbol) for frame in self.libraries)
 
     def _calls(self) -> tuple[str, ...]:
         is_leaf = self.innermost_index == len(self.frames) - 1

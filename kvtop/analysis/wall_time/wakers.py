@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from kvtop.analysis.wall_time.blocking_calls import CONDITION_WAITS
 from kvtop.analysis.wall_time.measured_time import traced_intervals
@@ -17,6 +17,10 @@ from kvtop.state.threads import ThreadHistory
 
 MAX_EXAMINED_WAITS = 100
 """So many waits, spread evenly over the waiting time, give shares to within about five points."""
+MIN_KNOWN_SHARE = 0.25
+"""What wakers did during less of a wait does not stand for all of it."""
+MAX_RELAYS = 2
+"""A result may pass through a queue or two on its way to the thread that waits for it."""
 _WAITS_FOR_INPUT = KernelState.EVENTS, KernelState.POLL, KernelState.OTHER
 _WAITS_FOR_THREAD = ThreadState.LOCK, ThreadState.CONNECTION, ThreadState.QUEUE, ThreadState.THREAD
 
@@ -76,14 +80,34 @@ class WakerSearch:
         for group in candidates.values():
             wakers = self.during(group, slices)
             delaying = (piece for piece in wakers if piece.state.is_active or _is_pause(piece))
-            if total_seconds(delaying) > total_seconds(group) / 2:
+            # Where short waits are summed up, only a part of the overlap is certain.
+            known = max(total_seconds(wakers), MIN_KNOWN_SHARE * total_seconds(group))
+            if total_seconds(delaying) > known / 2:
                 yield from group
 
     def _overlaps(
         self, waits: Collection[Slice], slices: Iterable[Slice]
     ) -> Iterator[tuple[Slice, float]]:
+        """Look past wakers that only relay: they waited on a condition for yet another thread."""
+        slices = list(slices)
+        waiters = {0, *(piece.tid for piece in waits if piece.channel in CONDITION_WAITS)}
+        overlaps = defaultdict[Slice, float](float)
+        for relays_left in reversed(range(MAX_RELAYS + 1)):
+            relays = []
+            for piece, seconds in self._direct_overlaps(waits, slices):
+                awaits_signal = piece.state is ThreadState.IDLE and piece.channel in CONDITION_WAITS
+                if relays_left and awaits_signal and piece.waker not in waiters:
+                    relays.append(piece._replace(seconds=seconds))
+                else:
+                    overlaps[piece] += seconds
+            waits = relays
+        yield from overlaps.items()
+
+    def _direct_overlaps(
+        self, waits: Collection[Slice], slices: Iterable[Slice]
+    ) -> Iterator[tuple[Slice, float]]:
         woken = [piece for piece in waits if piece.waker]
-        examined = _evenly_spread(self._intervals_of(woken))
+        examined = _evenly_spread(_joined(self._intervals_of(woken)))
         if not examined:
             return
         groups = defaultdict[tuple[int, int], list[Slice]](list)
@@ -94,14 +118,14 @@ class WakerSearch:
         for wait in examined:
             if (waker := self.history.by_tid.get(wait.waker)) is not None:
                 tid = waker.tid if (waker.pid, waker.tid) in groups else OTHER_THREADS
-                for other in traced_intervals(waker, wait.start, wait.end):
+                for other in _joined(traced_intervals(waker, wait.start, wait.end)):
                     share = _certain_overlap(wait, other) / wait.seconds / len(examined)
                     shares[waker.pid, tid, other.state, other.waits_on] += share
 
         overlaps, waited = defaultdict[Slice, float](float), total_seconds(woken)
         for (pid, tid, state, waits_on), share in shares.items():
             in_state = [piece for piece in groups[pid, tid] if piece.channel is state]
-            same = [piece for piece in in_state if piece.waits_on == waits_on] or in_state
+            same = [piece for piece in in_state if waits_on in (None, piece.waits_on)] or in_state
             if share and (total := total_seconds(same)):
                 for piece in same:
                     overlaps[piece] += waited * share * piece.seconds / total
@@ -125,6 +149,21 @@ class WakerSearch:
 
 def _is_pause(piece: Slice) -> bool:
     return piece.state is ThreadState.IDLE and piece.is_sleep and not piece.traits.awaits_work
+
+
+def _joined(intervals: Iterable[ThreadInterval]) -> list[ThreadInterval]:
+    """Add up the sums over one range that differ only in what was waited on.
+
+    A condition variable of glibc alternates between two futexes. Neither half of such a wait would
+    certainly overlap anything.
+    """
+    joined: dict[object, ThreadInterval] = {}
+    for interval in intervals:
+        key = interval.tid, interval.start, interval.end, interval.state, interval.waker
+        if (other := joined.get(key)) is not None:
+            interval = replace(interval, seconds=interval.seconds + other.seconds, waits_on=None)
+        joined[key] = interval
+    return list(joined.values())
 
 
 def _evenly_spread(waits: Sequence[ThreadInterval]) -> list[ThreadInterval]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import ClassVar
@@ -12,14 +13,16 @@ from textual.app import ComposeResult
 from typing_extensions import override
 
 from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_profile import WaitOptions
 from kvtop.analysis.wall_time.slices import seconds_by, slices_within
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.app.screens.base import PaneScreen
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
+from kvtop.events import WaitSite
 from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.listing import Listing
+from kvtop.profile.listing import Listing, SourceFile
 from kvtop.profile.model import Profile
 from kvtop.profile.scope import Scope
 from kvtop.util.formatting import duration_text, plural
@@ -66,6 +69,8 @@ class Callers(LiveTable[Caller]):
         self.function = self.self_time = Function(0, 0, [], {})
         self.wait_seconds: dict[ThreadState, float] = {}
         """Seconds by thread state; empty if the function mostly runs on the CPU."""
+        self.wait_sites: dict[WaitSite, int] = {}
+        """The nanoseconds of a compiled function's blocking calls, the longest first."""
 
     @property
     def scope(self) -> Scope:
@@ -95,6 +100,10 @@ class Callers(LiveTable[Caller]):
             with_idle = WaitOptions(includes_idle=True)
             counts = profile_of(self.state, window, Measure.WALL, waits=with_idle).counts
         self.function = function_in(self.state.table, counts, self._frame)
+        sites = SourceLocator(self.state).wait_sites(
+            self._frame, counts if self.wait_seconds else {}
+        )
+        self.wait_sites = {site: ns for site, ns in sites.most_common() if site and site.line}
         own = self_stacks(self.state.table, counts, self._frame, self._viewer.scope.all_frames)
         self.self_time = function_in(self.state.table, own, self._frame)
         self.update_items(self.function.callers)
@@ -218,7 +227,9 @@ class FunctionScreen(PaneScreen):
         self.source.show(Listing(), "Reading the samples, the line table and the source…")
         listing = await self._load_listing()
         if self.callers.wait_seconds and self.callers.function.lines and listing.files:
-            self._show_waits(listing)
+            self._show_waits(listing.files[0], self.callers.function.lines)
+            return
+        if self.callers.wait_sites and self._show_compiled_waits(listing):
             return
         self.source.show(listing, *describe_listing(listing))
         self.show_hints()
@@ -227,9 +238,23 @@ class FunctionScreen(PaneScreen):
             listing = await self._load_listing()
             self.source.update(listing, *describe_listing(listing))
 
-    def _show_waits(self, listing: Listing) -> None:
-        lines = {line: round(ns / _NS_PER_MS) for line, ns in self.callers.function.lines.items()}
-        waits = Listing(sum(lines.values()), (replace(listing.files[0], samples=lines),))
+    def _show_compiled_waits(self, listing: Listing) -> bool:
+        """Show the lines of the blocking calls, and return whether their source is known."""
+        name = next(iter(self.callers.wait_sites)).file
+        files = [file for file in listing.files if file.name == name]
+        if (text := self.state.sources.file(name)) is not None:  # It may have no CPU samples.
+            files.append(SourceFile(name, text.lines))
+        nanoseconds = Counter[int]()
+        for site, weight in self.callers.wait_sites.items():
+            if site.file == name:
+                nanoseconds[site.line] += weight
+        if files:
+            self._show_waits(replace(files[0], totals={}), nanoseconds)
+        return bool(files)
+
+    def _show_waits(self, file: SourceFile, nanoseconds: Mapping[int, int]) -> None:
+        lines = {line: round(ns / _NS_PER_MS) for line, ns in nanoseconds.items()}
+        waits = Listing(sum(lines.values()), (replace(file, samples=lines),))
         self.source.show(waits, "Mostly off-CPU. Counts are milliseconds, summed over all threads.")
         self.show_hints()
 

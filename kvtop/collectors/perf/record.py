@@ -19,6 +19,7 @@ from typing import NoReturn
 from kvtop.collectors.base import ALL_EXITED, StatusReporter
 from kvtop.collectors.perf.annotate import disassembly, source_lines
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
+from kvtop.collectors.perf.annotate.wait_sites import WaitSiteFinder
 from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.control import Control
@@ -49,6 +50,7 @@ from kvtop.events import (
     SampleBatch,
     StackSample,
     WaitBatch,
+    WaitSite,
 )
 from kvtop.linux.permissions import has_unlimited_mlock, may_sample_machine
 from kvtop.linux.procfs import EVERY_PID, cpu_seconds_with_children, process_exists, started_since
@@ -116,7 +118,8 @@ class PerfRecord(StatusReporter):
         self._parser = ScriptParser(table, self.substitutes.names, symbols=ObjectSymbols())
         self._parser.set_call_graph(call_graph)
         self.callchains = CallchainNames(table)
-        self._parser.divert = self.callchains.take_answer
+        self._wait_sites = WaitSiteFinder()
+        self._parser.divert = self._take_blocked_stack
         self._unwinding = Unwinding(call_graph, first_graph)
         self._stats = StreamStats(self._parser, self._unwinding)
 
@@ -255,10 +258,17 @@ class PerfRecord(StatusReporter):
 
     async def find_hottest_lines(
         self, frames: Iterable[Frame], span: SampleRange
-    ) -> list[FunctionLocation]:
-        """Return the source line with the most samples in each of these compiled functions."""
+    ) -> list[FunctionLocation | WaitSite]:
+        """Return the hottest line of each of these compiled functions, and all new wait sites."""
         codes = {frame: code for frame in frames if (code := self.code_address(frame)) is not None}
-        return await source_lines.find_hottest_lines(self.window, codes, span)
+        hottest = await source_lines.find_hottest_lines(self.window, codes, span)
+        return [*hottest, *await self._wait_sites.resolve()]
+
+    def _take_blocked_stack(self, sample: StackSample, text: str) -> bool:
+        if not self.callchains.take_answer(sample):
+            return False
+        self._wait_sites.note(self._parser.frames.with_addresses(text, sample.pid))
+        return True
 
     async def annotate(self, frame: Frame, span: SampleRange) -> Listing:
         """Return samples per line and instruction of a native function. Raises AnnotateError."""

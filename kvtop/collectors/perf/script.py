@@ -65,8 +65,8 @@ class ScriptParser:
         self.samples = 0
         self.issues = StackIssueCounts(table.object_aliases)
         self.malformed = 0
-        self.divert: Callable[[StackSample], bool] | None = None
-        """Takes the samples for which it returns True. They are neither returned nor counted."""
+        self.divert: Callable[[StackSample, str], bool] | None = None
+        """Gets each sample with its text. If it returns True, that is neither kept nor counted."""
         self.frames = FrameParser(table, renamed, cache_size, symbols)
         self._table = table
         self._cache_size = cache_size
@@ -202,7 +202,7 @@ class ScriptParser:
                     continue
                 append(sample)
                 stack_id = sample.stack
-            if self.divert is not None and self.divert(samples[-1]):
+            if self.divert is not None and self.divert(samples[-1], block):
                 samples.pop()
             elif stack_id in issues_by_stack:
                 issues.append(issues_by_stack[stack_id])

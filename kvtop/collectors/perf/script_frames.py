@@ -188,6 +188,20 @@ class FrameParser:
         addresses = self._address_by_frame
         return addresses.get(frame) or addresses.get(replace(frame, kind=FrameKind.INTERPRETER))
 
+    def with_addresses(self, text: str, pid: int) -> list[tuple[Frame, CodeAddress | None]]:
+        """Return the frames of a sample that has just been parsed, each with its own address."""
+        located = []
+        for line in filter(_REGULAR_LINE.match, text.split("\n")):
+            frame_id = self._frames.get(line[_SYMBOL_COLUMN:], self._frames.get(line))
+            if frame_id is not None and (parts := _FALLBACK_LINE.fullmatch(line[:_SYMBOL_COLUMN])):
+                frame = self._table.frame(frame_id)
+                code = self.code_address(frame)
+                # A virtual address means something only in the process that it comes from.
+                if code is not None and code.raw:
+                    code = code._replace(pid=pid)
+                located.append((frame, code and code._replace(address=int(parts[1], 16))))
+        return located
+
     def _await_name(self, frame_id: int, path: str) -> None:
         if self._symbols is None or not self._symbols.is_waiting:
             return

@@ -133,7 +133,7 @@ def _cause_sentences(cause: MeasuredCause, headline: str) -> Iterator[str]:
         return
     if cause.hops:
         yield f"They {_chain(cause)}."
-    if is_explained and work not in headline:
+    if is_explained and work not in headline and not _names_other_thread(cause):
         yield f"{percent(cause.share)} of their time is spent {work}."
     if cause.activity is ThreadState.CONNECTION:
         yield f"Only {plural(cause.connection_limit, 'call')} at a time are passed on."
@@ -162,7 +162,17 @@ def _waiting_sentences(cause: MeasuredCause) -> Iterator[str]:
         yield f"Meanwhile they queue in {cause.queued_at}{behind}."
     elif cause.other_thread and not cause.is_garbage_collection:
         serving = f' while it serves "{cause.behind}"' if cause.behind else ""
-        yield f"That is another thread, which they wait for{serving} (a lock or a pool)."
+        handler = cause.waiting_function
+        subject = f"{function_location(handler)} waits" if handler else "They wait"
+        work = _work(cause, with_location=True)
+        yield f"{subject} for another thread, which is {work}{serving}."
+
+
+def _names_other_thread(cause: MeasuredCause) -> bool:
+    """Return whether `_waiting_sentences` says what the thread that they wait for does."""
+    if cause.queued_at or cause.is_garbage_collection:
+        return False
+    return bool(cause.other_thread) and cause.activity in _BLOCKING_CALLS
 
 
 def _recommendation(cause: MeasuredCause) -> str:

@@ -22,7 +22,7 @@ from kvtop.collectors.perf.annotate.source_lines import (
     addr2line,
     parse_locations,
 )
-from kvtop.events import FunctionLocation
+from kvtop.events import FunctionLocation, WaitSite
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.symbols.elf import ElfFile, read_object
 from kvtop.symbols.objects import CodeAddress, debug_file, linked_address
@@ -31,6 +31,8 @@ from kvtop.util.sanitize import safe_text
 _MAX_CACHED_FUNCTIONS = 5000
 _REFRESH_SECONDS = 60.0
 """The hottest line of a function is looked up at most this often."""
+_WAIT_SITE_REFRESH_SECONDS = 5.0
+"""That costs nothing unless a thread was found blocked at a new address."""
 _SAMPLE_WINDOW_SECONDS = 10.0
 
 
@@ -40,8 +42,10 @@ class NativeLines:
     def __init__(
         self,
         code_address: Callable[[Frame], CodeAddress | None],
-        find_hottest: Callable[[Collection[Frame], SampleRange], Awaitable[list[FunctionLocation]]],
-        emit: Callable[[FunctionLocation], object],
+        find_hottest: Callable[
+            [Collection[Frame], SampleRange], Awaitable[list[FunctionLocation | WaitSite]]
+        ],
+        emit: Callable[[FunctionLocation | WaitSite], object],
     ) -> None:
         self._code_address = code_address
         self._find_hottest = find_hottest
@@ -51,6 +55,7 @@ class NativeLines:
         self._first_lines: dict[Frame, SourceLocation] = {}
         self._hottest_requested_at: dict[Frame, float] = {}
         self._hottest_pending: set[Frame] = set()
+        self._last_lookup_at = -inf
         self._lookup_lock = asyncio.Lock()
         """Only one addr2line runs at a time, because a large program keeps it busy for a while."""
         self._jobs: set[asyncio.Task[None]] = set()
@@ -92,13 +97,19 @@ class NativeLines:
             return
         now = time.monotonic()
         if now - self._hottest_requested_at.get(frame, -inf) < _REFRESH_SECONDS:
+            if now - self._last_lookup_at >= _WAIT_SITE_REFRESH_SECONDS:
+                self._look_up(now)  # Without a function, this finds only new wait sites.
             return
         if self._code_address(frame) is None:
             return
         self._hottest_requested_at[frame] = now
         self._hottest_pending.add(frame)
         if len(self._hottest_pending) == 1:  # otherwise a task is already waiting for this batch
-            self._start(self._resolve_hottest_lines(now))
+            self._look_up(now)
+
+    def _look_up(self, now: float) -> None:
+        self._last_lookup_at = now
+        self._start(self._resolve_hottest_lines(now))
 
     async def _resolve_hottest_lines(self, now: float) -> None:
         async with self._lookup_lock:
