@@ -23,7 +23,7 @@ from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.keys import ALL_FRAMES_HELP, Key
-from kvtop.widgets.samples import has_too_few_samples, location, shown_profile
+from kvtop.widgets.samples import function_name, has_too_few_samples, location, shown_profile
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.glyphs import bar, sparkline
 from kvtop.widgets.toolkit.line import Span, wrap
@@ -289,14 +289,9 @@ class PerfTopPane(LiveTable[TopRow]):
         if item.state is not None:
             row["state"] = Cell(_WAIT_NAMES.get(item.state, item.state.value))
         if item.frame is not None:
-            row["name"] = Cell("", function=self._function_name(item.frame))
+            row["name"] = Cell("", function=function_name(self.state.table, item.frame))
             row["trend"] = Cell("", draw=partial(self._trend, item.frame.function, style))
         return row
-
-    def _function_name(self, frame: Frame) -> str:
-        """Return a function's name. Module-level code is named after its file."""
-        frame = self.state.table.display_frame(frame)
-        return object_name(frame.object) if frame.symbol == "<module>" else frame.symbol
 
     def _share_text(self, share: float) -> str:
         if self._shows_counts:

@@ -128,6 +128,12 @@ def _callers(table: StackTable, paths: Mapping[tuple[int, ...], int]) -> list[Ca
     return sorted(callers, key=lambda caller: -caller.weight)
 
 
+def function_name(table: StackTable, frame: Frame) -> str:
+    """Return a function's name in a table. Module-level code is named after its file."""
+    frame = table.display_frame(frame)
+    return object_name(frame.object) if frame.symbol == "<module>" else frame.symbol
+
+
 def place(sources: SourceIndex, frame: Frame, full: bool = False) -> str:
     """Return ``file:line`` if the frame names a source file, or else the name of its object."""
     name = frame.file if full and frame.file else object_name(frame.object)

@@ -358,7 +358,7 @@ class FlamegraphScreen(GraphScreen):
         super().action_toggle_all_frames()
         if self.native.display and self.clock is Clock.CPU:
             # The selection can be shared only with the graph that has the table's rows.
-            (self.native if self.viewer.scope.all_frames else self.flamegraph).focus()
+            self.set_focus(self.native if self.viewer.scope.all_frames else self.flamegraph)
 
     def action_toggle_live(self) -> None:
         """Switch between following live data and a still snapshot."""

@@ -215,6 +215,7 @@ class GraphScreen(ProfileScreen):
     def _update_tables(self) -> None:
         total = sum(self.raw_counts.values())
         self.functions.show_functions(self.function_rows(), total, self.graph.unit)
+        self.callers.with_lines = self.callees.with_lines = self.functions.with_lines
         if self.functions.has_focus:
             self._follow_table()
         else:

@@ -16,7 +16,7 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.hotspots import Hotspot
 from kvtop.util.formatting import plural
 from kvtop.widgets.keys import Key
-from kvtop.widgets.samples import location, share_text
+from kvtop.widgets.samples import function_name, location, share_text
 from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row
 from kvtop.widgets.viewer import Viewer
 
@@ -44,7 +44,8 @@ class FunctionTable(LiveTable[Hotspot]):
         self._viewer = viewer
         self._total = 0
         self._unit = "samples"
-        self._with_lines: Mapping[Frame, Frame] = {}
+        self.with_lines: Mapping[Frame, Frame] = {}
+        """The frame of each function at its hottest line."""
 
     @override
     def data_revision(self) -> object:
@@ -74,9 +75,9 @@ class FunctionTable(LiveTable[Hotspot]):
         return {
             "self": Cell(share_text(item.self_weight, self._total, self._unit)),
             "total": Cell(share_text(item.total, self._total, self._unit)),
-            "function": Cell("", style, function=self.state.table.display_frame(item.frame).symbol),
+            "function": Cell("", style, function=function_name(self.state.table, item.frame)),
             "location": Cell(
-                location(self._viewer, self._with_lines.get(item.frame, item.frame)), "dim"
+                location(self._viewer, self.with_lines.get(item.frame, item.frame)), "dim"
             ),
         }
 
@@ -136,7 +137,7 @@ class TopFunctions(FunctionTable):
     def show_functions(self, rows: Sequence[AppFunction], total: int, unit: str) -> None:
         """List the functions of a profile whose weight is ``total``, in ``unit``."""
         self._total, self._unit = total, unit
-        self._with_lines = {row.frame: row.frame_with_line for row in rows}
+        self.with_lines = {row.frame: row.frame_with_line for row in rows}
         frame_id = self.state.table.intern
         functions = [
             Hotspot(frame_id(row.frame), row.frame, row.samples, round(row.total_share * total))
