@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from math import inf
 from typing import cast
 from weakref import WeakKeyDictionary, proxy
@@ -59,6 +59,7 @@ class Timeline:
         self._calls = StackCache(state, self._source_line, _calls_by_depth)
         self._wrappers = WrapperMarker(state.table, state.wait_sites)
         self._ledgers: dict[ObservedProcess, Ledger] = {}
+        self._latest: tuple[object, list[ProcessTime]] = None, []
         self._revision = state.threads.revision
         self._generation = state.table.generation
 
@@ -112,15 +113,13 @@ class Timeline:
         pids = frozenset(process.totals.pid for process in processes)
         samples = SampleFilter(filter.start, filter.end, pids=pids)
         running = self._running_stacks(samples)
-        gaps = gap_seconds(self._state.runtime_samples, samples)
+        gaps = cache(partial(gap_seconds, self._state.runtime_samples, samples))
         longest_lifetime = max(process.totals.seconds for process in processes)
 
         slices: list[Slice] = []
         for process in processes:
             totals = process.totals
-            sources = StackSources(
-                running[totals.pid], self.traits, native, gaps.get(totals.pid, 0.0)
-            )
+            sources = StackSources(running[totals.pid], self.traits, native, gaps)
             measured = reveal_sqlite_backoff(self._with_inlined_functions(process.slices(sources)))
             measured = list(map(self._with_wrappers_marked, measured))
             measured = self._waker_search(filter).reveal_awaited_threads(totals, measured)
@@ -176,6 +175,18 @@ class Timeline:
                     yield process
 
     def _process_times(self, filter: SampleFilter) -> list[ProcessTime]:
+        """Remember the result, because `processes` and `slices` are often asked for in a row."""
+        key = (
+            filter,
+            self._state.threads.revision,
+            self._state.revision,
+            self._state.table.generation,
+        )
+        if key != self._latest[0]:
+            self._latest = key, self._add_up(filter)
+        return self._latest[1]
+
+    def _add_up(self, filter: SampleFilter) -> list[ProcessTime]:
         start, end = _bounds(filter)
         times = []
         for process in self._select(filter):

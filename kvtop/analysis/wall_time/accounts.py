@@ -43,6 +43,9 @@ class Entry(NamedTuple):
     stack: int | None = None
 
 
+_RUNNING = Entry(KernelState.RUNNING)
+
+
 @dataclass(slots=True)
 class ThreadAccount:
     """The time of one thread. Accounts of different times, or of a pool's threads, can be added."""
@@ -59,8 +62,10 @@ class ThreadAccount:
     def add(self, other: ThreadAccount, sign: int = 1) -> None:
         """Add another account, or subtract it if ``sign`` is -1."""
         _add_weights(self.seconds, other.seconds, sign)
-        _add_weights(self.sightings, other.sightings, sign)
-        _add_weights(self.native_sightings, other.native_sightings, sign)
+        if other.sightings:
+            _add_weights(self.sightings, other.sightings, sign)
+        if other.native_sightings:
+            _add_weights(self.native_sightings, other.native_sightings, sign)
         self.dormant_seconds += sign * other.dormant_seconds
 
 
@@ -101,7 +106,7 @@ def account_for(
         if untraced:
             result.untraced[tid] = untraced
         lifetime = sum(account.seconds.values())
-        if Entry(KernelState.RUNNING) not in account.seconds:
+        if _RUNNING not in account.seconds:
             account.dormant_seconds = lifetime
         if tid == OTHER_THREADS or measured.end - measured.start < length:
             passing_seconds += lifetime
@@ -114,6 +119,8 @@ def account_for(
 def _account_for_thread(
     measured: MeasuredTime, samples: ThreadSamples, traits: TraitsOf
 ) -> tuple[ThreadAccount, dict[Entry, float]]:
+    if (quiet := _account_for_single_wait(measured, samples)) is not None:
+        return quiet
     sampled, unpaired = sampled_waits(measured, samples.runtime)
     untraced = _untraced_entries(measured, sampled)
     account = ThreadAccount(_traced_entries(measured, sampled), dict(sampled))
@@ -122,19 +129,53 @@ def _account_for_thread(
         joined = join_with_trace(measured, unpaired, traits)
         _add_weights(account.sightings, joined)
     if samples.blocked:
-        paired, unpaired = sampled_waits(measured, samples.blocked)
-        _add_weights(account.native_sightings, paired)
+        account.native_sightings, unpaired = sampled_waits(measured, samples.blocked)
         _add_weights(account.native_sightings, join_with_trace(measured, unpaired, traits))
     return account, untraced
 
 
+def _account_for_single_wait(
+    measured: MeasuredTime, samples: ThreadSamples
+) -> tuple[ThreadAccount, dict[Entry, float]] | None:
+    """Take a shortcut for a thread that was in one wait throughout, as most threads are."""
+    intervals = measured.traced + measured.sampled
+    if not intervals or measured.cpu_seconds or measured.run_queue_seconds:
+        return None
+    first = intervals[0]
+    state, waits_on = first.state, first.waits_on
+    if state in NOT_BLOCKED or first.tid == OTHER_THREADS:
+        return None
+    if any(
+        each.state is not state or each.waker or each.waits_on != waits_on for each in intervals
+    ):
+        return None
+    stacks = {sample.stack for sample in samples.runtime}
+    native_stacks = {sample.stack for sample in samples.blocked}
+    if (
+        len(stacks) > 1
+        or len(native_stacks) > 1
+        or (measured.untraced_seconds and not measured.sampled)
+    ):
+        return None
+    seconds, stack = measured.end - measured.start, next(iter(stacks), None)
+    entries = {Entry(state, waits_on, 0, stack): seconds}
+    native = {Sighting(state, waits_on, each): seconds for each in native_stacks}
+    account = ThreadAccount(entries, {Sighting(state, waits_on, stack): seconds}, native)
+    return account, entries if measured.untraced_seconds else {}
+
+
 def _traced_entries(measured: MeasuredTime, sampled: Sightings) -> dict[Entry, float]:
     """Add up the traced intervals, and divide each wait among the samples that hit it."""
-    traced = defaultdict[tuple[KernelState, WaitObject | None, int], float](float)
+    traced: defaultdict[tuple[KernelState, WaitObject | None, int], float] = defaultdict(float)
     for interval in measured.traced:
-        traced[interval.state, interval.waits_on, interval.waker] += measured.seconds_of(interval)
+        waker = 0 if interval.state in NOT_BLOCKED else interval.waker
+        traced[interval.state, interval.waits_on, waker] += measured.seconds_of(interval)
     if not traced:
         return {}
+
+    waits = {(state, waits_on) for state, waits_on, _ in traced}
+    if all(seen.stack is None and seen[:2] in waits for seen in sampled):  # They add nothing.
+        return {Entry(*key): seconds for key, seconds in traced.items() if seconds > 0}
 
     index, entries = SightingIndex(sampled), defaultdict[Entry, float](float)
     traced_states = {state for state, _, _ in traced}

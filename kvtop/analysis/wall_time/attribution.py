@@ -19,12 +19,12 @@ from kvtop.analysis.wall_time.sightings import (
     Sightings,
     TraitsOf,
 )
-from kvtop.events import KernelState, OnSocket
+from kvtop.events import KernelState, OnFutex
 
-MAX_WAITS_WITH_DETAILS = 32
-"""Of one thread's waits without a stack, the shorter ones lose their futex, child and waker.
+MIN_SHARE_WITH_WAKER = 0.005
+"""Waits that take less of a thread's time lose their waker, and their futex if it was not sampled.
 
-Each is divided among many stacks, and some threads wait on a new object every time.
+A thread of a pool is woken by every other one, and some threads wait on a new futex every time.
 """
 _MARGIN = 1.25
 """The two are sampled apart, so a small overlap may be a sampling error."""
@@ -32,13 +32,27 @@ _MARGIN = 1.25
 
 def with_known_states(account: ThreadAccount) -> dict[Entry, float]:
     """Return an account's seconds, with its unsampled waits divided like the sampled ones."""
-    entries = dict(account.seconds)
+    entries = _without_small_details(account)
     if unsampled := entries.pop(Entry(None), 0.0):
         seen = {key: value for key, value in account.sightings.items() if key.state is not None}
         unobserved = {Sighting(KernelState.UNOBSERVED, None, None): 1.0}
         for sighting, seconds in divide(unsampled, seen or unobserved):
             entry = Entry(sighting.state, sighting.waits_on, stack=sighting.stack)
             entries[entry] = entries.get(entry, 0.0) + seconds
+    return entries
+
+
+def _without_small_details(account: ThreadAccount) -> dict[Entry, float]:
+    min_seconds = MIN_SHARE_WITH_WAKER * sum(account.seconds.values())
+    objects = (sighting.waits_on for sighting in account.sightings)
+    sampled = {each.address for each in objects if isinstance(each, OnFutex)}
+    entries: dict[Entry, float] = {}
+    for entry, seconds in account.seconds.items():
+        if seconds < min_seconds:
+            state, waits_on, _, stack = entry
+            is_unsampled = isinstance(waits_on, OnFutex) and waits_on.address not in sampled
+            entry = Entry(state, None if is_unsampled else waits_on, 0, stack)
+        entries[entry] = entries.get(entry, 0.0) + seconds
     return entries
 
 
@@ -63,12 +77,16 @@ class StackFinder:
             else:
                 yield entry, seconds
         covered_share = max(0.0, 1 - self.missed_seconds / (sum(stackless.values()) or 1.0))
-        for entry, seconds in _with_fewer_details(stackless).items():
+        for entry, seconds in stackless.items():
             sightings = self._sightings_of(entry)
             covered = covered_share * seconds if sightings else 0.0
             for seen, part in divide(covered, sightings):
-                yield entry._replace(state=seen.state or entry.state, stack=seen.stack), part
-            yield entry, seconds - covered
+                yield (
+                    Entry(seen.state or entry.state, entry.waits_on, entry.waker, seen.stack),
+                    part,
+                )
+            if covered < seconds:
+                yield entry, seconds - covered
 
     @cached_property
     def _index(self) -> SightingIndex:
@@ -80,7 +98,7 @@ class StackFinder:
         assert state is not None
         if waits_on is not None and (same_object := self._index.of_wait(state, waits_on)):
             return same_object
-        by_stack = defaultdict[Sighting, float](float)
+        by_stack: defaultdict[Sighting, float] = defaultdict(float)
         for sighting, seconds in self._index.of_state(state, waits_on).items():
             by_stack[Sighting(None, None, sighting.stack)] += seconds
         for sighting, seconds in self._stateless_stacks.get(state, {}).items():
@@ -94,14 +112,16 @@ class StackFinder:
         A runtime's blocking call names it. Any other stack is known to have had a state only if
         the two together take more time than those calls leave, so that they must overlap.
         """
-        by_state = defaultdict[KernelState | None, Sightings](dict)
-        seconds = defaultdict[KernelState | None, float](float)
+        stateless = self._index.of_state(None, None)
+        if not stateless:
+            return {}
+        by_state: defaultdict[KernelState | None, Sightings] = defaultdict(dict)
+        seconds: defaultdict[KernelState | None, float] = defaultdict(float)
         for entry, value in self.entries.items():
             if entry.state not in NOT_BLOCKED and entry.stack is None:
                 seconds[entry.state] += value
 
         left, unnamed = dict(seconds), {}
-        stateless = self._index.of_state(None, None)
         for sighting, part in divide(sum(seconds.values()), stateless):
             states = self.traits(sighting.stack).blocks_in
             if not states:
@@ -125,21 +145,3 @@ def _certain_part(stacks: Sightings, share_of_state: float) -> Sightings:
     """Return what is left of each stack even if all time in other states was spent in it."""
     elsewhere = (1 - share_of_state) * sum(stacks.values())
     return {key: value - elsewhere for key, value in stacks.items() if value > _MARGIN * elsewhere}
-
-
-def _with_fewer_details(waits: dict[Entry, float]) -> dict[Entry, float]:
-    if len(waits) <= MAX_WAITS_WITH_DETAILS:
-        return waits
-    by_waker = defaultdict[int, float](float)
-    for entry, seconds in waits.items():
-        by_waker[entry.waker] += seconds
-    wakers = sorted(by_waker, key=by_waker.__getitem__)[-MAX_WAITS_WITH_DETAILS:]
-    merged = defaultdict[Entry, float](float)
-    for rank, entry in enumerate(sorted(waits, key=waits.__getitem__, reverse=True)):
-        if rank < MAX_WAITS_WITH_DETAILS or isinstance(entry.waits_on, OnSocket):
-            merged[entry] += waits[entry]
-        else:
-            merged[Entry(entry.state, None, entry.waker if entry.waker in wakers else 0)] += waits[
-                entry
-            ]
-    return merged

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from kvtop.analysis.wall_time.blocking_calls import CONDITION_WAITS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits
@@ -65,7 +66,7 @@ def reveal_hidden_waits(process: ProcessTotals, slices: Sequence[Slice]) -> Reve
             continue
         hidden = _TRULY_IDLE if is_explained else _find_hidden_wait(piece, process)
         group = revealed.event_loop if piece.channel is KernelState.EVENTS else revealed.other
-        group.extend(_split(piece, hidden))
+        group.extend(_split(piece, hidden) if hidden.share else [piece])
     return revealed
 
 
@@ -108,6 +109,8 @@ def _split(idle: Slice, hidden: HiddenWait) -> Iterator[Slice]:
 
 
 def _find_hidden_wait(idle: Slice, process: ProcessTotals) -> HiddenWait:
+    if idle.channel in CONDITION_WAITS and not idle.traits.sleeps:
+        return _TRULY_IDLE
     thread = process.threads[idle.tid]
     share = unexplained_wait_share(process, 1 - thread.cpu_demand_seconds / thread.seconds)
     # A thread that sleeps through everything, as many a main thread does, serves nobody.

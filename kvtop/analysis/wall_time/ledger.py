@@ -16,6 +16,8 @@ _MAX_RUNNING_SUMS = 3
 """One each for the diagnosis, the current screen and an exporter."""
 _MIN_SPANS_OF_RUNNING_SUM = 4
 """Fewer are added up anew, so that they do not displace the sum of a long window."""
+_MAX_UNUSED_THREAD_ACCOUNTS = 6000
+"""Of spans outside the current window. Each takes about 1 kB."""
 _MAX_SPANS_WITHOUT_READING = 600
 """A longer time without readings gets longer spans. A recording can claim to last for years."""
 
@@ -80,7 +82,18 @@ class Ledger:
         if len(parts) >= _MIN_SPANS_OF_RUNNING_SUM:
             self._sums.append(nearest)
         nearest.move_to(parts)
+        self._make_room()
         return nearest.threads
+
+    def _make_room(self) -> None:
+        size = sum(len(account.threads) for account in self._accounts.values())
+        if size > _MAX_UNUSED_THREAD_ACCOUNTS:
+            in_use = self._sums[-1].parts if self._sums else set()
+            unused = [key for key, account in self._accounts.items() if account not in in_use]
+            size -= sum(len(account.threads) for account in in_use)
+            for key in sorted(unused):
+                if size > _MAX_UNUSED_THREAD_ACCOUNTS:
+                    size -= len(self._accounts.pop(key).threads)
 
 
 def spans_of(

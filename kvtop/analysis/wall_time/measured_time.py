@@ -155,7 +155,7 @@ def _untraced_cpu_seconds(
     sampled_cpu_seconds: Mapping[int, float],
 ) -> dict[int, float]:
     """Return the CPU time that only perf has seen, by TID."""
-    cpu = defaultdict[int, float](float)
+    cpu: defaultdict[int, float] = defaultdict(float)
     for tid, seconds in sampled_cpu_seconds.items():
         if tid in listed:
             continue

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from kvtop.analysis.wall_time.accounts import Entry, SpanAccount, ThreadAccount, divide
 from kvtop.analysis.wall_time.attribution import StackFinder, with_known_states
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
-from kvtop.analysis.wall_time.sightings import TraitsOf
+from kvtop.analysis.wall_time.sightings import NOT_BLOCKED, TraitsOf
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import classify_wait
@@ -20,6 +20,8 @@ MAX_SEPARATE_SHORT_THREADS = 8
 """More are a pool, as in a server with a thread for each request, and count as one population."""
 MAX_SECONDS_OF_SHORT_THREAD = 2.0
 """A thread that lives longer has readings of its counters, and enough samples of its own."""
+MIN_SHARE_OF_GAP = 0.05
+"""If less of a thread's time lacks a stack, it is not worth looking for gaps in the sampling."""
 MIN_DEMAND_OF_PREEMPTED_THREAD = 0.9
 """A thread that wants a CPU for less of its time also queues for one after each of its waits."""
 
@@ -32,8 +34,8 @@ class StackSources:
     """The weights of the stacks on a CPU, by TID."""
     traits: TraitsOf
     prefers_native: bool
-    missed_seconds: float
-    """For how long the runtime's sampler missed the process."""
+    gaps: Callable[[], Mapping[int, float]]
+    """Finds for how long the runtime's sampler missed each process. It is slow."""
 
 
 class ProcessTime:
@@ -64,7 +66,7 @@ class ProcessTime:
         )
 
     def _thread_totals(self, process: ObservedProcess, tid: int) -> ThreadTotals:
-        by_state = defaultdict[KernelState, float](float)
+        by_state: defaultdict[KernelState, float] = defaultdict(float)
         for entry, seconds in self._entries[tid].items():
             by_state[entry.state or KernelState.UNOBSERVED] += seconds
         lifetime = sum(by_state.values())
@@ -82,13 +84,13 @@ class ProcessTime:
     def slices(self, sources: StackSources) -> list[Slice]:
         """Return slices that add up to the lifetime of each thread."""
         process, slices = self.totals, []
-        running = defaultdict[int, Counter[int]](Counter)
+        running: defaultdict[int, Counter[int]] = defaultdict(Counter)
         for tid, weights in sources.running.items():
             running[tid if tid in process.threads else OTHER_THREADS].update(weights)
         sources = replace(sources, running=running)
 
         for tid, thread in process.threads.items():
-            entries = defaultdict[Entry, float](float)
+            entries: defaultdict[Entry, float] = defaultdict(float)
             for entry, seconds in self._with_stacks(thread, sources):
                 if seconds > 0:
                     entries[entry] += seconds
@@ -124,13 +126,18 @@ class ProcessTime:
 
         has_runtime = any(sighting.stack is not None for sighting in account.sightings)
         if has_runtime and not (sources.prefers_native and account.native_sightings):
-            finder = StackFinder(entries, account.sightings, sources.traits, sources.missed_seconds)
+            waits = (entry for entry in entries if entry.state not in NOT_BLOCKED)
+            unsampled = sum(entries[entry] for entry in waits if entry.stack is None)
+            may_have_gap = unsampled >= MIN_SHARE_OF_GAP * thread.seconds
+            missed = sources.gaps().get(self.totals.pid, 0.0) if may_have_gap else 0.0
+            finder = StackFinder(entries, account.sightings, sources.traits, missed)
             yield from finder.waits()
             return
-        stackless = defaultdict[Entry, float](float)
-        for entry, seconds in entries.items():
-            stackless[entry._replace(stack=None)] += seconds
-        yield from StackFinder(stackless, account.native_sightings, sources.traits).waits()
+        if has_runtime:
+            with_stacks, entries = entries, defaultdict(float)
+            for entry, seconds in with_stacks.items():
+                entries[entry._replace(stack=None)] += seconds
+        yield from StackFinder(entries, account.native_sightings, sources.traits).waits()
 
 
 def _is_idle_java_worker(traits: StackTraits) -> bool:

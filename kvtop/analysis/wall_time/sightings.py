@@ -82,7 +82,7 @@ class ThreadSamples:
 
 def read_samples(state: RunState, pid: int, span: Span) -> defaultdict[int, ThreadSamples]:
     """Return the samples that stand for some of a span, by TID."""
-    threads = defaultdict[int, ThreadSamples](ThreadSamples)
+    threads: defaultdict[int, ThreadSamples] = defaultdict(ThreadSamples)
     frequency = state.pipeline.frequency if state.pipeline else 0
     time_event = None
     for origin, _, period, _ in state.ring.rows(pid, span.start, span.end):
@@ -123,7 +123,7 @@ def sampled_waits(
         else:
             stacks[index] = sample.stack
 
-    sightings = defaultdict[Sighting, float](float)
+    sightings: defaultdict[Sighting, float] = defaultdict(float)
     for index, interval in enumerate(measured.sampled):
         if interval.state not in NOT_BLOCKED and (seconds := measured.seconds_of(interval)):
             sightings[Sighting(interval.state, interval.waits_on, stacks.get(index))] += seconds
@@ -145,7 +145,7 @@ def join_with_trace(
     measured: MeasuredTime, samples: Iterable[_Sample], traits: TraitsOf
 ) -> Sightings:
     """Give each stack the traced wait that contains its time, if there is just one kind of it."""
-    sightings = defaultdict[Sighting, float](float)
+    sightings: defaultdict[Sighting, float] = defaultdict(float)
     for sample in samples:
         seconds = sample.seconds_within(measured)
         if seconds <= 0:
@@ -173,8 +173,8 @@ class SightingIndex:
     """Finds the sightings of a wait among those of its thread."""
 
     def __init__(self, sightings: Mapping[Sighting, float]) -> None:
-        self._by_state = defaultdict[KernelState | None, Sightings](dict)
-        self._by_object = defaultdict[WaitObject | None, Sightings](dict)
+        self._by_state: defaultdict[KernelState | None, Sightings] = defaultdict(dict)
+        self._by_object: defaultdict[WaitObject | None, Sightings] = defaultdict(dict)
         for sighting, seconds in sightings.items():
             self._by_state[sighting.state][sighting] = seconds
             self._by_object[sighting.waits_on][sighting] = seconds
