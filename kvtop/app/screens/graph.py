@@ -41,7 +41,7 @@ _MAX_SHARE_OF_GRAPHS = {1: 0.63, 2: 0.7}
 """By the number of graphs. The rest of the height shows six or four functions at 80x24."""
 _BORDER_LINES = 2
 _MIN_GRAPH_HEIGHT = 7
-_RARELY_NEEDED_KEYS = ("f", "t", "r", "w", "space", "[ ]", "+/-")
+_RARELY_NEEDED_KEYS = ("f", "H", "t", "r", "w", "space", "[ ]", "+/-")
 """Keys of all screens that yield their place in the footer to this screen's keys."""
 _LAST_RANK = 9
 
