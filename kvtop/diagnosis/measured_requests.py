@@ -11,15 +11,16 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from kvtop.analysis.requests.evidence import MeasuredCause
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.rules.cpu import UnevenLoad
 from kvtop.diagnosis.rules.event_loop import WorkersBusy
 from kvtop.diagnosis.rules.locks import ThreadWait
 from kvtop.diagnosis.rules.network import BusyUpstream, TooFewConnections
 from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.thresholds import Evaluation
+from kvtop.events import ThreadState
 
 _SUPERSEDED_BY_MEASUREMENT = BusyUpstream, TooFewConnections
 """These estimate from polls what the requests show directly."""
@@ -74,7 +75,10 @@ def _is_refuted(problem: Detection, cause: MeasuredCause) -> bool:
     if isinstance(problem.evidence, WorkersBusy) and _is_client_of_idle_thread(problem, cause):
         problem.evaluation.reject("the slow requests wait for an idle thread, not for a worker")
         return True
-    if problem.kind is not Kind.CPU or problem.evidence.has_own_headline:
+    is_about_a_share = (
+        isinstance(problem.evidence, UnevenLoad) or not problem.evidence.has_own_headline
+    )
+    if problem.kind is not Kind.CPU or not is_about_a_share:
         return False
     needs_cpu = cause.activity in (ThreadState.ON_CPU, ThreadState.RUNNABLE)
     if needs_cpu and not cause.hops and not cause.is_garbage_collection:

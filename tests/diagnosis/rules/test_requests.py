@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kvtop.analysis.requests.evidence import MeasuredCause, Statistic
-from kvtop.diagnosis.rules.cpu import CpuHotspot
+from kvtop.diagnosis.rules.cpu import CpuHotspot, UnevenLoad
 from kvtop.diagnosis.rules.event_loop import EventLoopBlocked
 from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.rules.summary import Idle, RequestsUnknown, Serving
@@ -185,6 +185,16 @@ def test_the_hottest_function_is_not_blamed_while_requests_wait_elsewhere() -> N
     assert scenario.rule_ids == [CpuHotspot.id]
 
     serve(scenario, part(ThreadState.UPSTREAM, 0.4, hops=(Hop("10.0.0.5:80", 0),)))
+
+    assert scenario.rule_ids == [SlowEndpoint.id]
+
+
+def test_uneven_load_is_not_blamed_while_requests_wait_elsewhere() -> None:
+    scenario = Scenario().process(RUNNING, cpu=0.9, **SERVER).cpu_samples(900, app("check"))
+    scenario.process(RUNNING, cpu=0.1, pid=9).cpu_samples(100, app("check"), pid=9)
+    assert scenario.rule_ids == [UnevenLoad.id]
+
+    serve(scenario, part(ThreadState.CONNECTION, 0.4))
 
     assert scenario.rule_ids == [SlowEndpoint.id]
 
