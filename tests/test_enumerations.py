@@ -15,7 +15,8 @@ from kvtop.events import STALL_NAMES, StepState
 
 INTENTIONALLY_PARTIAL = {
     "_SINGLE_EVENT_READERS",  # The other formats need options.
-    "GROUP_NAMES",  # It has only the groupings that the user can choose.
+    "_FUTILE_CALLS",  # The other kinds of work make no busy loop.
+    "_GROUPING_NAMES",  # It has only the groupings that the user can choose.
 }
 """Tables that are never indexed with a missing member, although no ``in`` check shows that."""
 KEYED_BY_SOME_STATES = {

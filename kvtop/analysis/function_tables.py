@@ -25,7 +25,7 @@ from kvtop.analysis.wall_time.slices import (
     microseconds_by_stack,
     seconds_by,
 )
-from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.events import ThreadState
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import hotspots

@@ -8,8 +8,7 @@ from dataclasses import dataclass
 
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import Slice
-from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.events import WALL_CLOCK, pid_on_host
+from kvtop.events import WALL_CLOCK, ThreadState, pid_on_host
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.model import CountsByThread, Profile, ProfileMeta
 from kvtop.profile.ring import Origin, SampleFilter

@@ -18,7 +18,6 @@ from kvtop.analysis.run_metrics import (
     median_of_known,
 )
 from kvtop.analysis.timeline import timeline_of
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.compare.model import (
     CPU,
     ERRORS,
@@ -31,7 +30,7 @@ from kvtop.compare.model import (
     Block,
     Selection,
 )
-from kvtop.events import ON_CPU, StressStats
+from kvtop.events import ON_CPU, StressStats, ThreadState
 from kvtop.profile.code_origin import MAX_NAME_LENGTH
 from kvtop.profile.model import Profile
 from kvtop.profile.ring import SampleFilter

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.compare.model import (
     CPU,
     CPU_TIME,
@@ -20,6 +19,7 @@ from kvtop.compare.model import (
     Pair,
     Run,
 )
+from kvtop.events import ThreadState
 from kvtop.profile.statistics import Difference, Estimate, Observation, difference, estimate
 from kvtop.util.formatting import duration_text, number, percent_text, size_text
 

@@ -18,9 +18,9 @@ from kvtop.analysis.wall_time.slices import (
     waiter_count,
 )
 from kvtop.analysis.wall_time.stack_traits import StackTraits
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
+from kvtop.events import ThreadState
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_placeholder
 from kvtop.profile.frames import Frame
 

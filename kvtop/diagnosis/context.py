@@ -18,12 +18,11 @@ from kvtop.analysis.wall_time.slices import (
     seconds_by,
     total_seconds,
 )
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import ProgramMetrics, command_name
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.unnamed_code import busiest_jvm_threads, identify_unnamed_code
-from kvtop.events import KernelState, OnSocket
+from kvtop.events import KernelState, OnSocket, ThreadState
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import FrameKind
 

@@ -13,13 +13,13 @@ from enum import Enum
 from kvtop.analysis.requests.measured import SLOW_SECONDS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import Slice, main_state, seconds_by
-from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE, ThreadState
+from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
 from kvtop.diagnosis.bottleneck import BLOCKING_STATES, Bottleneck
 from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import KernelState
+from kvtop.events import KernelState, ThreadState
 
 RELEASE_FACTOR = 0.5
 """Once a problem is shown, it stays until the measurements fall to this part of the thresholds."""

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Context
 from kvtop.diagnosis.messages.phrases import (
     activity,
@@ -16,6 +15,7 @@ from kvtop.diagnosis.messages.phrases import (
     without_outer_scopes,
 )
 from kvtop.diagnosis.units import percent
+from kvtop.events import ThreadState
 
 MIN_SAMPLES_FOR_SHARE = 20
 """With fewer, one stray sample moves a function's share by more than five points."""

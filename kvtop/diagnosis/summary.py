@@ -8,7 +8,6 @@ from dataclasses import replace
 from kvtop.analysis.app_frames import AppFunction, dominant_function
 from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.wall_time.slices import main_state, majority
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.context import Context, describe
 from kvtop.diagnosis.detection import Detection, SlowClients
@@ -28,6 +27,7 @@ from kvtop.diagnosis.rules.summary import (
 )
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
 from kvtop.diagnosis.statement import MIN_SAMPLES_FOR_SHARE
+from kvtop.events import ThreadState
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 
 MAX_IDLE_SHARE = 0.005

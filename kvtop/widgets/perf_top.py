@@ -13,8 +13,7 @@ from typing_extensions import override
 from kvtop.analysis.function_tables import listed_symbols
 from kvtop.analysis.function_trends import FunctionTrends
 from kvtop.analysis.profiles import Measure
-from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.events import is_cpu_time
+from kvtop.events import ThreadState, is_cpu_time
 from kvtop.profile.categories import Category, category
 from kvtop.profile.frames import Frame
 from kvtop.profile.labels import object_name

@@ -15,7 +15,7 @@ from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
 from kvtop.analysis.wall_time.slices import total_seconds
-from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.events import ThreadState
 from kvtop.profile.ring import SampleFilter
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording

@@ -9,8 +9,8 @@ import pytest
 from kvtop.analysis.wall_time.blocking_calls import CONDITION_WAITS, LOCK_WAITS, SOCKET_WAITS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits
-from kvtop.analysis.wall_time.thread_state import ThreadState, classify_wait
-from kvtop.events import KernelState, OnFutex, WaitObject
+from kvtop.analysis.wall_time.thread_state import classify_wait
+from kvtop.events import KernelState, OnFutex, ThreadState, WaitObject
 from kvtop.profile.code_origin import CodeOrigin
 from tests.analysis.profiles import python
 from tests.factories.activity import process_activity

@@ -11,7 +11,6 @@ from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_profile import WaitOptions
 from kvtop.analysis.wall_time.slices import seconds_by
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import (
     OTHER_THREADS,
@@ -25,6 +24,7 @@ from kvtop.events import (
     ThreadExit,
     ThreadObservations,
     ThreadStart,
+    ThreadState,
 )
 from kvtop.profile.ring import ALL_SAMPLES, SampleFilter
 from kvtop.profile.scope import WHOLE_RUN

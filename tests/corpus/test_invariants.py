@@ -14,7 +14,6 @@ import pytest
 from corpus.case import read_cases
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import seconds_by, total_seconds
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import (
     Event,
@@ -27,6 +26,7 @@ from kvtop.events import (
     ThreadActivity,
     ThreadInterval,
     ThreadObservations,
+    ThreadState,
 )
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import WHOLE_RUN

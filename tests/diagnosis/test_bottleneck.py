@@ -7,7 +7,6 @@ import pytest
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.wall_time.rows import breakdown_rows
 from kvtop.analysis.wall_time.slices import total_seconds
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Blocker, Calls, Relation, Wait, Waiter
 from kvtop.diagnosis.model import Finding, Kind
 from kvtop.diagnosis.rules.base import (
@@ -30,6 +29,7 @@ from kvtop.events import (
     FunctionLocation,
     InlinedPath,
     KernelState,
+    ThreadState,
 )
 from kvtop.profile.frames import Frame
 from tests.diagnosis.scenario import (

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Blocker, Calls, Relation, Wait, Waiter
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.cpu import (
@@ -17,6 +16,7 @@ from kvtop.events import (
     Role,
     Target,
     TargetsChanged,
+    ThreadState,
 )
 from kvtop.formats.svg.write import write_svg
 from kvtop.profile.frames import Frame, FrameKind, make_frame

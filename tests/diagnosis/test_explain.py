@@ -6,7 +6,6 @@ import re
 
 import pytest
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.rules import ALL_RULES, BOTTLENECK_RULES, SUMMARIES
 from kvtop.diagnosis.rules.base import (
@@ -15,6 +14,7 @@ from kvtop.diagnosis.rules.base import (
 )
 from kvtop.events import (
     KernelState,
+    ThreadState,
 )
 from tests.diagnosis.scenario import (
     Scenario,

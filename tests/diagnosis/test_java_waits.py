@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.events import KernelState
+from kvtop.events import KernelState, ThreadState
 from kvtop.profile.frames import Frame, managed_frame
 from tests.diagnosis.scenario import SERVER, Scenario
 from tests.diagnosis.stacks import java, java_native

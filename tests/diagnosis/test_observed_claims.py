@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Relation, Wait
 from kvtop.diagnosis.rules.locks import SqliteBusy, ThreadWait
 from kvtop.events import (
@@ -17,6 +16,7 @@ from kvtop.events import (
     ThreadInterval,
     ThreadObservations,
     ThreadStart,
+    ThreadState,
 )
 from tests.diagnosis.scenario import PID, SECONDS, SLOW_CLIENTS, Scenario
 from tests.diagnosis.stacks import CONDITION_WAIT, app

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Calls, Context, Wait
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.diagnoser import Diagnoser
@@ -26,6 +25,7 @@ from kvtop.diagnosis.rules.locks import (
     LockContention,
     PoolExhausted,
 )
+from kvtop.events import ThreadState
 from kvtop.profile.scope import Scope
 from tests.diagnosis.scenario import (
     IN_EPOLL,

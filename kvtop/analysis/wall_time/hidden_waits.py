@@ -14,8 +14,8 @@ from kvtop.analysis.wall_time.blocking_calls import CONDITION_WAITS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits
-from kvtop.analysis.wall_time.thread_state import ThreadState, spawns_frequently
-from kvtop.events import OTHER_THREADS, KernelState
+from kvtop.analysis.wall_time.thread_state import spawns_frequently
+from kvtop.events import OTHER_THREADS, KernelState, ThreadState
 from kvtop.profile.code_origin import CodeOrigin
 
 MIN_RELIABLE_SLOW_REQUEST_SHARE = 0.7

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds, waiter_count
-from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.events import ThreadState
 from kvtop.profile.code_origin import CodeOrigin
 from kvtop.profile.frames import Frame
 

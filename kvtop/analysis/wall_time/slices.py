@@ -7,8 +7,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple, TypeVar
 
 from kvtop.analysis.wall_time.stack_traits import StackTraits
-from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.events import KernelState, WaitObject
+from kvtop.events import KernelState, ThreadState, WaitObject
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable
 

@@ -6,8 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from kvtop.analysis.wall_time.slices import Slice
-from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.events import OnTimer
+from kvtop.events import OnTimer, ThreadState
 
 _DELAYS_MS = frozenset((1, 2, 5, 10, 15, 20, 25, 50, 100))
 """The successive sleeps of its default busy handler."""

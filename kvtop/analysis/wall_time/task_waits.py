@@ -15,7 +15,8 @@ from kvtop.analysis.wall_time.hidden_waits import HiddenWait, unexplained_wait_s
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import Slice, concurrent_tasks, main_state, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits
-from kvtop.analysis.wall_time.thread_state import ThreadState, has_working_children
+from kvtop.analysis.wall_time.thread_state import has_working_children
+from kvtop.events import ThreadState
 from kvtop.profile.code_origin import CodeOrigin
 from kvtop.profile.frames import Frame
 

@@ -10,8 +10,7 @@ from kvtop.analysis.wall_time.blocking_calls import CONDITION_WAITS
 from kvtop.analysis.wall_time.measured_time import traced_intervals
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
-from kvtop.analysis.wall_time.thread_state import ThreadState
-from kvtop.events import OTHER_THREADS, KernelState, ThreadInterval
+from kvtop.events import OTHER_THREADS, KernelState, ThreadInterval, ThreadState
 from kvtop.profile.code_origin import CodeOrigin
 from kvtop.state.threads import ThreadHistory
 

@@ -17,10 +17,9 @@ from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_profile import WaitOptions
 from kvtop.analysis.wall_time.slices import seconds_by, slices_within
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.app.screens.base import PaneScreen
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
-from kvtop.events import WaitSite
+from kvtop.events import ThreadState, WaitSite
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Listing, SourceFile
 from kvtop.profile.model import Profile

@@ -7,9 +7,9 @@ from itertools import dropwhile
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import HotPath
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Blocker, Calls, Context, Relation, Wait, Waiter
 from kvtop.diagnosis.units import percent
+from kvtop.events import ThreadState
 from kvtop.profile.code_origin import MAX_NAME_LENGTH, CodeOrigin, code_origin, is_anonymous
 from kvtop.profile.labels import shorten, strip_arguments
 from kvtop.profile.modules import installed_package

@@ -16,7 +16,6 @@ from kvtop.analysis.native_work import (
 )
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import seconds_by, total_seconds
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import command_name
 from kvtop.diagnosis.model import Kind, View
@@ -25,6 +24,7 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, AtMost, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 from kvtop.diagnosis.unnamed_code import busiest_jvm_threads, identify_unnamed_code
+from kvtop.events import ThreadState
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import leaves_of, share_with, system_calls
 from kvtop.profile.interpreters import Interpreter

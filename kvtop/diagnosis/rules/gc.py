@@ -6,13 +6,14 @@ from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.native_work import GARBAGE_COLLECTION, share_of
-from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE, ThreadState
+from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
+from kvtop.events import ThreadState
 from kvtop.profile.runtime_frames import COLLECTOR_THREADS
 
 

@@ -8,7 +8,6 @@ from typing import Self
 
 from kvtop.analysis.wall_time.slices import waiter_count
 from kvtop.analysis.wall_time.sqlite_backoff import is_sqlite_backoff
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.context import find_calls
 from kvtop.diagnosis.model import Kind
@@ -16,6 +15,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
+from kvtop.events import ThreadState
 
 
 @dataclass(frozen=True)

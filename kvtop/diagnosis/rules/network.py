@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from typing import ClassVar, Self
 
 from kvtop.analysis.wall_time.slices import majority
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import ProgramMetrics, UpstreamCalls
 from kvtop.diagnosis.model import Kind
@@ -14,7 +13,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import KernelState
+from kvtop.events import KernelState, ThreadState
 from kvtop.linux.sock_diag import DNS_PORT_SUFFIX
 from kvtop.profile.hotspots import share_with
 

@@ -14,11 +14,10 @@ from itertools import islice
 from math import inf
 from typing import Generic, TypeVar
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.config.safeguard import Safeguard
 from kvtop.diagnosis.diagnoser import SECONDS_BETWEEN_ANALYSES
 from kvtop.diagnosis.model import Severity
-from kvtop.events import REQUEST_TRACER, Health, LogLine, NodeStatus
+from kvtop.events import REQUEST_TRACER, Health, LogLine, NodeStatus, ThreadState
 from kvtop.fleet.prometheus.raft import RaftCounters
 from kvtop.fleet.prometheus.requests import RequestCounters
 from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, Snapshot

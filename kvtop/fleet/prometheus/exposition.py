@@ -22,9 +22,8 @@ from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from kvtop import __version__
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.model import Severity
-from kvtop.events import NodeState, NodeStatus, Role
+from kvtop.events import NodeState, NodeStatus, Role, ThreadState
 from kvtop.fleet.prometheus.snapshot import Latencies, Raft, Requests, Snapshot, StressTotals
 from kvtop.fleet.push_status import PushStatus
 

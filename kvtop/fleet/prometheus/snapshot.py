@@ -6,9 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import inf
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.model import Severity
-from kvtop.events import NodeStatus
+from kvtop.events import NodeStatus, ThreadState
 from kvtop.fleet.push_status import PushStatus
 
 MAX_AGE_SECONDS = 30.0

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.rules.disk import FsyncWait
 from kvtop.diagnosis.rules.event_loop import (
@@ -21,6 +20,7 @@ from kvtop.diagnosis.rules.network import (
 )
 from kvtop.events import (
     KernelState,
+    ThreadState,
 )
 from tests.diagnosis.scenario import (
     IN_EPOLL,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
@@ -12,6 +11,7 @@ from kvtop.diagnosis.rules.cpu import (
 from kvtop.diagnosis.rules.gc import GarbageCollection
 from kvtop.events import (
     KernelState,
+    ThreadState,
 )
 from kvtop.profile.frames import Frame, FrameKind
 from tests.diagnosis.scenario import (

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Calls, Wait
 from kvtop.diagnosis.rules.locks import (
     FileLockWait,
@@ -19,6 +18,7 @@ from kvtop.diagnosis.rules.locks import (
 )
 from kvtop.events import (
     KernelState,
+    ThreadState,
 )
 from kvtop.profile.frames import Frame
 from tests.diagnosis.scenario import (

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Calls, Wait
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.cpu import (
@@ -31,6 +30,7 @@ from kvtop.diagnosis.rules.network import (
 )
 from kvtop.events import (
     KernelState,
+    ThreadState,
 )
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,

@@ -12,7 +12,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.config.settings import Config
 from kvtop.diagnosis.diagnoser import SECONDS_BETWEEN_ANALYSES
 from kvtop.events import (
@@ -27,6 +26,7 @@ from kvtop.events import (
     ServedRequests,
     StressStats,
     TargetsChanged,
+    ThreadState,
 )
 from kvtop.fleet.prometheus.exporter import STACK_DELAY_SECONDS, Counters, Exporter, SessionReader
 from kvtop.fleet.prometheus.exposition import render
