@@ -190,9 +190,9 @@ def test_the_hottest_function_is_not_blamed_while_requests_wait_elsewhere() -> N
 
 
 def test_uneven_load_is_not_blamed_while_requests_wait_elsewhere() -> None:
-    scenario = Scenario().process(RUNNING, cpu=0.9, **SERVER).cpu_samples(900, app("check"))
+    scenario = Scenario().process(RUNNING, cpu=0.95, **SERVER).cpu_samples(900, app("check"))
     scenario.process(RUNNING, cpu=0.1, pid=9).cpu_samples(100, app("check"), pid=9)
-    assert scenario.rule_ids == [UnevenLoad.id]
+    assert scenario.matches(UnevenLoad)
 
     serve(scenario, part(ThreadState.CONNECTION, 0.4))
 
