@@ -109,6 +109,11 @@ def test_a_command_that_is_over_at_once_is_not_blamed_for_anything() -> None:
     assert (diagnosis.summary.text, diagnosis.findings) == ("true took 10 ms", ())
 
 
+def test_a_wait_for_a_signal_counts_for_the_child_whose_exit_ends_it() -> None:
+    run = CommandRun("timeout 9 sleep 2").waits(2, KernelState.OTHER)
+    assert run.process(20, "sleep 2").waits(2, SLEEP).parts() == {"sleep 2": 2}
+
+
 def test_a_wrapped_program_with_source_lines_gets_its_functions() -> None:
     run = CommandRun("sh start.sh").waits(2, CHILD).process(20, "python3 shop.py").runs(2, WORK)
     assert run.parts() == {WORK_ROW: 2}

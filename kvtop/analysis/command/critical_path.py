@@ -278,6 +278,10 @@ class _Walk:
     def _awaited(self, step: _Step, tid: int, doing: _Doing) -> Iterator[int]:
         """Yield the threads that a thread may be waiting for, the most likely first."""
         if doing.dependency is _Dependency.POSSIBLE:
+            if doing.state is not KernelState.SLEEP:  # It may be waiting for SIGCHLD.
+                yield from (
+                    child for child in self._stragglers[tid] if child in self._family.members
+                )
             # A sleep command is not waiting for its siblings.
             if doing.state is not KernelState.SLEEP or self._family.created_by(tid):
                 yield from step.computing

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.command.parts import (
     MIN_NOTABLE_SECONDS,
     Elsewhere,
@@ -53,8 +54,7 @@ def _phrases(part: RunPart, width: int) -> Iterator[str]:
             runs = f"in {len(part.spans):,} commands like " if len(part.spans) > 1 else "in "
             yield runs + _fitted_command(part.command, width - len(runs))
         case InFunction(function=function):
-            name = function_name(function)
-            bare_name = name if " " in name else name.replace("::", ".").rpartition(".")[2]
+            bare_name = _bare_name(function)
             yield f"{_activity(part.state)} in {function_location(function)}"
             yield f"{_activity(part.state)} in {function_location(function, bare_name)}"
             if part.state is ThreadState.ON_CPU:
@@ -71,6 +71,12 @@ def _phrases(part: RunPart, width: int) -> Iterator[str]:
             yield part.what
 
 
+def _bare_name(function: AppFunction) -> str:
+    """Return a function's name without its class and namespace."""
+    name = function_name(function)
+    return name if " " in name else name.replace("::", ".").rpartition(".")[2]
+
+
 def _activity(state: ThreadState) -> str:
     return _ACTIVITIES.get(state) or f"waiting for {STATE_NAMES[state]}"
 
@@ -79,7 +85,7 @@ def part_name(part: RunPart) -> str:
     """Return the function or the command of a part, for a row of a list."""
     match part:
         case InFunction():
-            caller = f", from {function_name(part.caller)}" if part.caller else ""
+            caller = f", from {_bare_name(part.caller)}" if part.caller else ""
             return safe_text(function_location(part.function) + caller)
         case InChildren():
             others = f", and {len(part.spans) - 1:,} more like it" if len(part.spans) > 1 else ""
