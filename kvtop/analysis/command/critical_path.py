@@ -115,7 +115,10 @@ def critical_path(
     walk = _Walk(family, cpu_seconds)
     for step in _steps(timeline, family, slices):
         _rank_threads(step)
-        walk.assign(step, (family.root.pid,), step.end - step.start)
+        # A process lives on if its main thread calls pthread_exit(3).
+        has_main_thread = family.root.pid in step.threads
+        for tid in [family.root.pid] if has_main_thread else step.occupied[:1]:
+            walk.assign(step, (tid,), step.end - step.start)
     return walk.path
 
 

@@ -34,7 +34,9 @@ from kvtop.profile.frames import Frame, FrameKind
 
 _THREAD_START_FILES = "threading.py", "thread.py", "Thread.java"
 _CELERY_RESULT_WAITS = "AsyncResult.", "ResultSet."
-_CPP_THREAD_CALL = re.compile(r"std::(_\w+::)?(this_thread|j?thread|condition_variable\w*)::")
+_CPP_THREAD_CALL = re.compile(
+    r"std::(_\w+::)?(this_thread|j?thread|condition_variable\w*|\w*future\w*|__atomic_futex\w*)[:<]"
+)
 _JAVA_SLEEP = re.compile(r"(Thread|TimeUnit)\.sleep")
 _OPENS_CONNECTION = re.compile(r"(?!.*(Engine|Pool|Signal)).*\.(connect|(create|open)_connection)")
 
