@@ -122,7 +122,13 @@ def _sample_change(change: SampleChange, alpha: float) -> dict[str, Any]:
 
 
 def _frame(frame: Frame) -> dict[str, Any]:
-    return {**asdict(frame), "kind": frame.kind.name.lower()}
+    return {
+        "symbol": frame.symbol,
+        "object": frame.object,
+        "kind": frame.kind.name.lower(),
+        "file": frame.file,
+        "line": frame.line,
+    }
 
 
 def _condition_unit(condition: Condition) -> str:
