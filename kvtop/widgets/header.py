@@ -97,6 +97,12 @@ class Header(Pane, can_focus=False):
         room = width - len(_BRAND) - 2
         title_width = min(width_of(title), room // 2)
         while len(items) > 1 and title_width + _width_of(items) > room:
+            if (
+                self._viewer.scope.tids is not None
+                and not any(item.rank for item in items)
+                and _width_of(items) <= room
+            ):
+                break  # The filters matter more than the title.
             items.remove(max(reversed(items), key=lambda item: item.rank))
         title = clip(title, max(0, room - _width_of(items)))
         name, separator, details = title.partition(", ")

@@ -58,6 +58,9 @@ _GLYPHS = {
 _SHORT_VERBS = {_CPU: "CPU", _RUN_QUEUE: "run queue", _IDLE: "idle"}
 _MIN_THREADS_TO_SHOW_WORK = 0.25
 """A cell shows work if that fills this much of it, however many threads of a pool are idle."""
+_THREADS_PER_DOUBLING = 300
+_MAX_REFRESH_DOUBLINGS = 2
+"""A refresh takes 0.2 ms per thread, so with many it comes every 2 or 4 s."""
 _RANGES_PER_AXIS = 6
 _MIN_AXIS_SECONDS = 0.001
 _NARROW_WIDTH = 100
@@ -107,7 +110,9 @@ class ThreadsPane(LiveTable[ThreadRow]):
     def data_revision(self) -> object:
         viewer, state = self._viewer, self.state
         lines = len(state.locations), state.wait_sites.revision
-        return int(state.newest), lines, viewer.scope.of_threads(None), viewer.label
+        threads = len(self.items[0].group.tids) if self.items else 0
+        period = 2 ** min(_MAX_REFRESH_DOUBLINGS, threads // _THREADS_PER_DOUBLING)
+        return state.newest // period, lines, viewer.scope.of_threads(None), viewer.label
 
     def _shown_range(self) -> TimeRange:
         start, end = shown_time(self._viewer)
@@ -161,7 +166,7 @@ class ThreadsPane(LiveTable[ThreadRow]):
     @override
     def columns(self) -> Sequence[Column]:
         is_narrow = self.inner_width < _NARROW_WIDTH
-        name = Column("name", "thread", 18, align_right=False)
+        name = Column("name", "thread", 19, align_right=False)
         columns = [
             name
             if is_narrow
@@ -176,7 +181,7 @@ class ThreadsPane(LiveTable[ThreadRow]):
             *columns,
             Column("cpu", "CPU", 4),
             Column("track", "", 12, align_right=False, grow=1),
-            Column("mostly", "mostly", 32, rank=1, align_right=False, grow=1),
+            Column("mostly", "mostly", 31, rank=1, align_right=False, grow=1),
         ]
 
     @override

@@ -224,6 +224,8 @@ class FunctionScreen(PaneScreen):
     async def action_again(self) -> None:
         """Load the source, and keep updating it while samples arrive."""
         self.source.show(Listing(), "Reading the samples, the line table and the source…")
+        if self.callers.wait_sites and self._show_compiled_waits(Listing()):
+            return  # perf annotate would take a while, and has only CPU samples.
         listing = await self._load_listing()
         if self.callers.wait_seconds and self.callers.function.lines and listing.files:
             self._show_waits(listing.files[0], self.callers.function.lines)

@@ -221,6 +221,8 @@ class TargetWatch:
     def _is_worker(self, target: Target, targets: dict[int, Target]) -> bool:
         if target.pid in self._selection.pids:
             return False
+        if target.is_prior_child:
+            return True
         known_ancestors = self._ancestors.get(target.pid, ())
         return target.parent is not None or any(pid in targets for pid in known_ancestors)
 

@@ -620,7 +620,7 @@ fixed(
 
 @template(subprocess.ProcessCrashed)
 def _process_crashed(evidence: subprocess.ProcessCrashed) -> Message:
-    detail = f"That was {duration_text(evidence.seconds_into_run)} into the run."
+    detail = f"That was seen {duration_text(evidence.seconds_into_run)} into the run."
     if evidence.crashes > 1:
         detail += f" It is the latest of {evidence.crashes:,} such exits."
     if evidence.signal == "SIGKILL":
