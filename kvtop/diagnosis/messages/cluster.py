@@ -17,6 +17,7 @@ from kvtop.analysis.cluster_health import (
     NodeProblem,
     ProblemKind,
 )
+from kvtop.analysis.hot_path import MIN_SELF_SHARE
 from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.diagnosis.messages.phrases import function_location, function_name
 from kvtop.state.leadership import Election, describe_election
@@ -104,7 +105,7 @@ def overloaded(load: LoadSummary, hottest: AppFunction | None) -> Message:
     The rate that it reaches is left to the chart. An average would contradict that.
     """
     advice = "lower the load"
-    if hottest is not None:
+    if hottest is not None and hottest.self_share >= MIN_SELF_SHARE:
         advice += f", or save CPU time, first in {function_name(hottest)}"
     return Message(
         f"Overloaded: the cluster cannot keep up with {load.target_rate:,.0f} ops/s",
