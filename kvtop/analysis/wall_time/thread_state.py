@@ -127,7 +127,9 @@ def _classify_sleep(
     schedulable_seconds = thread.seconds - thread.run_queue_seconds
     is_busy = thread.cpu_seconds >= MIN_BUSY_SHARE * schedulable_seconds
     handles_request = process.is_server and stack.is_callback
-    delays_work = any((is_busy, stack.in_library, handles_request, stack.in_event_loop))
+    # In C, a plain pause goes through a library as well, such as APR or GLib.
+    library_backs_off = stack.in_library and (stack.is_managed or stack.is_client)
+    delays_work = any((is_busy, library_backs_off, handles_request, stack.in_event_loop))
     return ThreadState.SLEEP if delays_work else ThreadState.IDLE
 
 
