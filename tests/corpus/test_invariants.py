@@ -94,12 +94,20 @@ def test_the_states_of_a_thread_add_up_to_its_lifetime(run: Run) -> None:
             assert sliced.get(thread.tid, 0.0) == lifetime
 
 
-def test_cpu_time_is_within_five_percent_of_the_kernels_count(run: Run) -> None:
-    for pid, readings in run.state.activity.processes.items():
+def kernel_counts(state: RunState) -> Iterator[tuple[SampleFilter, float]]:
+    """Yield CPU seconds with what they cover: all of a command, or each process's polled time."""
+    if (ended := state.command_exit) is not None:
+        yield SampleFilter(), ended.user_seconds + ended.system_seconds
+        return
+    for pid, readings in state.activity.processes.items():
         counted = sum(each.cpu.user_seconds + each.cpu.system_seconds for each in readings)
         span = readings[0].time - readings[0].interval, readings[-1].time
+        yield SampleFilter(*span, pids=frozenset([pid])), counted
 
-        slices = timeline_of(run.state).slices(SampleFilter(*span, pids=frozenset([pid])))
+
+def test_cpu_time_is_within_five_percent_of_the_kernels_count(run: Run) -> None:
+    for covered, counted in kernel_counts(run.state):
+        slices = timeline_of(run.state).slices(covered)
 
         on_cpu = total_seconds(piece for piece in slices if piece.state is ThreadState.ON_CPU)
         assert on_cpu == pytest.approx(counted, rel=0.05, abs=CLOCK_TICKS_SECONDS)

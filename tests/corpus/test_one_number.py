@@ -30,8 +30,8 @@ from kvtop.widgets.perf_top import PerfTopPane
 from tests.app.run import Run
 
 RECORDINGS = Path(__file__).parents[2] / "corpus" / "recordings"
-CASES = "python-package", "go-inlined"
-"""The stacks of the first come from a runtime's sampler, and those of the second from perf."""
+CASES = "python-package", "go-inlined", "stress"
+"""The stacks of the first come from a runtime's sampler, and the others from perf."""
 ROWS = 3
 
 pytestmark = pytest.mark.parametrize(
