@@ -199,8 +199,9 @@ def _why_traffic_is_unknown(config: Config) -> str:
         return ""
     if config.all:
         return "requests are not measured with --all; choose a server, as with --attach PID"
-    if config.no_requests:
-        return "requests are not measured with --no-requests; remove that option"
+    if config.no_bpf or config.no_requests:
+        option = "--no-bpf" if config.no_bpf else "--no-requests"
+        return f"requests are not measured with {option}; remove that option"
     obstacle = None if config.ssh else why_unavailable()
     if obstacle is None:
         return ""

@@ -170,6 +170,9 @@ class Config:
     no_requests: Annotated[bool, Option(
         Group.PROFILE, "do not measure a server's requests (by default, root does so with BPF)",
     )] = False
+    no_bpf: Annotated[bool, Option(
+        Group.PROFILE, "load no BPF program: sample waits, and do not measure requests",
+    )] = False
     hops: Annotated[int, Option(
         Group.PROFILE, "follow slow requests through N local servers (default: {default})",
         "N", values.integer(0, 3),

@@ -53,7 +53,7 @@ _LOCAL_CHECK_AREAS = ("terminal", "python")
 _FORWARDED_OPTIONS = (
     *("attach", "attach_name", "cgroup", "container", "unit", "all"),
     *("frequency", "event", "period", "delay", "call_graph", "python_frames", "refresh"),
-    *("cluster", "readonly", "no_redact"),
+    *("cluster", "readonly", "no_redact", "no_bpf"),
 )
 
 ProcessIdentity = tuple[int, float, str]

@@ -181,11 +181,14 @@ class LocalCollectors(Collectors):
         from kvtop.collectors.bpf.collector import BpfCollector
 
         config, targets = self._config, tuple(self._state.targets.values())
-        if requests and config.no_requests:
-            reason = "Requests are not measured: --no-requests is set."
+        if requests and (config.no_bpf or config.no_requests):
+            option = "--no-bpf" if config.no_bpf else "--no-requests"
+            reason = f"Requests are not measured: {option} is set."
             self._emit(
                 CollectorStatus(time.monotonic(), BpfCollector.name, Health.UNAVAILABLE, reason)
             )
+        if config.no_bpf:
+            return
         max_hops = config.hops if requests and not config.no_requests else None
         self._tracer = BpfCollector(targets, max_hops, self._profile_upstreams, launcher=launcher)
         self.launch(self._tracer)
