@@ -182,6 +182,7 @@ async def annotated(program: Path, symbol: str, call_graph: str) -> Listing:
         async with running(record, lambda event: None):
             await until(lambda: record.forwarded >= 100)
             frame = Frame(symbol, "hot_line", FrameKind.NATIVE)
+            await until(lambda: record.code_address(frame) is not None)  # perf script lags behind.
             return await record.annotate(frame, SampleRange(0, time.monotonic()))
 
 
