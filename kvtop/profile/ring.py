@@ -144,6 +144,7 @@ class SampleRing:
 
         self._origins: dict[int, Origin] = {}
         self._origin_ids: dict[Origin, int] = {}
+        self._origin_ids_by_pid: dict[int, set[int]] = {}
         self._samples_per_origin: dict[int, int] = {}
         self._free_origin_ids: list[int] = []
 
@@ -248,6 +249,7 @@ class SampleRing:
         snapshot._periods = self._periods[:]
         snapshot._origin_column = self._origin_column[:]
         snapshot._origins = dict(self._origins)
+        snapshot._origin_ids_by_pid = {pid: {*ids} for pid, ids in self._origin_ids_by_pid.items()}
         snapshot._samples_per_origin = dict(self._samples_per_origin)
         return snapshot
 
@@ -306,10 +308,12 @@ class SampleRing:
 
         Unlike a filter, this does not visit every origin, so it suits short ranges.
         """
+        own = self._origin_ids_by_pid.get(pid)
+        if own is None:
+            return []
         low = bisect_right(self._times, after, self._first_index)
         high = bisect_right(self._times, min(until, self._visible_until), low)
         origin_ids = self._origin_column[low:high]
-        own = {key for key in set(origin_ids) if self._origins[key].pid == pid}
         return [
             (
                 self._origins[origin_ids[index - low]],
@@ -389,8 +393,18 @@ class SampleRing:
         origin_id = self._free_origin_ids.pop() if self._free_origin_ids else len(self._origins)
         self._origins[origin_id] = origin
         self._origin_ids[origin] = origin_id
+        self._origin_ids_by_pid.setdefault(origin.pid, set()).add(origin_id)
         self._samples_per_origin[origin_id] = 0
         return origin_id
+
+    def _remove_origin(self, origin_id: int) -> None:
+        origin = self._origins.pop(origin_id)
+        del self._origin_ids[origin]
+        del self._samples_per_origin[origin_id]
+        self._origin_ids_by_pid[origin.pid].remove(origin_id)
+        if not self._origin_ids_by_pid[origin.pid]:
+            del self._origin_ids_by_pid[origin.pid]
+        self._free_origin_ids.append(origin_id)
 
     def _evict(self, older_than: float) -> None:
         while len(self) > self.max_samples:
@@ -408,7 +422,5 @@ class SampleRing:
         origin_id = self._origin_column[self._first_index]
         self._samples_per_origin[origin_id] -= 1
         if self._samples_per_origin[origin_id] == 0:
-            del self._origin_ids[self._origins.pop(origin_id)]
-            del self._samples_per_origin[origin_id]
-            self._free_origin_ids.append(origin_id)
+            self._remove_origin(origin_id)
         self._first_index += 1

@@ -10,6 +10,8 @@ from kvtop.analysis import timeline as timeline_module
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_profile import WaitOptions
+from kvtop.analysis.wall_time.accounts import account_for
+from kvtop.analysis.wall_time.measured_time import Span
 from kvtop.analysis.wall_time.slices import seconds_by
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import (
@@ -90,6 +92,20 @@ def test_a_wait_does_not_get_the_stack_of_one_for_another_peer() -> None:
         (ThreadState.UPSTREAM, "pay"): 27,
         (ThreadState.UPSTREAM, None): 3,
     }
+
+
+def test_the_seconds_of_a_long_wait_share_one_account() -> None:
+    scenario = Scenario().traced(0, 1, KernelState.MUTEX)
+    state = scenario.waits(1, KernelState.MUTEX, app("book"), on=OnFutex(8)).state
+    process, traits = state.threads.processes[PID], timeline_of(state).traits
+    first, second = (account_for(state, process, span, traits) for span in (Span(1, 2), Span(2, 4)))
+    assert first.dormant[PID] is second.dormant[PID]
+
+
+def test_a_moving_window_has_its_part_of_a_long_wait() -> None:
+    scenario = Scenario().waits(1, KernelState.MUTEX, app("book"), on=OnFutex(8))
+    assert account(scenario, SampleFilter(0, 20)) == {(ThreadState.LOCK, "book"): 20}
+    assert account(scenario, SampleFilter(2.5, 21)) == {(ThreadState.LOCK, "book"): 18.5}
 
 
 def test_a_thread_does_not_borrow_the_stack_of_another() -> None:

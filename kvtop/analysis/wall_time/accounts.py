@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import NamedTuple, TypeVar
 
 from kvtop.analysis.wall_time.measured_time import RESOLUTION_SECONDS, MeasuredTime, Span, measure
@@ -19,7 +20,7 @@ from kvtop.analysis.wall_time.sightings import (
     read_samples,
     sampled_waits,
 )
-from kvtop.events import OTHER_THREADS, KernelState, WaitObject
+from kvtop.events import OTHER_THREADS, KernelState, ThreadInterval, WaitObject
 from kvtop.state.run_state import RunState
 from kvtop.state.threads import ObservedProcess
 
@@ -31,6 +32,8 @@ _STALLING_STATES = frozenset(
 _ROUNDING_ERROR = 1e-10
 
 Key = TypeVar("Key")
+_Cause = tuple[KernelState, WaitObject | None, int]
+"""A state, what the thread waits on, and its waker."""
 
 
 class Entry(NamedTuple):
@@ -46,7 +49,17 @@ class Entry(NamedTuple):
 _RUNNING = Entry(KernelState.RUNNING)
 
 
-@dataclass(slots=True)
+class _SingleWait(NamedTuple):
+    """A wait that fills a span. The scheduler may know less of its object than a sampler does."""
+
+    state: KernelState
+    traced_object: WaitObject | None
+    sampled_object: WaitObject | None
+    stack: int | None
+    native_stack: int | None
+
+
+@dataclass(slots=True, eq=False)
 class ThreadAccount:
     """The time of one thread. Accounts of different times, or of a pool's threads, can be added."""
 
@@ -59,14 +72,14 @@ class ThreadAccount:
     dormant_seconds: float = 0.0
     """The length of the spans in which it did not run at all."""
 
-    def add(self, other: ThreadAccount, sign: int = 1) -> None:
-        """Add another account, or subtract it if ``sign`` is -1."""
-        _add_weights(self.seconds, other.seconds, sign)
+    def add(self, other: ThreadAccount, factor: float = 1.0) -> None:
+        """Add a multiple of another account. A negative ``factor`` subtracts it."""
+        _add_weights(self.seconds, other.seconds, factor)
         if other.sightings:
-            _add_weights(self.sightings, other.sightings, sign)
+            _add_weights(self.sightings, other.sightings, factor)
         if other.native_sightings:
-            _add_weights(self.native_sightings, other.native_sightings, sign)
-        self.dormant_seconds += sign * other.dormant_seconds
+            _add_weights(self.native_sightings, other.native_sightings, factor)
+        self.dormant_seconds += factor * other.dormant_seconds
 
 
 @dataclass(slots=True, eq=False)
@@ -75,8 +88,10 @@ class SpanAccount:
 
     span: Span
     threads: dict[int, ThreadAccount] = field(default_factory=dict)
+    dormant: dict[int, ThreadAccount] = field(default_factory=dict)
+    """The other threads, each in one wait throughout, with a shared account of one second of it."""
     untraced: dict[int, dict[Entry, float]] = field(default_factory=dict)
-    """By TID: the part of its account whose order in time is unknown."""
+    """By TID: the proportions of the part of its account whose order in time is unknown."""
     seconds_of_passing_threads: float = 0.0
     """For how long threads existed that did not last through the span, or were not told apart."""
     has_stalled_thread: bool = False
@@ -101,6 +116,13 @@ def account_for(
     for tid, measured in threads.items():
         if not measured.traced and measured.untraced_seconds < RESOLUTION_SECONDS:
             continue
+        is_passing = tid == OTHER_THREADS or measured.end - measured.start < length
+        if not is_passing and (wait := _single_wait(measured, samples[tid])):
+            result.dormant[tid] = _account_for_one_second(wait)
+            if measured.untraced_seconds:
+                result.untraced[tid] = result.dormant[tid].seconds
+            result.has_stalled_thread |= wait.state in _STALLING_STATES
+            continue
         account, untraced = _account_for_thread(measured, samples[tid], traits)
         result.threads[tid] = account
         if untraced:
@@ -108,7 +130,7 @@ def account_for(
         lifetime = sum(account.seconds.values())
         if _RUNNING not in account.seconds:
             account.dormant_seconds = lifetime
-        if tid == OTHER_THREADS or measured.end - measured.start < length:
+        if is_passing:
             passing_seconds += lifetime
         stalls = (value for key, value in account.seconds.items() if key.state in _STALLING_STATES)
         result.has_stalled_thread |= sum(stalls) >= MIN_SHARE_OF_STALL * max(length, lifetime)
@@ -119,11 +141,9 @@ def account_for(
 def _account_for_thread(
     measured: MeasuredTime, samples: ThreadSamples, traits: TraitsOf
 ) -> tuple[ThreadAccount, dict[Entry, float]]:
-    if (quiet := _account_for_single_wait(measured, samples)) is not None:
-        return quiet
     sampled, unpaired = sampled_waits(measured, samples.runtime)
     untraced = _untraced_entries(measured, sampled)
-    account = ThreadAccount(_traced_entries(measured, sampled), dict(sampled))
+    account = ThreadAccount(_traced_entries(_traced_seconds(measured), sampled), dict(sampled))
     _add_weights(account.seconds, untraced)
     if unpaired:
         joined = join_with_trace(measured, unpaired, traits)
@@ -134,42 +154,52 @@ def _account_for_thread(
     return account, untraced
 
 
-def _account_for_single_wait(
-    measured: MeasuredTime, samples: ThreadSamples
-) -> tuple[ThreadAccount, dict[Entry, float]] | None:
-    """Take a shortcut for a thread that was in one wait throughout, as most threads are."""
-    intervals = measured.traced + measured.sampled
-    if not intervals or measured.cpu_seconds or measured.run_queue_seconds:
+def _single_wait(measured: MeasuredTime, samples: ThreadSamples) -> _SingleWait | None:
+    """Return the wait of a thread that was in just one throughout, as most threads are."""
+    traced, sampled = measured.traced, measured.sampled
+    if measured.cpu_seconds or measured.run_queue_seconds:
         return None
-    first = intervals[0]
-    state, waits_on = first.state, first.waits_on
-    if state in NOT_BLOCKED or first.tid == OTHER_THREADS:
+    if not sampled and (measured.untraced_seconds or not traced):
         return None
-    if any(
-        each.state is not state or each.waker or each.waits_on != waits_on for each in intervals
-    ):
+    first_traced, first_sampled = (traced or sampled)[0], (sampled or traced)[0]
+    state = first_traced.state
+    if state in NOT_BLOCKED or state is not first_sampled.state:
+        return None
+    if not (_are_parts_of(first_traced, traced) and _are_parts_of(first_sampled, sampled)):
         return None
     stacks = {sample.stack for sample in samples.runtime}
     native_stacks = {sample.stack for sample in samples.blocked}
-    if (
-        len(stacks) > 1
-        or len(native_stacks) > 1
-        or (measured.untraced_seconds and not measured.sampled)
-    ):
+    if len(stacks) > 1 or len(native_stacks) > 1:
         return None
-    seconds, stack = measured.end - measured.start, next(iter(stacks), None)
-    entries = {Entry(state, waits_on, 0, stack): seconds}
-    native = {Sighting(state, waits_on, each): seconds for each in native_stacks}
-    account = ThreadAccount(entries, {Sighting(state, waits_on, stack): seconds}, native)
-    return account, entries if measured.untraced_seconds else {}
+    stack, native_stack = next(iter(stacks), None), next(iter(native_stacks), None)
+    return _SingleWait(state, first_traced.waits_on, first_sampled.waits_on, stack, native_stack)
 
 
-def _traced_entries(measured: MeasuredTime, sampled: Sightings) -> dict[Entry, float]:
-    """Add up the traced intervals, and divide each wait among the samples that hit it."""
-    traced: defaultdict[tuple[KernelState, WaitObject | None, int], float] = defaultdict(float)
+def _are_parts_of(wait: ThreadInterval, intervals: Iterable[ThreadInterval]) -> bool:
+    cause = wait.state, wait.waits_on, 0
+    return all((each.state, each.waits_on, each.waker) == cause for each in intervals)
+
+
+@lru_cache(maxsize=4096)
+def _account_for_one_second(wait: _SingleWait) -> ThreadAccount:
+    sighting = Sighting(wait.state, wait.sampled_object, wait.stack)
+    entries = _traced_entries({(wait.state, wait.traced_object, 0): 1.0}, {sighting: 1.0})
+    account = ThreadAccount(entries, {sighting: 1.0}, dormant_seconds=1.0)
+    if wait.native_stack is not None:
+        account.native_sightings[sighting._replace(stack=wait.native_stack)] = 1.0
+    return account
+
+
+def _traced_seconds(measured: MeasuredTime) -> dict[_Cause, float]:
+    traced: defaultdict[_Cause, float] = defaultdict(float)
     for interval in measured.traced:
         waker = 0 if interval.state in NOT_BLOCKED else interval.waker
         traced[interval.state, interval.waits_on, waker] += measured.seconds_of(interval)
+    return traced
+
+
+def _traced_entries(traced: Mapping[_Cause, float], sampled: Sightings) -> dict[Entry, float]:
+    """Divide each traced wait among the samples that hit it."""
     if not traced:
         return {}
 
@@ -216,9 +246,11 @@ def _untraced_entries(measured: MeasuredTime, sampled: Sightings) -> dict[Entry,
     return {entry: seconds for entry, seconds in entries.items() if seconds > _ROUNDING_ERROR}
 
 
-def _add_weights(total: dict[Key, float], weights: Mapping[Key, float], sign: int = 1) -> None:
+def _add_weights(
+    total: dict[Key, float], weights: Mapping[Key, float], factor: float = 1.0
+) -> None:
     for key, weight in weights.items():
-        value = total.get(key, 0.0) + sign * weight
+        value = total.get(key, 0.0) + factor * weight
         if value > _ROUNDING_ERROR:
             total[key] = value
         else:

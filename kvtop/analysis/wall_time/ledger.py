@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise, takewhile
@@ -18,6 +18,8 @@ _MIN_SPANS_OF_RUNNING_SUM = 4
 """Fewer are added up anew, so that they do not displace the sum of a long window."""
 _MAX_UNUSED_THREAD_ACCOUNTS = 6000
 """Of spans outside the current window. Each takes about 1 kB."""
+_DORMANT_THREADS_PER_ACCOUNT = 16
+"""So many take as much memory."""
 _MAX_SPANS_WITHOUT_READING = 600
 """A longer time without readings gets longer spans. A recording can claim to last for years."""
 
@@ -28,20 +30,25 @@ class _RunningSum:
     threads: dict[int, ThreadAccount] = field(default_factory=dict)
 
     def move_to(self, parts: Sequence[SpanAccount]) -> None:
-        for part in parts:
-            if part not in self.parts:
-                self._add(part, 1)
-        for part in self.parts.difference(parts):
-            self._add(part, -1)
+        changes = [(part, 1) for part in parts if part not in self.parts]
+        changes += [(part, -1) for part in self.parts.difference(parts)]
+        dormant_seconds: defaultdict[tuple[int, ThreadAccount], float] = defaultdict(float)
+        for part, sign in changes:
+            for tid, account in part.threads.items():
+                self._add(tid, account, sign)
+            seconds = sign * (part.span.end - part.span.start)
+            for wait in part.dormant.items():
+                dormant_seconds[wait] += seconds
+        for (tid, one_second), seconds in dormant_seconds.items():
+            self._add(tid, one_second, seconds)
         self.parts = set(parts)
 
-    def _add(self, part: SpanAccount, sign: int) -> None:
-        for tid, account in part.threads.items():
-            if tid not in self.threads:
-                self.threads[tid] = ThreadAccount()
-            self.threads[tid].add(account, sign)
-            if not self.threads[tid].seconds:
-                del self.threads[tid]
+    def _add(self, tid: int, account: ThreadAccount, factor: float) -> None:
+        if tid not in self.threads:
+            self.threads[tid] = ThreadAccount()
+        self.threads[tid].add(account, factor)
+        if not self.threads[tid].seconds:
+            del self.threads[tid]
 
 
 class Ledger:
@@ -86,14 +93,18 @@ class Ledger:
         return nearest.threads
 
     def _make_room(self) -> None:
-        size = sum(len(account.threads) for account in self._accounts.values())
+        size = sum(map(_size, self._accounts.values()))
         if size > _MAX_UNUSED_THREAD_ACCOUNTS:
             in_use = self._sums[-1].parts if self._sums else set()
             unused = [key for key, account in self._accounts.items() if account not in in_use]
-            size -= sum(len(account.threads) for account in in_use)
+            size -= sum(map(_size, in_use))
             for key in sorted(unused):
                 if size > _MAX_UNUSED_THREAD_ACCOUNTS:
-                    size -= len(self._accounts.pop(key).threads)
+                    size -= _size(self._accounts.pop(key))
+
+
+def _size(account: SpanAccount) -> float:
+    return len(account.threads) + len(account.dormant) / _DORMANT_THREADS_PER_ACCOUNT
 
 
 def spans_of(

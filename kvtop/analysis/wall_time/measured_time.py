@@ -96,7 +96,8 @@ def measure(
         measured = _observed_time(thread, span, process.end_of(thread))
         if counted := counters.get(thread.tid):
             listed[thread.tid] = measured
-            if reading is not None and measured.untraced_seconds:
+            was_awake = counted.cpu_seconds or counted.run_queue_seconds
+            if reading is not None and measured.untraced_seconds and was_awake:
                 counted_life = min(reading.interval, reading.time - thread.start)
                 part = (measured.end - measured.start) / counted_life
                 running = measured.seconds_in(KernelState.RUNNING, measured.traced)
