@@ -214,6 +214,7 @@ def is_dispatcher(frame: Frame) -> bool:
     return frame.kind is FrameKind.NATIVE and _NATIVE_DISPATCHER.fullmatch(frame.symbol) is not None
 
 
+@lru_cache(maxsize=16384)
 def is_event_loop(frame: Frame) -> bool:
     """Return whether a function runs all callbacks on one thread, where each delays the others."""
     if _GREENLET_FILE.search(frame.file):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 
 from kvtop.analysis.wall_time.frame_files import stdlib_file_name
 from kvtop.profile.code_origin import CodeOrigin, code_origin
@@ -60,10 +61,7 @@ def is_idle_in_stdlib(managed_frames: Sequence[Frame]) -> bool:
 
 def is_idle_in_library(libraries: Iterable[Frame]) -> bool:
     """Return whether the library frames below a function take a job or wait until one is due."""
-    return any(
-        _TAKES_JOB.fullmatch(frame.symbol) or _SCHEDULER_FILE.search(frame.file)
-        for frame in libraries
-    )
+    return any(map(_awaits_job, libraries))
 
 
 def is_idle_library_thread(managed_frames: Iterable[Frame]) -> bool:
@@ -82,6 +80,11 @@ def is_worker(frame: Frame) -> bool:
 def delegates_to_pool(call_path: str) -> bool:
     """Return whether a call path waits for work that it gave to a thread pool."""
     return _DELEGATES_TO_POOL.search(call_path) is not None
+
+
+@lru_cache(maxsize=16384)
+def _awaits_job(frame: Frame) -> bool:
+    return bool(_TAKES_JOB.fullmatch(frame.symbol) or _SCHEDULER_FILE.search(frame.file))
 
 
 def _is_stdlib_job_wait(frame: Frame) -> bool:

@@ -96,12 +96,22 @@ def name_call_in_line(line: str) -> tuple[str, ...]:
 
 def calls_server(libraries: Iterable[Frame]) -> bool:
     """Return whether any frame belongs to a library that sends requests to a server."""
-    return any(CLIENT_LIBRARY.search(f"{frame.file}:{frame.symbol}") for frame in libraries)
+    return any(map(_is_client, libraries))
 
 
 def checks_out_connection(libraries: Iterable[Frame]) -> bool:
     """Return whether any frame takes a connection from a pool."""
-    return any(_POOL_CHECKOUT.fullmatch(frame.symbol) for frame in libraries)
+    return any(map(_is_pool_checkout, libraries))
+
+
+@lru_cache(maxsize=16384)
+def _is_client(frame: Frame) -> bool:
+    return CLIENT_LIBRARY.search(f"{frame.file}:{frame.symbol}") is not None
+
+
+@lru_cache(maxsize=16384)
+def _is_pool_checkout(frame: Frame) -> bool:
+    return _POOL_CHECKOUT.fullmatch(frame.symbol) is not None
 
 
 @lru_cache(maxsize=16384)

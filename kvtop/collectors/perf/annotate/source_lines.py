@@ -238,19 +238,23 @@ def parse_chains(text: str, symbol: str, path: str) -> tuple[int, Counter[frozen
         if line_end not in block:
             continue
         pid_line, *frames = block.strip("\n").split("\n")
-        calls, callee = set(), ""
+        calls = set()
         for depth, line in enumerate(frames):
             if line.endswith(line_end):
                 with suppress(ValueError):
                     address = int(line[: -len(line_end)], 16)
+                    callee = _symbol_in(frames[depth - 1]) if depth > 0 else ""
                     calls.add(CallSite(address - 1 if depth > 0 else address, callee))
-            _, _, called = line.strip().partition(" ")
-            name, _, dso = called.rpartition(" (")
-            callee = make_frame(name, dso.removesuffix(")")).symbol
         if calls and pid_line.strip().isdigit():
             last_pid = int(pid_line)
             chains[frozenset(calls)] += 1
     return last_pid, chains
+
+
+def _symbol_in(line: str) -> str:
+    _, _, called = line.strip().partition(" ")
+    name, _, dso = called.rpartition(" (")
+    return make_frame(name, dso.removesuffix(")")).symbol
 
 
 def linked_addresses(path: str, pid: int, addresses: Iterable[int], raw: bool) -> dict[int, int]:
