@@ -7,6 +7,7 @@ Each read needs the permission to trace the thread.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import NamedTuple
 
 from kvtop.linux import syscall_names
@@ -27,7 +28,12 @@ class BlockedCall(NamedTuple):
 
 def read_blocked_call(pid: int, tid: int) -> BlockedCall | None:
     """Return None for a runnable thread. Raises OSError if it has exited or may not be traced."""
-    columns = proc_bytes(f"{pid}/task/{tid}/syscall").split()
+    return _parse(proc_bytes(f"{pid}/task/{tid}/syscall"))
+
+
+@lru_cache(maxsize=1024)
+def _parse(content: bytes) -> BlockedCall | None:
+    columns = content.split()
     if not columns:
         raise ProcessLookupError
     if columns[0] == b"running":

@@ -87,6 +87,9 @@ class ThreadProbe:
             raise
         self.inner_tid = _last_number(status, b"\nNSpid:") or tid
         """The thread's ID in its own PID namespace."""
+        self.is_interruptible = False
+        """Whether `state_since` last found it in an ordinary sleep, as opposed to state D or T."""
+        self._sched: FileIO | None = None
         self._voluntary_switches = 0
         self._was_blocked = False
 
@@ -94,6 +97,8 @@ class ThreadProbe:
         """Close the thread's files."""
         self._schedstat.close()
         self._status.close()
+        if self._sched is not None:
+            self._sched.close()
 
     def counters(self) -> bytes:
         """Return a value that changes whenever the thread gets or leaves a CPU. This is cheap."""
@@ -117,6 +122,7 @@ class ThreadProbe:
         involuntary = _last_number(status, b"\nnonvoluntary_ctxt_switches:")
         may_have_been_woken = self._was_blocked or voluntary != self._voluntary_switches
         self._voluntary_switches, self._was_blocked = voluntary, is_blocked
+        self.is_interruptible = b"\nState:\tS" in status
         if is_blocked:
             return SchedulerState.BLOCKED
         if switched_in > voluntary + involuntary:
@@ -129,8 +135,8 @@ class ThreadProbe:
         return SchedulerState.QUEUED
 
     def _ran_until(self, time_ms: float) -> bool:
-        with FileIO(f"{self._directory}/sched") as sched:
-            last_ran_ms = _last_ran_ms(sched)
+        self._sched = self._sched or FileIO(f"{self._directory}/sched")
+        last_ran_ms = _last_ran_ms(self._sched)
         return last_ran_ms is not None and abs(last_ran_ms - time_ms) < _MAX_MS_OF_CONTEXT_SWITCH
 
     def _read_status(self) -> bytes:

@@ -160,6 +160,12 @@ class WaitClassifier:
         return self._is_postgres_by_pid[pid] and process_title(pid).rstrip().endswith(b" waiting")
 
 
+def futex_wait(call: BlockedCall) -> Wait:
+    """Classify a futex(2) call whose sleep is known to be interruptible. That takes no lookup."""
+    state = classify(call.name, call.arguments, FileKind.NONE, Sleep.INTERRUPTIBLE)
+    return Wait(state, OnFutex(call.arguments[0]))
+
+
 def _object_in_arguments(pid: int, tid: int, call: BlockedCall) -> WaitObject | None:
     match call.name:
         case "futex":

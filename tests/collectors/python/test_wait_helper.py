@@ -26,7 +26,8 @@ async def test_a_request_needs_a_readable_descriptor_of_the_memory(
     with ours, theirs, processes(["sleep", "600"]) as (program,):
         await until(lambda: "(sleep) S" in proc_text(f"{program.pid}/stat"))
         descriptor = os.open(path.format(program.pid), flags)
-        socket.send_fds(ours, [json.dumps([[program.pid, program.pid]]).encode()], [descriptor])
+        request = json.dumps([[program.pid, program.pid, True]])
+        socket.send_fds(ours, [request.encode()], [descriptor])
         os.close(descriptor)
         ours.shutdown(socket.SHUT_WR)
 

@@ -143,8 +143,11 @@ class PythonProcess:
 
     def wait_requests(self) -> list[WaitRequest]:
         """Return the threads that `sample` has found in a new wait."""
-        tids = [thread.tid for thread in self._threads.values() if thread.has_unread_wait]
-        return [WaitRequest(self.pid, tid, self._memory.fileno()) for tid in tids]
+        return [
+            WaitRequest(self.pid, thread.tid, thread.probe.is_interruptible, self._memory.fileno())
+            for thread in self._threads.values()
+            if thread.has_unread_wait
+        ]
 
     def set_wait(self, tid: int, wait: WaitRow | None) -> None:
         """Take the answer to one of the `wait_requests`, unless the thread has moved on."""

@@ -224,7 +224,7 @@ def _with_samples(first: Report, others: Report, samples: list[Sample]) -> list[
 
 def _confine(credentials: Credentials) -> None:
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # Each thread takes two.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # A thread takes three.
     with suppress(ValueError):  # The limit is lower already.
         resource.setrlimit(resource.RLIMIT_AS, (_MAX_ADDRESS_SPACE_BYTES,) * 2)
     os.chdir("/")

@@ -14,11 +14,13 @@ import socket
 import sys
 import time
 from contextlib import suppress
+from functools import lru_cache
 
-from kvtop.collectors.proc.thread_state import WaitClassifier
+from kvtop.collectors.proc.thread_state import WaitClassifier, futex_wait
+from kvtop.collectors.runtimes.python.protocol import WaitRow
 from kvtop.collectors.runtimes.python.wait_reader import MAX_MESSAGE_BYTES, MAX_THREADS_PER_REQUEST
 from kvtop.collectors.runtimes.python.wait_rows import encode_wait
-from kvtop.linux.blocked_call import read_blocked_call
+from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.scheduling import request_prompt_wakeups
 
 
@@ -38,21 +40,41 @@ def serve(connection: socket.socket) -> None:
         )
         if not message:
             return
-        rows = []
-        for thread, memory in zip(json.loads(message), descriptors, strict=True):
-            pid, tid = map(int, thread)
-            row = None
-            with suppress(OSError):
-                _check_memory(pid, memory)
-                if (call := read_blocked_call(pid, tid)) is not None:
-                    row = encode_wait(classifier.classify(pid, tid, call))
-            os.close(memory)
-            rows.append(row)
+        threads = json.loads(message)
+        pids = dict.fromkeys(int(pid) for pid, _, _ in threads)
+        readable = {pid for pid, fd in zip(pids, descriptors, strict=True) if _is_memory(pid, fd)}
+        for descriptor in descriptors:
+            os.close(descriptor)
+        rows = [
+            _read_wait(classifier, int(pid), int(tid), is_interruptible)
+            if pid in readable
+            else None
+            for pid, tid, is_interruptible in threads
+        ]
         connection.send(json.dumps([time.thread_time() - cpu_before, rows]).encode())
 
 
-def _check_memory(pid: int, descriptor: int) -> None:
-    """Raise OSError unless a descriptor can read the memory of this process."""
-    if not os.path.samestat(os.fstat(descriptor), os.stat(f"/proc/{pid}/mem")):  # noqa: PTH116
-        raise PermissionError
-    os.pread(descriptor, 0, 0)  # Anybody can open it with O_PATH.
+def _read_wait(
+    classifier: WaitClassifier, pid: int, tid: int, is_interruptible: bool
+) -> WaitRow | None:
+    with suppress(OSError):
+        if (call := read_blocked_call(pid, tid)) is not None:
+            if is_interruptible and call.name == "futex":
+                return _futex_row(call)
+            return encode_wait(classifier.classify(pid, tid, call))
+    return None
+
+
+@lru_cache(maxsize=1024)
+def _futex_row(call: BlockedCall) -> WaitRow:
+    """Threads that contend for the GIL are in a new one of these waits in every round."""
+    return encode_wait(futex_wait(call))
+
+
+def _is_memory(pid: int, descriptor: int) -> bool:
+    """Return whether a descriptor can read the memory of this process."""
+    with suppress(OSError):
+        if os.path.samestat(os.fstat(descriptor), os.stat(f"/proc/{pid}/mem")):  # noqa: PTH116
+            os.pread(descriptor, 0, 0)  # Anybody can open it with O_PATH.
+            return True
+    return False

@@ -22,6 +22,7 @@ class WaitRequest(NamedTuple):
 
     pid: int
     tid: int
+    is_interruptible: bool
     memory: int
     """A descriptor of /proc/PID/mem."""
 
@@ -44,8 +45,9 @@ class WaitReader:
             self._receive(within=0.0)
         if self._is_answer_overdue:
             return []
-        message = json.dumps([(request.pid, request.tid) for request in requests]).encode()
-        socket.send_fds(self._socket, [message], [request.memory for request in requests])
+        threads = [(pid, tid, is_interruptible) for pid, tid, is_interruptible, _ in requests]
+        memories = {request.pid: request.memory for request in requests}
+        socket.send_fds(self._socket, [json.dumps(threads).encode()], list(memories.values()))
         return self._receive(_MAX_SECONDS_TO_ANSWER)
 
     def _receive(self, within: float) -> list[WaitRow | None]:
