@@ -1,5 +1,7 @@
 """Entry points of the installed commands and of ``python -m kvtop``."""
 
+import atexit
+import gc
 import signal
 import sys
 
@@ -11,6 +13,7 @@ from kvtop.cli import main as cli  # noqa: E402
 
 def main(*command: str) -> int:
     """Run kvtop with ``command`` inserted before the command-line arguments."""
+    atexit.register(gc.freeze)  # Collecting all modules and samples would only delay the exit.
     try:
         signal.signal(signal.SIGINT, _python_handler)
         return cli.main([*command, *sys.argv[1:]])
