@@ -9,13 +9,13 @@ from os import pread
 from kvtop.linux.procfs import proc_bytes, threads_of
 
 _LOADAVG_BYTES = 128
-_MAX_SECONDS_BETWEEN_SCANS = 0.5
 
 
 class TaskCreationWatch:
     """Tells when it is worth looking for new processes and threads."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_seconds_between_scans: float = 0.5) -> None:
+        self._max_seconds_between_scans = max_seconds_between_scans
         self._loadavg = FileIO("/proc/loadavg")
         self._newest_pid = b""
         self._has_just_changed = False
@@ -30,7 +30,7 @@ class TaskCreationWatch:
         should_scan = has_changed or self._has_just_changed or now >= self._scan_due_at
         self._newest_pid, self._has_just_changed = newest_pid, has_changed
         if should_scan:
-            self._scan_due_at = now + _MAX_SECONDS_BETWEEN_SCANS
+            self._scan_due_at = now + self._max_seconds_between_scans
         return should_scan
 
 

@@ -285,11 +285,14 @@ class ThreadTimes(NamedTuple):
     runs: int = 0
 
 
-def schedstat(pid: int) -> dict[int, ThreadTimes]:
-    """Return the scheduler statistics of a process's threads by thread ID."""
-    times_by_thread = {}
+def schedstat(pid: int, just_read: dict[int, bytes] | None = None) -> dict[int, ThreadTimes]:
+    """Return the scheduler statistics of a process's threads by thread ID.
+
+    ``just_read`` has the content of the files that need not be read again.
+    """
+    times_by_thread, known = {}, just_read or {}
     for tid in threads_of(pid):
-        parts = proc_bytes(f"{pid}/task/{tid}/schedstat").split()
+        parts = (known.get(tid) or proc_bytes(f"{pid}/task/{tid}/schedstat")).split()
         if len(parts) == len(ThreadTimes._fields):
             times_by_thread[tid] = ThreadTimes(*map(int, parts))
     return times_by_thread

@@ -166,6 +166,7 @@ class ActivityCollector(StatusReporter):
         }
         for pid in self._processes.keys() - labels.keys():
             del self._processes[pid]
+        schedstats = self.threads.idle_schedstats(since=now)
         for pid, label in labels.items():
             stat = self._latest_stats.get(pid)
             if stat is None or not stat.rss:  # It has exited, or is a zombie.
@@ -176,7 +177,7 @@ class ActivityCollector(StatusReporter):
                 process = self._processes[pid]
                 process.label = label
                 self._read_at[pid] = now
-                emit(process.read_activity(stat, now, seconds))
+                emit(process.read_activity(stat, now, seconds, schedstats))
         self._read_at = {pid: self._read_at[pid] for pid in self._processes}
 
     def _emit_machine_activity(self, emit: Emit, now: float, interval: float) -> None:

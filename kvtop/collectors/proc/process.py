@@ -61,6 +61,7 @@ _MIN_GROWTH_TO_READ_HEADROOM = 500_000
 """Bytes per reading. Slower growth is never reported, and the limits take several files to read."""
 _AVAILABLE_MEMORY = re.compile(rb"MemAvailable: +(\d+) kB")
 _NS_PER_SECOND = 1e9
+_NO_TIME = ThreadTimes()
 
 
 class ProcessMonitor:
@@ -118,11 +119,20 @@ class ProcessMonitor:
         if is_main_loop or wait.state in (KernelState.CHILD, KernelState.POLL):
             self.children.poll(tid)
 
-    def read_activity(self, stat: ProcStat, now: float, interval: float) -> ProcessActivity:
-        """Return what the process did since the previous reading, and start a new interval."""
+    def read_activity(
+        self,
+        stat: ProcStat,
+        now: float,
+        interval: float,
+        schedstats: dict[int, bytes] | None = None,
+    ) -> ProcessActivity:
+        """Return what the process did since the previous reading, and start a new interval.
+
+        ``schedstats`` has the files of the threads that have just been read, by TID.
+        """
         previous, self._stat = self._stat, stat
         cpu_seconds = stat.cpu - previous.cpu
-        threads = self._read_threads(cpu_seconds)
+        threads = self._read_threads(procfs.schedstat(self.pid, schedstats), cpu_seconds)
         self._refresh_limits(now)
         network = self.network.read(now)
 
@@ -151,13 +161,14 @@ class ProcessMonitor:
             lock_holder=network.lock_holder or _lock_holder(self.pid, states),
         )
 
-    def _read_threads(self, process_cpu_seconds: float) -> tuple[ThreadActivity, ...]:
+    def _read_threads(
+        self, current: dict[int, ThreadTimes], process_cpu_seconds: float
+    ) -> tuple[ThreadActivity, ...]:
         """Return the threads that are alive, the busiest first, and then one for the rest."""
-        previous, self._thread_times = self._thread_times, procfs.schedstat(self.pid)
+        previous, self._thread_times = self._thread_times, current
         thread_counts, self._thread_counts = self._thread_counts, []
         deltas = {
-            tid: ThreadTimes(*map(sub, times, previous.get(tid, ThreadTimes())))
-            for tid, times in self._thread_times.items()
+            tid: _growth(previous.get(tid, _NO_TIME), times) for tid, times in current.items()
         }
 
         def demand(tid: int) -> tuple[int, int]:
@@ -328,6 +339,10 @@ def _read_io_counters(pid: int) -> _IoCounters:
     if not io:
         return _IoCounters()
     return _IoCounters(io[b"syscr"] + io[b"syscw"], io[b"rchar"] + io[b"wchar"], io[b"read_bytes"])
+
+
+def _growth(previous: ThreadTimes, current: ThreadTimes) -> ThreadTimes:
+    return _NO_TIME if current == previous else ThreadTimes(*map(sub, current, previous))
 
 
 def _increase(previous: int | None, current: int | None) -> int | None:

@@ -146,6 +146,11 @@ class ThreadSampler:
         threads = self._threads.values()
         return [(thread.pid, thread.tid, thread.wait) for thread in threads if thread.wait]
 
+    def idle_schedstats(self, since: float) -> dict[int, bytes]:
+        """Return the schedstat of each thread that has been found idle since a time, by TID."""
+        idle = (thread for thread in self._threads.values() if thread.is_idle)
+        return {thread.tid: thread.counters for thread in idle if thread.sampled_at >= since}
+
     def take_samples(self) -> list[StateSample]:
         """Return the samples since the previous call. Those of one wait are merged."""
         samples, self._samples_of_removed = self._samples_of_removed, []

@@ -107,6 +107,10 @@ class ThreadMonitor:
         """Return the PID, the TID and the most recent sample of each thread."""
         return self._sampler.latest_waits()
 
+    def idle_schedstats(self, since: float) -> dict[int, bytes]:
+        """Return the schedstat of each thread that has been found idle since a time, by TID."""
+        return self._sampler.idle_schedstats(since)
+
     def report(self, emit: Emit, is_last: bool = False) -> None:
         """Emit everything since the previous report, including the waits that still go on."""
         self._sampler.catch_up(self._interval, is_last)
@@ -131,6 +135,8 @@ class ThreadMonitor:
 
     def _name_object(self, interval: ThreadInterval) -> ThreadInterval:
         """Add what the system call does not show: which futex is the GIL, and a peer's program."""
+        if interval.state is KernelState.GIL:
+            return interval
         match interval.waits_on:
             case OnFutex(address) if self.is_gil(interval.pid, address):
                 return replace(interval, state=KernelState.GIL)

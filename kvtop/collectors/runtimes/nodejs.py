@@ -79,15 +79,16 @@ class NodeStacks(StatusReporter):
         """Start a sampling thread for each new Node.js process, until told to stop."""
         started_at = time.monotonic()
         budget = CpuBudget(_MAX_CPU_SHARE_OF_SEARCH, _BURST_CPU_SECONDS_OF_SEARCH, started_at)
-        creation = TaskCreationWatch()
+        creation = TaskCreationWatch(_MAX_SEARCH_INTERVAL_SECONDS)
         family: set[int] = set()
         sampled: dict[int, Future[bool]] = {}
         excluded: set[int] = set()
         interval = 0.0
         while not self._must_stop.wait(interval):
             now, cpu_before = time.monotonic(), time.thread_time()
-            if creation.should_scan(now):
-                family = _with_descendants(self._pids())
+            targets = set(self._pids())
+            if creation.should_scan(now) or not targets <= family:
+                family = _with_descendants(targets)
                 excluded &= family
             for pid in [pid for pid, future in sampled.items() if future.done()]:
                 if not sampled.pop(pid).result():
