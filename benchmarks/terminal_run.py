@@ -22,7 +22,7 @@ import psutil
 import pyte
 
 COLUMNS, ROWS = 120, 40
-SAMPLES_SHOWN = r"[1-9][0-9.,]*k? samples|of non-idle time"
+SAMPLES_SHOWN = r"[1-9][0-9.,]*k? samples|of (active|non-idle) time"
 """Matches perf top's footer once the pane has data, also in earlier versions of kvtop.
 
 If the target mostly waits, the pane switches to its list of waits, which has no sample count.
