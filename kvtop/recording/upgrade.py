@@ -19,11 +19,13 @@ from kvtop.events import (
     OnSocket,
     Precision,
     ProcessActivity,
+    RuntimeSampleBatch,
     ThreadActivity,
     ThreadInterval,
     ThreadObservations,
 )
 from kvtop.recording.codec import Decoder
+from kvtop.recording.py_spy import BlockedStackFilter
 
 Polls = Mapping[KernelState, int]
 
@@ -38,13 +40,20 @@ class Upgrader:
     def __init__(self, decoder: Decoder) -> None:
         self._decoder = decoder
         self._runs_python = False
+        self._py_spy: BlockedStackFilter | None = None
         self._excess_cpu_seconds: dict[int, float] = {}
 
     def upgrade(self, event: Event, line: object) -> tuple[Event, ...]:
         """Return the event of a line as today's kvtop would record it. Raises DecodeError."""
         if isinstance(event, CollectorStatus) and event.collector == PYTHON_SAMPLER:
             self._runs_python |= event.health is Health.OK
+        if isinstance(event, CollectorStatus) and event.collector == "py-spy":
+            self._py_spy = self._py_spy or BlockedStackFilter()
+        if isinstance(event, RuntimeSampleBatch) and self._py_spy:
+            return (self._py_spy.filter(event),)
         if isinstance(event, ProcessActivity) and (polls := _stored_polls(self._decoder, line)):
+            if self._py_spy:
+                self._py_spy.note(event)
             return with_polls(self._without_rounding_errors(event), polls, self._runs_python)
         return (event,)
 
