@@ -53,7 +53,10 @@ def test_without_a_terminal_it_suggests_batch_mode() -> None:
         (["python3", "a b.py"], "kvtop -- python3 'a b.py'"),
         (["stress", "--threads", "0"], "--threads: must be from 1 to"),
         (["stress", "--keys", "none"], "--keys: must be a number"),
-        (["flame", "--split", "x"], "'x' must be one of command, process, thread, host, none"),
+        (
+            ["flame", "--split", "x"],
+            "'x' must be one of command, process, thread, host, role, none",
+        ),
         (["server", "--config", "/nonexistent.conf"], "/nonexistent.conf"),
         (["--batch", "--attach", "999999999"], "999999999"),
         (["--batch", "--attach", "4194304,1"], "4194304"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import re
 import shutil
 import subprocess
@@ -41,6 +42,9 @@ def test_groff_renders_every_option_command_and_key_without_warnings(source: str
     for action in build_parser()._actions:
         if action.dest == "help" or not action.option_strings:
             continue  # The synopsis covers PIDs.
+        if action.help == argparse.SUPPRESS:
+            assert action.option_strings == ["--output"]  # the former name of --output-dir
+            continue
         assert all(flag in rendered for flag in action.option_strings)
         assert (action.help or "").replace("%%", "%") in rendered
     for name in COMMANDS:
