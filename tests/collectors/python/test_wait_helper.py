@@ -8,7 +8,7 @@ import pytest
 
 from kvtop.collectors.runtimes.python.wait_helper import serve
 from kvtop.linux.procfs import proc_text
-from tests.collectors.helpers import processes, until
+from tests.collectors.helpers import processes, read_line, send_line, until
 
 
 @pytest.mark.parametrize(
@@ -22,16 +22,26 @@ from tests.collectors.helpers import processes, until
 async def test_a_request_needs_a_readable_descriptor_of_the_memory(
     path: str, flags: int, is_answered: bool
 ) -> None:
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with ours, theirs, processes(["sleep", "600"]) as (program,):
+    with processes(["sleep", "600"]) as (program,):
         await until(lambda: "(sleep) S" in proc_text(f"{program.pid}/stat"))
-        descriptor = os.open(path.format(program.pid), flags)
-        request = json.dumps([[program.pid, program.pid, True]])
-        socket.send_fds(ours, [request.encode()], [descriptor])
+        assert answers(program.pid, os.open(path.format(program.pid), flags)) is is_answered
+
+
+async def test_a_descriptor_from_before_an_exec_is_refused() -> None:
+    with processes(["sh", "-c", "echo; read line; exec sleep 600"]) as (program,):
+        read_line(program)
+        descriptor = os.open(f"/proc/{program.pid}/mem", os.O_RDONLY)
+        send_line(program, b"go")
+        await until(lambda: "(sleep) S" in proc_text(f"{program.pid}/stat"))
+        assert not answers(program.pid, descriptor)
+
+
+def answers(pid: int, descriptor: int) -> bool:
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        socket.send_fds(ours, [json.dumps([[pid, pid, True]]).encode()], [descriptor])
         os.close(descriptor)
         ours.shutdown(socket.SHUT_WR)
-
         serve(theirs)
-
         _, (wait,) = json.loads(ours.recv(1000))
-    assert (wait is not None) is is_answered
+    return wait is not None

@@ -8,6 +8,7 @@ and answers only about processes whose memory the sampler shows that it may read
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import socket
@@ -73,8 +74,12 @@ def _futex_row(call: BlockedCall) -> WaitRow:
 
 def _is_memory(pid: int, descriptor: int) -> bool:
     """Return whether a descriptor can read the memory of this process."""
+    # Address 0 is not mapped, so a valid descriptor fails with EIO. One that was opened with O_PATH
+    # fails with EBADF, and one from before the execve(2) of a setuid program reads nothing.
     with suppress(OSError):
         if os.path.samestat(os.fstat(descriptor), os.stat(f"/proc/{pid}/mem")):  # noqa: PTH116
-            os.pread(descriptor, 0, 0)  # Anybody can open it with O_PATH.
-            return True
+            try:
+                return bool(os.pread(descriptor, 1, 0))
+            except OSError as error:
+                return error.errno == errno.EIO
     return False
