@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from kvtop.collectors.runtimes.python.simple_queue import SIMPLE_QUEUE_GET
 from kvtop.diagnosis.detection import SlowClients
 from kvtop.diagnosis.engine import IMPACT_ID
 from kvtop.diagnosis.impact import Impact
@@ -21,9 +22,9 @@ from kvtop.diagnosis.rules.event_loop import (
 from kvtop.diagnosis.rules.summary import Busy, LongPolling, Sleeping
 from kvtop.events import (
     KernelState,
-    SourceExcerpt,
+    ThreadState,
 )
-from kvtop.profile.frames import Frame
+from kvtop.profile.frames import Frame, managed_frame
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     IN_EPOLL,
@@ -253,8 +254,8 @@ def brief_burst_of_threads() -> Scenario:
 
 def async_redis_worker() -> Scenario:
     call = package("Redis.execute_command", "redis/asyncio/client.py")
-    source = SourceExcerpt(1.0, "/srv/shop.py", ((1, "job = await redis.blpop('jobs')"),), ())
-    return idle_tasks(4, app("take"), call, **CALLS_UPSTREAM).event(source)
+    command = package("Redis.blpop", "redis/asyncio/client.py")
+    return idle_tasks(4, app("take"), command, call, cpu=0.02, packets_sent=4, **CALLS_UPSTREAM)
 
 
 HEALTHY: dict[str, Callable[[], Scenario]] = {
@@ -293,6 +294,9 @@ HEALTHY: dict[str, Callable[[], Scenario]] = {
     ),
     "scheduler": lambda: blocked(KernelState.SLEEP, stdlib("scheduler.run", "sched.py")),
     "queue consumer": lambda: blocked(KernelState.FUTEX, stdlib("Queue.get", "queue.py")),
+    "SimpleQueue consumer": lambda: blocked(
+        KernelState.FUTEX, managed_frame(*SIMPLE_QUEUE_GET[:3])
+    ),
     "Java queue consumer": lambda: blocked(
         KernelState.FUTEX, java("LinkedBlockingQueue.take"), *JAVA_PARK
     ),
@@ -328,3 +332,8 @@ def test_a_healthy_program_gets_a_summary_and_no_findings(name: str) -> None:
     diagnosis = HEALTHY[name]().diagnose()
     assert (diagnosis.findings, diagnosis.pending) == ((), "")
     assert diagnosis.summary is not None and diagnosis.summary.severity is Severity.INFO
+
+
+def test_a_task_that_gathers_idle_workers_waits_for_no_response() -> None:
+    active = async_redis_worker().tasks(1, app("main")).diagnose().breakdown.active
+    assert not any(piece.seconds for piece in active if piece.state is ThreadState.UPSTREAM)

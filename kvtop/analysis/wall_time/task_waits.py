@@ -207,6 +207,9 @@ def _assign_blame(
         blocked = [task for task in blocked if not _is_streaming(task)]
     if blocked:
         return _Blame(blocked, _highest_blocked_share(blocked, tasks))
+    polls_for_jobs = any(task.traits.is_client and task.traits.awaits_work for task in tasks)
+    if polls_for_jobs and hidden.state is ThreadState.UPSTREAM:
+        return _Blame([], 0.0)  # That is the pending call which the sockets show.
     on_futures = _tasks_on_futures(tasks, hidden)
     return _Blame(on_futures, hidden.share * concurrent_tasks(on_futures) / concurrent_tasks(tasks))
 

@@ -23,6 +23,7 @@ from tests.collectors.helpers import SPIN, processes, read_line, running, send_l
 from tests.collectors.python.interpreters import (
     installed_pythons,
     is_free_threaded,
+    version_of,
     with_every_python,
 )
 from tests.collectors.runtimes.samples import RuntimeSamples
@@ -344,3 +345,45 @@ async def test_a_killed_sampler_is_an_error_and_its_cpu_time_still_counts() -> N
             await task
 
     assert sampler.cpu_seconds >= cpu_seconds
+
+
+QUEUE_AND_LOCK = """import queue, threading
+empty, full, held = queue.SimpleQueue(), queue.SimpleQueue(), threading.Lock()
+for job in range(9): full.put(job)
+held.acquire()
+def takes(): empty.get()
+def takes_with_timeout(): print(empty.get(timeout=600))
+def takes_bound(take=empty.get): take()
+def iterates():
+    for job in iter(empty.get, None): pass
+def locks():
+    full.get()
+    with held: pass
+def locks_after_bound(take=full.get):
+    take()
+    with held: pass
+def locks_in_loop():
+    for job in iter(full.get, None):
+        with held: pass
+for function in takes, takes_with_timeout, takes_bound, iterates, locks, locks_after_bound:
+    threading.Thread(target=function).start()
+locks_in_loop()
+"""
+
+
+@with_every_python
+async def test_a_simple_queue_is_told_from_a_lock(python: str) -> None:
+    if version_of(python) < (3, 7):
+        return  # It has no SimpleQueue.
+    consumers = {"takes", "takes_with_timeout", "takes_bound"}
+    if version_of(python) <= (3, 13):
+        consumers.add("iterates")
+
+    def callers_of_get() -> set[str]:
+        waits = samples.in_function(WALL_CLOCK, "SimpleQueue.get")
+        return {samples.functions(wait)[-2] for wait in waits}
+
+    async with sampling([python, "-c", QUEUE_AND_LOCK]) as samples:
+        lockers = "locks", "locks_after_bound", "locks_in_loop"
+        await until(lambda: all(map(samples.intervals_in, lockers)))
+        await until(lambda: callers_of_get() == consumers)

@@ -205,3 +205,35 @@ time.sleep(99)
         read_task_stacks(pid, reader)
 
     assert 0 < sizes.count(pagemap_bytes) <= MAX_SCANNED_ADDRESS_SPACE_BYTES // mapping_bytes
+
+
+REDIS_CLIENT = """import asyncio, socket, redis.asyncio
+silent = socket.create_server(("127.0.0.1", 0))
+client = redis.asyncio.Redis(host="127.0.0.1", port=silent.getsockname()[1], socket_timeout=600)
+async def first(): await client.blpop("jobs")
+async def second(): await client.get("BLPOP")
+async def main():
+    tasks = asyncio.gather(first(), second())
+    await asyncio.sleep(0)
+    print(flush=True)
+    await tasks
+asyncio.run(main())
+"""
+
+
+@pytest.mark.e2e
+async def test_only_a_blocking_redis_command_gets_a_frame(tmp_path: Path) -> None:
+    (tmp_path / "worker.py").write_text(REDIS_CLIENT)
+    with started(sys.executable, str(tmp_path / "worker.py")) as pid:
+        reader = task_reader(pid)
+        assert reader is not None
+
+        def calls() -> dict[str, TaskStack]:
+            stacks = read_task_stacks(pid, reader)
+            reads = {each[0].symbol: each for each in stacks if "StreamReader" in each[-1].symbol}
+            return reads if reads.keys() == {"first", "second"} else {}
+
+        stacks = await until(calls)
+
+    assert call_chain(stacks["first"]).startswith("first>Redis.blpop>Redis.execute_command>")
+    assert call_chain(stacks["second"]).startswith("second>Redis.execute_command>")

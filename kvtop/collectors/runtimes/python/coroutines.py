@@ -48,6 +48,8 @@ _RUN_OF_PRESENT_PAGES = re.compile(rb"[\x80-\xff]{1,%d}" % (_BLOCK_BYTES // _PAG
 # Byte offsets that all supported versions share, except for their free-threaded builds.
 _OBJECT_TYPE = 8
 _TYPE_NAME = 24
+_TYPE_BASIC_SIZE = 32
+_CELL_CONTENT = 16
 _WRAPPED_COROUTINE = 16
 _STATE_BEFORE_FRAME = 5
 _MAX_TYPE_NAME_BYTES = 24
@@ -56,6 +58,10 @@ _FRAME_INSTRUCTION, _FRAME_STACK_TOP, _FRAME_HEADER_WORDS = 7, 8, 9
 
 _WRAPPER_TYPES = b"coroutine_wrapper", b"async_generator_asend", b"async_generator_athrow"
 _TYPES_WITH_FRAME = b"coroutine", b"generator", b"async_generator"
+
+_REDIS_CALLS = "Redis.execute_command", "RedisCluster.execute_command"
+_BLOCKING_REDIS_COMMAND = re.compile(rb"(B[LRZ]M?(POP(LPUSH|MIN|MAX)?|MOVE)|XREAD(GROUP)?)\0")
+_MAX_REDIS_COMMAND_BYTES = 16
 
 
 class _CoroutineLayout(NamedTuple):
@@ -81,7 +87,7 @@ _LAYOUTS = {
 class _Suspension(NamedTuple):
     """Where a coroutine is suspended."""
 
-    frame: Frame
+    frames: tuple[Frame, ...]
     awaited: int
     """The address of the coroutine that it awaits, or 0 for anything else, such as a future."""
 
@@ -93,6 +99,8 @@ class CoroutineReader:
         self._pid = pid
         self._layout = _LAYOUTS[interpreter.version]
         self._frame_code_index = interpreter.layout.frame_code // _WORD_BYTES
+        self._variables_offset = interpreter.layout.frame_variables
+        self._string_data = interpreter.layout.string_ascii_data
         self._code_objects = CodeObjects(interpreter)
         type_pointer = interpreter.coroutine_type.to_bytes(_WORD_BYTES, "little")
         self._type_pointer = re.compile(re.escape(type_pointer))
@@ -148,7 +156,7 @@ class CoroutineReader:
             suspension = suspensions[coroutine]
             if suspension is None:
                 break
-            frames.append(suspension.frame)
+            frames += suspension.frames
             coroutine = suspension.awaited
         return tuple(frames)
 
@@ -199,7 +207,25 @@ class CoroutineReader:
                 return None
             self._frames[position] = managed_frame(location.function, location.file, location.line)
         awaited = self._awaited_coroutine(memory, frame, header[_FRAME_STACK_TOP])
-        return _Suspension(self._frames[position], awaited)
+        function = self._frames[position]
+        if function.symbol in _REDIS_CALLS and (command := self._blocking_command(memory, frame)):
+            return _Suspension(
+                (managed_frame(f"Redis.{command}", function.file), function), awaited
+            )
+        return _Suspension((function,), awaited)
+
+    def _blocking_command(self, memory: Memory, frame: int) -> str:
+        """Return the command of redis-py's ``execute_command(self, *args)``, if it awaits a job.
+
+        A method such as ``blpop`` only returns that coroutine, so its own frame is gone.
+        """
+        arguments = memory.number(frame + self._variables_offset + _WORD_BYTES) & ~POINTER_TAG_BITS
+        if _type_name(memory, arguments) == b"cell":
+            arguments = memory.number(arguments + _CELL_CONTENT)
+        items_offset = memory.number(memory.number(arguments + _OBJECT_TYPE) + _TYPE_BASIC_SIZE)
+        name = memory.number(arguments + items_offset) + self._string_data
+        match = _BLOCKING_REDIS_COMMAND.match(memory.at(name, _MAX_REDIS_COMMAND_BYTES))
+        return match[1].decode().lower() if match else ""
 
     def _awaited_coroutine(self, memory: Memory, frame: int, stack_top: int) -> int:
         if not self._layout.has_stack_pointer:

@@ -95,6 +95,12 @@ class Layout(NamedTuple):
     code_thread_copies: int | None = None
     """Free-threaded builds give each thread its own copy of the bytecode."""
 
+    @property
+    def frame_variables(self) -> int:
+        """Since 3.11, the arguments and variables follow the word that has the frame's owner."""
+        assert self.frame_owner is not None
+        return 8 * (self.frame_owner // 8 + 1)
+
 
 class Interpreter(NamedTuple):
     """The CPython of one process. Addresses are 0 where the version has no such variable."""

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from kvtop.collectors.runtimes.python.code_objects import InconsistentReadError, Location
 from kvtop.collectors.runtimes.python.interpreter import Interpreter
 from kvtop.collectors.runtimes.python.protocol import WaitRow
+from kvtop.collectors.runtimes.python.simple_queue import SIMPLE_QUEUE_GET, SimpleQueueCalls
 from kvtop.collectors.runtimes.python.stack_reader import RawFrame, Stack, StackReader
 from kvtop.collectors.runtimes.python.wait_reader import WaitRequest
 from kvtop.linux.procfs import Memory
@@ -23,6 +24,7 @@ _MAX_SECONDS_BETWEEN_SEARCHES = 1.0
 _PAUSE_PER_SECOND_WITHOUT_FRAMES = 0.125
 _MAX_REMEMBERED_STACKS = 1024
 _RUNNING, _GIL = "running", "gil"  # values of KernelState
+_MAY_BE_IN_QUEUE = None, "futex", "futex with timeout", "mutex", _GIL
 
 
 class Sample(NamedTuple):
@@ -85,6 +87,7 @@ class PythonProcess:
         self._memory = memory
         self._interpreter = interpreter
         self._reader = StackReader(memory, interpreter)
+        self._queue_calls = SimpleQueueCalls(memory, interpreter)
         self._threads: dict[int, _Thread] = {}
         self._searched_at = 0.0
         self._sampled_at = monotonic()
@@ -202,6 +205,9 @@ class PythonProcess:
         if state is SchedulerState.QUEUED:
             return None
         if state is SchedulerState.BLOCKED:
+            may_be_in_queue = stack and self._state_by_stack.get(stack) in _MAY_BE_IN_QUEUE
+            if may_be_in_queue and self._queue_calls.is_in_get(thread.frames[0]):
+                stack = *stack, SIMPLE_QUEUE_GET
             thread.blocked_in, thread.has_unread_wait = stack, bool(stack)
             return None
         # Unless its waits are reported too, the thread is left to the /proc poller.
