@@ -32,6 +32,8 @@ _SHARE_FORGOTTEN_AT_ONCE = 0.1
 _MAX_REMEMBERED_CHANGES = 10_000
 _MAX_PARTS_OF_WAIT = 10
 """Parts last about a second. A worker that was idle for longer must not reopen all that time."""
+_MAX_SECONDS_AS_ZOMBIE = 5.0
+"""A poll may still find a thread that has exited. One that it finds later than this is new."""
 _END = attrgetter("end")
 
 
@@ -47,6 +49,7 @@ class ObservedThread:
     name: str = ""
     command: str = ""
     """The command line of its latest execve(2), if one was seen."""
+    command_seen_at: float = -inf
     creator: int = 0
     wait_status: int | None = None
     last_seen: float = -inf
@@ -186,8 +189,8 @@ class ThreadHistory:
 
     def _add_life_event(self, event: LifeEvent) -> None:
         known = self.by_tid.get(event.tid)
-        if isinstance(event, ThreadStart) and event.creator and known and event.time > known.end:
-            self._remove(event.tid)  # The TID has been reused.
+        if isinstance(event, ThreadStart) and known and _reuses_tid(event, known):
+            self._remove(event.tid)
         thread = self._see(event.pid, event.tid, event.time, event.time)
         thread.has_life_events = True
         match event:
@@ -197,8 +200,9 @@ class ThreadHistory:
                     thread.creator, thread.start = event.creator, event.time
             case ThreadRename():
                 thread.name = event.name
-                thread.command = event.command or thread.command
-            case ThreadExit():
+                if event.command:
+                    _note_command(thread, event)
+            case ThreadExit() if event.time >= thread.command_seen_at:
                 thread.end = min(thread.end, event.time)
                 if event.wait_status is not None:
                     thread.wait_status = event.wait_status
@@ -239,6 +243,18 @@ class ThreadHistory:
     def _interval_lists(self) -> list[list[ThreadInterval]]:
         threads = [*self.by_tid.values(), *(process.others for process in self.processes.values())]
         return [intervals for thread in threads for intervals in thread.intervals.values()]
+
+
+def _reuses_tid(start: ThreadStart, known: ObservedThread) -> bool:
+    return start.time > known.end + (0.0 if start.creator else _MAX_SECONDS_AS_ZOMBIE)
+
+
+def _note_command(thread: ObservedThread, event: ThreadRename) -> None:
+    """If another thread calls execve(2), the main thread exits, and that one takes its place."""
+    thread.command = event.command
+    thread.command_seen_at = max(thread.command_seen_at, event.time)
+    if event.time > thread.end:
+        thread.end, thread.wait_status = inf, None
 
 
 def _insert(intervals: list[ThreadInterval], new: ThreadInterval) -> float:

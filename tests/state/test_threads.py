@@ -11,6 +11,7 @@ from kvtop.events import (
     ThreadExit,
     ThreadInterval,
     ThreadObservations,
+    ThreadRename,
     ThreadStart,
 )
 from kvtop.state.threads import ThreadHistory
@@ -86,3 +87,18 @@ def test_an_exit_that_a_poll_reports_later_does_not_prolong_a_life() -> None:
     add_events(history, ThreadExit(2, PID, PID, 0))
     thread = history.by_tid[PID]
     assert (history.processes[PID].end_of(thread), thread.wait_status) == (2, 0)
+
+
+def test_a_reused_tid_is_a_new_thread_even_if_its_fork_was_not_seen() -> None:
+    history = ThreadHistory(60)
+    add_events(history, ThreadStart(1, PID, 8, "old", PID), ThreadExit(2, PID, 8))
+    add_events(history, ThreadStart(30, PID, 8, "new"))
+    assert (history.by_tid[8].name, history.by_tid[8].end) == ("new", inf)
+
+
+def test_a_process_lives_on_after_an_exec_from_another_thread() -> None:
+    history = ThreadHistory(60)
+    add_events(history, ThreadStart(1, PID, PID, "launcher"), ThreadExit(2, PID, PID, 0))
+    add_events(history, ThreadRename(2.001, PID, PID, "shop", "./shop"))
+    add_events(history, ThreadExit(2, PID, PID))  # from a second collector
+    assert (history.by_tid[PID].start, history.by_tid[PID].end) == (1, inf)

@@ -21,7 +21,14 @@ from kvtop.collectors.thread_names import ThreadNames, read_command
 from kvtop.events import LifeEvent, ThreadExit, ThreadRename, ThreadStart
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.process_tree import children_of
-from kvtop.linux.procfs import is_forked_copy, proc_bytes, read_stat, read_wait_status, threads_of
+from kvtop.linux.procfs import (
+    is_forked_copy,
+    live_task,
+    proc_bytes,
+    read_stat,
+    read_wait_status,
+    threads_of,
+)
 
 MAX_THREADS = 4096
 _PAUSE_PER_SECOND_BLOCKED = 0.05
@@ -251,7 +258,8 @@ class ThreadSampler:
 
     def _note_name(self, thread: _Thread) -> None:
         pid, tid = thread.pid, thread.tid
-        command = read_command(pid) if tid == pid and not is_forked_copy(pid) else ""
+        is_live_main_thread = tid == pid and live_task(pid) == str(pid)
+        command = read_command(pid) if is_live_main_thread and not is_forked_copy(pid) else ""
         self._life_events.append(ThreadRename(thread.sampled_at, pid, tid, thread.name, command))
 
     def _note_exit(self, thread: _Thread, now: float, wait_status: int | None = None) -> None:

@@ -104,8 +104,13 @@ class ThreadObserver:
             pid, tid, _, listed_at = slice_range(data)
             if name != self._names.get(tid):
                 events.append(ThreadRename(listed_at, pid, tid, name))
-        for event in sorted(events, key=attrgetter("time")):
-            yield from self._news_in(event, by_tid.get(event.tid, ()))
+        events.sort(key=attrgetter("time"))
+        last_events = {event.tid: event for event in events}
+        for event in events:
+            if isinstance(event, ThreadExit) and event is not last_events[event.tid]:
+                yield event  # The later intervals are those of the TID's next owner.
+            else:
+                yield from self._news_in(event, by_tid.get(event.tid, ()))
 
     def _news_in(
         self, event: LifeEvent, intervals: Sequence[ThreadInterval]
