@@ -34,7 +34,7 @@ MAX_THREADS_IN_TRACK = 32
 """The track of a larger group is drawn from its busiest threads, to bound the cost."""
 MAX_SHORT_LIVED_THREADS_IN_TRACK = 2000
 """Each has only a few intervals. Of more, the newest are drawn."""
-_SERIAL_NUMBER = re.compile(r"[-_ #:/]*\d+(?!.*\d)")
+_SERIAL_NUMBER = re.compile(r"[-_ #:/]{0,4}(?<!\d)\d++(?=\D*+$)")
 _PID_SUFFIX = re.compile(r"\(\d+\)$")
 
 

@@ -46,6 +46,8 @@ _FUTEX_COMMAND_MASK = 0x7F
 _WAITING_FILE_LOCKS = 7, 38
 _GLIBC_MUTEX_CONTENDED = 2
 """The value of a glibc mutex that is locked and has waiters."""
+MAX_USER_ADDRESS = (1 << 57) - 1
+"""The bits above may hold a tag."""
 
 READS = frozenset(("read", "readv", "recvfrom", "recvmsg", "recvmmsg"))
 WRITES = frozenset(("write", "writev", "sendto", "sendmsg", "sendmmsg", "sendfile"))

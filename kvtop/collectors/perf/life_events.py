@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from time import thread_time
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import EventAttr, Record
@@ -13,6 +14,8 @@ from kvtop.linux.exit_events import FailedExits
 MAX_STARTS_PER_SECOND = 500
 """Further threads are left out, with their exits. That bounds kvtop's CPU time."""
 _MAX_RENAMES_PER_SECOND = 2 * MAX_STARTS_PER_SECOND
+_MAX_CPU_SHARE_OF_COMMANDS = 0.05
+"""A long command line takes milliseconds to redact. Beyond this, an exec has only its name."""
 _MAX_REMEMBERED = 4096
 _SECONDS_TO_KEEP_STATUS = 3.0
 """Longer than an EXIT record takes to arrive, and too short for the PID to be used again."""
@@ -28,6 +31,7 @@ class LifeEvents:
         self._emit = emit
         self._names = ThreadNames()
         self._second = self._starts = self._renames = 0
+        self._cpu_seconds_of_commands = 0.0
         self._left_out: set[int] = set()
         self._failed_exits = FailedExits()
         self._failed_exits.open()
@@ -61,6 +65,7 @@ class LifeEvents:
     def _event_of(self, record: Record, time: float) -> LifeEvent | None:
         if int(time) > self._second:
             self._second, self._starts, self._renames = int(time), 0, 0
+            self._cpu_seconds_of_commands = 0.0
         if record.type == pipe.COMM:
             return self._rename(record, time)
         pid, tid, parent = _TASK_IDS.unpack_from(record.data)
@@ -83,5 +88,13 @@ class LifeEvents:
             return None
         self._renames += 1
         self._names.take(record)
-        command = read_command(pid) if record.misc & pipe.MISC_EXEC else ""
+        command = self._command(pid) if record.misc & pipe.MISC_EXEC else ""
         return ThreadRename(time, pid, tid, self._names.name(pid, tid), command)
+
+    def _command(self, pid: int) -> str:
+        if self._cpu_seconds_of_commands > _MAX_CPU_SHARE_OF_COMMANDS:
+            return ""
+        cpu_before = thread_time()
+        command = read_command(pid)
+        self._cpu_seconds_of_commands += thread_time() - cpu_before
+        return command

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from kvtop.collectors.proc.unwinder import StackCopy, Unwinder
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
+from kvtop.linux.local_memory import LocalMemory
 from kvtop.linux.procfs import Memory, proc_bytes
 
 _FIRST_COPY_BYTES = 4096
@@ -48,12 +49,13 @@ class BlockedStacks:
         if time.thread_time() > cpu_deadline:
             return None
         try:
-            with Memory.of_thread(tid) as memory:
-                process = self._process(pid, tid, call)
+            process = self._process(pid, tid, call)
+            with LocalMemory(tid, process.unwinder.remote_ranges) as memory:
                 callchain = _read(process, tid, call, memory, cpu_deadline)
-                if (reread := self._process(pid, tid, call)) is not process:
-                    callchain = _read(reread, tid, call, memory, cpu_deadline)
+            if (reread := self._process(pid, tid, call)) is process:
                 return callchain
+            with LocalMemory(tid, reread.unwinder.remote_ranges) as memory:
+                return _read(reread, tid, call, memory, cpu_deadline)
         except OSError:
             return None
 

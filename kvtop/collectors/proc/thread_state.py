@@ -12,7 +12,15 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
-from kvtop.collectors.blocking_calls import POLLS, READS, WRITES, FileKind, Sleep, classify
+from kvtop.collectors.blocking_calls import (
+    MAX_USER_ADDRESS,
+    POLLS,
+    READS,
+    WRITES,
+    FileKind,
+    Sleep,
+    classify,
+)
 from kvtop.collectors.proc.network import list_files, socket_inode
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.events import (
@@ -40,6 +48,8 @@ _TIMESPEC = struct.Struct("=qq")
 _POLLFD = struct.Struct("=ih2x")  # the file descriptor, and the events to wait for
 
 _TIMER_ABSTIME = 1  # linux/time.h
+_MAX_TIMER_SECONDS = 2**63 / 1e9
+"""The kernel's limit. To sleep forever, programs ask for more than a recording can hold."""
 _POLLOUT = 4  # asm/poll.h
 _MAX_POLLED_FILES = 2
 """A poll(2) on more files is an event loop, not a wait for one particular thing."""
@@ -169,7 +179,7 @@ def futex_wait(call: BlockedCall) -> Wait:
 def _object_in_arguments(pid: int, tid: int, call: BlockedCall) -> WaitObject | None:
     match call.name:
         case "futex":
-            return OnFutex(call.arguments[0])
+            return OnFutex(call.arguments[0] & MAX_USER_ADDRESS)
         case "nanosleep" | "clock_nanosleep":
             return _on_timer(tid, call)
         case "wait4" | "waitid":
@@ -195,7 +205,9 @@ def _on_timer(tid: int, call: BlockedCall) -> OnTimer | None:
     else:
         address = call.arguments[2]
     duration = _read_struct(tid, address, _TIMESPEC)
-    return OnTimer(max(0.0, duration[0] + duration[1] / 1e9)) if duration else None
+    if not duration:
+        return None
+    return OnTimer(min(max(0.0, duration[0] + duration[1] / 1e9), _MAX_TIMER_SECONDS))
 
 
 def _awaited_child(pid: int, tid: int, call: BlockedCall) -> OnChild | None:

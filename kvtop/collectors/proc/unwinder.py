@@ -16,6 +16,7 @@ import time
 from bisect import bisect_right
 from typing import NamedTuple
 
+from kvtop.linux.local_memory import remote_ranges
 from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.symbols.call_frames import CallFrames, FrameRule
 
@@ -96,6 +97,7 @@ class Unwinder:
             if execute == b"x":
                 self._code.append(_Code(int(start, 16), int(end, 16), object_starts.get(file, 0)))
         self._starts = [code.start for code in self._code]
+        self.remote_ranges = remote_ranges(tid, maps)
 
     def is_code(self, address: int) -> bool:
         """Return whether an address is in executable memory."""

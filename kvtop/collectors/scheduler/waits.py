@@ -7,9 +7,10 @@ import struct
 from enum import IntEnum
 from functools import lru_cache
 
-from kvtop.collectors.blocking_calls import FileKind, Sleep, classify
+from kvtop.collectors.blocking_calls import MAX_USER_ADDRESS, FileKind, Sleep, classify
 from kvtop.events import KernelState, OnChild, OnFile, OnFutex, OnSocket, OnTimer, WaitObject
 from kvtop.linux import syscall_names
+from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
 Wait = tuple[KernelState, WaitObject | None, int]
@@ -19,7 +20,6 @@ WAIT = struct.Struct("=HBBH??IHH48s")
 SLEEP_UNKNOWN, SLEEP_PREEMPTED = 0, 5
 _SYSCALL_NAMES = syscall_names.names("x86_64")
 _CONTENDED_MUTEX = 2
-_MAX_USER_ADDRESS = (1 << 57) - 1
 
 
 class ObjectType(IntEnum):
@@ -53,13 +53,13 @@ def _wait_object(file: FileKind, object_type: int, port: int, data: bytes) -> Wa
     found: WaitObject | None = None
     match object_type:
         case ObjectType.FUTEX:
-            found = OnFutex(number & _MAX_USER_ADDRESS)
+            found = OnFutex(number & MAX_USER_ADDRESS)
         case ObjectType.CHILD:
             found = OnChild(number)
         case ObjectType.TIMER:
             found = OnTimer(number / 1e9)
         case ObjectType.FILE:
-            found = OnFile("socket" if file is FileKind.SOCKET else decode_name(data) or "pipe")
+            found = OnFile("socket" if file is FileKind.SOCKET else _file_name(data) or "pipe")
         case ObjectType.IPV4:
             found = OnSocket(format_address(socket.AF_INET, data, port))
         case ObjectType.IPV6:
@@ -74,6 +74,12 @@ def _wait_object(file: FileKind, object_type: int, port: int, data: bytes) -> Wa
 def decode_name(data: bytes) -> str:
     """Return a C string as text that is safe to show."""
     return safe_text(data.partition(b"\0")[0].decode(errors="replace"))
+
+
+@lru_cache(maxsize=1024)
+def _file_name(data: bytes) -> str:
+    """Redact it, because a download may be named after its URL."""
+    return redact.text(decode_name(data))
 
 
 def format_address(family: int, address: bytes, port: int) -> str:

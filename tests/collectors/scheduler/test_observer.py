@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 import pytest
 
+from kvtop.collectors.blocking_calls import FileKind, Sleep
 from kvtop.collectors.bpf.tracer import Settings, ThreadRecords
 from kvtop.collectors.scheduler import observer as limits
 from kvtop.collectors.scheduler.budget import fit
@@ -14,11 +15,21 @@ from kvtop.collectors.scheduler.observer import ThreadObserver
 from kvtop.collectors.scheduler.records import (
     LIFE_EVENT,
     RECORD_EXEC,
+    RECORD_EXIT,
     RECORD_FORK,
     decode_life_events,
     decode_slice,
 )
-from kvtop.events import KernelState, OnFutex, ThreadInterval, ThreadRename, ThreadStart
+from kvtop.collectors.scheduler.waits import WAIT, ObjectType, decode_wait
+from kvtop.events import (
+    KernelState,
+    OnFile,
+    OnFutex,
+    ThreadExit,
+    ThreadInterval,
+    ThreadRename,
+    ThreadStart,
+)
 from tests.collectors.scheduler.synthetic import ADDRESS, raw_slice, running, waiting
 
 TID = 7
@@ -162,3 +173,18 @@ def test_a_fork_storm_uses_up_the_burst() -> None:
     settings = settings_after(ThreadRecords(life_events=forks))
 
     assert settings.life_events == limits.LIFE_EVENTS_PER_SECOND
+
+
+def test_an_exit_is_not_prolonged_by_the_next_owner_of_the_tid() -> None:
+    exited = LIFE_EVENT.pack(RECORD_EXIT, TID, TID, 0, 2 * 10**9, b"launcher")
+    executed = LIFE_EVENT.pack(RECORD_EXEC, TID, TID, 0, 3 * 10**9, b"shop") + b"./shop\0"
+    records = ThreadRecords([running(TID, 3, 4)], life_events=[exited, executed])
+
+    assert ThreadExit(2, TID, TID, 0) in ThreadObserver(1).observe(records, 4).life_events
+
+
+def test_the_name_of_a_file_is_redacted() -> None:
+    file = ObjectType.FILE, 0, b"dump?token=hunter2"
+    _, waits_on, _ = decode_wait(WAIT.pack(0, Sleep.IO, FileKind.REGULAR, 0, 0, 0, 0, *file))
+
+    assert waits_on == OnFile("dump?token=***")

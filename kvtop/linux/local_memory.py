@@ -1,0 +1,71 @@
+"""Reads a process's memory without waiting for a file server.
+
+Reading a page of a mapped file fetches it. If the file is on NFS or FUSE, that can take forever,
+and meanwhile the reader holds the lock that the process needs for mmap(2).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from bisect import bisect_right
+from collections.abc import Sequence
+from operator import attrgetter
+
+from kvtop.linux.procfs import Memory, proc_bytes
+
+_MAX_MOUNTINFO_BYTES = 1 << 20
+_LOCAL_MOUNT = re.compile(
+    rb"^\d+ \d+ 0:(\d+) .* - (?:overlay|btrfs|zfs|bcachefs|erofs|tmpfs|ramfs|rootfs) ", re.MULTILINE
+)
+_FILE_WITHOUT_BLOCK_DEVICE = re.compile(rb"^(\w+)-(\w+) \S+ \w+ 00:(\w+) [1-9]", re.MULTILINE)
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_PAGEMAP_ENTRY_BYTES = 8
+_PRESENT = 0x80  # in an entry's highest byte (proc_pid_pagemap(5))
+_STOP = attrgetter("stop")
+
+
+def remote_ranges(tid: int, maps: bytes) -> list[range]:
+    """Return the addresses of the mapped files that are not known to be on this machine."""
+    mappings = _FILE_WITHOUT_BLOCK_DEVICE.findall(maps)
+    if not mappings:
+        return []
+    # Before Linux 6.8, a container's files have the devices of the host's layers.
+    mounts = (proc_bytes(f"{task}/mountinfo", _MAX_MOUNTINFO_BYTES) for task in (tid, "self"))
+    local = {int(minor) for table in mounts for minor in _LOCAL_MOUNT.findall(table)}
+    return [
+        range(int(start, 16), int(end, 16))
+        for start, end, minor in mappings
+        if int(minor, 16) not in local
+    ]
+
+
+class LocalMemory(Memory):
+    """Within ``remote``, which is sorted, a page that is not in RAM reads as unmapped."""
+
+    def __init__(self, tid: int, remote: Sequence[range]) -> None:
+        super().__init__(tid, os.open(f"/proc/{tid}/mem", os.O_RDONLY))
+        self._tid = tid
+        self._remote = remote
+
+    def at(self, address: int, size: int) -> bytes:
+        """Return up to ``size`` bytes at ``address``."""
+        index = bisect_right(self._remote, address, key=_STOP)
+        if index < len(self._remote) and self._remote[index].start < address + size:
+            start = max(address, self._remote[index].start)
+            size = self._present_until(start, address + size) - address
+        return super().at(address, size)
+
+    def _present_until(self, start: int, end: int) -> int:
+        pages = range(start // _PAGE_BYTES, (end - 1) // _PAGE_BYTES + 1)
+        try:
+            with open(f"/proc/{self._tid}/pagemap", "rb", buffering=0) as pagemap:  # noqa: PTH123
+                pagemap.seek(pages.start * _PAGEMAP_ENTRY_BYTES)
+                entries = pagemap.read(len(pages) * _PAGEMAP_ENTRY_BYTES)
+        except OSError:
+            return start
+        highest_bytes = entries[_PAGEMAP_ENTRY_BYTES - 1 :: _PAGEMAP_ENTRY_BYTES]
+        for page, flags in zip(pages, highest_bytes, strict=False):
+            if not flags & _PRESENT:
+                return max(start, page * _PAGE_BYTES)
+        return end
