@@ -173,7 +173,7 @@ class WaitClassifier:
 def futex_wait(call: BlockedCall) -> Wait:
     """Classify a futex(2) call whose sleep is known to be interruptible. That takes no lookup."""
     state = classify(call.name, call.arguments, FileKind.NONE, Sleep.INTERRUPTIBLE)
-    return Wait(state, OnFutex(call.arguments[0]))
+    return Wait(state, OnFutex(call.arguments[0] & MAX_USER_ADDRESS))
 
 
 def _object_in_arguments(pid: int, tid: int, call: BlockedCall) -> WaitObject | None:

@@ -24,7 +24,7 @@ _MAX_SECONDS_BETWEEN_SEARCHES = 1.0
 _PAUSE_PER_SECOND_WITHOUT_FRAMES = 0.125
 _MAX_REMEMBERED_STACKS = 1024
 _RUNNING, _GIL = "running", "gil"  # values of KernelState
-_MAY_BE_IN_QUEUE = None, "futex", "futex with timeout", "mutex", _GIL
+_MAY_BE_IN_QUEUE = None, "futex", "futex with timeout", "mutex"
 
 
 class Sample(NamedTuple):
@@ -160,11 +160,19 @@ class PythonProcess:
             return
         if wait.kind == "OnFutex" and wait.value in self.gil:
             wait = wait._replace(state=_GIL)
+        last_state = self._state_by_stack.get(thread.blocked_in)
+        if wait.state in _MAY_BE_IN_QUEUE and last_state not in _MAY_BE_IN_QUEUE:
+            thread.blocked_in = self._with_queue_call(thread, thread.blocked_in)
         thread.wait, self._has_readable_waits = wait, True
         if wait.is_certain:
             if len(self._state_by_stack) >= _MAX_REMEMBERED_STACKS:
                 self._state_by_stack.clear()
             self._state_by_stack[thread.blocked_in] = wait.state
+
+    def _with_queue_call(self, thread: _Thread, stack: Stack) -> Stack:
+        if stack[-1] != SIMPLE_QUEUE_GET and self._queue_calls.is_in_get(thread.frames[0]):
+            return *stack, SIMPLE_QUEUE_GET
+        return stack
 
     def _is_in_same_place(self, thread: _Thread) -> bool:
         try:
@@ -205,9 +213,8 @@ class PythonProcess:
         if state is SchedulerState.QUEUED:
             return None
         if state is SchedulerState.BLOCKED:
-            may_be_in_queue = stack and self._state_by_stack.get(stack) in _MAY_BE_IN_QUEUE
-            if may_be_in_queue and self._queue_calls.is_in_get(thread.frames[0]):
-                stack = *stack, SIMPLE_QUEUE_GET
+            if stack and self._state_by_stack.get(stack) in _MAY_BE_IN_QUEUE:
+                stack = self._with_queue_call(thread, stack)
             thread.blocked_in, thread.has_unread_wait = stack, bool(stack)
             return None
         # Unless its waits are reported too, the thread is left to the /proc poller.
