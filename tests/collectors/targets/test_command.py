@@ -129,8 +129,7 @@ async def test_samples_from_before_the_exec_are_the_launchers() -> None:
 
 
 async def test_a_flood_of_output_does_not_block_the_program() -> None:
-    code = "import sys\nfor i in range(300_000): print('line', i)"
-    command, events = await run(sys.executable, "-c", code)
+    command, events = await run("seq", "-f", "line %.0f", "0", "299999")
     assert command.returncode == 0
     lines = texts(events)
     assert lines[-1] == "line 299999" or lines[-2] == "line 299999"
