@@ -107,7 +107,7 @@ class BpfCollector(StatusReporter):
                 await self._trace_interval(session, emit)
         finally:
             self._running = None
-            self._executor.submit(session.close)
+            await asyncio.shield(self._call(session.close))
 
     async def _trace_interval(self, session: TracingSession, emit: Emit) -> None:
         if not session.measures_requests and self._may_serve_requests():
