@@ -34,6 +34,7 @@ from kvtop.events import (
     is_cpu_time,
 )
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_event_loop, is_package_code
+from kvtop.profile.frames import is_python_file
 from kvtop.profile.model import Profile
 from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.stacks import merge_counts
@@ -54,6 +55,8 @@ MIN_SHARE_INCREASE = 0.1
 MIN_SHARE_OF_NATIVE_WORK = 0.3
 """With less of the samples, a recognized activity is not what makes the requests slow."""
 
+_NANOSECONDS_PER_PYTHON_ROUND = 10_000_000
+"""The Python sampler reports all rounds that find a thread in the same wait as one sample."""
 _WITHOUT_FUNCTION = (
     ThreadState.RUNNABLE,
     ThreadState.UPSTREAM,
@@ -182,13 +185,22 @@ class _Source(NamedTuple):
     ring: SampleRing
     events: frozenset[str] | None = None
     """None stands for the event that the ring shows."""
+    is_for_waits: bool = False
 
     def during(self, stalls: Mapping[int, Sequence[Cause]]) -> Mapping[int, int]:
         """Return the stack counts of some threads, each during its own stalls."""
         ranges = (span for tid, causes in stalls.items() for span in _merge_ranges(tid, causes))
-        return merge_counts(
-            self.ring.stack_counts(replace(span, events=self.events)) for span in ranges
-        )
+        return merge_counts(map(self.counts, ranges))
+
+    def counts(self, span: SampleFilter) -> Mapping[int, int]:
+        """Return how often each stack was seen."""
+        span, table = replace(span, events=self.events), self.ring.table
+        counts = self.ring.stack_counts(span)
+        if self.is_for_waits:
+            for stack, period in self.ring.stack_counts(span, "period").items():
+                if any(is_python_file(table.frame(frame).file) for frame in table.frames(stack)):
+                    counts[stack] = max(counts[stack], period // _NANOSECONDS_PER_PYTHON_ROUND)
+        return counts
 
 
 def _functions_during(
@@ -201,8 +213,7 @@ def _functions_during(
     for source in sources:
         stall_counts = source.during(stalls)
         if sum(stall_counts.values()) >= MIN_SAMPLES:
-            usual = replace(time_range, tids=frozenset(stalls), events=source.events)
-            usual_counts = source.ring.stack_counts(usual)
+            usual_counts = source.counts(replace(time_range, tids=frozenset(stalls)))
             return _compare_profiles(AppStacks(state.table), stall_counts, usual_counts)
     return []
 
@@ -221,7 +232,8 @@ def _with_functions(
     for cause in nlargest(MAX_STALLS_EXAMINED, causes, key=lambda cause: cause.seconds):
         stalls[cause.thread].append(cause)
     runtime_ring = state.upstream_samples if evidence.hops else state.runtime_samples
-    sources = [_Source(runtime_ring, frozenset([WALL_CLOCK]))]
+    is_wait = evidence.activity is not ThreadState.ON_CPU
+    sources = [_Source(runtime_ring, frozenset([WALL_CLOCK]), is_for_waits=is_wait)]
     if evidence.activity is ThreadState.IDLE:
         return replace(evidence, function=_idle_function(state, sources[0].during(stalls)))
     if evidence.activity is ThreadState.ON_CPU:
