@@ -10,7 +10,7 @@ from typing import ClassVar, NamedTuple
 
 from typing_extensions import override
 
-from kvtop.analysis.function_tables import listed_symbols
+from kvtop.analysis.function_tables import WaitFunction, listed_symbols
 from kvtop.analysis.function_trends import FunctionTrends
 from kvtop.analysis.profiles import Measure
 from kvtop.events import ThreadState, is_cpu_time
@@ -49,6 +49,8 @@ class TopRow(NamedTuple):
     self_share: float
     total_share: float
     state: ThreadState | None = None
+    wait_site: str = ""
+    """``file:line`` of a wait in compiled code, which need not be the function's hottest line."""
 
 
 TREND_CELLS = 8
@@ -164,13 +166,7 @@ class PerfTopPane(LiveTable[TopRow]):
     def _wait_rows(self) -> list[TopRow]:
         waits = self._viewer.session.wait_functions(self._viewer.scope, self._viewer.label)
         self._has_trends = False
-        return [
-            TopRow(
-                wait.function and wait.function.frame_with_line, wait.share, wait.share, wait.state
-            )
-            for wait in waits
-            if wait.share >= _MIN_WAIT_SHARE
-        ]
+        return [_wait_row(wait) for wait in waits if wait.share >= _MIN_WAIT_SHARE]
 
     @override
     def set_filter(self, pattern: Pattern | None) -> None:
@@ -302,7 +298,8 @@ class PerfTopPane(LiveTable[TopRow]):
             return ""
         if self.mode is Mode.SYMBOLS:
             return object_name(self.state.table.display_frame(item.frame).object)
-        return location(self._viewer, item.frame)
+        hottest_line = location(self._viewer, item.frame)  # This also looks up the wait sites.
+        return item.wait_site or hottest_line
 
     def _trend(self, frame: Frame, style: str, width: int) -> list[Span]:
         if self._trend_buckets is None:
@@ -348,3 +345,10 @@ class PerfTopPane(LiveTable[TopRow]):
     def open_selection(self) -> None:
         if self.chosen is not None and self.chosen.frame is not None:
             self._viewer.show_function(self.chosen.frame.function)
+
+
+def _wait_row(wait: WaitFunction) -> TopRow:
+    function, site = wait.function, ""
+    if function is not None and function.line and not function.frame.file:
+        site = f"{function.file.rpartition('/')[2]}:{function.line}"
+    return TopRow(function and function.frame_with_line, wait.share, wait.share, wait.state, site)
