@@ -70,7 +70,7 @@ async def test_stacks_of_two_thousand_frames_can_be_scrolled_and_searched() -> N
         assert "other49  total" in widget_text(graph)
         graph.open_selection()
         await pilot.pause()
-        assert "total 30.0%, self 30.0% (3 samples)" in widget_text(graph)
+        assert "total 30.0% (3 samples)" in widget_text(graph)
         graph.zoom_out()
         graph.action_reverse()
         await pilot.press("home")
