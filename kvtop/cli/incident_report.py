@@ -11,6 +11,8 @@ import os
 import pickle
 import resource
 import sys
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from kvtop.config.layer_rules import load_rules
@@ -25,6 +27,7 @@ MAX_HEAP_MB = 400
 """The systemd unit allows 1 GB, which the recorder and perf need too."""
 MAX_SECONDS = 60.0
 """No conditions are checked meanwhile. An ordinary report takes a few seconds."""
+_NO_FLAMEGRAPHS = "The flamegraphs need too much memory. To get them, use kvtop report."
 
 
 async def write_report(recording: Path, title: str, diagnosis: Diagnosis | None) -> Path:
@@ -57,7 +60,13 @@ def _main() -> str | None:
     lower_limit(resource.RLIMIT_DATA, heap_mb << 20)
     try:
         source = open_input(str(recording), load_rules(None))
-        write_new_file(report, write_html(compose(source, title, diagnosis=diagnosis)).encode())
+        page = b""
+        with suppress(MemoryError):  # A target with huge names can blow up the flamegraphs.
+            page = write_html(compose(source, title, diagnosis=diagnosis)).encode()
+        if not page:
+            plain = compose(source, title, with_flamegraphs=False, diagnosis=diagnosis)
+            page = write_html(replace(plain, caveats=[*plain.caveats, _NO_FLAMEGRAPHS])).encode()
+        write_new_file(report, page)
     except MemoryError:
         return out_of_memory
     except Exception as error:
