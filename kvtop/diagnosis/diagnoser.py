@@ -10,6 +10,7 @@ from math import ceil, inf
 from kvtop.analysis.app_frames import AppFunction, AppStacks, with_application_names
 from kvtop.analysis.command.account import account_for_run
 from kvtop.analysis.command.parts import RunAccount
+from kvtop.analysis.crashes import as_at_exit
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.source_locations import SourceLocator
@@ -194,9 +195,16 @@ class Diagnoser:
         start, _ = scope.bounds(self._state.sampled_until)
         assert start is not None
         end = inf if scope.range is None else scope.range.end
-        markers = [marker for marker in self._state.markers.items if start <= marker.time < end]
-        evidence = ProcessCrashed.among(markers, self._state.info.started)
-        return [] if evidence is None else [standalone_detection(evidence, Evaluation(evidence.id))]
+        state = self._state
+        crashes = [one for one in state.markers.items if one.signal and start <= one.time < end]
+        if not crashes:
+            return []
+        latest = as_at_exit(state, crashes[-1])
+        # kvtop's own start-up is no part of a command's run.
+        started = state.command_exit.started_at if state.command_exit else state.info.started
+        seconds = max(0.0, latest.time - started)
+        evidence = ProcessCrashed(latest.label, latest.signal, seconds, len(crashes))
+        return [standalone_detection(evidence, Evaluation(evidence.id))]
 
     def _analysis_revision(self) -> object:
         """Return a value that changes whenever the rules should run again."""

@@ -1,9 +1,19 @@
 """The account of a command's run time, and the findings that follow from it."""
 
+from dataclasses import replace
+
 import pytest
 
 from kvtop.diagnosis.model import Kind
-from kvtop.events import KernelState, SourceExcerpt
+from kvtop.events import (
+    KernelState,
+    Marker,
+    MarkerKind,
+    Role,
+    SourceExcerpt,
+    Target,
+    TargetsChanged,
+)
 from kvtop.profile.frames import make_frame
 from kvtop.report.sections.command import run_time_blocks
 from kvtop.report.text import write_text
@@ -158,3 +168,21 @@ def test_waiting_for_a_cpu_on_a_busy_host_is_a_row_but_not_the_headline() -> Non
     run = CommandRun("app").waits(3, KernelState.RUNNABLE).runs(1, WORK)
     assert run.parts() == {"waiting for a CPU": 3, WORK_ROW: 1}
     assert run.diagnose().findings[0].headline == f"app took 4 s: 1 s computing in {WORK_ROW}"
+
+
+def with_crashed_child(label: str) -> CommandRun:
+    """Return a run whose child python3 aborts after 1 s, which a poll notices 0.5 s later."""
+    run = CommandRun("sh job.sh").waits(1, CHILD).waits(2, SLEEP).process(20, "python3").runs(1)
+    run.state.apply(
+        TargetsChanged(0.1, (*run.state.targets.values(), Target(label, 20, Role.OTHER)))
+    )
+    run.state.apply(
+        Marker(1.5, MarkerKind.EXIT, f"{label} was killed by SIGABRT", label, "SIGABRT")
+    )
+    return run
+
+
+def test_a_crash_is_dated_by_its_exit_from_the_start_of_the_command() -> None:
+    run = with_crashed_child("python3(20)")
+    run.state.info = replace(run.state.info, started=-2.0)
+    assert run.diagnose().findings[0].detail == "That was seen 1 s into the run."

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Self
 
@@ -15,7 +14,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, StandaloneR
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import KernelState, Marker
+from kvtop.events import KernelState
 from kvtop.profile.hotspots import share_with
 from kvtop.profile.model import Profile
 from kvtop.profile.stacks import merge_counts
@@ -184,15 +183,6 @@ class ProcessCrashed(StandaloneRule):
     signal: str
     seconds_into_run: float
     crashes: int = 1
-
-    @classmethod
-    def among(cls, markers: Iterable[Marker], run_started: float) -> Self | None:
-        """Return the evidence for the latest crash, if there is one."""
-        crashes = [marker for marker in markers if marker.signal]
-        if not crashes:
-            return None
-        latest = crashes[-1]
-        return cls(latest.label, latest.signal, latest.time - run_started, len(crashes))
 
     @property
     def severity(self) -> Severity:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvtop.analysis.crashes import as_at_exit
 from kvtop.analysis.run_metrics import client_totals
 from kvtop.events import Marker, MarkerKind, NodeState, Role, pid_on_host
 from kvtop.report.blocks import Block, Mark, Table, Text, code_columns, number_columns, text_columns
@@ -60,7 +61,8 @@ def chart_marks(recorded: RecordedRun) -> list[Mark]:
 
 
 def _sorted_markers(state: RunState) -> list[Marker]:
-    return sorted(state.markers.items, key=lambda marker: marker.time)
+    markers = (as_at_exit(state, marker) for marker in state.markers.items)
+    return sorted(markers, key=lambda marker: marker.time)
 
 
 def _nodes(state: RunState) -> list[Block]:
