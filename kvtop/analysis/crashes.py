@@ -1,6 +1,7 @@
 """Completes the marker of a crash from the life of its process.
 
-The marker comes from a poll of /proc, which notices an exit late.
+The marker comes from a poll of /proc, which notices an exit late, and misses an execve(2) just
+before it.
 """
 
 from __future__ import annotations
@@ -10,17 +11,22 @@ from dataclasses import replace
 from kvtop.events import Marker
 from kvtop.state.run_state import RunState
 from kvtop.state.threads import ObservedThread
+from kvtop.util.sanitize import safe_text
 
 
 def as_at_exit(state: RunState, marker: Marker) -> Marker:
-    """Return a crash's marker with the time of the exit, if that was seen; any other unchanged."""
+    """Return a crash's marker with the time and the name at the exit; any other unchanged."""
     main = _exited_main_thread(state, marker) if marker.signal else None
     if main is None:
         return marker
     # The main thread may have left before the others, with pthread_exit(3).
     threads = state.threads.processes[main.pid].threads.values()
     exited_at = max(thread.end for thread in threads if thread.end <= marker.time)
-    return replace(marker, time=exited_at)
+    label = marker.label
+    if main.command and main.name:
+        label = state.info.name_process(safe_text(main.name), main.pid)
+    text = marker.text.replace(marker.label, label, 1)
+    return replace(marker, time=exited_at, label=label, text=text)
 
 
 def _exited_main_thread(state: RunState, marker: Marker) -> ObservedThread | None:

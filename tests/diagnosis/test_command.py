@@ -13,6 +13,8 @@ from kvtop.events import (
     SourceExcerpt,
     Target,
     TargetsChanged,
+    ThreadObservations,
+    ThreadRename,
 )
 from kvtop.profile.frames import make_frame
 from kvtop.report.sections.command import run_time_blocks
@@ -186,3 +188,10 @@ def test_a_crash_is_dated_by_its_exit_from_the_start_of_the_command() -> None:
     run = with_crashed_child("python3(20)")
     run.state.info = replace(run.state.info, started=-2.0)
     assert run.diagnose().findings[0].detail == "That was seen 1 s into the run."
+
+
+def test_a_crash_has_the_name_of_the_program_that_the_process_ran_last() -> None:
+    run = with_crashed_child("bash(20)")
+    execve = ThreadRename(0.9, 20, 20, "python3", "python3 job.py")
+    run.state.apply(ThreadObservations(0.9, life_events=(execve,)))
+    assert run.diagnose().findings[0].headline == "python3(20) crashed with SIGABRT"
