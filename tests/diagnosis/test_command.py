@@ -195,3 +195,11 @@ def test_a_crash_has_the_name_of_the_program_that_the_process_ran_last() -> None
     execve = ThreadRename(0.9, 20, 20, "python3", "python3 job.py")
     run.state.apply(ThreadObservations(0.9, life_events=(execve,)))
     assert run.diagnose().findings[0].headline == "python3(20) crashed with SIGABRT"
+
+
+def test_a_wait_that_outlasts_the_only_child_is_not_a_wait_for_a_child() -> None:
+    run = CommandRun("python3 shop.py").waits(3, CHILD, app("collect", 7))
+    run.process(20, "python3 shop.py").runs(0.5, WORK)
+    summary = run.diagnose().summary
+    assert summary is not None
+    assert summary.headline == "python3 took 3 s: 2.5 s waiting in collect (shop.py:7)"

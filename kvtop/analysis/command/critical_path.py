@@ -89,6 +89,8 @@ class ThreadOnPath:
         default_factory=lambda: defaultdict(float)
     )
     """By the observed state, and by its cause if the timeline knows one."""
+    childless_seconds: float = 0.0
+    """Further time, in which it still waited on a child's pipe although no child was alive."""
 
 
 @dataclass(slots=True)
@@ -264,8 +266,15 @@ class _Walk:
             elif rest > 0:
                 own = self.path[tid]
                 own.start, own.end = min(own.start, step.start), step.end
-                own.seconds[doing.state, doing.cause] += rest
+                if doing.state is KernelState.CHILD and self._is_childless(tid, step):
+                    own.childless_seconds += rest
+                else:
+                    own.seconds[doing.state, doing.cause] += rest
         return explained
+
+    def _is_childless(self, tid: int, step: _Step) -> bool:
+        process = self._family.members[self._family.threads[tid].pid]
+        return process.has_outlived_descendants(step.start, step.end)
 
     def _pass_on(self, step: _Step, chain: tuple[int, ...], doing: _Doing, seconds: float) -> float:
         """Return the seconds of a state that no other thread explains."""

@@ -45,6 +45,18 @@ class FamilyMember:
         """Whether it still runs what its parent does, as a subshell or a pool's worker."""
         return self.parent is not None and self.command == self.parent.command
 
+    def has_outlived_descendants(self, start: float, end: float) -> bool:
+        """Return whether it had descendants before a time range, and has none during it."""
+        had_any, unvisited = False, list(self.children)
+        while unvisited:
+            member = unvisited.pop()
+            if member.start < end:
+                if member.end > start:
+                    return False
+                had_any = True
+                unvisited += member.children
+        return had_any
+
 
 class Family:
     """The command's process and all of its descendants."""

@@ -43,7 +43,8 @@ def path_slices(state: RunState, family: Family) -> list[Slice]:
     slices: list[Slice] = []
     for tid, part in critical_path(timeline, family, by_thread).items():
         pid, sources = family.threads[tid].pid, [by_thread[tid]]
-        if sum(part.seconds.values()) >= MIN_SHARE_FOR_OWN_RANGE * run_seconds:
+        seconds = sum(part.seconds.values()) + part.childless_seconds
+        if seconds >= MIN_SHARE_FOR_OWN_RANGE * run_seconds:
             sources.insert(0, _slices_during(timeline, pid, tid, part))
         slices += _with_stacks(pid, tid, part, sources)
     missing = run_seconds - total_seconds(slices)
@@ -79,17 +80,28 @@ def _slices_during(timeline: Timeline, pid: int, tid: int, part: ThreadOnPath) -
 def _with_stacks(
     pid: int, tid: int, part: ThreadOnPath, sources: Sequence[Sequence[Slice]]
 ) -> Iterator[Slice]:
-    """Spread the seconds of each state over its slices in the first source that has any."""
+    """Spread the seconds of each state over its slices."""
     for (channel, cause), seconds in part.seconds.items():
-        for source in sources:
-            matching = [piece for piece in source if piece.channel is channel and piece.seconds > 0]
-            if channel in _FUTEXES:  # Joins have been passed on, but locks have not.
-                matching = [piece for piece in matching if piece.state is cause] or matching
-            if matching:
-                yield from scaled_to(seconds, matching)
-                break
-        else:
-            yield Slice(pid, tid, 1, cause or ThreadState.UNOBSERVED, seconds, channel=channel)
+        stackless = Slice(pid, tid, 1, cause or ThreadState.UNOBSERVED, seconds, channel=channel)
+        yield from _spread(stackless, sources)
+    if part.childless_seconds:
+        # It is like a read from any other pipe.
+        idle = Slice(
+            pid, tid, 1, ThreadState.IDLE, part.childless_seconds, channel=KernelState.CHILD
+        )
+        yield from (piece._replace(state=idle.state) for piece in _spread(idle, sources))
+
+
+def _spread(stackless: Slice, sources: Sequence[Sequence[Slice]]) -> list[Slice]:
+    """Divide a slice like those of its kernel state, in the first source that has any."""
+    channel = stackless.channel
+    for source in sources:
+        matching = [piece for piece in source if piece.channel is channel and piece.seconds > 0]
+        if channel in _FUTEXES:  # Joins have been passed on, but locks have not.
+            matching = [piece for piece in matching if piece.state is stackless.state] or matching
+        if matching:
+            return scaled_to(stackless.seconds, matching)
+    return [stackless]
 
 
 def scaled_to(seconds: float, slices: Sequence[Slice]) -> list[Slice]:
