@@ -44,6 +44,7 @@ class SlowChild(BottleneckRule):
     MIN_RESTART_RATE = AtLeast(
         0.5, Unit.PER_SECOND, "At a lower rate, start-up time is not the likely cost."
     )
+    MIN_STARTS = AtLeast(3, Unit.COUNT, "One or two starts in a short run are not a rate.")
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
@@ -53,7 +54,10 @@ class SlowChild(BottleneckRule):
         if not checks.holds("the child process is known", bool(commands)):
             return None
         rate = program.processes_started_per_second
-        restarts = checks.passes(cls.MIN_RESTART_RATE, rate)
+        starts = program.total(lambda interval: interval.child_processes.started)
+        restarts = checks.passes(cls.MIN_RESTART_RATE, rate) and checks.passes(
+            cls.MIN_STARTS, starts
+        )
         return cls(commands, children.function, rate if restarts else 0.0)
 
 

@@ -156,3 +156,15 @@ def test_starting_nodejs_workers_must_be_visible_in_the_samples(
         with_share(share, "node::NewIsolate node", threads_started=8).matches(ThreadChurn)
         is expected
     )
+
+
+@pytest.mark.parametrize(("starts", "rate"), [(2, 0.0), (3, 0.6)])
+def test_a_rate_of_restarts_needs_several_starts(starts: int, rate: float) -> None:
+    waiting = {KernelState.CHILD: 20}
+    scenario = Scenario(seconds=starts).process(waiting, child_processes_started=1)
+    scenario.extend(5 - starts, waiting, child_processes_cpu_seconds=1)
+    scenario.wall_samples(90, app("convert", 4), COMMUNICATE).cpu_samples(
+        9, "main xz", pid=9, comm="xz"
+    )
+    evidence = scenario.evidence(SlowChild)
+    assert evidence is not None and evidence.starts_per_second == pytest.approx(rate)
