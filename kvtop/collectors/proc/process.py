@@ -270,6 +270,8 @@ class ChildMonitor:
         self._cpu_seconds: dict[int, float | None] = {}
         """The CPU time of each known child at the previous reading; None if it is newer."""
         self._discovered = 0
+        self._lead_of_polls = 0
+        """How many more starts the polls found than perf in the previous interval, or fewer."""
         self._had_children: list[bool] = []
         """The result of each poll in the current interval."""
 
@@ -289,8 +291,12 @@ class ChildMonitor:
         ``reaped_cpu_seconds`` is the CPU time of the children that were waited for meanwhile.
         """
         previous_forks, self._forks = self._forks, self._count_started(self._pid, True)
+        # One source may report a start an interval after the other.
+        polled = max(0, self._discovered - max(0, -self._lead_of_polls))
+        forked = max(0, (_increase(previous_forks, self._forks) or 0) - max(0, self._lead_of_polls))
+        self._lead_of_polls = polled - forked
         activity = ChildActivity(
-            started=max(self._discovered, _increase(previous_forks, self._forks) or 0),
+            started=max(polled, forked),
             cpu_seconds=self._read_live_cpu_seconds() + max(0.0, reaped_cpu_seconds),
             present_seconds=interval * fmean(self._had_children or [False]),
         )
