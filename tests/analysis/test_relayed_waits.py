@@ -1,9 +1,11 @@
-"""A handler that waits for a sleeping thread, with a third thread in between."""
+"""A handler that waits for a sleeping thread, directly or with a third one in between."""
 
 from __future__ import annotations
 
+import pytest
+
 from kvtop.analysis.timeline import timeline_of
-from kvtop.analysis.wall_time.slices import main_state
+from kvtop.analysis.wall_time.slices import main_state, seconds_by
 from kvtop.events import KernelState, OnFutex, ThreadState
 from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.ring import SampleFilter
@@ -38,3 +40,21 @@ def test_both_ends_delay_the_request_although_only_sums_of_their_waits_are_known
     states = [state_of(scenario, tid) for tid in (HANDLER, RELAY, SLEEPER)]
 
     assert states == [ThreadState.THREAD, ThreadState.IDLE, ThreadState.SLEEP]
+
+
+@pytest.mark.parametrize(("waiting", "delaying"), [(0.7, 0.6), (0.5, 0.1)])
+def test_a_holders_sleep_counts_as_a_whole_unless_little_of_it_was_awaited(
+    waiting: float, delaying: float
+) -> None:
+    scenario = Scenario().process({}, {}, {})
+    lock = OnFutex(64)
+    scenario.traced(0, 1, KernelState.MUTEX, HANDLER, seconds=waiting, waker=SLEEPER, waits_on=lock)
+    scenario.traced(0, 1, KernelState.RUNNING, HANDLER, seconds=1 - waiting)
+    scenario.traced(0, 1, KernelState.SLEEP, SLEEPER, seconds=0.6)
+    scenario.traced(0, 1, KernelState.EVENTS, SLEEPER, seconds=0.4)
+    scenario.waits(0.6, KernelState.SLEEP, *stack("save"), tid=SLEEPER)
+
+    slices = timeline_of(scenario.state).slices(SampleFilter(tids=frozenset([SLEEPER])))
+
+    seconds = seconds_by(slices, lambda piece: piece.state)
+    assert seconds[ThreadState.SLEEP] == pytest.approx(delaying * scenario.seconds)

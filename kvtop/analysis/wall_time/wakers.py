@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from kvtop.analysis.wall_time.blocking_calls import CONDITION_WAITS
@@ -50,11 +50,10 @@ class WakerSearch:
         if not any(map(_is_pause, slices)):
             return slices
         waits = [piece for piece in slices if piece.state in _WAITS_FOR_THREAD]
-        awaited = dict(self._overlaps(waits, slices))
+        awaited = _awaited_pauses(dict(self._overlaps(waits, slices)))
         corrected = []
         for piece in slices:
-            seconds = min(piece.seconds, awaited.get(piece, 0.0)) if _is_pause(piece) else 0.0
-            if seconds:
+            if seconds := awaited.get(piece):
                 corrected.append(piece._replace(state=ThreadState.SLEEP, seconds=seconds))
                 piece = piece._replace(seconds=piece.seconds - seconds)
             if piece.seconds:
@@ -148,6 +147,24 @@ class WakerSearch:
 
 def _is_pause(piece: Slice) -> bool:
     return piece.state is ThreadState.IDLE and piece.is_sleep and not piece.traits.awaits_work
+
+
+def _awaited_pauses(overlaps: Mapping[Slice, float]) -> dict[Slice, float]:
+    """Return the seconds of each pause that delay other threads.
+
+    Where short waits are summed up, only a part of the overlap is certain. If that part is large
+    enough, it stands for all of the sleep at that stack.
+    """
+    by_place = defaultdict[object, dict[Slice, float]](dict)
+    for piece, seconds in overlaps.items():
+        if seconds and _is_pause(piece):
+            place = piece if piece.stack is None else (piece.pid, piece.stack)
+            by_place[place][piece] = min(piece.seconds, seconds)
+    awaited: dict[Slice, float] = {}
+    for certain in by_place.values():
+        stands_for_all = sum(certain.values()) >= MIN_KNOWN_SHARE * total_seconds(certain)
+        awaited |= {piece: piece.seconds for piece in certain} if stands_for_all else certain
+    return awaited
 
 
 def _joined(intervals: Iterable[ThreadInterval]) -> list[ThreadInterval]:
