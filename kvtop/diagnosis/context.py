@@ -21,6 +21,7 @@ from kvtop.analysis.wall_time.slices import (
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import ProgramMetrics, command_name
 from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import ratio
 from kvtop.diagnosis.unnamed_code import busiest_jvm_threads, identify_unnamed_code
 from kvtop.events import KernelState, OnSocket, ThreadState
 from kvtop.profile.code_origin import CodeOrigin, code_origin
@@ -111,6 +112,8 @@ class Context:
     code_cpu_share: float = 0.0
     """The share of CPU time outside of application functions."""
     waiters: int = 1
+    mean_waiting: float | None = field(default=None, compare=False)
+    """How many of `waiters` wait at a time. None for tasks, whose number is a mean already."""
     waiter: Waiter = Waiter.THREAD
     waits_itself: bool = True
     """Whether the wait is in the function itself, as opposed to application functions it calls."""
@@ -221,13 +224,16 @@ def _describe_function(
     if bottleneck.state is ThreadState.ON_CPU:
         from_source = _stacks_end_in_managed(snapshot, function, bottleneck.slices)
         return Context(wait, function, calls=calls, calls_are_from_source=from_source)
-    waiter = Waiter.THREAD
+    waiter, mean_waiting = Waiter.THREAD, None
     if bottleneck.has_tasks:
         waiter = Waiter.TASK if bottleneck.stack.is_managed else Waiter.GOROUTINE
+    else:
+        mean_waiting = ratio(total_seconds(bottleneck.slices), snapshot.program.seconds)
     return Context(
         wait,
         function,
         waiters=bottleneck.waiters,
+        mean_waiting=mean_waiting,
         waiter=waiter,
         waits_itself=_is_mostly_in(function, bottleneck.slices),
         calls=calls,

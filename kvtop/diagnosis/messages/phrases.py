@@ -101,8 +101,10 @@ def context_sentences(context: Context) -> list[str]:
         sentences.append(f"Called from {function_location(caller)}.")
     place = _call_path(context.calls)
     if context.waiters > 1:
-        predicate = f"wait in {place}" if place else "are waiting"
-        sentences.append(f"{context.waiters:,} {context.waiter}s {predicate}.")
+        waiters = f"{context.waiters:,} {context.waiter}s"
+        sentences.append(
+            f"{waiters} wait in {place}." if place else _how_many_wait(context, waiters)
+        )
     elif place and context.calls_are_from_source:
         has_one_call = len(context.calls.entry_points) == 1
         subject = "Its hottest line calls" if has_one_call else "Its hottest lines call"
@@ -207,3 +209,12 @@ def _blocker_sentence(blocker: Blocker) -> str:
     if not place:
         return f"{subject} {activity(blocker.wait)}."
     return f"{subject} {activity(blocker.wait)} in {place}."
+
+
+def _how_many_wait(context: Context, waiters: str) -> str:
+    at_a_time = context.waiters if context.mean_waiting is None else round(context.mean_waiting)
+    if at_a_time >= context.waiters:
+        return f"{waiters} are waiting."
+    if at_a_time > 1:
+        return f"On average, {at_a_time:,} of {waiters} are waiting."
+    return f"{waiters} wait at times."
