@@ -373,13 +373,11 @@ def _activity_texts(activity: MainActivity) -> Iterator[str]:
     glyph = _GLYPHS.get(state, _BLOCKED)
     verb = _SHORT_VERBS.get(glyph, state.value)
     short_verb = verb.removeprefix("waits for ").removeprefix("a ")
-    if activity.counterpart and state in (
-        ThreadState.THREAD,
-        ThreadState.LOCK,
-        ThreadState.UPSTREAM,
-    ):
-        verb = f"waits for {activity.counterpart}"
-        short_verb = f"waits for {activity.counterpart.rpartition('::')[2]}"
+    other, short_other = activity.counterpart, activity.counterpart.rpartition("::")[2]
+    if other and state is ThreadState.LOCK:
+        verb, short_verb = f"waits for {other}'s lock", f"{short_other}'s lock"
+    elif other and state in (ThreadState.THREAD, ThreadState.UPSTREAM):
+        verb, short_verb = f"waits for {other}", f"waits for {short_other}"
     if function is None:
         yield verb
         return

@@ -52,7 +52,8 @@ async def test_each_row_has_its_states_and_what_it_mostly_does(
 
     assert re.search(r"ticker +100% +█+ +CPU in tick \(shop.py:32\)", text)
     assert re.search(r"shop +10% +░+ +sleeps in apply \(shop.py:17\)", text)
-    assert re.search(r"▸ rpc \(2\) +0% +▒+ +waits for ticker in put", text)
+    verb = "waits for " if size[0] > 80 else ""
+    assert re.search(rf"▸ rpc \(2\) +0% +▒+ +{verb}ticker's lock in put", text)
     assert re.search(r"unseen +0% +\?+ +not observed", text)
     assert re.search(r"▸ idle \(2\) +0% +·+ ", text)
 
