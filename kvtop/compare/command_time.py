@@ -18,6 +18,7 @@ from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.requests.evidence import MeasuredCause
 from kvtop.analysis.requests.routes import measure_traffic
+from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import microseconds_by_stack, total_seconds
 from kvtop.compare.model import MICROSECONDS_PER_SECOND, NOT_SAMPLED, Block, Timing
 from kvtop.events import WALL_CLOCK, CommandExit, ThreadState
@@ -34,6 +35,8 @@ _NOT_WAITS = ThreadState.ON_CPU, ThreadState.RUNNABLE, ThreadState.GIL, ThreadSt
 """While a thread waits for the GIL, the CPU time of another one counts."""
 _MIN_MICROSECONDS = 10_000
 """One sampling interval. A shorter run is known no more precisely than that."""
+_CPU_TIME_TOLERANCE = 0.05
+"""The timeline's CPU time is within this share of the kernel's count."""
 _MIN_NAMED_SHARE = 0.5
 """A child process with fewer samples in named functions is a system tool, such as gzip."""
 
@@ -48,6 +51,7 @@ def command_timing(state: RunState, native_stacks_only: bool) -> Timing | None:
         return None
     cpu_seconds = command.user_seconds + command.system_seconds
     by_origin, samples = _cpu_by_origin(state, cpu_seconds, native_stacks_only)
+    by_origin = _limited_to(_measured_cpu_seconds(state, family, cpu_seconds), by_origin)
     tools = set() if native_stacks_only else _system_tools(state, family, by_origin)
     family.leave_out(tools)
     path = path_slices(state, family)
@@ -116,6 +120,19 @@ def _cpu_by_origin(
     return _scaled(profile.counts_by_thread, factor), samples
 
 
+def _measured_cpu_seconds(state: RunState, family: Family, reaped_seconds: float) -> float:
+    """Return the CPU time of a run. That of wait4(2) lacks the processes that nobody waited for."""
+    slices = timeline_of(state).slices(family.samples)
+    observed = total_seconds(piece for piece in slices if piece.state is ThreadState.ON_CPU)
+    return observed if observed > (1 + _CPU_TIME_TOLERANCE) * reaped_seconds else reaped_seconds
+
+
+def _limited_to(cpu_seconds: float, by_origin: dict[Origin, _Seconds]) -> dict[Origin, _Seconds]:
+    """Scale the samples down if they stand for more CPU time than was used, by chance."""
+    sampled = sum(sum(stacks.values()) for stacks in by_origin.values())
+    return _scaled(by_origin, cpu_seconds / sampled) if sampled > cpu_seconds > 0 else by_origin
+
+
 def _seconds_per_event(state: RunState, cpu_seconds: float) -> float:
     """Return the CPU time that a period of 1 stands for in perf's samples."""
     if is_clock_event(shown_event(state.perf)):
@@ -135,7 +152,7 @@ def _extension_seconds(state: RunState, cpu_seconds: float) -> dict[str, float]:
     return seconds
 
 
-def _scaled(weights: Mapping[Origin, Mapping[int, int]], factor: float) -> dict[Origin, _Seconds]:
+def _scaled(weights: Mapping[Origin, Mapping[int, float]], factor: float) -> dict[Origin, _Seconds]:
     return {
         origin: {stack: weight * factor for stack, weight in counts.items()}
         for origin, counts in weights.items()

@@ -85,6 +85,8 @@ class Command:
     acceptor: str = ""
     """The stack of an idle thread that holds up a request, throughout ``waits``."""
     title: str = "python3 app.py"
+    traced_cpu: float = 0.0
+    """The CPU time according to the kernel, if the samples of ``cpu`` overstate it."""
 
     def write(self, path: Path) -> str:
         table, times = StackTable(), (STARTED + PERIOD * step for step in count(1))
@@ -118,10 +120,26 @@ class Command:
             RuntimeSampleBatch(tuple(runtime)),
             sampled_states(runtime, joins=self._stack(table, JOIN)),
             *self._requests(end),
-            CommandExit(end, STARTED, self.exit_status, cpu_seconds, 0.0, self.signal),
+            *self._traced(end),
+            CommandExit(
+                end, STARTED, self.exit_status, self.traced_cpu or cpu_seconds, 0.0, self.signal
+            ),
         ]
         meta = replace(META, run=replace(META.run, title=self.title))
         return str(write(path, events, table, meta))
+
+    def _traced(self, end: float) -> list[Event]:
+        if not self.traced_cpu:
+            return []
+        delay = end - STARTED - self.traced_cpu
+        intervals = tuple(
+            ThreadInterval(PID, PID, STARTED, end, seconds, state, Precision.TRACED)
+            for state, seconds in (
+                (KernelState.RUNNING, self.traced_cpu),
+                (KernelState.RUNNABLE, delay),
+            )
+        )
+        return [ThreadObservations(end, intervals)]
 
     def _requests(self, end: float) -> list[Event]:
         if not self.acceptor:
@@ -544,3 +562,9 @@ def test_a_new_exit_status_is_a_finding(diff: Diff) -> None:
     findings = findings_by_rule(diff(GOOD, replace(GOOD, exit_status=3), "--format", "json"))
 
     assert list(findings) == ["exit-status-changed"]
+
+
+def test_function_times_do_not_exceed_the_cpu_time(diff: Diff) -> None:
+    _, output = diff(Command({"load": 1.0}, traced_cpu=0.9), Command({"load": 2.0}, traced_cpu=1.8))
+
+    assert "load (app.py:7) added 900 ms" in output
