@@ -50,7 +50,7 @@ def command_timing(state: RunState, native_stacks_only: bool) -> Timing | None:
     if command is None or family is None:
         return None
     cpu_seconds = command.user_seconds + command.system_seconds
-    by_origin, samples = _cpu_by_origin(state, cpu_seconds, native_stacks_only)
+    by_origin, cpu_samples = _cpu_by_origin(state, cpu_seconds, native_stacks_only)
     by_origin = _limited_to(_measured_cpu_seconds(state, family, cpu_seconds), by_origin)
     tools = set() if native_stacks_only else _system_tools(state, family, by_origin)
     family.leave_out(tools)
@@ -72,11 +72,12 @@ def command_timing(state: RunState, native_stacks_only: bool) -> Timing | None:
     wait_weights = microseconds_by_stack(waits)
     weights = merge_counts([_microseconds(on_cpu), wait_weights])
     block = Block(command.wall_seconds, Profile.from_counts(state.table, weights, "us"))
-    samples += round(sum(wait_weights.values()) / _MIN_MICROSECONDS)
+    samples = cpu_samples + round(sum(wait_weights.values()) / _MIN_MICROSECONDS)
     block.samples_per_weight = max(samples, 1) / max(block.samples, _MIN_MICROSECONDS)
     return Timing(
         block,
         wait_weights,
+        sample_count=profile_of(state, ALL_SAMPLES, Measure.NATIVE).total or cpu_samples,
         cpu_seconds=cpu_seconds,
         run_queue_seconds=total_seconds(one for one in path if one.state is ThreadState.RUNNABLE),
         extension_seconds={} if native_stacks_only else _extension_seconds(state, cpu_seconds),
@@ -97,7 +98,8 @@ def profile_timing(profile: Profile) -> Timing | None:
         sum(seconds.values()), Profile.from_counts(profile.table, _microseconds(seconds), "us")
     )
     block.samples_per_weight = profile.sample_count / max(block.samples, 1)
-    return Timing(block, is_cpu_only=measures_cpu_time(profile.meta.event))
+    is_cpu_only = measures_cpu_time(profile.meta.event)
+    return Timing(block, sample_count=profile.sample_count, is_cpu_only=is_cpu_only)
 
 
 def _unit_seconds(unit: str) -> float:

@@ -116,6 +116,8 @@ class Timing:
     """The elapsed time, and the microseconds that each stack ran or delayed the run by waiting."""
     waits: dict[int, int] = field(default_factory=dict)
     """The part of these microseconds that is waiting."""
+    sample_count: int = 0
+    """How many samples were taken on a CPU. Waiting is not counted in samples."""
     cpu_seconds: float | None = None
     run_queue_seconds: float = 0.0
     """The time in which its critical path waited for a CPU."""

@@ -134,7 +134,7 @@ def _side_text(runs: Sequence[Run], per_run: bool) -> str:
     if seconds := sum(run.seconds for run in runs):
         sizes.append(f"{seconds:,.1f} s")
     if per_run:
-        if samples := round(sum(run.samples * run.whole.samples_per_weight for run in runs)):
+        if samples := sum(run.timing.sample_count for run in runs if run.timing):
             sizes.append(amount(samples, SAMPLES_UNIT))
     elif samples := sum(run.samples for run in runs):
         unit = next((run.unit for run in runs if run.samples), SAMPLES_UNIT)

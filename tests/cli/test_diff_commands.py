@@ -568,3 +568,9 @@ def test_function_times_do_not_exceed_the_cpu_time(diff: Diff) -> None:
     _, output = diff(Command({"load": 1.0}, traced_cpu=0.9), Command({"load": 2.0}, traced_cpu=1.8))
 
     assert "load (app.py:7) added 900 ms" in output
+
+
+def test_waiting_adds_nothing_to_the_number_of_samples(diff: Diff) -> None:
+    _, output = diff(GOOD, replace(GOOD, waits={"retry;std.sleep": 1.5}))
+
+    assert "(2.1 s, 60 samples)" in output
