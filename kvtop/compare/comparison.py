@@ -108,14 +108,14 @@ def _input_notes(pair: Pair) -> Iterator[str]:
         if unfinished:
             yield f"run times are not compared, because {unfinished[0]} is not a whole run"
     environment = {
-        "commands": {repr(run.command) for run in pair.runs if run.command},
-        "hosts": {run.host for run in pair.runs if run.host},
-        "kernels": {run.kernel for run in pair.runs if run.kernel},
-        "sampled events": {run.event for run in pair.runs if run.event},
+        "commands": [repr(run.command) for run in pair.runs if run.command],
+        "hosts": [run.host for run in pair.runs if run.host],
+        "kernels": [run.kernel for run in pair.runs if run.kernel],
+        "sampled events": [run.event for run in pair.runs if run.event],
     }
     for subject, values in environment.items():
-        if len(values) > 1:
-            yield f"the runs have different {subject}: {', '.join(sorted(values))}"
+        if len(set(values)) > 1:
+            yield f"the runs have different {subject}: {', '.join(dict.fromkeys(values))}"
 
 
 def _precision_notes(pair: Pair, normalizer: Normalizer) -> Iterator[str]:

@@ -429,10 +429,10 @@ def test_servers_that_were_both_interrupted_can_pass_a_condition(diff: Diff) -> 
     assert diff(interrupted, interrupted, "--fail-on", "self:resolve>50%")[0] == 0
 
 
-def test_different_commands_are_noted(diff: Diff) -> None:
-    _, output = diff(GOOD, replace(GOOD, title="sleep 1"))
+def test_different_commands_are_noted_in_the_order_of_the_runs(diff: Diff) -> None:
+    _, output = diff(replace(GOOD, title="sleep 1"), GOOD)
 
-    assert "different commands: 'python3 app.py', 'sleep 1'" in output
+    assert "different commands: 'sleep 1', 'python3 app.py'" in output
 
 
 def test_an_interrupted_command_has_no_run_time(diff: Diff) -> None:
