@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvtop.diagnosis.messages.command import part_name
 from kvtop.diagnosis.model import Kind
 from kvtop.events import (
     KernelState,
@@ -16,7 +17,7 @@ from kvtop.events import (
     ThreadObservations,
     ThreadRename,
 )
-from kvtop.profile.frames import make_frame
+from kvtop.profile.frames import Frame, make_frame
 from kvtop.report.sections.command import run_time_blocks
 from kvtop.report.text import write_text
 from tests.diagnosis.command_run import ROOT, CommandRun
@@ -203,3 +204,24 @@ def test_a_wait_that_outlasts_the_only_child_is_not_a_wait_for_a_child() -> None
     summary = run.diagnose().summary
     assert summary is not None
     assert summary.headline == "python3 took 3 s: 2.5 s waiting in collect (shop.py:7)"
+
+
+def shell_that_execs(command: str, *stack: Frame) -> CommandRun:
+    run = CommandRun("bash job.sh").waits(1, CHILD).waits(0.5, SLEEP, *stack)
+    execve = ThreadRename(1.0, ROOT, ROOT, command.split()[0], command)
+    run.state.apply(ThreadObservations(1.0, life_events=(execve,)))
+    return run.process(20, "sleep 1").waits(1, SLEEP)
+
+
+def test_the_last_command_of_a_shell_is_listed_although_it_replaces_the_shell() -> None:
+    assert shell_that_execs("sleep .5").parts() == {"sleep 1": 1, "sleep .5": 0.5}
+
+
+def test_a_last_command_with_source_lines_is_explained_by_its_functions() -> None:
+    assert shell_that_execs("python3 shop.py", WORK).parts() == {"sleep 1": 1, WORK_ROW: 0.5}
+
+
+def test_an_earlier_run_of_the_last_command_is_no_fork_of_the_shell() -> None:
+    account = shell_that_execs("sleep 1").diagnose().account
+    assert account is not None
+    assert list(map(part_name, account.parts)) == ["sleep 1", "sleep 1"]

@@ -16,6 +16,7 @@ from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import Slice, majority, seconds_by, total_seconds
 from kvtop.events import ThreadState
+from kvtop.profile.code_origin import CodeOrigin
 from kvtop.profile.scope import shown_event_other_than_time
 from kvtop.state.run_state import RunState
 
@@ -41,13 +42,15 @@ def account_for_run(
     min_seconds = MIN_SHARE_OF_PART * run.wall_seconds
     slices = path_slices(state, family)
     own_pids = _pids_of_program(state, family, slices, locator)
+    slices, in_last_command = _split_off_last_command(state, family, slices, locator)
 
     own = [piece for piece in slices if piece.pid in own_pids]
     own = _without_self_contention(state, family, own, own_pids, cores)
-    path = own + [piece for piece in slices if piece.pid not in own_pids]
+    path = own + [piece for piece in slices if piece.pid not in own_pids] + in_last_command
     functions = FunctionParts(app_stacks, hot_paths, locator, min_seconds).of(own)
     children = list(_child_parts(family, slices, own_pids))
-    parts = _longest([*functions, *children], run.wall_seconds)
+    last = _last_command_part(family, in_last_command)
+    parts = _longest([*functions, *children, *last], run.wall_seconds)
     in_parallel = [
         part
         for part in sorted(children, key=lambda part: part.lifetime_seconds, reverse=True)
@@ -103,6 +106,32 @@ def _pids_of_program(
         if is_candidate and _has_source(state, by_program[leader.program], locator):
             pids |= {pid for pid, other in outermost.items() if other is leader}
     return pids
+
+
+def _split_off_last_command(
+    state: RunState, family: Family, slices: list[Slice], locator: SourceLocator
+) -> tuple[list[Slice], list[Slice]]:
+    """Return the rest of the path, and the slices of a tool that a shell ran in its own process.
+
+    There are none if it has source lines, or if it is a program that the shell only wraps.
+    """
+    root, last = family.root, family.last_command
+    if last is None:
+        return slices, []
+    after = path_slices(state, family.between(last.start, last.end))
+    inside = [piece for piece in after if piece.pid == root.pid]
+    is_wrapped = last.end - last.start >= MIN_SHARE_OF_WRAPPED_PROGRAM * (root.end - root.start)
+    has_names = majority(inside, lambda piece: piece.traits.origin >= CodeOrigin.LIBRARY)
+    if (is_wrapped and has_names) or _has_source(state, inside, locator):
+        return slices, []
+    before = path_slices(state, family.between(root.start, last.start))
+    return before + [piece for piece in after if piece.pid != root.pid], inside
+
+
+def _last_command_part(family: Family, slices: Sequence[Slice]) -> Iterator[InChildren]:
+    if slices and (last := family.last_command):
+        span = last.start - family.root.start, last.end - family.root.start
+        yield InChildren(total_seconds(slices), last.short_command, (span,))
 
 
 def _has_source(state: RunState, slices: Sequence[Slice], locator: SourceLocator) -> bool:

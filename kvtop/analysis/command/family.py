@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from copy import copy
+from dataclasses import dataclass, field, replace
+from math import inf
 
 from kvtop.events import OTHER_THREADS, CommandExit, Target
 from kvtop.profile.ring import SampleFilter
@@ -29,6 +31,8 @@ class FamilyMember:
     """Its command line, or only its name if that was not seen."""
     parent: FamilyMember | None = field(default=None, repr=False)
     children: list[FamilyMember] = field(default_factory=list, repr=False)
+    command_since: float = -inf
+    """When it last called execve(2), if that was seen."""
 
     @property
     def program(self) -> str:
@@ -43,7 +47,10 @@ class FamilyMember:
     @property
     def is_fork(self) -> bool:
         """Whether it still runs what its parent does, as a subshell or a pool's worker."""
-        return self.parent is not None and self.command == self.parent.command
+        if self.parent is None or self.command != self.parent.command:
+            return False
+        # A shell may run a command, and later replace itself with the same one.
+        return not self.start <= self.command_since < self.parent.command_since
 
     def has_outlived_descendants(self, start: float, end: float) -> bool:
         """Return whether it had descendants before a time range, and has none during it."""
@@ -85,6 +92,21 @@ class Family:
         tids = frozenset([*self.threads, OTHER_THREADS])
         return SampleFilter(self.root.start, self.root.end, pids=pids, tids=tids)
 
+    @property
+    def last_command(self) -> FamilyMember | None:
+        """What the root replaced itself with after it had run other commands, as a shell does."""
+        root = self.root
+        children = (child for child in root.children if child.pid in self.commands)
+        if root.command_since < root.end and any(one.end <= root.command_since for one in children):
+            return FamilyMember(root.pid, root.command_since, root.end, root.command)
+        return None
+
+    def between(self, start: float, end: float) -> Family:
+        """Return the same processes, for a part of the run."""
+        part = copy(self)
+        part.root = replace(self.root, start=start, end=end)
+        return part
+
     def leave_out(self, pids: Collection[int]) -> None:
         """Keep processes off the critical path, so that their time counts for whoever waits."""
         self.threads = {tid: one for tid, one in self.threads.items() if one.pid not in pids}
@@ -99,6 +121,7 @@ class Family:
         by_tid = {thread.tid: thread for thread in threads}
         if self.root.pid in by_tid:
             self.root.command = by_tid[self.root.pid].command or self.root.command
+            self.root.command_since = by_tid[self.root.pid].command_seen_at
         for thread in threads:
             if thread.tid != thread.pid or thread.pid in self.members:
                 continue
@@ -113,7 +136,9 @@ class Family:
                 has_inherited_name = creator is not None and thread.name in ("", creator.name)
                 command = parent.command if has_inherited_name else thread.name
             start, end = max(thread.start, self.root.start), min(thread.end, self.root.end)
-            self.members[thread.pid] = FamilyMember(thread.pid, start, end, command, parent)
+            self.members[thread.pid] = FamilyMember(
+                thread.pid, start, end, command, parent, command_since=thread.command_seen_at
+            )
             parent.children.append(self.members[thread.pid])
 
     def _creator_of(self, thread: ObservedThread) -> int:
