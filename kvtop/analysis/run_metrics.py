@@ -82,17 +82,19 @@ def cpu_cores(
 ) -> float | None:
     """Return the mean number of cores that some targets use together; None if not measured.
 
-    The value comes from perf's task-clock counter, or else from /proc.
+    The value comes from perf's task-clock counter, which includes child processes, or else from
+    /proc.
     """
     milliseconds_per_second = event_rate(state, labels, TASK_CLOCK, start, end)
     if milliseconds_per_second is not None:
         return milliseconds_per_second / 1000
-    return _cpu_cores_from_proc(state, labels, start, end)
+    return own_cpu_cores(state, labels, start, end)
 
 
-def _cpu_cores_from_proc(
-    state: RunState, labels: Collection[str], start: float, end: float
+def own_cpu_cores(
+    state: RunState, labels: Collection[str], start: float = -inf, end: float = inf
 ) -> float | None:
+    """Return the mean of some targets' readings from /proc, which leave out child processes."""
     histories = state.processes.usage_over_time
     readings = {
         label: [(time, percent) for time, percent in history.cpu.since(start) if time <= end]

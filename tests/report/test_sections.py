@@ -13,7 +13,15 @@ import pytest
 
 from kvtop.config.layer_rules import load_rules
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.events import Role
+from kvtop.events import (
+    TASK_CLOCK,
+    CounterReading,
+    Event,
+    ProcessUsage,
+    Role,
+    Target,
+    TargetsChanged,
+)
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.profile.stacks import StackTable
 from kvtop.report.blocks import Block, Chart, Flamegraph, Report, Table, Text
@@ -256,3 +264,16 @@ def test_environment_and_reproduction_steps_are_listed(report: Report, path: Pat
     assert row(environment, "Command")[1] == "kvtop run --duration 40"
     commands = next(blocks(report, "reproduce"))
     assert f"kvtop report {path} -o report.html" in getattr(commands, "lines", ())
+
+
+def test_the_mean_cpu_of_a_process_leaves_out_its_children_as_its_peak_does(tmp_path: Path) -> None:
+    now, events = factory.STARTED, list[Event]()
+    events.append(TargetsChanged(now, (Target("parent", 7, Role.OTHER),)))
+    for second in range(1, 4):
+        events.append(ProcessUsage(now + second, "parent", 7, 2.0, 0, 1, "running"))
+        events.append(CounterReading(now + second, 1.0, "parent", TASK_CLOCK, 500.0, "msec"))
+    path = write(tmp_path / "parent.kvtop", events, StackTable(), META)
+
+    usage = table(compose(open_input(str(path), load_rules(None, {}))), "metrics", "CPU")
+
+    assert row(usage, "parent")[1:3] == ["2.0%", "2.0%"]

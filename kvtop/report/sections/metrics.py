@@ -12,6 +12,7 @@ from kvtop.analysis.run_metrics import (
     event_rate,
     fdatasync_p99,
     median_of_known,
+    own_cpu_cores,
 )
 from kvtop.events import Role
 from kvtop.formats.routes import total_row
@@ -236,7 +237,7 @@ def _cpu_and_memory(recorded: RecordedRun) -> list[Block]:
         rows.append(
             (
                 label,
-                percent_text(cpu_cores(state, [label])),
+                percent_text(own_cpu_cores(state, [label])),
                 percent_text(_to_cores(usage.cpu.highest)),
                 size_text(usage.rss.highest),
                 integer_text(usage.threads.highest),
@@ -247,7 +248,7 @@ def _cpu_and_memory(recorded: RecordedRun) -> list[Block]:
     return [
         *_chart(recorded, "CPU", "share of one core", percent_text, cpu_lines),
         *_chart(recorded, "Memory", "RSS", size_text, memory_lines),
-        Table(columns, rows, "CPU (100% is one core) and memory"),
+        Table(columns, rows, "CPU (100% is one core) and memory, without child processes"),
     ]
 
 
