@@ -17,8 +17,11 @@ from kvtop.events import (
     TASK_CLOCK,
     CounterReading,
     Event,
+    PipelineStats,
     ProcessUsage,
     Role,
+    StackIssue,
+    StackIssueKind,
     Target,
     TargetsChanged,
 )
@@ -277,3 +280,14 @@ def test_the_mean_cpu_of_a_process_leaves_out_its_children_as_its_peak_does(tmp_
     usage = table(compose(open_input(str(path), load_rules(None, {}))), "metrics", "CPU")
 
     assert row(usage, "parent")[1:3] == ["2.0%", "2.0%"]
+
+
+def test_the_table_of_stack_quality_has_the_lost_share_of_the_tile(tmp_path: Path) -> None:
+    issue = StackIssue(StackIssueKind.LOST, "perf", 50, "perf's buffers overflowed", "")
+    stats = PipelineStats(factory.STARTED + 1, 100, 50, 0, 0, 0.1, "cpu-clock", 99, "fp", (issue,))
+    path = write(tmp_path / "lost.kvtop", [stats], StackTable(), META)
+
+    report = compose(open_input(str(path), load_rules(None, {})))
+
+    share = table(report, "methodology", "Stack quality").rows[0][0]
+    assert report.tiles[-1].note == f"{share} lost"

@@ -71,6 +71,7 @@ class ShortRun:
         return replace(
             stats,
             samples=round(share * stats.samples),
+            lost=round(share * stats.lost),
             truncated=round(share * stats.truncated),
             unsymbolized=round(share * stats.unsymbolized),
             stack_issues=tuple(issue for issue in issues if issue.samples),

@@ -42,7 +42,7 @@ def methodology_blocks(source: ReportInput) -> list[Block]:
     if (traffic := served_traffic(state)) is not None:
         blocks.append(Text(_describe_request_tracing(traffic)))
     if state.pipeline is not None and state.pipeline.stack_issues:
-        blocks.append(_stack_issue_table(state.pipeline))
+        blocks.append(_stack_issue_table(state, state.pipeline))
     if state.overhead_history:
         blocks.append(Text(_describe_overhead(state)))
     if missing := list(_missing_data(recorded)):
@@ -112,19 +112,23 @@ def _describe_stack_quality(source: ReportInput) -> Iterator[str]:
         f"stack, and {percent_text(unsymbolized / total)} have an unsymbolized leaf"
     )
     if source.recorded is not None:
-        samples, lost = source.recorded.state.samples_and_lost
-        share = percent_text(lost / (samples + lost or 1), 2)
+        _, lost = source.recorded.state.samples_and_lost
+        share = _lost_share(source.recorded.state)
         text += f"; perf lost {lost:,} more ({share})" if lost else "; perf lost none"
     yield f"{text}."
 
 
-def _stack_issue_table(stats: PipelineStats) -> Table:
+def _lost_share(state: RunState) -> str:
+    samples, lost = state.samples_and_lost
+    return percent_text(lost / (samples + lost or 1), 2)
+
+
+def _stack_issue_table(state: RunState, stats: PipelineStats) -> Table:
     rows = []
     for issue in stats.stack_issues[:_MAX_STACK_ISSUES]:
-        total = stats.samples
+        share = percent_text(issue.samples / (stats.samples or 1))
         if issue.kind is StackIssueKind.LOST:
-            total += issue.samples  # `stats.samples` counts only those that arrived.
-        share = percent_text(issue.samples / (total or 1))
+            share = _lost_share(state)
         rows.append((share, _ISSUE_NAMES[issue.kind], issue.object, issue.cause, issue.hint))
     columns = [
         *number_columns("Samples"),
