@@ -69,7 +69,9 @@ def _cores_including_children(program: ProgramMetrics) -> float:
         process.cpu_cores + process.rate(lambda interval: interval.child_processes.cpu_seconds)
         for process in program.processes
     )
-    return max(program.cpu_cores, *families)
+    # Processes that ran one after the other did not use their cores at the same time.
+    cpu_seconds = sum(process.cpu_cores * process.seconds for process in program.processes)
+    return max(cpu_seconds / program.seconds, *families)
 
 
 def _worst_run_queue_share(program: ProgramMetrics) -> float:

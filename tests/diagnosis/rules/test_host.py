@@ -132,3 +132,18 @@ def test_a_disk_bound_program_needs_neither_cpus_nor_the_network() -> None:
         {KernelState.SYNC: 20}, cpu=0.05
     )
     assert scenario.wall_samples(900, app("sell", 4)).rule_ids == [FsyncWait.id]
+
+
+def test_processes_that_run_in_turn_do_not_saturate_the_host_together() -> None:
+    scenario = Scenario(seconds=12, busy_cores=2.0).process({KernelState.CHILD: 20})
+    for pid, since in enumerate(range(0, 12, 3), 900):
+        scenario.process(
+            RUNNING,
+            cpu=0.3,
+            runnable=0.7,
+            since=since,
+            until=since + 3,
+            pid=pid,
+            label=f"cc1({pid})",
+        )
+    assert scenario.matches(HostCpuSaturated)
