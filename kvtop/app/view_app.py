@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from kvtop.app.base import ScreenApp
 from kvtop.app.screens.graph import GraphScreen
+from kvtop.formats.model import RecordedProfile
 from kvtop.profile.frames import Frame
 from kvtop.profile.model import Profile, Split
 from kvtop.profile.ring import SampleRing
@@ -23,6 +24,7 @@ from kvtop.widgets.keys import KEYS, Key
 from kvtop.widgets.samples import function_in, location, self_stacks
 
 _FILE_ACTIONS = ("open_selection", "back", "search", "focus_next", "save", "help", "quit")
+_REPLAY_HINT = "For the waits and the diagnosis of this recording, use kvtop view --replay."
 
 
 class FileScreen(GraphScreen):
@@ -74,6 +76,7 @@ class ViewApp(ScreenApp):
         *(key for key in KEYS if key.action in _FILE_ACTIONS),
         Key("shift+tab", "focus_previous"),
         Key("ctrl+c", "quit"),
+        Key("w", "mention_replay"),
     )
 
     def __init__(self, profile: Profile, directory: Path = Path(), theme: str = "auto") -> None:
@@ -87,9 +90,15 @@ class ViewApp(ScreenApp):
         self._notes = profile.notes
 
     def on_mount(self) -> None:
-        """Show the warnings from reading the file."""
+        """Show the warnings from reading the file, and what else a recording has."""
         for note in self._notes:
             self.notify(as_sentence(note), severity="warning", markup=False)
+        self.action_mention_replay()
+
+    def action_mention_replay(self) -> None:
+        """Say how to see the rest of a recording. Other files have nothing more."""
+        if isinstance(self.file_screen.profile, RecordedProfile):
+            self.notify(_REPLAY_HINT, markup=False)
 
     def source_of(self, frame: Frame) -> str:
         """Return no source line: the binaries of a foreign profile are never opened."""

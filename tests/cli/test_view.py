@@ -15,13 +15,16 @@ import psutil
 import pytest
 
 from kvtop.app.view_app import ViewApp
+from kvtop.formats.model import ReadOptions
 from kvtop.formats.read import open_profile
 from kvtop.formats.svg.write import read_svg
+from kvtop.loader import load_profile
 from kvtop.profile.frames import make_frame
 from kvtop.profile.model import Split
 from kvtop.profile.stacks import StackTable
 from tests.collectors.helpers import kvtop
 from tests.e2e.terminal import Terminal
+from tests.factories.report import record
 from tests.formats.test_perf_text import FRAMES, HEADER
 from tests.programs import PYTHON_IN_SHELL
 from tests.widgets.render import screen_text
@@ -221,3 +224,15 @@ def test_bad_input_does_not_open_a_screen(tmp_path: Path) -> None:
     with Terminal([sys.executable, "-m", "kvtop", "view", "none"], 100, 30, tmp_path) as terminal:
         assert terminal.wait_exit() == 2
         assert "kvtop: cannot read none: No such file or directory." in terminal.text()
+
+
+async def test_a_recording_says_how_to_see_its_waits(tmp_path: Path) -> None:
+    app = ViewApp(load_profile(str(record(tmp_path / "run.kvtop")), ReadOptions()), tmp_path)
+    async with app.run_test(size=(120, 40), notifications=True) as pilot:
+        await pilot.pause()
+        assert "--replay" in screen_text(app)
+        app.clear_notifications()
+        await pilot.press("w")
+        await pilot.pause()
+
+        assert "--replay" in screen_text(app)
