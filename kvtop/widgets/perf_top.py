@@ -283,6 +283,8 @@ class PerfTopPane(LiveTable[TopRow]):
         }
         if item.state is not None:
             row["state"] = Cell(_WAIT_NAMES.get(item.state, item.state.value))
+        if item.state is ThreadState.RUNNABLE:
+            row["name"] = Cell("(ready to run)", "dim")
         if item.frame is not None:
             row["name"] = Cell("", function=function_name(self.state.table, item.frame))
             row["trend"] = Cell("", draw=partial(self._trend, item.frame.function, style))
