@@ -107,7 +107,8 @@ def run(arguments: argparse.Namespace) -> int:
     for path, output_format in formats.items():
         if not write_output(path, contents[output_format], may_replace=bool(arguments.output)):
             return 1
-        if path != STDOUT and sys.stderr.isatty():
+        # A name that kvtop chose is news even to a script.
+        if path != STDOUT and (sys.stderr.isatty() or not arguments.output):
             print(f"kvtop: wrote {safe_text(path)}.", file=sys.stderr)
     return 0
 

@@ -227,3 +227,10 @@ def test_a_filter_is_refused_where_the_report_would_ignore_it(
 ) -> None:
     assert main(["report", str(recording), *option, "-o", "-"]) == 2
     assert f"remove {option[0]}" in capsys.readouterr().err
+
+
+def test_a_file_that_kvtop_named_is_mentioned_without_a_terminal(
+    recording: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["report", str(recording), "--format", "markdown"]) == 0
+    assert f"wrote {recording.with_suffix('.md')}." in capsys.readouterr().err
