@@ -15,6 +15,7 @@ from typing_extensions import override
 
 from kvtop.app.base import BaseApp
 from kvtop.collectors.targets.attach import AttachError, resolve
+from kvtop.collectors.thread_names import safe_name
 from kvtop.config.settings import Config
 from kvtop.events import ListedProcess
 from kvtop.linux.procfs import arguments, schedstat
@@ -156,7 +157,7 @@ class ProcessList:
                         cpu_percent=100 * max(0.0, used - used_before) / seconds,
                         run_queue_percent=100 * max(0.0, run_queue - run_queue_before) / seconds,
                         rss=process.memory_info().rss,
-                        name=process.name(),
+                        name=safe_name(process.name()),
                         command=redact.command_line(command),
                     )
                 )

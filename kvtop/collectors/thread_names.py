@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 import time
+from functools import lru_cache
 from math import inf
 
 from kvtop.collectors.perf.pipe import COMM, FORK, Record
@@ -20,6 +21,15 @@ _FORK_RECORD = struct.Struct("=8xIIII")
 """PID, parent's PID, TID, parent's TID."""
 
 
+@lru_cache(maxsize=1024)
+def safe_name(comm: str, limit: int = _MAX_NAME_LENGTH) -> str:
+    """Return the name of a thread or process, redacted and sanitized.
+
+    A program that sets its title, as with Perl's ``$0``, also puts the start of it into its name.
+    """
+    return safe_text(redact.text(comm), limit)
+
+
 def read_command(pid: int) -> str:
     """Return a process's command line, redacted and sanitized; "" once it has exited."""
     return safe_text(redact.command_line(arguments(pid), _MAX_COMMAND_LENGTH), _MAX_COMMAND_LENGTH)
@@ -34,7 +44,7 @@ class ThreadNames:
         """The name of each thread, and when it was learned."""
 
     def name(self, pid: int, tid: int) -> str:
-        """Return a thread's sanitized name.
+        """Return a thread's `safe_name`.
 
         For an exited thread, it is the last known one or "".
         """
@@ -42,12 +52,12 @@ class ThreadNames:
         if time.monotonic() - learned_at <= self._seconds:
             return known_name
         text = proc_text(f"{pid}/task/{tid}/comm")
-        name = safe_text(text.removesuffix("\n"), _MAX_NAME_LENGTH) if text else known_name
+        name = safe_name(text.removesuffix("\n")) if text else known_name
         self.learn(tid, name)
         return name
 
     def learn(self, tid: int, name: str) -> None:
-        """Store a name that is already sanitized."""
+        """Store a name that is already safe."""
         if len(self._known) >= _MAX_THREADS and tid not in self._known:
             self._known.clear()
         self._known[tid] = name, time.monotonic()
@@ -57,7 +67,7 @@ class ThreadNames:
         data = record.data
         if record.type == COMM and len(data) > _NAME_OFFSET_IN_COMM:
             name = data[_NAME_OFFSET_IN_COMM:].partition(b"\0")[0].decode(errors="replace")
-            self.learn(int.from_bytes(data[12:16], "little"), safe_text(name, _MAX_NAME_LENGTH))
+            self.learn(int.from_bytes(data[12:16], "little"), safe_name(name))
         elif record.type == FORK and len(data) >= _FORK_RECORD.size:
             _, parent_pid, tid, parent_tid = _FORK_RECORD.unpack_from(data)
             _, learned_at = self._known.get(tid, ("", -inf))

@@ -15,6 +15,7 @@ from kvtop.collectors.perf.errors import PerfSupport, probe, system_wide_denied
 from kvtop.collectors.targets.attach import AttachError, children, python_support, resolve
 from kvtop.collectors.targets.rules import MAX_TARGETS, Selection, find
 from kvtop.collectors.targets.watch import TargetWatch
+from kvtop.collectors.thread_names import safe_name
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.events import (
     CommandExit,
@@ -374,6 +375,6 @@ class MachineWatch:
 
 
 def _machine_target(pid: int, name: str) -> Target:
-    label = f"{safe_text(name, limit=40)}({pid})"
+    label = f"{safe_name(name)}({pid})"
     command = safe_text(redact.command_line(arguments(pid), limit=200), limit=200)
     return Target(label, pid, Role.OTHER, command, parent=EVERY_PID)

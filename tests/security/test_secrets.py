@@ -107,6 +107,19 @@ def test_arguments_of_a_started_command_are_redacted(tmp_path: Path, command: li
 
 @pytest.mark.e2e
 @needs_perf
+def test_name_of_a_child_is_redacted(tmp_path: Path) -> None:
+    short_secret = SECRET[:9]  # A name has at most 15 characters.
+    script = f"(printf token={short_secret} >/proc/self/comm; while :; do :; done) & wait"
+    (tmp_path / "app.sh").write_text(script)
+
+    outputs = record(tmp_path, "--", "sh", "app.sh")
+
+    assert [name for name, text in outputs.items() if short_secret in text] == []
+    assert "token=***" in outputs["recording"]
+
+
+@pytest.mark.e2e
+@needs_perf
 def test_captured_output_of_a_command_is_redacted(tmp_path: Path) -> None:
     # The dashboard shows a command's output once the command has exited.
     (tmp_path / "app.py").write_text(PRINT_SECRETS)

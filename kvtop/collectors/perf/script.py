@@ -25,6 +25,7 @@ from math import inf
 from kvtop.collectors.perf.script_frames import FrameParser, clear_if_full
 from kvtop.collectors.perf.stack_quality import IssueKey, StackIssueCounts, find_stack_issues
 from kvtop.collectors.perf.synthetic_records import PADDING_MARK
+from kvtop.collectors.thread_names import safe_name
 from kvtop.events import EVENT_MODIFIERS, StackIssueKind, StackSample
 from kvtop.profile.frames import FrameKind
 from kvtop.profile.stacks import StackTable
@@ -229,7 +230,7 @@ class ScriptParser:
         if header is None:
             self.malformed += 1
             return None
-        thread = safe_text(header["comm"].strip()), int(header["pid"]), int(header["tid"])
+        thread = safe_name(header["comm"].strip()), int(header["pid"]), int(header["tid"])
         event = safe_text(EVENT_MODIFIERS.sub(_scope, header["event"]))
         fields = lines[0].split(_FIELD_END, 2)
         has_plain_header = header_lines == 1 and len(fields) == 3 and not fields[2].strip()

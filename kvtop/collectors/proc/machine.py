@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
+from kvtop.collectors.thread_names import safe_name
 from kvtop.events import MachineActivity
 from kvtop.linux.procfs import all_pids, live_task, proc_bytes, read_stat
-from kvtop.util.sanitize import safe_text
 
 _SATURATED_SHARE = 0.9
 """Below this CPU utilization, other programs do not slow the targets down."""
@@ -59,7 +59,7 @@ class TopProgramFinder:
                 continue
             self._cpu_seconds_by_pid[pid] = stat.cpu
             used = max(0.0, stat.cpu - previous.get(pid, 0.0))
-            usage.setdefault(safe_text(stat.comm), {})[pid] = used
+            usage.setdefault(safe_name(stat.comm), {})[pid] = used
         return usage
 
 

@@ -21,7 +21,7 @@ from kvtop.collectors.proc.network import NetworkMonitor
 from kvtop.collectors.proc.postgres import query_of, transaction_holder
 from kvtop.collectors.proc.sockets import MAX_PROGRAM_NAME_LENGTH, Sockets
 from kvtop.collectors.proc.thread_state import Wait
-from kvtop.collectors.thread_names import ThreadNames
+from kvtop.collectors.thread_names import ThreadNames, safe_name
 from kvtop.events import (
     ChildActivity,
     CpuActivity,
@@ -41,7 +41,6 @@ from kvtop.linux.cgroups import (
     read_memory_pressure,
 )
 from kvtop.linux.procfs import ProcStat, ThreadTimes, live_task, private_memory, proc_bytes
-from kvtop.util.sanitize import safe_text
 
 CountStarted = Callable[[int, bool], int | None]
 """Given a PID, returns how many threads (False) or child processes (True) it has started so far.
@@ -381,6 +380,6 @@ def _file_lock_holder(pid: int) -> str:
             holder = columns[4]
         elif int(columns[5]) == pid:
             comm = procfs.proc_text(f"{int(holder)}/comm").strip()
-            name = safe_text(comm, MAX_PROGRAM_NAME_LENGTH)
+            name = safe_name(comm, MAX_PROGRAM_NAME_LENGTH)
             return f"{name} (PID {int(holder)})" if name else ""
     return ""

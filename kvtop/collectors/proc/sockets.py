@@ -23,10 +23,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvtop.collectors.proc.postgres import query_and_blocker, query_of_client
+from kvtop.collectors.thread_names import safe_name
 from kvtop.linux import sock_diag
 from kvtop.linux.procfs import all_pids, has_socket, live_task, proc_text, read_stat
 from kvtop.linux.sock_diag import CONTROL_FRAME_SECONDS, SLOW_SECONDS, Connection
-from kvtop.util.sanitize import safe_text
 
 MAX_PROGRAM_NAME_LENGTH = 40
 
@@ -501,6 +501,6 @@ def _find_owner(inodes: Iterable[int]) -> _Program:
         return _Program()
     for pid in all_pids():
         if has_socket(pid, wanted):
-            name = safe_text(proc_text(f"{pid}/comm").strip(), MAX_PROGRAM_NAME_LENGTH)
+            name = safe_name(proc_text(f"{pid}/comm").strip(), MAX_PROGRAM_NAME_LENGTH)
             return _Program(pid, "" if _GENERIC_PROGRAM_NAMES.match(name) else name)
     return _Program()

@@ -28,12 +28,12 @@ from kvtop.collectors.runtimes.jvm_attach import (
     open_attach_socket,
     request_thread_dump,
 )
+from kvtop.collectors.thread_names import safe_name
 from kvtop.events import Emit, Health, RuntimeSampleBatch, StackSample
 from kvtop.linux.procfs import process_exists, read_stat, tids_by_namespace_tid
 from kvtop.profile.frames import Frame, managed_frame
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.runtimes import RUNTIMES
-from kvtop.util.sanitize import safe_text
 
 MAX_PAUSE_SHARE = 0.01
 """A thread dump stops all of the JVM's threads. They never lose more of their time than this."""
@@ -101,7 +101,7 @@ def parse_dump(text: str) -> Iterator[JavaThread]:
             frames = (_frame(_MONITOR_WAIT, "java.base", _NATIVE_METHOD, None), *frames)
         tid = int(native_id[1], 0)
         yield JavaThread(
-            safe_text(name[1:], _MAX_NAME_LENGTH), tid, float(cpu_time[1]), frames[::-1]
+            safe_name(name[1:], _MAX_NAME_LENGTH), tid, float(cpu_time[1]), frames[::-1]
         )
 
 

@@ -59,7 +59,7 @@ def _wait_object(file: FileKind, object_type: int, port: int, data: bytes) -> Wa
         case ObjectType.TIMER:
             found = OnTimer(number / 1e9)
         case ObjectType.FILE:
-            found = OnFile("socket" if file is FileKind.SOCKET else _file_name(data) or "pipe")
+            found = OnFile("socket" if file is FileKind.SOCKET else decode_name(data) or "pipe")
         case ObjectType.IPV4:
             found = OnSocket(format_address(socket.AF_INET, data, port))
         case ObjectType.IPV6:
@@ -72,14 +72,11 @@ def _wait_object(file: FileKind, object_type: int, port: int, data: bytes) -> Wa
 
 @lru_cache(maxsize=1024)
 def decode_name(data: bytes) -> str:
-    """Return a C string as text that is safe to show."""
-    return safe_text(data.partition(b"\0")[0].decode(errors="replace"))
+    """Return a C string as text that is safe to show.
 
-
-@lru_cache(maxsize=1024)
-def _file_name(data: bytes) -> str:
-    """Redact it, because a download may be named after its URL."""
-    return redact.text(decode_name(data))
+    It is redacted: a thread may be named after its process's title, and a download after its URL.
+    """
+    return safe_text(redact.text(data.partition(b"\0")[0].decode(errors="replace")))
 
 
 def format_address(family: int, address: bytes, port: int) -> str:

@@ -12,6 +12,7 @@ from io import FileIO
 from pathlib import Path
 
 from kvtop.collectors.perf.errors import permission_hint
+from kvtop.collectors.thread_names import safe_name
 from kvtop.events import Role, Target
 from kvtop.linux import gateway
 from kvtop.linux.permissions import may_profile
@@ -91,7 +92,7 @@ def target_of(pid: int) -> Target:
     except OSError:
         raise AttachError(f"there is no process {pid}; see ps -e") from None
     fields = dict(re.findall(r"^(\w+):\s*([^\n]*)$", status, re.MULTILINE))
-    comm = safe_text(stat.partition("(")[2].rpartition(")")[0], 40)
+    comm = safe_name(stat.partition("(")[2].rpartition(")")[0])
     leader = int(fields.get("Tgid", pid))
     if leader != pid:
         raise AttachError(f"{pid} is a thread of process {leader}: attach to {leader}")
@@ -151,7 +152,7 @@ def program_names(executable: str, started_as: str) -> tuple[str, str]:
 
 def comm_of(pid: int) -> str:
     """Return a process's sanitized command name, or "" if it has exited."""
-    return safe_text(proc_text(f"{pid}/comm")[:-1], 40)
+    return safe_name(proc_text(f"{pid}/comm")[:-1])
 
 
 def _user_name(uid: int) -> str:

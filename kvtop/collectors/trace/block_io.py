@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import ClassVar, NamedTuple
 
 from kvtop.collectors.perf.trace import GAP, TraceEvent
+from kvtop.collectors.thread_names import safe_name
 from kvtop.collectors.trace.base import RollingTotals, TracepointCollector
 from kvtop.collectors.trace.tracepoints import TracepointFormat
 from kvtop.events.trace import BlockRow, TraceView
@@ -69,7 +70,7 @@ class BlockIo(TracepointCollector):
                 device, sector, size, rwbs, comm = self._issue.unpack_from(raw)
                 if len(self._pending) >= _MAX_PENDING_REQUESTS:
                     self._pending.clear()
-                key = _Key(device, operation(_c_string(rwbs)), safe_text(_c_string(comm), 40))
+                key = _Key(device, operation(_c_string(rwbs)), safe_name(_c_string(comm)))
                 if len(self._totals) >= _MAX_ROWS:
                     key = key._replace(comm="(others)")
                 totals = self._totals.totals_for(key)
