@@ -11,6 +11,7 @@ from kvtop.util import redact
 def apply_global_options(config: Config) -> None:
     """Apply ``--no-redact`` and ``--debug``. Raises UsageError if the log cannot be written."""
     redact.set_enabled(not config.no_redact)
+    redact.set_command(config.command)
     if config.debug is not None:
         from kvtop.session import debug_log  # slow to import, and seldom needed
 

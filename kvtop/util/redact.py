@@ -2,12 +2,14 @@
 
 Collectors call this before they store, truncate or send text, so nothing downstream has to. Secrets
 are recognised by the name or option in front of them, or by a well-known token prefix. A bare
-positional password cannot be told from any other argument.
+positional password cannot be told from any other argument, unless the profiled command got it
+under such a name.
 
 The input is attacker-controlled, so the work is linear in its length: patterns use possessive or
 bounded repetition, and a secret is skipped once it has been found.
 
-The only state is the switch behind ``--no-redact``, which a process sets once at its start.
+The only state is the switch behind ``--no-redact`` and the secrets of that command. A process sets
+both once at its start.
 """
 
 from __future__ import annotations
@@ -25,12 +27,19 @@ _MIN_ECHOED_LENGTH = 4  # hiding every occurrence of a shorter value would garbl
 
 Span = tuple[int, int]
 _enabled = True
+_secrets_of_command = frozenset[str]()
 
 
 def set_enabled(enabled: bool) -> None:
     """Turn redaction on or off for this process. It is on by default."""
     global _enabled
     _enabled = enabled
+
+
+def set_command(argv: Sequence[str]) -> None:
+    """Hide a command's secrets wherever they are a whole argument, as it may pass them on."""
+    global _secrets_of_command
+    _secrets_of_command = frozenset(secret_values(argv))
 
 
 def command_line(argv: Sequence[str], limit: int = MAX_LENGTH) -> str:
@@ -85,7 +94,10 @@ def _redacted_arguments(argv: Sequence[str], limit: int) -> Iterator[str]:
         yield from argv
         return
     for argument, start in _secret_starts(argv):
-        yield text(argument, limit) if start is None else argument[:start] + HIDDEN
+        if argument in _secrets_of_command:
+            yield HIDDEN
+        else:
+            yield text(argument, limit) if start is None else argument[:start] + HIDDEN
 
 
 def _secret_starts(argv: Sequence[str]) -> Iterator[tuple[str, int | None]]:

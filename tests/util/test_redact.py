@@ -11,6 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvtop.cli.global_options import apply_global_options
+from kvtop.config.settings import Config
 from kvtop.util import redact
 
 SECRET = "s3cr3tValue"
@@ -258,6 +260,16 @@ def test_hostile_input_does_not_hang() -> None:
     subprocess.run(
         [sys.executable, "-P", "-c", REPEAT_EACH, *PIECES, *OPENERS], check=True, timeout=110
     )
+
+
+def test_secret_of_the_command_is_hidden_as_a_bare_argument_of_its_child(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(redact, "_secrets_of_command", frozenset())  # restored after the test
+
+    apply_global_options(Config(command=("deploy.sh", "--token", SECRET)))
+
+    assert redact.command_line(["upload", SECRET, "site"]) == "upload *** site"
 
 
 def test_switch_turns_everything_off(monkeypatch: pytest.MonkeyPatch) -> None:
