@@ -35,7 +35,7 @@ async def test_a_hundred_thousand_stacks_can_be_zoomed_and_searched() -> None:
         for _ in range(5):
             graph.open_selection()
             await pilot.press("down")
-        assert "total 0.0%, self 0.0% (1 sample)" in widget_text(graph)
+        assert "total 0.0% (1 sample)" in widget_text(graph)
         while graph.zoom_out():
             pass
         graph.search(re.compile("f4_7"))
