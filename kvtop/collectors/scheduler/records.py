@@ -84,6 +84,10 @@ def decode_slice(
     start = before.until
     ended = max(start, ended)
     slept = min(max(start, slept), ended)
+    # If the hook has missed a switch to the thread, it ran during what looks like a wait.
+    unexplained_cpu = cpu - before.cpu - (slept - start)
+    if unexplained_cpu > _MAX_TICK_US:
+        slept = min(slept + unexplained_cpu, ended)
 
     short_waits, unblocked = [], slept - start
     for wait_ns, short_wait in SUM.iter_unpack(sums):

@@ -62,6 +62,12 @@ def test_stolen_time_is_not_running_time() -> None:
     assert totals(decoded([data])) == {RUNNING: 0.8, RUNNABLE: 0.2, FUTEX: 1}
 
 
+def test_cpu_time_after_a_missed_switch_is_running_time() -> None:
+    data = raw_slice(TID, (1, 1, 1.5, 2), RUNNABLE, cpu=0.9)
+
+    assert totals(decoded([data])) == {RUNNING: 0.9, RUNNABLE: 0.1}
+
+
 def test_the_time_since_the_last_tick_is_running_time() -> None:
     data = raw_slice(TID, (1, 1, 1.05, 1.05), FUTEX, cpu=0.046)
 
