@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from signal import SIGKILL
 from typing import Self
 
 from kvtop.diagnosis.diagnoser import Diagnoser
@@ -22,6 +23,7 @@ from kvtop.events import (
     ThreadRename,
     ThreadStart,
     WaitBatch,
+    WaitObject,
 )
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import SampleRing
@@ -63,14 +65,21 @@ class CommandRun:
         self._cpu_seconds += seconds
         return self.waits(seconds, KernelState.RUNNING, *stack)
 
-    def waits(self, seconds: float, state: KernelState, *stack: Frame, waker: int = 0) -> Self:
+    def waits(
+        self,
+        seconds: float,
+        state: KernelState,
+        *stack: Frame,
+        waker: int = 0,
+        on: WaitObject | None = None,
+    ) -> Self:
         start = self._clocks[self._thread]
         end = self._clocks[self._thread] = start + seconds
         if state is KernelState.UNOBSERVED:
             return self
         waker = waker if self._knows_wakers else 0
         interval = ThreadInterval(
-            *self._thread, start, end, seconds, state, Precision.TRACED, waker=waker
+            *self._thread, start, end, seconds, state, Precision.TRACED, on, waker
         )
         if self._is_traced:
             self.state.apply(ThreadObservations(end, (interval,)))
@@ -82,6 +91,11 @@ class CommandRun:
             times = (start + (index + 0.5) * _PERIOD_SECONDS for index in range(count))
             samples = (StackSample(at, *self._thread, "", event, period, stack_id) for at in times)
             self.state.apply(batch(tuple(samples)))
+        return self
+
+    def is_killed(self) -> Self:
+        at = self._clocks[self._thread]
+        self.state.apply(ThreadObservations(at, (), (ThreadExit(at, *self._thread, SIGKILL),)))
         return self
 
     def diagnose(self, signal: str = "") -> Diagnosis:

@@ -10,6 +10,8 @@ from kvtop.events import (
     KernelState,
     Marker,
     MarkerKind,
+    OnFile,
+    OnTimer,
     Role,
     SourceExcerpt,
     Target,
@@ -159,6 +161,40 @@ def test_a_background_thread_that_is_joined_at_the_end_gets_only_that_wait() -> 
     run = CommandRun("app").runs(2, WORK).waits(0.2, FUTEX, waker=11).runs(0.01)
     run.thread(11).waits(2.2, SLEEP, app("heartbeat", 2))
     assert run.parts() == {WORK_ROW: 2, "heartbeat (shop.py:2)": 0.2}
+
+
+def napping() -> CommandRun:
+    run = CommandRun("app")
+    for _ in range(20):
+        run.waits(0.1, SLEEP, app("nap", 2), on=OnTimer(0.1))
+    return run
+
+
+def test_short_sleeps_count_for_a_child_that_finishes_meanwhile() -> None:
+    run = napping().process(20, "helper").runs(1.9)
+    assert run.parts() == {"helper": 1.9, "nap (shop.py:2)": 0.1}
+
+
+def test_short_sleeps_do_not_count_for_a_process_that_outlives_the_command() -> None:
+    assert napping().process(20, "daemon").runs(3).parts() == {"nap (shop.py:2)": 2}
+
+
+def test_short_sleeps_do_not_count_for_a_child_that_is_killed() -> None:
+    assert napping().process(20, "helper").runs(1.99).is_killed().parts() == {"nap (shop.py:2)": 2}
+
+
+def test_short_sleeps_do_not_count_for_a_thread_that_still_computes_at_the_exit() -> None:
+    assert napping().thread(11).runs(2, WORK).parts() == {"nap (shop.py:2)": 2}
+
+
+def test_a_wait_on_a_pipe_that_a_stranger_ends_does_not_count_for_a_child() -> None:
+    run = CommandRun("app").waits(2, CHILD, app("ask", 2), waker=999, on=OnFile("pipe"))
+    assert run.process(20, "helper").runs(1.99).parts() == {"ask (shop.py:2)": 2}
+
+
+def test_a_wait_for_a_signal_counts_for_a_child_that_runs_into_its_time_limit() -> None:
+    run = CommandRun("timeout 2 xz").waits(2, KernelState.OTHER)
+    assert run.process(20, "xz").runs(1.99).is_killed().parts() == {"xz": 2}
 
 
 def test_waiting_for_a_cpu_behind_its_own_threads_counts_for_their_function() -> None:

@@ -8,15 +8,20 @@ waits for another one is passed on to that one, and so on. The other thread is, 
 3. the child that exited next;
 4. a thread that was working meanwhile.
 
+A wait on a pipe that a stranger ended is not passed on. A wait that a timer may have ended is not
+passed on to a thread whose work was abandoned.
+
 No thread takes more of a step than it lived in it, so the path adds up to the run. A wait for a
 lock is not passed on, because the contention is what can be fixed.
 """
 
 from __future__ import annotations
 
+import os
+import signal
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import groupby, pairwise
@@ -26,7 +31,7 @@ from typing import NamedTuple
 from kvtop.analysis.command.family import Family
 from kvtop.analysis.timeline import Timeline
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
-from kvtop.events import KernelState, OnChild, OnFutex, OnTimer, ThreadInterval, ThreadState
+from kvtop.events import KernelState, OnChild, OnFile, OnFutex, OnTimer, ThreadInterval, ThreadState
 from kvtop.state.threads import ObservedThread
 
 MAX_STEPS = 200
@@ -50,6 +55,7 @@ PROCESS_EXIT_SECONDS = 0.002
 """A thread that ends this close to its creator may have been killed instead of joined."""
 
 _COMPUTING = KernelState.RUNNING, KernelState.RUNNABLE, KernelState.GIL
+_STOP_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGKILL, signal.SIGHUP
 _UNTIMED_WAITS = KernelState.CHILD, KernelState.FUTEX, KernelState.UNOBSERVED
 _MAY_AWAIT_THREAD = (
     ThreadState.IDLE,
@@ -77,6 +83,7 @@ class _Doing(NamedTuple):
     cause: ThreadState | None
     dependency: _Dependency
     awaited_tid: int
+    may_await_signal: bool
 
 
 @dataclass(slots=True)
@@ -114,8 +121,9 @@ def critical_path(
         tid: total_seconds(piece for piece in slices.get(tid, ()) if piece.channel in _COMPUTING)
         for tid in family.threads
     }
-    walk = _Walk(family, cpu_seconds)
-    for step in _steps(timeline, family, slices):
+    steps = _steps(timeline, family, slices)
+    walk = _Walk(family, cpu_seconds, _abandoned(family, steps))
+    for step in steps:
         _rank_threads(step)
         # A process lives on if its main thread calls pthread_exit(3).
         has_main_thread = family.root.pid in step.threads
@@ -137,11 +145,15 @@ def _steps(
             state, cause = causes.of(interval)
             if not waker and isinstance(interval.waits_on, OnChild):
                 waker = interval.waits_on.pid
+            is_ended_by_stranger = bool(waker) and waker not in family.threads
             waker = waker if waker in family.threads else 0
             dependency = _dependency(state, cause, bool(waker))
             if state is KernelState.SLEEP and not _may_be_polling(interval, end - start):
                 dependency = _Dependency.NONE
-            doing = _Doing(state, cause, dependency, waker)
+            if is_ended_by_stranger and isinstance(interval.waits_on, OnFile):
+                dependency = _Dependency.NONE
+            may_await_signal = state is KernelState.OTHER and interval.waits_on is None
+            doing = _Doing(state, cause, dependency, waker, may_await_signal)
             first = max(0, bisect_right(bounds, interval.start) - 1)
             for step in steps[first : bisect_left(bounds, interval.end)]:
                 overlap = min(step.end, interval.end) - max(step.start, interval.start)
@@ -220,6 +232,32 @@ def _may_be_polling(sleep: ThreadInterval, run_seconds: float) -> bool:
     return sleep.waits_on.seconds <= MAX_SHARE_OF_POLLING_SLEEP * run_seconds
 
 
+def _abandoned(family: Family, steps: Sequence[_Step]) -> set[int]:
+    """Return the threads that did not get to finish their work, so that nobody can have needed it.
+
+    Their process outlived the command, was told to stop, or exited while they were computing.
+    """
+    last_doings = {tid: doings for step in steps for tid, doings in step.threads.items()}
+    abandoned = set()
+    for tid, doings in last_doings.items():
+        thread = family.threads[tid]
+        main = family.threads.get(thread.pid, thread)
+        if thread.pid != family.root.pid and _is_cut_off(main, family.root.end):
+            abandoned.add(tid)
+        elif thread is not main and abs(thread.end - main.end) < PROCESS_EXIT_SECONDS:
+            computing = sum(doings[doing] for doing in doings if doing.state in _COMPUTING)
+            if computing >= MIN_SHARE_OF_WORKING_THREADS * sum(doings.values()):
+                abandoned.add(tid)
+    return abandoned
+
+
+def _is_cut_off(process: ObservedThread, run_end: float) -> bool:
+    if process.has_life_events and process.end > run_end:
+        return True
+    status = process.wait_status or 0
+    return os.WIFSIGNALED(status) and os.WTERMSIG(status) in _STOP_SIGNALS
+
+
 def _rank_threads(step: _Step) -> None:
     computing, occupied = defaultdict[int, float](float), defaultdict[int, float](float)
     for tid, doings in step.threads.items():
@@ -236,9 +274,12 @@ def _rank_threads(step: _Step) -> None:
 class _Walk:
     """Passes the time of steps along the threads' waits."""
 
-    def __init__(self, family: Family, cpu_seconds: Mapping[int, float]) -> None:
+    def __init__(
+        self, family: Family, cpu_seconds: Mapping[int, float], abandoned: Collection[int]
+    ) -> None:
         self.path = defaultdict[int, ThreadOnPath](ThreadOnPath)
         self._family = family
+        self._abandoned = abandoned
         self._joined = {tid: _joined(family, thread) for tid, thread in family.threads.items()}
         self._stragglers = {
             tid: _stragglers(joined, cpu_seconds) for tid, joined in self._joined.items()
@@ -290,13 +331,7 @@ class _Walk:
     def _awaited(self, step: _Step, tid: int, doing: _Doing) -> Iterator[int]:
         """Yield the threads that a thread may be waiting for, the most likely first."""
         if doing.dependency is _Dependency.POSSIBLE:
-            if doing.state is not KernelState.SLEEP:  # It may be waiting for SIGCHLD.
-                yield from (
-                    child for child in self._stragglers[tid] if child in self._family.members
-                )
-            # A sleep command is not waiting for its siblings.
-            if doing.state is not KernelState.SLEEP or self._family.created_by(tid):
-                yield from step.computing
+            yield from self._possibly_awaited(step, tid, doing)
             return
         joined = self._joined[tid]
         if not doing.awaited_tid or doing.awaited_tid in joined:
@@ -306,6 +341,19 @@ class _Walk:
         yield from step.computing
         if doing.state is not KernelState.UNOBSERVED:
             yield from step.occupied
+
+    def _possibly_awaited(self, step: _Step, tid: int, doing: _Doing) -> Iterator[int]:
+        # Threads that were cut off together may well have been waiting for each other.
+        unneeded = () if tid in self._abandoned else self._abandoned
+        is_sleep = doing.state is KernelState.SLEEP
+        if not is_sleep:  # It may be waiting for SIGCHLD, like timeout(1) until it kills its child.
+            for child in self._stragglers[tid]:
+                is_needed = doing.may_await_signal or child not in unneeded
+                if is_needed and child in self._family.members:
+                    yield child
+        # A sleep command is not waiting for its siblings.
+        if not is_sleep or self._family.created_by(tid):
+            yield from (other for other in step.computing if other not in unneeded)
 
 
 def _joined(family: Family, creator: ObservedThread) -> dict[int, ObservedThread]:
