@@ -35,8 +35,8 @@ def observations_since(history: ThreadHistory, start: float) -> Iterator[ThreadO
 def _life_events(thread: ObservedThread, start: float) -> Iterator[LifeEvent]:
     time, ids = max(start, thread.start), (thread.pid, thread.tid)
     yield ThreadStart(time, *ids, thread.name, thread.creator if thread.start >= start else 0)
-    if thread.command:
-        yield ThreadRename(time, *ids, thread.name, thread.command)
+    for seen_at, command in thread.commands:
+        yield ThreadRename(max(time, seen_at), *ids, thread.name, command)
     if thread.end < math.inf:
         yield ThreadExit(thread.end, *ids, thread.wait_status)
 

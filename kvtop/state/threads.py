@@ -6,9 +6,9 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import groupby, islice, pairwise
 from math import inf
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 
 from kvtop.events import (
     OTHER_THREADS,
@@ -32,6 +32,8 @@ _SHARE_FORGOTTEN_AT_ONCE = 0.1
 _MAX_REMEMBERED_CHANGES = 10_000
 _MAX_PARTS_OF_WAIT = 10
 """Parts last about a second. A worker that was idle for longer must not reopen all that time."""
+_MAX_COMMANDS_OF_THREAD = 8
+"""Wrappers such as env, nice and a start script make a chain of a few."""
 _MAX_SECONDS_AS_ZOMBIE = 5.0
 """A poll may still find a thread that has exited. One that it finds later than this is new."""
 _END = attrgetter("end")
@@ -50,6 +52,8 @@ class ObservedThread:
     command: str = ""
     """The command line of its latest execve(2), if one was seen."""
     command_seen_at: float = -inf
+    commands: tuple[tuple[float, str], ...] = ()
+    """When each of its command lines was first seen, oldest first."""
     creator: int = 0
     wait_status: int | None = None
     last_seen: float = -inf
@@ -255,6 +259,12 @@ def _note_command(thread: ObservedThread, event: ThreadRename) -> None:
     thread.command_seen_at = max(thread.command_seen_at, event.time)
     if event.time > thread.end:
         thread.end, thread.wait_status = inf, None
+    seen = sorted([*thread.commands, (event.time, event.command)])
+    changes = [next(same) for _, same in groupby(seen, key=itemgetter(1))]
+    if len(changes) > _MAX_COMMANDS_OF_THREAD:
+        briefest, _ = min(pairwise(changes), key=lambda pair: pair[1][0] - pair[0][0])
+        changes.remove(briefest)
+    thread.commands = tuple(changes)
 
 
 def _insert(intervals: list[ThreadInterval], new: ThreadInterval) -> float:

@@ -93,6 +93,12 @@ class CommandRun:
             self.state.apply(batch(tuple(samples)))
         return self
 
+    def executes(self, command: str) -> Self:
+        at, name = self._clocks[self._thread], command.split()[0]
+        rename = ThreadRename(at, *self._thread, name, command)
+        self.state.apply(ThreadObservations(at, (), (rename,)))
+        return self
+
     def is_killed(self) -> Self:
         at = self._clocks[self._thread]
         self.state.apply(ThreadObservations(at, (), (ThreadExit(at, *self._thread, SIGKILL),)))

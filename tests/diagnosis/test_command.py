@@ -97,6 +97,16 @@ def test_a_nested_build_is_explained_by_its_commands() -> None:
     assert run.parts() == {"cc b.c": 2, "cc a.c": 1}
 
 
+def test_a_script_that_ends_with_an_exec_keeps_its_time() -> None:
+    run = CommandRun("make").waits(2, CHILD).process(20, "sh wrap.sh").runs(1.99)
+    assert run.executes("echo done").runs(0.01).parts() == {"sh wrap.sh": 2}
+
+
+def test_a_brief_wrapper_is_named_after_what_it_executes() -> None:
+    run = CommandRun("make").waits(2, CHILD).process(20, "nice xz").runs(0.01)
+    assert run.executes("xz").runs(1.99).parts() == {"xz": 2}
+
+
 def test_many_tiny_children_share_a_row() -> None:
     run = CommandRun("sh loop.sh").waits(1, CHILD)
     for index in range(500):

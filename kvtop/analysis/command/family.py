@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from math import inf
 
 from kvtop.events import OTHER_THREADS, CommandExit, Target
@@ -18,6 +19,10 @@ from kvtop.state.threads import ObservedThread
 
 MIN_COMMANDS_OF_RUNNER = 4
 """A compiler driver starts up to three: the compiler, the assembler and the linker."""
+MIN_SHARE_BEFORE_EXEC = 0.2
+"""A program with less of its process's life only prepared the one that it executed."""
+MIN_SECONDS_BEFORE_EXEC = 0.25
+"""On a busy host, even a wrapper such as env may wait for a CPU for nearly this long."""
 
 
 @dataclass(eq=False, slots=True)
@@ -131,11 +136,11 @@ class Family:
                 parent = self.members.get(target.parent or 0, self.root)
             if parent is None:
                 continue  # A server that the command talks to.
-            command = thread.command or (target.command if target else "")
+            start, end = max(thread.start, self.root.start), min(thread.end, self.root.end)
+            command = _main_command(thread, end, parent) or (target.command if target else "")
             if not command:
                 has_inherited_name = creator is not None and thread.name in ("", creator.name)
                 command = parent.command if has_inherited_name else thread.name
-            start, end = max(thread.start, self.root.start), min(thread.end, self.root.end)
             self.members[thread.pid] = FamilyMember(
                 thread.pid, start, end, command, parent, command_since=thread.command_seen_at
             )
@@ -148,6 +153,19 @@ class Family:
             return thread.pid
         parent = self.members[thread.pid].parent
         return parent.pid if parent else 0
+
+
+def _main_command(process: ObservedThread, end: float, parent: FamilyMember) -> str:
+    """Return the first command line that a process had for long, or else its last one.
+
+    What a script executes is a part of the script, but not the other way around.
+    """
+    forked = [(process.start, parent.command)] if process.creator else []
+    min_seconds = max(MIN_SECONDS_BEFORE_EXEC, MIN_SHARE_BEFORE_EXEC * (end - process.start))
+    for (since, command), (until, _) in pairwise([*forked, *process.commands]):
+        if until - since >= min_seconds:
+            return command
+    return process.command
 
 
 def _child_commands(parents_first: Sequence[FamilyMember]) -> dict[int, FamilyMember]:
