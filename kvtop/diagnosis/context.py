@@ -33,6 +33,8 @@ MIN_SELF_SHARE_OF_WAIT = 0.7
 """Below this, a function's row in the table of waits would understate what its callees wait."""
 MIN_CPU_SHARE_OF_HOLDER = 0.3
 """Every thread computes a little on its way to a lock. Less than this share of the wait is that."""
+MIN_SHARE_OF_HOLDER = 0.3
+"""What takes less than this share of the wait does not explain it, and may have preceded it."""
 MAX_CONCURRENT_HOLDERS = 1.2
 """A lock has one holder. If clearly more threads work in the function, they are outside of it."""
 MIN_OVERLAP_OF_BLOCKER = 0.7
@@ -339,11 +341,12 @@ def _find_blocker(
     if bottleneck.state not in LOCK_STATES:
         return None
     longest_wait = max(seconds_by(bottleneck.slices, lambda piece: piece.tid).values())
-    if holding := _slices_past_the_lock(snapshot, bottleneck, function, longest_wait):
-        return _describe_blocker(snapshot, holding, function, Relation.CONCURRENT)
     # Tasks share their thread's time.
-    tasks = max(1.0, sum(piece.task_count for piece in bottleneck.slices))
-    return _find_concurrent_work(snapshot, function, longest_wait / tasks)
+    wait_seconds = longest_wait / max(1.0, sum(piece.task_count for piece in bottleneck.slices))
+    holding = _slices_past_the_lock(snapshot, bottleneck, function, longest_wait)
+    if holding and total_seconds(holding) >= MIN_SHARE_OF_HOLDER * wait_seconds:
+        return _describe_blocker(snapshot, holding, function, Relation.CONCURRENT)
+    return _find_concurrent_work(snapshot, function, wait_seconds)
 
 
 def _find_waker(
@@ -381,6 +384,9 @@ def _slices_past_the_lock(
         # Idle time is included, because a holder that sleeps counts as idle.
         candidates = snapshot.stacks.within(function, snapshot.breakdown.slices)
     holding = [piece for piece in candidates if _may_delay_others(piece)]
+    waiters = {piece.tid for piece in bottleneck.slices}
+    if len(waiters) == 1 and not bottleneck.has_tasks:  # It does nothing else while it waits.
+        holding = [piece for piece in holding if piece.tid not in waiters]
 
     cpu_seconds = total_seconds(piece for piece in holding if piece.state is ThreadState.ON_CPU)
     # An event loop computes for all of its tasks, not just for the holder.

@@ -233,6 +233,20 @@ def test_a_sleep_in_the_function_that_waits_is_mentioned() -> None:
     )
 
 
+def test_a_brief_sleep_does_not_explain_a_long_wait_for_a_lock() -> None:
+    scenario = Scenario().process({}, {}, cpu=0.0)
+    for tid in PID, PID + 1:
+        scenario.waits(0.05, KernelState.SLEEP, app("sell", 3), tid=tid)
+        scenario.waits(0.95, KernelState.MUTEX, app("sell", 4), tid=tid)
+    assert (scenario.context.wait.state, scenario.context.blocker) == (ThreadState.LOCK, None)
+
+
+def test_the_only_waiters_own_sleep_does_not_explain_its_wait_for_a_lock() -> None:
+    scenario = Scenario().process({}, cpu=0.0).waits(0.4, KernelState.SLEEP, app("sell", 3))
+    scenario.waits(0.6, KernelState.MUTEX, app("sell", 4))
+    assert (scenario.context.wait.state, scenario.context.blocker) == (ThreadState.LOCK, None)
+
+
 def test_a_thread_past_the_lock_is_described_by_the_function_that_it_calls() -> None:
     blocker = contended(KernelState.PEER, app("sell", 5), app("ask", 8), HTTP_POST)
     assert (blocker.wait.state, location(blocker), blocker.relation) == (
