@@ -9,6 +9,9 @@ from dataclasses import replace
 from kvtop.diagnosis.detection import Detection
 from kvtop.diagnosis.model import Kind
 
+_KINDS_OF_WHOLE_PROGRAM = Kind.THREAD_CHURN, Kind.PROCESSES
+"""They state a rate of the program, which is the same whichever function is named."""
+
 
 def rank(detections: Iterable[Detection]) -> list[Detection]:
     """Return the costliest detection of each kind and function, the worst first."""
@@ -22,6 +25,8 @@ def rank(detections: Iterable[Detection]) -> list[Detection]:
     for detection in ordered:
         if detection.kind is Kind.CPU and detection.frame in explained:
             detection.evaluation.reject("another finding says more about this function")
+        elif detection.kind in _KINDS_OF_WHOLE_PROGRAM:
+            groups[detection.kind].append(detection)
         else:
             groups[detection.identity].append(detection)
     return [_merge(*group) for group in groups.values()]

@@ -135,6 +135,12 @@ def test_thread_churn_must_explain_part_of_the_cpu_time(rate: int, expected: boo
     assert with_share(0, threads_started=rate).first.evidence == evidence
 
 
+def test_thread_churn_in_and_outside_of_a_function_is_one_finding() -> None:
+    scenario = cpu_bound(threads_started=4000).cpu_samples(150, app("serve", 3))
+    scenario.cpu_samples(850, "start_thread libc.so.6")
+    assert scenario.rule_ids == [ThreadChurn.id]
+
+
 @pytest.mark.parametrize(("rate", "expected"), [(30, True), (29, False)])
 def test_thread_churn_needs_a_minimum_rate(rate: int, expected: bool) -> None:
     assert (
