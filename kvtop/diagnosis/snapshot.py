@@ -30,11 +30,14 @@ from kvtop.profile.model import CountsByThread, Profile
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import shown_event_other_than_time
 from kvtop.state.run_state import RunState
+from kvtop.state.threads import ObservedThread
 
 MIN_RELEVANT_SHARE = 0.02
 """Anything that takes less than this share of one thread's time explains no slowness."""
 MIN_SHARE_OF_CHILD_COMMAND = 0.1
 """Commands with a smaller share of the child processes' CPU time are not worth naming."""
+MIN_SHARE_OF_STARTS = 0.1
+"""A program that fewer of the child processes run is not why so many are started."""
 MAX_CHILD_COMMANDS = 3
 """More names would not fit into a headline."""
 
@@ -111,6 +114,8 @@ class ShortLivedChildren:
     function: AppFunction | None
     """The application function that they spend most of their time in."""
     profile: Profile
+    most_started: tuple[str, ...] = ()
+    """The programs by their number of processes, whereas `commands` goes by CPU time."""
 
 
 @dataclass(frozen=True)
@@ -277,21 +282,37 @@ def _find_children(
     state: RunState, stacks: StackQueries, span: SampleFilter, known_pids: Collection[int]
 ) -> ShortLivedChildren:
     """Summarize the samples of all processes other than the known ones."""
+    started = [
+        thread
+        for thread in stacks.timeline.threads(span)
+        if thread.tid == thread.pid and thread.creator and thread.start >= (span.start or 0.0)
+    ]
+    # Until its exec, a child has the name of its parent.
+    programs = {child.pid: name for child in started if (name := _program_of(child))}
     samples_by_command, threads, pids = Counter[str](), CountsByThread(), set[int]()
     for origin, counts in profile_of(state, span, Measure.NATIVE).counts_by_thread.items():
         # perf writes ":1234" for a process whose name it missed.
         if origin.pid in known_pids or origin.comm.startswith(":"):
             continue
-        samples_by_command[origin.comm] += sum(counts.values())
+        samples_by_command[programs.get(origin.pid, origin.comm)] += sum(counts.values())
         threads[origin] = counts
         pids.add(origin.pid)
-    min_samples = MIN_SHARE_OF_CHILD_COMMAND * samples_by_command.total()
-    busiest = samples_by_command.most_common(MAX_CHILD_COMMANDS)
-    commands = tuple(command for command, samples in busiest if samples >= min_samples)
+    commands = _most_common(samples_by_command, MIN_SHARE_OF_CHILD_COMMAND)
+    most_started = _most_common(Counter(programs.values()), MIN_SHARE_OF_STARTS) or commands
 
     wall_clock = replace(span, pids=frozenset(pids), events=frozenset([WALL_CLOCK]))
     wall_time = profile_of(state, wall_clock, Measure.NATIVE, "period").counts
     function = dominant_function(stacks.app_stacks.functions(wall_time))
     if function is not None and code_origin(function.frame) < CodeOrigin.ENTRY_POINT:
         function = None
-    return ShortLivedChildren(commands, function, Profile(state.table, counts_by_thread=threads))
+    profile = Profile(state.table, counts_by_thread=threads)
+    return ShortLivedChildren(commands, function, profile, most_started)
+
+
+def _program_of(process: ObservedThread) -> str:
+    return process.name or process.command.partition(" ")[0].rpartition("/")[2]
+
+
+def _most_common(counts: Counter[str], min_share: float) -> tuple[str, ...]:
+    largest = counts.most_common(MAX_CHILD_COMMANDS)
+    return tuple(name for name, count in largest if count >= min_share * counts.total())

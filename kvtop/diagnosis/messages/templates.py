@@ -561,7 +561,7 @@ def _per_minute(per_second: float) -> str:
 def _process_churn(evidence: subprocess.ProcessChurn) -> Message:
     return Message(
         f"At least {rounded_number(evidence.starts_per_second)} processes are started per second",
-        _optional("The children run ", listing(evidence.commands), "."),
+        _optional("The program often starts ", listing(evidence.commands), "."),
         "do the work in-process, or give each child many tasks",
     )
 

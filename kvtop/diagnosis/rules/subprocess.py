@@ -132,7 +132,7 @@ class ProcessChurn(BottleneckRule):
         estimated_share = ratio(rate * cls.CPU_SECONDS_PER_START, program.cpu_cores)
         if not checks.passes(cls.MIN_ESTIMATED_CPU_SHARE, estimated_share):
             return None
-        return cls(rate, snapshot.children.commands)
+        return cls(rate, snapshot.children.most_started)
 
 
 @dataclass(frozen=True)

@@ -19,9 +19,14 @@ from kvtop.diagnosis.rules.subprocess import (
 )
 from kvtop.events import (
     KernelState,
+    ThreadExit,
+    ThreadObservations,
+    ThreadRename,
+    ThreadStart,
 )
 from tests.diagnosis.scenario import (
     IN_EPOLL,
+    PID,
     RUNNING,
     Scenario,
     blocked,
@@ -108,6 +113,30 @@ def test_process_churn_names_the_commands() -> None:
         9, "main grep", pid=99, comm="grep"
     )
     assert scenario.first.evidence == ProcessChurn(20, ("grep",))
+
+
+def starts(scenario: Scenario, pid: int, program: str) -> None:
+    life = (
+        ThreadStart(5.0, pid, pid, "shop", creator=PID),
+        ThreadRename(5.01, pid, pid, program, program),
+        ThreadExit(5.05, pid, pid),
+    )
+    scenario.event(ThreadObservations(5.05, life_events=life))
+
+
+def test_process_churn_does_not_name_a_busy_child_that_is_started_once() -> None:
+    scenario = blocked(KernelState.CHILD, child_processes_started=20)
+    for pid, program in enumerate(["sh", *["sleep"] * 20], 9000):
+        starts(scenario, pid, program)
+    scenario.cpu_samples(9, "main sh", pid=9000, comm="sh")
+    assert scenario.first.evidence == ProcessChurn(20, ("sleep",))
+
+
+def test_a_child_is_not_named_after_its_parent_for_the_time_before_its_exec() -> None:
+    scenario = blocked(KernelState.CHILD, child_processes_started=1)
+    starts(scenario, 9000, "sleep")
+    scenario.cpu_samples(9, "execve libc.so.6", pid=9000, comm="shop")
+    assert scenario.first.evidence == SlowChild(("sleep",), None, 1.0)
 
 
 def test_an_event_loop_that_starts_processes_waits_for_them() -> None:
