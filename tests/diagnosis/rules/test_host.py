@@ -135,14 +135,14 @@ def test_a_disk_bound_program_needs_neither_cpus_nor_the_network() -> None:
 
 
 def test_processes_that_run_in_turn_do_not_saturate_the_host_together() -> None:
-    scenario = Scenario(seconds=12, busy_cores=2.0).process({KernelState.CHILD: 20})
-    for pid, since in enumerate(range(0, 12, 3), 900):
+    scenario = Scenario(seconds=24, busy_cores=2.0).process({KernelState.CHILD: 20})
+    for pid, since in enumerate(range(0, 24, 6), 900):
         scenario.process(
             RUNNING,
             cpu=0.3,
             runnable=0.7,
             since=since,
-            until=since + 3,
+            until=since + 6,
             pid=pid,
             label=f"cc1({pid})",
         )
