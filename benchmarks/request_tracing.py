@@ -24,6 +24,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -34,7 +35,7 @@ from benchmarks.tables import Line, show
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.collectors.bpf.collector import BpfCollector
 from kvtop.collectors.bpf.tracer import Settings, Tracer
-from kvtop.events import Role, Target
+from kvtop.events import Event, Role, Target
 from kvtop.linux.procfs import descendants
 from kvtop.linux.scheduling import yielding_cpu
 from kvtop.profile.ring import SampleRing
@@ -42,7 +43,6 @@ from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunInfo, RunState
 
 REQUESTS_PER_SECOND = 200
-WARM_UP_SECONDS = 1.5
 TURN_SECONDS = 0.08
 """A virtual machine's speed drifts by tens of percent within seconds."""
 COLLECTOR_SECONDS = 5.0
@@ -147,11 +147,13 @@ def running(server: Server) -> Iterator[tuple[int, int]]:
             process.wait()
 
 
-def send_load(server: Server, port: int, seconds: float, rate: float) -> list[tuple[float, float]]:
+def send_load(
+    server: Server, port: int, stop: threading.Event, rate: float
+) -> list[tuple[float, float]]:
     """Send one request at a time, and return the time and latency of each response."""
     results, connection = [], None
-    due_at = started_at = time.monotonic()
-    while time.monotonic() < started_at + seconds:
+    due_at = time.monotonic()
+    while not stop.is_set():
         due_at += 1 / rate
         time.sleep(max(0.0, due_at - time.monotonic()))
         if connection is None:
@@ -171,22 +173,39 @@ def send_load(server: Server, port: int, seconds: float, rate: float) -> list[tu
 
 
 def trace(pid: int, seconds: float) -> RunState:
-    """Run the request collector on a process and its children."""
+    """Run the request collector on a process and its children, until it has covered the time."""
     info = RunInfo("", "", "", "", "off", time.monotonic(), 0.0, has_cluster=False)
     state = RunState(info, SampleRing(StackTable()))
     targets = [Target(str(member), member, Role.OTHER) for member in (pid, *descendants(pid))]
-    with suppress(TimeoutError), yielding_cpu():
-        asyncio.run(asyncio.wait_for(BpfCollector(targets, 3).run(state.apply), seconds))
+
+    def apply(event: Event) -> None:
+        state.apply(event)
+        if _covered_seconds(state) >= seconds:
+            for task in asyncio.all_tasks():
+                task.cancel()
+
+    with suppress(asyncio.CancelledError), yielding_cpu():
+        asyncio.run(BpfCollector(targets, 3).run(apply))
     return state
+
+
+def _covered_seconds(state: RunState) -> float:
+    # The first interval is incomplete, and comes late on a busy machine.
+    return sum(part.interval for part in list(state.served.items)[1:])
 
 
 def measure_accuracy(name: str, server: Server, seconds: float) -> Line:
     """Return the client's and the tracer's numbers for the same period."""
-    with multiprocessing.Pool(1) as pool, running(server) as (pid, port):
-        total_seconds = seconds + WARM_UP_SECONDS
-        load = pool.apply_async(send_load, (server, port, total_seconds + 1, REQUESTS_PER_SECOND))
+    with (
+        multiprocessing.Manager() as manager,
+        multiprocessing.Pool(1) as pool,
+        running(server) as (pid, port),
+    ):
+        stop = manager.Event()
+        load = pool.apply_async(send_load, (server, port, stop, REQUESTS_PER_SECOND))
         time.sleep(0.5)
-        state = trace(pid, total_seconds)
+        state = trace(pid, seconds)
+        stop.set()
         responses = load.get()
     first, *_, last = list(state.served.items)[1:]
     traffic = measure_traffic(state, first.time, last.time)
