@@ -140,6 +140,12 @@ class KvtopApp(SessionApp):
 
         self.push_screen(FunctionScreen(self, frame), self._refresh_after_repaint)
 
+    def show_route(self, name: str) -> None:
+        """Open the table of where a route's time goes."""
+        from kvtop.app.screens.route import RouteScreen
+
+        self.open_screen(RouteScreen(self, name))
+
     def source_of(self, frame: Frame) -> str:
         """Return ``file:line`` of a compiled function, or '' if it is not resolved yet."""
         return self.state.source_of(frame) or self.session.native_lines.source_of(frame)
@@ -174,7 +180,10 @@ class KvtopApp(SessionApp):
 
     def action_open(self, name: str) -> None:
         """Open one of the `SCREENS`. Its module is imported now, to keep start-up fast."""
-        import_module(f"kvtop.app.screens.{SCREENS[name]}").show(self, name)
+        if (screen := self.top.narrowed(name)) is not None:
+            self.open_screen(screen)
+        else:
+            import_module(f"kvtop.app.screens.{SCREENS[name]}").show(self, name)
 
     def action_pause(self) -> None:
         """Freeze the time window and stop redrawing, or resume. Collection continues."""

@@ -20,7 +20,9 @@ from kvtop.app.saved_files import (
     timestamped_path,
 )
 from kvtop.app.screens.flamegraph import FlamegraphScreen
+from kvtop.app.screens.route import RouteGraphScreen
 from kvtop.app.session_app import SessionApp
+from kvtop.events import WALL_CLOCK
 from kvtop.profile.scope import shown_event
 from kvtop.profile.tree import TreeOptions, ViewOptions
 from kvtop.recording.meta import RecordingError
@@ -94,9 +96,14 @@ def _request_or_warn(app: SessionApp) -> SaveRequest | None:
 def _request(app: SessionApp) -> SaveRequest:
     state, screen = app.state, app.top
     trimmer = trimmer_for(state.table)
+    subject, event = app.label, shown_event(state.perf)
     if isinstance(screen, FlamegraphScreen) and screen.difference is None:
         scope, unit = screen.snapshot.scope, screen.flamegraph.unit
         counts, shown = screen.counts(), screen.shown()
+    elif isinstance(screen, RouteGraphScreen):
+        scope, unit = screen.scope, screen.flamegraph.unit
+        counts, shown = screen.counts(), screen.shown()
+        subject, event = f"one request to {screen.route}", WALL_CLOCK
     else:
         scope, unit = app.scope, "samples"
         counts = shown_profile(screen.viewer).counts
@@ -109,9 +116,9 @@ def _request(app: SessionApp) -> SaveRequest:
         trimmer.trim(counts, all_frames=True),
         window,
         until=end,
-        label=app.label,
+        label=subject,
         unit=unit,
-        event=shown_event(state.perf),
+        event=event,
         shown=shown,
     )
 

@@ -15,11 +15,19 @@ import time
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from operator import attrgetter
 
-from kvtop.collectors.requests.labels import RequestLabel
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import UNIX_SOCKET, StackSample
+from kvtop.events import (
+    UNIX_SOCKET,
+    OnFile,
+    OnFutex,
+    OnSocket,
+    StackSample,
+    ThreadInterval,
+    WaitObject,
+)
 from kvtop.linux.procfs import Owner, owner_of
 from kvtop.profile.code_origin import REGEX_PREFIX
 from kvtop.profile.frames import Frame
@@ -32,6 +40,11 @@ PRIVATE_SERVER = "another server"
 RECHECK_SECONDS = 0.5
 """A process can change its user, but reading /proc for every sample would cost too much."""
 _LOCAL_ENDPOINTS = "127.", "[::1]", UNIX_SOCKET
+_PRIVATE_OBJECTS: dict[type, WaitObject] = {
+    OnFile: OnFile(PRIVATE),
+    OnSocket: OnSocket(PRIVATE_SERVER),
+    OnFutex: OnFutex(0),
+}
 _ENDED = attrgetter("ended")
 _REGEX_NAMES = REGEX_PREFIX, "RegExp.>", "RegExp.<"
 """Newer versions of V8 use the last two."""
@@ -94,6 +107,15 @@ class Privacy:
                 result.append(_private_request(exchange, own_calls[exchange.message_id]))
         return result
 
+    def intervals(self, intervals: Iterable[ThreadInterval]) -> tuple[ThreadInterval, ...]:
+        """Return the intervals, those of private processes without what they waited on."""
+        return tuple(
+            replace(interval, waits_on=_PRIVATE_OBJECTS.get(type(interval.waits_on)))
+            if interval.waits_on is not None and self.is_private(interval.pid)
+            else interval
+            for interval in intervals
+        )
+
     def thread_name(self, pid: int, tid: int, name: str) -> str:
         """Return what may be shown of a thread's name. Some servers name threads after clients."""
         if tid == pid or not name or not self.is_private(pid):
@@ -119,7 +141,7 @@ class Privacy:
 def _private_call(call: Exchange) -> Exchange:
     """Hide a call: it may be for another client, and its text is part of the server's code."""
     endpoint = call.endpoint if call.endpoint.startswith(_LOCAL_ENDPOINTS) else PRIVATE_SERVER
-    return call._replace(label=RequestLabel(call.label.traffic), endpoint=endpoint)
+    return _without_content(call, name="")._replace(endpoint=endpoint)
 
 
 def _private_request(request: Exchange, own_calls: Sequence[Exchange]) -> Exchange:
@@ -130,7 +152,13 @@ def _private_request(request: Exchange, own_calls: Sequence[Exchange]) -> Exchan
     index = bisect_right(own_calls, request.began, key=_ENDED)
     if index < len(own_calls) and own_calls[index].began < request.ended:
         return request._replace(label=own_calls[index].label)
-    return request._replace(label=RequestLabel(request.label.traffic, PRIVATE))
+    return _without_content(request, name=PRIVATE)
+
+
+def _without_content(exchange: Exchange, name: str) -> Exchange:
+    """Keep the times of an exchange, but nothing about what was asked or answered."""
+    label = exchange.label._replace(name=name)
+    return exchange._replace(label=label, status="", response_bytes=0, response_parts=1, messages=1)
 
 
 def _private_frame(table: StackTable, frame_id: int) -> int:

@@ -2,6 +2,7 @@
 
 `inputs` loads the files into the types of `model`. `metrics` and `functions` test each change with
 `profile.statistics`, `culprit` finds the function to name, and `gate` evaluates the ``--fail-on``
-conditions. `command_time` and `run_time` handle whole runs. `comparison` is the entry point.
-`headline`, `findings`, `text` and `json_output` present its result.
+conditions. `command_time` and `run_time` handle whole runs, and `route_inputs` and `routes` the
+tables of a server. `comparison` is the entry point. `headline`, `findings`, `text` and
+`json_output` present its result.
 """

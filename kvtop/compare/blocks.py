@@ -41,7 +41,7 @@ from kvtop.util.sanitize import safe_text
 
 _MIN_BLOCK_SECONDS = 2.0
 """Metrics arrive once per second, and neighbouring values are correlated."""
-_MAX_BLOCKS = 20
+MAX_BLOCKS = 20
 """More blocks would only be more correlated; 10 to 30 are enough (Schmeiser, 1982)."""
 _MIN_PROCESS_COVERAGE = 0.8
 """The share of processes that must have runtime stack samples in each block of stacks."""
@@ -68,7 +68,7 @@ def _load_intervals(state: RunState) -> Sequence[StressStats]:
 
 def block_boundaries(start: float, end: float) -> list[float]:
     """Split a time range into equal blocks. The result includes ``start`` and ``end``."""
-    count = max(min(int((end - start) / _MIN_BLOCK_SECONDS), _MAX_BLOCKS), 1)
+    count = max(min(int((end - start) / _MIN_BLOCK_SECONDS), MAX_BLOCKS), 1)
     length = (end - start) / count
     return [*(start + length * index for index in range(count)), end]
 

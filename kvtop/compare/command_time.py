@@ -15,9 +15,9 @@ from kvtop.analysis.command.family import Family
 from kvtop.analysis.command.path_slices import finished_command, path_slices
 from kvtop.analysis.extension_functions import extension_weights
 from kvtop.analysis.profiles import Measure, profile_of
-from kvtop.analysis.requests.blocking_thread import explain_slow_requests
-from kvtop.analysis.requests.evidence import MeasuredCause
+from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import measure_traffic
+from kvtop.analysis.requests.slow_route import SlowRoute, find_slow_route
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import microseconds_by_stack, total_seconds
 from kvtop.compare.model import MICROSECONDS_PER_SECOND, NOT_SAMPLED, Block, Timing
@@ -25,7 +25,7 @@ from kvtop.events import WALL_CLOCK, CommandExit, ThreadState
 from kvtop.formats.model import measures_cpu_time
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.model import Profile, Split, total_weight
-from kvtop.profile.ring import ALL_SAMPLES, Origin
+from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter
 from kvtop.profile.scope import is_clock_event, shown_event
 from kvtop.profile.stacks import StackTable, merge_counts
 from kvtop.profile.units import NANOSECONDS_PER_UNIT, apportion
@@ -189,9 +189,8 @@ def _has_named_function(table: StackTable, stack: int) -> bool:
     return any(code_origin(frame) >= CodeOrigin.LIBRARY for frame in frames)
 
 
-def _slow_requests(state: RunState, command: CommandExit) -> MeasuredCause | None:
+def _slow_requests(state: RunState, command: CommandExit) -> SlowRoute | None:
     traffic = measure_traffic(state, command.started_at, inf)
     if traffic is None:
         return None
-    evidence = explain_slow_requests(state, command.started_at, inf, traffic).evidence
-    return evidence if isinstance(evidence, MeasuredCause) else None
+    return find_slow_route(traffic, FunctionFinder(state, SampleFilter(command.started_at)))

@@ -17,6 +17,7 @@ from kvtop.compare.functions import (
 from kvtop.compare.gate import Gate, Status, Verdict
 from kvtop.compare.metrics import MetricChange, metric_changes
 from kvtop.compare.model import Pair
+from kvtop.compare.routes import RouteChange, route_changes
 from kvtop.compare.run_time import RunTimeChange, run_time_change
 from kvtop.config.settings import UsageError
 from kvtop.profile.diff import Noise
@@ -46,6 +47,8 @@ class Comparison:
     metrics: tuple[MetricChange, ...]
     functions: tuple[FunctionChange, ...]
     """The largest change of self time comes first."""
+    routes: tuple[RouteChange, ...]
+    """Only those that changed beyond noise. The worst comes first."""
     verdicts: tuple[Verdict, ...]
     notes: tuple[str, ...]
     """Caveats, as sentences without a final period."""
@@ -95,6 +98,7 @@ def compare(
         culprit=find_culprit(normalizer, functions, alpha, tested_alone),
         metrics=tuple(metrics),
         functions=tuple(functions),
+        routes=tuple(route_changes(pair, confidence)),
         verdicts=tuple(verdicts),
         notes=(*_input_notes(pair), *_precision_notes(pair, normalizer)),
     )

@@ -9,14 +9,18 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.functions import Attribution, FunctionChange
 from kvtop.compare.gate import Status, Verdict
-from kvtop.compare.headline import as_app_function, exit_status_change, path_text
+from kvtop.compare.headline import as_app_function, exit_status_change, path_text, route_headline
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import CPU_TIME, RUN_TIME
+from kvtop.compare.routes import RouteChange
 from kvtop.compare.text import measured_change_text, rate_unit
 from kvtop.diagnosis.messages.phrases import function_location
 from kvtop.diagnosis.model import Finding, Kind, Severity
-from kvtop.util.formatting import listing, number
+from kvtop.util.formatting import duration_text, listing, number, rounded_number
 from kvtop.util.sanitize import safe_text
+
+_MAX_CALL_LENGTH = 160
+_SEE_DIAGNOSIS = "look for the cause in the diagnosis of the new run, which kvtop report shows"
 
 
 class DiffRule(StrEnum):
@@ -25,6 +29,7 @@ class DiffRule(StrEnum):
     LIMIT_EXCEEDED = "limit-exceeded"
     LIMIT_INCONCLUSIVE = "limit-inconclusive"
     EXIT_STATUS_CHANGED = "exit-status-changed"
+    ROUTE_REGRESSION = "route-regression"
     FUNCTION_REGRESSION = "function-regression"
     METRIC_REGRESSION = "metric-regression"
 
@@ -38,6 +43,7 @@ def diff_findings(comparison: Comparison) -> list[Finding]:
         *(_limit_exceeded(comparison, verdict) for verdict in failed),
         *map(_limit_inconclusive, inconclusive),
         *_exit_status_changed(comparison),
+        *(_route_regression(route) for route in comparison.routes if route.is_worse),
         *_function_regression(comparison),
         *_metric_regression(comparison),
     ]
@@ -88,6 +94,20 @@ def _exit_status_changed(comparison: Comparison) -> Iterator[Finding]:
         )
 
 
+def _route_regression(route: RouteChange) -> Finding:
+    old, new = route.row
+    before, after = map(duration_text, route.mean_seconds)
+    evidence = f"Its mean latency went from {before} to {after}."
+    if route.of_calls:
+        counts = f"from {rounded_number(old.calls)} to {rounded_number(new.calls)}"
+        evidence += f' The calls of "{safe_text(new.title, _MAX_CALL_LENGTH)}" went {counts}.'
+    recommendation = _SEE_DIAGNOSIS
+    if new.function is not None:
+        recommendation = _review(new.function)
+    headline = route_headline(route)
+    return _finding(DiffRule.ROUTE_REGRESSION, headline, evidence, recommendation, new.function)
+
+
 def _function_regression(comparison: Comparison) -> Iterator[Finding]:
     pair, culprit = comparison.pair, comparison.culprit
     if culprit is None or not culprit.is_established:
@@ -117,7 +137,7 @@ def _metric_regression(comparison: Comparison) -> Iterator[Finding]:
             DiffRule.METRIC_REGRESSION,
             f"Worse than before: {listing([safe_text(row.metric.name) for row in regressed])}",
             " ".join(map(_metric_sentence, regressed)),
-            "look for the cause in the diagnosis of the new run, which kvtop report shows",
+            _SEE_DIAGNOSIS,
         )
 
 

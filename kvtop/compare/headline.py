@@ -6,15 +6,19 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.requests.stages import Phase
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.culprit import Culprit
 from kvtop.compare.functions import Attribution, Basis, FunctionChange
 from kvtop.compare.gate import MAX_UNSYMBOLIZED_SHARE
 from kvtop.compare.metrics import MIN_WAIT_SHARE, MetricChange
 from kvtop.compare.model import MICROSECONDS_PER_SECOND, RUN_TIME, Pair, Run
+from kvtop.compare.routes import RouteChange
 from kvtop.compare.run_time import RunTimeChange
 from kvtop.diagnosis.messages.phrases import function_location, function_name
+from kvtop.events import ThreadState
 from kvtop.formats.model import measures_cpu_time
+from kvtop.formats.route_table import calls_text
 from kvtop.profile.code_origin import MAX_NAME_LENGTH, is_package_code
 from kvtop.profile.modules import module_name
 from kvtop.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
@@ -24,6 +28,8 @@ from kvtop.util.sanitize import safe_text
 _SPEED_METRICS = "ops/s", "cpu/op", "p50", "p99"
 _NOTEWORTHY_RUN_TIME_CHANGE = 0.1
 _SMALLEST_P_SHOWN = 0.001
+_MAX_ROUTE_LENGTH = 64
+_MAX_ROW_LENGTH = 80
 _MAJOR_SHARE = 0.5
 """A cause with this share of a change is its main cause."""
 _MINOR_SHARE = 0.25
@@ -37,6 +43,8 @@ def headline(comparison: Comparison) -> str:
     """Return what changed, as a sentence without a final period."""
     if comparison.run_time is not None:
         return _describe_runs(comparison, comparison.run_time)
+    if comparison.routes and _leads(comparison, comparison.routes[0]):
+        return route_sentence(comparison.routes[0])
     if comparison.pair.symbol_mismatch:
         return f"Cannot compare functions: {comparison.pair.symbol_mismatch}"
     function, wait = main_culprit(comparison), _most_changed_wait(comparison)
@@ -58,6 +66,42 @@ def main_culprit(comparison: Comparison) -> FunctionChange | None:
 def path_text(pair: Pair, culprit: Culprit) -> str:
     """Return the last calls of the culprit's path, with their files and lines."""
     return " → ".join(_location(pair, step) for step in (*culprit.callers, culprit.function))
+
+
+def route_headline(route: RouteChange) -> str:
+    """Return what changed in a route: ``GET /books: 150 queries per request instead of 1``."""
+    name, cost = safe_text(route.name, _MAX_ROUTE_LENGTH), route.row.after
+    before, after = route.change.before.value, route.change.after.value
+    if route.of_calls:
+        one, many = ("query", "queries") if route.of_queries else ("call", "calls")
+        old, new = calls_text(before) or "none", calls_text(after) or "no"
+        return f"{name}: {new} {one if new == '1' else many} per request instead of {old}"
+    title = safe_text(cost.title, _MAX_ROW_LENGTH)
+    what = f'for "{title}"' if cost.phase is Phase.CALLING else title
+    return f"{name}: {duration_text(after)} instead of {duration_text(before)} {what}"
+
+
+def route_sentence(route: RouteChange) -> str:
+    """Return `route_headline` with the function, and the latency of the whole route."""
+    function = route.row.after.function
+    place = ""
+    if function is not None and function_name(function) not in route.row.after.title:
+        place = f", {'from' if route.row.after.calls else 'in'} {function_location(function)}"
+    elif function is not None and function.file:
+        place = function_location(function).removeprefix(function_name(function))
+    before, after = map(duration_text, route.mean_seconds)
+    latency = f"{after}, as before" if before == after else f"{after} instead of {before}"
+    return f"{route_headline(route)}{safe_text(place)}; the mean request takes {latency}"
+
+
+def _leads(comparison: Comparison, route: RouteChange) -> bool:
+    """Return whether a route's change says more than the function that changed most."""
+    function = main_culprit(comparison)
+    if function is None:
+        return True
+    if function.total_time.delta > 0 and not route.is_worse:
+        return False
+    return route.of_calls or route.row.after.state is not ThreadState.ON_CPU
 
 
 def _describe_runs(comparison: Comparison, change: RunTimeChange) -> str:
@@ -158,13 +202,13 @@ def _describe_own_requests(pair: Pair, culprit: Culprit) -> str:
     delta = culprit.function.total_time.delta
     timing = pair.after[0].timing
     cause = None if timing is None else timing.slow_requests
-    if cause is None or cause.function is None:
+    if cause is None or cause.reason is None or cause.reason.function is None:
         return ""
     if delta < 0 or not _is_waiting(pair, culprit):
         return ""
     if cause.slow_requests * cause.latency.seconds * cause.share < _MAJOR_SHARE * delta:
         return ""
-    place = function_location(cause.function)
+    place = function_location(cause.reason.function)
     return f"requests to its own server wait for {place}"
 
 

@@ -23,6 +23,7 @@ from kvtop.compare.blocks import (
 from kvtop.compare.command_time import command_timing, profile_timing
 from kvtop.compare.fleet import load_fleet_run
 from kvtop.compare.model import NOT_SAMPLED, OPS, Block, Pair, Run, Selection, Timing, total_counts
+from kvtop.compare.route_inputs import read_routes
 from kvtop.config.settings import UsageError
 from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.events import MarkerKind, SampleBatch, StackSample
@@ -293,6 +294,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
         locations=state.locations,
         sources=state.sources,
         counts_requests=reader.counts_requests,
+        routes=read_routes(state, run_start),
     )
 
 

@@ -12,9 +12,10 @@ from kvtop.compare.culprit import Culprit
 from kvtop.compare.findings import diff_findings
 from kvtop.compare.functions import FunctionChange, SampleChange
 from kvtop.compare.gate import Verdict
-from kvtop.compare.headline import headline
+from kvtop.compare.headline import headline, route_headline
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
+from kvtop.compare.routes import RouteChange
 from kvtop.compare.run_time import RunTimeChange
 from kvtop.formats.schemas import DIFF, finding_keys
 from kvtop.profile.frames import Frame
@@ -51,6 +52,7 @@ def _details(comparison: Comparison, max_functions: int | None) -> dict[str, Any
     return {
         "culprit": _culprit(comparison.culprit),
         "metrics": [_metric(row, alpha) for row in comparison.metrics],
+        "routes": [_route(route) for route in comparison.routes],
         "functions": [
             {
                 **_frame(function.frame),
@@ -58,6 +60,25 @@ def _details(comparison: Comparison, max_functions: int | None) -> dict[str, Any
                 "total": _sample_change(function.total_time, alpha),
             }
             for function in comparison.functions[:max_functions]
+        ],
+    }
+
+
+def _route(route: RouteChange) -> dict[str, Any]:
+    return {
+        "route": route.name,
+        "text": route_headline(route),
+        "worse": route.is_worse,
+        "p": route.change.p,
+        "rows": [
+            {
+                "text": after.title,
+                "before": before.seconds,
+                "after": after.seconds,
+                "calls_before": before.calls,
+                "calls_after": after.calls,
+            }
+            for before, after in route.rows
         ],
     }
 

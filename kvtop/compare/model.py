@@ -6,12 +6,14 @@ side, measures the noise.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import sqrt
 from statistics import fmean
 
-from kvtop.analysis.requests.evidence import MeasuredCause
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.requests.slow_route import SlowRoute
+from kvtop.analysis.requests.stages import Phase
 from kvtop.events import TASK_CLOCK, FunctionLocation, ThreadState
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.model import Profile
@@ -125,8 +127,41 @@ class Timing:
     """Whether the elapsed time is unknown, so that CPU time takes its place."""
     extension_seconds: Mapping[str, float] = field(default_factory=dict)
     """The CPU time of the native functions below extension modules, by name."""
-    slow_requests: MeasuredCause | None = None
+    slow_requests: SlowRoute | None = None
     """Set if the command runs a server of its own, whose requests were measured."""
+
+
+@dataclass(frozen=True, slots=True)
+class RouteCost:
+    """A row of a route's table. Its seconds and calls are means per request."""
+
+    title: str
+    phase: Phase
+    state: ThreadState | None
+    seconds: float
+    calls: float
+    function: AppFunction | None
+    depth: int
+    """0 for the route's own server, 1 for its calls, 2 for the calls that those make."""
+    is_query: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RouteBlock:
+    """The table of one route in a time range. A row has the same key in every run."""
+
+    requests: int
+    costs: Mapping[Hashable, RouteCost]
+
+
+@dataclass(frozen=True, slots=True)
+class RouteRun:
+    """One route in one run."""
+
+    whole: RouteBlock
+    blocks: Sequence[RouteBlock]
+    counts_calls: bool
+    """False for a recording of kvtop 1.0."""
 
 
 @dataclass(slots=True)
@@ -163,6 +198,7 @@ class Run:
     is_recording: bool = False
     counts_requests: bool = False
     """Whether its operations are the requests that a server answered."""
+    routes: Mapping[str, RouteRun] = field(default_factory=dict)
     timing: Timing | None = None
     """None unless the file covers a run from its start to its end."""
 

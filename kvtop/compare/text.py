@@ -9,9 +9,11 @@ from typing import NamedTuple
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.functions import Attribution, Basis, FunctionChange, SampleChange
 from kvtop.compare.gate import Status, Verdict
-from kvtop.compare.headline import headline, path_text
+from kvtop.compare.headline import headline, path_text, route_sentence
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
+from kvtop.compare.routes import RouteChange, RowChange
+from kvtop.formats.route_table import MIN_SHARE_OF_ROW, calls_text
 from kvtop.profile.statistics import Difference
 from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.report.blocks import (
@@ -32,6 +34,8 @@ _MIN_SAMPLES_TO_LIST = 10
 """Counting both sides. With fewer, no change can be significant."""
 _MAX_INTERVAL_SHOWN = 10.0
 _MAX_SYMBOL_LENGTH = 120
+_MAX_ROUTE_TABLES = 3
+_MAX_ROUTE_ROWS = 6
 _ICONS = {Status.PASS: "✅", Status.FAIL: "❌", Status.INCONCLUSIVE: "⚠️"}
 
 
@@ -63,6 +67,7 @@ def comparison_blocks(comparison: Comparison, max_functions: int) -> Iterator[Bl
     yield Items(list(_inputs(comparison)))
     for note in comparison.notes:
         yield Text(f"note: {note}.", muted=True)
+    yield from map(_route_table, comparison.routes[:_MAX_ROUTE_TABLES])
     yield _metrics_table(comparison)
     yield from _function_tables(comparison, max_functions)
 
@@ -124,6 +129,9 @@ def _inputs(comparison: Comparison) -> Iterator[Item]:
     yield Item("after", _side_text(pair.after, pair.per_run), [_method_text(comparison)])
     if culprit is not None and culprit.is_established and culprit.callers:
         yield Item("path", path_text(pair, culprit))
+    for sentence in map(route_sentence, comparison.routes):
+        if sentence != headline(comparison):
+            yield Item("route", sentence)
 
 
 def _side_text(runs: Sequence[Run], per_run: bool) -> str:
@@ -152,6 +160,32 @@ def _method_text(comparison: Comparison) -> str:
     else:
         source = f"{before_blocks} and {after_blocks} blocks of one run each"
     return f"{100 * comparison.confidence:g}% confidence, from {source}"
+
+
+def _route_table(route: RouteChange) -> Table:
+    """Return a route's table on both sides, with the small rows in one."""
+    min_seconds = MIN_SHARE_OF_ROW * max(route.mean_seconds)
+    large = [row for row in route.rows if max(cost.seconds for cost in row) >= min_seconds]
+    shown = large[:_MAX_ROUTE_ROWS]
+    if route.row not in shown:
+        shown.append(route.row)
+    small = [row for row in route.rows if row not in shown]
+    if len(small) == 1:
+        shown.append(small.pop())
+    groups = [(row.after.title, [row]) for row in shown]
+    if small:
+        groups.append((f"{len(small):,} smaller rows", small))
+    rows = [_route_row(title, rows) for title, rows in (*groups, ("total", route.rows))]
+    columns = number_columns("Before", "After", "Calls before", "Calls after")
+    caption = f"Time per request ({safe_text(route.name, _MAX_SYMBOL_LENGTH)})"
+    return Table(columns + text_columns("Spent on"), rows, caption)
+
+
+def _route_row(title: str, rows: Sequence[RowChange]) -> list[str]:
+    sides = [row.before for row in rows], [row.after for row in rows]
+    seconds = (duration_text(sum(cost.seconds for cost in side)) for side in sides)
+    calls = (calls_text(sum(cost.calls for cost in side)) for side in sides)
+    return [*seconds, *calls, safe_text(title, _MAX_SYMBOL_LENGTH)]
 
 
 def _metrics_table(comparison: Comparison) -> Table:

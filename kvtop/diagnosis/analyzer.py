@@ -9,22 +9,18 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
-from kvtop.analysis.requests.evidence import MeasuredCause
 from kvtop.analysis.requests.routes import Traffic, measure_traffic
 from kvtop.analysis.requests.tail_latency import Explanation
-from kvtop.analysis.requests.waiting_functions import with_waiting_functions
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.engine import diagnose
 from kvtop.diagnosis.hysteresis import stabilize
-from kvtop.diagnosis.measured_requests import add_measured_finding
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.ranking import rank
 from kvtop.diagnosis.rules.base import BottleneckRule, HostRule, Rule
 from kvtop.diagnosis.rules.cluster import SlowRequests
-from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.snapshot import StackQueries, take_snapshot
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.events import (
@@ -112,12 +108,7 @@ class Analyzer:
             if summary is not None:
                 summaries.append((analysis.breakdowns[-1].seconds, summary))
 
-        analysis.requests = explain_slow_requests(
-            state, start, self._requests_end(scope, end), analysis.traffic
-        )
-        analysis.requests = with_waiting_functions(
-            analysis.requests, self.stacks.timeline, analysis.breakdown.slices, self.stacks.locator
-        )
+        analysis.requests = explain_slow_requests(state, start, self._requests_end(scope, end))
         # A live diagnosis leaves out what led up to the last fault, which may have been undone.
         recent = start if self.is_complete(scope) else max(start, self.cluster.settled_at())
         if summaries:
@@ -235,11 +226,6 @@ def _headline_of(shown: Sequence[Detection]) -> Detection | None:
 
 
 def _add_slow_requests(analysis: Analysis, requests: Explanation) -> None:
-    if isinstance(requests.evidence, MeasuredCause):
-        checks = Evaluation(SlowEndpoint.id)
-        analysis.evaluations.append(checks)
-        analysis.problems = add_measured_finding(analysis.problems, requests.evidence, checks)
-        return
     checks = Evaluation(SlowRequests.id)
     analysis.evaluations.append(checks)
     checks.evidence = evidence = SlowRequests.detect(requests, checks)
@@ -249,6 +235,12 @@ def _add_slow_requests(analysis: Analysis, requests: Explanation) -> None:
     if evidence.cause is ThreadState.RUNNABLE and host_is_saturated:
         checks.reject("superseded by host-cpu-saturated")
     else:
+        # The program's own spans have better names than the kernel's measurements.
+        _reject(
+            (problem for problem in analysis.problems if problem.route),
+            f"superseded by {evidence.id}",
+        )
+        analysis.problems = [problem for problem in analysis.problems if problem.route is None]
         analysis.problems.append(standalone_detection(evidence, checks))
 
 

@@ -8,6 +8,7 @@ from functools import cached_property
 
 from kvtop.analysis.app_frames import AppFunction, dominant_function
 from kvtop.analysis.hot_path import MIN_SELF_SHARE, HotPath
+from kvtop.analysis.requests.table import Row
 from kvtop.analysis.wall_time.slices import (
     Slice,
     main_state,
@@ -20,6 +21,7 @@ from kvtop.analysis.wall_time.slices import (
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
+from kvtop.diagnosis.thresholds import ratio
 from kvtop.events import ThreadState
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_placeholder
 from kvtop.profile.frames import Frame
@@ -64,6 +66,8 @@ class Bottleneck:
     """Whether counters may explain it. They are per process, so they describe only the top one."""
     hot_path: HotPath | None = None
     """Where the CPU time goes from `function` on, which may be into an installed package."""
+    row: Row | None = None
+    """Set if it is the thread time behind a row of a slow route's table."""
 
     @property
     def blamed(self) -> AppFunction | None:
@@ -243,6 +247,18 @@ def select_bottlenecks(
     if clients_wait and not selected:
         selected.append(_program_bottleneck(snapshot, snapshot.work))
     return selected
+
+
+def bottleneck_in(
+    snapshot: Snapshot, states: Sequence[ThreadState], function: AppFunction | None
+) -> Bottleneck:
+    """Return the time in the main one of some states, of a function or of the whole program."""
+    work = snapshot.work if function is None else snapshot.stacks.within(function, snapshot.work)
+    in_states = [piece for piece in work if piece.state in states]
+    state = main_state(in_states) if in_states else next(iter(states), ThreadState.IDLE)
+    slices = tuple(piece for piece in in_states if piece.state is state)
+    share = ratio(total_seconds(slices), total_seconds(snapshot.work))
+    return Bottleneck(function, state, slices, tuple(work), share, snapshot.program)
 
 
 def _function_bottleneck(snapshot: Snapshot, function: AppFunction) -> Bottleneck:

@@ -99,6 +99,8 @@ def _is_harmless_churn(problem: Detection, main: RunPart) -> bool:
 
 
 def _only_says_where(problem: Detection) -> bool:
+    if problem.route is not None:
+        return False
     if problem.kind in (Kind.LOCK, Kind.GIL):
         return False  # Contention also slows down the threads that are not on the critical path.
     return isinstance(problem.evidence, FallbackRule | SlowChild)
@@ -136,7 +138,7 @@ def _render_part(
     account: RunAccount, part: RunPart, detection: Detection, tables: Tables
 ) -> Finding:
     detection = replace(detection, cost=part.seconds / account.seconds)
-    if detection.evidence.has_own_headline or isinstance(part, Elsewhere):
+    if detection.route or detection.evidence.has_own_headline or isinstance(part, Elsewhere):
         return render(detection, tables)
     headline = run_headline(account) if part is account.main_part else part_headline(part)
     samples = tables.cpu().profile.total

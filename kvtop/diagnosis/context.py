@@ -338,7 +338,7 @@ def _find_blocker(
         return waker
     if bottleneck.state is ThreadState.QUEUE:
         return _find_concurrent_work(snapshot, function, wait_seconds=0.0)
-    if bottleneck.state not in LOCK_STATES:
+    if bottleneck.state not in LOCK_STATES or not bottleneck.slices:
         return None
     longest_wait = max(seconds_by(bottleneck.slices, lambda piece: piece.tid).values())
     # Tasks share their thread's time.

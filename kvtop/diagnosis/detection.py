@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.diagnosis.context import Context
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import Rule, StandaloneRule
@@ -32,6 +33,8 @@ class Detection:
     context: Context | None = None
     cause: Rule | None = None
     """A second rule that explains `evidence`."""
+    route: SlowRoute | None = None
+    """The measured requests whose time it explains. They make the headline."""
     slow_clients: SlowClients | None = None
     process: str = ""
     """The process that a `ProcessRule` matched, if the program has several."""

@@ -8,6 +8,7 @@ from statistics import fmean
 
 from kvtop.analysis.app_frames import MIN_DOMINANT_SHARE, AppFunction
 from kvtop.analysis.cluster_health import ClusterCondition
+from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.wall_time.slices import majority, seconds_by
 from kvtop.diagnosis.bottleneck import Bottleneck, find_hot_functions, select_bottlenecks
 from kvtop.diagnosis.cluster_state import ClusterState
@@ -15,10 +16,13 @@ from kvtop.diagnosis.context import Context, Wait, describe
 from kvtop.diagnosis.detection import Detection, SlowClients, standalone_detection
 from kvtop.diagnosis.impact import Impact, assess_impact, is_long_polling
 from kvtop.diagnosis.model import Kind, View
+from kvtop.diagnosis.route_bottleneck import route_bottleneck
 from kvtop.diagnosis.rules import BOTTLENECK_RULES, CLUSTER_RULES, HOST_RULES, PROCESS_RULES
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.rules.busy_loop import BusyPolling
 from kvtop.diagnosis.rules.cluster import ClusterHotspot, Overloaded
+from kvtop.diagnosis.rules.cpu import PhpRecompiling
+from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.rules.summary import ClusterHealthy
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.summary import MAX_MOSTLY_IDLE_SHARE, summarize
@@ -33,6 +37,7 @@ MIN_INTERVALS_TO_STATE_LATENCY = 10
 """The mean of fewer intervals with slow requests is too uncertain to print."""
 MIN_INTERVALS_TO_KEEP_LATENCY = 3
 """Once the latency is shown, it stays down to this many."""
+_CAUSES_OF_RUN_QUEUE_DELAY = Kind.CPU_LIMIT, Kind.CPU_WAIT, Kind.STEAL
 
 
 @dataclass(frozen=True)
@@ -91,6 +96,41 @@ class _RuleRunner:
             evaluation=evaluation,
         )
 
+    def check_requests(self) -> Detection | None:
+        """Return the detection of slow measured requests, before any rule has explained them."""
+        route = self.snapshot.slow_route
+        if route is None:
+            return None
+        checks = self.start(SlowEndpoint.id)
+        checks.evidence = evidence = SlowEndpoint.detect(route, checks)
+        if evidence is None:
+            return None
+        return replace(standalone_detection(evidence, checks), function=route.function, route=route)
+
+    def explain_route(
+        self, alarm: Detection, of_threads: Sequence[Bottleneck], others: Sequence[Detection]
+    ) -> list[Detection]:
+        """Return the finding about slow requests, and then the ``others`` that it does not use.
+
+        Those are about processes and the host. Thread time counts only if the requests wait for it.
+        """
+        route = alarm.route
+        assert route is not None
+        causes = (other for other in others if _may_cause(other, route))
+        cause = max(causes, key=lambda other: other.cost, default=None)
+        rest = [other for other in others if other is not cause]
+        if cause is None and (bottleneck := route_bottleneck(self.snapshot, route, of_threads)):
+            cause = self.explain(bottleneck)
+            adds_nothing = bottleneck.state is ThreadState.UPSTREAM or not bottleneck.slices
+            if adds_nothing and isinstance(cause.evidence, FallbackRule):
+                cause.evaluation.reject(f"superseded by {SlowEndpoint.id}")
+                cause = replace(alarm, function=cause.function, context=cause.context)
+        if cause is None:
+            return [alarm, *rest]
+        function = cause.function or alarm.function
+        cost = max(cause.cost, alarm.cost)
+        return [replace(cause, route=route, function=function, view=alarm.view, cost=cost), *rest]
+
     def check_processes(self) -> Iterator[Detection]:
         processes = self.snapshot.program.processes
         for process in processes:
@@ -142,7 +182,10 @@ def diagnose(
     is_light_server = impact is Impact.CLIENTS_WAIT and _is_light_server(snapshot)
     if is_light_server or snapshot.other_event is not None:
         bottlenecks = _without_cpu_time(bottlenecks)
-    if impact is not Impact.NONE and not long_polling:
+    alarm = runner.check_requests()
+    if alarm is not None:
+        impact = Impact.CLIENTS_WAIT
+    elif impact is not Impact.NONE and not long_polling:
         problems += [runner.explain(bottleneck) for bottleneck in bottlenecks]
         if not snapshot.has_measured_requests:
             problems[:1] = [replace(first, slow_clients=slow_clients) for first in problems[:1]]
@@ -156,6 +199,8 @@ def diagnose(
             detection.evaluation.reject(impact.value)
         else:
             problems.append(detection)
+    if alarm is not None:
+        problems = runner.explain_route(alarm, bottlenecks or hot_functions, problems)
 
     summary = summarize(snapshot, hot_functions, slow_clients if long_polling else None)
     return Result(tuple(problems), _with_cpu_cause(snapshot, summary), tuple(runner.evaluations))
@@ -183,6 +228,15 @@ def diagnose_cluster(cluster: ClusterState) -> Result:
         if cluster.hottest is not None and cluster.hottest.self_share >= MIN_DOMINANT_SHARE:
             summary = _about_cpu_time_of(cluster.hottest, summary)
     return Result(tuple(problems), summary, tuple(evaluations))
+
+
+def _may_cause(problem: Detection, route: SlowRoute) -> bool:
+    """Return whether a problem of a process or the host explains a route's largest row."""
+    if problem.kind in _CAUSES_OF_RUN_QUEUE_DELAY:
+        return route.waits_for_cpu
+    reason = route.reason
+    is_own_cpu_time = reason is not None and reason.state is ThreadState.ON_CPU
+    return isinstance(problem.evidence, PhpRecompiling) and is_own_cpu_time
 
 
 def _about_cpu_time_of(function: AppFunction | None, detection: Detection) -> Detection:

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from enum import Enum
 
-from kvtop.analysis.requests.measured import SLOW_SECONDS
+from kvtop.analysis.requests.routes import SLOW_SECONDS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import Slice, main_state, seconds_by
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE

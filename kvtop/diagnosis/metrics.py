@@ -208,13 +208,13 @@ class ProgramMetrics:
     # As a client
 
     @cached_property
-    def outbound_requests(self) -> float:
-        """The number of requests to other servers."""
+    def outbound_packets(self) -> float:
+        """The number of TCP packets with data that were sent to other servers."""
         return self.total(lambda interval: interval.outbound.packets_sent)
 
     @property
-    def outbound_requests_per_second(self) -> float:
-        """The rate of requests to other servers."""
+    def outbound_packets_per_second(self) -> float:
+        """The rate of `outbound_packets`."""
         return self.rate(lambda interval: interval.outbound.packets_sent)
 
     @property

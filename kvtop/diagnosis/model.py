@@ -101,6 +101,8 @@ class Finding:
     """The calls that lead to the function that uses the CPU, outermost first and including it."""
     hot_path_sentence: str = ""
     """The sentence of `detail` that lists these calls, so that a small pane can abbreviate it."""
+    route: str | None = None
+    """Set if it is about measured requests: their route, or "" for all of them."""
 
     @property
     def text(self) -> str:

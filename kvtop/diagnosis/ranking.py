@@ -48,7 +48,12 @@ def pair_with_cpu_saturation(problems: Sequence[Detection]) -> Sequence[Detectio
     match problems:
         case [first, second, *rest] if Kind.CPU_WAIT in (first.kind, second.kind):
             # The requests screen shows that finding by itself, and hosts may differ.
-            if Kind.REQUESTS in (first.kind, second.kind) or first.host:
+            if (
+                Kind.REQUESTS in (first.kind, second.kind)
+                or first.route
+                or second.route
+                or first.host
+            ):
                 return problems
             if Kind.MEMORY in (first.kind, second.kind):
                 return problems  # A leak has nothing to do with CPU time.

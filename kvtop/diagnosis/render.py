@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from kvtop.analysis.requests.slow_route import SlowRoute
+from kvtop.analysis.requests.stages import Phase
 from kvtop.diagnosis.detection import Detection, SlowClients
+from kvtop.diagnosis.messages import endpoints
 from kvtop.diagnosis.messages.advice import advice_for
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, Message
 from kvtop.diagnosis.messages.phrases import (
@@ -16,8 +19,10 @@ from kvtop.diagnosis.messages.phrases import (
 )
 from kvtop.diagnosis.messages.templates import message_for
 from kvtop.diagnosis.model import Finding, Kind
+from kvtop.diagnosis.rules.base import FallbackRule
 from kvtop.diagnosis.rules.cluster import Overloaded
-from kvtop.diagnosis.rules.cpu import SlowImport
+from kvtop.diagnosis.rules.cpu import InterpretedCode, SlowImport
+from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.statement import Statement, Tables, make_statement
 from kvtop.events import ThreadState
@@ -39,19 +44,25 @@ def render(detection: Detection, tables: Tables, note: str = "", headline: str =
 def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> Finding:
     message = message_for(detection.evidence)
     statement = make_statement(detection.context, tables) if detection.context else None
-    if headline:
+    if detection.route is not None:
+        message, sentences = _lead_with_route(detection, detection.route, message, statement)
+        headline = message.headline
+    elif headline:
         sentences = _what_statement_adds(detection, statement)
     elif detection.evidence.has_own_headline:
         headline, sentences = _lead_with_own_headline(detection, message, statement)
     else:
         headline, sentences = _lead_with_statement(detection, message, statement)
-    sentences += _evidence_sentences(detection, message, statement)
+    if detection.route is None:
+        sentences += _evidence_sentences(detection, message, statement)
 
     function = detection.function
     if statement is not None and statement.is_about(function):
         function = statement.function  # It has the current line and shares.
     path = detection.context.hot_path if detection.context else None
     advice = advice_for(detection.evidence, function, path)
+    if detection.route is not None and detection.route.row.phase is Phase.SENDING:
+        advice = ""  # The number of writes is the cause, whichever function makes them.
     return Finding(
         rule_id=detection.evidence.id,
         kind=detection.kind,
@@ -66,6 +77,7 @@ def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> F
         evidence=detection.evidence,
         hot_path=(*path.functions[:-1], function) if path and function else (),
         hot_path_sentence=safe_text(steps_sentence(path)) if path and function else "",
+        route=None if detection.route is None else detection.route.name,
     )
 
 
@@ -78,6 +90,7 @@ def _combine(first: Finding, second: Finding) -> Finding:
         function=own.function or second.function,
         view=own.view,
         hot_path=own.hot_path or second.hot_path,
+        route=second.route if first.route is None else first.route,
     )
 
 
@@ -92,6 +105,38 @@ def _what_statement_adds(detection: Detection, statement: Statement | None) -> l
     wait = detection.context.wait
     adds_facts = wait.counterpart or wait.state in (ThreadState.ON_CPU, ThreadState.CHILD)
     return [f"{statement.full}."] if adds_facts else []
+
+
+def _lead_with_route(
+    detection: Detection, route: SlowRoute, of_rule: Message, statement: Statement | None
+) -> tuple[Message, list[str]]:
+    """Return the route's headline with the better recommendation, and all of the evidence."""
+    context, evidence = detection.context, detection.evidence
+    # The kernel sees only an idle event loop. The stacks of its tasks say what they wait for.
+    names_task = route.is_parked and statement is not None and statement.function is not None
+    ends = (statement.without_share, statement.shortest) if statement and names_task else ()
+    of_route = endpoints.describe(route, ends)
+    if isinstance(evidence, SlowEndpoint):
+        of_rule = Message()
+    elif isinstance(evidence, InterpretedCode):  # The route says the same, of its own time.
+        of_rule = replace(of_rule, detail="")
+    sentences = [f"{of_rule.headline}." if of_rule.headline else "", of_route.detail]
+
+    function = statement.function if statement else None
+    if statement is not None and function and not route.is_in(function) and not names_task:
+        sentences.append(f"{statement.full}.")
+    elif statement is not None:
+        statement = replace(statement, note="")
+    if context is not None and route.row.phase is Phase.BLOCKED:
+        context = replace(context, blocker=None)  # The row has it.
+    if context is not None and context.wait.state is ThreadState.UPSTREAM:
+        context = replace(context, waiters=1)
+    sentences += _evidence_sentences(replace(detection, context=context), of_rule, statement)
+
+    advice = of_rule.recommendation, of_route.recommendation
+    is_generic = isinstance(evidence, FallbackRule) and not names_task
+    recommendation = next(filter(None, reversed(advice) if is_generic else advice), "")
+    return replace(of_route, recommendation=recommendation), sentences
 
 
 def _lead_with_own_headline(

@@ -11,7 +11,9 @@ from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
 from kvtop.analysis.hot_path import HotPathFinder, hot_paths_for
 from kvtop.analysis.page_faults import FaultStacks, fault_stacks
 from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Traffic
+from kvtop.analysis.requests.slow_route import SlowRoute, find_main_route, find_slow_route
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import Timeline
 from kvtop.analysis.wall_time.breakdown import Breakdown
@@ -147,6 +149,8 @@ class Snapshot:
     stacks: StackQueries
     traffic: Traffic | None = None
     """The measured requests; None if they were not traced."""
+    route_functions: FunctionFinder | None = None
+    """Names the functions in the tables of ``traffic``."""
     why_untraced: str = ""
     """The request tracer's message, if it cannot run."""
     other_event: EventSamples | None = None
@@ -174,6 +178,26 @@ class Snapshot:
         if traffic is None or traffic.total.max is None:
             return False
         return not traffic.multiplexed and not traffic.has_long_polls
+
+    @property
+    def counts_calls(self) -> bool:
+        """Whether the calls of requests were counted. Recordings of kvtop 1.0 lack that."""
+        requests = self.traffic.requests if self.traffic else ()
+        return any(request.calls is not None for request in requests)
+
+    @cached_property
+    def slow_route(self) -> SlowRoute | None:
+        """The slow ones among the measured requests, however few they are."""
+        if self.traffic is None or self.route_functions is None:
+            return None
+        return find_slow_route(self.traffic, self.route_functions)
+
+    @property
+    def main_route(self) -> SlowRoute | None:
+        """The route that takes the most time in total, if there is something to say about it."""
+        if self.traffic is None or self.route_functions is None:
+            return None
+        return find_main_route(self.traffic, self.route_functions)
 
     @property
     def min_relevant_seconds(self) -> float:
@@ -270,6 +294,7 @@ def take_snapshot(
         stack_issues=state.pipeline.stack_issues if state.pipeline else (),
         stacks=stacks,
         traffic=traffic,
+        route_functions=FunctionFinder(state, span, stacks.locator, slices),
         why_untraced=tracer.reason if tracer.health is Health.UNAVAILABLE else "",
         other_event=other_event,
         exited_pids=pids - {target.pid for target in state.targets.values()},

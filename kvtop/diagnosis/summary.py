@@ -85,7 +85,7 @@ def _summarize_time(
     notable = _notable_function(hot_functions, busy_share)
     total = None if snapshot.traffic is None else snapshot.traffic.total
     if total is not None and total.p50 is not None and total.p99 is not None:
-        serving = Serving(total.rate, total.p50, total.p99, busy_share)
+        serving = Serving(total.rate, total.p50, total.p99, busy_share, snapshot.main_route)
         if notable is None:
             return detection(serving, View.SLOW_REQUESTS, None, None)
         return detection(serving, View.FLAMEGRAPH, notable.blamed, describe(snapshot, notable))

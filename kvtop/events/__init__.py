@@ -28,6 +28,7 @@ from kvtop.events.activity import (
     ThreadActivity,
 )
 from kvtop.events.cluster import NodeState, NodeStatus, StressStats
+from kvtop.events.exchanges import NamedThread, ObservedExchange, RequestObservations
 from kvtop.events.field_types import (
     PIDS_PER_HOST,
     HostName,
@@ -152,8 +153,10 @@ __all__ = [
     "MarkerKind",
     "MemoryActivity",
     "MemoryLimit",
+    "NamedThread",
     "NodeState",
     "NodeStatus",
+    "ObservedExchange",
     "OnChild",
     "OnFile",
     "OnFutex",
@@ -166,6 +169,7 @@ __all__ = [
     "ProcessActivity",
     "ProcessId",
     "ProcessUsage",
+    "RequestObservations",
     "RequestTrace",
     "Role",
     "RouteStats",
@@ -220,6 +224,7 @@ Event = (
     | Overhead
     | StressStats
     | RequestTrace
+    | RequestObservations
     | ServedRequests
     | Marker
     | LogLine

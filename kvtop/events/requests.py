@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal
 
@@ -153,11 +153,13 @@ class Hop:
     """0 if it is on another machine, or was not followed."""
     request: str = ""
     """The route, command or query of the call; empty if the protocol is unknown."""
+    address: str = field(default="", compare=False)
+    """Its TCP address. Unlike the process, this is known before the server is followed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A part of a request. The program has named it, or else the kernel has measured it."""
+    """A part of a request that the program has named."""
 
     name: str
     began: Timestamp
@@ -165,7 +167,7 @@ class Step:
     thread: ProcessId = 0
     """The kernel's ID of the thread that executed it, or 0 if unknown."""
     activity: StepState | None = None
-    """This and the following fields are set only for steps that the kernel measured."""
+    """This and the following fields are set only in recordings of kvtop 1.0, for measured steps."""
     hops: tuple[Hop, ...] = ()
     """The chain of servers that leads to the thread; empty for the target's own threads."""
     queued_at: str = ""
@@ -185,7 +187,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class TimedRequest:
-    """A request that the program or the kernel timed. Its steps do not overlap."""
+    """A request that the program timed. Its steps do not overlap."""
 
     name: str
     began: Timestamp
@@ -208,7 +210,7 @@ class RequestTrace:
     stalls: tuple[Stall, ...] = ()
     timed: tuple[TimedRequest, ...] = ()
     is_measured: bool = False
-    """Whether it comes from the kernel, and not from the program."""
+    """Whether kvtop 1.0 measured it in the kernel. That is now a `RequestObservations`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,6 +226,8 @@ class RouteStats:
     unanswered_seconds: tuple[float, ...] = ()
     """The ages of the requests that have been waiting for long."""
     is_long_poll: bool = False
+    errors: int = 0
+    """How many got a server error: HTTP's 5xx, or an error of SQL or Redis."""
 
     @property
     def count(self) -> int:

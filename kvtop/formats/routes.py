@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from kvtop.analysis.requests.routes import Route, Traffic
+from kvtop.diagnosis.model import Finding
+from kvtop.events import PORT_PREFIX, UNIX_SOCKET
 from kvtop.util.formatting import duration_text, percent_text
 
 NOT_MEASURABLE = "not measurable: multiplexed"
@@ -13,6 +15,9 @@ _LONG_POLL = "long poll: waits by design"
 _MIN_SHARE_OF_FULL_TRACING = 0.95
 """Even continuous tracing misses the moment in which it starts."""
 _MIN_SHARE_TO_NAME = 0.05
+_MIN_SHARE_OF_MAIN_ROUTE = 0.1
+"""Of the time of all requests. Health checks and the like have less."""
+_MIN_ERROR_SHARE_SHOWN = 0.001
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +36,8 @@ class RouteRow:
     max: float | None = None
     unanswered: int = 0
     abandoned: int = 0
+    errors: int = 0
+    error_share: float | None = None
     is_long_poll: bool = False
     time_shares: tuple[tuple[str, float], ...] = ()
     remark: str = ""
@@ -39,18 +46,21 @@ class RouteRow:
 
 def route_row(route: Route) -> RouteRow:
     """Return what may be shown of a route."""
-    if route.is_long_poll:
-        return RouteRow(route.name, route.rate, route.count, is_long_poll=True, remark=_LONG_POLL)
-    p50, p99, longest = (route.p50, route.p99, route.max) if route.count else (None, None, None)
-    return RouteRow(
+    row = RouteRow(
         route.name,
         route.rate,
         route.count,
-        p50,
-        p99,
-        longest,
-        route.unanswered,
-        route.abandoned,
+        errors=route.errors,
+        error_share=route.error_share if route.count else None,
+    )
+    if route.is_long_poll:
+        return replace(row, is_long_poll=True, remark=_LONG_POLL)
+    if route.count:
+        row = replace(row, p50=route.p50, p99=route.p99, max=route.max)
+    return replace(
+        row,
+        unanswered=route.unanswered,
+        abandoned=route.abandoned,
         time_shares=route.time_shares,
         remark=_missing_responses(route),
     )
@@ -77,6 +87,36 @@ def total_row(traffic: Traffic) -> RouteRow:
     if traffic.multiplexed and traffic.total.max is None:
         return RouteRow(traffic.total.name, remark=NOT_MEASURABLE)
     return route_row(traffic.total)
+
+
+def main_routes(traffic: Traffic, findings: Sequence[Finding], limit: int) -> list[Route]:
+    """Return the routes whose tables are worth showing: those of findings, and the largest."""
+    accused = {finding.route for finding in findings}
+    min_seconds = _MIN_SHARE_OF_MAIN_ROUTE * traffic.total.histogram.total_seconds()
+    routes = [
+        route
+        for route in traffic.routes
+        if route.name in accused or route.histogram.total_seconds() >= min_seconds
+        if route.table.observed_requests
+    ]
+    return sorted(routes, key=lambda route: route.name not in accused)[:limit]
+
+
+def findings_about(route: str | None, findings: Sequence[Finding]) -> list[Finding]:
+    """Return the findings about a route's requests; with None, about any requests."""
+    about_requests = [finding for finding in findings if finding.route is not None]
+    if route is None:
+        return about_requests
+    # A finding does not name the route if that is only the port on which all requests arrive.
+    names = (route, "") if route.startswith((PORT_PREFIX, UNIX_SOCKET)) else (route,)
+    return [finding for finding in about_requests if finding.route in names]
+
+
+def errors_text(share: float | None) -> str:
+    """Format the share of responses that are errors. Only none at all are 0%."""
+    if share and share < _MIN_ERROR_SHARE_SHOWN:
+        return f"<{percent_text(_MIN_ERROR_SHARE_SHOWN)}"
+    return percent_text(share, 1 if share and share < 0.01 else 0)
 
 
 def method_text(traced_share: float) -> str:

@@ -3,16 +3,27 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
-from kvtop.analysis.requests.stages import Request, Stage
-from kvtop.events import STALL_NAMES
+from kvtop.analysis.requests.functions import FunctionFinder
+from kvtop.analysis.requests.stages import Request, Stage, total_duration
+from kvtop.diagnosis.messages.rows import place_text
+from kvtop.events import STALL_NAMES, ThreadState
 from kvtop.util.formatting import duration_text
 
 # Both are shares of the request's latency.
 _MIN_CAUSE_SHARE = 0.02  # A shorter bar would be about one cell wide.
 _MIN_UNEXPLAINED_SHARE = 0.2
+
+_WITHOUT_FUNCTION = (
+    ThreadState.RUNNABLE,
+    ThreadState.STOPPED,
+    ThreadState.UNOBSERVED,
+    ThreadState.IDLE,
+)
+"""The stack that a thread has during these says nothing about the request."""
 
 _MIN_NAME_WIDTH = 20
 _MIN_LABEL_WIDTH = 8
@@ -30,12 +41,14 @@ class Bar(NamedTuple):
     parts: tuple[tuple[float, float], ...]
     """The (start, end) of each segment, in seconds since the start of the request."""
     is_cause: bool = False
+    is_function: bool = False
+    """Whether it only says in which function the stage above it was. It has no time of its own."""
 
 
-def bars(request: Request) -> list[Bar]:
+def bars(request: Request, functions: FunctionFinder | None = None) -> list[Bar]:
     """Return the rows of a request's waterfall, from top to bottom."""
-    if any(stage.step is not None for stage in request.stages):
-        return _measured_bars(request)
+    if request.is_measured:
+        return _measured_bars(request, functions)
     rows = []
     for stage in request.stages:
         span = stage.began - request.began, stage.ended - request.began
@@ -44,27 +57,51 @@ def bars(request: Request) -> list[Bar]:
     return rows
 
 
-def _measured_bars(request: Request) -> list[Bar]:
+def longest_step(request: Request) -> tuple[str, float]:
+    """Return the title and seconds of the longest bar. Recurring measured stages are one bar."""
+    if not request.is_measured:
+        return request.longest_stage_title, request.longest_stage.seconds
+    bar = max(bars(request), key=lambda bar: bar.seconds)
+    return (
+        bar.name if bar.label in ("", request.client) else f"{bar.name} {bar.label}"
+    ), bar.seconds
+
+
+def _measured_bars(request: Request, functions: FunctionFinder | None) -> list[Bar]:
     """Return one row for each kind of step. The kernel reports many that are tiny or recur."""
-    spans_by_step: defaultdict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
+    by_step = defaultdict[tuple[str, str], list[Stage]](list)
     for stage in request.stages:
-        span = stage.began - request.began, stage.ended - request.began
-        spans_by_step[stage.name, stage.process].append(span)
-    rows = _bars_of(spans_by_step, is_cause=False)
-    min_seconds = _MIN_CAUSE_SHARE * request.seconds
-    long = [bar for bar in rows if bar.seconds >= min_seconds]
-    if short := [bar for bar in rows if bar.seconds < min_seconds]:
-        long.append(Bar("shorter steps", "", sum(bar.seconds for bar in short), (), is_cause=True))
-    return long
+        by_step[stage.name, stage.process].append(stage)
+    rows, short_seconds = [], 0.0
+    for (name, process), stages in by_step.items():
+        seconds = total_duration(stages)
+        if seconds < _MIN_CAUSE_SHARE * request.seconds:
+            short_seconds += seconds
+            continue
+        spans = tuple((each.began - request.began, each.ended - request.began) for each in stages)
+        rows.append(Bar(name, process, seconds, spans))
+        if functions is not None and (place := _place_of(stages, functions)):
+            rows.append(Bar(place, "", 0.0, (), is_cause=True, is_function=True))
+    if short_seconds:
+        rows.append(Bar("shorter steps", "", short_seconds, (), is_cause=True))
+    return rows
 
 
-def _bars_of(
-    spans_by_name: Mapping[tuple[str, str], Sequence[tuple[float, float]]], is_cause: bool
-) -> list[Bar]:
-    return [
-        Bar(name, label, sum(end - start for start, end in spans), tuple(spans), is_cause)
-        for (name, label), spans in spans_by_name.items()
+def _place_of(stages: Sequence[Stage], functions: FunctionFinder) -> str:
+    """Say in which function some stages of one kind were; for a call, which function made it."""
+    work = stages[0].work
+    if work is None or work.state in _WITHOUT_FUNCTION:
+        return ""
+    if work.state is not ThreadState.UPSTREAM:
+        function = functions.function_during(stages)
+        return "" if function is None else f"in {place_text(function)}"
+    of_caller = [
+        replace(stage, work=work._replace(pid=stage.pid, thread=stage.thread))
+        for stage in stages
+        if not stage.phase.is_for_others
     ]
+    function = functions.function_during(of_caller)
+    return "" if function is None else f"from {place_text(function)}"
 
 
 def _cause_bars(request: Request, stage: Stage) -> list[Bar]:
@@ -72,7 +109,10 @@ def _cause_bars(request: Request, stage: Stage) -> list[Bar]:
     for cause in stage.causes:
         span = cause.began - request.began, cause.ended - request.began
         spans_by_cause[STALL_NAMES[cause.kind], cause.process].append(span)
-    causes = _bars_of(spans_by_cause, is_cause=True)
+    causes = [
+        Bar(name, label, sum(end - start for start, end in spans), tuple(spans), is_cause=True)
+        for (name, label), spans in spans_by_cause.items()
+    ]
     min_seconds = _MIN_CAUSE_SHARE * request.seconds
     rows = [bar for bar in causes if bar.seconds >= min_seconds and bar.name != stage.name]
     rows.sort(key=lambda bar: bar.parts[0])
@@ -90,18 +130,25 @@ def render_rows(rows: Sequence[Bar], seconds: float, width: int) -> list[tuple[s
     ``seconds`` is the length of the time axis.
     """
     names = [f"  {bar.name}" if bar.is_cause else bar.name for bar in rows]
-    longest_name = max(map(len, names), default=0)
+    beside_bars = (name for name, bar in zip(names, rows, strict=True) if not bar.is_function)
+    longest_name = max(map(len, beside_bars), default=0)
     longest_label = max((len(bar.label) for bar in rows), default=0)
     name_width = max(_MIN_NAME_WIDTH, min(width // 3, longest_name))
     label_width = max(_MIN_LABEL_WIDTH, min(width // 5, longest_label))
     bar_width = max(1, width - name_width - label_width - _DURATION_WIDTH - _COLUMN_GAPS)
     rendered = []
     for name, bar in zip(names, rows, strict=True):
-        short_name = name if len(name) <= name_width else f"{name[: name_width - 1]}…"
-        caption = f"{short_name:{name_width}} {bar.label[:label_width]:{label_width}} "
+        if bar.is_function:
+            rendered.append((_clip(name, width), "", ""))
+            continue
+        caption = f"{_clip(name, name_width):{name_width}} {bar.label[:label_width]:{label_width}} "
         duration = f" {duration_text(bar.seconds):>{_DURATION_WIDTH}}"
         rendered.append((caption, _draw_bar(bar, seconds, bar_width), duration))
     return rendered
+
+
+def _clip(text: str, width: int) -> str:
+    return text if len(text) <= width else f"{text[: width - 1]}…"
 
 
 def _draw_bar(bar: Bar, seconds: float, width: int) -> str:
@@ -120,6 +167,7 @@ def title(request: Request) -> str:
     return f"{duration_text(request.seconds)}: {request.kind} of {request.client}"
 
 
-def lines(request: Request, width: int = 78) -> list[str]:
+def lines(request: Request, width: int = 78, functions: FunctionFinder | None = None) -> list[str]:
     """Return the waterfall as lines of plain text, starting with its title."""
-    return [title(request), *map("".join, render_rows(bars(request), request.seconds, width))]
+    rows = render_rows(bars(request, functions), request.seconds, width)
+    return [title(request), *map("".join, rows)]

@@ -9,13 +9,14 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from ctypes import c_bool, c_char_p, c_int, c_long, c_size_t, c_uint64, c_void_p
 from functools import cache
 
 LIBRARY_NAMES = ("libbpf.so.1", "libbpf.so.0")
 _BPF_ANY = 0
 _ITERATOR_CHUNK_BYTES = 1 << 16
+_TEST_RUN_OPTIONS_WORDS = 10
 _RING_CALLBACK = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_size_t)
 _PROTOTYPES = {
     "libbpf_set_print": (c_void_p, c_void_p),
@@ -28,13 +29,13 @@ _PROTOTYPES = {
     "bpf_object__find_map_fd_by_name": (c_int, c_void_p, c_char_p),
     "bpf_program__set_autoload": (c_int, c_void_p, c_bool),
     "bpf_program__attach": (c_void_p, c_void_p),
+    "bpf_program__fd": (c_int, c_void_p),
+    "bpf_prog_test_run_opts": (c_int, c_int, c_void_p),
     "bpf_link__fd": (c_int, c_void_p),
     "bpf_iter_create": (c_int, c_int),
     "bpf_link__destroy": (c_int, c_void_p),
     "bpf_map_lookup_elem": (c_int, c_int, c_char_p, c_void_p),
     "bpf_map_update_elem": (c_int, c_int, c_char_p, c_char_p, c_uint64),
-    "bpf_map_delete_elem": (c_int, c_int, c_char_p),
-    "bpf_map_get_next_key": (c_int, c_int, c_char_p, c_void_p),
     "ring_buffer__new": (c_void_p, c_int, _RING_CALLBACK, c_void_p, c_void_p),
     "ring_buffer__consume": (c_int, c_void_p),
     "ring_buffer__free": (None, c_void_p),
@@ -65,10 +66,9 @@ def _os_error(code: int, action: str) -> OSError:
 class BpfMap:
     """A map whose keys and values are bytes."""
 
-    def __init__(self, library: ctypes.CDLL, fd: int, key_size: int, value_size: int) -> None:
+    def __init__(self, library: ctypes.CDLL, fd: int, value_size: int) -> None:
         self._library = library
         self._fd = fd
-        self._key_buffer = ctypes.create_string_buffer(key_size)
         self._value_buffer = ctypes.create_string_buffer(value_size)
 
     def get(self, key: bytes) -> bytes | None:
@@ -80,21 +80,6 @@ class BpfMap:
     def set(self, key: bytes, value: bytes) -> bool:
         """Store a value. Return False if the map is full."""
         return not self._library.bpf_map_update_elem(self._fd, key, value, _BPF_ANY)
-
-    def delete(self, key: bytes) -> None:
-        """Remove a key if it is present."""
-        self._library.bpf_map_delete_elem(self._fd, key)
-
-    def keys(self, max_steps: int) -> Iterator[bytes]:
-        """Yield the keys. The kernel starts over when the current key is deleted meanwhile."""
-        seen: dict[bytes, None] = {}
-        key = None
-        for _ in range(max_steps):
-            if self._library.bpf_map_get_next_key(self._fd, key, self._key_buffer):
-                break
-            key = self._key_buffer.raw
-            seen[key] = None
-        return iter(seen)
 
 
 class BpfObject:
@@ -125,9 +110,9 @@ class BpfObject:
         """The number of values that each entry of a per-CPU map has."""
         return int(self._library.libbpf_num_possible_cpus())
 
-    def map(self, name: str, key_size: int, value_size: int) -> BpfMap:
-        """Return a map. The sizes must be those in the program, times the CPUs if it is per CPU."""
-        return BpfMap(self._library, self._map_fd(name), key_size, value_size)
+    def map(self, name: str, value_size: int) -> BpfMap:
+        """Return a map. The size must be that in the program, times the CPUs if it is per CPU."""
+        return BpfMap(self._library, self._map_fd(name), value_size)
 
     def attach(self, name: str) -> None:
         """Attach a program to the hook that its section names, unless it is attached already."""
@@ -152,6 +137,15 @@ class BpfObject:
         finally:
             os.close(fd)
         return bytes(output)
+
+    def run(self, name: str) -> None:
+        """Run a program once. It need not be attached."""
+        # A ``struct bpf_test_run_opts`` that starts with its size. All options have their default.
+        options = (c_size_t * _TEST_RUN_OPTIONS_WORDS)()
+        options[0] = ctypes.sizeof(options)
+        fd = self._library.bpf_program__fd(self._program(name))
+        if self._library.bpf_prog_test_run_opts(fd, options):
+            raise _os_error(ctypes.get_errno(), f"run the BPF program {name}")
 
     def open_ring(self, name: str) -> None:
         """Map the ring buffer that `consume_ring` reads."""

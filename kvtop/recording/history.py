@@ -1,7 +1,7 @@
 """Keeps the last few minutes of events in memory, so that a recording can start in the past.
 
-The run state already holds samples, threads, log lines, markers and source. `EventHistory` holds
-all other events for equally long, in compressed chunks.
+The run state already holds samples, threads, observed requests, log lines, markers and source.
+`EventHistory` holds all other events for equally long, in compressed chunks.
 
 Some events stay valid until they are replaced, such as the status of a node. These are called
 sticky here, and the newest of each outlives its chunk. A recording that starts in the past begins
@@ -31,6 +31,7 @@ from kvtop.events import (
     Marker,
     NodeStatus,
     PipelineStats,
+    RequestObservations,
     Role,
     RuntimeSampleBatch,
     SampleBatch,
@@ -54,7 +55,9 @@ _EVENTS_PER_CHUNK = 250
 """Compressing this many blocks the event loop for a few milliseconds."""
 _MAX_SAMPLES_PER_BATCH = 2000
 _SECONDS_PER_BATCH = 1.0
-_HELD_BY_RUN_STATE = Batch | LogLine | Marker | SourceExcerpt | ThreadObservations
+_HELD_BY_RUN_STATE = (
+    Batch | LogLine | Marker | RequestObservations | SourceExcerpt | ThreadObservations
+)
 
 _Rings = dict[type[Batch], SampleRing]
 _StickyEvents = dict[object, Any]
@@ -126,12 +129,13 @@ class EventHistory:
             initial.insert(0, TargetsChanged(start, targets))
         markers = [marker for marker in state.markers.items if marker.time >= start]
         log_lines = [line for line in state.logs.items if line.time >= start]
+        requests = [report for report in state.observed_requests.items if report.time >= start]
         others = (event for chunk in chunks for event in chunk.events() if event.time >= start)
         # Markers go first among equal times. Otherwise a reader would derive an election marker
         # from the node status, and then get the recorded marker as well.
         threads = observations_since(state.threads, start)
-        sources = _timed(markers), _timed(log_lines), _timed(others), _timed(threads)
-        timeline = merge(*sources, key=itemgetter(0))
+        sources: list[Iterable[Any]] = [markers, log_lines, others, threads, requests]
+        timeline = merge(*map(_timed, sources), key=itemgetter(0))
         trace_readings = list(self._trace_readings.values())
         return chain(initial, _interleave_samples(timeline, rings, start), trace_readings)
 

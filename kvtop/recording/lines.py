@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from kvtop.events import Batch, Event, ThreadObservations
-from kvtop.recording.codec import Decoder, pack
+from kvtop.events import Batch, Event, RequestObservations, ThreadObservations
+from kvtop.recording.codec import DecodeError, Decoder, pack
+from kvtop.recording.exchanges import EXCHANGES, decode_requests, encode_requests
 from kvtop.recording.samples import Line, SampleDecoder, SampleEncoder
 from kvtop.recording.threads import (
     THREADS,
@@ -19,6 +20,8 @@ def encode_event(event: Event, samples: SampleEncoder) -> list[Line]:
         return samples.lines(type(event).__name__, event.samples)
     if isinstance(event, ThreadObservations):
         return list(encode_observations(event))
+    if isinstance(event, RequestObservations):
+        return [encode_requests(event)]
     return [pack(event)]
 
 
@@ -28,6 +31,10 @@ def decode_event(line: Line, decoder: Decoder, samples: SampleDecoder) -> Event 
         return None
     if samples.is_batch(line):
         return samples.batch(line)
+    if line[0] == EXCHANGES:
+        return decode_requests(line, decoder)
+    if line[0] == RequestObservations.__name__:
+        raise DecodeError("observations of requests must be stored as columns")
     is_columnar = line[0] == THREADS
     event: Event = decode_observations(line, decoder) if is_columnar else decoder.value(Event, line)
     if isinstance(event, ThreadObservations):

@@ -53,14 +53,15 @@ def encode_observations(observations: ThreadObservations) -> Iterator[Line]:
     intervals, life_events = observations.intervals, observations.life_events
     # No interval may come before the start of its thread, whose TID may have been reused.
     while len(life_events) > _ITEMS_PER_LINE:
-        yield [THREADS, observations.time, life_events[:_ITEMS_PER_LINE], *_columns(())]
+        yield [THREADS, observations.time, life_events[:_ITEMS_PER_LINE], *interval_columns(())]
         life_events = life_events[_ITEMS_PER_LINE:]
     for first in range(0, max(1, len(intervals)), _ITEMS_PER_LINE):
-        columns = _columns(intervals[first : first + _ITEMS_PER_LINE])
+        columns = interval_columns(intervals[first : first + _ITEMS_PER_LINE])
         yield [THREADS, observations.time, () if first else life_events, *columns]
 
 
-def _columns(intervals: Sequence[ThreadInterval]) -> Line:
+def interval_columns(intervals: Sequence[ThreadInterval]) -> Line:
+    """Return the causes and the five columns of some intervals."""
     causes: dict[object, int] = {}
     rows = []
     previous = 0, 0
@@ -80,11 +81,17 @@ def _columns(intervals: Sequence[ThreadInterval]) -> Line:
 
 def decode_observations(line: Line, decoder: Decoder) -> ThreadObservations:
     """Decode a line of the type `THREADS`, for `check_observations`. Raises DecodeError."""
-    columns = decode_columns(line[4:], _COLUMN_COUNT)
+    intervals = decode_intervals(line[3:], decoder)
+    events = decoder.value(tuple[LifeEvent, ...], line[2])
+    return ThreadObservations(decode_float(line[1]), intervals, events)
+
+
+def decode_intervals(line: Line, decoder: Decoder) -> tuple[ThreadInterval, ...]:
+    """Reverse `interval_columns`. Raises DecodeError."""
+    columns = decode_columns(line[1:], _COLUMN_COUNT)
     if len(set(map(len, columns))) != 1:
         raise DecodeError("the columns have different lengths")
-    _, time, life_events, raw_causes = line[:4]
-    causes: _Causes = decoder.value(_Causes, raw_causes)
+    causes: _Causes = decoder.value(_Causes, line[0])
     intervals = []
     start = end = 0
     for cause, gap, length, part, delay in zip(*columns, strict=True):
@@ -99,8 +106,7 @@ def decode_observations(line: Line, decoder: Decoder) -> ThreadObservations:
             pid, tid, start / 1e6, end / 1e6, seconds, state, precision, waits_on, waker, longest
         )
         intervals.append(interval)
-    events = decoder.value(tuple[LifeEvent, ...], life_events)
-    return ThreadObservations(decode_float(time), tuple(intervals), events)
+    return tuple(intervals)
 
 
 def check_observations(observations: ThreadObservations) -> None:

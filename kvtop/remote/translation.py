@@ -36,7 +36,11 @@ def shift_timestamps(event: Event, offset: float) -> Event:
     if isinstance(event, Batch):
         samples = [sample._replace(time=sample.time + offset) for sample in event.samples]
         return type(event)(tuple(samples))
-    return _convert_fields(event, {Timestamp: lambda time: time + offset})
+
+    def shift(time: float | None) -> float | None:
+        return None if time is None else time + offset
+
+    return _convert_fields(event, {Timestamp: shift, Timestamp | None: shift})
 
 
 def with_unique_ids(event: Event, host_number: int, host: str) -> Event:
@@ -80,9 +84,9 @@ def with_unique_ids(event: Event, host_number: int, host: str) -> Event:
 def _convert_fields(value: _T, converters: _Converters) -> _T:
     """Copy a value, converting the fields of the given types at any depth."""
     copy: Any = value
-    if isinstance(value, tuple):
-        copy = tuple([_convert_fields(item, converters) for item in value])
-    elif is_dataclass(value):
+    if type(value) is tuple:
+        copy = tuple([_convert_fields(item, converters) for item in copy])
+    elif is_dataclass(value) or isinstance(value, tuple):  # That tuple has named fields.
         fields = {}
         cls: type = type(value)
         for name, field_type in _declared_types(cls).items():

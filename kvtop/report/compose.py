@@ -36,8 +36,8 @@ def compose(
 ) -> Report:
     """Build the report of a file. Without a ``diagnosis``, the whole file is diagnosed."""
     file_title = source.recorded.meta.run.title if source.recorded else source.profile.meta.title
-    sections = [section for section in _sections(source, with_flamegraphs) if section.blocks]
     diagnosis = diagnosis or _diagnose(source)
+    sections = [each for each in _sections(source, with_flamegraphs, diagnosis) if each.blocks]
     if diagnosis.account is not None:
         run_time = list(command.run_time_blocks(diagnosis.account))
         sections.insert(0, Section("run-time", "Run time", run_time, collapsed=False))
@@ -53,10 +53,13 @@ def compose(
     )
 
 
-def _sections(source: ReportInput, with_flamegraphs: bool) -> Iterator[Section]:
+def _sections(
+    source: ReportInput, with_flamegraphs: bool, diagnosis: Diagnosis
+) -> Iterator[Section]:
     recorded = source.recorded
     if recorded is not None:
-        yield Section("endpoints", "Endpoints", requests.endpoints(recorded), collapsed=False)
+        endpoints = requests.endpoints(recorded, diagnosis.findings)
+        yield Section("endpoints", "Endpoints", endpoints, collapsed=False)
     if source.fleet is not None:
         yield Section("hosts", "Hosts", fleet.hosts(source.fleet), collapsed=False)
         yield Section("endpoints", "Endpoints", fleet.endpoints(source.fleet), collapsed=False)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import takewhile
 from math import inf
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from kvtop.profile.ring import SampleFilter
 from kvtop.profile.series import Series
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import duration_text, number, percent_text, size_text
+from kvtop.util.histogram import Histogram
 
 SECONDS_BETWEEN_INCIDENTS = 60.0
 """A condition must be clear for this long before it counts as a new incident."""
@@ -54,9 +56,23 @@ def _highest_latency(series: Callable[[RunState], Series]) -> Reader:
     return read
 
 
+def _latency_by_route(state: RunState, since: float, quantile: float) -> dict[str, float]:
+    """Return the highest value of a quantile in any interval, for each measured route."""
+    highest: dict[str, float] = {}
+    for served in takewhile(lambda served: served.time >= since, reversed(state.served.items)):
+        for route in served.routes:
+            histogram = Histogram.from_buckets(route.latencies, route.max_seconds)
+            for age in route.unanswered_seconds:
+                histogram.add(age)
+            seconds = histogram.quantile(quantile)
+            if seconds is not None and not route.is_long_poll:
+                highest[route.name] = max(seconds, highest.get(route.name, 0.0))
+    return highest
+
+
 def _slowest_request(state: RunState, since: float) -> Reading | None:
-    """Read the latency of the slowest traced request."""
-    slowest = 0.0
+    """Read the latency of the slowest measured or traced request."""
+    slowest = max(_latency_by_route(state, since, 1.0).values(), default=0.0)
     for trace in reversed(state.requests.items):
         if trace.time < since:
             break
@@ -135,6 +151,9 @@ METRICS = {
     "memory": Metric(UNIT_BYTES, _memory, ("memory",)),
 }
 
+_QUANTILES = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999, "request": 1.0}
+"""The metrics that each route has too."""
+
 TRAFFIC_METRICS = "p50", "p99", "p99.9", "errors"
 """The metrics that need kvtop's stress clients, or a server's requests measured in the kernel."""
 
@@ -179,6 +198,13 @@ class Condition:
         if reading is None or not self.is_worse(reading.value, self.limit):
             return None
         return reading._replace(text=f"{self.name} {reading.text}".lstrip())
+
+    def routes(self, state: RunState, since: float) -> set[str]:
+        """Return the routes that have met the condition on their own since a time."""
+        if self.name not in _QUANTILES:
+            return set()
+        latencies = _latency_by_route(state, since, _QUANTILES[self.name])
+        return {route for route, value in latencies.items() if self.is_worse(value, self.limit)}
 
     def is_worse(self, value: float, other: float, factor: float = 1.0) -> bool:
         """Return whether a value is more than ``factor`` times as bad as another."""
@@ -235,13 +261,26 @@ class _ConditionHistory:
     """Since when it has been met without a long enough pause; None if it is clear."""
     worst_value: float | None = None
     """Its worst value in the latest incident."""
+    routes_met_at: dict[str, float] = field(default_factory=dict)
+    """The routes that have met it recently, and when each last did."""
+
+    def add_routes(self, routes: set[str], now: float) -> bool:
+        """Note that some routes meet the condition. Return whether one of them had been clear."""
+        recent = {
+            route: met_at
+            for route, met_at in self.routes_met_at.items()
+            if now - met_at <= SECONDS_BETWEEN_INCIDENTS
+        }
+        self.routes_met_at = recent | dict.fromkeys(routes, now)
+        return not routes <= recent.keys()
 
 
 class IncidentTracker:
     """Merges the alerts of several conditions into incidents. Call `poll` once a second.
 
     A condition starts an incident when it is met after a quiet period, or when it has become much
-    worse than in the previous incident.
+    worse than in the previous incident. Each route has its own quiet period, so that a client
+    cannot hide other incidents by keeping one slow route busy.
     """
 
     def __init__(self, state: RunState, conditions: Iterable[Condition], now: float) -> None:
@@ -257,7 +296,7 @@ class IncidentTracker:
         self._polled_at = now
         for condition in self._histories:
             if (reading := condition.check(self._state, since)) is not None:
-                self._record(condition, reading, now)
+                self._record(condition, reading, condition.routes(self._state, since), now)
         if self.current is not None and now - self.current.time >= INCIDENT_SECONDS:
             return self.end()
         return None
@@ -280,9 +319,12 @@ class IncidentTracker:
         incident, self.current = self.current, None
         return incident
 
-    def _record(self, condition: Condition, reading: Reading, now: float) -> None:
+    def _record(self, condition: Condition, reading: Reading, routes: set[str], now: float) -> None:
         history = self._histories[condition]
-        if self.current is None and self._starts_incident(condition, reading, now):
+        has_new_route = history.add_routes(routes, now)
+        if self.current is None and (
+            has_new_route or self._starts_incident(condition, reading, now)
+        ):
             self.current = Incident(now)
         history.last_met_at = now
         if history.streak_began_at is None:

@@ -18,6 +18,7 @@ from kvtop.events import (
     NodeStatus,
     ProcessActivity,
     ProcessUsage,
+    RequestObservations,
     Role,
     ServedRequests,
     StressStats,
@@ -53,6 +54,35 @@ class EventList(Generic[_T]):
         """Append an event, dropping the oldest if the list is full."""
         self.items.append(event)
         self.revision += 1
+
+
+class ObservedRequests:
+    """The recent observations of single requests, oldest first."""
+
+    MAX_SIZE = 150_000
+    """Exchanges and intervals: a minute at the collector's limit, and about 30 MB."""
+    MIN_SECONDS_KEPT = 30.0
+    """Of older reports, those with the slowest requests are kept longest."""
+
+    def __init__(self, seconds: float) -> None:
+        self.items: list[RequestObservations] = []
+        self.revision = 0
+        self._seconds = seconds
+        self._size = 0
+
+    def add(self, report: RequestObservations) -> None:
+        """Append a report, and drop others as needed."""
+        self.items.append(report)
+        self.revision += 1
+        self._size += report.size
+        while self.items[0].time < report.time - self._seconds:
+            self._drop(0)
+        while self._size > self.MAX_SIZE and len(self.items) > 1:
+            old = sum(item.time < report.time - self.MIN_SECONDS_KEPT for item in self.items)
+            self._drop(min(range(old), key=lambda index: self.items[index].longest, default=0))
+
+    def _drop(self, index: int) -> None:
+        self._size -= self.items.pop(index).size
 
 
 class CounterHistory:

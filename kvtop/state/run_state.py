@@ -32,6 +32,7 @@ from kvtop.events import (
     PipelineStats,
     ProcessActivity,
     ProcessUsage,
+    RequestObservations,
     RequestTrace,
     Role,
     RuntimeSampleBatch,
@@ -60,6 +61,7 @@ from kvtop.state.history import (
     ClusterHistory,
     CounterHistory,
     EventList,
+    ObservedRequests,
     ProcessHistory,
     ThroughputHistory,
     TimeSpans,
@@ -175,6 +177,7 @@ class RunState:
         """The requests that the kernel measured, for ten minutes."""
         self.serves_requests = False
         """Whether the kernel has seen a request yet, even one that cannot be measured."""
+        self.observed_requests = ObservedRequests(ring.seconds)
         self.requests = EventList[RequestTrace](2 * points)
         """Enough for ten minutes of a cluster with two client processes."""
         self.activity = ActivityHistory(hosts=max(1, len(info.hosts)), intervals=points // 4)
@@ -374,6 +377,15 @@ class RunState:
                 self.hosts[event.host] = event
                 self.revision += 1
 
+    def _add_requests(self, event: ServedRequests | RequestObservations | RequestTrace) -> None:
+        match event:
+            case ServedRequests():
+                self._add_served_requests(event)
+            case RequestObservations():
+                self.observed_requests.add(event)
+            case RequestTrace():
+                self._add_request_trace(event)
+
     def _apply_measurement(self, event: Event) -> None:
         match event:
             case TraceReading():
@@ -393,10 +405,8 @@ class RunState:
                 self.activity.machine.append(event)
             case StressStats():
                 self.throughput.add(event)
-            case ServedRequests():
-                self._add_served_requests(event)
-            case RequestTrace():
-                self._add_request_trace(event)
+            case ServedRequests() | RequestObservations() | RequestTrace():
+                self._add_requests(event)
             case Overhead():
                 self.overhead = event
                 self.overhead_history.append(event)

@@ -14,6 +14,7 @@ from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.diagnosis.messages.phrases import abbreviated_paths
 from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.events import ThreadState
+from kvtop.formats.routes import findings_about
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
 from kvtop.widgets.profile_quality import ProfileQuality
@@ -206,6 +207,28 @@ class DiagnosisPane(Pane):
         if index is not None:
             self._cursor = index
             self.open_selection()
+
+
+class RouteDiagnosisPane(DiagnosisPane, can_focus=False):
+    """Shows only the finding about one route. It is hidden until there has been one."""
+
+    def __init__(self, viewer: RunViewer, route: str) -> None:
+        super().__init__(viewer)
+        self._route = route
+        self.display = False
+
+    @override
+    def data_revision(self) -> object:
+        diagnosis = self._viewer.session.diagnosis(self._viewer.scope)
+        self.findings = findings_about(self._route, diagnosis.findings)
+        self._pending = "No finding is about this route now."
+        return self.findings, self.state.sources.revision
+
+    @override
+    def update_data(self) -> None:
+        super().update_data()
+        if self.findings:
+            self.display = True
 
 
 def _shown_findings(diagnosis: Diagnosis) -> Sequence[Finding]:

@@ -10,14 +10,18 @@ from textual.geometry import Size
 from textual.strip import Strip
 from typing_extensions import override
 
+from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.stages import Request
-from kvtop.formats.waterfall import Bar, bars, render_rows, title
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.formats.waterfall import Bar, bars, longest_step, render_rows, title
+from kvtop.profile.ring import SampleFilter
 from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.time_labels import clock_text
 from kvtop.widgets.toolkit.line import wrap
 from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell
+from kvtop.widgets.tracks import shown_time
 from kvtop.widgets.viewer import RunViewer
 
 _NO_REQUESTS = (
@@ -34,6 +38,12 @@ _SERVER_COLUMNS = (
     Column("time", "at", 11, rank=3, align_right=False),
 )
 """A server's requests differ by their route, and it is the server that measured them."""
+
+
+def function_finder(viewer: RunViewer) -> FunctionFinder:
+    """Return a finder for the time window, which also asks for the lines of compiled functions."""
+    locator = SourceLocator(viewer.state, viewer.session.native_lines.request_hottest_line)
+    return FunctionFinder(viewer.state, SampleFilter(*shown_time(viewer)), locator)
 
 
 class RequestTable(LiveTable[Request]):
@@ -90,15 +100,20 @@ class RequestTable(LiveTable[Request]):
         return item.client, item.began, item.ended
 
     @override
+    def sort_value(self, item: Request, key: str) -> float | str | None:
+        return item.seconds if key == "total" else super().sort_value(item, key)
+
+    @override
     def filter_text(self, item: Request) -> str:
         return " ".join(cell.text for cell in self.row(item).values())
 
     @override
     def row(self, item: Request) -> Row:
+        step, seconds = longest_step(item)
         return {
             "total": value_cell(duration_text, item.seconds),
-            "longest": Cell(safe_text(item.longest_stage_title)),
-            "part": value_cell(duration_text, item.longest_stage.seconds),
+            "longest": Cell(safe_text(step)),
+            "part": value_cell(duration_text, seconds),
             "kind": Cell(safe_text(item.kind), "" if self.state.serves_requests else "dim"),
             "client": Cell(safe_text(item.client), "dim"),
             "time": Cell(clock_text(self.state.wall_time(item.began)), "dim", value=item.began),
@@ -119,10 +134,14 @@ class Waterfall(Pane):
     _request: Request | None = None
     _bars: Sequence[Bar] = ()
 
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer.state, id="waterfall")
+        self._viewer = viewer
+
     def show(self, request: Request | None) -> None:
         """Show a request, or nothing."""
         self._request = request
-        self._bars = [] if request is None else bars(request)
+        self._bars = [] if request is None else bars(request, function_finder(self._viewer))
         self.set_content_size(Size(self.size.width, len(self._bars) + 1))
         self.refresh_data()
 
@@ -141,13 +160,15 @@ class Waterfall(Pane):
             return []
         first = self.scroll_offset.y
         lines = []
-        rows = zip(self._bars, render_rows(self._bars, request.seconds, width), strict=True)
+        rendered = render_rows(self._bars, request.seconds, width)
+        rows = zip(self._bars, rendered, strict=True)
         for bar, (head, drawn, seconds) in islice(rows, first, first + height - 1):
             name, colour = ("dim", "second") if bar.is_cause else ("", "first")
-            pieces = [(head, self.style(name)), (drawn, self.style(colour))]
+            pieces = [(safe_text(head), self.style(name)), (drawn, self.style(colour))]
             lines.append(self.line([*pieces, (seconds, self.style(name))]))
         if not lines:
             return []
+        head, drawn, _ = rendered[0]
         middle_width = max(1, len(drawn) - 8)
         middle, end = duration_text(request.seconds / 2), duration_text(request.seconds)
         axis = f"0{middle:^{middle_width}}{end:>7}"

@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from kvtop.analysis.requests.routes import CPU, DISK, QUEUED, WAITING, Traffic, measure_traffic
 from kvtop.events import REQUEST_TRACER
-from kvtop.formats.routes import RouteRow, method_text, shares_text, traffic_rows
+from kvtop.formats.routes import RouteRow, errors_text, method_text, shares_text, traffic_rows
 from kvtop.util.formatting import MISSING, duration_text, rounded_number
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks
@@ -46,6 +46,7 @@ class RoutesPane(LiveTable[RouteRow]):
         Column("p50", "p50", 6, rank=2),
         Column("p99", "p99", 6),
         Column("max", "max", 6, rank=4),
+        Column("errors", "errors", 6, rank=1),
         Column("time", "where its time goes", 27, rank=3, align_right=False, grow=1),
     )
 
@@ -56,6 +57,8 @@ class RoutesPane(LiveTable[RouteRow]):
         self._highest_p99 = 0.0
         self._name_width = 0
         """The longest name so far. It never shrinks, so that the columns stay in place."""
+        self._has_had_errors = False
+        """The column of errors appears with the first one, and then stays."""
         self._upstream_styles: dict[str, str] = {}
         """A server keeps its colour for as long as it is shown."""
 
@@ -81,6 +84,7 @@ class RoutesPane(LiveTable[RouteRow]):
         rows = [] if self._traffic is None else traffic_rows(self._traffic)
         self._highest_p99 = max((row.p99 or 0.0 for row in rows), default=0.0)
         self._name_width = max([self._name_width, *(width_of(safe_text(row.name)) for row in rows)])
+        self._has_had_errors |= any(row.errors for row in rows)
         self.update_items(rows)
         self._assign_upstream_styles()
 
@@ -105,6 +109,10 @@ class RoutesPane(LiveTable[RouteRow]):
     @override
     def columns(self) -> Sequence[Column]:
         name, *others = self.COLUMNS
+        if self._has_had_errors:  # A narrow pane shows them in place of the median.
+            others = [replace(each, rank=4) if each.key == "p50" else each for each in others]
+        else:
+            others = [each for each in others if each.key != "errors"]
         room = min(int(_MAX_NAME_SHARE * self.inner_width), self.inner_width - _RESERVED_WIDTH)
         width = min(self._name_width, room)
         return [replace(name, width=max(name.width, width)), *others]
@@ -119,15 +127,15 @@ class RoutesPane(LiveTable[RouteRow]):
 
     @override
     def row(self, item: RouteRow) -> Row:
-        is_measured = item.rate is not None and not item.is_long_poll
         rate = MISSING if item.rate is None else rounded_number(item.rate)
         is_slowest = len(self.items) > 1 and item.p99 == self._highest_p99
         return {
-            "name": Cell(safe_text(item.name), "bold" if is_measured else "dim"),
+            "name": Cell(safe_text(item.name), "bold" if _is_measured(item) else "dim"),
             "rate": Cell(rate, value=item.rate),
             "p50": value_cell(duration_text, item.p50),
             "p99": value_cell(duration_text, item.p99, "second bold" if is_slowest else ""),
             "max": value_cell(duration_text, item.max, "dim"),
+            "errors": value_cell(errors_text, item.error_share, "bad" if item.errors else "dim"),
             "time": Cell("", value=item.p99, draw=partial(self._time_spans, item)),
         }
 
@@ -164,8 +172,10 @@ class RoutesPane(LiveTable[RouteRow]):
 
     @override
     def footer_labels(self) -> Sequence[Label]:
-        """Return the legend of the bars."""
-        return [
+        """Return the key that opens a route, and the legend of the bars."""
+        opens = self.has_focus and self.chosen is not None and _is_measured(self.chosen)
+        keys = [key_label("enter", "details", "app.open_selection")] if opens else []
+        return keys + [
             Label((("━ ", self._style_of(name)), (safe_text(name, _MAX_CATEGORY_LENGTH), "dim")))
             for name in self._categories()
         ]
@@ -180,4 +190,9 @@ class RoutesPane(LiveTable[RouteRow]):
 
     @override
     def open_selection(self) -> None:
-        self.app.call_later(self.app.run_action, "open('requests')")
+        if self.chosen is not None and _is_measured(self.chosen):
+            self._viewer.show_route(self.chosen.name)
+
+
+def _is_measured(row: RouteRow) -> bool:
+    return row.rate is not None and not row.is_long_poll

@@ -75,6 +75,9 @@ class RunViewer(Viewer, Protocol):
     def opened(self, kind: type[Opened]) -> Opened | None:
         """Return to the open screen of a class, or return None if there is none."""
 
+    def show_route(self, name: str) -> None:
+        """Open the table of where a route's time goes."""
+
     def show_evidence(self, finding: Finding) -> None:
         """Open the view on which a finding is based."""
 

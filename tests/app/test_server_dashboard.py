@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -54,6 +55,19 @@ async def test_a_long_name_leaves_room_for_the_bars(tmp_path: Path) -> None:
     run = attached(tmp_path, server_state([ORDERS, route("SELECT " + "column, " * 20, 1, 0.01)]))
     async with run.app.run_test(size=(80, 24)) as run.pilot:
         assert "90% postgres" in await run.text()
+
+
+async def test_a_narrow_pane_has_the_error_rate_and_the_bars(tmp_path: Path) -> None:
+    run = attached(tmp_path, server_state([ORDERS, replace(ITEMS, errors=99)]))
+    async with run.app.run_test(size=(80, 24)) as run.pilot:
+        text = await run.text()
+
+    assert re.search(r"p99 +errors", text) and re.search(r"GET /items/{id} .* 25% ", text)
+    assert "90% postgres" in text
+
+
+async def test_r_leads_with_the_finding_about_the_slow_route(tmp_path: Path) -> None:
+    assert f"{ORDERS.name} takes" in await screen(tmp_path, server_state(), "r")
 
 
 async def test_the_charts_show_requests_per_second_and_latency(tmp_path: Path) -> None:

@@ -34,12 +34,15 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
+from kvtop.formats.schemas import REPORT
 from kvtop.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 from tests.diagnosis.scenario import blocked
 from tests.factories.run import filled, make_state
 from tests.factories.server import HTTP2_PORT, ITEMS, LONG_POLL, ORDERS, STUCK, server_state
 from tests.factories.session import FakeSession, config
+from tests.factories.shop import BOOKS, QUERY, Shop
+from tests.schemas import parse_valid
 
 HOSTILE = "evil\x1b]0;owned\x07\x1b[2J\u202e\n\r\t[red]name"
 
@@ -283,6 +286,49 @@ def test_json_has_the_requests_of_a_server() -> None:
     assert requests["total"]["rate"] == ORDERS.count + ITEMS.count
     assert (slowest["name"], slowest["max"]) == (ORDERS.name, ORDERS.max_seconds)
     assert slowest["time_shares"] == pytest.approx({"postgres": 0.9, "CPU": 0.1})
+
+
+def test_short_json_has_the_table_of_the_main_route() -> None:
+    report = make_report(session("--attach", "1", state=Shop().state()), 30.0)
+
+    (table,) = parse_valid(REPORT, format_json(report, is_full=False))["requests"]["tables"]
+
+    query, cpu = table["rows"]
+    assert (table["route"], query["phase"], query["line"]) == (BOOKS, "calling", 9)
+    assert query["calls"] == pytest.approx(15)
+    assert query["mean"] + cpu["mean"] == pytest.approx(table["mean"])
+
+
+def test_json_has_the_error_rate() -> None:
+    total = server_report(Shop(errors_per_second=1).state())["requests"]["total"]
+
+    assert total["error_share"] == total["errors"] / total["count"] == 0.25
+
+
+def test_text_has_the_table_of_a_route_that_is_not_slow() -> None:
+    shop = Shop(queries=2, render_seconds=0.01)
+
+    text = report_text(session("--attach", "1", state=shop.state()))
+
+    lines = [" ".join(line.split()) for line in text.splitlines()]
+    first = lines.index("MEAN SLOWEST 5% CALLS SPENT ON LOCATION") + 1
+    assert lines[first : first + 3] == [
+        f"20 ms 20 ms 2 db:5432: {QUERY} books.py:9",
+        "10 ms 10 ms on CPU in render books.py:21",
+        "30 ms 30 ms 2 total",
+    ]
+
+
+def test_text_has_no_table_for_a_route_that_was_not_examined() -> None:
+    text = report_text(session("--attach", "1", state=server_state()))
+
+    assert re.findall(r"TIME PER REQUEST \((.*);", text) == [ORDERS.name]
+
+
+def test_text_has_the_error_rate() -> None:
+    text = report_text(session("--attach", "1", state=Shop(errors_per_second=1).state()))
+
+    assert "errors 25%" in text and f"25%  {BOOKS}" in text
 
 
 def test_a_server_has_no_stress_clients() -> None:

@@ -7,16 +7,30 @@ from itertools import count
 
 import pytest
 
+from kvtop.analysis.requests.attribution import Attributor
+from kvtop.analysis.requests.stages import Work
 from kvtop.collectors.bpf.tracer import Reading
 from kvtop.collectors.privacy import PRIVATE, PRIVATE_SERVER, Privacy
+from kvtop.collectors.requests.activities import activity_of
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import Hop, KernelState, StackSample, Step
+from kvtop.events import (
+    Hop,
+    KernelState,
+    OnFile,
+    OnFutex,
+    OnSocket,
+    Precision,
+    RequestObservations,
+    StackSample,
+    ThreadInterval,
+    WaitObject,
+)
 from kvtop.linux.procfs import Owner, owner_of
 from kvtop.profile.frames import Frame, javascript_frame, make_frame, managed_frame
 from kvtop.profile.stacks import StackTable
 from tests.collectors.requests.synthetic import DATABASE, SERVER, call, request
-from tests.collectors.scheduler.synthetic import running, waiting
+from tests.collectors.scheduler.synthetic import ADDRESS, running, waiting
 
 ROOT, ANNA, BO = (Owner(frozenset([uid]), "host") for uid in (0, 1000, 1001))
 ROOT_OF_CONTAINER = ROOT._replace(pid_namespace="container")
@@ -26,14 +40,22 @@ def annas_view(database_owner: Owner = BO) -> Privacy:
     return Privacy(lambda: [SERVER], {SERVER: ANNA, DATABASE: database_owner}.get)
 
 
-def step_in_queue(privacy: Privacy, database_slice: bytes, *others: Exchange) -> Step:
-    """Return the step in which the target's call waits until the database reads it."""
+def while_queued(privacy: Privacy, database_slice: bytes, *others: Exchange) -> RequestObservations:
+    """Return what is recorded while the target's call waits until the database reads it."""
+    served = request(1, 4)
     queued = request(1, 4, "own", pid=DATABASE, hop=1, message_id=7, read=3.9)
-    exchanges = [request(1, 4), call(1, 4, "own", message_id=7), queued, *others]
-    reading = Reading(exchanges, [waiting(SERVER, 1, 4, KernelState.PEER), database_slice], 1)
-    trace = IntervalAnalyzer(privacy).analyze(reading, [], Period(0, 5, 5)).trace
-    assert trace is not None
-    return max(trace.timed[0].steps, key=lambda step: step.seconds)
+    exchanges = [served, call(1, 4, "own", message_id=7, parent=served.id), queued, *others]
+    reading = Reading(exchanges, [], [waiting(SERVER, 1, 4, KernelState.PEER), database_slice], 1)
+    report = IntervalAnalyzer(privacy).analyze(reading, Period(0, 5, 5)).observations
+    assert report is not None
+    return report
+
+
+def awaited_work(report: RequestObservations) -> Work:
+    [served] = Attributor(report).requests()
+    stage = served.longest_stage
+    assert stage.work is not None and stage.hops[0].request == "own"
+    return stage.work
 
 
 @pytest.mark.parametrize(
@@ -81,24 +103,62 @@ def test_the_owner_is_read_from_proc() -> None:
 def test_another_clients_request_is_named_only_in_an_own_server(owner: Owner, shown: str) -> None:
     ahead = request(0.5, 3.9, "other", pid=DATABASE, hop=1, message_id=8)
 
-    step = step_in_queue(annas_view(owner), running(DATABASE, 1, 4), ahead)
+    report = while_queued(annas_view(owner), running(DATABASE, 1, 4), ahead)
 
-    assert (step.behind, step.hops[0].request) == (shown, "own")
+    assert awaited_work(report).behind == shown
+    assert {exchange.name for exchange in report.exchanges} == {"GET /", "own", shown}
+
+
+def test_only_the_times_of_another_clients_request_are_recorded() -> None:
+    response = {"status": "403", "response_bytes": 4711, "response_parts": 3}
+    ahead = request(0.5, 3.9, "other", pid=DATABASE, hop=1, message_id=8, **response)
+    onward = call(1, 3, "GET /secret", pid=DATABASE, hop=1, parent=ahead.id, **response)
+
+    report = while_queued(annas_view(), running(DATABASE, 1, 4), ahead, onward)
+
+    foreign = [each for each in report.exchanges if each.name not in ("GET /", "own")]
+    assert [(each.status, each.response_bytes, each.response_parts) for each in foreign] == [
+        ("", 0, 1)
+    ] * 2
 
 
 def test_a_request_ahead_is_named_as_the_target_sent_it() -> None:
     sent = call(0.5, 3.9, "as sent", message_id=8, first_thread=101, last_thread=101)
     ahead = request(0.5, 3.9, "as received", pid=DATABASE, hop=1, message_id=8)
 
-    assert step_in_queue(annas_view(), running(DATABASE, 1, 4), sent, ahead).behind == "as sent"
+    report = while_queued(annas_view(), running(DATABASE, 1, 4), sent, ahead)
+
+    assert awaited_work(report).behind == "as sent"
+    assert "as received" not in repr(report)
 
 
 def test_a_private_servers_call_has_no_text_and_no_remote_address() -> None:
     onward = call(1, 3.9, "GET /secret", pid=DATABASE, hop=1, endpoint="192.0.2.1:80")
 
-    step = step_in_queue(annas_view(), waiting(DATABASE, 1, 3.9, KernelState.PEER), onward)
+    report = while_queued(annas_view(), waiting(DATABASE, 1, 3.9, KernelState.PEER), onward)
 
-    assert step.hops[-1] == Hop(PRIVATE_SERVER, 0, "")
+    assert awaited_work(report).hops == (Hop(PRIVATE_SERVER, 0, ""),)
+    assert "secret" not in repr(report) and "192.0.2.1" not in repr(report)
+
+
+@pytest.mark.parametrize(("owner", "address"), [(BO, 0), (ANNA, ADDRESS)])
+def test_the_address_of_a_lock_is_recorded_only_for_an_own_server(
+    owner: Owner, address: int
+) -> None:
+    report = while_queued(annas_view(owner), waiting(DATABASE, 1, 4, KernelState.FUTEX))
+
+    waits = [interval.waits_on for interval in report.intervals if interval.pid == DATABASE]
+    assert waits == [OnFutex(address)]
+
+
+@pytest.mark.parametrize("waits_on", [OnFile("/srv/secret.db"), OnSocket("secret at 192.0.2.1:80")])
+def test_the_files_and_peers_of_a_private_server_are_not_named(waits_on: WaitObject) -> None:
+    wait = ThreadInterval(DATABASE, DATABASE, 1, 2, 1, KernelState.POLL, Precision.TRACED, waits_on)
+
+    [kept] = annas_view().intervals([wait])
+
+    assert "secret" not in repr(kept)
+    assert activity_of(kept) is activity_of(wait)
 
 
 @pytest.mark.parametrize(("name", "shown"), [("tenant-acme", PRIVATE), ("GC Thread#1", "GC ")])

@@ -8,7 +8,6 @@ from typing import Any
 
 from kvtop.events import (
     STEP_NAMES,
-    RequestTrace,
     RouteStats,
     ServedRequests,
     Step,
@@ -17,6 +16,7 @@ from kvtop.events import (
 )
 from kvtop.util.histogram import Histogram
 from tests.diagnosis.scenario import IN_EPOLL, PID, SERVER, Scenario
+from tests.factories.observed import Part, observed
 
 SLOW_ROUTE = "GET /orders"
 
@@ -26,7 +26,7 @@ def light_server(**fields: Any) -> Scenario:
 
 
 def part(activity: StepState, seconds: float, **fields: Any) -> Step:
-    """Return a step that starts at 0. `serve` moves it into place."""
+    """Return a step as kvtop 1.0 recorded it. It starts at 0, and `timed` moves it into place."""
     return Step(STEP_NAMES[activity], 0.0, seconds, PID, activity, **fields)
 
 
@@ -46,7 +46,7 @@ def timed(name: str, parts: Sequence[Step], began: float, **fields: Any) -> Time
 
 def serve(
     scenario: Scenario,
-    *parts: Step,
+    *parts: Part,
     fast: int = 0,
     fast_seconds: float = 0.002,
     slow_in: Iterable[int] | None = None,
@@ -61,8 +61,7 @@ def serve(
     for second in seconds:
         routes = [route("GET /", fast_seconds, fast)] if fast else []
         if second in slow_seconds:
-            request = timed(SLOW_ROUTE, parts, second - 1.0)
-            routes.append(route(SLOW_ROUTE, request.ended - request.began, slow_per_second))
-            scenario.event(RequestTrace(second, "shop", timed=(request,), is_measured=True))
+            routes.append(route(SLOW_ROUTE, sum(each.seconds for each in parts), slow_per_second))
+            scenario.event(observed(SLOW_ROUTE, parts, second - 1.0, time=second))
         scenario.event(ServedRequests(second, 1.0, 1.0, tuple(routes)))
     return scenario

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -28,12 +29,13 @@ from kvtop.analysis.native_work import NativeWork
 from kvtop.analysis.requests.evidence import (
     Affected,
     CommonStall,
-    Latency,
-    MeasuredCause,
-    Statistic,
 )
+from kvtop.analysis.requests.slow_route import Latency, SlowRoute, Statistic
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.table import Reason, RouteTable, Row, Times
 from kvtop.analysis.spinning import CpuUse
 from kvtop.diagnosis import units
+from kvtop.diagnosis.calls import CallCount
 from kvtop.diagnosis.context import Blocker, Calls, Context, Relation, Wait, Waiter
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
@@ -154,7 +156,6 @@ from kvtop.diagnosis.statement import Tables
 from kvtop.events import (
     Hop,
     MemoryLimit,
-    StepState,
     ThreadState,
 )
 from kvtop.profile.frames import Frame, FrameKind, make_frame
@@ -252,9 +253,9 @@ EXAMPLES: list[Rule] = [
     SlowDns("10.0.0.2:53"),
     UpstreamTimeout(PEER, cannot_connect=False),
     UpstreamTimeout(PEER, cannot_connect=True),
-    NPlusOneQueries("postgres (PID 880)", QUERY, 405, True, 0, reconnects=False),
-    NPlusOneQueries(PEER, "", 300, False, 9, reconnects=False),
-    SequentialCalls(PEER, "", 8, True, 0, reconnects=True),
+    NPlusOneQueries(CallCount("postgres (PID 880)", QUERY, 405, True, is_estimate=True)),
+    NPlusOneQueries(CallCount(PEER, "", 300, False, is_estimate=True, connection_limit=9)),
+    SequentialCalls(CallCount(PEER, "", 8, True, is_estimate=True, reconnects=True)),
     LargeResult(PEER, QUERY, 2.4e6),
     BusyUpstream(PEER, 0.9),
     ConnectStorm(are_refused=False),
@@ -348,16 +349,65 @@ def lock_wait(blocker: Blocker, **fields: Any) -> Detection:
     return about(LockContention(), Context(Wait(ThreadState.LOCK), SELL, blocker=blocker, **fields))
 
 
-def slow_endpoint(activity: StepState, statistic: Statistic, **fields: Any) -> Detection:
+MOST, REST = Times(0.225, 0.225), Times(0.025, 0.025)
+
+
+def row(
+    phase: Phase, state: ThreadState, work: Mapping[str, Any] | None = None, **fields: Any
+) -> Row:
+    """Return a row with most of a route's time, and one reason whose fields are in ``work``."""
+    reason = replace(Reason(state, "shop", MOST), **work or {})
+    if phase is Phase.WORKING:
+        fields = {"state": state, "function": reason.function, **fields}
+    return Row(phase, MOST, reasons=(reason,), **fields)
+
+
+def slow_route(statistic: Statistic, largest: Row, **fields: Any) -> SlowRoute:
     latency = Latency(statistic, 0.25, unanswered=7 if statistic is Statistic.UNANSWERED else 0)
-    cause = MeasuredCause("GET /orders", latency, activity, 0.9, 0.002, server_share=0.96, **fields)
-    return about(SlowEndpoint(cause), None)
+    table = RouteTable((largest, Row(Phase.UNKNOWN, REST)), Times(0.25, 0.25), writes=984)
+    return SlowRoute("GET /orders", latency, table, largest, 0.9, 0.002, **fields)
+
+
+def slow_endpoint(statistic: Statistic, largest: Row, **fields: Any) -> Detection:
+    route = slow_route(statistic, largest, **fields)
+    return about(SlowEndpoint(route), None, route=route)
 
 
 TO_DATABASE = Hop("php-fpm", 41, "GET /orders"), Hop("mariadbd", 88, "SELECT * FROM t ORDER BY x")
 SORTING = NativeWork("sorting rows", 0.8, "create an index in that order")
 STRIPPED = Context(ON_CPU, code="liblzma.so.5", code_is_part=True, code_cpu_share=0.9)
 IN_RUBY = Context(ON_CPU, code="Ruby", code_cpu_share=1.0)
+TO_POSTGRES = (Hop("postgres", 880, QUERY),)
+IN_WORKER = {"function": SELL, "thread_name": "worker"}
+ONE_QUERY = row(Phase.CALLING, ThreadState.UPSTREAM, hops=TO_POSTGRES, calls=1, function=SELL)
+REPEATED_QUERY = replace(ONE_QUERY, calls=150)
+ROWS_OF_ALL_REQUESTS = [
+    row(Phase.CALLING, ThreadState.ON_CPU, {"native": SORTING}, hops=TO_DATABASE, calls=1),
+    row(Phase.CALLING, ThreadState.UPSTREAM, hops=(Hop("10.0.0.5:5432", 0),)),
+    row(Phase.CALLING, ThreadState.IDLE, hops=TO_DATABASE),
+    replace(
+        row(Phase.BLOCKED, ThreadState.IDLE, {"thread_name": "mariadbd"}, hops=TO_DATABASE),
+        state=ThreadState.LOCK,
+    ),
+    REPEATED_QUERY,
+    row(Phase.CONNECTING, ThreadState.UPSTREAM, hops=(Hop("postgres", 880),)),
+    row(Phase.AWAITING_TURN, ThreadState.UPSTREAM, {"process": "nginx"}),
+    row(Phase.WORKING, ThreadState.IDLE),
+    row(Phase.BLOCKED, ThreadState.IDLE, IN_WORKER),
+    replace(
+        row(Phase.BLOCKED, ThreadState.UPSTREAM, {"hops": (Hop(PEER, 0, "GET /v1/tax"),)}),
+        state=ThreadState.CONNECTION,
+        function=SELL,
+        behind="GET /checkout",
+    ),
+    row(Phase.SENDING, ThreadState.SLEEP, {"function": SELL}),
+    Row(Phase.UNKNOWN, MOST),
+]
+ROWS_OF_TAILS = [
+    row(Phase.QUEUED, ThreadState.ON_CPU, {"function": SELL}, behind="GET /x"),
+    row(Phase.BLOCKED, ThreadState.ON_CPU, {"is_garbage_collection": True}),
+    row(Phase.WORKING, ThreadState.ON_CPU, {"unnamed_runtime": "Ruby"}),
+]
 DETECTIONS = [
     *map(in_usual_context, EXAMPLES),
     about(
@@ -408,23 +458,23 @@ DETECTIONS = [
         waiter=Waiter.TASK,
         calls=Calls(("asyncio.Semaphore.acquire",)),
     ),
+    *(slow_endpoint(Statistic.P50, each) for each in ROWS_OF_ALL_REQUESTS),
+    *(slow_endpoint(Statistic.P99, each) for each in ROWS_OF_TAILS),
     slow_endpoint(
-        ThreadState.ON_CPU, Statistic.P50, hops=TO_DATABASE, is_one_call=True, work=SORTING
+        Statistic.UNANSWERED,
+        row(Phase.QUEUED, ThreadState.DISK, {"hops": TO_DATABASE[1:]}, hops=TO_DATABASE[:1]),
     ),
-    slow_endpoint(ThreadState.DISK, Statistic.UNANSWERED, hops=TO_DATABASE, queued_at="php-fpm"),
-    slow_endpoint(ThreadState.UPSTREAM, Statistic.P50, hops=(Hop("10.0.0.5:5432", 0),)),
+    slow_endpoint(Statistic.MAX, row(Phase.BLOCKED, ThreadState.SLEEP, IN_WORKER)),
     slow_endpoint(
-        ThreadState.ON_CPU, Statistic.P99, function=SELL, queued_at="node", behind="GET /x"
+        Statistic.P50, row(Phase.WORKING, ThreadState.SLEEP, {"function": SELL}), delays_others=True
     ),
-    slow_endpoint(ThreadState.SLEEP, Statistic.MAX, function=SELL, other_thread="worker"),
-    slow_endpoint(ThreadState.ON_CPU, Statistic.P99, is_garbage_collection=True),
-    slow_endpoint(ThreadState.ON_CPU, Statistic.P99, unnamed_runtime="Ruby"),
-    slow_endpoint(ThreadState.CONNECTION, Statistic.P50, behind="nginx", connection_limit=4),
-    slow_endpoint(ThreadState.IDLE, Statistic.P50),
-    slow_endpoint(ThreadState.IDLE, Statistic.P50, hops=TO_DATABASE, other_thread="mariadbd"),
-    slow_endpoint(ThreadState.IDLE, Statistic.P50, function=SELL, other_thread="acceptor"),
-    slow_endpoint(ThreadState.SLEEP, Statistic.P50, function=SELL, delays_others=True),
+    about(
+        NPlusOneQueries(CallCount("postgres", QUERY, 150, True, is_estimate=False)),
+        Context(FOR_SERVER, SELL),
+        route=slow_route(Statistic.P50, REPEATED_QUERY),
+    ),
     about(Serving(428, 0.002, 0.0084, 0.1), Context(ON_CPU, SELL)),
+    about(Serving(3, 0.25, 0.3, 0.1, slow_route(Statistic.P50, ONE_QUERY)), None),
     about(RequestsUnknown(0, "Requests are not measured: it needs root; run it with sudo."), None),
     about(RequestsUnknown(0.05, multiplexed=("port 8080 (HTTP/2)",)), None),
     about(Busy(0.67), Context(ON_CPU, SELL)),
@@ -463,8 +513,8 @@ def is_unexplained_cpu_time(detection: Detection) -> bool:
     match detection.evidence:
         case CpuHotspot():
             return detection.function in (None, SELL, NATIVE)
-        case SlowEndpoint(cause) if cause.activity is ThreadState.ON_CPU:
-            return cause.work is None and not cause.is_garbage_collection
+        case SlowEndpoint(SlowRoute(reason=Reason(state=ThreadState.ON_CPU) as reason)):
+            return reason.native is None and not reason.is_garbage_collection
     return False
 
 

@@ -14,7 +14,10 @@ from hypothesis import strategies as st
 from kvtop.events import (
     Event,
     KernelState,
+    NamedThread,
+    ObservedExchange,
     Precision,
+    RequestObservations,
     RuntimeSampleBatch,
     SampleBatch,
     StackSample,
@@ -76,6 +79,8 @@ def strategy(hint: Any, table: StackTable) -> st.SearchStrategy[Any]:
         return st.tuples(*(strategy(argument, table) for argument in arguments))
     if hint is ThreadObservations:
         return observations(table)
+    if hint is RequestObservations:
+        return request_observations(table)
     if get_origin(hint) is Literal:
         return st.sampled_from(get_args(hint))
     if hint is StackSample:
@@ -121,6 +126,54 @@ def observations(draw: st.DrawFn, table: StackTable) -> ThreadObservations:
     )
     intervals, life_events = draw(st.lists(interval)), draw(st.lists(life_event))
     return ThreadObservations(STARTED + 3, tuple(intervals), tuple(life_events))
+
+
+@st.composite
+def exchanges(draw: st.DrawFn) -> ObservedExchange:
+    """Return an exchange whose numbers the reader accepts. Its IDs may refer to anything."""
+    ids, threads = st.integers(0, 5), st.integers(0, 2**31)
+    eighths = st.integers(0, 8).map(lambda count: count / 8)
+    began = STARTED + draw(eighths)
+    responded = began + draw(eighths)
+    connecting, connected = draw(st.sampled_from([(None, None), (began - 0.5, began - 0.25)]))
+    return ObservedExchange(
+        id=draw(ids),
+        is_call=draw(st.booleans()),
+        pid=draw(threads),
+        first_thread=draw(threads),
+        last_thread=draw(threads),
+        began=began,
+        read=began + draw(eighths),
+        responded=responded,
+        ended=responded + draw(eighths),
+        endpoint=draw(printable),
+        name=draw(printable),
+        parent=draw(ids),
+        previous=draw(ids),
+        messages=draw(st.integers(0, 4000)),
+        has_all_calls=draw(st.booleans()),
+        connecting=connecting,
+        connected=connected,
+        is_handshake=draw(st.booleans()),
+        status=draw(printable),
+        response_parts=draw(st.integers(0, 2**32)),
+        response_bytes=draw(st.integers(0, 2**62)),
+        client_seconds=draw(eighths),
+        is_unanswered=draw(st.booleans()),
+    )
+
+
+def request_observations(table: StackTable) -> st.SearchStrategy[RequestObservations]:
+    """Return a strategy for reports that the reader accepts."""
+    names = st.builds(NamedThread, st.integers(0, 2**31), printable)
+    return st.builds(
+        RequestObservations,
+        st.just(STARTED + 3),
+        st.lists(st.integers(0, 5), max_size=3).map(tuple),
+        st.lists(exchanges(), max_size=4).map(tuple),
+        observations(table).map(lambda report: report.intervals),
+        st.lists(names, max_size=3).map(tuple),
+    )
 
 
 def field_strategy(name: str, hint: Any, table: StackTable) -> st.SearchStrategy[Any]:

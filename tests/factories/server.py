@@ -8,20 +8,19 @@ from dataclasses import replace
 from kvtop.events import (
     Event,
     Hop,
-    RequestTrace,
+    KernelState,
     RouteStats,
     ServedRequests,
-    Step,
-    ThreadState,
-    TimedRequest,
 )
 from kvtop.state.run_state import RunState
 from kvtop.util.histogram import Histogram
+from tests.factories.observed import Calling, Doing, observed
 from tests.factories.recordings import META, RUN
 from tests.factories.run import START, filled
 
 SECONDS = 60
 HTTP2_PORT = "port 8443 (HTTP/2)"
+POSTGRES = Hop("postgres", 880, "SELECT * FROM orders")
 META_OF_SERVER = replace(META, run=replace(RUN, has_cluster=False))
 
 
@@ -50,14 +49,9 @@ def served(
         yield ServedRequests(end, 1.0, traced_share, tuple(routes), multiplexed)
         if ORDERS in routes:
             began = end - ORDERS.max_seconds
-            called = began + ORDERS.max_seconds / 10
-            steps = (
-                Step("on CPU", began, called, activity=ThreadState.ON_CPU),
-                Step(
-                    "query", called, end, activity=ThreadState.ON_CPU, hops=(Hop("postgres", 880),)
-                ),
-            )
-            yield RequestTrace(end, "node0", timed=(TimedRequest(ORDERS.name, began, end, steps),))
+            computing = Doing(KernelState.RUNNING, ORDERS.max_seconds / 10)
+            query = Calling(POSTGRES, Doing(KernelState.RUNNING, ORDERS.max_seconds * 0.9))
+            yield observed(ORDERS.name, [computing, query], began, time=end)
 
 
 def server_state(

@@ -4,20 +4,48 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.requests.stages import from_timed_request
-from kvtop.events import Hop, ThreadState
-from kvtop.formats.waterfall import bars
-from tests.diagnosis.served import part, timed
+from kvtop.analysis.requests.attribution import Attributor, measured_requests
+from kvtop.analysis.requests.functions import FunctionFinder
+from kvtop.events import Hop, KernelState
+from kvtop.formats.waterfall import bars, longest_step
+from kvtop.profile.ring import SampleFilter
+from tests.factories.observed import Calling, Doing, Part, observed
+from tests.factories.shop import QUERY, Shop
 
 
 def test_recurring_steps_share_a_row_and_tiny_ones_are_summed() -> None:
-    query = part(ThreadState.UPSTREAM, 0.01, hops=(Hop("postgres", 9, "SELECT ?"),))
-    steps = [part(ThreadState.ON_CPU, 0.00001), query] * 3
+    query = Calling(Hop("db:5432", 0, "SELECT ?"), seconds=0.01)
+    step: list[Part] = [Doing(KernelState.RUNNING, 0.00001), query]
+    (request,) = Attributor(observed("GET /", step * 3, began=5.0)).requests()
 
-    rows = bars(from_timed_request("shop", timed("GET /", steps, began=5.0)))
+    rows = bars(request)
 
     assert [(row.name, row.label, len(row.parts)) for row in rows] == [
-        ("SELECT ?", "postgres", 3),
+        ("SELECT ?", "db:5432", 3),
         ("shorter steps", "", 0),
     ]
     assert rows[0].seconds == pytest.approx(0.03)
+
+
+def test_many_short_calls_outweigh_one_longer_stage() -> None:
+    query = Calling(Hop("db:5432", 0, "SELECT ?"), seconds=0.01)
+    step: list[Part] = [query, Doing(KernelState.RUNNABLE, 0.001)]
+    report = observed("GET /", [*step * 5, Doing(KernelState.RUNNING, 0.03)], began=5.0)
+
+    name, seconds = longest_step(*Attributor(report).requests())
+
+    assert (name, seconds) == ("SELECT ? db:5432", pytest.approx(0.05))
+
+
+def test_a_call_has_its_caller_and_cpu_time_has_its_function() -> None:
+    state = Shop(seconds=1).state()
+    (request,) = measured_requests(state, 0.0, state.newest)
+
+    rows = bars(request, FunctionFinder(state, SampleFilter()))
+
+    assert [row.name for row in rows] == [
+        QUERY,
+        "from describe (books.py:9)",
+        "on CPU",
+        "in render (books.py:21)",
+    ]

@@ -9,12 +9,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvtop.analysis.requests.attribution import Attributor
 from kvtop.events import (
     ClientRequest,
     Event,
+    Hop,
     InboundActivity,
+    KernelState,
     LeaderBatch,
+    NamedThread,
+    ObservedExchange,
     ProcessActivity,
+    RequestObservations,
     RequestTrace,
     StackSample,
     Stall,
@@ -26,10 +32,12 @@ from kvtop.events import (
 )
 from kvtop.recording.reader import times_of
 from kvtop.remote.translation import shift_timestamps, with_unique_ids
+from tests.factories.observed import Calling, Doing, observed
 from tests.factories.recordings import EVENT_CLASSES, strategy, table_of
 
 OFFSET = 1024.0
 TABLE = table_of()
+TIMESTAMPS = Timestamp, Timestamp | None
 
 
 def test_the_clock_offset_is_not_added_to_the_number_of_served_clients() -> None:
@@ -56,9 +64,23 @@ def test_timestamps_nested_in_a_request_trace_are_shifted() -> None:
     assert shift_timestamps(request_trace(10.0), OFFSET) == request_trace(10.0 + OFFSET)
 
 
+def test_the_requests_of_another_host_are_explained_as_on_that_host() -> None:
+    query = Calling(Hop("postgres", 88, "SELECT ?"), Doing(KernelState.DISK, 0.25))
+    report = observed("GET /", [Doing(KernelState.RUNNING, 0.5), query], began=10.0)
+
+    translated = with_unique_ids(shift_timestamps(report, OFFSET), 1, "db1")
+
+    assert isinstance(translated, RequestObservations)
+    [request] = Attributor(translated).requests()
+    assert [(stage.name, stage.process, stage.began - OFFSET) for stage in request.stages] == [
+        ("on CPU", "shop", 10.0),
+        ("waiting for the disk: SELECT ?", "postgres", 10.5),
+    ]
+
+
 def leaves(value: Any, declared_type: object = None) -> list[tuple[object, Any]]:
     """Return the declared type and the value of every scalar in an event."""
-    if dataclasses.is_dataclass(value) or isinstance(value, StackSample):
+    if dataclasses.is_dataclass(value) or hasattr(value, "_fields"):
         hints = get_type_hints(type(value), include_extras=True)
         return [leaf for name, hint in hints.items() for leaf in leaves(getattr(value, name), hint)]
     if isinstance(value, tuple):
@@ -78,7 +100,8 @@ def test_every_event_has_its_timestamps_shifted_and_nothing_else(
 
     assert times_of(shifted) == tuple(time + OFFSET for time in times_of(event))
     assert leaves(shifted) == [
-        (hint, value + OFFSET if hint == Timestamp else value) for hint, value in leaves(event)
+        (hint, value + OFFSET if hint in TIMESTAMPS and value is not None else value)
+        for hint, value in leaves(event)
     ]
 
 
@@ -86,6 +109,10 @@ def pids_in(value: Any) -> list[int]:
     """Find PIDs by field name, so that a field that lacks the `ProcessId` type is noticed."""
     if isinstance(value, StackSample):
         return [value.pid, value.tid]
+    if isinstance(value, ObservedExchange):
+        return [value.pid, value.first_thread, value.last_thread]
+    if isinstance(value, NamedThread):
+        return [value.tid]
     if isinstance(value, tuple):
         return [pid for item in value for pid in pids_in(item)]
     pids = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -10,13 +11,14 @@ import pytest
 from kvtop.cli.main import main
 from kvtop.config.layer_rules import load_rules
 from kvtop.profile.stacks import StackTable
-from kvtop.report.blocks import Report, Table
+from kvtop.report.blocks import Block, Code, Report, Table, Text
 from kvtop.report.compose import compose
 from kvtop.report.source import open_input
 from kvtop.util.formatting import MISSING, duration_text
 from tests.factories.compared import SyntheticRun
 from tests.factories.recordings import STARTED, write
 from tests.factories.server import HTTP2_PORT, ITEMS, LONG_POLL, META_OF_SERVER, ORDERS, served
+from tests.factories.shop import QUERY, Shop
 
 RUN = SyntheticRun(1, seconds=10, noise=0.0, labels=("shop",), seconds_between_requests=1)
 
@@ -34,16 +36,16 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def endpoints(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
     events = list(served([ORDERS, ITEMS, LONG_POLL], (HTTP2_PORT,), start=STARTED))
     path = tmp_path_factory.mktemp("routes") / "run.kvtop"
-    (table,) = report_of(write(path, events, StackTable(), META_OF_SERVER)).sections[0].blocks
+    table, *_ = report_of(write(path, events, StackTable(), META_OF_SERVER)).sections[0].blocks
     assert isinstance(table, Table)
     return {name: cells for name, *cells in table.rows}
 
 
 def test_an_endpoint_has_its_rate_latency_and_breakdown(endpoints: dict[str, list[str]]) -> None:
-    rate, _, _, longest, breakdown = endpoints[ORDERS.name]
+    rate, _, _, longest, errors, breakdown = endpoints[ORDERS.name]
 
     assert (rate, longest) == (str(ORDERS.count), duration_text(ORDERS.max_seconds))
-    assert breakdown == "90% postgres, 10% CPU"
+    assert (errors, breakdown) == ("0%", "90% postgres, 10% CPU")
 
 
 @pytest.mark.parametrize("name", [LONG_POLL.name, HTTP2_PORT])
@@ -51,6 +53,31 @@ def test_no_latency_is_given_where_it_would_mislead(
     endpoints: dict[str, list[str]], name: str
 ) -> None:
     assert endpoints[name][1:4] == [MISSING] * 3
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Sequence[Block]]:
+    path = Shop(errors_per_second=1).write(tmp_path_factory.mktemp("shop") / "run.kvtop")
+    return {section.id: section.blocks for section in report_of(Path(path)).sections}
+
+
+def test_a_route_has_its_error_rate_and_its_table(shop: dict[str, Sequence[Block]]) -> None:
+    routes, table = shop["endpoints"]
+
+    assert isinstance(routes, Table) and isinstance(table, Table)
+    assert "25%" in routes.rows[0]
+    assert table.rows == [
+        ("149 ms", "149 ms", "15", f"db:5432: {QUERY}", "books.py:9"),
+        ("50 ms", "50 ms", "", "on CPU in render", "books.py:21"),
+        ("199 ms", "199 ms", "15", "total", ""),
+    ]
+
+
+def test_the_slowest_request_has_its_functions(shop: dict[str, Sequence[Block]]) -> None:
+    text, waterfall = shop["requests"]
+
+    assert text == Text("The slowest request that was examined took 200 ms.")
+    assert isinstance(waterfall, Code) and "  in render (books.py:21)" in waterfall.lines
 
 
 def test_the_tiles_give_the_cost_of_a_request(recording: Path) -> None:

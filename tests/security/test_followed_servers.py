@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from kvtop.collectors.privacy import PRIVATE
+from kvtop.recording.exchanges import EXCHANGES
 from tests.collectors.helpers import KVTOP, needs_perf, processes, read_line, until
 from tests.environment import needs_bpf
 from tests.security.attacker import Sandbox
@@ -62,7 +63,7 @@ async def test_a_recording_has_neither_its_source_nor_its_other_clients(sandbox:
     def has_followed() -> bool:
         # Source text is read in the background, after the first sample that refers to it.
         after_sample = text_so_far(recording).partition('"sign_bill"')[2]
-        return after_sample.count('["RequestTrace"') >= 2
+        return after_sample.count(f'["{EXCHANGES}"') >= 2
 
     options = ["--once", "--duration", "120", "--record", str(recording)]
     with processes([*KVTOP, *options, str(target)]) as (kvtop,):

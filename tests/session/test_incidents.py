@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvtop.events import Marker, MarkerKind
+from kvtop.events import Marker, MarkerKind, ServedRequests
 from kvtop.session.incidents import (
     INCIDENT_SECONDS,
     METRICS,
@@ -135,6 +135,20 @@ def test_a_lasting_condition_that_gets_much_worse_is_a_new_incident() -> None:
     assert watch.incidents == [(0, "p99 30 ms"), (80, "p99 200 ms")]
 
 
+def test_a_route_that_is_always_slow_does_not_hide_the_incident_of_another() -> None:
+    state = make_state(has_cluster=False)
+    tracker = IncidentTracker(state, [parse_condition("p99>100ms")], START)
+    starts = []
+
+    for second in range(200):
+        checkout = route("GET /checkout", 10, 0.3 if second >= 100 else 0.001)
+        state.apply(ServedRequests(START + second, 1, 1, (route("GET /export", 1, 5), checkout)))
+        if incident := tracker.poll(START + second):
+            starts.append(incident.time - START)
+
+    assert starts == [0, 100]
+
+
 def test_a_slow_server_meets_a_latency_condition() -> None:
     assert alert_text("p99>1s", server_state([route("GET /", 5, 2.0)])) == "p99 2 s"
 
@@ -145,3 +159,9 @@ def test_a_server_that_stops_answering_meets_a_latency_condition() -> None:
 
 def test_long_polls_do_not_meet_a_latency_condition() -> None:
     assert alert_text("p99.9>1s", server_state([ITEMS, LONG_POLL])) is None
+
+
+def test_a_measured_request_meets_the_condition_on_single_requests() -> None:
+    state = server_state([ITEMS, LONG_POLL, route("GET /report", 1, 2.0)])
+
+    assert alert_text("request>1s", state) == "request 2 s"

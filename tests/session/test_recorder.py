@@ -18,6 +18,7 @@ from kvtop.recording.reader import Recording
 from kvtop.session.recorder import Recorder, back_up_existing
 from kvtop.state.run_state import RunState
 from tests.factories.run import START, make_state, play, targets
+from tests.factories.server import served
 from tests.factories.session import config
 from tests.machine import leave_room, on_machine
 from tests.profiles import grouped
@@ -120,6 +121,17 @@ async def test_history_keeps_the_targets_and_nodes_after_their_events_expire(
     assert replayed.cluster.nodes == state.cluster.nodes
     assert replayed.collectors.keys() == state.collectors.keys()
     assert all(event.time >= START + 29 for event in events if hasattr(event, "time"))
+
+
+def test_history_has_the_observations_of_requests() -> None:
+    state = make_state()
+    history = EventHistory(600)
+    state.hook = history.add
+    events = list(served())
+    for event in events:
+        state.apply(event)
+
+    assert list(history.events(state)) == events
 
 
 def test_a_full_disk_ends_the_recording_and_leaves_it_readable() -> None:

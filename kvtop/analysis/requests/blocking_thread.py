@@ -7,7 +7,7 @@ of the run's state knows: whether the leader is saturated, and which functions r
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from heapq import nlargest
 from math import inf
@@ -15,28 +15,20 @@ from statistics import median
 from typing import NamedTuple
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
-from kvtop.analysis.hot_path import hot_paths_for
-from kvtop.analysis.interpreters import find_interpreter
-from kvtop.analysis.native_work import recognize
-from kvtop.analysis.requests.evidence import MeasuredCause, SaturatedLeader
-from kvtop.analysis.requests.measured import explain_measured
-from kvtop.analysis.requests.routes import Traffic
+from kvtop.analysis.requests.attribution import measured_requests
+from kvtop.analysis.requests.evidence import SaturatedLeader
+from kvtop.analysis.requests.functions import MIN_SAMPLES
 from kvtop.analysis.requests.stages import Cause
-from kvtop.analysis.requests.tail_latency import Explanation, explain, find_slowest
+from kvtop.analysis.requests.tail_latency import MAX_REQUESTS, Explanation, explain
 from kvtop.analysis.run_metrics import median_of_known
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ThreadTotals
 from kvtop.events import (
-    ON_CPU,
-    WALL_CLOCK,
     StallCause,
     ThreadState,
-    is_cpu_time,
 )
-from kvtop.profile.code_origin import CodeOrigin, code_origin, is_event_loop, is_package_code
-from kvtop.profile.frames import is_python_file
-from kvtop.profile.model import Profile
-from kvtop.profile.ring import SampleFilter, SampleRing
+from kvtop.profile.code_origin import is_event_loop
+from kvtop.profile.ring import SampleFilter
 from kvtop.profile.stacks import merge_counts
 from kvtop.state.run_state import RunState
 
@@ -48,23 +40,9 @@ MIN_SATURATED_CPU_DEMAND = 0.85
 """An event loop that is running or runnable for this much of the time has no capacity left."""
 MAX_STALLS_EXAMINED = 100
 """Each stall costs one query of the samples, so only the longest ones are examined."""
-MIN_SAMPLES = 10
-"""A stall of 40 ms has about four samples, which say nothing. Several stalls must add up."""
 MIN_SHARE_INCREASE = 0.1
 """A function is unusual if its share during the stalls exceeds its normal share by this much."""
-MIN_SHARE_OF_NATIVE_WORK = 0.3
-"""With less of the samples, a recognized activity is not what makes the requests slow."""
 
-_NANOSECONDS_PER_PYTHON_ROUND = 10_000_000
-"""The Python sampler reports all rounds that find a thread in the same wait as one sample."""
-_WITHOUT_FUNCTION = (
-    ThreadState.RUNNABLE,
-    ThreadState.UPSTREAM,
-    ThreadState.CONNECTION,
-    ThreadState.STOPPED,
-    ThreadState.UNOBSERVED,
-)
-"""The stack that a thread has during these says nothing about the cause."""
 _SYMPTOMS_OF_OVERLOAD = None, ThreadState.RUNNABLE, ThreadState.DISK
 """The causes that an overloaded leader also produces. Any other one is a stall in its own right."""
 _ON_CPU_CAUSES = (
@@ -92,31 +70,17 @@ class StallFunction(NamedTuple):
         return self.share - self.usual_share
 
 
-def explain_slow_requests(
-    state: RunState, start: float, end: float, traffic: Traffic | None = None
-) -> Explanation:
-    """Explain the slowest of a run's requests that ended between two times.
+def explain_slow_requests(state: RunState, start: float, end: float) -> Explanation:
+    """Explain the slowest of the traced requests that ended between two times.
 
-    With the ``traffic`` of that range, the requests that the kernel measured are explained, unless
-    the program's own spans have a cause: those have better names.
+    Without any, the result only lists the slowest of those that the kernel measured.
     """
     explanation = _explain_traced(state, start, end)
-    if traffic is None or traffic.total.max is None or explanation.evidence is not None:
+    if explanation.evidence is not None or not state.serves_requests:
         return explanation
-    requests = tuple(find_slowest(state.requests.items, start, end))
-    measured = explain_measured(requests, traffic)
-    if measured is None:
-        return Explanation(requests=requests)
-    evidence = _with_functions(state, measured.evidence, measured.causes, SampleFilter(start, end))
-    return Explanation(
-        evidence,
-        StallCause.STEP,
-        measured.causes[0].process,
-        evidence.share,
-        measured.causes,
-        requests,
-        evidence.slow_requests,
-    )
+    requests = *explanation.requests, *measured_requests(state, start, end)
+    slowest = nlargest(MAX_REQUESTS, requests, key=lambda request: request.seconds)
+    return replace(explanation, requests=tuple(slowest))
 
 
 def _explain_traced(state: RunState, start: float, end: float) -> Explanation:
@@ -169,110 +133,17 @@ def functions_during_stalls(
     If none did, the result is the dominant function. It is empty if the stalls were not spent on
     a CPU, or have too few samples.
     """
-    if isinstance(explanation.evidence, MeasuredCause):
-        return []  # The evidence has the function already.
     if explanation.kind not in _ON_CPU_CAUSES:
         return []
     stalls = _stalls_by_thread(state, explanation, SampleFilter(start, end))
     # Prefer the runtime sampler, which has names where perf sees only the interpreter.
-    sources = [_Source(state.runtime_samples), _Source(state.ring)]
-    return _functions_during(state, sources, stalls, SampleFilter(start, end))
-
-
-class _Source(NamedTuple):
-    """Samples of one kind."""
-
-    ring: SampleRing
-    events: frozenset[str] | None = None
-    """None stands for the event that the ring shows."""
-    is_for_waits: bool = False
-
-    def during(self, stalls: Mapping[int, Sequence[Cause]]) -> Mapping[int, int]:
-        """Return the stack counts of some threads, each during its own stalls."""
+    for ring in (state.runtime_samples, state.ring):
         ranges = (span for tid, causes in stalls.items() for span in _merge_ranges(tid, causes))
-        return merge_counts(map(self.counts, ranges))
-
-    def counts(self, span: SampleFilter) -> Mapping[int, int]:
-        """Return how often each stack was seen."""
-        span, table = replace(span, events=self.events), self.ring.table
-        counts = self.ring.stack_counts(span)
-        if self.is_for_waits:
-            for stack, period in self.ring.stack_counts(span, "period").items():
-                if any(is_python_file(table.frame(frame).file) for frame in table.frames(stack)):
-                    counts[stack] = max(counts[stack], period // _NANOSECONDS_PER_PYTHON_ROUND)
-        return counts
-
-
-def _functions_during(
-    state: RunState,
-    sources: Iterable[_Source],
-    stalls: Mapping[int, Sequence[Cause]],
-    time_range: SampleFilter,
-) -> list[StallFunction]:
-    """Compare the stalls with the whole range, in the first source that has enough samples."""
-    for source in sources:
-        stall_counts = source.during(stalls)
+        stall_counts = merge_counts(map(ring.stack_counts, ranges))
         if sum(stall_counts.values()) >= MIN_SAMPLES:
-            usual_counts = source.counts(replace(time_range, tids=frozenset(stalls)))
+            usual_counts = ring.stack_counts(SampleFilter(start, end, tids=frozenset(stalls)))
             return _compare_profiles(AppStacks(state.table), stall_counts, usual_counts)
     return []
-
-
-def _with_functions(
-    state: RunState, evidence: MeasuredCause, causes: Sequence[Cause], time_range: SampleFilter
-) -> MeasuredCause:
-    """Add what the stack samples say about the periods of a measured cause."""
-    if evidence.activity in _WITHOUT_FUNCTION or evidence.is_garbage_collection:
-        return evidence
-    if evidence.activity is ThreadState.IDLE and not evidence.other_thread:
-        # The timer belongs to a task, of which the thread's stack shows nothing. The stack of
-        # another thread does show why it has not ended the wait yet.
-        return evidence
-    stalls = defaultdict[int, list[Cause]](list)
-    for cause in nlargest(MAX_STALLS_EXAMINED, causes, key=lambda cause: cause.seconds):
-        stalls[cause.thread].append(cause)
-    runtime_ring = state.upstream_samples if evidence.hops else state.runtime_samples
-    is_wait = evidence.activity is not ThreadState.ON_CPU
-    sources = [_Source(runtime_ring, frozenset([WALL_CLOCK]), is_for_waits=is_wait)]
-    if evidence.activity is ThreadState.IDLE:
-        return replace(evidence, function=_idle_function(state, sources[0].during(stalls)))
-    if evidence.activity is ThreadState.ON_CPU:
-        perf_ring = state.upstream_samples if evidence.hops else state.ring
-        perf = _Source(perf_ring, frozenset(filter(is_cpu_time, perf_ring.events)))
-        sources = [_Source(runtime_ring, frozenset([ON_CPU])), *sources, perf]
-        evidence = _with_native_work(state, evidence, perf.during(stalls))
-    if evidence.unnamed_runtime:
-        return evidence
-    rows = _functions_during(state, sources, stalls, time_range)
-    function = dominant_function([row.function for row in rows])
-    if function is None or code_origin(function.frame) < CodeOrigin.LIBRARY:
-        return evidence
-    return replace(evidence, function=function)
-
-
-def _idle_function(state: RunState, counts: Mapping[int, int]) -> AppFunction | None:
-    """Return the function of the application or of a package in which a thread is idle."""
-    if sum(counts.values()) < MIN_SAMPLES:
-        return None
-    path = hot_paths_for(state.table).find(counts)
-    if path is None or path.is_flat:
-        return None
-    if code_origin(path.end.frame) >= CodeOrigin.ENTRY_POINT or is_package_code(path.end.frame):
-        return path.end
-    return None  # The standard library's `select` or `Queue.get` says nothing by itself.
-
-
-def _with_native_work(
-    state: RunState, evidence: MeasuredCause, counts: Mapping[int, int]
-) -> MeasuredCause:
-    if sum(counts.values()) < MIN_SAMPLES:
-        return evidence
-    profile = Profile.from_counts(state.table, counts)
-    work = recognize(profile)
-    if work is not None and work.share < MIN_SHARE_OF_NATIVE_WORK:
-        work = None
-    interpreter = find_interpreter(profile)
-    return replace(evidence, work=work, unnamed_runtime=interpreter.language if interpreter else "")
 
 
 def _compare_profiles(

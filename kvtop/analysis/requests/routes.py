@@ -3,21 +3,33 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache, cached_property, partial
 
+from kvtop.analysis.requests.attribution import measured_requests
+from kvtop.analysis.requests.stages import Phase, Request
+from kvtop.analysis.requests.table import Reason, RouteTable, Row, tabulate
 from kvtop.events import (
     OTHER_ROUTES,
+    PORT_PREFIX,
+    UNIX_SOCKET,
     RouteStats,
     ServedRequests,
-    Step,
     ThreadState,
-    TimedRequest,
 )
 from kvtop.state.run_state import RunState
 from kvtop.util.histogram import Histogram
 
 ALL_ROUTES = "all requests"
+SLOW_SECONDS = 0.05
+"""A request that takes this long is slow, even if all of them do."""
+MIN_TAIL_SECONDS = 0.02
+"""Scheduling noise on a busy machine delays requests by less than this."""
+MIN_TAIL_TIMES_MEDIAN = 5.0
+"""Queueing in a healthy server makes the p99 a few times the median."""
+MIN_SHARE_OF_MEDIAN = 0.9
+"""If the median itself is slow, requests just below it belong to the same problem."""
 CPU, QUEUED, DISK, WAITING = "CPU", "queued", "disk", "waiting"
 """The categories of `Route.time_shares`. Any other category is the name of an upstream server."""
 _MIN_LONG_POLL_SECONDS = 0.1
@@ -28,7 +40,7 @@ _MIN_LONG_POLL_SECONDS = 0.1
 class Route:
     """The requests with one route, command or query. Latencies are in seconds.
 
-    They run from a request's arrival at the socket to the first byte of its response, and are None
+    They run from a request's arrival at the socket to the last byte of its response, and are None
     without requests. A request that is still unanswered counts with its age.
     """
 
@@ -44,10 +56,36 @@ class Route:
     """Requests that had waited for half a second or more at the end of the range."""
     abandoned: int = 0
     """Requests whose connection was closed without a response. They are part of ``count``."""
+    errors: int = 0
+    """Responses with HTTP's 5xx, or an error of SQL or Redis. They are part of ``count``."""
     is_long_poll: bool = False
-    time_shares: tuple[tuple[str, float], ...] = ()
-    """Where its slowest requests spent their time: categories and shares, the largest first."""
     histogram: Histogram = field(default_factory=Histogram, compare=False, repr=False)
+    tabulate: Callable[[], RouteTable] = field(default=RouteTable, compare=False, repr=False)
+
+    @property
+    def is_port(self) -> bool:
+        """Whether it is all requests to a port, because they are encrypted or undecodable."""
+        return self.name.startswith((PORT_PREFIX, UNIX_SOCKET))
+
+    @property
+    def error_share(self) -> float:
+        """The share of the responses that are errors."""
+        return self.errors / self.count if self.count else 0.0
+
+    @cached_property
+    def table(self) -> RouteTable:
+        """Where its time goes, without functions. `FunctionFinder.named` adds those."""
+        return self.tabulate()
+
+    @cached_property
+    def time_shares(self) -> tuple[tuple[str, float], ...]:
+        """Where its slowest requests spent their time: categories and shares, the largest first."""
+        seconds = defaultdict[str, float](float)
+        for row in self.table.rows:
+            for reason in row.reasons:
+                seconds[_category(row, reason)] += reason.times.slowest
+        ordered = sorted(filter(seconds.get, seconds), key=seconds.__getitem__, reverse=True)
+        return tuple((name, seconds[name] / self.table.total.slowest) for name in ordered)
 
 
 @dataclass(frozen=True)
@@ -62,6 +100,17 @@ class Traffic:
     """The ports whose requests cannot be measured, such as "port 8080 (HTTP/2)"."""
     traced_seconds: float
     traced_share: float
+    explain: Callable[[], Sequence[Request]] = field(default=tuple, compare=False, repr=False)
+
+    @property
+    def requests(self) -> Sequence[Request]:
+        """The requests that were observed in detail."""
+        return self.explain()
+
+    @property
+    def slow_seconds(self) -> float:
+        """The latency from which on a request counts as slow."""
+        return _slow_seconds(self.total)
 
     @property
     def has_long_polls(self) -> bool:
@@ -85,28 +134,37 @@ def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None
         for stats in interval.routes:
             is_long_poll = stats.is_long_poll or (stats.name in long_polls and _has_waits(stats))
             grouped[stats.name, is_long_poll].append((interval, stats))
-    explained = defaultdict[str, list[TimedRequest]](list)
-    for trace in state.requests.items:
-        if start <= trace.time <= end:
-            for request in trace.timed:
-                explained[request.name].append(request)
-
-    routes = [
-        _add_up(name, parts, intervals, () if is_long_poll else explained[name], is_long_poll)
-        for (name, is_long_poll), parts in grouped.items()
-    ]
-    routes = [route for route in routes if route.max is not None]
-    routes.sort(key=lambda route: (route.is_long_poll, -route.histogram.total_seconds()))
     ordinary = [part for (_, waits), parts in grouped.items() if not waits for part in parts]
+    total = _add_up(ALL_ROUTES, ordinary, intervals, is_long_poll=False)
+    explain = cache(partial(measured_requests, state, start, end))
+
+    def with_table(route: Route) -> Route:
+        def table() -> RouteTable:
+            own = (each for each in explain() if route is total or each.name == route.name)
+            return tabulate(own, route.histogram, _slow_seconds(total))
+
+        return route if route.is_long_poll else replace(route, tabulate=table)
+
+    routes = [_add_up(name, parts, intervals, waits) for (name, waits), parts in grouped.items()]
+    routes = [with_table(route) for route in routes if route.max is not None]
+    routes.sort(key=lambda route: (route.is_long_poll, -route.histogram.total_seconds()))
     traced_seconds = sum(interval.traced_seconds for interval in intervals)
     seconds = sum(interval.interval for interval in intervals)
     return Traffic(
-        _add_up(ALL_ROUTES, ordinary, intervals, (), is_long_poll=False),
+        with_table(total),
         tuple(routes),
         tuple(sorted({port for interval in intervals for port in interval.multiplexed})),
         traced_seconds,
         traced_share=min(1.0, traced_seconds / seconds) if seconds > 0 else 0.0,
+        explain=explain,
     )
+
+
+def _slow_seconds(total: Route) -> float:
+    median = total.p50 or 0.0
+    if median >= SLOW_SECONDS:
+        return MIN_SHARE_OF_MEDIAN * median
+    return max(MIN_TAIL_SECONDS, MIN_TAIL_TIMES_MEDIAN * median)
 
 
 def _long_poll_routes(intervals: Iterable[ServedRequests]) -> set[str]:
@@ -127,14 +185,15 @@ def _add_up(
     name: str,
     parts: Iterable[tuple[ServedRequests, RouteStats]],
     intervals: Sequence[ServedRequests],
-    explained: Iterable[TimedRequest],
     is_long_poll: bool,
 ) -> Route:
-    histogram, responses, abandoned, unanswered = Histogram(), 0.0, 0, list[float]()
+    histogram, unanswered = Histogram(), list[float]()
+    responses, abandoned, errors = 0.0, 0, 0
     for interval, stats in parts:
         histogram.merge(Histogram.from_buckets(stats.latencies, stats.max_seconds))
         responses += stats.count * interval.scale
         abandoned += stats.abandoned
+        errors += stats.errors
         if interval is intervals[-1]:  # Earlier ones have been answered since, or are listed again.
             unanswered += stats.unanswered_seconds
     count = histogram.count
@@ -150,28 +209,19 @@ def _add_up(
         max=histogram.maximum if histogram.count else None,
         unanswered=len(unanswered),
         abandoned=abandoned,
+        errors=errors,
         is_long_poll=is_long_poll,
-        time_shares=_time_shares(explained),
         histogram=histogram,
     )
 
 
-def _time_shares(requests: Iterable[TimedRequest]) -> tuple[tuple[str, float], ...]:
-    seconds = defaultdict[str, float](float)
-    for request in requests:
-        for step in request.steps:
-            if step.activity is not None and step.seconds > 0:
-                seconds[_category(step)] += step.seconds
-    total = sum(seconds.values())
-    ordered = sorted(seconds, key=seconds.__getitem__, reverse=True)
-    return tuple((category, seconds[category] / total) for category in ordered)
-
-
-def _category(step: Step) -> str:
-    if step.hops:
-        return step.hops[-1].server
-    if step.queued_at or step.activity in (ThreadState.RUNNABLE, ThreadState.CONNECTION):
+def _category(row: Row, reason: Reason) -> str:
+    if row.hops and not reason.is_between_calls:
+        return row.hops[-1].server
+    if row.phase in (Phase.QUEUED, Phase.AWAITING_TURN) or reason.state is ThreadState.RUNNABLE:
         return QUEUED
-    if step.activity is ThreadState.ON_CPU:
+    if row.phase is Phase.BLOCKED:
+        return WAITING
+    if reason.state is ThreadState.ON_CPU:
         return CPU
-    return DISK if step.activity is ThreadState.DISK else WAITING
+    return DISK if reason.state is ThreadState.DISK else WAITING

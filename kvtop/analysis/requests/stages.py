@@ -1,23 +1,96 @@
-"""A request as a sequence of stages, each with the stalls that delayed it.
+"""A request as a sequence of stages, whether the kernel, the program or our cluster timed it.
 
-A write is queued, sent to the leader, synced to disk by a majority, applied and answered. If the
-thread or the network that a stage depends on stalls at that time, that stall is a `Cause`.
+The kernel says for each stage which `Phase` the request was in, and which `Work` it depended on. A
+stage of the cluster has the stalls that delayed it instead, each as a `Cause`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from enum import StrEnum
+from typing import NamedTuple
 
 from kvtop.events import (
+    STEP_NAMES,
+    Hop,
+    KernelState,
     StallKind,
     Step,
+    StepState,
     ThreadState,
     TimedRequest,
 )
 
 QUEUED = "queued"
 """The name of the stage in which a request waits for the same client's previous request."""
+
+
+class Phase(StrEnum):
+    """How a request relates to the work that it depends on. The values appear in JSON output."""
+
+    QUEUED = "queued"
+    """No thread has taken it, or the response to its call."""
+    WORKING = "working"
+    """The thread is its own, in whatever state."""
+    CALLING = "calling"
+    """Another server works on its call."""
+    BETWEEN_CALLS = "between calls"
+    """Its thread briefly computes before it repeats a call, as an ORM does, or waits to do so."""
+    CONNECTING = "connecting"
+    BLOCKED = "blocked"
+    """Its thread waits for another one."""
+    AWAITING_TURN = "awaiting its turn"
+    """Its call is sent only when that of another request has been answered."""
+    SENDING = "sending"
+    """Its thread is between the first byte of the response and the last."""
+    CLIENT = "client"
+    """The client does not take the response."""
+    UNKNOWN = "not attributed"
+
+    @property
+    def is_for_others(self) -> bool:
+        """Whether the work is not the request's own."""
+        return self in (Phase.QUEUED, Phase.BLOCKED, Phase.AWAITING_TURN)
+
+
+class Work(NamedTuple):
+    """What the thread at the end of a request's dependencies did."""
+
+    state: StepState
+    process: str
+    """The name of its process, or the address of a server that was not followed."""
+    pid: int = 0
+    thread: int = 0
+    """Both are 0 for a server that was not followed."""
+    channel: KernelState = KernelState.UNOBSERVED
+    thread_name: str = ""
+    """Empty if it is the request's own thread."""
+    behind: str = ""
+    """The other request that was being served."""
+    hops: tuple[Hop, ...] = ()
+    """The calls of that other request which lead to the thread."""
+
+
+class Owner(NamedTuple):
+    """The thread that has a request. Both fields are 0 while none has."""
+
+    pid: int = 0
+    thread: int = 0
+
+
+NO_OWNER = Owner()
+
+
+class Call(NamedTuple):
+    """A call that was made for a request."""
+
+    hops: tuple[Hop, ...]
+    """The last one is the call, and the others lead to the server that made it."""
+    messages: int = 1
+    """How many pipelined commands or queries it carries."""
+    seconds: float = 0.0
+    response_bytes: int = 0
 
 
 @dataclass(frozen=True)
@@ -57,9 +130,14 @@ class Stage:
     causes: tuple[Cause, ...] = ()
     """They are in order and do not overlap. The time between them is unexplained."""
     thread: int = 0
-    """The TID, if the program reported one."""
-    step: Step | None = None
-    """Set if the kernel measured it."""
+    """The TID of the thread that had the request; 0 if none had, or if that is unknown."""
+    work: Work | None = None
+    """Set if the kernel measured it. Only then do the following fields say anything."""
+    phase: Phase = Phase.WORKING
+    hops: tuple[Hop, ...] = ()
+    """The request's own calls that were in progress, outermost first."""
+    pid: int = 0
+    """The process of ``thread``."""
 
     @property
     def seconds(self) -> float:
@@ -69,7 +147,7 @@ class Stage:
 
 @dataclass(frozen=True)
 class Request:
-    """A completed request. It has at least one stage."""
+    """A request, with at least one stage."""
 
     client: str
     """The label of the process that measured it."""
@@ -80,6 +158,20 @@ class Request:
     usual_seconds: float = 0.0
     """The median latency of requests with this name; 0 if unknown."""
     is_unanswered: bool = False
+    calls: tuple[Call, ...] | None = None
+    """None if they were not counted."""
+    status: str = ""
+    """Such as "200"; empty if unknown."""
+    writes: int = 0
+    """How many the response took; 0 if unknown."""
+    response_bytes: int = 0
+    client_seconds: float = 0.0
+    """The part of its time that is not counted as latency, because the client was slow."""
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether the kernel timed it, and not the program."""
+        return any(stage.work is not None for stage in self.stages)
 
     @property
     def began(self) -> float:
@@ -126,7 +218,7 @@ def total_duration(periods: Iterable[Cause | Stage | Request]) -> float:
 
 
 def from_timed_request(process: str, timed: TimedRequest) -> Request:
-    """Convert a request that the kernel or the program timed, such as an OpenTelemetry trace.
+    """Convert a request that the program timed, such as an OpenTelemetry trace, or kvtop 1.0.
 
     Steps are clipped so that they do not overlap. Gaps between them get the request's own name.
     """
@@ -146,15 +238,61 @@ def from_timed_request(process: str, timed: TimedRequest) -> Request:
     return Request(process, False, tuple(stages), timed.name, usual_seconds, timed.is_unanswered)
 
 
+def measured_stage(
+    phase: Phase, hops: tuple[Hop, ...], work: Work, times: tuple[float, float], owner: Owner
+) -> Stage:
+    """Return a stage that the kernel measured, with the name that a waterfall shows."""
+    name = _stage_name(phase, hops, work)
+    return Stage(name, work.process, *times, (), owner.thread, work, phase, hops, owner.pid)
+
+
+def _stage_name(phase: Phase, hops: tuple[Hop, ...], work: Work) -> str:
+    doing = STEP_NAMES[work.state]
+    match phase:
+        case Phase.CALLING if work.state is ThreadState.UPSTREAM:
+            return hops[-1].request or doing
+        case Phase.CALLING if hops[-1].request:
+            return f"{doing}: {hops[-1].request}"
+        case Phase.QUEUED:
+            return f"queued behind {work.behind}: {doing}" if work.behind else f"queued: {doing}"
+        case Phase.BLOCKED:
+            return f"{work.thread_name or 'another'} thread {doing}"
+        case Phase.AWAITING_TURN:
+            return "waiting for its turn to call"
+        case Phase.SENDING:
+            return f"sending: {doing}"
+        case Phase.CLIENT:
+            return "waiting for the client"
+        case Phase.CONNECTING:
+            return phase.value
+    return doing
+
+
 def _stage_of(step: Step, process: str, began: float, ended: float) -> Stage:
     if step.activity is None:
         return Stage(step.name, process, began, ended, thread=step.thread)
-    name = step.name
-    if step.activity is ThreadState.UPSTREAM and step.hops and step.hops[-1].request:
-        name = step.hops[-1].request
-    if step.other_thread:
-        name = f"{step.other_thread} thread {name}"
+    phase = _phase_of(step)
+    last = step.hops[-1] if step.hops else Hop(process, 0)
+    work = Work(step.activity, last.server, last.pid, step.thread, thread_name=step.other_thread)
+    if phase is Phase.AWAITING_TURN:
+        work = Work(ThreadState.UPSTREAM, step.behind, hops=(Hop(step.behind, 0),))
+    elif phase is Phase.QUEUED and step.queued_at != last.server:
+        return measured_stage(
+            phase, (), work._replace(behind=step.behind, hops=step.hops), (began, ended), NO_OWNER
+        )
+    else:
+        work = work._replace(behind=step.behind)
+    owner = Owner(last.pid, step.thread) if phase is Phase.WORKING else NO_OWNER
+    return measured_stage(phase, step.hops, work, (began, ended), owner)
+
+
+def _phase_of(step: Step) -> Phase:
+    if step.activity is ThreadState.CONNECTION:
+        return Phase.AWAITING_TURN
+    if step.activity is ThreadState.UNOBSERVED:
+        return Phase.UNKNOWN
     if step.queued_at:
-        name = f"queued behind {step.behind}: {name}" if step.behind else f"queued: {name}"
-    server = step.hops[-1].server if step.hops else process
-    return Stage(name, server, began, ended, thread=step.thread, step=step)
+        return Phase.QUEUED
+    if step.other_thread:
+        return Phase.BLOCKED
+    return Phase.CALLING if step.hops else Phase.WORKING

@@ -114,6 +114,10 @@ class ProfileScreen(DismissesOnce, HasKeys, Screen[None]):
     def open_selection(self) -> None:
         """Handle enter: open what is under the cursor."""
 
+    def narrowed(self, name: str) -> ProfileScreen | None:
+        """Return one of the `SCREENS` for only this screen's subject, or None for the usual one."""
+        return None
+
     def back(self) -> None:
         """Handle escape: undo the last step, which by default closes the screen."""
         self.dismiss()

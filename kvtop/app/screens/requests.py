@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+from heapq import nlargest
 from typing import ClassVar
 
 from textual.app import ComposeResult
 from textual.widgets import Static
 from typing_extensions import override
 
+from kvtop.analysis.requests.attribution import measured_requests
 from kvtop.analysis.requests.blocking_thread import functions_during_stalls
-from kvtop.analysis.requests.tail_latency import Explanation
+from kvtop.analysis.requests.stages import Request
+from kvtop.analysis.requests.tail_latency import MAX_REQUESTS, Explanation
 from kvtop.app.screens.base import PaneScreen
-from kvtop.diagnosis.messages.requests import describe_explanation
+from kvtop.diagnosis.messages.requests import describe_explanation, describe_slowest
 from kvtop.diagnosis.model import Diagnosis, Kind
+from kvtop.formats.routes import findings_about
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
 from kvtop.widgets.requests import RequestTable, Waterfall
 from kvtop.widgets.time_labels import time_text
+from kvtop.widgets.tracks import shown_time
 from kvtop.widgets.viewer import RunViewer
 
 _ZOOMED = "zoomed"
@@ -37,11 +42,14 @@ class RequestsScreen(PaneScreen):
 
     viewer: RunViewer
 
-    def __init__(self, viewer: RunViewer) -> None:
+    def __init__(self, viewer: RunViewer, route: str | None = None) -> None:
+        """With a ``route``, only its requests are shown."""
         super().__init__(viewer)
+        self._route = route
+        self._requests: list[Request] = []
         self.explanation = Explanation()
         self._summary = Static(markup=False)
-        self.waterfall = Waterfall(self.state, id="waterfall")
+        self.waterfall = Waterfall(viewer)
         self.pane = self.table = RequestTable(viewer, self.waterfall)
 
     @override
@@ -66,29 +74,40 @@ class RequestsScreen(PaneScreen):
 
     def _show(self) -> None:
         self.explanation = self._diagnosis.requests
+        self._requests = self._slowest()
         self._summary.update(self._text())
-        self.table.show(list(self.explanation.requests), time_text(self.state, self.viewer.scope))
-        if self.has_class(_ZOOMED) and not self.explanation.requests:
+        self.table.show(self._requests, time_text(self.state, self.viewer.scope))
+        if self.has_class(_ZOOMED) and not self._requests:
             self.open_selection()  # Back to the table, because the waterfall is about to go.
-        self.waterfall.display = bool(self.explanation.requests)
+        self.waterfall.display = bool(self._requests)
         self.show_hints()
+
+    def _slowest(self) -> list[Request]:
+        if self._route is None:
+            return list(self.explanation.requests)
+        # The slowest of all routes need not include any of this one.
+        measured = measured_requests(self.state, *shown_time(self.viewer))
+        own = (request for request in measured if request.name == self._route)
+        return nlargest(MAX_REQUESTS, own, key=lambda request: request.seconds)
 
     @override
     def footer_label(self, key: Key) -> str:
-        if key.key == "enter" and not self.explanation.requests:
+        if key.key == "enter" and not self._requests:
             return ""
         return super().footer_label(key)
 
     def _text(self) -> str:
-        if not self.explanation.requests:
-            findings = self._diagnosis.findings
-            return findings[0].text if findings else self._diagnosis.pending
+        findings = self._diagnosis.findings
+        if not self._requests:
+            return findings[0].text if findings and not self._route else self._diagnosis.pending
+        if self._requests[0].is_measured:
+            about = findings_about(self._route, findings)
+            return about[0].headline if about else describe_slowest(self._requests[0])
         start, end = self.viewer.scope.bounds(self.state.perf.last_time)
         headline = describe_explanation(self.explanation).headline
         if self.explanation.evidence is None or start is None or end is None:
             return headline
         # Prefer the dashboard's wording, which changes only when the cause does.
-        findings = self._diagnosis.findings
         texts = (finding.detail for finding in findings if finding.kind is Kind.REQUESTS)
         text = next(texts, headline)
         ran = functions_during_stalls(self.state, self.explanation, start, end)

@@ -10,7 +10,8 @@ from math import inf
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import listed_symbols
 from kvtop.analysis.profiles import Measure, profile_of
-from kvtop.analysis.requests.routes import measure_traffic
+from kvtop.analysis.requests.functions import FunctionFinder
+from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.analysis.run_metrics import client_totals
 from kvtop.analysis.wall_time.rows import breakdown_rows
 from kvtop.cli.headless.missing_samples import reason_for_no_samples
@@ -23,17 +24,21 @@ from kvtop.cli.headless.model import (
     RequestSummary,
     RunOutcome,
     RunReport,
+    TableOfRoute,
 )
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.events import REQUEST_TRACER, Health, pid_on_host
-from kvtop.formats.routes import route_row, total_row
+from kvtop.formats.route_table import route_title, shown_table
+from kvtop.formats.routes import main_routes, route_row, total_row
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope
 from kvtop.session.base import Session
 from kvtop.state.run_state import RunState
 
 _MAX_FUNCTIONS = 100
+_MAX_TABLES = 3
+_MAX_TABLE_ROWS = 6
 
 
 def make_report(session: Session, window: float, diagnosis: Diagnosis | None = None) -> RunReport:
@@ -58,7 +63,7 @@ def make_report(session: Session, window: float, diagnosis: Diagnosis | None = N
             replace(usage, pid=pid_on_host(usage.pid)) for usage in state.processes.usage.values()
         ],
         stress=None if state.serves_requests else state.throughput.last,
-        requests=_requests(state, start=session.measured_until - window),
+        requests=_requests(state, diagnosis, start=session.measured_until - window),
         counters=[
             reading
             for label in state.counters.labels
@@ -104,16 +109,30 @@ def _percentile_range(median: float | None, worst: float | None) -> PercentileRa
     return None if median is None else PercentileRange(median, worst)
 
 
-def _requests(state: RunState, start: float) -> RequestSummary | None:
+def _requests(state: RunState, diagnosis: Diagnosis, start: float) -> RequestSummary | None:
     """Return a server's requests since a time, or why they are unknown; None without a server."""
     traffic = measure_traffic(state, start, inf) if state.serves_requests else None
     if traffic is not None:
-        routes = [route_row(route) for route in traffic.routes]
-        return RequestSummary(total_row(traffic), routes, traffic.multiplexed, traffic.traced_share)
+        functions = FunctionFinder(state, SampleFilter(max(start, state.info.started)))
+        return RequestSummary(
+            total_row(traffic),
+            [route_row(route) for route in traffic.routes],
+            traffic.multiplexed,
+            traffic.traced_share,
+            tables=[
+                _table_of(route, functions)
+                for route in main_routes(traffic, diagnosis.findings, _MAX_TABLES)
+            ],
+        )
     status = state.health(REQUEST_TRACER)
     if status.health is not Health.UNAVAILABLE:
         return None
     return RequestSummary(not_measured=status.reason)
+
+
+def _table_of(route: Route, functions: FunctionFinder) -> TableOfRoute:
+    table = functions.named(route.table)
+    return TableOfRoute(route.name, route_title(route, table), shown_table(table, _MAX_TABLE_ROWS))
 
 
 def _profile(session: Session, window: float) -> ProfileSummary:

@@ -13,10 +13,17 @@ from typing import Any
 from kvtop import __version__
 from kvtop.analysis.command.parts import InChildren, InFunction, RunAccount, RunPart
 from kvtop.analysis.wall_time.rows import BreakdownRow
-from kvtop.cli.headless.model import ProfileSummary, RequestSummary, RunOutcome, RunReport
+from kvtop.cli.headless.model import (
+    ProfileSummary,
+    RequestSummary,
+    RunOutcome,
+    RunReport,
+    TableOfRoute,
+)
 from kvtop.diagnosis.messages.command import part_name
 from kvtop.diagnosis.model import Finding
 from kvtop.events import CommandExit, PipelineStats, StressStats, ThreadState
+from kvtop.formats.route_table import TableLine
 from kvtop.formats.routes import RouteRow
 from kvtop.formats.schemas import REPORT, finding_keys, source_location
 
@@ -130,6 +137,7 @@ def _requests(requests: RequestSummary, is_full: bool) -> dict[str, Any]:
         "not_measurable": requests.not_measurable,
         "traced_share": requests.traced_share,
         "not_measured": requests.not_measured,
+        "tables": [_route_table(route) for route in requests.tables],
     }
     if is_full:
         content["routes"] = [_route(route) for route in requests.routes]
@@ -138,6 +146,26 @@ def _requests(requests: RequestSummary, is_full: bool) -> dict[str, Any]:
 
 def _route(row: RouteRow) -> dict[str, Any]:
     return asdict(row) | {"time_shares": dict(row.time_shares)}
+
+
+def _route_table(route: TableOfRoute) -> dict[str, Any]:
+    table = route.table
+    return {
+        "route": route.name,
+        **table.total.times._asdict(),
+        "calls": table.total.calls,
+        "slowest_share": table.slowest_share,
+        "examined": table.observed_requests,
+        "rows": [
+            _table_line(row)
+            | {"phase": row.phase, "calls": row.calls, "parts": list(map(_table_line, row.parts))}
+            for row in table.rows
+        ],
+    }
+
+
+def _table_line(line: TableLine) -> dict[str, Any]:
+    return {"text": line.title, **line.times._asdict(), **source_location(line.function)}
 
 
 def _profile(profile: ProfileSummary, is_full: bool) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from kvtop.events import (
     ProcessUsage,
     StressStats,
 )
+from kvtop.formats.route_table import ShownTable
 from kvtop.formats.routes import RouteRow
 from kvtop.session.recorder import SavedRecording
 from kvtop.state.run_state import RunInfo
@@ -58,6 +59,15 @@ class ProfileSummary:
 
 
 @dataclass(frozen=True, slots=True)
+class TableOfRoute:
+    """Where the time of one of the main routes goes."""
+
+    name: str
+    title: str
+    table: ShownTable
+
+
+@dataclass(frozen=True, slots=True)
 class RequestSummary:
     """A server's requests, or why they are unknown."""
 
@@ -67,6 +77,7 @@ class RequestSummary:
     """The ports whose requests are multiplexed."""
     traced_share: float | None = None
     not_measured: str | None = None
+    tables: Sequence[TableOfRoute] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from kvtop.diagnosis.messages.command import part_headline
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding, Kind
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
 from kvtop.events import CommandExit, Health, HostStatus, NodeStatus, StressStats, ThreadState
-from kvtop.formats.routes import NOT_MEASURABLE, RouteRow, method_text, shares_text
+from kvtop.formats.routes import NOT_MEASURABLE, RouteRow, errors_text, method_text, shares_text
 from kvtop.profile.labels import shorten
 from kvtop.report.blocks import (
     Block,
@@ -31,6 +31,7 @@ from kvtop.report.blocks import (
     text_columns,
 )
 from kvtop.report.sections.command import run_time_blocks
+from kvtop.report.sections.requests import route_table_block
 from kvtop.report.text import MAX_WIDTH, write_text
 from kvtop.util.formatting import (
     MISSING,
@@ -175,19 +176,30 @@ def _requests(requests: RequestSummary) -> Iterator[Block]:
         return
     if total.rate is not None:
         rate, p50, p99, longest = _route_numbers(total)
-        parts = f"{rate} req/s  p50 {p50}  p99 {p99}  max {longest}", total.remark
+        errors = f"errors {errors_text(total.error_share)}" if total.errors else ""
+        parts = f"{rate} req/s  p50 {p50}  p99 {p99}  max {longest}", errors, total.remark
         method = method_text(requests.traced_share)
         yield Text(f"requests: {'  '.join(filter(None, parts))}  ({method})")
     for port in requests.not_measurable:
         yield Text(f"requests on {port} are {NOT_MEASURABLE}")
-    yield _route_table(requests.routes)
+    yield _route_list(requests.routes)
+    for route in requests.tables:
+        yield route_table_block(safe_text(route.title, _MAX_ROUTE_LENGTH), route.table)
 
 
-def _route_table(routes: Sequence[RouteRow]) -> Table:
-    rows = [[*_route_numbers(route), _route_text(route)] for route in routes[:_MAX_ROUTE_ROWS]]
+def _route_list(routes: Sequence[RouteRow]) -> Table:
+    has_errors = any(route.errors for route in routes)
+    rows = [
+        [
+            *_route_numbers(route),
+            errors_text(route.error_share) if has_errors else "",
+            _route_text(route),
+        ]
+        for route in routes[:_MAX_ROUTE_ROWS]
+    ]
     if omitted := routes[_MAX_ROUTE_ROWS:]:
-        rows.append(["", "", "", "", f"and {len(omitted):,} more"])
-    columns = number_columns("Req/s", "p50", "p99", "Max")
+        rows.append(["", "", "", "", "", f"and {len(omitted):,} more"])
+    columns = number_columns("Req/s", "p50", "p99", "Max", "Errors" if has_errors else "")
     return Table(columns + text_columns("Endpoint [where slow requests spend time]"), rows)
 
 

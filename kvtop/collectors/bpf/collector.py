@@ -29,7 +29,7 @@ _T = TypeVar("_T")
 
 
 class BpfCollector(StatusReporter):
-    """Emits `ThreadObservations`, `ServedRequests` and `RequestTrace` once a second.
+    """Emits `ThreadObservations`, `ServedRequests` and `RequestObservations` once a second.
 
     Its status is about requests only. Without BPF, threads are still sampled.
     """
@@ -114,7 +114,7 @@ class BpfCollector(StatusReporter):
             session.measures_requests = True
             self._report(emit, Health.STARTING, "No request has arrived yet.")
         if self._is_long_run:
-            session.threads.reduce_overhead()
+            session.reduce_overhead()
         seconds = await self._call(lambda: session.begin_interval(self._pids))
         self.settled.set()
         await asyncio.sleep(seconds)
@@ -148,8 +148,8 @@ class BpfCollector(StatusReporter):
         elif stats.routes or stats.multiplexed:
             self._report(emit, Health.OK)
         emit(stats)
-        if result.trace is not None:
-            emit(result.trace)
+        if result.observations is not None:
+            emit(result.observations)
         if result.upstream_pids:
             self._profile_upstreams(result.upstream_pids)
 

@@ -10,6 +10,9 @@
 #define MAX_PID_NAMESPACE_DEPTH 4
 // In place of a hop: the process is not traced, but its children are, and what it executes.
 #define LAUNCHER 255
+// A probability of 1.
+#define CERTAIN (1 << 20)
+#define RING_BYTES (1 << 23)
 
 // Each thread's time is cut into slices twice: coarsely for the timeline, which is recorded, and
 // finely for the few requests that are explained.
@@ -23,6 +26,7 @@ enum record_type {
 	RECORD_FORK,
 	RECORD_EXEC,
 	RECORD_EXIT,
+	RECORD_FRAMES,
 };
 
 // Written by user space, once per reading.
@@ -32,6 +36,8 @@ struct settings {
 	// An exchange of this duration or longer is always reported. The first value is for the
 	// requests of the user's targets, the second for calls and for the servers that they reach.
 	u64 keep_ns[2];
+	// The chance that a request is reported with all of its calls, out of CERTAIN.
+	u64 sampled_chance;
 	// 0 turns fine slices off.
 	u64 min_fine_slice_ns;
 	// The inode of kvtop's PID namespace, or 0 for the initial one.
@@ -67,7 +73,7 @@ MAP(watched, HASH, 4096, u32, u32);
 
 struct {
 	__uint(type, BPF_MAP_TYPE_RINGBUF);
-	__uint(max_entries, 1 << 23);
+	__uint(max_entries, RING_BYTES);
 } records SEC(".maps");
 
 static __always_inline void *only_entry(void *map)

@@ -2,18 +2,24 @@
 //
 // Times the exchanges on the stream sockets of watched processes (docs/internals/requests.md).
 //
-// The program knows no protocol. An exchange begins with data in one direction, and ends with the
-// first data in the other. On an accepted socket that is a request which the process serves; on a
-// connected socket it is a call to another server.
+// An exchange is a message in one direction, and the response in the other. On an accepted socket
+// that is a request which the process serves; on a connected socket it is a call to another server.
+// It is over when the next one begins or the socket is closed. User space decodes the protocols.
+//
+// HTTP/2 has many exchanges at once. Its frames are reported instead, and user space pairs them.
 //
 // `struct exchange` is mirrored in ../requests/records.py.
 
 #pragma once
 
 #include "common.h"
+#include "cursor.h"
+#include "frames.h"
 #include "scheduler.h"
 
 #define MSGHDR_IOV_OFFSET 16
+// Of one readv() or writev(), as far as they are examined.
+#define MAX_BUFFERS 8
 
 // A FastCGI request has its URI after a few hundred bytes of other parameters.
 #define MAX_HEAD_BYTES 512
@@ -28,6 +34,30 @@
 #define MIN_STREAM_NS 500000000
 // A connection that closes sooner after its last message was saying goodbye (COM_QUIT).
 #define MIN_ABANDONED_NS 100000000
+// Enough for the status line and the first headers of an HTTP response.
+#define MAX_RESPONSE_HEAD_BYTES 384
+// The last bytes of a message tell whether it is complete.
+#define TAIL_BYTES 8
+// Unless the protocol says otherwise, data after a pause of this length is not part of a response.
+#define MIN_PAUSE_NS 250000000
+// With this much unsent data from earlier writes, the server is ahead of its client.
+#define MIN_BACKLOG_BYTES 16384
+// A response is forgotten once nothing has been added to it for this long.
+#define MAX_QUIET_NS 15000000000
+#define MAX_LISTED_EXCHANGES 2048
+// MySQL's COM_STMT_CLOSE, without the statement's ID. It gets no response.
+#define STATEMENT_CLOSE_BYTES 9
+#define STATEMENT_CLOSE_PREFIX 0x1900000005
+// A goroutine's descriptor starts with the bounds of its stack, which is at most this large.
+#define MAX_GOROUTINE_STACK_BYTES (1 << 30)
+// While the ring buffer holds this much, only quiet connections report their frames. From twice as
+// much on none does, so that HTTP/2 cannot displace other records.
+#define CROWDED_RING_BYTES (RING_BYTES / 4)
+// About ten requests.
+#define QUIET_FRAME_BYTES_PER_SECOND 8192
+#define SECOND_NS 1000000000
+// 2^64 divided by the golden ratio, which spreads similar numbers evenly.
+#define HASH_FACTOR 0x9e3779b97f4a7c15
 
 enum exchange_flag {
 	// The two sides did not take turns, so the times may belong to different requests.
@@ -36,25 +66,86 @@ enum exchange_flag {
 	ABANDONED = 2,
 	// The client kept sending, so it may not be waiting for a response.
 	STREAM = 4,
+	// It is, or belongs to, a request that is reported with all of its calls.
+	SAMPLED = 8,
+	// More of it may follow. It is then reported again.
+	OPEN = 16,
+	// The client has sent more than the process has read.
+	UNREAD = 32,
+	// It stands for a connection that speaks HTTP/2, and is never reported itself.
+	FRAMED = 64,
+	// The others are for `struct frames`.
+	FROM_CLIENT = 128,
+	IS_CALL = 256,
+	// The client has not taken the earlier writes.
+	BACKLOG = 512,
+	CLOSED = 1024,
+	// Frames were missed, or were too many. The connection is back to ordinary exchanges.
+	LOST = 2048,
+	// The data begins with the rest of a payload.
+	CONTINUES_PAYLOAD = 4096,
+	// A call has been made for one of the connection's requests.
+	HAS_CALLS = 8192,
+	// Like FRAMED, for a connection to Redis that several requests share (pipelines.h).
+	PIPELINED = 16384,
+};
+
+// One direction of an exchange.
+struct message {
+	u64 bytes;
+	// The number of reads or writes.
+	u32 parts;
+	u32 head_bytes;
+	// Its last TAIL_BYTES, in the order of memory. Those that are unknown are 0.
+	u64 tail;
+};
+
+struct framing {
+	struct frame_position reads, writes;
+	// How much has been reported since the beginning of a second.
+	u64 second_began, reported_bytes;
 };
 
 struct exchange {
 	u32 type, pid;
 	u32 first_tid, last_tid;
+	// The time of its first read or write serves as its ID. `parent` is the request that a call is
+	// for. `previous` is the call whose response the thread had read last, when it sent this call or
+	// the response to this request.
+	u64 id, parent, previous;
 	// Equal for a call and for the request that it is at the other end.
 	u64 message_id;
-	u64 began;
-	// When the process read the request, or the response to its call.
-	u64 read;
-	u64 ended;
-	u64 keep_ns;
 	u64 inode;
-	u32 fd, bytes;
+	// For the first call on a TCP connection: when connecting began and ended.
+	u64 connecting, connected;
+	// When the first and the last part of a request arrived, or of a call were sent.
+	u64 began, completed;
+	// When the process began to read the request, or the response to its call.
+	u64 read;
+	// The first byte of the response, the last one before a pause, and the very last one.
+	u64 responded, paused, ended;
+	// The time between writes in which the client had not taken the earlier ones.
+	u64 client_ns;
+	// For a request: when a call was last sent for it.
+	u64 last_call;
+	// The ID of the exchange before it on the connection, or 0 if that is unknown.
+	u64 preceding;
+	// The size and the tail of the response at the time of `paused`.
+	u64 paused_bytes, paused_tail;
+	// It is reported if its random `draw` is below `chance`. Calls have the draw of their request.
+	u32 draw, chance;
+	u32 listed_parts;
 	u16 family, port;  // of the server
-	u8 hop, flags;
-	u16 head_bytes;
+	u32 hop, flags;
 	u8 address[16];  // of the server, for calls
+	struct message request, response;
+	union {
+		char response_head[MAX_HEADER_BYTES + MAX_RESPONSE_HEAD_BYTES];
+		struct framing framing;  // if it is FRAMED
+	};
 	char head[MAX_HEADER_BYTES + MAX_HEAD_BYTES];
+	// The socket of `parent`. It is a kernel address, and is not reported.
+	u64 parent_socket;
 };
 
 struct connection {
@@ -62,15 +153,30 @@ struct connection {
 	// When the oldest unread data arrived, and for TCP its sequence number.
 	u64 arrived;
 	u32 arrived_seq;
-	u32 next_flags;
-	u64 last_write;
+	// These are kept for the first call.
+	u64 connecting, connected;
+	struct errand connector;
+	// When it last failed as FRAMED or PIPELINED. The next attempt is made a second later.
+	u64 lost;
+	// Whether a call was sent while that of another request had no response.
+	bool is_shared;
 };
 
-// From the message ID of a call in flight to the hop of whoever reads it.
-MAP(calls, LRU_HASH, 8192, u64, u32);
+// What the server that reads a call inherits.
+struct inheritance {
+	u32 hop, draw, flags;
+};
+
+struct goroutine {
+	u64 pid, address;
+};
+
+// From the message ID of a call in flight.
+MAP(calls, LRU_HASH, 8192, u64, struct inheritance);
 // These two are keyed by the address of the socket.
 MAP(connections, LRU_HASH, 65536, u64, struct connection);
-MAP(pending, LRU_HASH, 8192, u64, struct exchange);
+MAP(latest, LRU_HASH, 8192, u64, struct exchange);
+MAP(goroutines, LRU_HASH, 16384, struct goroutine, struct errand);
 // An exchange is too large for the stack.
 MAP(scratch, PERCPU_ARRAY, 1, u32, struct exchange);
 
@@ -89,6 +195,10 @@ static __always_inline struct connection *get_connection(struct sock *sk, bool c
 struct transfer {
 	struct sock *sk;
 	struct pt_regs *registers;
+	// Null unless the thread is traced.
+	struct thread *thread;
+	// Its address is 0 in other languages than Go.
+	struct goroutine goroutine;
 	u64 now;
 	// For a read, when the data reached the socket. Otherwise, or if that is unknown, `now`.
 	u64 arrived;
@@ -109,53 +219,96 @@ static __always_inline u64 message_id(struct transfer *transfer)
 	return end - transfer->bytes;
 }
 
-// Returns where the transferred data starts in user memory, and limits `bytes` to that buffer.
-static __always_inline void *user_buffer(struct pt_regs *registers, u64 *bytes)
+// Finds the transferred data in user memory: in one buffer, or in a vector of them, or in neither.
+static __always_inline void find_data(struct transfer *transfer, struct buffer *only,
+				      struct buffer *vector)
 {
+	struct pt_regs *registers = transfer->registers;
 	void *argument = (void *)BPF_CORE_READ(registers, si);
-	struct {
-		void *base;
-		u64 length;
-	} first = {};
 
 	switch (BPF_CORE_READ(registers, orig_ax)) {
 	case __NR_read:
 	case __NR_write:
 	case __NR_recvfrom:
 	case __NR_sendto:
-		return argument;
+		*only = (struct buffer){argument, transfer->bytes};
+		return;
 	case __NR_recvmsg:
 	case __NR_sendmsg:
-		bpf_probe_read_user(&argument, sizeof(argument), argument + MSGHDR_IOV_OFFSET);
-		__attribute__((fallthrough));
+		bpf_probe_read_user(vector, sizeof(*vector), argument + MSGHDR_IOV_OFFSET);
+		return;
 	case __NR_readv:
 	case __NR_writev:
-		bpf_probe_read_user(&first, sizeof(first), argument);
-		if (*bytes > first.length)
-			*bytes = first.length;
-		return first.base;
+		*vector = (struct buffer){argument, BPF_CORE_READ(registers, dx)};
 	}
-	return 0;
 }
 
-static __always_inline void append_head(struct exchange *exchange, struct transfer *transfer)
+// ``data`` must be zeroed.
+static __always_inline void begin_cursor(struct data_cursor *data, struct transfer *transfer)
 {
-	u64 offset = exchange->head_bytes, bytes = transfer->bytes;
+	find_data(transfer, &data->buffer, &data->vector);
+	data->bytes_left = transfer->bytes;
+	if (!data->vector.length)
+		data->buffer.length = transfer->bytes;  // With sendfile(), it can only be skipped.
+}
 
-	if (offset > MAX_HEADER_BYTES)
-		return;
-	void *buffer = user_buffer(transfer->registers, &bytes);
-	if (!buffer)
-		return;
+// Of several buffers, `first` may have only a part of the data, and `last` is empty unless it has
+// the end.
+static __noinline void find_buffers(struct transfer *transfer, struct buffer *first,
+				    struct buffer *last)
+{
+	struct buffer vector = {};
+	u64 remaining = transfer->bytes;
+
+	find_data(transfer, first, &vector);
+	*last = *first;
+	for (u64 index = 0; index < MAX_BUFFERS && index < vector.length; index++) {
+		struct buffer part = {};
+
+		bpf_probe_read_user(&part, sizeof(part), vector.base + index * sizeof(part));
+		if (part.length > remaining)
+			part.length = remaining;
+		if (index == 0)
+			*first = part;
+		remaining -= part.length;
+		if (!remaining) {
+			*last = part;
+			return;
+		}
+	}
+}
+
+// Counts a transfer, and keeps its data if that is the beginning or the end of the message.
+static __always_inline void add_part(struct message *message, char *head, u64 max_bytes,
+				     struct transfer *transfer)
+{
+	struct buffer first = {}, last = {};
+	u64 offset = message->head_bytes;
+	bool is_head_contiguous = message->bytes == offset;
+
+	find_buffers(transfer, &first, &last);
+	message->bytes += transfer->bytes;
+	message->parts++;
+	u64 bytes = last.length < TAIL_BYTES ? last.length : TAIL_BYTES, tail = 0;
 	// The barriers keep the bounds checks where the verifier can see them.
+	barrier_var(bytes);
+	if (bytes && bytes <= TAIL_BYTES) {
+		bpf_probe_read_user(&tail, bytes, last.base + last.length - bytes);
+		tail <<= 8 * (TAIL_BYTES - bytes);
+		if (bytes == transfer->bytes && bytes < TAIL_BYTES)
+			tail |= message->tail >> 8 * bytes;
+	}
+	message->tail = tail;
+
+	bytes = first.length;
 	barrier_var(offset);
 	barrier_var(bytes);
-	if (offset > MAX_HEADER_BYTES)
+	if (!is_head_contiguous || !first.base || offset > MAX_HEADER_BYTES)
 		return;
-	if (bytes > MAX_HEAD_BYTES)
-		bytes = MAX_HEAD_BYTES;
-	if (bpf_probe_read_user(exchange->head + offset, bytes, buffer) == 0)
-		exchange->head_bytes = offset + bytes;
+	if (bytes > max_bytes)
+		bytes = max_bytes;
+	if (bpf_probe_read_user(head + offset, bytes, first.base) == 0)
+		message->head_bytes = offset + bytes;
 }
 
 static __always_inline void describe_server(struct exchange *exchange, struct transfer *transfer)
@@ -173,87 +326,441 @@ static __always_inline void describe_server(struct exchange *exchange, struct tr
 	exchange->port = read_peer(sk, transfer->family, exchange->address);
 }
 
-static __always_inline void begin_exchange(struct transfer *transfer, struct connection *connection,
-					   struct settings *config)
+// ---- Owners of calls ---------------------------------------------------------------------------
+
+// Go keeps the current goroutine in r14. Anything else there fails the test of the stack's bounds.
+static __always_inline u64 current_goroutine(struct thread *thread, struct pt_regs *registers)
 {
-	struct exchange *exchange = only_entry(&scratch);
-	struct pt_regs *registers = transfer->registers;
-	struct sock *sk = transfer->sk;
+	struct {
+		u64 low, high;
+	} stack = {};
 
-	if (!exchange)
-		return;
-	exchange->type = transfer->is_server ? RECORD_REQUEST : RECORD_CALL;
-	exchange->pid = transfer->pid;
-	exchange->first_tid = exchange->last_tid = transfer->tid;
-	exchange->message_id = message_id(transfer);
-	exchange->began = transfer->arrived;
-	exchange->read = transfer->now;
-	exchange->ended = exchange->keep_ns = 0;
-	exchange->inode = connection->inode;
-	exchange->fd = BPF_CORE_READ(registers, di);
-	exchange->bytes = transfer->bytes;
-	exchange->hop = transfer->hop;
-	exchange->flags = connection->next_flags;
-	exchange->head_bytes = 0;
-	connection->next_flags = 0;
-
-	u32 next_hop = transfer->hop + 1;
-	if (!transfer->is_server && next_hop <= config->max_hops)
-		bpf_map_update_elem(&calls, &exchange->message_id, &next_hop, BPF_ANY);
-	describe_server(exchange, transfer);
-	append_head(exchange, transfer);
-	bpf_map_update_elem(&pending, &sk, exchange, BPF_ANY);
+	if (!thread || thread->lacks_goroutines)
+		return 0;
+	u64 address = BPF_CORE_READ(registers, r14), pointer = BPF_CORE_READ(registers, sp);
+	bpf_probe_read_user(&stack, sizeof(stack), (void *)address);
+	if (stack.low <= pointer && pointer < stack.high &&
+	    stack.high - stack.low <= MAX_GOROUTINE_STACK_BYTES)
+		return address;
+	thread->lacks_goroutines = 1;
+	return 0;
 }
 
-static __always_inline void continue_exchange(struct exchange *exchange, struct transfer *transfer)
+// A goroutine that never reads, like the writer of an HTTP client, runs right after the one that it
+// works for, on the same thread.
+static __always_inline struct errand current_errand(struct transfer *transfer)
 {
-	bool is_new_message = transfer->is_read && transfer->arrived < transfer->now &&
-			      transfer->arrived > exchange->read + MESSAGE_GAP_NS;
+	struct errand *errand = 0;
 
-	if (is_new_message && exchange->bytes < MAX_SMALL_REQUEST_BYTES)
-		exchange->flags |= OUT_OF_TURN;
-	if (is_new_message && transfer->arrived > exchange->read + MIN_STREAM_NS)
-		exchange->flags |= STREAM;
-	// Only if no part is missing from the head so far.
-	if (exchange->bytes == exchange->head_bytes)
-		append_head(exchange, transfer);
-	exchange->bytes += transfer->bytes;
+	if (transfer->goroutine.address)
+		errand = bpf_map_lookup_elem(&goroutines, &transfer->goroutine);
+	if (!errand && transfer->thread)
+		errand = &transfer->thread->errand;
+	return errand ? *errand : (struct errand){};
+}
+
+static __always_inline void take_errand(struct transfer *transfer, struct errand errand)
+{
+	if (transfer->thread)
+		transfer->thread->errand = errand;
+	if (transfer->goroutine.address)
+		bpf_map_update_elem(&goroutines, &transfer->goroutine, &errand, BPF_ANY);
+}
+
+static __always_inline struct exchange *request_of(struct errand *errand)
+{
+	struct exchange *request = errand->request ? bpf_map_lookup_elem(&latest, &errand->socket) : 0;
+
+	if (!request || request->id == errand->request)
+		return request;
+	return request->flags & FRAMED && request->id < errand->request ? request : 0;
+}
+
+// The streams of a connection share one `request`, so each has its draw from its ID.
+static __always_inline struct inheritance sampling_of(struct exchange *request, u64 id,
+						      struct settings *config)
+{
+	if (!(request->flags & FRAMED))
+		return (struct inheritance){.draw = request->draw, .flags = request->flags & SAMPLED};
+	u32 draw = (id * HASH_FACTOR >> 32) % CERTAIN;
+	return (struct inheritance){.draw = draw, .flags = draw < config->sampled_chance ? SAMPLED : 0};
+}
+
+static __always_inline struct errand errand_after(struct exchange *call)
+{
+	return (struct errand){call->parent_socket, call->parent, call->id};
+}
+
+// An event loop may read several responses before it acts on the first. A request that has not
+// acted on the response from this connection is then the one that uses it again.
+static __always_inline bool keeps_connection(struct exchange *before, struct transfer *transfer)
+{
+	struct errand errand = errand_after(before);
+
+	if (!transfer->thread || transfer->goroutine.address || before->last_tid != transfer->tid)
+		return 0;
+	if (before->read < transfer->thread->last_blocked)
+		return 0;
+	struct exchange *request = request_of(&errand);
+	return request && !request->responded && request->last_call < before->read;
+}
+
+// ``before`` is the previous call on the connection, or null.
+static __always_inline void assign_call(struct exchange *call, struct exchange *before,
+					struct connection *connection, struct transfer *transfer,
+					struct settings *config)
+{
+	struct errand errand = current_errand(transfer);
+
+	if (connection->connecting) {
+		call->connecting = connection->connecting;
+		call->connected = connection->connected;
+		connection->connecting = 0;
+		// Go may connect in a goroutine of its own.
+		if (connection->connector.request || !errand.request)
+			errand = connection->connector;
+	} else if (before && before->parent != errand.request && keeps_connection(before, transfer)) {
+		errand = errand_after(before);
+	}
+	call->previous = errand.call;
+	struct exchange *request = request_of(&errand);
+	if (!request)
+		return;
+	request->last_call = transfer->now;
+	call->parent = errand.request;
+	call->parent_socket = errand.socket;
+	struct inheritance sampling = sampling_of(request, errand.request, config);
+	call->draw = sampling.draw;
+	call->flags = sampling.flags;
+}
+
+// Lets the server of a FRAMED or PIPELINED connection be followed. One entry is enough for that.
+static __always_inline void announce_call(struct exchange *shared, u64 id, u32 draw, u32 flags)
+{
+	struct settings *config = only_entry(&settings);
+	struct inheritance next = {shared->hop + 1, draw, flags & SAMPLED};
+
+	if (!config || next.hop > config->max_hops)
+		return;
+	bpf_map_delete_elem(&calls, &shared->message_id);
+	shared->message_id = id;
+	bpf_map_update_elem(&calls, &id, &next, BPF_ANY);
+}
+
+// ---- HTTP/2 ------------------------------------------------------------------------------------
+
+static __always_inline bool has_backlog(struct transfer *transfer)
+{
+	struct tcp_sock *tcp = (void *)transfer->sk;
+
+	if (transfer->family == AF_UNIX)
+		return 0;
+	u32 unsent = BPF_CORE_READ(tcp, write_seq) - BPF_CORE_READ(tcp, snd_nxt);
+	return (int)(unsent - transfer->bytes) >= MIN_BACKLOG_BYTES;
+}
+
+// Starts an empty record about a FRAMED connection.
+static __always_inline struct frame_scan *begin_scan(struct exchange *framed, u32 flags, u64 now)
+{
+	struct frame_scan *scan = only_entry(&frame_scans);
+
+	if (!scan)
+		return 0;
+	__builtin_memset(scan, 0, __builtin_offsetof(struct frame_scan, record.data));
+	scan->record.type = RECORD_FRAMES;
+	scan->record.pid = framed->pid;
+	scan->record.flags = flags | (framed->type == RECORD_CALL ? IS_CALL : 0);
+	scan->record.epoch = framed->id;
+	scan->record.inode = framed->inode;
+	scan->record.time = now;
+	scan->record.hop = framed->hop;
+	scan->record.family = framed->family;
+	scan->record.port = framed->port;
+	__builtin_memcpy(scan->record.address, framed->address, sizeof(framed->address));
+	return scan;
+}
+
+// Reports that a FRAMED connection is OPEN, CLOSED or LOST.
+static __noinline void report_framing(struct exchange *framed, u32 state)
+{
+	struct frame_scan *scan = begin_scan(framed, state, bpf_ktime_get_ns());
+
+	if (scan)
+		emit(&scan->record, __builtin_offsetof(struct frames, data));
+}
+
+static __always_inline bool has_room_for_frames(struct framing *framing, u64 now)
+{
+	u64 used = bpf_ringbuf_query(&records, BPF_RB_AVAIL_DATA);
+
+	if (now > framing->second_began + SECOND_NS) {
+		framing->second_began = now;
+		framing->reported_bytes = 0;
+	}
+	bool is_quiet = framing->reported_bytes < QUIET_FRAME_BYTES_PER_SECOND;
+	return used < (is_quiet ? 2 * CROWDED_RING_BYTES : CROWDED_RING_BYTES);
+}
+
+// Gives the streams that a write begins their owner, as `assign_call` does.
+static __always_inline void assign_streams(struct frame_scan *scan, struct transfer *transfer,
+					   struct settings *config)
+{
+	scan->errand = current_errand(transfer);
+	scan->record.previous = scan->errand.call;
+	if (transfer->is_server) {
+		scan->record.flags |= has_backlog(transfer) ? BACKLOG : 0;
+		return;
+	}
+	struct exchange *request = request_of(&scan->errand);
+	if (!request)
+		return;
+	struct inheritance sampling = sampling_of(request, scan->errand.request, config);
+	request->last_call = transfer->now;
+	scan->record.parent = scan->errand.request;
+	scan->record.draw = sampling.draw;
+	scan->record.flags |= sampling.flags;
+}
+
+static __always_inline struct frame_position *position_of(struct exchange *framed,
+							  struct transfer *transfer)
+{
+	return transfer->is_read ? &framed->framing.reads : &framed->framing.writes;
+}
+
+static __noinline bool prepare_frames(struct exchange *framed, struct transfer *transfer,
+				      struct settings *config)
+{
+	struct frame_position *position = position_of(framed, transfer);
+	u32 direction = transfer->is_read == transfer->is_server ? FROM_CLIENT : 0;
+	struct frame_scan *scan = begin_scan(framed, direction, transfer->now);
+
+	if (!scan || !has_room_for_frames(&framed->framing, transfer->now))
+		return 0;
+	struct frames *record = &scan->record;
+	record->tid = transfer->tid;
+	record->arrived = transfer->arrived;
+	record->message_id = message_id(transfer);
+	// A read that reaches a FIN advances the sequence number by one more than its bytes.
+	if (transfer->family != AF_UNIX && position->has_begun &&
+	    (u32)record->message_id - position->next_seq > 1)
+		return 0;
+	position->has_begun = 1;
+	position->next_seq = record->message_id + transfer->bytes;
+
+	scan->position = *position;
+	begin_cursor(&scan->data, transfer);
+	scan->socket = (u64)transfer->sk;
+	scan->is_read = transfer->is_read;
+	scan->is_server = transfer->is_server;
+	if (!transfer->is_read)
+		assign_streams(scan, transfer, config);
+	return 1;
+}
+
+static __noinline bool emit_frames(struct exchange *framed, struct transfer *transfer)
+{
+	struct frame_position *position = position_of(framed, transfer);
+	struct frame_scan *scan = only_entry(&frame_scans);
+
+	if (!scan)
+		return 0;
+	struct frames *record = &scan->record;
+	if (scan->has_new_errand)
+		take_errand(transfer, scan->errand);
+	if (scan->has_headers && !transfer->is_server)
+		announce_call(framed, record->message_id, record->draw, record->flags);
+
+	if (transfer->family != AF_UNIX)
+		record->message_id -= bytes_into_frame(position);
+	if (is_in_payload(position) && keeps_payload(position->header[3]))
+		record->flags |= CONTINUES_PAYLOAD;
+	if (framed->last_call)
+		record->flags |= HAS_CALLS;
+	*position = scan->position;
+	if (!record->size)
+		return 1;
+	u64 size = __builtin_offsetof(struct frames, data) + (u64)record->size;
+	framed->framing.reported_bytes += size;
+	barrier_var(size);
+	return size <= sizeof(*record) &&
+	       bpf_ringbuf_output(&records, record, size, BPF_RB_NO_WAKEUP) == 0;
+}
+
+// Reports the frames of a read or a write. Returns false if it has missed any. The parts do not
+// call each other, because older kernels allow 512 bytes of stack for a whole chain of calls.
+static __always_inline bool report_frames(struct exchange *framed, struct transfer *transfer,
+					  struct settings *config)
+{
+	return prepare_frames(framed, transfer, config) && scan_frames() && emit_frames(framed, transfer);
+}
+
+
+// ---- Exchanges ---------------------------------------------------------------------------------
+
+// These are in pipelines.h. The first returns false if it cannot follow the connection any further.
+static bool advance_pipeline(struct exchange *shared, struct transfer *transfer);
+static void list_commands(struct exchange *shared, u64 socket);
+
+// Returns FRAMED or PIPELINED if a connection has several exchanges at once, and they can be paired.
+static __always_inline u32 multiplexing_of(struct exchange *exchange, struct connection *connection)
+{
+	if (exchange->request.head_bytes < FRAME_HEADER_BYTES ||
+	    exchange->id < connection->lost + SECOND_NS)
+		return 0;
+	if (connection->is_shared && exchange->head[0] == '*')
+		return PIPELINED;
+	return starts_with_frame((u8 *)exchange->head) ? FRAMED : 0;
 }
 
 // The chance of being reported is proportional to the duration: all slow exchanges are reported,
-// and a sample of the others.
-static __always_inline void report_exchange(struct exchange *exchange, struct settings *config)
+// and a sample of the others. So are the sampled requests with their calls.
+static __noinline void report_exchange(struct exchange *exchange, struct settings *config)
 {
-	u64 keep_ns = config->keep_ns[exchange->type == RECORD_CALL || exchange->hop > 0];
-	u64 size = __builtin_offsetof(struct exchange, head) + exchange->head_bytes;
+	bool is_front = exchange->type == RECORD_REQUEST && exchange->hop == 0;
+	u64 keep_ns = config->keep_ns[is_front ? 0 : 1];
+	u64 ns = (exchange->ended ?: bpf_ktime_get_ns()) - exchange->began;
+	u64 size = __builtin_offsetof(struct exchange, head) + exchange->request.head_bytes;
+	u64 chance = ns < keep_ns ? ns * CERTAIN / keep_ns : CERTAIN;
+	bool involves_call = !is_front || exchange->last_call;
 
-	if (exchange->ended - exchange->began <= bpf_get_prandom_u32() % (keep_ns + 1))
+	if (involves_call && chance < config->sampled_chance)
+		chance = config->sampled_chance;
+	if (exchange->draw >= chance && !(involves_call && exchange->flags & SAMPLED))
 		return;
-	exchange->keep_ns = keep_ns;
+	exchange->chance = chance;
 	barrier_var(size);
-	if (size <= sizeof(*exchange))
+	if (size <= __builtin_offsetof(struct exchange, parent_socket))
 		emit(exchange, size);
 }
 
-static __always_inline void end_exchange(struct exchange *exchange, struct transfer *transfer,
-					 struct settings *config)
+static __always_inline void end_multiplexing(struct exchange *shared, u32 state)
 {
+	if (shared->type == RECORD_CALL)
+		bpf_map_delete_elem(&calls, &shared->message_id);
+	if (shared->flags & FRAMED)
+		report_framing(shared, state);
+}
+
+// Reports an exchange to which nothing more can be added.
+static __always_inline void close_exchange(struct exchange *exchange, struct settings *config)
+{
+	exchange->flags &= ~(OPEN | UNREAD);
+	if (exchange->flags & (FRAMED | PIPELINED))
+		end_multiplexing(exchange, CLOSED);
+	else if (exchange->responded && exchange->id >= config->exchanges_since)
+		report_exchange(exchange, config);
+}
+
+// Returns whether the connection has turned out to be FRAMED or PIPELINED.
+static __always_inline bool begin_exchange(struct transfer *transfer, struct exchange *before,
+					   struct connection *connection, struct settings *config)
+{
+	struct exchange *exchange = only_entry(&scratch);
 	struct sock *sk = transfer->sk;
 
-	exchange->last_tid = transfer->tid;
-	// On loopback, a response can arrive before the call that sent the request has returned.
-	exchange->ended = transfer->arrived > exchange->began ? transfer->arrived : transfer->now;
+	if (!exchange)
+		return 0;
+	__builtin_memset(exchange, 0, __builtin_offsetof(struct exchange, response_head));
+	exchange->parent_socket = 0;
+	exchange->type = transfer->is_server ? RECORD_REQUEST : RECORD_CALL;
+	exchange->pid = transfer->pid;
+	exchange->first_tid = exchange->last_tid = transfer->tid;
+	exchange->id = exchange->read = transfer->now;
+	exchange->message_id = message_id(transfer);
+	exchange->began = exchange->completed = transfer->arrived;
+	exchange->inode = connection->inode;
+	exchange->preceding = before ? before->id : 0;
+	exchange->hop = transfer->hop;
+	exchange->draw = bpf_get_prandom_u32() % CERTAIN;
+	exchange->flags = exchange->draw < config->sampled_chance ? SAMPLED : 0;
+
+	if (!transfer->is_server) {
+		assign_call(exchange, before, connection, transfer, config);
+		struct inheritance next = {transfer->hop + 1, exchange->draw, exchange->flags};
+		if (next.hop <= config->max_hops)
+			bpf_map_update_elem(&calls, &exchange->message_id, &next, BPF_ANY);
+	} else {
+		struct inheritance *caller =
+			transfer->hop ? bpf_map_lookup_elem(&calls, &exchange->message_id) : 0;
+
+		if (caller) {
+			exchange->draw = caller->draw;
+			exchange->flags = caller->flags;
+		}
+		take_errand(transfer, (struct errand){(u64)sk, exchange->id});
+	}
+	describe_server(exchange, transfer);
+	add_part(&exchange->request, exchange->head, MAX_HEAD_BYTES, transfer);
+	u32 multiplexing = multiplexing_of(exchange, connection);
+	if (multiplexing) {
+		exchange->flags = multiplexing;
+		exchange->framing = (struct framing){};
+	}
+	bpf_map_update_elem(&latest, &sk, exchange, BPF_ANY);
+	return multiplexing;
+}
+
+static __always_inline void continue_request(struct exchange *exchange, struct transfer *transfer,
+					     struct connection *connection)
+{
+	bool has_arrival = transfer->is_read && transfer->arrived < transfer->now;
+	bool is_new_message = has_arrival && transfer->arrived > exchange->read + MESSAGE_GAP_NS;
+
+	if (is_new_message && exchange->request.bytes < MAX_SMALL_REQUEST_BYTES)
+		exchange->flags |= OUT_OF_TURN;
+	if (is_new_message && transfer->arrived > exchange->read + MIN_STREAM_NS)
+		exchange->flags |= STREAM;
+	if (!transfer->is_read && exchange->parent) {
+		u64 owner = current_errand(transfer).request;
+
+		if (owner && owner != exchange->parent &&
+		    exchange->request.bytes < MAX_SMALL_REQUEST_BYTES) {
+			exchange->flags |= OUT_OF_TURN;
+			connection->is_shared = 1;
+		}
+	}
+	if (has_arrival || !transfer->is_read)
+		exchange->completed = transfer->arrived;
+	if (transfer->is_read)
+		take_errand(transfer, (struct errand){(u64)transfer->sk, exchange->id});
+	add_part(&exchange->request, exchange->head, MAX_HEAD_BYTES, transfer);
+}
+
+static __always_inline void begin_response(struct exchange *exchange, struct transfer *transfer,
+					   u64 time)
+{
+	exchange->responded = exchange->ended = time;
 	if (!transfer->is_server) {
 		exchange->read = transfer->now;
 		bpf_map_delete_elem(&calls, &exchange->message_id);
-	} else if (exchange->hop == 0) {
-		struct counters *counts = only_entry(&counters);
-
-		if (counts)
-			counts->responses++;
+		return;
 	}
-	report_exchange(exchange, config);
-	bpf_map_delete_elem(&pending, &sk);
+	exchange->previous = current_errand(transfer).call;
+	struct counters *counts = only_entry(&counters);
+	if (counts && exchange->hop == 0)
+		counts->responses++;
+}
+
+static __always_inline void continue_response(struct exchange *exchange, struct transfer *transfer)
+{
+	// On loopback, a response can arrive before the call that sent the request has returned.
+	u64 earliest = exchange->ended ?: exchange->began;
+	u64 time = transfer->arrived > earliest ? transfer->arrived : transfer->now;
+
+	if (!exchange->responded) {
+		begin_response(exchange, transfer, time);
+	} else if (transfer->is_server && has_backlog(transfer)) {
+		exchange->client_ns += time - exchange->ended;
+	} else if (!exchange->paused && time - exchange->ended >= MIN_PAUSE_NS) {
+		exchange->paused = exchange->ended;
+		exchange->paused_bytes = exchange->response.bytes;
+		exchange->paused_tail = exchange->response.tail;
+	}
+	exchange->ended = time;
+	exchange->last_tid = transfer->tid;
+	if (transfer->is_read)
+		take_errand(transfer, errand_after(exchange));
+	add_part(&exchange->response, exchange->response_head, MAX_RESPONSE_HEAD_BYTES, transfer);
 }
 
 static __always_inline u64 take_arrival(struct transfer *transfer, struct connection *connection,
@@ -274,11 +781,12 @@ static __always_inline u64 take_arrival(struct transfer *transfer, struct connec
 static __always_inline u32 *follow_call(struct transfer *transfer)
 {
 	u64 id = message_id(transfer);
-	u32 *hop = bpf_map_lookup_elem(&calls, &id);
+	struct inheritance *caller = bpf_map_lookup_elem(&calls, &id);
 
-	if (hop && transfer->pid)
-		bpf_map_update_elem(&watched, &transfer->pid, hop, BPF_NOEXIST);
-	return transfer->pid ? hop : 0;
+	if (!caller || !transfer->pid)
+		return 0;
+	bpf_map_update_elem(&watched, &transfer->pid, &caller->hop, BPF_NOEXIST);
+	return &caller->hop;
 }
 
 // Returns false unless the socket belongs to a server or to its client. That excludes socketpair().
@@ -296,46 +804,76 @@ static __always_inline bool identify_socket(struct transfer *transfer)
 	return is_accepted(BPF_CORE_READ((struct unix_sock *)sk, peer), AF_UNIX);
 }
 
+// Returns 0 once the socket is closed.
+static __always_inline u64 inode_of(struct sock *sk)
+{
+	return BPF_CORE_READ(sk, sk_socket, file, f_inode, i_ino);
+}
+
+// Otherwise the next query would seem to have begun with this message, and for the same request.
+static __always_inline bool expects_no_response(struct exchange *exchange)
+{
+	return exchange->request.bytes == STATEMENT_CLOSE_BYTES &&
+	       (*(u64 *)exchange->head & 0xffffffffff) == STATEMENT_CLOSE_PREFIX;
+}
+
+// Returns whether the connection has turned out to be FRAMED or PIPELINED.
+static __always_inline bool take_turn(struct exchange *exchange, struct transfer *transfer,
+				      struct connection *connection, struct settings *config)
+{
+	if (transfer->is_read != transfer->is_server) {
+		if (exchange)
+			continue_response(exchange, transfer);
+		return 0;
+	}
+	if (exchange && !exchange->responded && !expects_no_response(exchange)) {
+		continue_request(exchange, transfer, connection);
+		return 0;
+	}
+	if (exchange)
+		close_exchange(exchange, config);
+	return begin_exchange(transfer, exchange, connection, config);
+}
+
 static __always_inline void advance_exchange(struct transfer *transfer, struct settings *config)
 {
 	struct sock *sk = transfer->sk;
-	struct socket *socket = BPF_CORE_READ(sk, sk_socket);
 
-	if (BPF_CORE_READ(socket, type) != SOCK_STREAM)
+	if (BPF_CORE_READ(sk, sk_socket, type) != SOCK_STREAM)
 		return;
 	struct connection *connection = get_connection(sk, 1);
 	if (!connection)
 		return;
-	u64 inode = BPF_CORE_READ(socket, file, f_inode, i_ino);
+	u64 inode = inode_of(sk);
 	if (connection->inode != inode) {  // A new socket has the address of a closed one.
 		connection->inode = inode;
-		connection->next_flags = connection->last_write = 0;
+		connection->connecting = connection->lost = connection->is_shared = 0;
 	}
 	transfer->now = bpf_ktime_get_ns();
 	transfer->arrived = transfer->now;
 	if (transfer->is_read)
 		transfer->arrived = take_arrival(transfer, connection, config);
 
-	struct exchange *exchange = bpf_map_lookup_elem(&pending, &sk);
-	if (exchange && (exchange->inode != inode || exchange->read < config->exchanges_since)) {
-		bpf_map_delete_elem(&pending, &sk);
+	struct exchange *exchange = bpf_map_lookup_elem(&latest, &sk);
+	if (exchange && (exchange->inode != inode || exchange->id < config->exchanges_since)) {
+		close_exchange(exchange, config);
+		bpf_map_delete_elem(&latest, &sk);
 		exchange = 0;
 	}
-	bool is_request_data = transfer->is_read == transfer->is_server;
-	if (is_request_data) {
-		if (exchange)
-			continue_exchange(exchange, transfer);
-		else
-			begin_exchange(transfer, connection, config);
-		return;
+	if (!exchange || !(exchange->flags & (FRAMED | PIPELINED))) {
+		if (!take_turn(exchange, transfer, connection, config))
+			return;
+		exchange = bpf_map_lookup_elem(&latest, &sk);
 	}
-	if (exchange)
-		end_exchange(exchange, transfer, config);
-	else if (connection->last_write > config->exchanges_since &&
-		 transfer->now - connection->last_write > MESSAGE_GAP_NS)
-		connection->next_flags |= OUT_OF_TURN;
-	if (transfer->is_server)
-		connection->last_write = transfer->now;
+	if (!exchange)
+		return;
+	bool is_followed = exchange->flags & FRAMED ? report_frames(exchange, transfer, config) :
+						      advance_pipeline(exchange, transfer);
+	if (!is_followed) {
+		connection->lost = transfer->now;
+		end_multiplexing(exchange, LOST);
+		bpf_map_delete_elem(&latest, &sk);
+	}
 }
 
 static __always_inline void on_transfer(struct sock *sk, u32 bytes, bool is_read,
@@ -364,7 +902,10 @@ static __always_inline void on_transfer(struct sock *sk, u32 bytes, bool is_read
 	if (!thread && transfer.hop)
 		thread = start_tracing(task, config);
 	transfer.tid = thread ? thread->tid : tid_of(task, config);
+	transfer.thread = thread;
 	transfer.registers = user_registers(task);
+	transfer.goroutine.pid = transfer.pid;
+	transfer.goroutine.address = current_goroutine(thread, transfer.registers);
 	advance_exchange(&transfer, config);
 }
 
@@ -482,24 +1023,113 @@ int syscall_exit(struct bpf_raw_tracepoint_args *context)
 	return 0;
 }
 
+// ---- Opening and closing -----------------------------------------------------------------------
+
+// An event loop sends the first call later, when it may be working on another request.
+static __always_inline void begin_connecting(struct sock *sk, struct settings *config)
+{
+	struct task_struct *task = bpf_get_current_task_btf();
+	struct transfer transfer = {.thread = traced_thread(task, config)};
+
+	if (!transfer.thread)
+		return;
+	struct connection *connection = get_connection(sk, 1);
+	if (!connection)
+		return;
+	transfer.goroutine.pid = transfer.thread->pid;
+	transfer.goroutine.address = current_goroutine(transfer.thread, user_registers(task));
+	connection->inode = inode_of(sk);
+	connection->connecting = connection->connected = bpf_ktime_get_ns();
+	connection->connector = current_errand(&transfer);
+}
+
+static __always_inline void close_socket(struct sock *sk, struct settings *config)
+{
+	struct exchange *exchange = bpf_map_lookup_elem(&latest, &sk);
+	u64 now = bpf_ktime_get_ns();
+
+	if (!exchange)
+		return;
+	if (!exchange->responded && now - exchange->completed >= MIN_ABANDONED_NS) {
+		exchange->responded = exchange->ended = now;
+		exchange->flags |= ABANDONED;
+	}
+	close_exchange(exchange, config);
+	bpf_map_delete_elem(&latest, &sk);
+}
+
 // A client that shuts down only its own direction (CLOSE_WAIT) may still get a response.
 SEC("raw_tp/inet_sock_set_state")
 int state_changed(struct bpf_raw_tracepoint_args *context)
 {
 	struct sock *sk = (void *)context->args[0];
 	struct settings *config = enter_hook();
-	int state = context->args[2];
+	int before = context->args[1], state = context->args[2];
 
-	if (!config || (state != TCP_FIN_WAIT1 && state != TCP_LAST_ACK && state != TCP_CLOSE))
+	if (!config)
 		return 0;
-	struct exchange *exchange = bpf_map_lookup_elem(&pending, &sk);
-	if (!exchange)
+	if (state == TCP_SYN_SENT) {
+		begin_connecting(sk, config);
+	} else if (before == TCP_SYN_SENT) {
+		struct connection *connection = get_connection(sk, 0);
+
+		if (connection)
+			connection->connected = bpf_ktime_get_ns();
+	} else if (state == TCP_FIN_WAIT1 || state == TCP_LAST_ACK || state == TCP_CLOSE) {
+		close_socket(sk, config);
+	}
+	return 0;
+}
+
+// ---- Listing -----------------------------------------------------------------------------------
+
+struct listing {
+	u64 now;
+	int left;
+};
+
+static long list_exchange(void *map, u64 *socket, struct exchange *exchange, struct listing *listing)
+{
+	struct settings *config = only_entry(&settings);
+
+	if (!config)
+		return 1;
+	struct sock *sk = (void *)*socket;
+	// No hook sees a Unix socket being closed.
+	bool is_closed = inode_of(sk) != exchange->inode;
+	bool is_forgotten = exchange->responded && exchange->ended + MAX_QUIET_NS < listing->now;
+	if (is_closed || is_forgotten || exchange->id < config->exchanges_since) {
+		close_exchange(exchange, config);
+		bpf_map_delete_elem(map, socket);
 		return 0;
-	exchange->ended = bpf_ktime_get_ns();
-	exchange->flags |= ABANDONED;
-	if (exchange->read >= config->exchanges_since &&
-	    exchange->ended - exchange->began >= MIN_ABANDONED_NS)
-		report_exchange(exchange, config);
-	bpf_map_delete_elem(&pending, &sk);
+	}
+	if (exchange->flags & FRAMED) {
+		report_framing(exchange, OPEN);
+		return 0;
+	}
+	if (exchange->flags & PIPELINED) {
+		list_commands(exchange, *socket);
+		return 0;
+	}
+	if (exchange->responded && exchange->listed_parts == exchange->response.parts)
+		return 0;
+	if (!exchange->responded && listing->left-- <= 0)
+		return 0;
+	exchange->listed_parts = exchange->response.parts;
+	exchange->flags = (exchange->flags & ~UNREAD) | OPEN;
+	if (BPF_CORE_READ(sk, sk_receive_queue.qlen))
+		exchange->flags |= UNREAD;
+	report_exchange(exchange, config);
+	return 0;
+}
+
+// User space runs this at each reading. It reports the exchanges that have no response yet,
+// those whose response has grown since the last time, and the connections that are still FRAMED.
+SEC("raw_tp")
+int list_exchanges(void *context)
+{
+	struct listing listing = {bpf_ktime_get_ns(), MAX_LISTED_EXCHANGES};
+
+	bpf_for_each_map_elem(&latest, list_exchange, &listing, 0);
 	return 0;
 }

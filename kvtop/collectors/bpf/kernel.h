@@ -19,7 +19,7 @@ typedef _Bool bool;
 // The kernel's fields that are read. libbpf finds their offsets when it loads the program (CO-RE).
 #pragma clang attribute push(__attribute__((preserve_access_index)), apply_to = record)
 struct pt_regs {
-	unsigned long di, si, dx, r10, orig_ax;
+	unsigned long di, si, dx, r10, r14, sp, orig_ax;
 };
 struct sock_common {
 	u32 skc_daddr;
@@ -43,7 +43,7 @@ struct inet_connection_sock {
 	} icsk_ack;
 };
 struct tcp_sock {
-	u32 rcv_nxt, copied_seq, write_seq, lsndtime, data_segs_out;
+	u32 rcv_nxt, snd_nxt, copied_seq, write_seq, lsndtime, data_segs_out;
 };
 struct sockaddr_un {
 	char sun_path[108];
@@ -146,7 +146,7 @@ struct bpf_iter__task {
 
 enum { AF_UNIX = 1, AF_INET = 2, AF_INET6 = 10 };
 enum { SOCK_STREAM = 1, MSG_PEEK = 2, S_IFMT = 0170000, S_IFSOCK = 0140000 };
-enum { TCP_FIN_WAIT1 = 4, TCP_CLOSE = 7, TCP_LAST_ACK = 9 };
+enum { TCP_ESTABLISHED = 1, TCP_SYN_SENT = 2, TCP_FIN_WAIT1 = 4, TCP_CLOSE = 7, TCP_LAST_ACK = 9 };
 enum { TASK_INTERRUPTIBLE = 1, TASK_UNINTERRUPTIBLE = 2, TASK_STOPPED_OR_TRACED = 4 | 8 };
 enum { SOCK_DGRAM = 2, SOCK_BINDADDR_LOCK = 4, SOCK_BINDPORT_LOCK = 8 };
 enum { TASK_DEAD = 0x80, PF_EXITING = 4, PF_KTHREAD = 0x200000, SIGNAL_GROUP_EXIT = 4 };

@@ -11,24 +11,29 @@ SECONDS_PER_HOOK_CALL = 0.3e-6
 """The mean cost, including the tracepoint (python -m benchmarks.request_tracing)."""
 MAX_CPU_SHARE_OF_HOOKS = 0.01
 """This applies to the busiest CPU. Every process pays for the hooks, watched or not."""
+MAX_CPU_SHARE_OF_FRAMES = 0.1
+"""Of kvtop, for HTTP/2, whose frames cannot be sampled. A pause would lose the names of routes."""
 MIN_TRACED_SHARE = 0.1
 MIN_TRACED_TIME_PER_LATENCY = 10
 """A pause loses the requests in progress. Those must be a small part of the slow ones."""
 _SHARE_ABOVE_P99 = 0.01
 EXCHANGES_PER_SECOND = 600
 """The limit for each kind. Over a few seconds it gives a p50 to within 3%, and all slow ones."""
+SAMPLED_EXCHANGES_PER_SECOND = 1000
+"""The limit for the calls of the requests that are reported in full, and for their other ends."""
 SLICES_PER_SECOND = 3000
 MIN_SLICE_SECONDS, MAX_SLICE_SECONDS = 0.001, 0.064
 _MIN_KEEP_SECONDS, _MAX_KEEP_SECONDS = 20e-6, 2.0
 _KEEP_STEP = 1.5
 
 
-def traced_share(hook_calls_per_second: float) -> float:
+def traced_share(hook_calls_per_second: float, cpu_share_of_frames: float = 0.0) -> float:
     """Return the share of the time (0..1) in which the hooks may be attached."""
-    cost = hook_calls_per_second * SECONDS_PER_HOOK_CALL
-    if cost <= MAX_CPU_SHARE_OF_HOOKS:
-        return 1.0
-    return max(MIN_TRACED_SHARE, MAX_CPU_SHARE_OF_HOOKS / cost)
+    times_over_budget = max(
+        hook_calls_per_second * SECONDS_PER_HOOK_CALL / MAX_CPU_SHARE_OF_HOOKS,
+        cpu_share_of_frames / MAX_CPU_SHARE_OF_FRAMES,
+    )
+    return max(MIN_TRACED_SHARE, 1 / max(1.0, times_over_budget))
 
 
 def min_traced_seconds(requests: Sequence[Exchange]) -> float:
@@ -52,6 +57,10 @@ def adjust_sampling(settings: Settings, reading: Reading, scale: float) -> None:
     others = [exchange for exchange in reading.exchanges if not is_front_request(exchange)]
     settings.keep_requests = _keep_seconds(front, scale)
     settings.keep_others = _keep_seconds(others, scale)
+    others_per_second = sum(exchange.weight for exchange in others) * scale
+    settings.sampled_share = SAMPLED_EXCHANGES_PER_SECOND / max(
+        SAMPLED_EXCHANGES_PER_SECOND, others_per_second
+    )
     slices_per_second = len(reading.slices) * scale
     if slices_per_second > SLICES_PER_SECOND:
         settings.min_fine_slice = min(MAX_SLICE_SECONDS, 2 * settings.min_fine_slice)

@@ -52,6 +52,14 @@ struct slice {
 	struct sum sums[MAX_SUMS];
 };
 
+// What a thread or goroutine works on, going by the last message that it read (exchanges.h).
+struct errand {
+	// The request: the address of its socket, and its ID. Both are 0 if there is none.
+	u64 socket, request;
+	// The ID of the call, if that message was a response.
+	u64 call;
+};
+
 struct thread {
 	u32 pid, tid;
 	u64 traced_since;
@@ -60,6 +68,9 @@ struct thread {
 	u64 cpu_ns_when_listed;
 	// Whether it is on the timeline. The threads of followed servers never are.
 	bool is_recorded;
+	bool lacks_goroutines;
+	u64 last_blocked;
+	struct errand errand;
 	struct wait wait;
 	struct slice slices[RESOLUTIONS];
 };
@@ -286,8 +297,10 @@ static __always_inline void leave_cpu(struct thread *thread, struct task_struct 
 				      bool is_preempted, u64 now, struct settings *config)
 {
 	thread->wait = (struct wait){.sleep = SLEEP_PREEMPTED};
-	if (!is_preempted)
+	if (!is_preempted) {
 		describe_wait(&thread->wait, task, 1, config);
+		thread->last_blocked = now;
+	}
 	barrier();
 	thread->slept = now;
 	if (task->__state & TASK_DEAD)

@@ -8,14 +8,18 @@ from collections.abc import Sequence
 from kvtop.collectors.bpf import pacing
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.privacy import Privacy
-from kvtop.collectors.requests.intervals import IntervalAnalyzer, IntervalResult, Period
+from kvtop.collectors.requests.intervals import (
+    SIZE_PER_SECOND_OF_LONG_RUN,
+    IntervalAnalyzer,
+    IntervalResult,
+    Period,
+)
 from kvtop.collectors.scheduler.observer import ThreadObserver
 from kvtop.events import ThreadObservations
 
 INTERVAL_SECONDS = 1.0
 FIRST_INTERVAL_SECONDS = 0.05
 """Until the rates are known, the kernel reports every exchange."""
-_MIN_AGE_TO_VERIFY_SECONDS = 0.1
 _MAX_SECONDS_LOST_BY_PAUSE = 2.5
 """A pause discards what quiet threads have done since their last turn to be listed."""
 
@@ -46,6 +50,11 @@ class TracingSession:
         if launcher:
             tracer.watch_launcher(launcher)
             self._watched = frozenset((launcher,))
+
+    def reduce_overhead(self) -> None:
+        """Report less, for a run of days."""
+        self.threads.reduce_overhead()
+        self._analyzer.size_per_second = SIZE_PER_SECOND_OF_LONG_RUN
 
     def close(self) -> None:
         """Unload the tracer, if there is one."""
@@ -83,14 +92,13 @@ class TracingSession:
         """Return the interval's events, and pause tracing if it would cost too much otherwise."""
         tracer, now = self._tracer, time.monotonic()
         assert tracer is not None
-        reading = tracer.read()
-        unanswered = tracer.open_exchanges(now, _MIN_AGE_TO_VERIFY_SECONDS)
+        reading = tracer.read(is_last=self._traced_share < 1)
         began, traced_seconds = self._began, now - self._began
-        exchanges = filter(pacing.is_front_request, (*reading.exchanges, *unanswered))
+        exchanges = filter(pacing.is_front_request, (*reading.exchanges, *reading.unanswered))
         requests = list(filter(self._analyzer.counts, exchanges))
         hook_calls_per_second = reading.hook_calls / traced_seconds
         self._traced_share = max(
-            pacing.traced_share(hook_calls_per_second),
+            pacing.traced_share(hook_calls_per_second, reading.frames_cpu_seconds / traced_seconds),
             min(1.0, pacing.min_traced_seconds(requests) / INTERVAL_SECONDS),
         )
 
@@ -113,5 +121,5 @@ class TracingSession:
         seconds, self._previous_end = now - (self._previous_end or began), now
         if not tracer.measures_requests:
             return observations, None
-        result = self._analyzer.analyze(reading, unanswered, Period(began, now, seconds))
+        result = self._analyzer.analyze(reading, Period(began, now, seconds))
         return observations, None if was_first else result

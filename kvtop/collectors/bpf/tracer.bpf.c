@@ -4,6 +4,7 @@
 // It needs Linux 5.15 with BTF, on x86-64.
 
 #include "exchanges.h"
+#include "pipelines.h"
 #include "scheduler.h"
 
 // The kernel offers its memory-reading helpers only to programs with a GPL-compatible licence.

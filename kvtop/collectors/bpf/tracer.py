@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import pkgutil
 import platform
 import re
@@ -12,10 +11,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kvtop.collectors.requests import records
-from kvtop.collectors.requests.labels import labeler_within
-from kvtop.collectors.requests.records import NS, Exchange, OpenExchange
+from kvtop.collectors.requests.path_templates import PathTemplates
+from kvtop.collectors.requests.protocols.base import CpuBudget
+from kvtop.collectors.requests.protocols.connections import Connections
+from kvtop.collectors.requests.records import CERTAIN, NS, Exchange
+from kvtop.collectors.requests.responses import Responses
+from kvtop.collectors.requests.streams import RECORD_FRAMES, Sampling, Streams
 from kvtop.collectors.scheduler.records import RECORD_COARSE_SLICE, RECORD_FINE_SLICE, split_listing
-from kvtop.events import UNIX_SOCKET
 from kvtop.linux.libbpf import BpfObject, load_library
 from kvtop.linux.permissions import may_load_bpf, read_permissions
 from kvtop.linux.procfs import INITIAL_PID_NAMESPACE
@@ -27,7 +29,8 @@ MIN_KERNEL = (5, 15)
 MIN_KERNEL_FOR_SOCKET_HOOKS = (6, 3)
 SOCKET_HOOKS = ("data_ready", "received", "sent")
 SYSCALL_HOOKS = ("tcp_segment", "syscall_exit")
-_CLOSE_HOOK = "state_changed"
+_STATE_HOOK = "state_changed"
+_EXCHANGE_LISTING = "list_exchanges"
 _SCHEDULER_HOOKS = ("switched", "waking")
 _LISTING = "list_threads"
 _PERMANENT_HOOKS = ("forked", "executed", "exited", _LISTING)
@@ -35,15 +38,15 @@ MAX_EXCHANGES_PER_READING = 4000
 MAX_SLICES_PER_READING = 20_000
 """Both are several times what `pacing` aims for. They bound kvtop's CPU and memory in a burst."""
 _MAX_RECORDS_PER_READING = 100_000  # more than the ring buffer holds
-_MAX_OPEN_EXCHANGES = 2048
 _MAX_CPU_SECONDS_TO_LABEL = 0.1  # per reading; enough for a thousand ordinary queries
+_MAX_CPU_SECONDS_FOR_FRAMES = 0.25  # per reading; over twice what `pacing` aims for
 _MAX_LISTING_BYTES = 16 << 20  # about 100,000 threads
 _NEVER = 1e10
 """A time in the future, which makes the program distrust all of its state."""
 _LAUNCHER_HOP = 255
-_SETTINGS = struct.Struct("=5Q5Ii8x")
+_SETTINGS = struct.Struct("=6Q5Ii8x")
 _COUNTERS = struct.Struct("=4Q")
-_U32, _U64 = struct.Struct("=I"), struct.Struct("=Q")
+_U32 = struct.Struct("=I")
 _ONLY_KEY = _U32.pack(0)
 
 
@@ -79,6 +82,8 @@ class Settings:
     """A request of the user's targets that takes this long is always reported."""
     keep_others: float = 0.0
     """The same for calls, and for the requests of the servers that they reach."""
+    sampled_share: float = 1.0
+    """The share of the requests that are reported with all of their calls."""
     min_fine_slice: float = 0.001
     """A thread reports its waits for explaining requests at most this often."""
     intervals_per_doubling: int = 100
@@ -106,9 +111,13 @@ class Reading:
     """The exchanges, the fine slices and the counts since the previous reading."""
 
     exchanges: list[Exchange] = field(default_factory=list)
+    """Those that are over, each of them once."""
+    unanswered: list[Exchange] = field(default_factory=list)
     slices: list[bytes] = field(default_factory=list)
     responses: int = 0
     """The exact number that the user's targets have sent."""
+    frames_cpu_seconds: float = 0.0
+    """What kvtop has spent on the frames of HTTP/2."""
     lost_records: int = 0
     hook_calls: int = 0
     """On the CPU that had the most."""
@@ -134,8 +143,14 @@ class Tracer:
         self.since = _NEVER
         """When the measuring of requests last resumed."""
         self._threads_since = _NEVER
-        self._request_hooks = (*used, _CLOSE_HOOK)
+        self._request_hooks = (*used, _STATE_HOOK)
         self._exchanges: list[bytes] = []
+        self._connections = Connections()
+        self._responses = Responses()
+        self._frames: list[bytes] = []
+        self._frames_budget = CpuBudget()
+        self._streams = Streams(self._frames_budget)
+        self._templates = PathTemplates()
         self._reading = Reading()
         self._thread_records = ThreadRecords()
         namespace = Path("/proc/self/ns/pid").stat().st_ino
@@ -144,12 +159,11 @@ class Tracer:
 
         # With --ssh, the object is inside an archive.
         code = pkgutil.get_data(__name__, OBJECT_NAME) or b""
-        without = unused if requests else (*unused, *self._request_hooks)
+        without = unused if requests else (*unused, *self._request_hooks, _EXCHANGE_LISTING)
         self._object = bpf = BpfObject(code, without)
-        self._settings = bpf.map("settings", _U32.size, _SETTINGS.size)
-        self._counters = bpf.map("counters", _U32.size, _COUNTERS.size * bpf.possible_cpus)
-        self._watched = bpf.map("watched", _U32.size, _U32.size)
-        self._pending = bpf.map("pending", _U64.size, records.EXCHANGE_SIZE)
+        self._settings = bpf.map("settings", _SETTINGS.size)
+        self._counters = bpf.map("counters", _COUNTERS.size * bpf.possible_cpus)
+        self._watched = bpf.map("watched", _U32.size)
         try:
             bpf.open_ring("records")
             self.apply_settings()
@@ -183,14 +197,12 @@ class Tracer:
     def apply_settings(self) -> None:
         """Pass `settings` on to the kernel."""
         settings = self.settings
-        times = (
-            self._threads_since,
-            self.since,
-            settings.keep_requests,
-            settings.keep_others,
-            settings.min_fine_slice if self.measures_requests else 0.0,
+        times = self._threads_since, self.since, settings.keep_requests, settings.keep_others
+        sampling = (
+            *(round(seconds / NS) for seconds in times),
+            round(settings.sampled_share * CERTAIN),
+            round(settings.min_fine_slice / NS) if self.measures_requests else 0,
         )
-        nanoseconds = (round(seconds / NS) for seconds in times)
         limits = (
             settings.max_hops,
             settings.turn,
@@ -198,7 +210,7 @@ class Tracer:
             settings.intervals_per_doubling,
             settings.life_events,
         )
-        self._settings.set(_ONLY_KEY, _SETTINGS.pack(*nanoseconds, self._pid_namespace, *limits))
+        self._settings.set(_ONLY_KEY, _SETTINGS.pack(*sampling, self._pid_namespace, *limits))
 
     def resume(self, requests: bool = True) -> None:
         """Start tracing threads, and perhaps requests. Those in progress are never reported."""
@@ -208,6 +220,9 @@ class Tracer:
         # Whatever was measured while the hooks came and went is incomplete.
         self._consume_ring()
         self._exchanges.clear()
+        self._frames.clear()
+        self._streams = Streams(self._frames_budget)
+        self._responses = Responses()
         self._count(Reading())
         self.since = time.monotonic()
         self._threads_since = min(self._threads_since, self.since)
@@ -237,16 +252,37 @@ class Tracer:
                 self._thread_records.listed.append((name, data))
         self._consume_ring()
 
-    def read(self) -> Reading:
-        """Poll, and return what concerns requests and pacing."""
+    def read(self, is_last: bool = False) -> Reading:
+        """Poll, and return what concerns requests and pacing.
+
+        With ``is_last``, responses that might still grow are taken to be over.
+        """
         self._count(self._reading)
+        if self.measures_requests:
+            self._object.run(_EXCHANGE_LISTING)
+        now = time.monotonic()
         self._poll()
         reading, self._reading = self._reading, Reading()
-        exchanges, self._exchanges = self._exchanges, []
-        labeler = labeler_within(_MAX_CPU_SECONDS_TO_LABEL)
-        reading.exchanges = records.decode_exchanges(exchanges, MAX_EXCHANGES_PER_READING, labeler)
+        raw, self._exchanges = self._exchanges, []
+        self._connections.budget.renew(_MAX_CPU_SECONDS_TO_LABEL)
+        exchanges = records.decode_exchanges(raw, now, MAX_EXCHANGES_PER_READING, self._connections)
+        exchanges = self._responses.settle(exchanges, now, is_last)
+        exchanges += self._decode_streams(reading, now)
+        for exchange in self._templates.apply(exchanges):
+            (reading.unanswered if exchange.is_unanswered else reading.exchanges).append(exchange)
         del reading.slices[:-MAX_SLICES_PER_READING]
         return reading
+
+    def _decode_streams(self, reading: Reading, now: float) -> list[Exchange]:
+        """Return the exchanges of HTTP/2, and add them to the counts of a reading."""
+        frames, self._frames, settings = self._frames, [], self.settings
+        sampling = Sampling(settings.keep_requests, settings.keep_others, settings.sampled_share)
+        self._frames_budget.renew(_MAX_CPU_SECONDS_FOR_FRAMES)
+        started = time.thread_time()
+        streams = self._streams.decode(frames, now, sampling)
+        reading.responses += streams.responses
+        reading.frames_cpu_seconds = time.thread_time() - started
+        return streams.exchanges
 
     def take_thread_records(self) -> ThreadRecords:
         """Return what has been polled for the timeline since the previous call."""
@@ -263,6 +299,8 @@ class Tracer:
                 self._reading.slices.append(data)
             elif data[0] <= records.RECORD_CALL:
                 self._exchanges.append(data)
+            elif data[0] == RECORD_FRAMES:
+                self._frames.append(data)
             elif data[0] == RECORD_COARSE_SLICE:
                 self._thread_records.slices.append(data)
             else:
@@ -279,43 +317,3 @@ class Tracer:
             reading.lost_records += lost
             self._reading.skipped_life_events += skipped  # They also count during a pause.
         self._previous_counters = counters
-
-    def open_exchanges(self, now: float, min_age_to_verify: float) -> list[Exchange]:
-        """Return the exchanges that have no response yet.
-
-        No hook sees a Unix socket being closed, so the descriptors of old exchanges are checked.
-        """
-        exchanges = []
-        labeler = labeler_within(_MAX_CPU_SECONDS_TO_LABEL)
-        for key in self._pending.keys(_MAX_OPEN_EXCHANGES):
-            data = self._pending.get(key)
-            if data is None:
-                continue
-            opened = records.decode_open_exchange(data, now, labeler)
-            exchange = opened.exchange
-            if not exchange.is_unanswered or exchange.seconds <= 0:
-                continue
-            is_stale = exchange.began < self.since
-            if not is_stale and exchange.seconds >= min_age_to_verify:
-                try:
-                    is_stale = _is_closed(opened)
-                except PermissionError:
-                    # It stays, so that its response counts. A hook removes closed TCP sockets.
-                    if exchange.endpoint == UNIX_SOCKET:
-                        continue
-            if is_stale:
-                self._pending.delete(key)
-            else:
-                exchanges.append(exchange)
-        return exchanges
-
-
-def _is_closed(opened: OpenExchange) -> bool:
-    """Return whether an exchange's socket is gone. Raises PermissionError if that is unknown."""
-    try:
-        link = os.readlink(f"/proc/{opened.exchange.pid}/fd/{opened.fd}")  # noqa: PTH115 (faster)
-    except PermissionError:
-        raise
-    except OSError:
-        return True
-    return link != f"socket:[{opened.inode}]"

@@ -1,6 +1,5 @@
-"""Measures the requests of any server with the BPF program, and follows slow ones to their cause.
+"""Measures the requests of any server with the BPF program.
 
-`records` decodes exchanges, `labels` names them, and `route_stats` counts them. `attribution`
-divides the time of the slowest among their causes, using the intervals of threads and the
-`exchange_index`. `intervals` ties these together.
+`records` decodes exchanges, and `route_stats` counts them. `excerpts` picks out what was seen of a
+few requests, for `kvtop.analysis.requests` to explain. `intervals` ties these together.
 """

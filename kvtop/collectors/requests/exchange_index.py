@@ -1,17 +1,17 @@
-"""Looks up recent requests and calls by process, thread, time and message ID."""
+"""Looks up recent requests and calls by ID, thread, time and message ID."""
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator
 from itertools import islice
 from operator import attrgetter
 
 from kvtop.collectors.requests.records import Exchange
 
-MAX_SCANNED = 1000
-"""Bounds each query. The kernel reports about this many exchanges of a kind per second."""
+MAX_SCANNED = 2000
+"""Bounds each query. The kernel reports about this many exchanges per second."""
 _ENDED = attrgetter("ended")
 
 
@@ -40,68 +40,55 @@ class _ByKey:
     def ending_from(self, key: Hashable, time: float) -> Iterator[Exchange]:
         group = self._completed.get(key, [])
         first = bisect_left(group, time, key=_ENDED)
-        yield from (group[index] for index in range(first, min(len(group), first + MAX_SCANNED)))
+        yield from group[first : first + MAX_SCANNED]
         yield from self._unanswered.get(key, ())
-
-    def ending_before(self, key: Hashable, time: float) -> Iterator[Exchange]:
-        group = self._completed.get(key, [])
-        return (group[index] for index in reversed(range(bisect_left(group, time, key=_ENDED))))
 
 
 class ExchangeIndex:
     """The exchanges of the last seconds, and those that are in progress."""
 
     def __init__(self) -> None:
-        self._by_process = _ByKey()
+        self._by_id: dict[int, Exchange] = {}
+        self._by_parent = _ByKey()
         self._by_thread = _ByKey()
         self._by_message = _ByKey()
 
     def update(self, exchanges: Iterable[Exchange], forget_before: float) -> None:
         """Add exchanges. The unanswered ones among them replace those of the previous update."""
-        for groups in (self._by_process, self._by_thread, self._by_message):
+        for groups in (self._by_parent, self._by_thread, self._by_message):
             groups.forget(forget_before)
+        self._by_id = {
+            number: exchange
+            for number, exchange in self._by_id.items()
+            if exchange.ended >= forget_before and not exchange.is_unanswered
+        }
         for exchange in exchanges:
-            self._by_process.add((exchange.is_call, exchange.pid), exchange)
-            self._by_thread.add((exchange.is_call, exchange.last_thread), exchange)
+            self._by_id[exchange.id] = exchange
+            self._by_thread.add(exchange.last_thread, exchange)
+            if exchange.parent:
+                self._by_parent.add(exchange.parent, exchange)
             if exchange.hop and not exchange.is_call:
                 self._by_message.add(exchange.message_id, exchange)
+
+    def get(self, number: int) -> Exchange | None:
+        """Return the exchange with an ID."""
+        return self._by_id.get(number)
+
+    def calls_for(self, request: Exchange) -> Iterator[Exchange]:
+        """Yield the calls that the kernel took to be for a request."""
+        return self._by_parent.ending_from(request.id, request.began)
 
     def other_end(self, call: Exchange) -> Exchange | None:
         """Return the request that a call was for the server, if that server is watched."""
         # Unix sockets use one ID for all messages of a connection.
         candidates = islice(self._by_message.ending_from(call.message_id, call.began), 3)
-        return _most_overlapping(candidates, call.began, call.ended)
+        best = max(candidates, key=lambda request: _overlap(request, call), default=None)
+        return best if best is not None and _overlap(best, call) > 0 else None
 
-    def on_thread(self, thread: int, began: float, ended: float, is_call: bool) -> Exchange | None:
-        """Return the call that a thread waited for, or the request that it served, at a time."""
-        candidates = []
-        for exchange in self._by_thread.ending_from((is_call, thread), began):
-            start = exchange.began if is_call else exchange.read
-            if start < ended:
-                candidates.append(exchange)
-            if exchange.ended >= ended:
-                break
-        return _most_overlapping(candidates, began, ended)
-
-    def calls_before(self, pid: int, time: float) -> Iterator[Exchange]:
-        """Yield the calls of a process that were answered before a time, the latest first."""
-        return self._by_process.ending_before((True, pid), time)
-
-    def ending_from(self, pid: int, time: float, is_call: bool) -> Iterator[Exchange]:
-        """Yield the calls or requests of a process that ended at a time or later, in order."""
-        return self._by_process.ending_from((is_call, pid), time)
-
-    def in_flight(self, pid: int, time: float, is_call: bool) -> Sequence[Exchange]:
-        """Return the calls or requests of a process that were in progress at a time."""
-        later = self.ending_from(pid, time, is_call)
-        return [exchange for exchange in later if exchange.began <= time]
+    def on_thread(self, thread: int, began: float, ended: float) -> Iterator[Exchange]:
+        """Yield the requests that a thread answered and the calls that it read, during a range."""
+        return (each for each in self._by_thread.ending_from(thread, began) if each.began < ended)
 
 
-def overlap(exchange: Exchange, began: float, ended: float) -> float:
-    """Return how many seconds of a time range an exchange covers. It is negative for none."""
-    return min(exchange.ended, ended) - max(exchange.began, began)
-
-
-def _most_overlapping(exchanges: Iterable[Exchange], began: float, ended: float) -> Exchange | None:
-    best = max(exchanges, key=lambda exchange: overlap(exchange, began, ended), default=None)
-    return best if best is not None and overlap(best, began, ended) > 0 else None
+def _overlap(first: Exchange, second: Exchange) -> float:
+    return min(first.ended, second.ended) - max(first.began, second.began)

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import random
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
+from itertools import filterfalse, zip_longest
 from typing import NamedTuple
 
 from kvtop.collectors.bpf.pacing import is_front_request
 from kvtop.collectors.bpf.tracer import Reading
 from kvtop.collectors.privacy import Privacy
-from kvtop.collectors.requests.attribution import Attributor
+from kvtop.collectors.requests.excerpts import Excerpt
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
-from kvtop.collectors.requests.labels import Traffic
 from kvtop.collectors.requests.long_polls import LongPollDetector
 from kvtop.collectors.requests.multiplexing import MultiplexingDetector
+from kvtop.collectors.requests.next_hop import with_stand_ins
 from kvtop.collectors.requests.records import Exchange
 from kvtop.collectors.requests.route_stats import (
     MIN_UNANSWERED_SECONDS,
@@ -23,15 +25,23 @@ from kvtop.collectors.requests.route_stats import (
 )
 from kvtop.collectors.scheduler.recent import RecentIntervals
 from kvtop.collectors.thread_names import ThreadNames
-from kvtop.events import RequestTrace, ServedRequests, Step, TimedRequest
+from kvtop.events import RequestObservations, ServedRequests
 
 HISTORY_SECONDS = 15.0
 """The beginning of a longer request is explained only if it was one long wait."""
 MAX_SLOWEST = 10
 MAX_OLDEST_UNANSWERED = 3
-MAX_ROUTES_EXPLAINED = 8
-MAX_CPU_SECONDS_TO_EXPLAIN = 0.015
+MAX_ROUTES_OBSERVED = 12
+TYPICAL_PER_ROUTE = 3
+MAX_RATIO_TO_STAND_FOR = 1.5
+"""A request that is not much slower than another probably has the same causes."""
+MAX_CPU_SECONDS_TO_OBSERVE = 0.015
 """Per interval. A request with hundreds of calls takes several milliseconds."""
+SIZE_PER_SECOND = 1500
+"""Exchanges and intervals that are recorded: about one request with 150 queries."""
+SIZE_PER_SECOND_OF_LONG_RUN = 300
+_SECONDS_OF_BURST = 5
+_MIN_SIZE_FOR_OTHERS = 50
 MIN_SECONDS_TO_PROFILE_UPSTREAM = 0.01
 """A server is profiled once a single request has spent this long in it."""
 
@@ -48,51 +58,50 @@ class IntervalResult(NamedTuple):
     """The events of one interval, and the local servers that slow requests waited for."""
 
     stats: ServedRequests
-    trace: RequestTrace | None
+    observations: RequestObservations | None
     upstream_pids: tuple[int, ...]
 
 
 class IntervalAnalyzer:
-    """Keeps the recent history that explaining a request needs."""
+    """Keeps the recent history from which the observations of single requests are taken."""
 
     def __init__(self, privacy: Privacy) -> None:
         self._privacy = privacy
         self._thread_names = ThreadNames()
         self._index = ExchangeIndex()
         self._recent = RecentIntervals()
-        self._attributor = Attributor(self._index, self._recent, self._thread_name)
+        self.size_per_second = SIZE_PER_SECOND
+        self._size_left = float(_SECONDS_OF_BURST * SIZE_PER_SECOND)
         self._multiplexing = MultiplexingDetector()
-        self._long_polls = LongPollDetector()
+        self._long_polls = LongPollDetector(self._index, self._recent)
 
-    def analyze(
-        self, reading: Reading, unanswered: Sequence[Exchange], period: Period
-    ) -> IntervalResult:
-        """Count and explain the requests that were answered in a period, or are still open."""
+    def analyze(self, reading: Reading, period: Period) -> IntervalResult:
+        """Count the requests that were answered in a period or are still open, and pick a few."""
         front = [exchange for exchange in reading.exchanges if is_front_request(exchange)]
         others = [exchange for exchange in reading.exchanges if not is_front_request(exchange)]
         if not reading.lost_records:
             front = calibrate_weights(front, reading.responses)
-        everything = [*front, *others, *unanswered]
+        everything = [*front, *others, *reading.unanswered]
         self._multiplexing.observe(everything)
         measurable = list(filter(self._multiplexing.is_measurable, everything))
-        measurable = self._privacy.exchanges(measurable)
+        multiplexed = self._multiplexing.describe(filter(is_front_request, everything))
+        measurable = with_stand_ins(self._privacy.exchanges(measurable), bool(multiplexed))
         forget_before = period.traced_until - HISTORY_SECONDS
         self._index.update(measurable, forget_before)
         self._recent.update(reading.slices, reading.slices_in_progress, forget_before)
 
         requests = list(filter(is_front_request, measurable))
-        explained = list(self._explain(requests))
-        self._long_polls.observe(explained, requests)
+        self._long_polls.observe(requests)
         stats = ServedRequests(
             time=period.traced_until,
             interval=period.seconds,
             traced_seconds=period.traced_until - period.began,
             routes=count_routes(requests, self._is_long_poll),
-            multiplexed=self._multiplexing.describe(filter(is_front_request, everything)),
+            multiplexed=multiplexed,
             lost_records=reading.lost_records,
         )
-        reported = [pair for pair in explained if not self._is_long_poll(pair[0])]
-        return IntervalResult(stats, self._trace(reported, period), _upstream_pids(reported))
+        observations = self._observe(list(filterfalse(self._is_long_poll, requests)), period)
+        return IntervalResult(stats, observations, _upstream_pids(observations))
 
     def counts(self, request: Exchange) -> bool:
         """Return whether a request's duration is a latency that somebody waits for."""
@@ -102,68 +111,83 @@ class IntervalAnalyzer:
         return self._privacy.thread_name(pid, tid, self._thread_names.name(pid, tid))
 
     def _is_long_poll(self, request: Exchange) -> bool:
-        if request.label.traffic is Traffic.LONG_POLL:
-            return True
-        return self._long_polls.is_long_poll(request)
+        return request.label.is_long_poll or self._long_polls.is_long_poll(request)
 
-    def _explain(self, requests: Sequence[Exchange]) -> Iterator[tuple[Exchange, tuple[Step, ...]]]:
-        deadline = time.thread_time() + MAX_CPU_SECONDS_TO_EXPLAIN
-        for request in self._select(requests):
-            yield request, self._attributor.steps(request)
-            if time.thread_time() > deadline:
-                return
-
-    def _select(self, requests: Sequence[Exchange]) -> list[Exchange]:
-        """Return the requests to explain, the most important first."""
-        ordered = sorted(requests, key=lambda request: request.seconds, reverse=True)
-        ordered = [request for request in ordered if request.label.traffic is not Traffic.LONG_POLL]
-        answered = [request for request in ordered if not request.is_unanswered]
-        stuck = [
-            request
-            for request in ordered
-            if request.is_unanswered and request.seconds >= MIN_UNANSWERED_SECONDS
-        ]
-        # Long polls are examined too, but only one per route: a route may stop being one.
-        slowest_by_route: dict[str, Exchange] = {}
-        for request in (*answered, *stuck):
-            slowest_by_route.setdefault(request.name, request)
-        slowest = [request for request in answered if not self._is_long_poll(request)]
-        oldest = [request for request in stuck if not self._is_long_poll(request)]
-        chosen = [
-            *slowest[:1],
-            *oldest[:MAX_OLDEST_UNANSWERED],
-            *list(slowest_by_route.values())[:MAX_ROUTES_EXPLAINED],
-            *slowest[:MAX_SLOWEST],
-        ]
-        return list(dict.fromkeys(chosen))
-
-    def _trace(
-        self, explained: Sequence[tuple[Exchange, tuple[Step, ...]]], period: Period
-    ) -> RequestTrace | None:
-        if not explained:
+    def _observe(self, requests: Sequence[Exchange], period: Period) -> RequestObservations | None:
+        """Take requests until the budget is spent. What they overdraw is repaid later."""
+        allowance = self._size_left + period.seconds * self.size_per_second
+        self._size_left = min(allowance, _SECONDS_OF_BURST * self.size_per_second)
+        chosen = _most_telling_first(requests)
+        if not chosen or self._size_left <= 0:
             return None
-        timed = tuple(
-            TimedRequest(
-                request.name,
-                request.began,
-                request.ended,
-                steps,
-                is_unanswered=request.is_unanswered,
-            )
-            for request, steps in explained
-        )
-        slowest, _ = explained[0]
-        server = self._attributor.process_name(slowest.pid)
-        return RequestTrace(period.traced_until, server, timed=timed, is_measured=True)
+        excerpt = Excerpt(self._index, self._recent)
+        excerpt.add(chosen[0])
+        # If the first one could use up the budget, a fast route beside it would never be seen.
+        max_size = max(self._size_left, excerpt.size + _MIN_SIZE_FOR_OTHERS)
+        deadline = time.thread_time() + MAX_CPU_SECONDS_TO_OBSERVE
+        for request in chosen[1:]:
+            if excerpt.size >= max_size or time.thread_time() > deadline:
+                break
+            excerpt.add(request)
+        self._size_left -= excerpt.size
+        return excerpt.finish(period.traced_until, self._privacy, self._thread_name)
 
 
-def _upstream_pids(explained: Sequence[tuple[Exchange, Sequence[Step]]]) -> tuple[int, ...]:
-    pids: dict[int, None] = {}
-    for _, steps in explained:
-        seconds = defaultdict[int, float](float)
-        for step in steps:
-            if step.hops and step.hops[-1].pid:
-                seconds[step.hops[-1].pid] += step.seconds
-        slow = (pid for pid, total in seconds.items() if total >= MIN_SECONDS_TO_PROFILE_UPSTREAM)
-        pids |= dict.fromkeys(slow)
-    return tuple(pids)
+def _most_telling_first(requests: Sequence[Exchange]) -> list[Exchange]:
+    """Return the slowest requests, and typical ones of each route, so that any few cover both."""
+    ordered = sorted(requests, key=lambda request: request.seconds, reverse=True)
+    answered = _without_redundant([request for request in ordered if not request.is_unanswered])
+    stuck = [
+        request
+        for request in ordered
+        if request.is_unanswered and request.seconds >= MIN_UNANSWERED_SECONDS
+    ]
+    by_route = defaultdict[str, list[Exchange]](list)
+    for request in answered:
+        by_route[request.name].append(request)
+    routes = list(by_route.values())
+    random.shuffle(routes)  # So that each has its turn, if the budget is small.
+    routes = routes[:MAX_ROUTES_OBSERVED]
+    typical = zip_longest(*map(_typical, routes))
+    chosen = [
+        *answered[:1],
+        *stuck[:MAX_OLDEST_UNANSWERED],
+        *sorted(next(typical, ()), key=lambda request: request.seconds),
+        *(route[0] for route in routes),
+        *answered[:MAX_SLOWEST],
+        *(request for turn in typical for request in turn),
+    ]
+    return list({request.id: request for request in chosen if request is not None}.values())
+
+
+def _without_redundant(requests: Sequence[Exchange]) -> list[Exchange]:
+    """Drop each request that lacks calls if a complete one of its route is nearly as slow."""
+    slowest_complete: dict[str, float] = {}
+    for request in requests:
+        if request.is_sampled:
+            slowest_complete.setdefault(request.name, request.seconds)
+    return [
+        request
+        for request in requests
+        if request.is_sampled
+        or request.seconds > MAX_RATIO_TO_STAND_FOR * slowest_complete.get(request.name, 0.0)
+    ]
+
+
+def _typical(requests: Sequence[Exchange]) -> list[Exchange]:
+    """Draw some requests of a route, preferably such that all of their calls are known."""
+    candidates = [request for request in requests if request.is_sampled] or requests
+    weights = [max(1.0, request.weight) for request in candidates]
+    return random.choices(candidates, weights, k=TYPICAL_PER_ROUTE)
+
+
+def _upstream_pids(observations: RequestObservations | None) -> tuple[int, ...]:
+    if observations is None:
+        return ()
+    exchanges = {exchange.id: exchange for exchange in observations.exchanges}
+    seconds = defaultdict[tuple[int, int], float](float)
+    for served in exchanges.values():
+        if not served.is_call and served.parent:
+            seconds[served.pid, exchanges[served.parent].parent] += served.seconds
+    slow = (pid for (pid, _), total in seconds.items() if total >= MIN_SECONDS_TO_PROFILE_UPSTREAM)
+    return tuple(dict.fromkeys(slow))

@@ -8,12 +8,17 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple
 
+from kvtop.collectors.requests.activities import activity_of
+from kvtop.collectors.requests.exchange_index import ExchangeIndex
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import Step, ThreadState
+from kvtop.collectors.requests.route_stats import MIN_UNANSWERED_SECONDS
+from kvtop.collectors.scheduler.recent import RecentIntervals
+from kvtop.events import ThreadInterval, ThreadState
+from kvtop.events.exchanges import MAX_HOPS
 
 MIN_SECONDS = 0.1
 """Shorter requests are not examined: they do not distort the percentiles much."""
@@ -24,6 +29,10 @@ MIN_SECONDS_OF_LONE_POLL = 0.5
 """No limit throttles a single client with a single request in flight for this long."""
 MAX_SECONDS_AFTER_EVENT = 0.003
 """A server passes an event on, and answers all of its subscribers, within this time."""
+MIN_IDLE_SHARE_OF_EVENT_LOOP = 0.2
+"""An event loop with less idle time is what its requests wait for."""
+MAX_ROUTES_JUDGED = 8
+"""Per interval, each by its slowest request."""
 _VERDICTS_PER_ROUTE = 10
 _MAX_ROUTES = 1000
 _IDLE_OTHER_THREAD = ThreadState.IDLE, ThreadState.SLEEP, ThreadState.INPUT
@@ -37,7 +46,9 @@ class _Moment(NamedTuple):
 class LongPollDetector:
     """Judges each route by its most recent slow requests."""
 
-    def __init__(self) -> None:
+    def __init__(self, index: ExchangeIndex, recent: RecentIntervals) -> None:
+        self._index = index
+        self._recent = recent
         self._verdicts: dict[str, deque[bool]] = {}
 
     def is_long_poll(self, request: Exchange) -> bool:
@@ -45,16 +56,14 @@ class LongPollDetector:
 
         Fast requests always count. Otherwise one idle client would hide a route, or a TLS port.
         """
-        if request.seconds < MIN_SECONDS:
+        if request.seconds < MIN_SECONDS or not request.label.may_be_long_poll:
             return False
         verdicts = self._verdicts.get(request.name)
         return bool(verdicts) and fmean(verdicts or ()) >= 1 / 2
 
-    def observe(
-        self, explained: Iterable[tuple[Exchange, Sequence[Step]]], requests: Sequence[Exchange]
-    ) -> None:
-        """Judge some explained requests, given all ``requests`` of their interval."""
-        slow = [pair for pair in explained if pair[0].seconds >= MIN_SECONDS]
+    def observe(self, requests: Sequence[Exchange]) -> None:
+        """Judge the routes of one interval's requests."""
+        slow = _slowest_of_routes(requests)
         if not slow:
             return
         if len(self._verdicts) > _MAX_ROUTES:
@@ -62,29 +71,83 @@ class LongPollDetector:
         answered = [request for request in requests if not request.is_unanswered]
         ends = sorted((_Moment(other.ended, other) for other in answered), key=_time)
         reads = sorted((_Moment(other.read, other) for other in requests), key=_time)
-        for request, steps in slow:
-            verdict = _is_idle(steps) and _waited_by_design(request, requests, ends, reads)
-            verdict = verdict and not _is_stall(request, answered)
+        for request in slow:
+            verdict = _waited_by_design(request, requests, ends, reads)
+            verdict = verdict and not _is_stall(request, answered) and self._is_idle(request)
             verdicts = self._verdicts.setdefault(request.name, deque(maxlen=_VERDICTS_PER_ROUTE))
             verdicts.append(verdict)
+
+    def _is_idle(self, request: Exchange, hops: int = 0) -> bool:
+        """Return whether no thread worked on a request for most of its time, in any server."""
+        min_seconds = MIN_IDLE_SHARE * request.seconds
+        if request.responded - request.read < min_seconds or not request.label.may_be_long_poll:
+            return False
+        calls = list(self._index.calls_for(request))
+        calls += filter(None, [self._index.get(request.previous)])
+        calls = [call for call in calls if call.began >= request.read]
+        if sum(call.seconds for call in calls) > request.seconds - min_seconds:
+            longest = max(calls, key=lambda call: call.seconds)
+            served = self._index.other_end(longest) if longest.seconds >= min_seconds else None
+            return served is not None and hops < MAX_HOPS and self._is_idle(served, hops + 1)
+        if any(self._awaited_its_turn(request, call) for call in calls):
+            return False
+
+        # A long poll outlasts the history of its thread, so its beginning may be unknown.
+        intervals = self._recent.overlapping(request.last_thread, request.read, request.responded)
+        known = max(MIN_SECONDS, _seconds(intervals, request))
+        idle = [interval for interval in intervals if self._awaits_event(interval, request)]
+        has_event_loop = sum(activity_of(interval) is ThreadState.IDLE for interval in idle) > 1
+        min_share = MIN_IDLE_SHARE_OF_EVENT_LOOP if has_event_loop else MIN_IDLE_SHARE
+        return _seconds(idle, request) >= min_share * known
+
+    def _awaited_its_turn(self, request: Exchange, call: Exchange) -> bool:
+        """Return whether calls like a request's were in flight for as long as it had to wait."""
+        others = self._index.on_thread(call.last_thread, request.read, call.began)
+        seconds = sum(
+            min(other.ended, call.began) - max(other.began, request.read)
+            for other in others
+            if other.is_call and (other.endpoint, other.label) == (call.endpoint, call.label)
+        )
+        return seconds >= MIN_IDLE_SHARE * max(MIN_SECONDS, call.began - request.read)
+
+    def _awaits_event(self, wait: ThreadInterval, request: Exchange) -> bool:
+        """Return whether a thread waits for a timer, or for a publisher that is idle itself."""
+        if activity_of(wait) not in (ThreadState.IDLE, ThreadState.LOCK):
+            return False
+        start, end = max(wait.start, request.read), min(wait.end, request.responded)
+        if not wait.waker or end - start < MAX_SECONDS_AFTER_EVENT:
+            return True
+        served = (each for each in self._index.on_thread(wait.waker, start, end) if each != request)
+        if any(each.seconds > (end - start) / 2 for each in served):
+            return False
+        intervals = self._recent.overlapping(wait.waker, start, end)
+        idle = [each for each in intervals if activity_of(each) in _IDLE_OTHER_THREAD]
+        return _seconds(idle, request) > MIN_IDLE_SHARE * _seconds(intervals, request)
+
+
+def _slowest_of_routes(requests: Sequence[Exchange]) -> list[Exchange]:
+    """Return the slowest answered request of each route, or else its oldest unanswered one."""
+    slow = [
+        request
+        for request in requests
+        if request.seconds >= (MIN_UNANSWERED_SECONDS if request.is_unanswered else MIN_SECONDS)
+    ]
+    slowest: dict[str, Exchange] = {}
+    for request in sorted(slow, key=lambda request: (request.is_unanswered, -request.seconds)):
+        slowest.setdefault(request.name, request)
+    return list(slowest.values())[:MAX_ROUTES_JUDGED]
+
+
+def _seconds(intervals: Sequence[ThreadInterval], request: Exchange) -> float:
+    """Return the time of some intervals in which a request waited for its response."""
+    return sum(
+        min(interval.end, request.responded) - max(interval.start, request.read)
+        for interval in intervals
+    )
 
 
 def _time(moment: _Moment) -> float:
     return moment.time
-
-
-def _is_idle(steps: Sequence[Step]) -> bool:
-    def is_idle(step: Step) -> bool:
-        if step.queued_at:
-            return False
-        if step.other_thread:  # It may be the publisher, which waits for the next event.
-            return step.activity in _IDLE_OTHER_THREAD and not step.behind
-        return step.activity is ThreadState.IDLE
-
-    # A long poll outlasts the history of its thread, so its beginning may be unknown.
-    known = [step for step in steps if step.activity is not ThreadState.UNOBSERVED]
-    idle_seconds = sum(step.seconds for step in known if is_idle(step))
-    return idle_seconds >= MIN_IDLE_SHARE * max(MIN_SECONDS, sum(step.seconds for step in known))
 
 
 def _is_stall(request: Exchange, answered: Sequence[Exchange]) -> bool:

@@ -1,64 +1,129 @@
 """Decodes the records of ``exchanges.h``. Times become seconds on CLOCK_MONOTONIC.
 
-A request's first bytes are replaced by its label here, and go no further.
+The first bytes of a request and its response are replaced by a label here, and go no further.
 """
 
 from __future__ import annotations
 
-import math
 import socket
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvtop.collectors.requests.labels import Labeler, RequestLabel, label_of
+from kvtop.collectors.requests.protocols.base import Message, RequestLabel
+from kvtop.collectors.requests.protocols.connections import Connections, Listener, Turn
 from kvtop.collectors.scheduler.waits import format_address
 from kvtop.events import PORT_PREFIX, UNIX_SOCKET
 
 NS = 1e-9
 RECORD_CALL = 1
-_OUT_OF_TURN, _ABANDONED, _STREAM = 1, 2, 4
-_HEAD_CAPACITY = 64 + 512
-_EXCHANGE = struct.Struct("=4I6Q2I2H2BH16s")
-_EXCHANGE_TIMES = struct.Struct("=24xQ8xQ")
-EXCHANGE_SIZE = _EXCHANGE.size + _HEAD_CAPACITY
+CERTAIN = 1 << 20
+"""The kernel's number for a probability of 1."""
+OUT_OF_TURN, ABANDONED, STREAM, SAMPLED, OPEN, UNREAD = 1, 2, 4, 8, 16, 32
+RESPONSE_HEAD_CAPACITY = 64 + 384
+EXCHANGE = struct.Struct("=4I17Q8s3I2H2I16sQ2I8sQ2I8s")
+_EXCHANGE_TIMES = struct.Struct("=72xQ32xQ")
+_EXCHANGE_DRAW = struct.Struct("=160x2I")
+
+
+class RawExchange(NamedTuple):
+    """The fields of ``struct exchange``, up to its buffers. Times are in nanoseconds."""
+
+    type: int = 0
+    pid: int = 0
+    first_tid: int = 0
+    last_tid: int = 0
+    id: int = 0
+    parent: int = 0
+    previous: int = 0
+    message_id: int = 0
+    inode: int = 0
+    connecting: int = 0
+    connected: int = 0
+    began: int = 0
+    completed: int = 0
+    read: int = 0
+    responded: int = 0
+    paused: int = 0
+    ended: int = 0
+    client_ns: int = 0
+    last_call: int = 0
+    preceding: int = 0
+    paused_bytes: int = 0
+    paused_tail: bytes = b""
+    draw: int = 0
+    chance: int = CERTAIN
+    listed_parts: int = 0
+    family: int = 0
+    port: int = 0
+    hop: int = 0
+    flags: int = 0
+    address: bytes = b""
+    request_bytes: int = 0
+    request_parts: int = 0
+    request_head_bytes: int = 0
+    request_tail: bytes = b""
+    response_bytes: int = 0
+    response_parts: int = 0
+    response_head_bytes: int = 0
+    response_tail: bytes = b""
 
 
 class Exchange(NamedTuple):
-    """A request that a process served, or a call that it made to another server."""
+    """A request that a process served, or a call that it made to another server.
 
+    `kvtop.events.ObservedExchange` is the part that may be recorded, and explains its fields.
+    """
+
+    id: int
     is_call: bool
     pid: int
     hop: int
     """0 for the user's targets, 1 for the servers that they call, and so on."""
     first_thread: int
-    """The thread that read the request, or sent the call."""
     last_thread: int
-    """The thread that sent or read the response."""
-    message_id: int
-    """Equal for a call and for the request that it is at the other end."""
     began: float
-    """When the request reached the socket, or when the call was sent."""
     read: float
-    """When the process read the request, or the response to its call."""
+    responded: float
     ended: float
-    """When the first byte of the response was sent, or arrived."""
-    weight: float
-    """How many exchanges it stands for. Short ones are sampled."""
     endpoint: str
-    """For a request "port 80", for a call "10.0.0.5:80", and for either "Unix socket"."""
     label: RequestLabel
+    message_id: int = 0
+    """Equal for a call and for the request that it is at the other end."""
+    connection: int = 0
+    """The inode of its socket."""
+    weight: float = 1.0
+    """How many exchanges it stands for. Short ones are sampled."""
+    parent: int = 0
+    """For a call: the ID of the request that its thread or goroutine was working on."""
+    previous: int = 0
+    connecting: float = 0.0
+    connected: float = 0.0
+    client_seconds: float = 0.0
+    response_parts: int = 1
+    response_bytes: int = 0
+    messages: int = 1
+    """How many pipelined requests or calls it carries, as far as its first bytes show."""
+    status: str = ""
+    """Such as "200", "OK" or "error"; empty if unknown."""
+    is_error: bool = False
+    """Whether the server reported a failure. HTTP's 4xx are the client's."""
+    is_response_complete: bool | None = None
+    """None unless the protocol says where a response ends."""
+    is_sampled: bool = True
+    """Whether it is, or belongs to, a request that is reported with all of its calls."""
+    is_open: bool = False
+    """Whether the kernel may report it again, with more of its response."""
     is_out_of_turn: bool = False
     is_abandoned: bool = False
     is_stream: bool = False
     """Whether the client was still sending long after the process had begun to read."""
     is_unanswered: bool = False
-    """Whether it is still in progress. Then ``ended`` is the time at which it was seen."""
 
     @property
     def seconds(self) -> float:
-        """The latency."""
-        return self.ended - self.began
+        """The latency, without the time in which the server waited for its client."""
+        return self.ended - self.began - self.client_seconds
 
     @property
     def name(self) -> str:
@@ -66,72 +131,111 @@ class Exchange(NamedTuple):
         return self.label.name or f"{self.endpoint}{self.label.suffix}"
 
 
-class OpenExchange(NamedTuple):
-    """An exchange in progress, and what is needed to check that its socket is still open."""
-
-    exchange: Exchange
-    fd: int
-    inode: int
-
-
-def decode_exchange(data: bytes, labeler: Labeler = label_of) -> Exchange:
-    """Decode a completed ``struct exchange``."""
-    return decode_open_exchange(data, 0.0, labeler).exchange
-
-
 def decode_exchanges(
-    completed: Sequence[bytes], limit: int, labeler: Labeler = label_of
+    records: Sequence[bytes], now: float, limit: int, connections: Connections
 ) -> list[Exchange]:
     """Decode at most ``limit`` exchanges: the slowest, and a weighted sample of the others.
 
-    The kernel's sampling adapts only once per interval, so a burst arrives in full.
+    The kernel's sampling adapts only once per interval, so a burst arrives in full. It is thinned
+    out as the kernel would have done: by the draw that a request shares with its calls.
     """
-    if len(completed) <= limit:
-        return [decode_exchange(data, labeler) for data in completed]
-    ordered = sorted(completed, key=_duration_ns, reverse=True)
-    slowest, others = ordered[: limit // 2], ordered[limit // 2 :]
-    stride = math.ceil(len(others) / (limit - len(slowest)))
-    exact = [decode_exchange(data, labeler) for data in slowest]
-    sample = [decode_exchange(data, labeler) for data in others[stride // 2 :: stride]]
-    factor = len(others) / len(sample)
-    weighted = (exchange._replace(weight=exchange.weight * factor) for exchange in sample)
-    return [*exact, *weighted]
+    if len(records) <= limit:
+        return [decode_exchange(data, now, connections) for data in records]
+    ordered = sorted(range(len(records)), key=lambda index: -_seconds(records[index], now))
+    slowest, others = set(ordered[: limit // 2]), ordered[limit // 2 :]
+    draws, chances = zip(*map(_EXCHANGE_DRAW.unpack_from, records), strict=True)
+    others.sort(key=draws.__getitem__)
+    sample = others[: limit - len(slowest)]
+    first_dropped_draw = draws[others[len(sample)]]
+    weights = {index: 1 / max(1, min(chances[index], first_dropped_draw)) for index in sample}
+    factor = sum(CERTAIN / max(1, chances[index]) for index in others) / sum(weights.values())
+    exchanges = []
+    for index in sorted((*slowest, *sample)):  # Decoders need the order of each connection.
+        exchange = decode_exchange(records[index], now, connections)
+        weight = exchange.weight if index in slowest else weights[index] * factor
+        is_sampled = exchange.is_sampled and draws[index] < first_dropped_draw
+        exchanges.append(exchange._replace(weight=weight, is_sampled=is_sampled))
+    return exchanges
 
 
-def _duration_ns(data: bytes) -> int:
+def _seconds(data: bytes, now: float) -> float:
     began_ns, ended_ns = _EXCHANGE_TIMES.unpack_from(data)
-    return int(ended_ns - began_ns)
+    return float((ended_ns * NS or now) - began_ns * NS)
 
 
-def decode_open_exchange(data: bytes, now: float, labeler: Labeler) -> OpenExchange:
-    """Decode a ``struct exchange``. If it has not ended yet, it is taken to end ``now``."""
-    fields = _EXCHANGE.unpack_from(data)
-    record_type, pid, first_thread, last_thread, message_id = fields[:5]
-    began_ns, read_ns, ended_ns, keep_ns, inode, fd = fields[5:11]
-    family, port, hop, flags, head_bytes, address = fields[12:]
-    is_call, is_unanswered = record_type == RECORD_CALL, not ended_ns
-    exchange = Exchange(
-        is_call,
-        pid,
-        hop,
-        first_thread,
-        last_thread,
-        message_id,
-        began_ns * NS,
-        now if is_call and is_unanswered else read_ns * NS,
-        now if is_unanswered else ended_ns * NS,
-        1.0 if is_unanswered else max(1.0, keep_ns / max(1, ended_ns - began_ns)),
-        _endpoint(family, port, address if is_call else None),
-        labeler(data[_EXCHANGE.size : _EXCHANGE.size + head_bytes]),
-        bool(flags & _OUT_OF_TURN),
-        bool(flags & _ABANDONED),
-        bool(flags & _STREAM),
-        is_unanswered,
+def decode_exchange(data: bytes, now: float, connections: Connections) -> Exchange:
+    """Decode a ``struct exchange``. If it has no response yet, it is taken to end ``now``."""
+    raw = RawExchange(*EXCHANGE.unpack_from(data))
+    is_call, is_unanswered = raw.type == RECORD_CALL, not raw.responded
+    decoded = connections.decode(_turn(raw, data))
+    ended, client_ns = raw.ended, raw.client_ns
+    if decoded.outcome.ends_at_first_byte:
+        ended, client_ns = raw.responded, 0
+    elif decoded.ends_at_pause:
+        ended, client_ns = raw.paused, 0
+    # Until the last part of a request has arrived, the server waits for its client.
+    began = (raw.began if is_call else raw.completed) * NS
+    now = max(now, began)
+    return Exchange(
+        id=raw.id,
+        is_call=is_call,
+        pid=raw.pid,
+        hop=raw.hop,
+        first_thread=raw.first_tid,
+        last_thread=raw.last_tid,
+        began=began,
+        read=now if is_call and is_unanswered else max(began, raw.read * NS),
+        responded=now if is_unanswered else raw.responded * NS,
+        ended=now if is_unanswered else ended * NS,
+        endpoint=endpoint_name(raw.family, raw.port, raw.address if is_call else None),
+        label=decoded.label,
+        message_id=raw.message_id,
+        connection=raw.inode,
+        weight=CERTAIN / max(1, raw.chance),
+        parent=raw.parent,
+        previous=raw.previous,
+        connecting=raw.connecting * NS,
+        connected=raw.connected * NS,
+        client_seconds=client_ns * NS,
+        response_parts=raw.response_parts,
+        response_bytes=raw.response_bytes,
+        messages=decoded.messages,
+        status=decoded.outcome.status,
+        is_error=decoded.outcome.is_error,
+        is_response_complete=decoded.outcome.is_complete,
+        is_sampled=bool(raw.flags & SAMPLED),
+        is_open=bool(raw.flags & OPEN),
+        is_out_of_turn=bool(raw.flags & OUT_OF_TURN),
+        is_abandoned=bool(raw.flags & ABANDONED),
+        is_stream=bool(raw.flags & STREAM),
+        is_unanswered=is_unanswered,
     )
-    return OpenExchange(exchange, fd, inode)
 
 
-def _endpoint(family: int, port: int, address: bytes | None) -> str:
+def _turn(raw: RawExchange, data: bytes) -> Turn:
+    response_head = data[EXCHANGE.size : EXCHANGE.size + raw.response_head_bytes]
+    request_head = data[EXCHANGE.size + RESPONSE_HEAD_CAPACITY :][: raw.request_head_bytes]
+    response = before_pause = listener = None
+    if raw.response_parts:
+        response = Message(response_head, raw.response_bytes, raw.response_tail)
+    if raw.paused:
+        before_pause = Message(response_head[: raw.paused_bytes], raw.paused_bytes, raw.paused_tail)
+    if raw.type != RECORD_CALL:
+        listener = Listener(raw.port, raw.pid if raw.family == socket.AF_UNIX else 0)
+    return Turn(
+        raw.inode,
+        raw.id,
+        raw.preceding,
+        listener,
+        Message(request_head, raw.request_bytes, raw.request_tail),
+        response,
+        before_pause,
+        has_unread_data=bool(raw.flags & UNREAD),
+    )
+
+
+def endpoint_name(family: int, port: int, address: bytes | None) -> str:
+    """Return the name of a server's socket. ``address`` is None if the process has accepted it."""
     if family == socket.AF_UNIX:
         return UNIX_SOCKET
     if address is None:

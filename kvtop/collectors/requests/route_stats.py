@@ -61,4 +61,5 @@ def _route_stats(name: str, is_long_poll: bool, requests: Sequence[Exchange]) ->
         abandoned=sum(request.is_abandoned for request in requests),
         unanswered_seconds=tuple(request.seconds for request in requests if request.is_unanswered),
         is_long_poll=is_long_poll,
+        errors=min(histogram.count, round(sum(each.weight for each in requests if each.is_error))),
     )

@@ -1,4 +1,4 @@
-"""Keeps the fine slices of the last seconds. Only those of slow requests are ever decoded."""
+"""Keeps the fine slices of the last seconds. Only those of a few requests are decoded."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from functools import lru_cache
 from operator import itemgetter
 
 from kvtop.collectors.scheduler.records import decode_slice, slice_range
-from kvtop.events import KernelState, Precision, ThreadInterval
+from kvtop.events import ThreadInterval
 
 MAX_SLICES_PER_RANGE = 3000
 """Bounds the cost of one long request. A thread reports at most 1,000 slices a second."""
 
 
 class RecentIntervals:
-    """What each traced thread did, including those of followed servers. It is never recorded."""
+    """What each traced thread did, including those of followed servers."""
 
     def __init__(self) -> None:
         self._slices = defaultdict[int, list[tuple[float, bytes]]](list)
@@ -36,24 +36,17 @@ class RecentIntervals:
         self._in_progress = {slice_range(data)[1]: data for data in in_progress}
         _consecutive_intervals.cache_clear()
 
-    def intervals(self, tid: int, start: float, end: float) -> list[ThreadInterval]:
-        """Return consecutive intervals that cover a time range.
+    def overlapping(self, tid: int, start: float, end: float) -> list[ThreadInterval]:
+        """Return the intervals that overlap a time range, in order. Each fills its own range.
 
-        Gaps are unobserved, and so is the beginning of a range with too many slices.
+        The beginning of a range with too many slices is missing.
         """
-        intervals, position = [], start
-        for data in self._slices_in(tid, start, end):
-            for interval in _consecutive_intervals(data):
-                first, last = max(interval.start, position), min(interval.end, end)
-                if first >= last:
-                    continue
-                if first > position:
-                    intervals.append(_gap(position, first))
-                intervals.append(with_range(interval, first, last))
-                position = last
-        if position < end:
-            intervals.append(_gap(position, end))
-        return intervals
+        return [
+            interval
+            for data in self._slices_in(tid, start, end)
+            for interval in _consecutive_intervals(data)
+            if interval.start < end and interval.end > start
+        ]
 
     def _slices_in(self, tid: int, start: float, end: float) -> Iterator[bytes]:
         history = self._slices.get(tid, [])
@@ -69,10 +62,6 @@ def with_range(interval: ThreadInterval, start: float, end: float) -> ThreadInte
         return interval
     cause = interval.state, interval.precision, interval.waits_on, interval.waker
     return ThreadInterval(interval.pid, interval.tid, start, end, end - start, *cause)
-
-
-def _gap(start: float, end: float) -> ThreadInterval:
-    return ThreadInterval(0, 0, start, end, end - start, KernelState.UNOBSERVED, Precision.TRACED)
 
 
 @lru_cache(maxsize=MAX_SLICES_PER_RANGE)

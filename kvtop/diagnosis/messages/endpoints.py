@@ -1,48 +1,82 @@
-"""The wording for requests that were measured in the kernel."""
+"""The wording for a slow route: its latency, and the largest row of its table."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.requests.evidence import Latency, MeasuredCause, Statistic
+from kvtop.analysis.requests.slow_route import Latency, SlowRoute, Statistic
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.table import Reason, Row
 from kvtop.diagnosis.messages.base import Message, first_that_fits
-from kvtop.diagnosis.messages.phrases import function_location, function_name
+from kvtop.diagnosis.messages.rows import (
+    call_text,
+    count_text,
+    place_text,
+    reason_text,
+    row_title,
+    waits_for_other_session,
+    work_text,
+)
 from kvtop.diagnosis.units import percent
-from kvtop.events import STEP_NAMES, Hop, ThreadState
+from kvtop.events import ThreadState
 from kvtop.util.formatting import duration_text, plural
 
+MIN_CALLS_TO_COUNT = 1.5
+MIN_SHARE_OF_REASON = 0.4
+"""A reason with less of its row's time does not explain the row."""
+MIN_SHARE_OF_SECOND_ROW = 0.15
 _MAX_ROUTE_IN_HEADLINE = 28
 _BLOCKING_CALLS = ThreadState.SLEEP, ThreadState.INPUT, ThreadState.CHILD
-_USE_ASYNC = "move the call out of the thread that serves other requests, or add workers"
 _RECOMMENDATIONS = {
-    ThreadState.ON_CPU: "",
     ThreadState.RUNNABLE: "stop or move the other workloads, or give the server more CPUs",
     ThreadState.DISK: "flush less often, cache frequent reads, or use a faster disk",
     ThreadState.KERNEL: "press w to see the kernel function that it waits in",
     ThreadState.LOCK: "hold the lock for less time",
     ThreadState.FILE_LOCK: "release the lock sooner; lslocks shows the file and its holder",
     ThreadState.SLEEP: "wait for the event itself, or shorten the delay",
-    ThreadState.INPUT: "find out what it reads from: a name server, a pipe or a slow client",
     ThreadState.OUTPUT: "speed up the reader, or write less",
     ThreadState.CHILD: "speed up that process, or do the work in-process",
     ThreadState.STOPPED: "find out what sent it SIGSTOP",
     ThreadState.IDLE: "check the server's rate limits, queues and timers",
     ThreadState.UPSTREAM: "make fewer calls, or profile that server",
-    ThreadState.CONNECTION: "raise the connection limit or pool size, or speed up that server",
-    ThreadState.UNOBSERVED: "keep kvtop running: these requests began before it could trace them",
 }
 
 
-def describe(cause: MeasuredCause) -> Message:
-    """Say which requests are slow, where their time goes, and what to do about it."""
-    subject = _subject(cause.route, cause.latency)
-    short_subject = _subject(_shorten(cause.route), cause.latency)
-    predicates = list(_predicates(cause))
-    with_route = (f"{start}: {end}" for end in predicates for start in (subject, short_subject))
-    without_route = (f"{_subject('', cause.latency)}: {end}" for end in predicates)
+def describe(route: SlowRoute, instead_of_row: tuple[str, ...] = ()) -> Message:
+    """Say which requests are slow, where their time goes, and what to do about it.
+
+    ``instead_of_row`` are better ends for the headline, the longest first.
+    """
+    subjects = _subject(route.name, route.latency), _subject(_shorten(route.name), route.latency)
+    ends = instead_of_row or [f"{percent(route.share)} {text}" for text in _predicates(route)]
+    with_route = (f"{start}: {end}" for end in ends for start in subjects)
+    unnamed = _subject("", route.latency, "Some requests" if route.name else "Requests")
+    without_route = (f"{unnamed}: {end}" for end in ends)
     headline = first_that_fits(*with_route, *without_route)
-    return Message(headline, " ".join(_sentences(cause, headline)), _recommendation(cause))
+    sentences = _sentences(route, headline, explains_row=not instead_of_row)
+    return Message(headline, " ".join(sentences), _recommendation(route))
+
+
+def largest_row_sentence(route: SlowRoute) -> str:
+    """Say where most of a route's time goes, when that is no problem."""
+    subject = _subject(route.name, route.latency)
+    return f"{subject}, {percent(route.share)} of it {_doing(route, route.row)}."
+
+
+def _doing(route: SlowRoute, row: Row) -> str:
+    reason = _main_reason(route, row)
+    if row.phase is Phase.WORKING and reason is not None:
+        return work_text(reason)
+    if row.phase is Phase.SENDING and reason is not None and reason.native is not None:
+        return f"{reason.native.description} for the response"
+    if row.phase is not Phase.CALLING:
+        return row_title(row, route.table)
+    calls = call_text(row.hops)
+    if _is_repeated(row):
+        calls = f"{count_text(row)} {'of' if row.hops[-1].request else 'to'} {calls}"
+    return f"waiting for {calls}" + (f", from {place_text(row.function)}" if row.function else "")
 
 
 def _shorten(route: str) -> str:
@@ -51,151 +85,230 @@ def _shorten(route: str) -> str:
     return route[: _MAX_ROUTE_IN_HEADLINE - 1] + "…"
 
 
-def _subject(route: str, latency: Latency) -> str:
+def _subject(route: str, latency: Latency, others: str = "Requests") -> str:
     duration = duration_text(latency.seconds)
     if latency.statistic is Statistic.UNANSWERED:
-        return f"{route or 'Requests'} unanswered for {duration}"
-    takes = f"{route} takes" if route else "Requests take"
+        return f"{route or others} unanswered for {duration}"
+    takes = f"{route} takes" if route else f"{others} take"
     if latency.statistic is Statistic.MAX:
         return f"{takes} up to {duration}"
     return f"{takes} {duration}" + (" (p99)" if latency.statistic is Statistic.P99 else "")
 
 
-def _predicates(cause: MeasuredCause) -> Iterator[str]:
-    """Yield the second half of the headline, from the most detailed to the shortest."""
-    work = (_work(cause, with_location=True), _work(cause, with_location=False))
-    if not cause.hops:
-        yield from (f"{percent(cause.share)} {text}" for text in work)
-        return
-    server, share = cause.hops[-1].server, percent(cause.server_share)
-    if _queues_before_server(cause):
-        # The server is not slow for these requests, but for those ahead of them.
-        yield f"queued in {cause.queued_at}, whose workers wait for {server}"
-        yield f"queued in {cause.queued_at}, for {server}"
-        yield f"queued in {cause.queued_at}"
-        return
-    place = f"{share} in {server}"
-    if cause.activity is ThreadState.UPSTREAM:
-        yield f"{share} waiting for {server}"
-        return
-    yield from (f"{place}, {text}" for text in work)
-    yield place
+def _main_reason(route: SlowRoute, row: Row) -> Reason | None:
+    reason = row.main_reason(route.is_tail)
+    if reason is None:
+        return None
+    is_large = reason.times.of(route.is_tail) >= MIN_SHARE_OF_REASON * row.times.of(route.is_tail)
+    return reason if is_large else None
 
 
-def _queues_before_server(cause: MeasuredCause) -> bool:
-    return bool(cause.hops) and cause.queued_at not in ("", cause.hops[-1].server)
+def _is_repeated(row: Row) -> bool:
+    return (row.calls or 0) >= MIN_CALLS_TO_COUNT
 
 
-def _work(cause: MeasuredCause, with_location: bool) -> str:
-    """Return a phrase such as "sorting rows" or "sleeping in retry (mail.py:12)"."""
-    if cause.is_garbage_collection:
-        return "in garbage collection"
-    if cause.activity is ThreadState.CONNECTION:
-        return f"queued for a connection to {cause.behind or 'another server'}"
-    if cause.activity is ThreadState.IDLE:
-        if not cause.other_thread:
-            return "waiting for a timer or event"
-        if cause.function is None:
-            return "waiting for a lock's idle holder"
-        return f"waiting for {_name(cause.function, with_location)}"
-    doing = cause.work.description if cause.work else STEP_NAMES[cause.activity]
-    if cause.function is None or (cause.work is not None and not cause.function.file):
-        return doing
-    name = _name(cause.function, with_location)
-    return f"in {name}" if doing == STEP_NAMES[ThreadState.ON_CPU] else f"{doing} in {name}"
-
-
-def _name(function: AppFunction, with_location: bool) -> str:
-    return function_location(function) if with_location else function_name(function)
-
-
-def _sentences(cause: MeasuredCause, headline: str) -> Iterator[str]:
-    if cause.route and cause.route not in headline:
-        yield f'The slow requests are "{cause.route}".'
-    yield from _cause_sentences(cause, headline)
-    if cause.delays_others:
-        yield "Other requests queue behind them."
-    if cause.unnamed_runtime:
-        yield f"kvtop cannot name {cause.unnamed_runtime} functions."
-    if cause.latency.unanswered:
-        yield f"Still unanswered: {plural(cause.latency.unanswered, 'request')}."
-    if cause.latency.statistic in (Statistic.P99, Statistic.MAX):
-        yield f"The median of all requests is {duration_text(cause.median_seconds)}."
-
-
-def _cause_sentences(cause: MeasuredCause, headline: str) -> Iterator[str]:
-    work = _work(cause, with_location=True)
-    is_explained = cause.activity is not ThreadState.UPSTREAM
-    if _queues_before_server(cause):
-        yield f"The requests ahead of them {_chain(cause)}."
-        if is_explained:
-            yield f"That server is {work}."
-        return
-    if cause.hops:
-        yield f"They {_chain(cause)}."
-    if is_explained and work not in headline and not _names_other_thread(cause):
-        yield f"{percent(cause.share)} of their time is spent {work}."
-    if cause.activity is ThreadState.CONNECTION:
-        yield f"Only {plural(cause.connection_limit, 'call')} at a time are passed on."
-    elif cause.activity is not ThreadState.IDLE:
-        yield from _waiting_sentences(cause)
-    elif cause.other_thread:
-        yield "Another thread or process ends their wait, but is itself idle for most of it."
-    else:
-        yield "No thread works on them meanwhile: a rate limit, a delay or a queue holds them back."
-
-
-def _chain(cause: MeasuredCause) -> str:
-    *via, last = cause.hops
-    route = f" via {' and '.join(hop.server for hop in via)}" if via else ""
-    call = f' for "{last.request}"' if cause.is_one_call and last.request else ""
-    return f"wait for {_server(last)}{route}{call}"
-
-
-def _server(hop: Hop) -> str:
-    return f"{hop.server} (PID {hop.pid})" if hop.pid else hop.server
-
-
-def _waiting_sentences(cause: MeasuredCause) -> Iterator[str]:
-    behind = f' behind "{cause.behind}"' if cause.behind else ""
-    if cause.queued_at:
-        yield f"Meanwhile they queue in {cause.queued_at}{behind}."
-    elif cause.other_thread and not cause.is_garbage_collection:
-        serving = f' while it serves "{cause.behind}"' if cause.behind else ""
-        handler = cause.waiting_function
-        subject = f"{function_location(handler)} waits" if handler else "They wait"
-        work = _work(cause, with_location=True)
-        yield f"{subject} for another thread, which is {work}{serving}."
-
-
-def _names_other_thread(cause: MeasuredCause) -> bool:
-    """Return whether `_waiting_sentences` says what the thread that they wait for does."""
-    if cause.queued_at or cause.is_garbage_collection:
+def _is_inside_server(reason: Reason | None) -> bool:
+    """Return whether a call's reason says what the other server does."""
+    if reason is None or reason.is_between_calls:
         return False
-    return bool(cause.other_thread) and cause.activity in _BLOCKING_CALLS
+    return reason.state not in (ThreadState.UPSTREAM, ThreadState.UNOBSERVED)
 
 
-def _recommendation(cause: MeasuredCause) -> str:
-    if cause.is_garbage_collection:
+def _predicates(route: SlowRoute) -> Iterator[str]:
+    """Yield what follows the share in the headline, from the most detailed to the shortest."""
+    row, reason = route.row, _main_reason(route, route.row)
+    title = row_title(row, route.table)
+    if row.phase is Phase.CALLING:
+        yield from _call_predicates(row, reason)
+        return
+    if row.phase is Phase.WORKING and reason is not None:
+        for with_location in (True, False):
+            yield work_text(reason, with_location).replace("on CPU in ", "in ")
+    elif reason is not None and reason.is_garbage_collection:
+        yield "in garbage collection"
+    elif row.phase is Phase.BLOCKED:
+        if reason is not None and reason.hops and reason.hops[0].request:
+            held = f"held during {reason.hops[0].request}"
+            yield f"{title}, {held}"
+            if row.state is ThreadState.CONNECTION:
+                yield f"for a connection {held}"
+        if (awaited := _awaited_function(row, reason)) is not None:
+            yield from (f"waiting for {place_text(awaited, full)}" for full in (True, False))
+        if row.function is not None:
+            yield from (f"{title} in {place_text(row.function, full)}" for full in (True, False))
+    elif row.phase is Phase.QUEUED and row.behind not in ("", route.name):
+        yield f"queued behind {row.behind}"
+    yield title
+
+
+def _awaited_function(row: Row, reason: Reason | None) -> AppFunction | None:
+    """Return the other thread's function, if that says more than the place of the wait."""
+    if reason is None or reason.hops:
+        return None
+    is_vague = row.function is None or row.state is ThreadState.THREAD
+    return reason.function if is_vague or reason.state is ThreadState.IDLE else None
+
+
+def _call_predicates(row: Row, reason: Reason | None) -> Iterator[str]:
+    server = row.hops[-1].server
+    if reason is not None and _is_inside_server(reason) and not row.is_chatty:
+        yield from (f"in {server}, {work_text(reason, full)}" for full in (True, False))
+        yield f"in {server}"
+    elif _is_repeated(row):
+        if row.function is not None:
+            for full in (True, False):
+                yield f"in {count_text(row)} from {place_text(row.function, full)}"
+        yield f"in {count_text(row)} to {server}"
+        yield f"in {count_text(row)}"
+    else:
+        yield f"waiting for {server}"
+
+
+def _sentences(route: SlowRoute, headline: str, explains_row: bool) -> Iterator[str]:
+    if route.name and route.name not in headline:
+        yield f'The slow requests are "{route.name}".'
+    if not route.name and (forwarded := _forwarded_as(route.row)):
+        yield f'They call "{forwarded}".'
+    elif route.handler is not None and not route.is_in(route.handler):
+        yield f"Their handler is {place_text(route.handler)}."
+    if explains_row:
+        yield from _row_sentences(route, route.row, headline)
+    own = route.own_row
+    if route.row.is_for_others and own is not None and _is_telling(route, own):
+        duration = duration_text(own.times.of(route.is_tail))
+        yield f"Apart from that, they spend {duration} {_doing(route, own)}."
+    if route.delays_others:
+        yield "Other requests queue behind them."
+    if route.reason is not None and route.reason.unnamed_runtime:
+        yield f"kvtop cannot name {route.reason.unnamed_runtime} functions."
+    if route.latency.unanswered:
+        yield f"Still unanswered: {plural(route.latency.unanswered, 'request')}."
+    if route.is_tail:
+        yield f"The median of all requests is {duration_text(route.median_seconds)}."
+
+
+def _forwarded_as(row: Row) -> str:
+    """Return the first call on the way to a row's, which `call_text` leaves out."""
+    return row.hops[0].request if len(row.hops) > 1 else ""
+
+
+def _is_telling(route: SlowRoute, row: Row) -> bool:
+    """Return whether a row is large, and says what the requests wait for."""
+    if row.phase is Phase.UNKNOWN or row.state is ThreadState.IDLE:
+        return False
+    total = route.table.total.of(route.is_tail)
+    return row.times.of(route.is_tail) >= MIN_SHARE_OF_SECOND_ROW * total
+
+
+def _row_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
+    reason = _main_reason(route, row)
+    if row.phase is Phase.CALLING:
+        yield from _call_sentences(route, row, headline)
+    elif row.phase.is_for_others:
+        yield from _waiting_sentences(route, row, reason)
+    elif row.phase is Phase.UNKNOWN:
+        yield "kvtop did not see what their threads did for that time."
+    elif reason is None:
+        return
+    elif row.phase is Phase.SENDING:
+        yield f"Between the writes, their thread is mostly {work_text(reason)}."
+    elif row.state is ThreadState.IDLE and not reason.thread_name:
+        yield "Their thread is idle meanwhile, as it is for a rate limit, a delay or a queue."
+    elif reason.function is not None and place_text(reason.function) not in headline:
+        yield f"That is {work_text(reason)}."
+
+
+def _call_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
+    last = row.hops[-1]
+    hops = *row.hops[:-1], replace(last, server=_with_pid(last.server, last.pid))
+    caller = f", from {place_text(row.function)}" if row.function else ""
+    if not _is_repeated(row):
+        yield f"They wait for {call_text(hops)}{caller}."
+    elif last.request:
+        yield f"Each repeats {call_text(hops)}{caller}."
+    else:
+        yield f"Each makes {count_text(row)} to {call_text(hops)}{caller}."
+    own = (each for each in row.reasons if each.is_between_calls)
+    overhead = sum(each.times.of(route.is_tail) for each in own if each.state is ThreadState.ON_CPU)
+    if overhead >= MIN_SHARE_OF_SECOND_ROW * row.times.of(route.is_tail):
+        waiting = duration_text(row.times.of(route.is_tail) - overhead)
+        yield f"That is {waiting} of waiting, and {duration_text(overhead)} of CPU between calls."
+        return
+    reason = _main_reason(route, row)
+    if reason is not None and _is_inside_server(reason) and work_text(reason) not in headline:
+        yield f"That server is mostly {work_text(reason)}."
+
+
+def _with_pid(server: str, pid: int) -> str:
+    return f"{server} (PID {pid})" if pid else server
+
+
+def _waiting_sentences(route: SlowRoute, row: Row, reason: Reason | None) -> Iterator[str]:
+    """Keep the wait apart from the work of whoever is waited for."""
+    if row.hops:
+        yield f"That happens during their call of {call_text(row.hops)}."
+    if reason is None or reason.is_garbage_collection:
+        return
+    serving = f' for "{row.behind}"' if row.behind else ""
+    if row.phase is Phase.AWAITING_TURN:
+        yield f"Their call is queued until another one{serving} has been answered."
+        return
+    doing = reason_text(reason)
+    if row.phase is Phase.QUEUED:
+        subject = f'The worker serves "{row.behind}" meanwhile, and' if row.behind else "The worker"
+        yield f"{subject} is mostly {doing}."
+        if route.workers > 1 and not row.hops:
+            yield f"Only {route.workers} threads work on them."
+    else:
+        waiter = f"{place_text(row.function)} waits" if row.function else "They wait"
+        serves = f' while it serves "{row.behind}"' if row.behind else ""
+        yield f"{waiter} for another thread, which is {doing}{serves}."
+    if reason.hops and _is_inside_server(reason):
+        yield f"That server is {work_text(reason)}."
+
+
+def _recommendation(route: SlowRoute) -> str:
+    row, own = route.row, route.own_row
+    if row.state is ThreadState.RUNNABLE and own is not None and _is_telling(route, own):
+        row = own  # Its own threads may be what fills the CPUs.
+    reason = _main_reason(route, row)
+    match row.phase:
+        case Phase.UNKNOWN:
+            return "keep kvtop running, so that it examines more of these requests"
+        case Phase.SENDING if reason is None or reason.native is None:
+            return "send the response in fewer, larger parts"
+        case Phase.CONNECTING:
+            return "keep connections open, and reuse them"
+        case Phase.AWAITING_TURN:
+            return "allow more calls at a time, or speed up that server"
+        case Phase.CALLING if row.is_chatty:
+            return "make fewer calls: fetch all that a request needs at once"
+        case Phase.BLOCKED if waits_for_other_session(row):
+            return "find the transaction that holds the lock, and commit it sooner"
+        case Phase.BLOCKED if row.state is ThreadState.CONNECTION:
+            return "hold a connection only while it is used, or enlarge the pool"
+    return "" if reason is None else _recommendation_for(route, row, reason)
+
+
+def _recommendation_for(route: SlowRoute, row: Row, reason: Reason) -> str:
+    if reason.is_garbage_collection:
         return "allocate or retain fewer objects, and remove explicit calls of the collector"
-    blocks_others = cause.delays_others or (cause.queued_at and cause.behind)
-    if blocks_others and cause.activity in _BLOCKING_CALLS:
-        return _USE_ASYNC
-    if cause.work is not None:
-        return cause.work.recommendation
-    if _queues_before_server(cause):
-        return f"give {cause.queued_at} more workers, or speed up {cause.hops[-1].server}"
-    if cause.activity is ThreadState.IDLE and cause.other_thread:
-        if cause.function is not None:
-            return "shorten that wait, or do not hold a lock or a connection during it"
-        return "release the lock, or commit the transaction, before waiting for anything else"
-    if cause.hops and cause.function is None:
-        last = cause.hops[-1]
-        if last.pid and cause.activity in (ThreadState.ON_CPU, ThreadState.UPSTREAM):
+    blocks_others = route.delays_others or (row.phase is Phase.QUEUED and row.behind)
+    if blocks_others and reason.state in _BLOCKING_CALLS:
+        return "move the call out of the thread that serves other requests, or add workers"
+    if reason.native is not None:
+        return reason.native.recommendation
+    if row.phase is Phase.QUEUED and reason.hops:
+        return f"add workers, or speed up {reason.hops[-1].server}"
+    if row.phase is Phase.BLOCKED and (reason.hops or reason.state is ThreadState.IDLE):
+        return "do not hold a lock or a connection while waiting for something else"
+    if row.hops and reason.function is None and not reason.is_between_calls:
+        last = row.hops[-1]
+        if last.pid and reason.state in (ThreadState.ON_CPU, ThreadState.UPSTREAM):
             return f"profile that server: kvtop --attach {last.pid}"
-        if not last.pid and ":" in last.server:
+        if not last.pid and ":" in last.server and " " not in last.server:
             return _remote_command(last.server)
-    return _RECOMMENDATIONS[cause.activity]
+    return _RECOMMENDATIONS.get(reason.state, "")
 
 
 def _remote_command(address: str) -> str:

@@ -8,13 +8,11 @@ from kvtop.analysis.requests.evidence import (
     DiskBoundWrites,
     Evidence,
     LeaderChange,
-    MeasuredCause,
     SaturatedLeader,
     SlowStage,
 )
 from kvtop.analysis.requests.stages import Request
 from kvtop.analysis.requests.tail_latency import Explanation
-from kvtop.diagnosis.messages import endpoints
 from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.events import STALL_NAMES, StallCause, ThreadState
 from kvtop.util.formatting import duration_text, plural
@@ -62,7 +60,16 @@ def describe_explanation(explanation: Explanation) -> Message:
         return describe(explanation.evidence)
     if not explanation.requests:
         return Message()
-    return Message(_unexplained(explanation.requests[0], explanation.slow_count))
+    slowest = explanation.requests[0]
+    if slowest.is_measured:  # `slow_count` leaves these out. Their route's table judges them.
+        return Message(describe_slowest(slowest))
+    return Message(_unexplained(slowest, explanation.slow_count))
+
+
+def describe_slowest(request: Request) -> str:
+    """Return a line about the slowest measured request, which does not say whether it is slow."""
+    verb = "has waited" if request.is_unanswered else "took"
+    return f"The slowest request that was examined {verb} {duration_text(request.seconds)}"
 
 
 def describe(evidence: Evidence) -> Message:
@@ -78,8 +85,6 @@ def describe(evidence: Evidence) -> Message:
             return _disk_bound_writes(evidence)
         case SaturatedLeader():
             return _saturated_leader(evidence)
-        case MeasuredCause():
-            return endpoints.describe(evidence)
 
 
 def _unexplained(slowest: Request, slow_requests: int) -> str:

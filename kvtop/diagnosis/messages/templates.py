@@ -14,6 +14,7 @@ from kvtop.analysis import jvm_threads
 from kvtop.analysis.native_work import COMPILING_PHP
 from kvtop.analysis.spinning import CpuUse
 from kvtop.diagnosis.messages import cluster as cluster_messages
+from kvtop.diagnosis.messages import endpoints
 from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.diagnosis.messages.command import cores_sentence, run_headline
@@ -432,19 +433,31 @@ def _sequential_calls(evidence: network.SequentialCalls) -> Message:
 
 
 def _chatty_calls_message(title: str, evidence: network.ChattyCallsRule) -> Message:
-    calls = f"at least {evidence.calls:,.0f}" if evidence.reconnects else f"{evidence.calls:,.0f}"
-    period = "request" if evidence.is_per_request else "second"
+    count = evidence.count
+    if not count.is_estimate:  # The route's own sentences have the server and the call.
+        manner = ", one after the other" if count.are_sequential else ""
+        headline = f"{title}: {count.calls:,.0f} round trips per request{manner}"
+        return Message(headline, recommendation=_ADVICE_FOR_CALLS[type(evidence)])
+    calls = f"{'at least' if count.reconnects else 'about'} {count.calls:,.0f}"
+    period = "request" if count.is_per_request else "second"
     manner = "one after the other"
-    if evidence.connection_limit:
-        manner = f"over only {evidence.connection_limit} connections"
-    if evidence.reconnects:
+    if count.connection_limit:
+        manner = f"over only {count.connection_limit} connections"
+    if count.reconnects:
         manner += ", each over a new connection"
-    example = _optional(', such as "', evidence.query, '"')
+    example = _optional(', such as "', count.query, '"')
     return Message(
         f"{title}: {calls} round trips per {period}",
-        f"The calls go to {evidence.server} {manner}{example}.",
-        "batch them: use a join, a list of keys or a pipeline",
+        f"The calls go to {count.server} {manner}{example}. "
+        "Their number is an estimate from TCP packets.",
+        _ADVICE_FOR_CALLS[type(evidence)],
     )
+
+
+_ADVICE_FOR_CALLS: dict[type[network.ChattyCallsRule], str] = {
+    network.NPlusOneQueries: "batch them: ask for all items in one query or call",
+    network.SequentialCalls: "send those that do not depend on each other at once, or batch them",
+}
 
 
 @template(network.LargeResult)
@@ -842,7 +855,7 @@ def _slow_requests(evidence: cluster.SlowRequests) -> Message:
 
 @template(requests.SlowEndpoint)
 def _slow_endpoint(evidence: requests.SlowEndpoint) -> Message:
-    return request_messages.describe(evidence.cause)
+    return endpoints.describe(evidence.route)
 
 
 # Summaries
@@ -866,7 +879,10 @@ def _cluster_healthy(evidence: summary.ClusterHealthy) -> Message:
 def _serving(evidence: summary.Serving) -> Message:
     latencies = f"p50 {duration_text(evidence.p50)}, p99 {duration_text(evidence.p99)}"
     headline = f"Serving {rounded_number(evidence.rate)} req/s: {latencies}"
-    return Message(headline, f"The busiest thread is busy {percent(evidence.busy_share)}.")
+    busiest = f"The busiest thread is busy {percent(evidence.busy_share)}."
+    if evidence.main_route is None:
+        return Message(headline, busiest)
+    return Message(headline, f"{endpoints.largest_row_sentence(evidence.main_route)} {busiest}")
 
 
 @template(summary.RequestsUnknown)

@@ -5,20 +5,29 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
+from kvtop.analysis.requests.table import MIN_CALLS_OF_CHATTY_ROW
 from kvtop.analysis.wall_time.slices import majority
 from kvtop.diagnosis.bottleneck import Bottleneck
-from kvtop.diagnosis.metrics import ProgramMetrics, UpstreamCalls
+from kvtop.diagnosis.calls import CallCount, counted_calls, estimated_calls
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import KernelState, ThreadState
+from kvtop.events import ThreadState
 from kvtop.linux.sock_diag import DNS_PORT_SUFFIX
 from kvtop.profile.hotspots import share_with
 
 _CALLS_UPSTREAM = "the program waits for another server"
 _LOOP_NOT_BLOCKED = "no blocked event loop is what limits the concurrency"
+_ONLY_POLLS = "no route's table shows this directly"
+
+
+def _calls_of(snapshot: Snapshot, bottleneck: Bottleneck) -> CallCount | None:
+    """Return the calls that a bottleneck waits for. They are estimated only if nothing counts."""
+    if bottleneck.row is not None and snapshot.counts_calls:
+        return counted_calls(bottleneck.row)
+    return None if snapshot.counts_calls else estimated_calls(bottleneck.program)
 
 
 @dataclass(frozen=True)
@@ -95,53 +104,12 @@ class ChattyCallsRule(BottleneckRule):
     MIN_CALLS_PER_REQUEST: ClassVar[AtLeast]
     MIN_CALLS_PER_SECOND: ClassVar[AtLeast]
 
-    server: str
-    query: str
-    calls: float
-    is_per_request: bool
-    """Whether `calls` is per incoming request. For programs without clients it is per second."""
-    connection_limit: int
-    """The number of connections that concurrent calls share; 0 if the calls are sequential."""
-    reconnects: bool
-    """Whether each call opens a connection. Many of these are missed, so `calls` is too low."""
-
-    MIN_CAPPED_SHARE = Above(
-        0.5, Unit.SHARE, "A pool size shows as the same concurrency in most intervals."
-    )
-    MIN_CONNECTIONS_PER_CALL = Above(0.5, Unit.RATIO, "Most calls then open their own connection.")
+    count: CallCount
 
     @classmethod
-    def _count_calls(cls, program: ProgramMetrics, checks: Evaluation) -> Self | None:
-        upstream = program.upstream_calls
-        if not checks.exists(upstream, _CALLS_UPSTREAM):
-            return None
-        if program.requests:
-            calls = program.outbound_requests / program.requests
-            threshold = cls.MIN_CALLS_PER_REQUEST
-        else:
-            calls = program.outbound_requests / upstream.seconds
-            threshold = cls.MIN_CALLS_PER_SECOND
-        if not checks.passes(threshold, calls):
-            return None
-        connections_per_call = program.new_connections / program.outbound_requests
-        return cls(
-            server=upstream.server,
-            query=upstream.query,
-            calls=calls,
-            is_per_request=bool(program.requests),
-            connection_limit=cls._connection_limit(program, upstream, checks),
-            reconnects=checks.passes(cls.MIN_CONNECTIONS_PER_CALL, connections_per_call),
-        )
-
-    @classmethod
-    def _connection_limit(
-        cls, program: ProgramMetrics, upstream: UpstreamCalls, checks: Evaluation
-    ) -> int:
-        # Threads that block on a socket make one call at a time. Only event loops fan out.
-        if upstream.concurrency <= 1 or program.seconds_in(KernelState.PEER):
-            return 0
-        is_capped = checks.passes(cls.MIN_CAPPED_SHARE, upstream.capped_share)
-        return upstream.concurrency if is_capped else 0
+    def _if_frequent(cls, count: CallCount, checks: Evaluation) -> Self | None:
+        threshold = cls.MIN_CALLS_PER_REQUEST if count.is_per_request else cls.MIN_CALLS_PER_SECOND
+        return cls(count) if checks.passes(threshold, count.calls) else None
 
 
 @dataclass(frozen=True)
@@ -154,7 +122,7 @@ class NPlusOneQueries(ChattyCallsRule):
     id = "n-plus-one"
 
     MIN_CALLS_PER_REQUEST = AtLeast(
-        10, Unit.COUNT, "Ordinary request handlers make a handful of calls."
+        MIN_CALLS_OF_CHATTY_ROW, Unit.COUNT, "Ordinary request handlers make a handful of calls."
     )
     MIN_CALLS_PER_SECOND = AtLeast(
         100, Unit.PER_SECOND, "At this rate, round trips rather than slow calls take the time."
@@ -165,13 +133,16 @@ class NPlusOneQueries(ChattyCallsRule):
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Compare the number of outbound calls with the number of incoming requests."""
-        program = bottleneck.program
+        """Count the calls of each request, or else of each second."""
+        count = _calls_of(snapshot, bottleneck)
+        if not checks.exists(count, _CALLS_UPSTREAM):
+            return None
         if bottleneck.state is ThreadState.ON_CPU:
-            cpu_per_call = ratio(program.cpu_cores, program.outbound_requests_per_second)
+            program = bottleneck.program
+            cpu_per_call = ratio(program.cpu_cores, program.outbound_packets_per_second)
             if not checks.passes(cls.MAX_CPU_PER_CALL, cpu_per_call):
                 return None
-        return cls._count_calls(program, checks)
+        return cls._if_frequent(count, checks)
 
 
 @dataclass(frozen=True)
@@ -190,22 +161,18 @@ class SequentialCalls(ChattyCallsRule):
     MIN_CALLS_PER_SECOND = AtLeast(
         40, Unit.PER_SECOND, "It applies when the requests themselves could not be counted."
     )
-    MIN_CLIENTS_PER_CALL_IN_FLIGHT = AtLeast(
-        1, Unit.RATIO, "With more calls in flight than clients, the calls are concurrent."
-    )
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Check that each waiting client has at most one call in flight."""
+        """Check that each request has at most one call in flight."""
         if not checks.holds(_LOOP_NOT_BLOCKED, not bottleneck.blocks_event_loop):
             return None
-        upstream = snapshot.program.upstream_calls
-        if not checks.exists(upstream, _CALLS_UPSTREAM):
+        count = _calls_of(snapshot, bottleneck)
+        if not checks.exists(count, _CALLS_UPSTREAM):
             return None
-        clients_per_call = ratio(upstream.waiting_clients, upstream.concurrency)
-        if not checks.passes(cls.MIN_CLIENTS_PER_CALL_IN_FLIGHT, clients_per_call):
+        if not checks.holds("the calls do not overlap", count.are_sequential):
             return None
-        return cls._count_calls(snapshot.program, checks)
+        return cls._if_frequent(count, checks)
 
 
 @dataclass(frozen=True)
@@ -226,13 +193,28 @@ class LargeResult(BottleneckRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Divide the data that was received from servers by the number of incoming requests."""
-        program = bottleneck.program
-        if not checks.holds("the program serves requests", program.requests > 0):
+        result = cls._largest(snapshot, bottleneck)
+        if not checks.exists(result, "its requests fetch data"):
             return None
-        bytes_per_request = program.received_bytes / program.requests
-        if not checks.passes(cls.MIN_BYTES_PER_REQUEST, bytes_per_request):
+        is_large = checks.passes(cls.MIN_BYTES_PER_REQUEST, result.bytes_per_request)
+        return result if is_large else None
+
+    @classmethod
+    def _largest(cls, snapshot: Snapshot, bottleneck: Bottleneck) -> Self | None:
+        """Return the largest result. Parsing it may take much longer than waiting for it."""
+        program, route, row = bottleneck.program, snapshot.slow_route, bottleneck.row
+        if not snapshot.counts_calls:
+            if not program.requests:
+                return None
+            return cls(program.peer, program.query, program.received_bytes / program.requests)
+        if route is None or row is None:
             return None
-        return cls(program.peer, program.query, bytes_per_request)
+        rows = [row] if row.hops else [each for each in route.table.rows if len(each.hops) == 1]
+        results = (
+            cls(count.server, count.query, count.response_bytes)
+            for count in filter(None, map(counted_calls, rows))
+        )
+        return max(results, key=lambda result: result.bytes_per_request, default=None)
 
 
 @dataclass(frozen=True)
@@ -252,6 +234,8 @@ class BusyUpstream(BottleneckRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Measure the CPU utilization of the server that it waits for."""
+        if not checks.holds(_ONLY_POLLS, bottleneck.row is None):
+            return None
         program = bottleneck.program
         if not checks.passes(cls.MIN_CPU_SHARE, program.peer_cpu_share):
             return None
@@ -327,6 +311,8 @@ class TooFewConnections(BottleneckRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Compare the number of waiting clients with the number of calls in flight."""
+        if not checks.holds(_ONLY_POLLS, bottleneck.row is None):
+            return None
         if not checks.holds(_LOOP_NOT_BLOCKED, not bottleneck.blocks_event_loop):
             return None
         upstream = snapshot.program.upstream_calls
@@ -356,6 +342,8 @@ class FixedConcurrency(BottleneckRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Check whether the number of calls in flight is constant."""
+        if not checks.holds(_ONLY_POLLS, bottleneck.row is None):
+            return None
         if not checks.holds(_LOOP_NOT_BLOCKED, not bottleneck.blocks_event_loop):
             return None
         upstream = snapshot.program.upstream_calls

@@ -5,13 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Self
 
-from kvtop.analysis.requests.evidence import MeasuredCause, Statistic
-from kvtop.analysis.requests.measured import SLOW_SECONDS
+from kvtop.analysis.requests.routes import SLOW_SECONDS
+from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import StandaloneRule
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import ThreadState
 
 
 @dataclass(frozen=True)
@@ -19,14 +18,15 @@ class SlowEndpoint(StandaloneRule):
     """A server's requests are slow, all of them or the tail, and this is where their time goes.
 
     It needs the request tracer, and so root. Requests of 20 ms and five times the median are the
-    tail, and a median of 50 ms is slow in itself.
+    tail, and a median of 50 ms is slow in itself. If another rule explains the largest row of the
+    route's table, the finding has that rule's ID.
     """
 
     id = "slow-endpoint"
     kind = Kind.REQUESTS
     view = View.SLOW_REQUESTS
 
-    cause: MeasuredCause
+    route: SlowRoute
 
     MIN_SLOW_REQUESTS = AtLeast(
         4, Unit.COUNT, "Fewer may be the first requests after a start, with cold caches."
@@ -44,31 +44,28 @@ class SlowEndpoint(StandaloneRule):
     )
 
     @classmethod
-    def detect(cls, cause: MeasuredCause, checks: Evaluation) -> Self | None:
+    def detect(cls, route: SlowRoute, checks: Evaluation) -> Self | None:
         """Check that the slow requests are more than an isolated hiccup."""
-        if checks.passes(cls.MIN_SECONDS_OF_SINGLE_STALL, cause.latency.seconds):
-            return cls(cause)
-        if not checks.passes(cls.MIN_SLOW_REQUESTS, cause.slow_requests):
+        if checks.passes(cls.MIN_SECONDS_OF_SINGLE_STALL, route.latency.seconds):
+            return cls(route)
+        if not checks.passes(cls.MIN_SLOW_REQUESTS, route.slow_requests):
             return None
-        if checks.holds("the median is slow", cause.median_seconds >= SLOW_SECONDS):
-            return cls(cause)
-        if not checks.passes(cls.MIN_EPISODES, cause.episodes):
+        if checks.holds("the median is slow", route.median_seconds >= SLOW_SECONDS):
+            return cls(route)
+        if not checks.passes(cls.MIN_EPISODES, route.episodes):
             return None
-        slow_share = ratio(cause.slow_requests, cause.all_requests)
-        if cause.activity is ThreadState.RUNNABLE:
-            return cls(cause) if checks.passes(cls.MIN_SLOW_SHARE_WITHOUT_CPU, slow_share) else None
+        slow_share = ratio(route.slow_requests, route.all_requests)
+        if route.waits_for_cpu:
+            # kvtop's own start takes a CPU for a moment.
+            if not checks.holds("the wait for a CPU goes on", route.is_recent):
+                return None
+            return cls(route) if checks.passes(cls.MIN_SLOW_SHARE_WITHOUT_CPU, slow_share) else None
         if checks.passes(cls.MIN_SLOW_SHARE, slow_share):
-            return cls(cause)
-        times_median = ratio(cause.latency.seconds, cause.median_seconds)
+            return cls(route)
+        times_median = ratio(route.latency.seconds, route.median_seconds)
         if checks.passes(cls.MIN_TIMES_MEDIAN_OF_RARE_STALL, times_median):
-            return cls(cause)
+            return cls(route)
         return None
-
-    @property
-    def is_tail(self) -> bool:
-        """Whether most requests are fast, so that averages over all of them miss the cause."""
-        is_stuck = self.cause.latency.statistic is Statistic.UNANSWERED
-        return self.cause.median_seconds < SLOW_SECONDS and not is_stuck
 
     @property
     def cost(self) -> float:

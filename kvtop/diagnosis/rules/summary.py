@@ -10,6 +10,7 @@ from kvtop.analysis.app_frames import AppFunction, with_application_names
 from kvtop.analysis.client_load import LoadSummary
 from kvtop.analysis.cluster_health import ClusterHealth
 from kvtop.analysis.command.parts import RunAccount
+from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.diagnosis.model import Kind, Severity
 from kvtop.diagnosis.rules.base import Rule
 
@@ -66,6 +67,8 @@ class Serving(Summary):
     p50: float
     p99: float
     busy_share: float
+    main_route: SlowRoute | None = None
+    """The route that takes the most time in total, if one row has most of that."""
 
 
 @dataclass(frozen=True)

@@ -115,11 +115,18 @@ def _requests(requests: Requests) -> Iterator[Metric]:
         "Requests whose connection was closed before a response.",
         labels=["route"],
     )
+    errors = CounterMetricFamily(
+        "kvtop_request_errors",
+        "Requests that were answered with a server error.",
+        labels=["route"],
+    )
     for route, totals in requests.routes.items():
+        errors.add_metric([route], totals.errors)
         durations.add_metric([route], _buckets(totals.latencies), totals.latencies.total_seconds)
         abandoned.add_metric([route], totals.abandoned)
     yield durations
     yield abandoned
+    yield errors
     yield GaugeMetricFamily(
         "kvtop_request_oldest_unanswered_seconds",
         "Age of the oldest request that is still waiting for its response.",

@@ -18,37 +18,48 @@ BUCKET_BOUNDS = (
 )  # fmt: skip
 """Seconds: from a Redis command to a proxy's timeout. They include Prometheus's usual bounds."""
 MAX_ROUTES = 100
-"""Clients choose the names of routes, and each costs Prometheus 24 series."""
+"""Clients choose the names of routes, and each costs Prometheus 25 series."""
 MAX_ROUTE_LENGTH = 120
 MIN_INTERVALS_FOR_OWN_SERIES = 3
 """A scanner tries each path once, and would otherwise use up `MAX_ROUTES` within seconds."""
 MAX_CANDIDATES = 2000
 """A scanner needs over a minute to push a real route out, at 30 routes per interval."""
+MAX_UNUSED_SECONDS = 3600.0
+"""Then a route gives up its series. Otherwise one client could occupy all of them for good."""
 
 
 class RouteLabels:
-    """Decides which routes get a label value of their own. A route never loses it."""
+    """Decides which routes get a label value of their own."""
 
     def __init__(self) -> None:
-        self._admitted: set[str] = set()
+        self._admitted: dict[str, float] = {}
+        """When each last had requests."""
         self._intervals_by_candidate = Counter[str]()
 
-    def label(self, route: str) -> str:
+    def label(self, route: str, now: float) -> str:
         """Note that a route had requests in one more interval, and return its label value."""
         name = safe_text(route, MAX_ROUTE_LENGTH)
         if name in self._admitted:
+            self._admitted[name] = now
             return name
         if len(self._admitted) >= MAX_ROUTES:
             return OTHER_ROUTES
         candidates = self._intervals_by_candidate
         intervals = candidates.pop(name, 0) + 1
         if intervals >= MIN_INTERVALS_FOR_OWN_SERIES:
-            self._admitted.add(name)
+            self._admitted[name] = now
             return name
         candidates[name] = intervals
         if len(candidates) > MAX_CANDIDATES:
             del candidates[next(iter(candidates))]
         return OTHER_ROUTES
+
+    def expire(self, now: float) -> list[str]:
+        """Withdraw the label values that have not been used for long, and return them."""
+        unused = [name for name, used in self._admitted.items() if now - used > MAX_UNUSED_SECONDS]
+        for name in unused:
+            del self._admitted[name]
+        return [name for name in unused if name != OTHER_ROUTES]
 
 
 class _RouteCounter:
@@ -58,6 +69,7 @@ class _RouteCounter:
         self._counts = [0.0] * len(BUCKET_BOUNDS)
         self._seconds = 0.0
         self._abandoned = 0.0
+        self._errors = 0.0
 
     def add(self, route: RouteStats, scale: float) -> None:
         histogram = Histogram.from_buckets(route.latencies, route.max_seconds)
@@ -66,11 +78,14 @@ class _RouteCounter:
             self._counts[bisect_left(BUCKET_BOUNDS, seconds)] += estimate
             self._seconds += estimate * seconds
         self._abandoned += route.abandoned * scale
+        self._errors += route.errors * scale
 
     def totals(self) -> RouteTotals:
         cumulative = map(round, accumulate(self._counts))
         buckets = tuple(zip(BUCKET_BOUNDS, cumulative, strict=True))
-        return RouteTotals(Latencies(buckets, self._seconds), round(self._abandoned))
+        return RouteTotals(
+            Latencies(buckets, self._seconds), round(self._abandoned), round(self._errors)
+        )
 
 
 class RequestCounters:
@@ -84,8 +99,10 @@ class RequestCounters:
 
     def add(self, served: ServedRequests) -> None:
         """Count the requests of one interval."""
+        for label in self._labels.expire(served.time):
+            del self._counters[label]
         for route in _without_long_polls(served):
-            self._counters[self._labels.label(route.name)].add(route, served.scale)
+            self._counters[self._labels.label(route.name, served.time)].add(route, served.scale)
         self._lost_records += served.lost_records
         self._latest = served
 

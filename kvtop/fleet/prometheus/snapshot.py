@@ -29,6 +29,7 @@ class RouteTotals:
 
     latencies: Latencies
     abandoned: int
+    errors: int
 
 
 @dataclass(frozen=True, slots=True)

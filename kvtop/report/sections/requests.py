@@ -2,20 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from math import inf
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
+from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Traffic, measure_traffic
 from kvtop.diagnosis.messages.requests import describe_explanation
+from kvtop.diagnosis.model import Finding
 from kvtop.formats import waterfall
-from kvtop.formats.routes import RouteRow, method_text, shares_text, total_row, traffic_rows
+from kvtop.formats.route_table import ShownTable, route_title, shown_table
+from kvtop.formats.routes import (
+    RouteRow,
+    errors_text,
+    main_routes,
+    method_text,
+    shares_text,
+    total_row,
+    traffic_rows,
+)
+from kvtop.profile.ring import SampleFilter
 from kvtop.report.blocks import Block, Code, Table, Text, code_columns, number_columns, text_columns
 from kvtop.report.source import RecordedRun
 from kvtop.state.run_state import RunState
-from kvtop.util.formatting import MISSING, duration_text, rounded_number
+from kvtop.util.formatting import MISSING, duration_text, plural, rounded_number
+from kvtop.util.sanitize import safe_text
 
 _MAX_ROUTES = 40
+_MAX_TABLES = 8
+_MAX_TABLE_ROWS = 12
+_MAX_TITLE_LENGTH = 160
 
 
 def served_traffic(state: RunState) -> Traffic | None:
@@ -23,8 +40,8 @@ def served_traffic(state: RunState) -> Traffic | None:
     return measure_traffic(state, -inf, inf) if state.serves_requests else None
 
 
-def endpoints(recorded: RecordedRun) -> list[Block]:
-    """Return the table of a server's routes."""
+def endpoints(recorded: RecordedRun, findings: Sequence[Finding]) -> list[Block]:
+    """Return the list of a server's routes, and where the time of the main ones goes."""
     traffic = served_traffic(recorded.state)
     if traffic is None:
         return []
@@ -34,14 +51,31 @@ def endpoints(recorded: RecordedRun) -> list[Block]:
         rows.append(total_row(traffic))
     columns = [
         *code_columns("Endpoint"),
-        *number_columns("req/s", "p50", "p99", "Max"),
+        *number_columns("req/s", "p50", "p99", "Max", "Errors"),
         *text_columns("Where its slowest requests spend time"),
     ]
     caption = f"Requests ({method_text(traffic.traced_share)})"
     blocks: list[Block] = [Table(columns, [_cells(row) for row in rows], caption)]
     if omitted:
         blocks.append(Text(f"Further endpoints not shown: {len(omitted):,}.", muted=True))
+    functions = FunctionFinder(recorded.state, SampleFilter())
+    for route in main_routes(traffic, findings, _MAX_TABLES):
+        table = functions.named(route.table)
+        lines = shown_table(table, _MAX_TABLE_ROWS)
+        blocks.append(route_table_block(route_title(route, table), lines))
     return blocks
+
+
+def route_table_block(name: str, table: ShownTable) -> Table:
+    """Return where the time of one route goes, for reports and for ``--once``."""
+    mean, slowest, calls, title, location = map(str.capitalize, table.headings)
+    columns = number_columns(mean, slowest, calls) + text_columns(title, location)
+    rows = [
+        cells._replace(title=safe_text(cells.title, _MAX_TITLE_LENGTH))
+        for _, cells in table.lines()
+    ]
+    observed = plural(table.observed_requests, "request")
+    return Table(columns, rows, f"Time per request ({name}; {observed} examined)")
 
 
 def _cells(row: RouteRow) -> list[str]:
@@ -49,6 +83,7 @@ def _cells(row: RouteRow) -> list[str]:
         row.name,
         MISSING if row.rate is None else rounded_number(row.rate),
         *map(duration_text, (row.p50, row.p99, row.max)),
+        errors_text(row.error_share),
         "; ".join(filter(None, (row.remark, shares_text(row.time_shares)))),
     ]
 
@@ -59,7 +94,8 @@ def slowest_request(recorded: RecordedRun) -> list[Block]:
     if not explanation.requests:
         return []
     message = describe_explanation(explanation)
+    functions = FunctionFinder(recorded.state, SampleFilter())
     return [
         Text(f"{message.headline}. {message.detail}".rstrip()),
-        Code(list(waterfall.lines(explanation.requests[0]))),
+        Code(waterfall.lines(explanation.requests[0], functions=functions)),
     ]

@@ -31,7 +31,7 @@ from kvtop.widgets.toolkit.line import (
 )
 from kvtop.widgets.toolkit.pane import Pane
 
-_COLUMN_GAP = 2
+COLUMN_GAP = 2
 _MAX_NAME_WIDTH = 24
 
 
@@ -105,9 +105,9 @@ def _cell_spans(cell: Cell, column: Column, width: int) -> Sequence[Span]:
 def fit_columns(columns: Sequence[Column], width: int) -> list[tuple[Column, int]]:
     """Return the columns that fit into ``width`` cells, each with its actual width."""
     kept = list(columns)
-    while len(kept) > 1 and sum(c.width for c in kept) + _COLUMN_GAP * (len(kept) - 1) > width:
+    while len(kept) > 1 and sum(c.width for c in kept) + COLUMN_GAP * (len(kept) - 1) > width:
         kept.remove(max(reversed(kept), key=lambda c: c.rank))
-    free_cells = width - sum(c.width for c in kept) - _COLUMN_GAP * (len(kept) - 1)
+    free_cells = width - sum(c.width for c in kept) - COLUMN_GAP * (len(kept) - 1)
     shares = sum(c.grow for c in kept)
     result = []
     for column in kept:
@@ -241,7 +241,7 @@ class LiveTable(Pane, Generic[Item]):
         for column, cells in self._column_widths:
             if column.key == key:
                 return range(left, left + cells)
-            left += cells + _COLUMN_GAP
+            left += cells + COLUMN_GAP
         return range(0)
 
     @property
@@ -293,7 +293,7 @@ class LiveTable(Pane, Generic[Item]):
                 pieces.append((fit(text, cells, column.align_right), sorted_style))
             else:
                 pieces.append((fit(column.title, cells, column.align_right), head))
-            pieces.append((" " * _COLUMN_GAP, Style.null()))
+            pieces.append((" " * COLUMN_GAP, Style.null()))
         return self.line(pieces[:-1])
 
     def _row_strip(self, row: Row, cursor: bool, width: int) -> Strip:
@@ -301,7 +301,7 @@ class LiveTable(Pane, Generic[Item]):
         spans: list[Span] = []
         for column, cells in self._column_widths:
             spans += _cell_spans(row.get(column.key, _EMPTY_CELL), column, cells)
-            spans.append((" " * _COLUMN_GAP, ""))
+            spans.append((" " * COLUMN_GAP, ""))
         if base.reverse:
             spans = [(text, "") for text, _ in spans]  # colours would become backgrounds
         return strip_of(self.styled(spans[:-1]), width, base)
@@ -359,10 +359,10 @@ class LiveTable(Pane, Generic[Item]):
         if self.has_titles and y == head - 1:
             left = 0
             for column, cells in self._column_widths:
-                if left <= x < left + cells + _COLUMN_GAP and self.SORTABLE:
+                if left <= x < left + cells + COLUMN_GAP and self.SORTABLE:
                     self.sort_by(column.key)
                     return
-                left += cells + _COLUMN_GAP
+                left += cells + COLUMN_GAP
         elif y >= head and (row := self.scroll_offset.y + y - head) < len(self.shown):
             self.move_cursor_to(row)
             if event.chain > 1:

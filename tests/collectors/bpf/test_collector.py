@@ -16,7 +16,7 @@ from kvtop.events import (
     CollectorStatus,
     Event,
     Health,
-    RequestTrace,
+    RequestObservations,
     Role,
     ServedRequests,
     Target,
@@ -38,16 +38,16 @@ async def test_requests_are_emitted_with_their_traces() -> None:
     events: list[Event] = []
     with serving() as server:
 
-        def send_and_check() -> list[RequestTrace]:
+        def send_and_check() -> list[RequestObservations]:
             server.exchange(get("/users/7"))
-            return of_kind(events, RequestTrace)
+            return of_kind(events, RequestObservations)
 
         async with running(BpfCollector(targets(server.pid), max_hops=0), events.append):
-            traces = await until(send_and_check)
+            reports = await until(send_and_check)
 
     routes = [route for stats in of_kind(events, ServedRequests) for route in stats.routes]
     assert {route.name for route in routes} == {"GET /users/{id}"}
-    assert {request.name for request in traces[0].timed} == {"GET /users/{id}"}
+    assert {request.name for request in reports[0].exchanges} == {"GET /users/{id}"}
     assert of_kind(events, CollectorStatus)[-1].health is Health.OK
 
 

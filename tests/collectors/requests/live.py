@@ -25,6 +25,14 @@ from tests.environment import KERNEL_VERSION
 
 needs_socket_hooks = pytest.mark.skipif(KERNEL_VERSION < (6, 3), reason="needs Linux 6.3")
 
+with_both_hooks = pytest.mark.parametrize(
+    "use_socket_hooks",
+    [
+        pytest.param(True, id="socket hooks", marks=needs_socket_hooks),
+        pytest.param(False, id="syscall hooks"),
+    ],
+)
+
 
 class Server:
     """A running `server`."""
@@ -38,6 +46,11 @@ class Server:
     def proceed(self) -> None:
         """Let it accept a connection, or answer the request on which it hangs."""
         send_line(self.process, b"")
+
+    def write(self, data: bytes) -> None:
+        """Let it send the next part of its response to /script."""
+        send_line(self.process, repr(data).encode())
+        read_line(self.process)
 
     def connect(self, is_accepted: bool = True) -> socket.socket:
         """Return a new connection."""
@@ -97,7 +110,7 @@ def analyze(tracer: Tracer) -> IntervalResult:
     now = time.monotonic()
     period = Period(tracer.since, now, now - tracer.since)
     analyzer = IntervalAnalyzer(Privacy(lambda: [os.getpid()]))
-    return analyzer.analyze(tracer.read(), tracer.open_exchanges(now, 0.0), period)
+    return analyzer.analyze(tracer.read(is_last=True), period)
 
 
 def counts(result: IntervalResult) -> dict[str, int]:

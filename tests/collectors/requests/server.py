@@ -27,11 +27,25 @@ def call_upstream(family: socket.AddressFamily) -> None:
         upstream.recv(1)
 
 
+def write_script(connection: socket.socket) -> None:
+    """Write each line of the standard input, a Python literal, until an empty one."""
+    while line := sys.stdin.readline().strip():
+        connection.sendall(ast.literal_eval(line))
+        print("written", flush=True)
+
+
 def serve(connection: socket.socket) -> None:
     while request := connection.recv(4096):
         if request == ONE_WAY_MESSAGE:
             print("received", flush=True)
             continue
+        if request.startswith(b"GET /script "):
+            write_script(connection)
+            continue
+        if request.startswith(b"GET ") and not request.endswith(b"\r\n\r\n"):
+            print("waiting", flush=True)
+            if not connection.recv(4096):
+                return
         if request.startswith(b"GET /sleep "):
             time.sleep(SLEEP_SECONDS)
         if request.startswith(b"GET /call "):

@@ -3,25 +3,32 @@
 from __future__ import annotations
 
 import socket
-import struct
 from collections.abc import Iterable
+from itertools import count
 from typing import Any
 
+from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests import records
+from kvtop.collectors.requests.excerpts import Excerpt
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
-from kvtop.collectors.requests.labels import RequestLabel, Traffic
+from kvtop.collectors.requests.protocols.base import MessageKind, RequestLabel
 from kvtop.collectors.requests.records import NS, Exchange
 from kvtop.collectors.scheduler.recent import RecentIntervals
+from kvtop.events import RequestObservations
 
 SERVER, DATABASE = 100, 200
 """The PIDs of two processes, which are also the TIDs of their main threads."""
+WORKER = 101
+NAMES = {SERVER: "server", WORKER: "worker", DATABASE: "postgres"}
 DATABASE_ENDPOINT = "127.0.0.1:5432"
+_IDS = count(1)
 
 
 def request(began: float, ended: float, name: str = "GET /", **fields: Any) -> Exchange:
     """Return a request that the main thread of its process read at once."""
     pid = fields.get("pid", SERVER)
     defaults: dict[str, Any] = {
+        "id": next(_IDS),
         "is_call": False,
         "pid": pid,
         "hop": 0,
@@ -29,9 +36,10 @@ def request(began: float, ended: float, name: str = "GET /", **fields: Any) -> E
         "last_thread": pid,
         "message_id": 0,
         "read": began,
+        "responded": ended,
         "weight": 1.0,
         "endpoint": "port 80",
-        "label": RequestLabel(Traffic.REQUEST, name),
+        "label": RequestLabel(MessageKind.REQUEST, name),
     }
     return Exchange(began=began, ended=ended, **defaults | fields)
 
@@ -45,16 +53,29 @@ def call(began: float, ended: float, name: str = "SELECT ?", **fields: Any) -> E
 def raw_exchange(
     began: float,
     ended: float,
-    keep: float = 0.0,
-    called: tuple[socket.AddressFamily, str] | None = None,
+    head: bytes = b"GET / HTTP/1.1\r\n\r\n",
+    response: bytes = b"HTTP/1.1 204 No Content\r\n\r\n",
+    **fields: Any,
 ) -> bytes:
-    """Return a ``struct exchange`` for port 80: a call if ``called`` has an address."""
-    family, host = called or (socket.AF_INET, "0.0.0.1")
-    head = b"GET / HTTP/1.1\r\n"
-    ids = records.RECORD_CALL if called else 0, SERVER, SERVER, SERVER, 0
-    times = (round(time / NS) for time in (began, began, ended, keep))
-    rest = 0, 3, len(head), family, 80, 0, 0, len(head), socket.inet_pton(family, host)
-    return struct.pack("=4I6Q2I2H2BH16s", *ids, *times, *rest) + head
+    """Return a ``struct exchange`` for port 80. ``fields`` are those of `records.RawExchange`."""
+    began_ns, ended_ns = round(began / NS), round(ended / NS)
+    raw = records.RawExchange(
+        id=next(_IDS),
+        pid=SERVER,
+        began=began_ns,
+        completed=began_ns,
+        read=began_ns,
+        responded=ended_ns,
+        ended=ended_ns,
+        family=socket.AF_INET,
+        port=80,
+        request_bytes=len(head),
+        request_head_bytes=len(head),
+        response_bytes=len(response),
+        response_head_bytes=len(response),
+        response_parts=1,
+    )._replace(**fields)
+    return records.EXCHANGE.pack(*raw) + response.ljust(records.RESPONSE_HEAD_CAPACITY) + head
 
 
 def recent_of(slices: Iterable[bytes]) -> RecentIntervals:
@@ -69,3 +90,14 @@ def index_of(exchanges: Iterable[Exchange]) -> ExchangeIndex:
     index = ExchangeIndex()
     index.update(exchanges, forget_before=0.0)
     return index
+
+
+def observations_of(
+    served: Exchange, slices: Iterable[bytes], others: Iterable[Exchange] = ()
+) -> RequestObservations:
+    """Return what the collector would record of one request, if no process is private."""
+    excerpt = Excerpt(index_of([served, *others]), recent_of(slices))
+    excerpt.add(served)
+    report = excerpt.finish(served.ended, Privacy(NAMES.keys), lambda pid, tid: NAMES.get(tid, ""))
+    assert report is not None
+    return report

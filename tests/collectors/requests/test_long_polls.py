@@ -2,35 +2,46 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from collections.abc import Sequence
 
 import pytest
 
 from kvtop.collectors.requests.long_polls import LongPollDetector
+from kvtop.collectors.requests.protocols.sql import database_label
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import STEP_NAMES, Step, StepState, ThreadState
-from tests.collectors.requests.synthetic import request
+from kvtop.events import KernelState
+from tests.collectors.requests.synthetic import (
+    DATABASE,
+    SERVER,
+    WORKER,
+    call,
+    index_of,
+    recent_of,
+    request,
+)
+from tests.collectors.scheduler.synthetic import running, waiting
 
 POLL = request(10, 10.3, "GET /poll")
 TIMED_OUT = request(10, 40, "GET /poll")
+IDLE = waiting(SERVER, 10, 40, KernelState.EVENTS)
+WOKEN_BY_WORKER = waiting(SERVER, 10, 40, KernelState.FUTEX, WORKER)
 
 
-def step(activity: StepState, began: float, ended: float) -> Step:
-    return Step(STEP_NAMES[activity], began, ended, activity=activity)
-
-
-def after_idle(judged: Exchange, *others: Exchange) -> LongPollDetector:
-    detector = LongPollDetector()
-    steps = [step(ThreadState.IDLE, judged.began, judged.ended)]
-    detector.observe([(judged, steps)], [judged, *others])
+def after(slices: Sequence[bytes], *exchanges: Exchange) -> LongPollDetector:
+    detector = LongPollDetector(index_of(exchanges), recent_of(slices))
+    detector.observe([each for each in exchanges if not each.is_call and not each.hop])
     return detector
+
+
+def after_idle(*exchanges: Exchange) -> LongPollDetector:
+    return after([IDLE], *exchanges)
 
 
 @pytest.mark.parametrize(
     ("judged", "others"),
     [
         pytest.param(TIMED_OUT, [request(11, 41, "GET /poll")], id="timeout"),
-        pytest.param(POLL._replace(is_unanswered=True), [], id="still waiting"),
+        pytest.param(request(10, 11, "GET /poll", is_unanswered=True), [], id="still waiting"),
         pytest.param(POLL, [request(10.1, 10.301, "GET /poll")], id="broadcast"),
         pytest.param(POLL, [request(10.299, 10.31, "POST /publish")], id="published"),
         pytest.param(request(10, 11, "GET /poll"), [], id="alone"),
@@ -49,30 +60,64 @@ def test_requests_that_a_rate_limit_releases_one_by_one_are_not_long_polls() -> 
 
 
 @pytest.mark.parametrize(
-    "whole",
+    ("slices", "others"),
     [
-        step(ThreadState.ON_CPU, 10, 40),
-        step(ThreadState.UPSTREAM, 10, 40),
-        step(ThreadState.UNOBSERVED, 10, 40),
-        replace(step(ThreadState.IDLE, 10, 40), queued_at="server"),
-        replace(step(ThreadState.SLEEP, 10, 40), other_thread="worker", behind="GET /report"),
+        pytest.param([running(SERVER, 10, 40)], [], id="computing"),
+        pytest.param([IDLE], [call(10, 40, parent=TIMED_OUT.id)], id="calling"),
+        pytest.param([], [], id="unobserved"),
+        pytest.param([WOKEN_BY_WORKER, running(WORKER, 10, 40)], [], id="behind a busy thread"),
+        pytest.param([WOKEN_BY_WORKER], [], id="behind an unobserved thread"),
+        pytest.param(
+            [WOKEN_BY_WORKER, waiting(WORKER, 10, 40, KernelState.SLEEP)],
+            [request(9, 40, "GET /report", last_thread=WORKER)],
+            id="behind another request",
+        ),
     ],
 )
-def test_a_request_that_is_not_idle_is_not_a_long_poll(whole: Step) -> None:
-    detector = LongPollDetector()
+def test_a_request_that_is_not_idle_is_not_a_long_poll(
+    slices: list[bytes], others: list[Exchange]
+) -> None:
+    assert not after(slices, TIMED_OUT, *others).is_long_poll(TIMED_OUT)
 
-    detector.observe([(TIMED_OUT, [whole])], [TIMED_OUT])
 
-    assert not detector.is_long_poll(TIMED_OUT)
+def test_a_request_that_was_not_read_is_not_a_long_poll() -> None:
+    queued = TIMED_OUT._replace(read=39.9)
+
+    assert not after_idle(queued).is_long_poll(queued)
+
+
+def test_a_request_may_wait_for_an_idle_publisher() -> None:
+    slices = [WOKEN_BY_WORKER, waiting(WORKER, 10, 40, KernelState.SLEEP)]
+
+    assert after(slices, TIMED_OUT).is_long_poll(TIMED_OUT)
+
+
+def through_proxy(name: str, **fields: object) -> LongPollDetector:
+    """Judge `TIMED_OUT`, which waits for a call while the thread of the called server idles."""
+    sent = call(10, 40, name, parent=TIMED_OUT.id, message_id=7, **fields)
+    received = request(10, 40, name, pid=DATABASE, hop=1, message_id=7, **fields)
+    return after([IDLE, waiting(DATABASE, 10, 40, KernelState.EVENTS)], TIMED_OUT, sent, received)
+
+
+def test_a_long_poll_is_recognized_through_a_proxy() -> None:
+    assert through_proxy("GET /poll").is_long_poll(TIMED_OUT)
+
+
+UPDATE = database_label("UPDATE stock SET n = ?")
+
+
+def test_an_update_that_waits_for_seconds_is_not_a_long_poll() -> None:
+    update = request(10, 40, label=UPDATE)
+
+    assert not after_idle(update).is_long_poll(update)
+
+
+def test_a_request_whose_update_waits_for_seconds_is_not_a_long_poll() -> None:
+    assert not through_proxy(UPDATE.name, label=UPDATE).is_long_poll(TIMED_OUT)
 
 
 def test_a_long_poll_may_outlast_the_history_of_its_thread() -> None:
-    detector = LongPollDetector()
-    steps = [step(ThreadState.UNOBSERVED, 10, 25), step(ThreadState.IDLE, 25, 40)]
-
-    detector.observe([(TIMED_OUT, steps)], [TIMED_OUT])
-
-    assert detector.is_long_poll(TIMED_OUT)
+    assert after([waiting(SERVER, 25, 40, KernelState.EVENTS)], TIMED_OUT).is_long_poll(TIMED_OUT)
 
 
 def test_one_idle_client_does_not_hide_the_fast_requests_of_its_route() -> None:
@@ -80,9 +125,13 @@ def test_one_idle_client_does_not_hide_the_fast_requests_of_its_route() -> None:
 
 
 def test_a_route_stops_being_a_long_poll_when_its_requests_do_work() -> None:
-    detector = after_idle(TIMED_OUT)
+    working = request(40, 70, TIMED_OUT.name)
+    slices = [IDLE, running(SERVER, 40, 70)]
+    detector = after(slices, TIMED_OUT)
+    assert detector.is_long_poll(TIMED_OUT)
 
-    detector.observe([(TIMED_OUT, [step(ThreadState.ON_CPU, 10, 40)])] * 2, [TIMED_OUT])
+    detector.observe([working])
+    detector.observe([working])
 
     assert not detector.is_long_poll(TIMED_OUT)
 
@@ -91,3 +140,10 @@ def test_requests_that_end_together_on_a_usually_fast_route_are_a_stall() -> Non
     fast = [request(9 + index / 10, 9.001 + index / 10, "GET /poll") for index in range(5)]
 
     assert not after_idle(POLL, request(10.1, 10.301, "GET /poll"), *fast).is_long_poll(POLL)
+
+
+def test_a_request_that_waits_until_calls_like_its_own_have_ended_is_no_long_poll() -> None:
+    ahead = [call(10 + 0.02 * turn, 10.02 + 0.02 * turn) for turn in range(14)]
+    own, released_with_it = call(10.28, 10.3, parent=POLL.id), request(10.1, 10.301, "GET /poll")
+
+    assert not after_idle(POLL, released_with_it, own, *ahead).is_long_poll(POLL)

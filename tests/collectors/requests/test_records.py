@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
+import random
 import socket
+from collections import Counter
 
 import pytest
 
-from kvtop.collectors.requests.records import decode_exchange, decode_exchanges
+from kvtop.collectors.requests.protocols.connections import Connections
+from kvtop.collectors.requests.records import (
+    CERTAIN,
+    RECORD_CALL,
+    SAMPLED,
+    Exchange,
+    decode_exchange,
+    decode_exchanges,
+)
 from tests.collectors.requests.synthetic import raw_exchange
 
+NOW = 100.0
 
-@pytest.mark.parametrize(("seconds", "weight"), [(0.001, 10), (0.01, 1), (0.5, 1)])
-def test_the_weight_is_the_inverse_of_the_chance_to_be_reported(
-    seconds: float, weight: int
-) -> None:
-    exchange = decode_exchange(raw_exchange(1, 1 + seconds, keep=0.01))
 
-    assert exchange.weight == pytest.approx(weight)
+def decode(data: bytes) -> Exchange:
+    return decode_exchange(data, NOW, Connections())
+
+
+def test_the_weight_is_the_inverse_of_the_chance_to_be_reported() -> None:
+    assert decode(raw_exchange(1, 2, chance=CERTAIN // 8)).weight == 8
 
 
 @pytest.mark.parametrize(
@@ -30,15 +41,32 @@ def test_the_weight_is_the_inverse_of_the_chance_to_be_reported(
 def test_a_call_has_the_address_of_its_server(
     family: socket.AddressFamily, host: str, endpoint: str
 ) -> None:
-    assert decode_exchange(raw_exchange(1, 2, called=(family, host))).endpoint == endpoint
+    address = socket.inet_pton(family, host)
+
+    call = decode(raw_exchange(1, 2, type=RECORD_CALL, family=family, address=address))
+
+    assert call.endpoint == endpoint
 
 
 @pytest.mark.parametrize("count", [100, 101, 149, 1234])
 def test_a_burst_is_thinned_out_but_keeps_its_count_and_its_slowest(count: int) -> None:
-    burst = [raw_exchange(1, 1 + milliseconds / 1000) for milliseconds in range(1, count + 1)]
+    draws = random.Random(0).sample(range(CERTAIN), count)
+    burst = [raw_exchange(1, 2 + index / 1000, draw=draw) for index, draw in enumerate(draws)]
 
-    exchanges = decode_exchanges(burst, limit=100)
+    exchanges = decode_exchanges(burst, NOW, 100, Connections())
 
     assert len(exchanges) <= 100
     assert sum(exchange.weight for exchange in exchanges) == pytest.approx(count)
-    assert set(map(decode_exchange, burst[-50:])) <= set(exchanges)
+    assert set(map(decode, burst[-50:])) <= set(exchanges)
+
+
+def test_a_request_that_stays_sampled_in_a_burst_keeps_all_of_its_calls() -> None:
+    burst = []
+    for number, draw in enumerate(random.Random(0).sample(range(CERTAIN), 100), start=1):
+        burst.append(raw_exchange(1, 3, id=number, draw=draw, flags=SAMPLED))
+        burst += [raw_exchange(1, 2, type=RECORD_CALL, parent=number, draw=draw)] * 7
+
+    exchanges = decode_exchanges(burst, NOW, 300, Connections())
+
+    calls = Counter(exchange.parent for exchange in exchanges)
+    assert {calls[exchange.id] for exchange in exchanges if exchange.is_sampled} == {7}

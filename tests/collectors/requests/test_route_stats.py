@@ -60,3 +60,9 @@ def test_long_polls_are_kept_apart_from_the_other_requests_of_their_route() -> N
     routes = count_routes([request(1, 2), request(1, 31)], lambda request: request.seconds > 10)
 
     assert {route.is_long_poll: route.max_seconds for route in routes} == {False: 1, True: 30}
+
+
+def test_errors_are_counted_with_their_weights() -> None:
+    route = routes_of(request(1, 2), request(1, 1.1, weight=4, is_error=True))["GET /"]
+
+    assert (route.count, route.errors) == (5, 4)

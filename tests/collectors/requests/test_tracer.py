@@ -10,16 +10,17 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from unittest.mock import Mock
 
 import psutil
 import pytest
 
+from kvtop.analysis.requests.attribution import Attributor
+from kvtop.analysis.requests.stages import Stage
 from kvtop.collectors.bpf import tracer as tracer_module
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.requests.intervals import IntervalResult
 from kvtop.collectors.scheduler.records import slice_range
-from kvtop.events import Hop, Step, ThreadState
+from kvtop.events import Hop, ThreadState
 from kvtop.linux.libbpf import load_library
 from kvtop.linux.procfs import proc_text
 from tests.collectors.helpers import processes, read_line, send_line, until
@@ -48,14 +49,19 @@ SOCKET_HOOKS = pytest.param(True, id="socket hooks", marks=needs_socket_hooks)
 SYSCALL_HOOKS = pytest.param(False, id="syscall hooks")
 
 
-def steps_of(result: IntervalResult) -> tuple[Step, ...]:
-    assert result.trace is not None
-    [request] = result.trace.timed
-    return request.steps
+def stages_of(result: IntervalResult) -> tuple[Stage, ...]:
+    assert result.observations is not None
+    [request] = Attributor(result.observations).requests()
+    return request.stages
+
+
+def sleeps_of(result: IntervalResult) -> list[Stage]:
+    stages = stages_of(result)
+    return [stage for stage in stages if stage.work and stage.work.state is ThreadState.SLEEP]
 
 
 def unanswered(tracer: Tracer) -> list[str]:
-    return [exchange.name for exchange in tracer.open_exchanges(time.monotonic(), 0.0)]
+    return [exchange.name for exchange in tracer.read().unanswered]
 
 
 def hang(server: Server) -> socket.socket:
@@ -124,9 +130,7 @@ def test_a_sleep_in_the_handler_is_measured_and_named() -> None:
         result = analyze(tracer)
 
     assert result.stats.routes[0].max_seconds >= SLEEP_SECONDS
-    assert server.pid in [
-        step.thread for step in steps_of(result) if step.activity is ThreadState.SLEEP
-    ]
+    assert server.pid in [stage.thread for stage in sleeps_of(result)]
 
 
 @pytest.mark.parametrize(
@@ -181,13 +185,9 @@ def test_a_request_is_unanswered_until_its_connection_is_closed(
         assert unanswered(tracer) == []
 
 
-def test_a_slow_request_counts_if_the_servers_descriptors_are_hidden(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_request_that_was_listed_as_unanswered_counts_once_it_is_answered() -> None:
     with serving() as server, tracing(server) as tracer, hang(server) as client:
-        with monkeypatch.context() as patch:
-            patch.setattr(os, "readlink", Mock(side_effect=PermissionError))
-            assert unanswered(tracer) == ["GET /hang"]
+        assert unanswered(tracer) == ["GET /hang"]
         server.proceed()
         finish(client)
 
@@ -248,9 +248,7 @@ async def test_a_call_to_a_local_server_is_followed(family: socket.AddressFamily
         result = await trace_call(front, upstream, max_hops=1)
         hop = Hop(psutil.Process(upstream.pid).name(), upstream.pid, "GET /sleep")
 
-    assert {step.hops for step in steps_of(result) if step.activity is ThreadState.SLEEP} == {
-        (hop,)
-    }
+    assert {stage.hops for stage in sleeps_of(result)} == {(hop,)}
     assert result.upstream_pids == (upstream.pid,)
     assert counts(result) == {"GET /call": 1}
 
@@ -259,7 +257,7 @@ async def test_a_call_is_not_followed_without_hops() -> None:
     with serving() as upstream, serving(upstream=upstream) as front:
         result = await trace_call(front, upstream, max_hops=0)
 
-    hops = {hop for step in steps_of(result) for hop in step.hops}
+    hops = {hop for stage in stages_of(result) for hop in stage.hops}
     assert hops == {Hop(f"127.0.0.1:{upstream.address[1]}", 0, "GET /sleep")}
     assert result.upstream_pids == ()
 

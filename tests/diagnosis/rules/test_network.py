@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from kvtop.diagnosis.calls import CallCount
 from kvtop.diagnosis.context import Calls, Wait
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.cpu import (
@@ -91,16 +92,17 @@ def test_a_single_timeout_is_not_reported(timeouts: int, expected: bool) -> None
 
 
 def test_n_plus_one_counts_calls_per_request() -> None:
-    evidence = NPlusOneQueries(UPSTREAM, "", 40, True, connection_limit=0, reconnects=False)
+    evidence = NPlusOneQueries(CallCount(UPSTREAM, "", 40, is_per_request=True, is_estimate=True))
     assert proxy(packets_received=5, packets_sent=200).first.evidence == evidence
 
 
 def test_n_plus_one_counts_calls_per_second_in_a_batch_job() -> None:
     scenario = blocked(KernelState.PEER, **CALLS_UPSTREAM, packets_sent=300, query="select 1")
-    evidence = NPlusOneQueries(
-        UPSTREAM, "select 1", 300, False, connection_limit=0, reconnects=False
-    )
-    assert scenario.first.evidence == evidence
+    evidence = scenario.first.evidence
+    assert isinstance(evidence, NPlusOneQueries)
+    count = evidence.count
+    assert (count.server, count.query, count.calls) == (UPSTREAM, "select 1", 300)
+    assert not (count.is_per_request or count.connection_limit or count.reconnects)
 
 
 @pytest.mark.parametrize(("calls", "expected"), [(50, True), (49, False)])
@@ -148,7 +150,7 @@ def test_an_event_loop_is_limited_by_its_pool_if_that_is_mostly_full(
         IN_EPOLL, **calls | {"slow_clients": 9}, since=seconds
     ).first.evidence
     assert isinstance(evidence, NPlusOneQueries)
-    assert (evidence.calls, evidence.connection_limit) == (20, 9 if expected else 0)
+    assert (evidence.count.calls, evidence.count.connection_limit) == (20, 9 if expected else 0)
 
 
 @pytest.mark.parametrize(("connections", "expected"), [(21, True), (19, False)])
@@ -164,7 +166,8 @@ def test_calls_reconnect_if_most_of_them_open_a_connection(
         packets_sent=40,
         new_connections=connections,
     )
-    assert scenario.first.evidence == SequentialCalls(UPSTREAM, "", 8, True, 0, reconnects=expected)
+    count = CallCount(UPSTREAM, "", 8, is_per_request=True, is_estimate=True, reconnects=expected)
+    assert scenario.first.evidence == SequentialCalls(count)
 
 
 def test_another_processs_calls_do_not_explain_a_wait() -> None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
-from kvtop.analysis.requests.evidence import MeasuredCause, Statistic
+from kvtop.analysis.requests.slow_route import SlowRoute, Statistic
+from kvtop.analysis.requests.table import Reason
 from kvtop.diagnosis.rules.cpu import CpuHotspot, UnevenLoad
 from kvtop.diagnosis.rules.event_loop import EventLoopBlocked
+from kvtop.diagnosis.rules.network import LargeResult, NPlusOneQueries
 from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.rules.summary import Idle, RequestsUnknown, Serving
 from kvtop.events import (
@@ -49,25 +51,42 @@ from tests.diagnosis.stacks import (
     package,
     stdlib,
 )
+from tests.factories.observed import (
+    OTHER_THREAD,
+    AwaitingTurn,
+    Calling,
+    Doing,
+    Part,
+    Queued,
+    WaitingFor,
+    observed,
+)
 
-COMPUTING = part(ThreadState.ON_CPU, 0.06)
-TO_DATABASE = Hop("php-fpm", 41, SLOW_ROUTE), Hop("mariadbd", 88, "SELECT ?")
+COMPUTING = Doing(KernelState.RUNNING, 0.06)
+PHP, DATABASE = Hop("php-fpm", 41, SLOW_ROUTE), Hop("mariadbd", 88, "SELECT ?")
+REMOTE = Hop("10.0.0.5:80", 0)
 
 
-def cause_of(scenario: Scenario) -> MeasuredCause:
-    evidence = scenario.first.evidence
-    assert isinstance(evidence, SlowEndpoint)
-    return evidence.cause
+def slow_route(scenario: Scenario) -> SlowRoute:
+    route = scenario.detection.route
+    assert route is not None
+    return route
+
+
+def reason_of(scenario: Scenario) -> Reason:
+    reason = slow_route(scenario).reason
+    assert reason is not None
+    return reason
 
 
 def samples(
-    scenario: Scenario, event: str, offsets: list[float], *frames: Frame
+    scenario: Scenario, event: str, offsets: list[float], *frames: Frame, pid: int = PID
 ) -> tuple[StackSample, ...]:
     """Return samples at these offsets within every second."""
     table = scenario.state.table
     stack = table.stack_id([table.intern(frame) for frame in frames])
     times = (second + offset for second in range(scenario.seconds) for offset in offsets)
-    return tuple(StackSample(time, PID, PID, "shop", event, 1, stack) for time in times)
+    return tuple(StackSample(time, pid, pid, "shop", event, 1, stack) for time in times)
 
 
 def test_the_tail_is_blamed_on_what_ran_then_and_not_on_the_hottest_function() -> None:
@@ -76,57 +95,66 @@ def test_the_tail_is_blamed_on_what_ran_then_and_not_on_the_hottest_function() -
     otherwise = samples(scenario, ON_CPU, [0.1 * n for n in range(1, 9)], app("render", 4))
     scenario.event(RuntimeSampleBatch(tuple(sorted(during + otherwise))))
 
-    function = cause_of(scenario).function
+    function = slow_route(scenario).function
 
     assert function is not None and (function.symbol, function.line) == ("rebuild_index", 9)
 
 
 def test_a_chain_ends_with_what_the_last_server_does() -> None:
-    scenario = serve(light_server(), part(ThreadState.ON_CPU, 0.25, hops=TO_DATABASE))
-    sorting = samples(scenario, "cpu-clock", [0.1], make_frame("filesort", "mariadbd"))
+    scenario = serve(
+        light_server(), Calling(PHP, Calling(DATABASE, Doing(KernelState.RUNNING, 0.25)))
+    )
+    sorting = samples(
+        scenario, "cpu-clock", [0.1], make_frame("filesort", "mariadbd"), pid=DATABASE.pid
+    )
     scenario.event(UpstreamBatch(sorting))
 
-    cause = cause_of(scenario)
+    slow, work = slow_route(scenario), reason_of(scenario).native
 
-    assert (cause.route, cause.hops) == (SLOW_ROUTE, TO_DATABASE)
-    assert cause.work is not None and cause.work.description == "sorting rows"
+    assert (slow.name, slow.row.hops) == (SLOW_ROUTE, (PHP, DATABASE))
+    assert work is not None and work.description == "sorting rows"
 
 
 def test_a_wait_for_a_collector_thread_is_garbage_collection() -> None:
-    waiting = part(ThreadState.ON_CPU, 0.06, other_thread="GC Thread#0")
-    assert cause_of(serve(light_server(), waiting, fast=99)).is_garbage_collection
+    waiting = WaitingFor("GC Thread#0", COMPUTING)
+    assert reason_of(serve(light_server(), waiting, fast=99)).is_garbage_collection
 
 
 def test_a_safepoint_alone_is_not_called_garbage_collection() -> None:
-    waiting = part(ThreadState.ON_CPU, 0.06, other_thread="VM Thread")
-    assert not cause_of(serve(light_server(), waiting, fast=99)).is_garbage_collection
+    waiting = WaitingFor("VM Thread", COMPUTING)
+    assert not reason_of(serve(light_server(), waiting, fast=99)).is_garbage_collection
 
 
 def test_the_route_that_holds_up_others_is_named_instead_of_its_victims() -> None:
     scenario = serve(light_server(), COMPUTING, fast=99)
-    queued = [part(ThreadState.ON_CPU, 0.05, queued_at="shop", behind=SLOW_ROUTE)]
+    queued = [
+        Queued(SLOW_ROUTE, Doing(KernelState.RUNNING, 0.05)),
+        Doing(KernelState.RUNNING, 0.001),
+    ]
     for second in range(1, scenario.seconds):
-        victims = (timed("GET /", queued, second + 0.01),) * 3
-        scenario.event(RequestTrace(second + 1, "shop", timed=victims, is_measured=True))
+        for _ in range(3):
+            scenario.event(observed("GET /", queued, second + 0.01, time=second + 1))
 
-    assert cause_of(scenario).route == SLOW_ROUTE
+    slow = slow_route(scenario)
+
+    assert (slow.name, slow.delays_others) == (SLOW_ROUTE, True)
 
 
 def test_requests_without_any_response_are_reported_with_their_age() -> None:
     scenario = light_server()
-    stuck = timed(SLOW_ROUTE, [part(ThreadState.LOCK, 11.0)], 19.0, is_unanswered=True)
+    stuck = observed(SLOW_ROUTE, [Doing(KernelState.FUTEX, 11.0)], 19.0, is_unanswered=True)
     waiting = RouteStats(SLOW_ROUTE, (), 0.0, unanswered_seconds=(11.0, 9.0))
-    scenario.event(RequestTrace(30.0, "shop", timed=(stuck,), is_measured=True))
+    scenario.event(stuck)
     scenario.event(ServedRequests(30.0, 1.0, 1.0, (waiting,)))
 
-    latency = cause_of(scenario).latency
+    latency = slow_route(scenario).latency
 
     assert (latency.statistic, latency.seconds, latency.unanswered) == (Statistic.UNANSWERED, 11, 2)
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(0.022, True), (0.018, False)])
 def test_a_tail_begins_at_twenty_milliseconds(seconds: float, expected: bool) -> None:
-    scenario = serve(light_server(), part(ThreadState.ON_CPU, seconds), fast=99)
+    scenario = serve(light_server(), Doing(KernelState.RUNNING, seconds), fast=99)
     assert (scenario.rule_ids == [SlowEndpoint.id]) is expected
 
 
@@ -149,7 +177,7 @@ def test_a_rare_stall_counts_at_a_hundred_times_the_median(median: float, expect
 
 @pytest.mark.parametrize(("fast", "expected"), [(30, True), (35, False)])
 def test_run_queue_delay_must_affect_more_requests(fast: int, expected: bool) -> None:
-    scenario = serve(light_server(), part(ThreadState.RUNNABLE, 0.06), fast=fast)
+    scenario = serve(light_server(), Doing(KernelState.RUNNABLE, 0.06), fast=fast)
     assert scenario.matches(SlowEndpoint) is expected
 
 
@@ -167,24 +195,24 @@ def test_a_few_slow_requests_are_not_a_problem(count: int, expected: bool) -> No
 
 @pytest.mark.parametrize(("seconds", "expected"), [(1.0, True), (0.9, False)])
 def test_a_single_stall_counts_from_one_second(seconds: float, expected: bool) -> None:
-    scenario = serve(light_server(), part(ThreadState.DISK, seconds), fast=99, slow_in=[5])
+    scenario = serve(light_server(), Doing(KernelState.DISK, seconds), fast=99, slow_in=[5])
     assert scenario.matches(SlowEndpoint) is expected
 
 
-def test_a_specific_rule_leads_and_gets_the_latency_as_evidence() -> None:
+def test_a_specific_rule_explains_the_slow_route() -> None:
     scenario = Scenario().process({KernelState.PEER: 14, KernelState.EVENTS: 6}, **SERVER)
     scenario.wall_samples(700, *EVENT_LOOP, app("handle", 8), app("charge_card", 4))
-    serve(scenario.wall_samples(300, *EVENT_LOOP, SELECT), part(ThreadState.INPUT, 0.7))
+    serve(scenario.wall_samples(300, *EVENT_LOOP, SELECT), Doing(KernelState.PEER, 0.7))
 
     assert scenario.rule_ids == [EventLoopBlocked.id]
-    assert SLOW_ROUTE in scenario.first.detail
+    assert SLOW_ROUTE in scenario.first.headline
 
 
 def test_the_hottest_function_is_not_blamed_while_requests_wait_elsewhere() -> None:
     scenario = Scenario().process(RUNNING, cpu=0.95, **SERVER).cpu_samples(900, "parse shop")
     assert scenario.rule_ids == [CpuHotspot.id]
 
-    serve(scenario, part(ThreadState.UPSTREAM, 0.4, hops=(Hop("10.0.0.5:80", 0),)))
+    serve(scenario, Calling(REMOTE, seconds=0.4))
 
     assert scenario.rule_ids == [SlowEndpoint.id]
 
@@ -194,7 +222,7 @@ def test_uneven_load_is_not_blamed_while_requests_wait_elsewhere() -> None:
     scenario.process(RUNNING, cpu=0.1, pid=9).cpu_samples(100, app("check"), pid=9)
     assert scenario.matches(UnevenLoad)
 
-    serve(scenario, part(ThreadState.CONNECTION, 0.4))
+    serve(scenario, AwaitingTurn(REMOTE, 0.4), Calling(REMOTE, seconds=0.01))
 
     assert scenario.rule_ids == [SlowEndpoint.id]
 
@@ -247,30 +275,35 @@ def test_a_server_is_idle_if_it_was_traced_and_got_no_requests() -> None:
 @pytest.mark.parametrize(("cpu", "expected"), [(0.11, True), (0.09, False)])
 def test_the_cpu_time_of_a_light_server_does_not_explain_waits(cpu: float, expected: bool) -> None:
     scenario = Scenario().process(RUNNING, cpu=cpu, **SERVER).cpu_samples(900, "parse shop")
-    serve(scenario, part(ThreadState.RUNNABLE, 0.4))
+    serve(scenario, Doing(KernelState.RUNNABLE, 0.4), fast=99, slow_in=[5], slow_per_second=50)
 
     rule_ids = {evaluation.rule_id for evaluation in scenario.diagnose().evaluations}
 
     assert (CpuHotspot.id in rule_ids) is expected
 
 
+def test_the_hottest_function_does_not_explain_a_routes_run_queue_delay() -> None:
+    scenario = Scenario().process(RUNNING, cpu=0.5, **SERVER).cpu_samples(900, "parse shop")
+
+    assert serve(scenario, Doing(KernelState.RUNNABLE, 0.4)).rule_ids == [SlowEndpoint.id]
+
+
 def test_the_stacks_of_tasks_explain_a_tail_in_which_no_thread_works() -> None:
     scenario = async_server().tasks(14, AIOHTTP, app("handle", 8), asyncio_call("sleep"))
-    serve(scenario, part(ThreadState.IDLE, 0.3), fast=99)
+    serve(scenario, Doing(KernelState.EVENTS, 0.3), fast=99)
 
     assert scenario.first.function is not None and scenario.first.function.symbol == "handle"
-    assert SLOW_ROUTE in scenario.first.detail
+    assert SLOW_ROUTE in scenario.first.headline
 
 
-ACCEPTOR = PID + 1
 POLLING = package("next_connection", "server/loop.py"), SELECT
 
 
 def held_by_idle_thread(scenario: Scenario, *stack: Frame) -> Scenario:
     """Let every request wait for another thread, which is idle in this stack."""
-    serve(scenario, replace(part(ThreadState.IDLE, 0.5, other_thread="shop"), thread=ACCEPTOR))
+    serve(scenario, WaitingFor("shop", Doing(KernelState.EVENTS, 0.5)))
     idle = (
-        sample._replace(tid=ACCEPTOR) for sample in samples(scenario, WALL_CLOCK, [0.2], *stack)
+        sample._replace(tid=OTHER_THREAD) for sample in samples(scenario, WALL_CLOCK, [0.2], *stack)
     )
     return scenario.event(RuntimeSampleBatch(tuple(idle)))
 
@@ -281,13 +314,13 @@ def test_an_idle_thread_that_holds_up_requests_is_named_by_its_function() -> Non
 
 def test_an_idle_thread_in_the_standard_library_alone_is_not_named() -> None:
     scenario = held_by_idle_thread(light_server(), stdlib("Queue.get", "queue.py"))
-    assert cause_of(scenario).function is None
+    assert slow_route(scenario).function is None
 
 
 def test_the_stack_of_an_event_loop_does_not_explain_its_own_timers() -> None:
-    scenario = serve(light_server(), part(ThreadState.IDLE, 0.5))
+    scenario = serve(light_server(), Doing(KernelState.EVENTS, 0.5))
     scenario.event(RuntimeSampleBatch(samples(scenario, WALL_CLOCK, [0.2], *POLLING)))
-    assert cause_of(scenario).function is None
+    assert slow_route(scenario).function is None
 
 
 @pytest.mark.parametrize("backlog", [0, 5])
@@ -297,3 +330,105 @@ def test_a_caller_of_the_programs_own_server_is_neither_the_cause_nor_a_worker(
     caller = blocked(KernelState.PEER, SOCKET_READ, polls=5, polls_with_backlog=backlog)
     finding = held_by_idle_thread(caller, *POLLING).first
     assert "next_connection" in finding.headline and "worker" not in finding.detail
+
+
+def test_a_recording_of_version_1_0_is_still_diagnosed() -> None:
+    scenario = light_server()
+    steps = [part(ThreadState.DISK, 0.25, hops=(PHP, DATABASE))]
+    for second in range(1, scenario.seconds + 1):
+        request = timed(SLOW_ROUTE, steps, second - 1.0)
+        scenario.event(RequestTrace(second, "shop", timed=(request,), is_measured=True))
+        scenario.event(ServedRequests(second, 1.0, 1.0, (route(SLOW_ROUTE, 0.25, 1),)))
+
+    row = slow_route(scenario).row
+
+    assert (row.hops, row.calls) == ((PHP, DATABASE), None)
+    assert reason_of(scenario).state is ThreadState.DISK
+
+
+QUERY = Hop("10.0.0.5:5432", 0, "SELECT * FROM author WHERE id = ?")
+
+
+@pytest.mark.parametrize("fast", [0, 500], ids=["alone", "beside a fast route"])
+def test_repeated_queries_are_counted_per_request_of_their_route(fast: int) -> None:
+    scenario = blocked(KernelState.PEER, SOCKET_READ, **SERVER)
+    serve(scenario, *[Calling(QUERY, seconds=0.004)] * 30, fast=fast, slow_per_second=8)
+
+    evidence = scenario.first.evidence
+
+    assert isinstance(evidence, NPlusOneQueries)
+    assert (evidence.count.calls, evidence.count.query) == (pytest.approx(30), QUERY.request)
+    assert not evidence.count.is_estimate
+
+
+def test_the_packets_of_a_process_are_not_taken_for_the_calls_of_a_request() -> None:
+    packets = {"upstream": QUERY.server, "pending_calls": 1, "packets_received": 5}
+    scenario = blocked(KernelState.PEER, SOCKET_READ, **SLOW_CLIENTS, **packets, packets_sent=500)
+    assert scenario.rule_ids == [NPlusOneQueries.id]
+
+    serve(scenario, Calling(QUERY, seconds=0.4))
+
+    assert not scenario.matches(NPlusOneQueries)
+
+
+def test_a_route_under_the_threshold_is_explained_but_is_no_problem() -> None:
+    diagnosis = serve(light_server(), Calling(QUERY, seconds=0.036), slow_per_second=20).diagnose()
+
+    assert not diagnosis.findings
+    assert diagnosis.summary is not None and QUERY.request in diagnosis.summary.text
+
+
+@pytest.mark.parametrize(("size", "expected"), [(1_010_000, True), (990_000, False)])
+def test_a_large_result_explains_the_cpu_time_that_follows_it(size: int, expected: bool) -> None:
+    scenario = Scenario().process(RUNNING, cpu=0.9, **SERVER).cpu_samples(900, "parse shop")
+    serve(
+        scenario, Calling(QUERY, seconds=0.02, response_bytes=size), Doing(KernelState.RUNNING, 0.8)
+    )
+
+    assert scenario.first.evidence == (
+        LargeResult(QUERY.server, QUERY.request, pytest.approx(size)) if expected else CpuHotspot()
+    )
+
+
+STATES = st.sampled_from(list(KernelState))
+DOING = st.builds(Doing, STATES, st.just(0.4))
+WORK = DOING | st.builds(Calling, st.just(DATABASE), DOING) | st.just(Calling(QUERY, seconds=0.4))
+
+
+@given(
+    WORK
+    | st.builds(WaitingFor, st.just("worker"), WORK)
+    | st.builds(Queued, st.just("GET /"), WORK),
+    STATES,
+    st.sampled_from([0, 20]),
+)
+@settings(max_examples=settings().max_examples // 4)
+def test_a_slow_route_is_reported_even_if_the_polls_saw_something_else(
+    measured: Part, polled: KernelState, fast: int
+) -> None:
+    scenario = Scenario(seconds=12).process({polled: 20}, **SERVER)
+    scenario.wall_samples(400, app("<module>"), app("sell", 4))
+
+    findings = serve(scenario, measured, fast=fast).diagnose().findings
+
+    assert any(SLOW_ROUTE in finding.headline for finding in findings)
+
+
+def test_the_wait_for_a_cpu_between_repeated_calls_does_not_hide_them() -> None:
+    query = Doing(KernelState.RUNNABLE, 0.002), Calling(REMOTE, seconds=0.001)
+
+    assert serve(light_server(), *query * 30).rule_ids == [NPlusOneQueries.id]
+
+
+@pytest.mark.parametrize(
+    ("slow_in", "expected"), [(range(1, 5), []), (range(1, 99, 2), [SlowEndpoint.id])]
+)
+def test_a_shortage_of_cpus_is_a_problem_only_while_it_lasts(
+    slow_in: range, expected: list[str]
+) -> None:
+    starved = Doing(KernelState.RUNNABLE, 0.06)
+    scenario = serve(light_server(), starved, fast=90, slow_in=slow_in, slow_per_second=20)
+    for second in range(scenario.seconds):
+        scenario.event(observed("GET /", [Doing(KernelState.RUNNING, 0.002)], second + 0.5))
+
+    assert scenario.rule_ids == expected

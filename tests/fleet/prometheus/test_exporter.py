@@ -34,7 +34,9 @@ from kvtop.fleet.prometheus.raft import MAX_NODES
 from kvtop.fleet.prometheus.requests import (
     MAX_ROUTE_LENGTH,
     MAX_ROUTES,
+    MAX_UNUSED_SECONDS,
     MIN_INTERVALS_FOR_OWN_SERIES,
+    RequestCounters,
 )
 from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, Snapshot
 from kvtop.fleet.push_status import PushStatus
@@ -116,6 +118,10 @@ def test_counts_are_extrapolated_over_the_time_that_was_not_traced() -> None:
     assert scrape.total("kvtop_request_traced_ratio") == 0.25
 
 
+def test_server_errors_are_counted() -> None:
+    assert Run().serve(replace(ITEMS, errors=3)).scrape().total("kvtop_request_errors_total") == 3
+
+
 def test_long_polls_are_not_latencies() -> None:
     assert Run().serve(ITEMS, LONG_POLL).scrape().total(f"{REQUESTS}_count") == ITEMS.count
 
@@ -176,6 +182,18 @@ def test_a_scanner_does_not_use_up_the_routes() -> None:
     scrape = run.serve(ITEMS, seconds=MIN_INTERVALS_FOR_OWN_SERIES).scrape()
 
     assert set(scrape.by("route", f"{REQUESTS}_count")) == {ITEMS.name, OTHER_ROUTES}
+
+
+def test_unused_routes_make_room_for_new_ones() -> None:
+    counters = RequestCounters()
+    flood = tuple(route(f"GET /page-{number}", 1, 0.001) for number in range(MAX_ROUTES))
+
+    for start, routes in ((0, flood), (2 * MAX_UNUSED_SECONDS, (ITEMS,))):
+        for second in range(MIN_INTERVALS_FOR_OWN_SERIES):
+            counters.add(ServedRequests(start + second, 1.0, 1.0, routes))
+
+    totals = counters.totals()
+    assert totals is not None and set(totals.routes) == {ITEMS.name, OTHER_ROUTES}
 
 
 def test_routes_beyond_the_limit_are_counted_together() -> None:

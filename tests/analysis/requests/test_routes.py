@@ -7,12 +7,13 @@ import pytest
 from kvtop.analysis.requests.routes import CPU, QUEUED, Traffic, measure_traffic
 from kvtop.events import (
     Hop,
+    KernelState,
     RouteStats,
     ServedRequests,
-    ThreadState,
 )
 from tests.diagnosis.scenario import Scenario
-from tests.diagnosis.served import part, route, serve
+from tests.diagnosis.served import SLOW_ROUTE, route, serve
+from tests.factories.observed import Calling, Doing, Queued, observed
 
 
 def traffic_of(scenario: Scenario) -> Traffic:
@@ -48,9 +49,9 @@ def test_an_unanswered_request_counts_once_with_its_latest_age() -> None:
 def test_the_time_of_a_route_is_divided_among_servers_cpu_and_queues() -> None:
     scenario = serve(
         Scenario(),
-        part(ThreadState.ON_CPU, 0.01, queued_at="shop"),
-        part(ThreadState.ON_CPU, 0.03),
-        part(ThreadState.DISK, 0.06, hops=(Hop("postgres", 9),)),
+        Queued("GET /", Doing(KernelState.RUNNING, 0.01)),
+        Doing(KernelState.RUNNING, 0.03),
+        Calling(Hop("postgres", 9), Doing(KernelState.DISK, 0.06)),
     )
 
     [orders] = traffic_of(scenario).routes
@@ -65,3 +66,24 @@ def test_a_route_stays_a_long_poll_if_one_interval_disagrees() -> None:
         scenario.event(ServedRequests(second, 1.0, 1.0, (polls,)))
 
     assert traffic_of(scenario).total.count == 0
+
+
+def test_a_fast_route_does_not_change_the_calls_per_request_of_another() -> None:
+    query = Calling(Hop("10.0.0.5:5432", 0, "SELECT ?"), seconds=0.001)
+    scenario = serve(Scenario(), *[query] * 150, fast=1000)
+    scenario.event(observed("GET /", [query, Doing(KernelState.RUNNING, 0.001)], began=29.5))
+
+    traffic = traffic_of(scenario)
+
+    calls = {each.name: sum(row.calls or 0 for row in each.table.rows) for each in traffic.routes}
+    assert calls == pytest.approx({SLOW_ROUTE: 150, "GET /": 1})
+
+
+def test_a_request_that_was_observed_while_it_was_unanswered_is_explained_once() -> None:
+    scenario = Scenario()
+    for second in (1.0, 2.0, 3.0):
+        sleeping = [Doing(KernelState.SLEEP, second)]
+        scenario.event(observed("GET /", sleeping, began=0.0, is_unanswered=second < 3))
+        scenario.event(ServedRequests(second, 1.0, 1.0))
+
+    assert [request.seconds for request in traffic_of(scenario).requests] == [3.0]

@@ -9,81 +9,28 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.requests.labels import (
-    MAX_LABEL_LENGTH,
-    RequestLabel,
-    Traffic,
+from kvtop.collectors.requests.protocols.base import MAX_LABEL_LENGTH, MessageKind, RequestLabel
+from tests.collectors.requests.protocols.wire import (
+    HEAD_BYTES,
+    SECRET,
+    Wire,
+    fastcgi,
+    http,
+    http2,
     label_of,
-    labeler_within,
+    mysql,
+    mysql8_query,
+    mysql_query,
+    postgres,
+    postgres_parse,
+    postgres_query,
+    redis,
+    tls,
 )
 
-HEAD_BYTES = 576
-SECRET = "hunter"
-
-
-def http(target: str, method: str = "GET") -> bytes:
-    return f"{method} {target} HTTP/1.1\r\nHost: a\r\nCookie: /{SECRET}\r\n\r\n".encode()
-
-
-def fastcgi(uri: str) -> bytes:
-    def length(text: str) -> bytes:
-        return bytes([len(text)]) if len(text) < 128 else struct.pack(">I", 1 << 31 | len(text))
-
-    def record(kind: int, content: bytes) -> bytes:
-        return struct.pack(">BBHHBx", 1, kind, 1, len(content), 0) + content
-
-    pairs = {"REQUEST_METHOD": "GET", "CONTENT_TYPE": "", "REQUEST_URI": uri, "HTTP_X": SECRET}
-    encoded = (length(key) + length(text) + (key + text).encode() for key, text in pairs.items())
-    return record(1, b"\0\x01" + bytes(6)) + record(4, b"".join(encoded))
-
-
-def redis(*words: str) -> bytes:
-    return (f"*{len(words)}\r\n" + "".join(f"${len(w)}\r\n{w}\r\n" for w in words)).encode()
-
-
-def postgres(kind: bytes, body: bytes) -> bytes:
-    return kind + struct.pack(">I", len(body) + 4) + body
-
-
-def postgres_query(text: str) -> bytes:
-    return postgres(b"Q", text.encode() + b"\0")
-
-
-def postgres_parse(text: str) -> bytes:
-    return postgres(b"P", b"s1\0" + text.encode() + b"\0\0\0") + postgres(b"S", b"")
-
-
-def mysql(payload: bytes, sequence: int = 0) -> bytes:
-    return len(payload).to_bytes(3, "little") + bytes([sequence]) + payload
-
-
-def mysql_query(text: str) -> bytes:
-    return mysql(b"\x03" + text.encode())
-
-
-def mysql8_query(text: str) -> bytes:
-    return mysql(b"\x03\0\x01" + text.encode())
-
-
-def mysql_prepare(text: str) -> bytes:
-    return mysql(b"\x16" + text.encode())
-
-
-def tls(content_type: int, plaintext_bytes: int) -> bytes:
-    length = plaintext_bytes + 17
-    return struct.pack(">BHH", content_type, 0x0303, length) + b"\xa5" * length
-
-
-def http2(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
-    return len(payload).to_bytes(3, "big") + struct.pack(">BBI", kind, flags, stream) + payload
-
-
-def named(name: str) -> RequestLabel:
-    return RequestLabel(Traffic.REQUEST, name)
-
-
 POSTGRES_ENCODINGS = postgres_query, postgres_parse
-MYSQL_ENCODINGS = mysql_query, mysql8_query, mysql_prepare
+MYSQL_ENCODINGS = mysql_query, mysql8_query
+TLS_FINISHED = b"\x14\x03\x03\0\x01\x01" + tls(23, 52)
 Encoding = Callable[[str], bytes]
 
 
@@ -104,7 +51,7 @@ Encoding = Callable[[str], bytes]
     ],
 )
 def test_a_path_becomes_a_route(encode: Encoding, target: str, route: str) -> None:
-    assert label_of(encode(target)) == named(f"GET {route}")
+    assert label_of(encode(target)).name == f"GET {route}"
 
 
 @pytest.mark.parametrize("encode", [http, fastcgi])
@@ -113,7 +60,7 @@ def test_a_path_becomes_a_route(encode: Encoding, target: str, route: str) -> No
     ["sk_live_4eC39HqLyjW", "deadbeefcafe", "aBCdEFgHi", "MFRGAZDEOTQW", "qzxkvbnmaw", "a%40b"],
 )
 def test_a_token_in_a_path_is_hidden(encode: Encoding, token: str) -> None:
-    assert label_of(encode(f"/reset/{token}")) == named("GET /reset/{id}")
+    assert label_of(encode(f"/reset/{token}")).name == "GET /reset/{id}"
 
 
 @pytest.mark.parametrize(
@@ -132,7 +79,7 @@ def test_a_token_in_a_path_is_hidden(encode: Encoding, token: str) -> None:
         (postgres(b"", b"\0\x03\0\0user\0ann\0\0"), "connect"),
         (postgres(b"", struct.pack(">I", 80877103)), "connect"),
         (postgres(b"p", b"select-a-password\0"), "connect"),
-        (postgres_query('SELECT "Name" FROM t WHERE a = $1'), 'SELECT "Name" FROM t WHERE a = $1'),
+        (postgres_query('SELECT "Name" FROM t WHERE a = $1'), 'SELECT "Name" FROM t WHERE a = ?'),
         (postgres_query("/* " + "x" * HEAD_BYTES)[:HEAD_BYTES], "query"),
         (mysql_query("SELECT `it's#` FROM t"), "SELECT `its#` FROM t"),
         (mysql_query('# it\'s\nSELECT a FROM t WHERE b LIKE"x"'), "SELECT a FROM t WHERE b LIKE?"),
@@ -141,72 +88,141 @@ def test_a_token_in_a_path_is_hidden(encode: Encoding, token: str) -> None:
     ],
 )
 def test_a_request_is_named(head: bytes, name: str) -> None:
-    assert label_of(head) == named(name)
+    assert label_of(head).name == name
 
 
 @pytest.mark.parametrize("encode", [*POSTGRES_ENCODINGS, *MYSQL_ENCODINGS])
 def test_a_query_is_normalized(encode: Encoding) -> None:
     query = "/* app */ SELECT a,\n  b FROM t1 WHERE c IN (1, 2.5, 'x') AND d = 'it''s';"
 
-    assert label_of(encode(query)) == named("SELECT a, b FROM t1 WHERE c IN (?) AND d = ?")
+    assert label_of(encode(query)).name == "SELECT a, b FROM t1 WHERE c IN (?) AND d = ?"
 
 
 @pytest.mark.parametrize("encode", [*POSTGRES_ENCODINGS, *MYSQL_ENCODINGS])
 def test_the_length_of_a_query_is_never_mistaken_for_another_protocol(encode: Encoding) -> None:
-    heads = (encode("SELECT a".ljust(length))[:HEAD_BYTES] for length in range(8, 800))
+    messages = (encode("SELECT a b".ljust(length)) for length in range(10, 800))
 
-    assert set(map(label_of, heads)) == {named("SELECT a")}
-
-
-def test_only_the_first_bytes_are_examined_once_the_budget_is_spent() -> None:
-    query = f"SELECT {'a, ' * 20}z FROM t"
-
-    assert labeler_within(1000)(postgres_query(query)) == named(query)
-    assert "FROM" not in labeler_within(0)(postgres_query(query)).name
+    assert {label_of(message).name[:8] for message in messages} == {"SELECT a"}
 
 
-def test_a_long_query_keeps_its_beginning_and_its_end() -> None:
-    name = label_of(postgres_query(f"SELECT {'a_column, ' * 30}z FROM t ORDER BY rand()")).name
+@pytest.mark.parametrize("encode", [*POSTGRES_ENCODINGS, *MYSQL_ENCODINGS])
+def test_no_query_is_normalized_once_the_budget_is_spent(encode: Encoding) -> None:
+    wire = Wire()
+    wire.connections.budget.renew(0)
 
-    assert len(name) == MAX_LABEL_LENGTH
-    assert name.startswith("SELECT a_column")
-    assert name.endswith("FROM t ORDER BY rand()")
+    assert wire.send(encode("SELECT a FROM t")).label.name == "query"
+
+
+@pytest.mark.parametrize("encode", [*POSTGRES_ENCODINGS, *MYSQL_ENCODINGS])
+def test_a_query_that_differs_only_in_its_numbers_is_named_without_a_budget(
+    encode: Callable[[str], bytes],
+) -> None:
+    wire = Wire()
+    first = wire.send(encode("SELECT a FROM t WHERE id = 7"))
+    wire.connections.budget.renew(0)
+
+    assert wire.send(encode("SELECT a FROM t WHERE id = 81")).label == first.label
+
+
+COLUMNS = '"author"."id", "author"."name", "author"."born"'
 
 
 @pytest.mark.parametrize(
-    ("head", "traffic"),
+    ("query", "name"),
     [
-        (redis("BLPOP", "jobs", "0"), Traffic.LONG_POLL),
-        (redis("XREADGROUP", "GROUP", "g", "c", "block", "0"), Traffic.LONG_POLL),
-        (redis("SUBSCRIBE", "news"), Traffic.CONTROL),
-        (postgres(b"X", b""), Traffic.CONTROL),
-        (postgres(b"d", b"1\tann\n"), Traffic.CONTROL),
-        (mysql(b"\x01"), Traffic.CONTROL),
-        (mysql(b"\x19" + bytes(4)), Traffic.CONTROL),
-        pytest.param(tls(22, 200), Traffic.CONTROL, id="TLS handshake"),
-        pytest.param(tls(23, 2), Traffic.CONTROL, id="TLS alert"),
-        pytest.param(b"\x81\x85maskhello", Traffic.CONTROL, id="WebSocket text"),
-        pytest.param(b"\x89\x80mask", Traffic.CONTROL, id="WebSocket ping"),
-        (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", Traffic.MULTIPLEXED),
-        pytest.param(http2(1, 5, 3, b"\x82\x86\x84"), Traffic.MULTIPLEXED, id="HEADERS"),
-        pytest.param(http2(0, 1, 3, b"body"), Traffic.MULTIPLEXED, id="DATA"),
-        pytest.param(http2(4, 1, 0, b""), Traffic.MULTIPLEXED, id="SETTINGS"),
-        pytest.param(http2(6, 0, 0, bytes(8)), Traffic.MULTIPLEXED, id="PING"),
-        pytest.param(http2(8, 0, 0, b"\0\0\x10\0"), Traffic.MULTIPLEXED, id="WINDOW_UPDATE"),
-        pytest.param(http2(1, 5, 2, b"\x82"), Traffic.OPAQUE, id="even stream"),
-        pytest.param(b"get key\r\n", Traffic.OPAQUE, id="memcached"),
-        (b"", Traffic.OPAQUE),
+        (
+            f'SELECT {COLUMNS} FROM "author" WHERE "author"."id" = 7',
+            'SELECT … FROM "author" WHERE "author"."id" = ?',
+        ),
+        (f"SELECT (SELECT 1 FROM u), {COLUMNS} FROM t", "SELECT … FROM t"),
+        ("SELECT COUNT(*) FROM t", "SELECT COUNT(*) FROM t"),
+        ("UPDATE t SET a = a + -4", "UPDATE t SET a = a + ?"),
+        (f"SELECT {', '.join([COLUMNS] * 20)} FROM t", 'SELECT "author"."id" …'),
+        (
+            "UPDATE t SET first = 1, second = 2, third = 3 WHERE a = -4",
+            "UPDATE t SET … WHERE a = ?",
+        ),
+        (f"INSERT INTO t ({COLUMNS}) VALUES (1, NULL), (2, 'a')", "INSERT INTO t (…) VALUES (?)"),
+        ("SELECT a FROM t WHERE b IN ($1, $2, $3)", "SELECT a FROM t WHERE b IN (?)"),
+        ('RELEASE SAVEPOINT "s1402_x7"', "RELEASE SAVEPOINT ?"),
     ],
 )
-def test_other_traffic_is_told_from_requests(head: bytes, traffic: Traffic) -> None:
-    assert label_of(head).traffic is traffic
+def test_a_label_keeps_the_useful_part_of_a_query(query: str, name: str) -> None:
+    assert label_of(postgres_query(query)).name == name
+
+
+@pytest.mark.parametrize("encode", [*POSTGRES_ENCODINGS, *MYSQL_ENCODINGS])
+def test_the_lengths_of_its_values_do_not_change_the_label_of_a_cut_query(encode: Encoding) -> None:
+    queries = (f"SELECT a FROM t WHERE b = '{'x' * n}'{' OR c = d' * 80}" for n in range(0, 700, 7))
+
+    assert {label_of(encode(query)).name for query in queries} == {"SELECT a FROM t WHERE b = ? …"}
+
+
+def test_a_long_query_keeps_its_beginning_and_its_end() -> None:
+    name = label_of(postgres_query(f"SELECT a FROM t {'JOIN u ' * 30}ORDER BY rand()")).name
+
+    assert len(name) == MAX_LABEL_LENGTH
+    assert name.startswith("SELECT a FROM t")
+    assert name.endswith("ORDER BY rand()")
+
+
+@pytest.mark.parametrize(
+    ("message", "may_be_long_poll"),
+    [
+        (http("/"), True),
+        (tls(23, 80), True),
+        (postgres_query("UPDATE t SET a = 1"), False),
+        (mysql_query("UPDATE t SET a = 1"), False),
+        (redis("GET", "a"), False),
+    ],
+)
+def test_only_a_web_request_may_turn_out_to_be_a_long_poll(
+    message: bytes, may_be_long_poll: bool
+) -> None:
+    assert label_of(message).may_be_long_poll is may_be_long_poll
+
+
+@pytest.mark.parametrize(
+    ("head", "kind"),
+    [
+        (redis("BLPOP", "jobs", "0"), MessageKind.LONG_POLL),
+        (redis("XREADGROUP", "GROUP", "g", "c", "block", "0"), MessageKind.LONG_POLL),
+        (redis("SUBSCRIBE", "news"), MessageKind.CONTROL),
+        (postgres(b"X", b""), MessageKind.CONTROL),
+        (postgres(b"d", b"1\tann\n"), MessageKind.CONTROL),
+        (mysql(b"\x01"), MessageKind.CONTROL),
+        (mysql(b"\x19" + bytes(4)), MessageKind.CONTROL),
+        pytest.param(tls(22, 200), MessageKind.HANDSHAKE, id="TLS handshake"),
+        pytest.param(TLS_FINISHED, MessageKind.HANDSHAKE, id="TLS Finished"),
+        pytest.param(TLS_FINISHED + tls(23, 80), MessageKind.OPAQUE, id="first request in TLS"),
+        pytest.param(b"\x17\x03\x03\0\x0a" + bytes(10), MessageKind.CONTROL, id="15 odd bytes"),
+        (postgres(b"", struct.pack(">I", 80877103)), MessageKind.HANDSHAKE),
+        pytest.param(tls(23, 2), MessageKind.CONTROL, id="TLS alert"),
+        pytest.param(b"\x81\x85maskhello", MessageKind.CONTROL, id="WebSocket text"),
+        pytest.param(b"\x89\x80mask", MessageKind.CONTROL, id="WebSocket ping"),
+        (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", MessageKind.MULTIPLEXED),
+        pytest.param(http2(1, 5, 3, b"\x82\x86\x84"), MessageKind.MULTIPLEXED, id="HEADERS"),
+        pytest.param(http2(0, 1, 3, b"body"), MessageKind.MULTIPLEXED, id="DATA"),
+        pytest.param(http2(4, 1, 0, b""), MessageKind.MULTIPLEXED, id="SETTINGS"),
+        pytest.param(http2(6, 0, 0, bytes(8)), MessageKind.MULTIPLEXED, id="PING"),
+        pytest.param(http2(8, 0, 0, b"\0\0\x10\0"), MessageKind.MULTIPLEXED, id="WINDOW_UPDATE"),
+        pytest.param(http2(1, 5, 2, b"\x82"), MessageKind.OPAQUE, id="even stream"),
+        pytest.param(b"get key\r\n", MessageKind.OPAQUE, id="memcached"),
+        (b"", MessageKind.OPAQUE),
+    ],
+)
+def test_other_traffic_is_told_from_requests(head: bytes, kind: MessageKind) -> None:
+    assert label_of(head).kind is kind
 
 
 @pytest.mark.parametrize(("plaintext_bytes", "is_short"), [(13, True), (80, False)])
-def test_tls_records_too_short_for_http1_look_multiplexed(
-    plaintext_bytes: int, is_short: bool
-) -> None:
-    assert label_of(tls(23, plaintext_bytes)) == (Traffic.OPAQUE, "", " (TLS)", is_short)
+def test_a_tls_record_can_be_too_short_for_http1(plaintext_bytes: int, is_short: bool) -> None:
+    assert label_of(tls(23, plaintext_bytes)).is_short_record is is_short
+
+
+def test_a_tls_record_of_the_size_of_flow_control_is_suspect_only_without_a_reply() -> None:
+    assert not label_of(tls(23, len(postgres_query("COMMIT;")))).looks_multiplexed
+    assert label_of(tls(23, len(http2(8, 0, 0, bytes(4)))) + tls(23, 80)).looks_multiplexed
 
 
 QUERIES_WITH_SECRETS = [
@@ -316,4 +332,4 @@ def test_repetitive_bytes_do_not_make_a_pattern_backtrack(prefix: bytes) -> None
 
 
 def test_a_request_for_a_thread_dump_is_not_a_client_request() -> None:
-    assert label_of(b"1\0threaddump\0\0\0\0").traffic is Traffic.CONTROL
+    assert label_of(b"1\0threaddump\0\0\0\0").kind is MessageKind.CONTROL

@@ -1,0 +1,508 @@
+"""Divides a request's latency among its causes.
+
+Every moment of a request is charged to one of its calls, or else to what its thread did then. If
+that thread waited for another one, the other thread is examined too (as in wPerf, Zhou et al., OSDI
+2018). If a call went to a server on this machine, that server's request is examined in turn.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import groupby
+from math import inf
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+from kvtop.analysis.requests.observed import (
+    MAX_REACTION_SECONDS,
+    Observed,
+    TooManyLookups,
+    most_overlapping,
+    overlap,
+)
+from kvtop.analysis.requests.stages import (
+    NO_OWNER,
+    Call,
+    Owner,
+    Phase,
+    Request,
+    Stage,
+    Work,
+    from_timed_request,
+    measured_stage,
+)
+from kvtop.collectors.requests.activities import activity_of
+from kvtop.collectors.scheduler.recent import with_range
+from kvtop.events import (
+    Hop,
+    ObservedExchange,
+    OnSocket,
+    RequestObservations,
+    ThreadInterval,
+    ThreadState,
+)
+from kvtop.events.exchanges import MAX_HOPS, MAX_WAKERS, MIN_SECONDS_TO_FOLLOW
+from kvtop.state.run_state import RunState
+
+MAX_SECONDS_TO_NEAREST_CALL = 0.005
+"""The time of a summed wait is known only to within its slice."""
+MIN_IDLE_SHARE_OF_PARKED = 0.2
+"""An event loop with less idle time is what the request waits for."""
+MAX_SECONDS_BETWEEN_RETRIES = 0.0002
+"""A thread whose timed wait expires, as for Python's GIL, waits again within this time."""
+MIN_REPEATED_CALLS = 3
+_WAITS_FOR_THREAD = ThreadState.LOCK, ThreadState.IDLE
+
+
+class _Path(NamedTuple):
+    """How the examination got to a thread."""
+
+    request: ObservedExchange
+    """The request of the innermost server."""
+    phase: Phase = Phase.WORKING
+    owner: Owner = NO_OWNER
+    hops: tuple[Hop, ...] = ()
+    """The request's own calls."""
+    other_hops: tuple[Hop, ...] = ()
+    """The calls that follow once the request depends on work for others."""
+    behind: str = ""
+    threads: tuple[int, ...] = ()
+    """The threads that wait for this one, directly or not."""
+
+    def waiting(self, phase: Phase, owner: Owner = NO_OWNER) -> _Path:
+        """Enter a phase, unless the work is for others already."""
+        return self if self.phase.is_for_others else self._replace(phase=phase, owner=owner)
+
+    def calling(self, hop: Hop, owner: Owner) -> _Path:
+        if self.phase.is_for_others:
+            return self._replace(other_hops=(*self.other_hops, hop))
+        phase = Phase.CONNECTING if self.phase is Phase.CONNECTING else Phase.CALLING
+        return self._replace(phase=phase, hops=(*self.hops, hop), owner=owner)
+
+
+class Attributor:
+    """Explains the requests of one report."""
+
+    def __init__(self, report: RequestObservations) -> None:
+        self._report = report
+        self._seen = Observed(report)
+        self._calls: list[Call] = []
+
+    def requests(self) -> list[Request]:
+        """Return each request, with consecutive stages from its arrival to its last byte.
+
+        If the report takes too much work, only its first requests are returned.
+        """
+        exchanges = filter(None, map(self._seen.get, dict.fromkeys(self._report.requests)))
+        requests: list[Request] = []
+        with suppress(TooManyLookups):
+            # Unlike a comprehension, this keeps what came before the exception.
+            requests.extend(self._explain(each) for each in exchanges if each.seconds > 0)
+        return requests
+
+    def _explain(self, request: ObservedExchange) -> Request:
+        self._calls = []
+        stages = _join_equal(self._request(_Path(request), request.began, request.ended))
+        return Request(
+            self._seen.process_name(request.pid),
+            is_write=False,
+            stages=tuple(stages),
+            name=request.name,
+            is_unanswered=request.is_unanswered,
+            calls=tuple(self._calls) if request.has_all_calls else None,
+            status=request.status,
+            writes=request.response_parts,
+            response_bytes=request.response_bytes,
+            client_seconds=request.client_seconds,
+        )
+
+    # A request and its calls
+
+    def _request(self, path: _Path, began: float, ended: float) -> Iterator[Stage]:
+        """Explain the part of ``path.request`` that lies in a time range."""
+        request = path.request
+        read = min(max(began, request.read), ended)
+        yield from self._queued(path, request.first_thread, began, read)
+        calls = self._seen.calls_of(request)
+        worker = calls[0].first_thread if calls else request.last_thread
+        if worker != request.first_thread:
+            first_action = min(calls[0].began if calls else request.responded, ended)
+            taken = self._previous_response(request, worker, read, first_action)
+            yield from self._queued(path, worker, read, taken)
+            read = taken
+        yield from self._with_calls(path, calls, request.last_thread, read, ended)
+
+    def _previous_response(
+        self, request: ObservedExchange, thread: int, began: float, ended: float
+    ) -> float:
+        """Return when a pool's thread last answered another request in a range, or its start."""
+        others = self._seen.on_thread(thread, began, ended, is_call=False)
+        times = (other.ended for other in others if other is not request and other.ended < ended)
+        return max(times, default=began)
+
+    def _with_calls(
+        self,
+        path: _Path,
+        calls: Sequence[ObservedExchange],
+        thread: int,
+        began: float,
+        ended: float,
+    ) -> Iterator[Stage]:
+        """Explain a range by some calls, and between them by the thread that acts next."""
+        position = began
+        hops = [self._seen.hop(call) for call in calls]
+        repetitions, earlier = Counter(hops), set[Hop]()
+        blocks = any(map(self._blocks_thread, calls))
+        for last, call, hop in zip((None, *calls), calls, hops, strict=False):
+            if call.ended <= began or call.began >= ended:
+                continue
+            self._count(path, call, hop)
+            sent = min(max(position, call.connecting or call.began), ended)
+            owner = Owner(call.pid, call.first_thread) if blocks else NO_OWNER
+            logs_in = last is not None and last.is_handshake and call.is_handshake
+            preparing = path.waiting(Phase.CONNECTING).calling(hop, owner) if logs_in else path
+            before = list(self._before_call(preparing, call, position, sent))
+            position = max(sent, min(max(call.read, call.ended), ended))
+            during = list(self._own_call(path, call, owner, sent, position))
+            if hop in earlier and repetitions[hop] >= MIN_REPEATED_CALLS:
+                before, during = (_charged_to_call(each, path, hop) for each in (before, during))
+            earlier.add(hop)
+            yield from (*before, *during)
+        yield from self._after_calls(path, thread, position, ended)
+
+    def _count(self, path: _Path, call: ObservedExchange, hop: Hop) -> None:
+        if not path.phase.is_for_others and not call.is_handshake:
+            hops = *path.hops, hop
+            self._calls.append(Call(hops, call.messages, call.seconds, call.response_bytes))
+
+    def _blocks_thread(self, call: ObservedExchange) -> bool:
+        intervals = self._seen.intervals(call.first_thread, call.began, call.ended)
+        return any(activity_of(interval) is ThreadState.INPUT for interval in intervals)
+
+    def _before_call(
+        self, path: _Path, call: ObservedExchange, began: float, ended: float
+    ) -> Iterator[Stage]:
+        """Explain the time until a call is sent, which may have waited for that of another."""
+        ahead = self._seen.get(call.previous)
+        if ahead is None or not self._made_room(ahead, call, path.request, began):
+            yield from self._serving(path, call.first_thread, began, ended)
+            return
+        holder = self._seen.owner(ahead)
+        waiting = path.waiting(Phase.AWAITING_TURN)
+        waiting = waiting._replace(behind=waiting.behind or (holder.name if holder else ""))
+        freed = min(ahead.read, ended)
+        hop = self._seen.hop(ahead)
+        yield from self._unexplained(waiting.calling(hop, NO_OWNER), hop, began, freed)
+        yield from self._serving(path, call.first_thread, freed, ended)
+
+    def _made_room(
+        self, ahead: ObservedExchange, call: ObservedExchange, own: ObservedExchange, since: float
+    ) -> bool:
+        """Return whether an idle event loop sent a call only when another one had been answered."""
+        if ahead.endpoint != call.endpoint or self._seen.owner(ahead) is own:
+            return False
+        if ahead.read - since < MAX_REACTION_SECONDS:
+            return False
+        if (call.connecting or call.began) - ahead.read > MAX_REACTION_SECONDS:
+            return False
+        intervals = self._seen.intervals(call.first_thread, since, ahead.read)
+        idle = sum(each.seconds for each in intervals if activity_of(each) is ThreadState.IDLE)
+        return idle >= MIN_IDLE_SHARE_OF_PARKED * (ahead.read - since)
+
+    def _own_call(
+        self, path: _Path, call: ObservedExchange, owner: Owner, began: float, ended: float
+    ) -> Iterator[Stage]:
+        """Explain a range from connecting until the response has been read."""
+
+        def clip(time: float) -> float:
+            return min(max(began, time), ended)
+
+        hop = self._seen.hop(call)
+        connecting = path.waiting(Phase.CONNECTING)
+        sent, responded = clip(call.began), clip(call.responded)
+        read = max(responded, clip(call.read))
+        yield from self._unexplained(connecting.calling(hop, owner), hop, began, sent)
+        caller = connecting if call.is_handshake else path
+        yield from self._call(caller, call, owner, sent, responded)
+        yield from self._queued(path, call.last_thread, responded, read)
+        # Between the parts of a large response, the caller may be busy with the earlier ones.
+        for interval in self._seen.intervals(call.last_thread, read, ended):
+            if activity_of(interval) in (ThreadState.ON_CPU, ThreadState.RUNNABLE):
+                yield self._stage(self._on_own_thread(path, interval), interval)
+            else:
+                yield from self._call(caller, call, owner, interval.start, interval.end)
+
+    def _call(
+        self, path: _Path, call: ObservedExchange, owner: Owner, began: float, ended: float
+    ) -> Iterator[Stage]:
+        """Explain a wait for a call: by the server's own request, as far as that is known."""
+        served, hop = self._seen.other_end(call), self._seen.hop(call)
+        inner = path.calling(hop, owner)
+        is_too_deep = len(inner.hops) + len(inner.other_hops) > MAX_HOPS
+        if served is None or ended - began < MIN_SECONDS_TO_FOLLOW or is_too_deep:
+            yield from self._unexplained(inner, hop, began, ended)
+            return
+        first = min(max(began, served.began), ended)
+        last = max(first, min(ended, served.ended))
+        yield from self._unexplained(inner, hop, began, first)
+        yield from self._request(inner._replace(request=served, threads=()), first, last)
+        yield from self._unexplained(inner, hop, last, ended)
+
+    def _unexplained(self, path: _Path, hop: Hop, began: float, ended: float) -> Iterator[Stage]:
+        """Yield a wait for a server of which nothing more is known."""
+        if began < ended:
+            work = Work(
+                ThreadState.UPSTREAM, hop.server, hop.pid, behind=path.behind, hops=path.other_hops
+            )
+            yield measured_stage(path.phase, path.hops, work, (began, ended), path.owner)
+
+    def _after_calls(self, path: _Path, thread: int, began: float, ended: float) -> Iterator[Stage]:
+        request = path.request
+        responded = min(max(began, request.responded), ended)
+        yield from self._serving(path, thread, began, responded)
+        if path.phase is not Phase.WORKING:
+            yield from self._serving(path, thread, responded, ended)
+            return
+        is_slow_client = request.client_seconds > (request.ended - request.responded) / 2
+        phase = Phase.CLIENT if is_slow_client else Phase.SENDING
+        yield from self._serving(path.waiting(phase), thread, responded, ended)
+
+    # Threads
+
+    def _queued(self, path: _Path, thread: int, began: float, ended: float) -> Iterator[Stage]:
+        """Explain why a thread did not take a message yet."""
+        is_wake_up = ended - began < MIN_SECONDS_TO_FOLLOW
+        queued = path if is_wake_up else path.waiting(Phase.QUEUED)
+        intervals = self._seen.intervals(thread, began, ended)
+        for lacks_cpu, group in groupby(intervals, lambda each: self._only_lacks_cpu(path, each)):
+            yield from self._intervals(path if lacks_cpu else queued, thread, list(group), False)
+
+    def _only_lacks_cpu(self, path: _Path, interval: ThreadInterval) -> bool:
+        """Return whether a thread is in the run queue, and not in the middle of another request."""
+        is_runnable = activity_of(interval) is ThreadState.RUNNABLE
+        return is_runnable and self._other_request(path, interval.tid, interval) is None
+
+    def _serving(self, path: _Path, thread: int, began: float, ended: float) -> Iterator[Stage]:
+        for intervals in self._by_hand_over(self._seen.intervals(thread, began, ended)):
+            yield from self._intervals(path, thread, _fold_parked(intervals), may_park=True)
+
+    def _by_hand_over(self, intervals: list[ThreadInterval]) -> list[list[ThreadInterval]]:
+        """Split an event loop's time where it gave a pool the job that it went on to wait for.
+
+        This goes backward, so that each part ends with the worker that the next one depends on.
+        """
+        parts, end, submitted = [], len(intervals), None
+        for index, interval in reversed(list(enumerate(intervals))):
+            if submitted is not None and interval.end <= submitted:
+                parts.append(intervals[index + 1 : end])
+                end, submitted = index + 1, None
+            is_woken = interval.waker and activity_of(interval) is ThreadState.IDLE
+            if submitted is None and is_woken:
+                woken = self._seen.last_job(
+                    interval.waker, interval.tid, intervals[0].start, interval.end
+                )
+                submitted = -inf if woken is None else min(woken, interval.start)
+        return [intervals[:end], *reversed(parts)]
+
+    def _intervals(
+        self, path: _Path, thread: int, intervals: Sequence[ThreadInterval], may_park: bool
+    ) -> Iterator[Stage]:
+        """Explain a thread's time. ``may_park`` is set if it may be idle while a request waits."""
+        for interval in _with_final_wakers(intervals):
+            activity = activity_of(interval)
+            here = self._on_own_thread(self._with_behind(path, thread, interval), interval)
+            # A worker that ignores its queue may be in epoll for a call.
+            ignores_queue = activity is ThreadState.IDLE and not may_park and not path.threads
+            is_blocked = activity is ThreadState.INPUT or ignores_queue
+            call = self._awaited_call(thread, interval) if is_blocked else None
+            if call is not None:
+                yield from self._call(here, call, here.owner, interval.start, interval.end)
+            elif activity is ThreadState.INPUT and isinstance(interval.waits_on, OnSocket):
+                hop = Hop(interval.waits_on.peer, 0)
+                calling = here.calling(hop, here.owner)
+                yield from self._unexplained(calling, hop, interval.start, interval.end)
+            elif not self._follows_waker(path, thread, interval):
+                yield self._stage(here, interval)
+            elif activity is ThreadState.IDLE and may_park and not path.phase.is_for_others:
+                yield from self._handed_over(path, interval)
+            else:
+                yield from self._waker(here.waiting(Phase.BLOCKED, here.owner), interval)
+
+    def _waker(self, path: _Path, wait: ThreadInterval) -> Iterator[Stage]:
+        inner = path._replace(threads=(*path.threads, wait.tid), behind="")
+        intervals = self._seen.intervals(wait.waker, wait.start, wait.end)
+        return self._intervals(inner, wait.waker, intervals, may_park=False)
+
+    def _handed_over(self, path: _Path, wait: ThreadInterval) -> Iterator[Stage]:
+        """Explain an event loop's wait by the worker that ended it."""
+        worker, taken = wait.waker, self._previous_job_end(path.request, wait)
+        yield from self._waker(path.waiting(Phase.QUEUED), with_range(wait, wait.start, taken))
+        serves = self._seen.on_thread(worker, taken, wait.end, is_call=False)
+        if any(other is not path.request for other in serves):
+            yield from self._waker(path.waiting(Phase.BLOCKED), with_range(wait, taken, wait.end))
+            return
+        calls = self._seen.on_thread(worker, taken, wait.end, is_call=True)
+        own = [call for call in calls if call.began >= taken and not self._seen.owner(call)]
+        inner = path._replace(threads=(*path.threads, wait.tid))
+        yield from self._with_calls(inner, own, worker, taken, wait.end)
+
+    def _previous_job_end(self, request: ObservedExchange, wait: ThreadInterval) -> float:
+        """Return when the worker that ended a wait last woke the loop to answer another request."""
+        for earlier in reversed(self._seen.intervals(wait.tid, wait.start, wait.end)[:-1]):
+            if earlier.waker != wait.waker or activity_of(earlier) is not ThreadState.IDLE:
+                continue
+            soon = earlier.end + MAX_REACTION_SECONDS
+            others = self._seen.on_thread(wait.tid, earlier.end, soon, is_call=False)
+            if any(
+                other is not request and earlier.end <= other.responded <= soon for other in others
+            ):
+                return earlier.end
+        return wait.start
+
+    def _awaited_call(self, thread: int, wait: ThreadInterval) -> ObservedExchange | None:
+        def call_within(margin: float) -> ObservedExchange | None:
+            calls = self._seen.on_thread(thread, wait.start - margin, wait.end + margin, True)
+            return most_overlapping(calls, wait.start, wait.end)
+
+        call = call_within(0.0)
+        if wait.seconds < MAX_SECONDS_TO_NEAREST_CALL and activity_of(wait) is ThreadState.INPUT:
+            return call or call_within(MAX_SECONDS_TO_NEAREST_CALL)
+        if call is None or overlap(call, wait.start, wait.end) < wait.seconds / 2:
+            return None
+        return call
+
+    def _follows_waker(self, path: _Path, thread: int, wait: ThreadInterval) -> bool:
+        if activity_of(wait) not in _WAITS_FOR_THREAD or wait.seconds < MIN_SECONDS_TO_FOLLOW:
+            return False
+        if wait.waker in (0, thread, *path.threads):
+            return False
+        return len(path.threads) < MAX_WAKERS
+
+    def _with_behind(self, path: _Path, thread: int, interval: ThreadInterval) -> _Path:
+        """Add the other request that a thread served, if the request waits for that thread."""
+        if path.behind or not path.phase.is_for_others:
+            return path
+        other = self._other_request(path, thread, interval)
+        return path if other is None else path._replace(behind=other.name)
+
+    def _other_request(
+        self, path: _Path, thread: int, interval: ThreadInterval
+    ) -> ObservedExchange | None:
+        served = self._seen.on_thread(thread, interval.start, interval.end, is_call=False)
+        others = (other for other in served if other is not path.request)
+        return most_overlapping(others, interval.start, interval.end)
+
+    @staticmethod
+    def _on_own_thread(path: _Path, interval: ThreadInterval) -> _Path:
+        """Make a thread of a target the owner. A call stays with the thread that sent it."""
+        if path.phase in (Phase.WORKING, Phase.SENDING):
+            return path._replace(owner=Owner(interval.pid, interval.tid))
+        return path
+
+    def _stage(self, path: _Path, interval: ThreadInterval) -> Stage:
+        activity, phase = activity_of(interval), path.phase
+        is_long = interval.seconds >= MIN_SECONDS_TO_FOLLOW
+        if activity is ThreadState.LOCK and is_long and not interval.waker:
+            activity = ThreadState.IDLE  # No thread released it: this was a timed wait.
+        if phase in (Phase.WORKING, Phase.SENDING):
+            if activity is ThreadState.UNOBSERVED:
+                phase = Phase.UNKNOWN
+            elif activity is ThreadState.OUTPUT and interval.waits_on is None:
+                phase = Phase.CLIENT
+        work = Work(
+            activity,
+            self._seen.process_name(interval.pid or path.request.pid),
+            interval.pid or path.request.pid,
+            interval.tid,
+            interval.state,
+            self._seen.thread_name(interval.tid) if path.threads else "",
+            path.behind,
+            path.other_hops,
+        )
+        return measured_stage(phase, path.hops, work, (interval.start, interval.end), path.owner)
+
+
+def _charged_to_call(stages: list[Stage], path: _Path, hop: Hop) -> list[Stage]:
+    """Give a repeated call its caller's CPU time and wake-ups, if that is mere overhead."""
+
+    def is_in(stage: Stage, *states: ThreadState) -> bool:
+        is_own = stage.phase is path.phase and stage.hops == path.hops
+        return is_own and stage.work is not None and stage.work.state in states
+
+    cpu_seconds = sum(stage.seconds for stage in stages if is_in(stage, ThreadState.ON_CPU))
+    if path.phase.is_for_others or cpu_seconds > MAX_REACTION_SECONDS:
+        return stages
+    return [
+        replace(stage, phase=Phase.BETWEEN_CALLS, hops=(*path.hops, hop))
+        if is_in(stage, ThreadState.ON_CPU, ThreadState.RUNNABLE)
+        else stage
+        for stage in stages
+    ]
+
+
+def _fold_parked(intervals: Sequence[ThreadInterval]) -> Sequence[ThreadInterval]:
+    """Join an event loop's idle intervals: what it does between them is for other requests."""
+    idle = [
+        index
+        for index, interval in enumerate(intervals)
+        if activity_of(interval) is ThreadState.IDLE
+    ]
+    if len(idle) <= 1:
+        return intervals
+    first, last = idle[0], idle[-1]
+    parked = with_range(intervals[last], intervals[first].start, intervals[last].end)
+    if sum(intervals[index].seconds for index in idle) < MIN_IDLE_SHARE_OF_PARKED * parked.seconds:
+        return intervals
+    return [*intervals[:first], parked, *intervals[last + 1 :]]
+
+
+def _with_final_wakers(intervals: Sequence[ThreadInterval]) -> list[ThreadInterval]:
+    """Give the attempts to get a lock that timed out the waker of the attempt that succeeded."""
+    result, waker, seconds_since_wait = [], 0, 0.0
+    for interval in reversed(intervals):
+        if activity_of(interval) is ThreadState.LOCK:
+            is_retried = not interval.waker and seconds_since_wait <= MAX_SECONDS_BETWEEN_RETRIES
+            waker = waker if is_retried else interval.waker
+            seconds_since_wait = 0.0
+            result.append(replace(interval, waker=waker) if waker != interval.waker else interval)
+            continue
+        if activity_of(interval) is not ThreadState.RUNNABLE:
+            seconds_since_wait += interval.seconds
+        result.append(interval)
+    return result[::-1]
+
+
+def _join_equal(stages: Iterable[Stage]) -> list[Stage]:
+    joined = []
+    for _, group in groupby(stages, lambda each: (each.phase, each.hops, each.work, each.thread)):
+        first, *others = group
+        joined.append(replace(first, ended=others[-1].ended) if others else first)
+    return joined
+
+
+_EXPLAINED = WeakKeyDictionary[RunState, dict[int, tuple[RequestObservations, list[Request]]]]()
+
+
+def measured_requests(state: RunState, start: float, end: float) -> list[Request]:
+    """Return the observed requests that ended in a time range. Each report is explained once."""
+    reports = [report for report in state.observed_requests.items if start <= report.time <= end]
+    known = _EXPLAINED.setdefault(state, {})
+    for report in reports:
+        if id(report) not in known:
+            known[id(report)] = report, Attributor(report).requests()
+    for key in known.keys() - set(map(id, state.observed_requests.items)):
+        del known[key]
+    # An unanswered request is reported every second, and once more when it ends.
+    newest = max((each.time for each in state.served.items if each.time <= end), default=end)
+    dated = [(report.time, request) for report in reports for request in known[id(report)][1]]
+    dated += [
+        (trace.time, from_timed_request(trace.label, timed))
+        for trace in state.requests.items
+        if trace.is_measured and start <= trace.time <= end
+        for timed in trace.timed
+        if timed.began < timed.ended
+    ]
+    return [request for time, request in dated if time >= newest or not request.is_unanswered]

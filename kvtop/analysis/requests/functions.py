@@ -1,0 +1,385 @@
+"""Names the functions in a route's table, from the stack samples of exactly its stages."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from itertools import pairwise
+from math import inf
+from typing import NamedTuple
+
+from kvtop.analysis.app_frames import AppFunction, app_stacks, dominant_function
+from kvtop.analysis.hot_path import hot_paths_for
+from kvtop.analysis.interpreters import find_interpreter
+from kvtop.analysis.native_work import recognize
+from kvtop.analysis.requests.stages import Phase, Stage, total_duration
+from kvtop.analysis.requests.table import FunctionTimes, Reason, RouteTable, Row, Times
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.slices import (
+    Slice,
+    main_state,
+    microseconds_by_stack,
+    seconds_by,
+    total_seconds,
+)
+from kvtop.events import ON_CPU, WALL_CLOCK, ThreadState, is_cpu_time
+from kvtop.profile.code_origin import CodeOrigin, code_origin, is_package_code
+from kvtop.profile.frames import Frame
+from kvtop.profile.model import Profile
+from kvtop.profile.ring import SampleFilter, SampleRing
+from kvtop.profile.stacks import StackTable
+from kvtop.state.run_state import RunState
+
+MIN_SAMPLES = 10
+"""A stall of 40 ms has about four samples, which say nothing. Several stalls must add up."""
+MIN_SHARE_TO_EXAMINE = 0.02
+"""Of a route's time. Smaller rows and reasons have too few samples to be worth the effort."""
+MIN_SHARE_OF_NATIVE_WORK = 0.3
+"""With less of the samples, a recognized activity is not what makes the requests slow."""
+MIN_SHARE_OF_CPU_FUNCTION = 0.1
+MAX_CPU_FUNCTIONS = 5
+MIN_SHARE_OF_WAITING_FUNCTION = 0.7
+"""The timeline does not tell routes apart, so a function must have most of a thread's waits."""
+MIN_SHARE_OF_HANDLER = 0.6
+"""Of a route's samples. With less, several handlers share its time."""
+MAX_SECONDS_TO_START_CHILD = 0.02
+"""From a fork until the parent waits. An older child was not started for that wait."""
+SECONDS_PER_ROUND = 0.01
+"""The Python sampler reports all rounds that find a thread in the same wait as one sample."""
+_WAITS_FOR_THREAD = (
+    ThreadState.THREAD,
+    ThreadState.LOCK,
+    ThreadState.GIL,
+    ThreadState.CONNECTION,
+    ThreadState.QUEUE,
+    ThreadState.TRANSACTION,
+)
+_WITHOUT_FUNCTION = (
+    ThreadState.RUNNABLE,
+    ThreadState.UPSTREAM,
+    ThreadState.STOPPED,
+    ThreadState.UNOBSERVED,
+)
+"""The stack that a thread has during these says nothing about the cause."""
+
+_Counts = Mapping[int, int]
+
+
+class _Period(NamedTuple):
+    pid: int
+    thread: int
+    began: float
+    ended: float
+
+
+class _ThreadSamples(NamedTuple):
+    times: list[float]
+    seconds: list[float]
+    stacks: list[int]
+
+
+class _Samples:
+    """The samples of one kind, from the targets and from followed servers."""
+
+    def __init__(
+        self, rings: Sequence[SampleRing], has_event: Callable[[str], bool], span: SampleFilter
+    ) -> None:
+        self._rings = rings
+        self._has_event = has_event
+        self._bounds = span.start or -inf, inf
+        self._by_pid: dict[int, dict[int, _ThreadSamples]] = {}
+
+    def during(self, periods: Iterable[_Period], counts_rounds: bool = False) -> Counter[int]:
+        """Return how often each stack was seen, counting no sample twice."""
+        counts = Counter[int]()
+        for pid, thread, began, ended in _merged(periods):
+            threads = self._of_process(pid or self._pid_by_thread.get(thread, 0))
+            times, seconds, stacks = threads.get(thread) or ((), (), ())
+            for index in range(bisect_left(times, began), bisect_right(times, ended)):
+                rounds = min(seconds[index], ended - began) / SECONDS_PER_ROUND
+                counts[stacks[index]] += max(1, int(rounds)) if counts_rounds else 1
+        return counts
+
+    @cached_property
+    def _pid_by_thread(self) -> dict[int, int]:
+        """The steps in a recording of kvtop 1.0 have a thread, but no process."""
+        return {origin.tid: origin.pid for ring in self._rings for origin in ring.origins}
+
+    def _of_process(self, pid: int) -> dict[int, _ThreadSamples]:
+        if pid not in self._by_pid:
+            threads = defaultdict[int, _ThreadSamples](lambda: _ThreadSamples([], [], []))
+            rows = next(filter(None, (ring.rows(pid, *self._bounds) for ring in self._rings)), [])
+            for origin, time, period, stack in rows:
+                if self._has_event(origin.event):
+                    own = threads[origin.tid]
+                    own.times.append(time)
+                    own.seconds.append(period / 1e9)
+                    own.stacks.append(stack)
+            self._by_pid[pid] = threads
+        return self._by_pid[pid]
+
+
+def _merged(periods: Iterable[_Period]) -> Iterator[_Period]:
+    """Cut out the overlaps, because several requests may have waited for one thread at once."""
+    thread, covered_until = 0, -inf
+    for period in sorted(periods):
+        if period.thread != thread:
+            thread, covered_until = period.thread, -inf
+        if thread and period.ended > covered_until:
+            yield period._replace(began=max(covered_until, period.began))
+            covered_until = period.ended
+
+
+def _own_periods(stages: Iterable[Stage]) -> list[_Period]:
+    return [_Period(stage.pid, stage.thread, stage.began, stage.ended) for stage in stages]
+
+
+def _work_periods(stages: Iterable[Stage]) -> list[_Period]:
+    return [
+        _Period(stage.work.pid, stage.work.thread, stage.began, stage.ended)
+        for stage in stages
+        if stage.work is not None
+    ]
+
+
+class FunctionFinder:
+    """Adds functions to the tables of one time range. Make a new one when the run has changed."""
+
+    def __init__(
+        self,
+        state: RunState,
+        span: SampleFilter,
+        locator: SourceLocator | None = None,
+        slices: Sequence[Slice] | None = None,
+    ) -> None:
+        """``slices`` are those of the timeline in ``span``, if the caller has them already."""
+        self._given_slices = slices
+        self._state = state
+        self._span = span
+        self._locator = locator or SourceLocator(state)
+        self._stacks = app_stacks(state.table)
+        runtime_rings = state.runtime_samples, state.upstream_samples
+        self._running = _Samples(runtime_rings, ON_CPU.__eq__, span)
+        self._wall_clock = _Samples(runtime_rings, WALL_CLOCK.__eq__, span)
+        self._perf = _Samples((state.ring, state.upstream_samples), is_cpu_time, span)
+
+    def named(self, table: RouteTable) -> RouteTable:
+        """Return a table with the functions of its rows and their reasons."""
+
+        def matters(times: Times) -> bool:
+            pairs = zip(times, table.total, strict=True)
+            return any(part >= MIN_SHARE_TO_EXAMINE * total for part, total in pairs)
+
+        # Node.js waits for a synchronous command in an event loop of its own.
+        if any(
+            row.state is ThreadState.IDLE and self._runs_children(row.stages) for row in table.rows
+        ):
+            table = table.with_idle_time_as(ThreadState.CHILD)
+        rows = []
+        for row in table.rows:
+            reasons = (
+                self._named_reason(reason) if matters(reason.times) else reason
+                for reason in row.reasons
+            )
+            named = replace(row, reasons=tuple(reasons))
+            rows.append(self._named_row(named) if matters(row.times) else named)
+        return replace(table, rows=tuple(rows), handler=self._handler(rows))
+
+    def function_during(self, stages: Sequence[Stage]) -> AppFunction | None:
+        """Return the innermost function in most samples of some stages, however few those are."""
+        periods = _work_periods(stages)
+        counts = self._wall_clock.during(periods, counts_rounds=True) or self._on_cpu(periods)
+        return self._dominant(counts, min_samples=1)
+
+    def _handler(self, rows: Sequence[Row]) -> AppFunction | None:
+        """Return the function through which a framework enters the application in most samples."""
+        samples, counts = Counter[Frame | None](), Counter[int]()
+        for row in rows:
+            counts.update(row.stacks)
+        for stack, count in counts.items():
+            samples[_first_callback(self._state.table, stack)] += count
+        for frame, count in samples.most_common(1):
+            if frame is not None and count >= max(
+                MIN_SAMPLES, MIN_SHARE_OF_HANDLER * counts.total()
+            ):
+                return self._located(AppFunction(frame, frame.file, 0), counts)
+        return None
+
+    def _named_row(self, row: Row) -> Row:
+        reason = row.main_reason(row.telling_stages is row.slowest_stages)
+        if reason is None:
+            return row
+        if row.phase in (Phase.WORKING, Phase.SENDING):
+            periods = _own_periods(row.stages)
+            if reason.state is not ThreadState.ON_CPU:
+                stacks = self._wall_clock.during(periods, counts_rounds=True)
+                return replace(row, function=reason.function, stacks=stacks)
+            stacks = self._on_cpu(periods)
+            functions = () if reason.unnamed_runtime else self._cpu_functions(row, stacks)
+            return replace(row, function=reason.function, functions=functions, stacks=stacks)
+        if row.phase is Phase.BLOCKED:
+            return self._named_wait(row, _WAITS_FOR_THREAD)
+        if row.phase in (Phase.CALLING, Phase.CONNECTING):
+            return replace(self._named_wait(row, [ThreadState.UPSTREAM]), state=None)
+        return row
+
+    def _runs_children(self, stages: Sequence[Stage]) -> bool:
+        """Return whether processes that the requests' threads started fill most of their waits."""
+        lives = defaultdict[int, list[tuple[float, float]]](list)
+        for thread in self._state.threads.by_tid.values():
+            if thread.tid == thread.pid and thread.creator:
+                lives[thread.creator].append((thread.start, thread.end))
+        covered = sum(
+            min(end, stage.ended) - max(start, stage.began)
+            for stage in stages
+            for start, end in lives.get(stage.thread, ())
+            if stage.began - MAX_SECONDS_TO_START_CHILD <= start < stage.ended and end > stage.began
+        )
+        return covered > total_duration(stages) / 2
+
+    def _named_wait(self, row: Row, states: Sequence[ThreadState]) -> Row:
+        """Find where the requests' own threads wait, and what the timeline calls that wait."""
+        stacks = self._wall_clock.during(_own_periods(row.telling_stages), counts_rounds=True)
+        threads = {stage.thread for stage in row.telling_stages}
+        waits = [each for each in self._slices if each.tid in threads and each.state in states]
+        function = self._dominant(stacks) or self._main_function(waits)
+        if function is not None:
+            waits = [each for each in waits if _is_in(each, function)] or waits
+        state = main_state(waits) if waits else row.state
+        return replace(row, function=function, state=state, stacks=stacks)
+
+    def _named_reason(self, reason: Reason) -> Reason:
+        if reason.state in _WITHOUT_FUNCTION or reason.is_garbage_collection:
+            return reason
+        periods = _work_periods(reason.stages)
+        if reason.state is ThreadState.ON_CPU:
+            reason = self._with_native_work(reason, self._perf.during(periods))
+            function = None if reason.unnamed_runtime else self._dominant(self._on_cpu(periods))
+            return replace(reason, function=function)
+        if reason.state is ThreadState.IDLE and not reason.thread_name:
+            # The timer belongs to a task, of which the thread's stack shows nothing. The stack of
+            # another thread does show why it has not ended the wait yet.
+            return reason
+        counts = self._wall_clock.during(periods, counts_rounds=True)
+        is_idle = reason.state is ThreadState.IDLE
+        function = self._idle_function(counts) if is_idle else self._dominant(counts)
+        if function is None and counts.total() < MIN_SAMPLES:
+            function = self._main_function(self._slices_like(reason.stages))
+        return replace(reason, function=function)
+
+    def _on_cpu(self, periods: Sequence[_Period]) -> Counter[int]:
+        """Prefer a runtime's sampler, which has names where perf sees only the interpreter."""
+        fewer = []
+        for source in (self._running, self._wall_clock, self._perf):
+            counts = source.during(periods)
+            if counts.total() >= MIN_SAMPLES:
+                return counts
+            fewer.append(counts)
+        return next(filter(None, fewer), Counter())
+
+    def _cpu_functions(self, row: Row, stacks: Counter[int]) -> tuple[FunctionTimes, ...]:
+        slowest_stacks = self._on_cpu(_own_periods(row.slowest_stages))
+        mean, slowest = (
+            {each.frame: each for each in self._named_functions(counts)}
+            if counts.total() >= MIN_SAMPLES
+            else {}
+            for counts in (stacks, slowest_stacks)
+        )
+        slowest = slowest or mean
+        parts = []
+        for frame, function in (slowest | mean).items():
+            shares = [
+                column[frame].self_share if frame in column else 0.0 for column in (mean, slowest)
+            ]
+            if max(shares) >= MIN_SHARE_OF_CPU_FUNCTION:
+                times = Times(shares[0] * row.times.mean, shares[1] * row.times.slowest)
+                parts.append(FunctionTimes(self._located(function, stacks), times))
+        return tuple(sorted(parts, key=lambda part: part.times, reverse=True)[:MAX_CPU_FUNCTIONS])
+
+    def _named_functions(self, counts: _Counts) -> list[AppFunction]:
+        functions = self._stacks.functions(counts)
+        return [each for each in functions if code_origin(each.frame) >= CodeOrigin.LIBRARY]
+
+    def _dominant(self, counts: Counter[int], min_samples: int = MIN_SAMPLES) -> AppFunction | None:
+        if counts.total() < min_samples:
+            return None
+        function = dominant_function(self._stacks.functions(counts))
+        if function is None or code_origin(function.frame) < CodeOrigin.LIBRARY:
+            return None
+        return self._located(function, counts)
+
+    def _located(self, function: AppFunction, counts: _Counts) -> AppFunction:
+        self._locator.request(function.frame)
+        located = self._locator.locate([function], counts)[0]
+        return AppFunction(located.frame, located.file, located.line)
+
+    def _idle_function(self, counts: Counter[int]) -> AppFunction | None:
+        """Return the function of the application or of a package in which a thread is idle."""
+        if counts.total() < MIN_SAMPLES:
+            return None
+        path = hot_paths_for(self._state.table).find(counts)
+        if path is None or path.is_flat:
+            return None
+        if code_origin(path.end.frame) >= CodeOrigin.ENTRY_POINT or is_package_code(path.end.frame):
+            return self._located(path.end, counts)
+        return None  # The standard library's `select` or `Queue.get` says nothing by itself.
+
+    def _with_native_work(self, reason: Reason, counts: Counter[int]) -> Reason:
+        if counts.total() < MIN_SAMPLES:
+            return reason
+        profile = Profile.from_counts(self._state.table, counts)
+        native = recognize(profile)
+        if native is not None and native.share < MIN_SHARE_OF_NATIVE_WORK:
+            native = None
+        interpreter = find_interpreter(profile)
+        language = interpreter.language if interpreter else ""
+        return replace(reason, native=native, unnamed_runtime=language)
+
+    # Compiled code and Java have too few samples of their waits, so these come from the timeline.
+
+    @cached_property
+    def _slices(self) -> Sequence[Slice]:
+        if self._given_slices is not None:
+            return self._given_slices
+        return timeline_of(self._state).slices(self._span)
+
+    def _slices_like(self, stages: Sequence[Stage]) -> list[Slice]:
+        """Return the slices with the thread and kernel state of most of some stages."""
+        by_kind = defaultdict[tuple[int, object], list[Stage]](list)
+        for stage in stages:
+            if stage.work is not None:
+                by_kind[stage.work.thread, stage.work.channel].append(stage)
+        channel = max(by_kind, key=lambda kind: total_duration(by_kind[kind]), default=(0, None))[1]
+        return [
+            piece
+            for piece in self._slices
+            if piece.channel == channel and (piece.tid, channel) in by_kind
+        ]
+
+    def _main_function(self, slices: Iterable[Slice]) -> AppFunction | None:
+        with_stack = [piece for piece in slices if piece.stack is not None]
+        own = [piece for piece in with_stack if piece.traits.origin >= CodeOrigin.ENTRY_POINT]
+        for frame, seconds in seconds_by(own, lambda piece: piece.traits.function).items():
+            is_main = seconds >= MIN_SHARE_OF_WAITING_FUNCTION * total_seconds(with_stack)
+            if frame is not None and is_main:
+                function = AppFunction(frame.function, frame.file, frame.line)
+                return self._located(function, microseconds_by_stack(own))
+        return None
+
+
+def _first_callback(table: StackTable, stack: int) -> Frame | None:
+    """Return the outermost function of the application that other code has called."""
+    for caller, frame in pairwise(map(table.frame, table.frames(stack))):
+        is_own = code_origin(frame) is CodeOrigin.APPLICATION
+        if is_own and code_origin(caller) < CodeOrigin.ENTRY_POINT:
+            return frame.function
+    return None
+
+
+def _is_in(piece: Slice, function: AppFunction) -> bool:
+    innermost = piece.traits.function
+    return innermost is not None and innermost.function == function.frame

@@ -1,0 +1,205 @@
+"""Looks up the exchanges and intervals of one report, and decides which calls a request owns."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
+
+from kvtop.collectors.requests.activities import activity_of
+from kvtop.collectors.scheduler.recent import with_range
+from kvtop.events import (
+    Hop,
+    KernelState,
+    ObservedExchange,
+    Precision,
+    RequestObservations,
+    ThreadInterval,
+    ThreadState,
+)
+
+MAX_REACTION_SECONDS = 0.003
+"""A server acts on a response or a finished job within this time. A client library needs no more
+CPU time for one call."""
+MAX_LOOKUPS = 200_000
+"""Exchanges and intervals that may be visited per report. In a hostile recording, all of them can
+refer to each other."""
+_END, _ENDED = attrgetter("end"), attrgetter("ended")
+
+
+class TooManyLookups(Exception):
+    """A report has used up its `MAX_LOOKUPS`."""
+
+
+class Observed:
+    """An index of a `RequestObservations`. Its IDs may be missing or form cycles.
+
+    The searches raise TooManyLookups.
+    """
+
+    def __init__(self, report: RequestObservations) -> None:
+        self._lookups_left = MAX_LOOKUPS
+        self._by_id = {exchange.id: exchange for exchange in report.exchanges}
+        self._names = dict(report.thread_names)
+        self._children = defaultdict[int, list[ObservedExchange]](list)
+        self._by_thread = defaultdict[tuple[int, bool], list[ObservedExchange]](list)
+        self._answered_after: dict[int, ObservedExchange] = {}
+        """By the ID of a call: the first request that was answered after its response."""
+        self._servers: dict[str, int] = {}
+        """The process that answered at a TCP endpoint."""
+        for exchange in sorted(report.exchanges, key=_ENDED):
+            self._children[exchange.parent].append(exchange)
+            self._by_thread[exchange.last_thread, exchange.is_call].append(exchange)
+            if not exchange.is_call:
+                self._note_request(exchange)
+        self._intervals = defaultdict[int, list[ThreadInterval]](list)
+        for interval in sorted(report.intervals, key=_END):
+            self._intervals[interval.tid].append(interval)
+
+    def _note_request(self, request: ObservedExchange) -> None:
+        call = self.get(request.previous)
+        if call is not None and call.began >= request.read:
+            self._answered_after.setdefault(call.id, request)
+        caller = self.get(request.parent)
+        if caller is not None and ":" in caller.endpoint:
+            self._servers[caller.endpoint] = request.pid
+
+    def _visit(self, count: int = 1) -> None:
+        self._lookups_left -= count
+        if self._lookups_left < 0:
+            raise TooManyLookups
+
+    def get(self, number: int) -> ObservedExchange | None:
+        """Return the exchange with an ID."""
+        return self._by_id.get(number) if number else None
+
+    def thread_name(self, tid: int) -> str:
+        """Return the name of a thread, or "" if it is unknown."""
+        return self._names.get(tid, "")
+
+    def process_name(self, pid: int) -> str:
+        """Return the name of a process."""
+        return self._names.get(pid) or "another process"
+
+    def other_end(self, call: ObservedExchange) -> ObservedExchange | None:
+        """Return the request that a call was for a followed server."""
+        self._visit(len(self._children[call.id]))
+        return next((each for each in self._children[call.id] if not each.is_call), None)
+
+    def hop(self, call: ObservedExchange) -> Hop:
+        """Return the server and the name of a call."""
+        served = self.other_end(call)
+        # The server's side of a short call may have been left out by the sampling.
+        pid = self._servers.get(call.endpoint, 0) if served is None else served.pid
+        address = call.endpoint if ":" in call.endpoint else ""
+        return Hop(self._names.get(pid) or call.endpoint, pid, call.name, address)
+
+    def owner(self, call: ObservedExchange) -> ObservedExchange | None:
+        """Return the request that a call was for, if its parent or its response shows that.
+
+        The kernel's choice of a parent is wrong if that request did not wait for the call. This
+        happens when a pool hands a connection or a thread from one request to the next.
+        """
+        answered = self._answered_after.get(call.id)
+        if answered is not None and self._idles_after(call, until=answered.responded):
+            answered = None
+        if answered is not None and call.name and call.name == answered.name:
+            return answered  # A proxy has passed the response on.
+        parent = self.get(call.parent)
+        if parent is not None and parent.read <= call.began and call.responded <= parent.ended:
+            return parent
+        return answered
+
+    def _idles_after(self, call: ObservedExchange, until: float) -> bool:
+        """Return whether an event loop read a response, and then had nothing to do."""
+        since = max(call.read, call.ended)
+        if until - since <= MAX_REACTION_SECONDS:
+            return False
+        intervals = self.intervals(call.last_thread, since, until)
+        idle = sum(each.seconds for each in intervals if activity_of(each) is ThreadState.IDLE)
+        return idle > MAX_REACTION_SECONDS
+
+    def calls_of(self, request: ObservedExchange) -> list[ObservedExchange]:
+        """Return a request's calls, in the order in which they were sent."""
+        self._visit(len(self._children[request.id]))
+        calls = {
+            call.id: call
+            for call in self._children[request.id]
+            if call.is_call and self.owner(call) is request
+        }
+        # A server acts on a response at once: it answers, or makes the next call.
+        call, acted, seen = self.get(request.previous), request.responded, set[int]()
+        while call is not None and call.id not in seen and call.began >= request.read:
+            if not call.is_call or self.owner(call) not in (None, request):
+                break
+            if call.id not in calls and self._idles_after(call, until=acted):
+                break
+            self._visit()
+            seen.add(call.id)
+            calls[call.id] = call
+            acted = call.connecting or call.began
+            call = self.get(call.previous)
+        return sorted(calls.values(), key=attrgetter("began"))
+
+    def on_thread(
+        self, thread: int, began: float, ended: float, is_call: bool
+    ) -> Iterator[ObservedExchange]:
+        """Yield the calls that a thread read, or the requests that it served, during a range."""
+        exchanges = self._by_thread[thread, is_call]
+        for index in range(bisect_right(exchanges, began, key=_ENDED), len(exchanges)):
+            self._visit()
+            exchange = exchanges[index]
+            if (exchange.began if is_call else exchange.read) < ended:
+                yield exchange
+            if exchange.ended >= ended:
+                return
+
+    def last_job(self, worker: int, submitter: int, start: float, end: float) -> float | None:
+        """Return when a thread last woke an idle worker in a range, if it did.
+
+        Waits with a timeout do not count, because the GIL is awaited that way.
+        """
+        known = self._intervals[worker]
+        for index in reversed(range(bisect_right(known, end, key=_END))):
+            self._visit()
+            wait = known[index]
+            if wait.end <= start:
+                break
+            if wait.waker == submitter and wait.state is KernelState.FUTEX:
+                return wait.end
+        return None
+
+    def intervals(self, tid: int, start: float, end: float) -> list[ThreadInterval]:
+        """Return consecutive intervals that cover a time range. Gaps are unobserved."""
+        known, intervals, position = self._intervals[tid], [], start
+        for index in range(bisect_right(known, start, key=_END), len(known)):
+            self._visit()
+            interval = known[index]
+            if interval.start >= end:
+                break
+            first, last = max(interval.start, position), min(interval.end, end)
+            if first > position:
+                intervals.append(_gap(position, first))
+            if first < last:
+                intervals.append(with_range(interval, first, last))
+                position = last
+        if position < end:
+            intervals.append(_gap(position, end))
+        return intervals
+
+
+def _gap(start: float, end: float) -> ThreadInterval:
+    return ThreadInterval(0, 0, start, end, end - start, KernelState.UNOBSERVED, Precision.TRACED)
+
+
+def overlap(exchange: ObservedExchange, began: float, ended: float) -> float:
+    """Return how many seconds of a time range an exchange covers. It is negative for none."""
+    return min(exchange.ended, ended) - max(exchange.began, began)
+
+
+def most_overlapping(
+    exchanges: Iterable[ObservedExchange], began: float, ended: float
+) -> ObservedExchange | None:
+    """Return the exchange that covers the most of a time range."""
+    return max(exchanges, key=lambda exchange: overlap(exchange, began, ended), default=None)

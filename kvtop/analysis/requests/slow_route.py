@@ -1,0 +1,254 @@
+"""Finds the route whose requests are slow, and the largest row of its table.
+
+The result says what was measured. Whether it is a problem is for `kvtop.diagnosis.rules.requests`
+to decide.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.requests.functions import FunctionFinder
+from kvtop.analysis.requests.routes import Route, Traffic
+from kvtop.analysis.requests.stages import Phase, Request, total_duration
+from kvtop.analysis.requests.table import Reason, RouteTable, Row
+from kvtop.events import ThreadState
+
+MIN_SHARE_OF_ONE_ROUTE = 0.6
+"""A route with less of the slow requests' time is only one victim among others."""
+MIN_SHARE_OF_CULPRIT = 0.15
+"""One slow request on a single thread can hold up several others for as long as it takes."""
+MIN_SHARE_OF_ONE_CALL = 0.6
+"""Of the time of all calls to its server. With less, naming it would hide the others."""
+MIN_SECONDS_TO_DESCRIBE = 0.005
+"""Nobody asks where a shorter time goes. The route's table still shows it."""
+MIN_SHARE_OF_MAIN_ROW = 0.5
+MIN_REQUESTS_PER_WORKER = 8
+"""With this many observed requests for each thread, another thread would have been seen."""
+MIN_SHARE_BEHIND = 0.5
+"""Requests that spend less of their time behind a route are slow for another reason."""
+
+
+class Statistic(Enum):
+    """Which of a route's latencies is quoted."""
+
+    P50 = auto()
+    P99 = auto()
+    MAX = auto()
+    UNANSWERED = auto()
+    """The age of the oldest request, because most have no response yet."""
+
+
+_OF_TAIL = Statistic.P99, Statistic.MAX
+
+
+@dataclass(frozen=True, slots=True)
+class Latency:
+    """How slow a route is."""
+
+    statistic: Statistic
+    seconds: float
+    unanswered: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class SlowRoute:
+    """The slowest requests of a server, and where most of their time goes."""
+
+    name: str
+    """Empty if the slow requests have many routes."""
+    latency: Latency
+    table: RouteTable = field(compare=False)
+    row: Row
+    """The largest of the table."""
+    share: float
+    """That row's share of the time."""
+    median_seconds: float
+    """The median latency of all requests, slow or not."""
+    handler: AppFunction | None = None
+    """Set if the requests are encrypted or undecodable, so that only this tells their route."""
+    slow_requests: int = field(default=0, compare=False)
+    all_requests: int = field(default=0, compare=False)
+    episodes: int = field(default=0, compare=False)
+    """The number of separate periods with slow requests."""
+    is_recent: bool = field(default=True, compare=False)
+    """Whether some slow request ended in the later half of the observed time."""
+    delays_others: bool = False
+    """Whether requests of other routes were seen to wait behind this route's."""
+
+    @property
+    def is_tail(self) -> bool:
+        """Whether most of the route's requests are fast, so that the slowest are what counts."""
+        return self.latency.statistic in _OF_TAIL
+
+    @property
+    def reason(self) -> Reason | None:
+        """The largest part of ``row``."""
+        return self.row.main_reason(self.is_tail)
+
+    @property
+    def is_parked(self) -> bool:
+        """Whether the requests wait while their threads are idle, as tasks of an event loop do."""
+        if self.row.phase is Phase.AWAITING_TURN:
+            return not self.row.hops
+        if self.reason is None or self.row.hops or self.row.function or self.reason.function:
+            return False
+        return self.reason.state is ThreadState.IDLE
+
+    @property
+    def waits_for_cpu(self) -> bool:
+        """Whether the time is mostly run-queue delay."""
+        return self.reason is not None and self.reason.state is ThreadState.RUNNABLE
+
+    @property
+    def own_row(self) -> Row | None:
+        """The largest row among those that are not a wait for other requests or threads."""
+        return self.table.largest(self.is_tail, only_own=True)
+
+    @property
+    def workers(self) -> int:
+        """The number of threads that work on the requests; 0 if too few were observed to tell."""
+        own = self.own_row
+        threads = {stage.thread for stage in own.stages if stage.thread} if own else set()
+        is_known = self.table.observed_requests >= MIN_REQUESTS_PER_WORKER * len(threads)
+        return len(threads) if is_known else 0
+
+    @property
+    def function(self) -> AppFunction | None:
+        """The function that the requests are in, or else the one that they wait for."""
+        return self.row.function or (self.reason.function if self.reason else None)
+
+    def is_in(self, function: AppFunction) -> bool:
+        """Return whether the largest row, or the largest of the requests' own, has a function."""
+        rows = filter(None, (self.row, self.own_row))
+        return any(
+            row.function is not None and row.function.frame == function.frame for row in rows
+        )
+
+
+def find_slow_route(traffic: Traffic, functions: FunctionFinder) -> SlowRoute | None:
+    """Return where the slow requests spent their time; None if no slow one was observed."""
+    threshold = traffic.slow_seconds
+    slow = [
+        request
+        for request in traffic.requests
+        if request.seconds - request.client_seconds >= threshold and traffic.route(request.name)
+    ]
+    if not slow:
+        return None
+    route = _culprit(slow, traffic) or _largest_route(traffic)
+    found = _with_largest_row(route, _latency(route, threshold), traffic, functions)
+    if found is None:
+        return None
+    own = [request for request in slow if route is traffic.total or request.name == route.name]
+    ends = [request.ended for request in traffic.requests]
+    middle = (min(ends) + max(ends)) / 2
+    return replace(
+        found,
+        slow_requests=traffic.total.histogram.count_from(threshold),
+        all_requests=traffic.total.histogram.count,
+        episodes=_count_episodes(own),
+        is_recent=any(request.ended >= middle for request in own),
+        delays_others=any(_is_behind(request, route.name) for request in slow),
+    )
+
+
+def find_main_route(traffic: Traffic, functions: FunctionFinder) -> SlowRoute | None:
+    """Return the route with the most time in total, unless it is trivial or no row stands out."""
+    route = next((each for each in traffic.routes if not each.is_long_poll), None)
+    if route is None or route.p50 is None or route.p50 < MIN_SECONDS_TO_DESCRIBE:
+        return None
+    found = _with_largest_row(route, Latency(Statistic.P50, route.p50), traffic, functions)
+    if found is None or found.row.phase is Phase.UNKNOWN:
+        return None
+    return found if found.share >= MIN_SHARE_OF_MAIN_ROW else None
+
+
+def _with_largest_row(
+    route: Route, latency: Latency, traffic: Traffic, functions: FunctionFinder
+) -> SlowRoute | None:
+    is_tail = latency.statistic in _OF_TAIL
+    table = route.table.with_calls_of_slowest() if is_tail else route.table
+    table = functions.named(_telling_table(table, is_tail))
+    name = route.name if _is_worth_naming(route, traffic) else ""
+    if not name:
+        rows = (replace(row, behind="") if row.behind == route.name else row for row in table.rows)
+        table = replace(table, rows=tuple(rows))
+    row = table.largest(is_tail)
+    if row is None or not row.times.of(is_tail):
+        return None
+    share = row.times.of(is_tail) / table.total.of(is_tail)
+    handler = table.handler if route.is_port else None
+    return SlowRoute(name, latency, table, row, share, traffic.total.p50 or 0.0, handler)
+
+
+def _telling_table(table: RouteTable, is_tail: bool) -> RouteTable:
+    """Add up the calls to each server, unless one row has most of the time by itself."""
+    by_server = table.with_calls_by_server()
+    single, combined = table.largest(is_tail), by_server.largest(is_tail)
+    if single is None or combined is None:
+        return table
+    stands_out = single.times.of(is_tail) >= MIN_SHARE_OF_ONE_CALL * combined.times.of(is_tail)
+    return table if stands_out else by_server
+
+
+def _culprit(slow: Sequence[Request], traffic: Traffic) -> Route | None:
+    """Return the route whose own work is slow, if the others are slow from waiting for it."""
+    own_seconds = defaultdict[str, float](float)
+    for request in slow:
+        own = (stage for stage in request.stages if not stage.phase.is_for_others)
+        own_seconds[request.name] += total_duration(own)
+    name = max(own_seconds, key=own_seconds.__getitem__)
+    if own_seconds[name] < MIN_SHARE_OF_ONE_ROUTE * sum(own_seconds.values()):
+        return None
+    if own_seconds[name] < total_duration(each for each in slow if each.name == name) / 2:
+        return None  # They mostly wait themselves.
+    is_significant = own_seconds[name] >= MIN_SHARE_OF_CULPRIT * total_duration(slow)
+    return traffic.route(name) if is_significant else None
+
+
+def _largest_route(traffic: Traffic) -> Route:
+    """Return the route that has most of the slow requests' time, or else the total."""
+
+    def slow_seconds(route: Route) -> float:
+        return 0.0 if route.is_long_poll else route.histogram.total_seconds(traffic.slow_seconds)
+
+    route = max(traffic.routes, key=slow_seconds)
+    is_most = slow_seconds(route) >= MIN_SHARE_OF_ONE_ROUTE * slow_seconds(traffic.total)
+    return route if is_most and not route.is_long_poll else traffic.total
+
+
+def _is_behind(request: Request, route: str) -> bool:
+    behind = (stage for stage in request.stages if stage.work and stage.work.behind == route)
+    return request.name != route and total_duration(behind) >= MIN_SHARE_BEHIND * request.seconds
+
+
+def _is_worth_naming(route: Route, traffic: Traffic) -> bool:
+    """Return False for the total, and for a server's only port: its name distinguishes nothing."""
+    is_only_port = len(traffic.routes) == 1 and route.is_port
+    return route is not traffic.total and not is_only_port
+
+
+def _latency(route: Route, threshold: float) -> Latency:
+    """Return the lowest of a route's percentiles that is slow."""
+    longest = route.max or 0.0
+    if route.unanswered > route.count:
+        return Latency(Statistic.UNANSWERED, longest, route.unanswered)
+    for statistic, seconds in ((Statistic.P50, route.p50), (Statistic.P99, route.p99)):
+        if seconds is not None and seconds >= threshold:
+            return Latency(statistic, seconds, route.unanswered)
+    return Latency(Statistic.MAX, longest, route.unanswered)
+
+
+def _count_episodes(slow: Iterable[Request]) -> int:
+    """Count the periods in which slow requests were in progress. One stall delays many."""
+    episodes, until = 0, float("-inf")
+    for request in sorted(slow, key=lambda request: request.began):
+        if request.began > until:
+            episodes += 1
+        until = max(until, request.ended)
+    return episodes

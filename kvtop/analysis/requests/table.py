@@ -1,0 +1,481 @@
+"""Where a route's time goes: a table whose rows add up to its latency.
+
+The latency of every request is known, from the route's histogram, but only a few requests were
+observed in detail. So each latency is divided like that of the observed requests closest to it.
+Which requests were picked then affects only the noise, and not the result.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from math import ceil
+from typing import NamedTuple
+from weakref import finalize
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.native_work import NativeWork
+from kvtop.analysis.requests.stages import Call, Phase, Request, Stage, Work, total_duration
+from kvtop.events import Hop, ThreadState
+from kvtop.profile.runtime_frames import COLLECTOR_THREADS
+from kvtop.util.histogram import Histogram
+
+SLOWEST_SHARE = 0.05
+MAX_RATIO_OF_SIMILAR = 1.1
+"""Requests whose latencies are this close count alike."""
+MAX_RATIO_OF_CLOSEST = 3.0
+"""A request that was this much slower or faster says nothing about another."""
+MIN_CALLS_OF_CHATTY_ROW = 10
+"""Ordinary request handlers make a handful of calls."""
+MIN_WRITES_OF_STREAM = 10
+"""With fewer writes, what a thread does between them is ordinary work."""
+_JVM_SAFEPOINT_THREAD = "VM Thread"
+
+
+class Times(NamedTuple):
+    """Seconds per request."""
+
+    mean: float = 0.0
+    slowest: float = 0.0
+    """The mean of the slowest requests (`RouteTable.slowest_share`)."""
+
+    def of(self, is_tail: bool) -> float:
+        """Return one of the two."""
+        return self.slowest if is_tail else self.mean
+
+
+@dataclass(frozen=True)
+class Reason:
+    """A part of a row's time in which the thread at the end of the dependencies did one thing."""
+
+    state: ThreadState
+    process: str
+    times: Times = field(compare=False)
+    pid: int = 0
+    hops: tuple[Hop, ...] = ()
+    """The calls for another request that lead to the thread."""
+    is_garbage_collection: bool = False
+    is_between_calls: bool = False
+    """Whether it is the caller's own time for a repeated call: on a CPU, or waiting for one."""
+    thread_name: str = field(default="", compare=False)
+    """Empty if the thread is the request's own."""
+    function: AppFunction | None = None
+    """This and the next two come from `kvtop.analysis.requests.functions`."""
+    native: NativeWork | None = None
+    unnamed_runtime: str = ""
+    """The language, if the thread ran an interpreter whose functions kvtop cannot name."""
+    stages: Sequence[Stage] = field(default=(), compare=False, repr=False)
+    """Those of the slowest requests, if it matters mostly to them."""
+
+
+class FunctionTimes(NamedTuple):
+    """A function's own part of a row's CPU time."""
+
+    function: AppFunction
+    times: Times
+
+
+@dataclass(frozen=True)
+class Row:
+    """One way in which the requests of a route spend their time."""
+
+    phase: Phase
+    times: Times = field(compare=False)
+    hops: tuple[Hop, ...] = ()
+    """The requests' own calls during which it happens. For a call, the last is that call."""
+    state: ThreadState | None = None
+    """That of the requests' own thread, in the phases `Phase.WORKING` and `Phase.BLOCKED`."""
+    calls: float | None = field(default=None, compare=False)
+    """Per request; None unless it is a call, and calls were counted."""
+    slowest_calls: float | None = field(default=None, compare=False)
+    """The same for the slowest requests. On an encrypted port, these may have another route."""
+    call_seconds: float = field(default=0.0, compare=False)
+    """The sum of their durations, per request. It exceeds the row's time if they overlap."""
+    call_bytes: float = field(default=0.0, compare=False)
+    """The size of their responses, per request."""
+    behind: str = ""
+    """The route of the other requests that most of the time was spent on."""
+    reasons: tuple[Reason, ...] = field(default=(), compare=False)
+    """They add up to ``times``, and the one with the most time comes first."""
+    function: AppFunction | None = None
+    """Where the requests' own thread was: the line that calls, waits or computes.
+
+    This and the next two come from `kvtop.analysis.requests.functions`.
+    """
+    functions: tuple[FunctionTimes, ...] = field(default=(), compare=False)
+    """For CPU time: its larger parts. The rest had no sample, or is spread thinly."""
+    stacks: Mapping[int, int] = field(default_factory=dict, compare=False, repr=False)
+    """The number of samples of each stack of the requests' own thread."""
+    stages: Sequence[Stage] = field(default=(), compare=False, repr=False)
+    slowest_stages: Sequence[Stage] = field(default=(), compare=False, repr=False)
+
+    def main_reason(self, is_tail: bool = False) -> Reason | None:
+        """Return the reason with the most time, in the mean or in the slowest requests."""
+        return max(self.reasons, key=lambda reason: reason.times.of(is_tail), default=None)
+
+    @property
+    def is_for_others(self) -> bool:
+        """Whether the requests wait while other work has their thread, their lock or the CPU."""
+        return self.phase.is_for_others or self.state is ThreadState.RUNNABLE
+
+    @property
+    def is_chatty(self) -> bool:
+        """Whether it has so many calls that their number matters more than their duration."""
+        return (self.calls or 0) >= MIN_CALLS_OF_CHATTY_ROW
+
+    @property
+    def telling_stages(self) -> Sequence[Stage]:
+        """The stages of the slowest requests if the row matters mostly to those, or else all."""
+        return self.slowest_stages if _is_of_tail(self.times) else self.stages
+
+
+@dataclass(frozen=True)
+class RouteTable:
+    """The rows of one route, or of all together. Those with the most time come first."""
+
+    rows: tuple[Row, ...] = ()
+    total: Times = field(default_factory=Times)
+    """The sum of the rows, which is the latency that was measured for all requests."""
+    slowest_share: float = SLOWEST_SHARE
+    """It is smaller if fewer requests are slow."""
+    observed_requests: int = 0
+    writes: float = 0.0
+    """Per response."""
+    response_bytes: float = 0.0
+    handler: AppFunction | None = None
+    """The application's function that most of the time is under, from `FunctionFinder.named`."""
+
+    def with_idle_time_as(self, state: ThreadState) -> RouteTable:
+        """Return the table with the time in which the requests' threads idle in another row."""
+        merged = [
+            row
+            for row in self.rows
+            if row.phase is Phase.WORKING and row.state in (state, ThreadState.IDLE)
+        ]
+        # A row that had that state already also has the stacks that show its line.
+        model = next((row for row in merged if row.state is state), merged[0])
+        times = _total(row.times for row in merged)
+        reason = replace(model.reasons[0], state=state, times=times)
+        rows = [row for row in self.rows if not any(row is each for each in merged)]
+        rows.append(replace(model, state=state, times=times, reasons=(reason,)))
+        return replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
+
+    def with_calls_of_slowest(self) -> RouteTable:
+        """Return the table with `Row.calls` as the slowest requests have them."""
+        return replace(
+            self,
+            rows=tuple(replace(row, calls=row.slowest_calls or row.calls) for row in self.rows),
+        )
+
+    def largest(self, is_tail: bool, only_own: bool = False) -> Row | None:
+        """Return the row with the most time, perhaps only among those for the route's own work."""
+        rows = (row for row in self.rows if not (only_own and row.is_for_others))
+        return max(rows, key=lambda row: row.times.of(is_tail), default=None)
+
+    def with_calls_by_server(self) -> RouteTable:
+        """Return the table with one row for all calls to each server, and without functions."""
+        rows, by_server = [], defaultdict[tuple[str, ...], list[Row]](list)
+        for row in self.rows:
+            if row.phase is Phase.CALLING:
+                by_server[tuple(server for server, _ in _names(row.hops))].append(row)
+            else:
+                rows.append(row)
+        rows += map(_one_row_for, by_server.values())
+        return replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
+
+
+def _by_size(row: Row) -> tuple[bool, Times]:
+    return row.phase is not Phase.UNKNOWN, row.times
+
+
+class _RowKey(NamedTuple):
+    phase: Phase
+    hops: tuple[tuple[str, str], ...] = ()
+    state: ThreadState | None = None
+    is_garbage_collection: bool = False
+
+
+class _ReasonKey(NamedTuple):
+    state: ThreadState
+    process: str
+    hops: tuple[tuple[str, str], ...]
+    is_garbage_collection: bool
+    is_between_calls: bool
+
+
+class _Part(NamedTuple):
+    seconds: float
+    stages: list[Stage]
+
+
+_Parts = dict[tuple[_RowKey, _ReasonKey], _Part]
+_PARTS: dict[int, _Parts] = {}
+"""By the identity of a live request. Hashing one would take as long as grouping its stages."""
+_UNKNOWN = _RowKey(Phase.UNKNOWN)
+_Weighted = Sequence[tuple[Request, float]]
+
+
+class _Weights(NamedTuple):
+    """What each observed request contributes to a mean over some latencies."""
+
+    of_time: list[float]
+    of_counts: list[float]
+    unattributed_seconds: float
+
+
+def tabulate(requests: Iterable[Request], histogram: Histogram, slow_seconds: float) -> RouteTable:
+    """Divide the latencies in a histogram like those of some measured requests.
+
+    If fewer than `SLOWEST_SHARE` take ``slow_seconds`` or more, only those are the slowest.
+    """
+    if not histogram.count:
+        return RouteTable()
+    observed = sorted(filter(_latency, requests), key=_latency)
+    latencies = list(map(_latency, observed))
+    durations = sorted(((min(s, histogram.maximum), n) for s, n in histogram.durations()))[::-1]
+    slowest_count = ceil(SLOWEST_SHARE * histogram.count)
+    slowest_count = min(slowest_count, histogram.count_from(slow_seconds) or slowest_count)
+    mean, slowest = (
+        _weigh(latencies, durations),
+        _weigh(latencies, _first(durations, slowest_count)),
+    )
+
+    sums = defaultdict[_RowKey, defaultdict[_ReasonKey, _Sum]](lambda: defaultdict(_Sum))
+    for request, *weights in zip(observed, mean.of_time, slowest.of_time, strict=True):
+        for (row, reason), part in _parts_of(request).items():
+            sums[row][reason].add(part, Times(*weights))
+    unattributed = Times(mean.unattributed_seconds, slowest.unattributed_seconds)
+    unattributed = _total([unattributed, *(each.times for each in sums.pop(_UNKNOWN, {}).values())])
+    counted = list(zip(observed, mean.of_counts, strict=True))
+    counted_slowest = list(zip(observed, slowest.of_counts, strict=True))
+    rows = [_row(key, reasons, counted, counted_slowest) for key, reasons in sums.items()]
+    rows = sorted((row for row in rows if any(row.times)), key=lambda row: row.times, reverse=True)
+    if any(unattributed):
+        rows.append(Row(Phase.UNKNOWN, unattributed))
+    return RouteTable(
+        tuple(rows),
+        _total(row.times for row in rows),
+        min(SLOWEST_SHARE, slowest_count / histogram.count),
+        len(observed),
+        writes=_mean(counted, lambda request: request.writes) or 0.0,
+        response_bytes=_mean(counted, lambda request: request.response_bytes) or 0.0,
+    )
+
+
+def _first(durations: Sequence[tuple[float, int]], count: int) -> list[tuple[float, int]]:
+    result = []
+    for seconds, number in durations:
+        if count > 0:
+            result.append((seconds, min(number, count)))
+        count -= number
+    return result
+
+
+def _weigh(latencies: Sequence[float], durations: Sequence[tuple[float, int]]) -> _Weights:
+    """``latencies`` are those of the observed requests, in order. ``durations`` have counts."""
+    of_time, of_counts = [0.0] * len(latencies), [0.0] * len(latencies)
+    total, unattributed = sum(count for _, count in durations), 0.0
+    for seconds, count in durations:
+        closest = _closest(latencies, seconds)
+        if not closest:
+            unattributed += seconds * count / total
+        for index in closest:
+            share = count / total / len(closest)
+            of_counts[index] += share
+            of_time[index] += share * seconds / latencies[index]
+    return _Weights(of_time, of_counts, unattributed)
+
+
+def _closest(latencies: Sequence[float], seconds: float) -> range:
+    """Return the indices of the similar latencies, or else of the closest ones."""
+    position = bisect_left(latencies, seconds)
+    neighbors = latencies[max(0, position - 1) : position + 1]
+    ratios = (max(each / seconds, seconds / each) for each in neighbors if seconds > 0)
+    ratio = min(ratios, default=float("inf"))
+    if ratio > MAX_RATIO_OF_CLOSEST:
+        return range(0)
+    ratio *= MAX_RATIO_OF_SIMILAR
+    return range(bisect_left(latencies, seconds / ratio), bisect_right(latencies, seconds * ratio))
+
+
+def _latency(request: Request) -> float:
+    return sum(part.seconds for part in _parts_of(request).values())
+
+
+def _parts_of(request: Request) -> _Parts:
+    """Group a request's stages by row and reason, without those that are not its latency."""
+    if id(request) not in _PARTS:
+        grouped = defaultdict[tuple[_RowKey, _ReasonKey], list[Stage]](list)
+        for stage in request.stages:
+            if stage.phase is not Phase.CLIENT or not request.client_seconds:
+                work = stage.work or Work(ThreadState.UNOBSERVED, stage.process)
+                grouped[_row_key(request, stage, work), _reason_key(stage, work)].append(stage)
+        _PARTS[id(request)] = {key: _Part(total_duration(own), own) for key, own in grouped.items()}
+        finalize(request, _PARTS.pop, id(request))
+    return _PARTS[id(request)]
+
+
+def _row_key(request: Request, stage: Stage, work: Work) -> _RowKey:
+    phase = stage.phase if stage.work else Phase.UNKNOWN
+    if phase is Phase.SENDING and request.writes < MIN_WRITES_OF_STREAM:
+        phase = Phase.WORKING
+    match phase:
+        case Phase.WORKING:
+            return _RowKey(phase, state=work.state)
+        case Phase.CALLING | Phase.BETWEEN_CALLS:
+            return _RowKey(Phase.CALLING, _names(stage.hops))
+        case Phase.CONNECTING:
+            *callers, (server, _) = _names(stage.hops) or [("", "")]
+            return _RowKey(phase, (*callers, (server, "")))
+        case Phase.BLOCKED:
+            return _RowKey(phase, _names(stage.hops), ThreadState.THREAD, _is_collector(work))
+        case Phase.QUEUED | Phase.AWAITING_TURN:
+            return _RowKey(phase, _names(stage.hops))
+    return _RowKey(phase)
+
+
+def _reason_key(stage: Stage, work: Work) -> _ReasonKey:
+    is_collector = _is_collector(work)
+    state = ThreadState.ON_CPU if is_collector else work.state
+    is_between_calls = stage.phase is Phase.BETWEEN_CALLS
+    return _ReasonKey(state, work.process, _names(work.hops), is_collector, is_between_calls)
+
+
+def _names(hops: Iterable[Hop]) -> tuple[tuple[str, str], ...]:
+    """Leave out the PIDs, because a server may have many processes."""
+    return tuple((hop.address or hop.server, hop.request) for hop in hops)
+
+
+def _is_collector(work: Work) -> bool:
+    # The JVM's main service thread also takes thread dumps, so its name alone proves nothing.
+    name = work.thread_name
+    return name != _JVM_SAFEPOINT_THREAD and COLLECTOR_THREADS.match(name) is not None
+
+
+class _Sum:
+    """The time of one reason of one row."""
+
+    def __init__(self) -> None:
+        self.times = Times()
+        self.stages: list[Stage] = []
+        self.slowest_stages: list[Stage] = []
+
+    def add(self, part: _Part, weights: Times) -> None:
+        added = Times(part.seconds * weights.mean, part.seconds * weights.slowest)
+        self.times = _total([self.times, added])
+        self.stages += part.stages
+        if weights.slowest:
+            self.slowest_stages += part.stages
+
+
+def _total(times: Iterable[Times]) -> Times:
+    return Times(*map(sum, zip(Times(), *times, strict=True)))
+
+
+def _is_of_tail(times: Times) -> bool:
+    return times.slowest > MAX_RATIO_OF_CLOSEST * times.mean
+
+
+def _row(
+    key: _RowKey, sums: Mapping[_ReasonKey, _Sum], counted: _Weighted, counted_slowest: _Weighted
+) -> Row:
+    times = _total(each.times for each in sums.values())
+    stages = [stage for each in sums.values() for stage in each.stages]
+    slowest_stages = [stage for each in sums.values() for stage in each.slowest_stages]
+    telling = slowest_stages if _is_of_tail(times) else stages
+    hops = max(telling, key=_by_knowledge).hops if key.hops else ()
+    reasons = (_reason(reason, each) for reason, each in sums.items())
+
+    def per_request(value: Callable[[Call], float], requests: _Weighted = counted) -> float | None:
+        def of_request(request: Request) -> float | None:
+            if request.calls is None or key.phase is not Phase.CALLING:
+                return None
+            own = (call for call in request.calls if _names(call.hops) == key.hops)
+            return sum(map(value, own))
+
+        return _mean(requests, of_request)
+
+    return Row(
+        key.phase,
+        times,
+        hops,
+        key.state,
+        calls=per_request(lambda call: call.messages) or None,
+        slowest_calls=per_request(lambda call: call.messages, counted_slowest) or None,
+        call_seconds=per_request(lambda call: call.seconds) or 0.0,
+        call_bytes=per_request(lambda call: call.response_bytes) or 0.0,
+        behind=_mostly(telling, lambda work: work.behind),
+        reasons=tuple(sorted(reasons, key=lambda reason: reason.times, reverse=True)),
+        stages=stages,
+        slowest_stages=slowest_stages,
+    )
+
+
+def _by_knowledge(stage: Stage) -> tuple[bool, float]:
+    return all(hop.server != hop.address for hop in stage.hops), stage.seconds
+
+
+def _one_row_for(calls: Sequence[Row]) -> Row:
+    first, *others = calls
+    if not others:
+        return first
+    by_work = defaultdict[Reason, list[Reason]](list)
+    for reason in (reason for row in calls for reason in row.reasons):
+        by_work[replace(reason, pid=0)].append(reason)
+    reasons = (
+        replace(
+            same[0],
+            times=_total(each.times for each in same),
+            stages=[stage for each in same for stage in each.stages],
+        )
+        for same in by_work.values()
+    )
+    return Row(
+        Phase.CALLING,
+        _total(row.times for row in calls),
+        (*first.hops[:-1], replace(first.hops[-1], request="")),
+        calls=sum(row.calls or 0.0 for row in calls) or None,
+        slowest_calls=sum(row.slowest_calls or 0.0 for row in calls) or None,
+        call_seconds=sum(row.call_seconds for row in calls),
+        call_bytes=sum(row.call_bytes for row in calls),
+        reasons=tuple(sorted(reasons, key=lambda reason: reason.times, reverse=True)),
+        stages=[stage for row in calls for stage in row.stages],
+        slowest_stages=[stage for row in calls for stage in row.slowest_stages],
+    )
+
+
+def _reason(key: _ReasonKey, total: _Sum) -> Reason:
+    stages = total.slowest_stages if _is_of_tail(total.times) else total.stages
+    work = max(stages, key=lambda stage: stage.seconds).work
+    assert work is not None
+    return Reason(
+        key.state,
+        key.process,
+        total.times,
+        work.pid,
+        work.hops,
+        key.is_garbage_collection,
+        key.is_between_calls,
+        work.thread_name,
+        stages=stages,
+    )
+
+
+def _mostly(stages: Sequence[Stage], name: Callable[[Work], str]) -> str:
+    """Return the name that some stages have for at least half of their time, or ""."""
+    seconds = defaultdict[str, float](float)
+    for stage in stages:
+        if stage.work is not None:
+            seconds[name(stage.work)] += stage.seconds
+    half = total_duration(stages) / 2
+    return next((value for value in seconds if value and seconds[value] >= half), "")
+
+
+def _mean(weighted: _Weighted, value: Callable[[Request], float | None]) -> float | None:
+    """Return the weighted mean of the values that are known."""
+    values = [(value(request), weight) for request, weight in weighted if weight]
+    known = [(each, weight) for each, weight in values if each is not None]
+    total = sum(weight for _, weight in known)
+    return sum(each * weight for each, weight in known) / total if total else None

@@ -1,0 +1,140 @@
+"""The screens of one route: where its time goes, and its flamegraph."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import ClassVar
+
+from textual.app import ComposeResult
+from typing_extensions import override
+
+from kvtop.analysis.requests.table import RouteTable
+from kvtop.app.screens.base import PaneScreen, ProfileScreen
+from kvtop.app.screens.graph import GraphScreen
+from kvtop.app.screens.requests import RequestsScreen
+from kvtop.formats.route_table import line_of
+from kvtop.profile.stacks import StackTable, merge_counts
+from kvtop.profile.tree import Groups
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.diagnosis import RouteDiagnosisPane
+from kvtop.widgets.key_bar import KeyBar, KeyHint
+from kvtop.widgets.keys import Key
+from kvtop.widgets.route_table import RouteTablePane
+from kvtop.widgets.time_labels import time_text
+from kvtop.widgets.viewer import RunViewer
+
+_MICROSECONDS_PER_SECOND = 1e6
+
+
+class RouteScreen(PaneScreen):
+    """Shows a route's table, under the finding about that route if there is one."""
+
+    FOOTER_LABELS: ClassVar[dict[str, str]] = {
+        "f": "its flamegraph",
+        "r": "its slowest requests",
+        "s": "",
+        "tab": "",
+    }
+    DEFAULT_CSS = """
+    RouteScreen {
+        & > RouteDiagnosisPane { height: 25%; min-height: 3; max-height: 7; }
+        & > RouteTablePane { height: 1fr; }
+    }
+    """
+    viewer: RunViewer
+
+    def __init__(self, viewer: RunViewer, route: str) -> None:
+        super().__init__(viewer)
+        self.pane = self.table = RouteTablePane(viewer, route)
+        self.diagnosis = RouteDiagnosisPane(viewer, route)
+
+    @override
+    def compose(self) -> ComposeResult:
+        yield self.diagnosis
+        yield self.table
+        yield KeyBar()
+
+    @override
+    def refresh_data(self) -> None:
+        self.diagnosis.refresh_data()
+        self.table.refresh_data()
+        self.show_hints()
+
+    def on_live_table_cursor_moved(self) -> None:
+        """Offer the source only for a line that has a function."""
+        self.show_hints()
+
+    @override
+    def footer_label(self, key: Key) -> str:
+        if key.key == "enter":
+            return "" if self.table.function is None else "source"
+        return super().footer_label(key)
+
+    @override
+    def hints(self) -> list[KeyHint]:
+        """Keep the key for the route's requests even in a narrow footer."""
+        return [hint._replace(rank=0) if hint.key == "r" else hint for hint in super().hints()]
+
+    @override
+    def open_selection(self) -> None:
+        self.table.open_selection()
+
+    @override
+    def back(self) -> None:
+        if self.table.pattern is not None:
+            self.table.set_filter(None)
+        else:
+            self.dismiss()
+
+    @override
+    def narrowed(self, name: str) -> ProfileScreen | None:
+        if name == "flamegraph":
+            return RouteGraphScreen(self.viewer, self.table.route, self.table.table)
+        return RequestsScreen(self.viewer, self.table.route) if name == "requests" else None
+
+
+class RouteGraphScreen(GraphScreen):
+    """A snapshot of one route's stacks, whose widths add up to its mean latency."""
+
+    KEYS: ClassVar[tuple[Key, ...]] = (
+        GraphScreen.KEYS[0],
+        Key("g", "group", "Group the stacks by the rows of the route's table", "group", rank=4),
+    )
+    FOOTER_LABELS: ClassVar[dict[str, str]] = {"space": "", "[ ]": ""}
+
+    def __init__(self, viewer: RunViewer, route: str, table: RouteTable) -> None:
+        super().__init__(viewer)
+        self.route = route
+        self.scope = viewer.scope
+        self._window = time_text(self.state, viewer.scope)
+        self._by_row = _microseconds_by_row(table, self.state.table)
+        self._is_grouped = True
+        self.flamegraph.unit = "us"
+        self.flamegraph.empty_message = "This route has no requests in this time window."
+
+    def counts(self) -> dict[int, int]:
+        """Return the untrimmed, ungrouped stacks."""
+        return merge_counts(self._by_row.values())
+
+    @override
+    def rebuild(self) -> None:
+        self.flamegraph.set_title(f"Flamegraph · {self.route}")
+        groups = self._by_row if self._is_grouped else {"": self.counts()}
+        self.show_groups(self.flamegraph, groups, ["wall clock per request", self._window])
+        self.arrange_panes()
+
+    def action_group(self) -> None:
+        """Show the stacks under the rows of the table, or merge them."""
+        self._is_grouped = not self._is_grouped
+        self.rebuild()
+
+
+def _microseconds_by_row(table: RouteTable, stacks: StackTable) -> Groups:
+    """Divide each row's time among its stacks. Rows differ in how often they were sampled."""
+    groups = defaultdict[str, Counter[int]](Counter)
+    for row in table.rows:
+        samples = row.stacks or {stacks.stack_id([]): 1}
+        per_sample = _MICROSECONDS_PER_SECOND * row.times.mean / sum(samples.values())
+        weights = Counter({stack: round(count * per_sample) for stack, count in samples.items()})
+        groups[safe_text(line_of(row, table).title)] += weights
+    return groups

@@ -1,0 +1,281 @@
+// SPDX-License-Identifier: MIT OR GPL-2.0-only
+//
+// Finds the frames of cleartext HTTP/2 (RFC 9113) in the data of a read or a write. It keeps their
+// headers and the header blocks, and skips all other payloads.
+//
+// `struct frames` is mirrored in ../requests/streams.py.
+
+#pragma once
+
+#include "common.h"
+#include "cursor.h"
+#include "scheduler.h"
+
+#define FRAME_HEADER_BYTES 9
+// Every peer accepts frames of this size. Only DATA is ever larger in practice.
+#define DEFAULT_MAX_FRAME_BYTES 16384
+// What is kept of one read or write: the headers of about a hundred requests.
+#define MAX_KEPT_BYTES 16384
+#define MAX_BYTES_PER_STEP 4096
+// Each buffer, frame header and payload takes a step. This bounds the time of a hook.
+#define MAX_STEPS 1024
+// "PRI * HT", with which a client begins.
+#define PREFACE_PREFIX 0x5448202a20495250
+#define PREFACE_BYTES 24
+
+enum frame_type {
+	FRAME_DATA,
+	FRAME_HEADERS,
+	FRAME_PRIORITY,
+	FRAME_RST_STREAM,
+	FRAME_SETTINGS,
+	FRAME_PUSH_PROMISE,
+	FRAME_PING,
+	FRAME_GOAWAY,
+	FRAME_WINDOW_UPDATE,
+	FRAME_CONTINUATION,
+	LAST_REGISTERED_FRAME = 0x10,
+	// The preface is reported as a frame of this type.
+	FRAME_PREFACE = 0xff,
+};
+
+enum { END_HEADERS = 4, FLAGS_OF_DATA = 0x09, FLAGS_OF_HEADERS = 0x2d };
+
+// Where one direction of a connection is within its current frame.
+struct frame_position {
+	u8 header[2 * FRAME_HEADER_BYTES];  // The verifier cannot tell that half is enough.
+	bool has_begun;
+	u32 header_bytes, payload_left;
+	// For TCP: the sequence number of the next byte.
+	u32 next_seq;
+};
+
+// The record of one read or write.
+struct frames {
+	u32 type, pid, tid, flags;
+	// The ID of the connection's entry in `latest`. No frame is missing between records that
+	// have the same one.
+	u64 epoch;
+	u64 inode, time, arrived;
+	// That of the frame in which the read or write begins.
+	u64 message_id;
+	// For a write, these are what a call or a response would have in `struct exchange`.
+	u64 parent, previous;
+	u32 draw, hop;
+	u16 family, port;
+	u32 size;
+	u8 address[16];
+	u8 data[MAX_KEPT_BYTES + MAX_BYTES_PER_STEP];
+};
+
+struct frame_scan {
+	struct frame_position position;
+	struct data_cursor data;
+	// What the thread works on. Reading a stream's frame changes that.
+	struct errand errand;
+	u64 socket;
+	u32 complete_frames;
+	bool is_read, is_server, has_headers, has_new_errand;
+	struct frames record;
+};
+
+struct stream {
+	u64 inode, number;
+};
+
+MAP(frame_scans, PERCPU_ARRAY, 1, u32, struct frame_scan);
+// What a thread works on after it has read a frame of a stream.
+MAP(streams, LRU_HASH, 8192, struct stream, struct errand);
+
+static __always_inline u32 frame_length(u8 *header)
+{
+	return header[0] << 16 | header[1] << 8 | header[2];
+}
+
+static __always_inline u32 frame_stream(u8 *header)
+{
+	return (u32)header[5] << 24 | header[6] << 16 | header[7] << 8 | header[8];
+}
+
+// Returns whether a message starts like HTTP/2, and like hardly any other protocol. `head` is aligned.
+static __always_inline bool starts_with_frame(u8 *head)
+{
+	if (*(u64 *)head == PREFACE_PREFIX)
+		return 1;
+	if (head[0])
+		return 0;
+	u32 length = frame_length(head), stream = frame_stream(head);
+	u8 type = head[3], flags = head[4];
+	if (type == FRAME_HEADERS)
+		return length && flags & END_HEADERS && !(flags & ~FLAGS_OF_HEADERS) && stream & 1;
+	if (type == FRAME_PING)
+		return length == 8 && flags <= 1 && !stream;
+	return type == FRAME_WINDOW_UPDATE && length == 4 && !flags && !stream;
+}
+
+// Otherwise the scan is in the middle of a payload, or the protocol is another one.
+static __always_inline bool is_frame_header(u8 *header)
+{
+	u32 length = frame_length(header), stream = frame_stream(header);
+	u8 type = header[3], flags = header[4];
+
+	if (stream >> 31)
+		return 0;
+	if (type == FRAME_DATA)
+		return stream && !(flags & ~FLAGS_OF_DATA);
+	if (type == FRAME_HEADERS && !stream)
+		return 0;
+	return type <= LAST_REGISTERED_FRAME && length <= DEFAULT_MAX_FRAME_BYTES &&
+	       !(flags & ~FLAGS_OF_HEADERS);
+}
+
+static __always_inline bool keeps_payload(u8 type)
+{
+	return type == FRAME_HEADERS || type == FRAME_CONTINUATION || type == FRAME_PUSH_PROMISE ||
+	       type == FRAME_RST_STREAM;
+}
+
+static __always_inline bool is_in_payload(struct frame_position *position)
+{
+	return position->header_bytes == FRAME_HEADER_BYTES;
+}
+
+static __always_inline u32 bytes_into_frame(struct frame_position *position)
+{
+	if (!is_in_payload(position))
+		return position->header_bytes;
+	return FRAME_HEADER_BYTES + frame_length(position->header) - position->payload_left;
+}
+
+static __always_inline bool keep_frame_header(struct frame_scan *scan)
+{
+	u64 size = scan->record.size;
+
+	barrier_var(size);
+	if (size > MAX_KEPT_BYTES)
+		return 0;
+	__builtin_memcpy(scan->record.data + size, scan->position.header, FRAME_HEADER_BYTES);
+	scan->record.size = size + FRAME_HEADER_BYTES;
+	return 1;
+}
+
+// The ID of a stream is the time of its first frame, plus the frames before it in the record.
+static __always_inline void follow_stream(struct frame_scan *scan, u8 type)
+{
+	struct stream stream = {scan->record.inode, frame_stream(scan->position.header)};
+	u64 id = scan->record.time + scan->complete_frames;
+
+	if (type == FRAME_HEADERS && scan->is_read == scan->is_server) {
+		struct errand errand = {scan->socket, id};
+
+		if (!scan->is_server)
+			errand = (struct errand){scan->errand.socket, scan->errand.request, id};
+		bpf_map_update_elem(&streams, &stream, &errand, BPF_NOEXIST);
+		scan->has_headers = 1;
+	}
+	struct errand *errand = scan->is_read ? bpf_map_lookup_elem(&streams, &stream) : 0;
+	if (errand) {
+		scan->errand = *errand;
+		scan->has_new_errand = 1;
+	}
+}
+
+// A frame without a kept payload is reported with its last byte, which is when a response ends.
+static __always_inline bool end_frame(struct frame_scan *scan)
+{
+	u8 type = scan->position.header[3];
+
+	if (!keeps_payload(type) && !keep_frame_header(scan))
+		return 0;
+	if (type == FRAME_HEADERS || type == FRAME_DATA)
+		follow_stream(scan, type);
+	scan->position.header_bytes = 0;
+	scan->complete_frames++;
+	return 1;
+}
+
+static __always_inline bool begin_payload(struct frame_scan *scan)
+{
+	u8 *header = scan->position.header;
+
+	if (*(u64 *)header == PREFACE_PREFIX) {
+		__builtin_memset(header, 0, FRAME_HEADER_BYTES);
+		header[2] = PREFACE_BYTES - FRAME_HEADER_BYTES;
+		header[3] = FRAME_PREFACE;
+	} else if (!is_frame_header(header)) {
+		return 0;
+	}
+	scan->position.payload_left = frame_length(header);
+	return !keeps_payload(header[3]) || keep_frame_header(scan);
+}
+
+// These two return how many of the available bytes they have used, or 0 if they failed.
+
+static __always_inline u64 scan_header(struct frame_scan *scan, u64 available)
+{
+	u64 offset = scan->position.header_bytes, bytes = FRAME_HEADER_BYTES - offset;
+
+	if (bytes > available)
+		bytes = available;
+	barrier_var(offset);
+	barrier_var(bytes);
+	if (offset >= FRAME_HEADER_BYTES || bytes > FRAME_HEADER_BYTES ||
+	    bpf_probe_read_user(scan->position.header + offset, bytes, scan->data.buffer.base))
+		return 0;
+	scan->position.header_bytes = offset + bytes;
+	return offset + bytes < FRAME_HEADER_BYTES || begin_payload(scan) ? bytes : 0;
+}
+
+static __always_inline u64 scan_payload(struct frame_scan *scan, u64 available)
+{
+	u64 size = scan->record.size, bytes = scan->position.payload_left;
+
+	if (bytes > available)
+		bytes = available;
+	if (keeps_payload(scan->position.header[3])) {
+		barrier_var(size);
+		barrier_var(bytes);
+		if (bytes > MAX_BYTES_PER_STEP)
+			bytes = MAX_BYTES_PER_STEP;
+		if (size > MAX_KEPT_BYTES ||
+		    bpf_probe_read_user(scan->record.data + size, bytes, scan->data.buffer.base))
+			return 0;
+		scan->record.size = size + bytes;
+	}
+	scan->position.payload_left -= bytes;
+	return bytes;
+}
+
+// These two are not static, so that the verifier checks each once, and not for each caller.
+
+__noinline int scan_step(void)
+{
+	struct frame_scan *scan = only_entry(&frame_scans);
+
+	if (!scan)
+		return SCAN_FAILED;
+	if (!scan->data.buffer.length)
+		return next_buffer(&scan->data);
+	u64 available = available_bytes(&scan->data);
+	u64 used = is_in_payload(&scan->position) ? scan_payload(scan, available) :
+						    scan_header(scan, available);
+	if (!used)
+		return SCAN_FAILED;
+	advance_cursor(&scan->data, used);
+	if (is_in_payload(&scan->position) && !scan->position.payload_left && !end_frame(scan))
+		return SCAN_FAILED;
+	return scan->data.bytes_left ? SCAN_GOES_ON : SCAN_DONE;
+}
+
+// Fills the record in `frame_scans`. Returns whether it has all of the frames.
+__noinline int scan_frames(void)
+{
+#pragma nounroll
+	for (u32 step = 0; step < MAX_STEPS; step++) {
+		int result = scan_step();
+
+		if (result != SCAN_GOES_ON)
+			return result == SCAN_DONE;
+	}
+	return 0;
+}

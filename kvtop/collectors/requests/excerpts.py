@@ -1,0 +1,179 @@
+"""Picks out what may be needed to explain a request, without explaining it.
+
+That is its calls, the threads that touched it, the threads that woke those, and whatever any of
+them served or called meanwhile. All else that the kernel has reported is soon forgotten.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+
+from kvtop.collectors.privacy import Privacy
+from kvtop.collectors.requests.exchange_index import ExchangeIndex
+from kvtop.collectors.requests.records import Exchange
+from kvtop.collectors.scheduler.recent import RecentIntervals, with_range
+from kvtop.events import NamedThread, ObservedExchange, RequestObservations, ThreadInterval
+from kvtop.events.exchanges import MAX_HOPS, MAX_WAKERS, MIN_SECONDS_TO_FOLLOW
+
+MAX_SIZE = 12_000
+"""Exchanges and intervals of one report. Its line in a recording then has under 400 kB."""
+MAX_SIZE_TO_FOLLOW_WAKERS = 1500
+"""Per request. Threads that share the GIL all wake each other, and would fill a report."""
+_MIN_INTERVAL_SECONDS = 1e-6
+
+
+class Excerpt:
+    """Grows by one request at a time, until it becomes a `RequestObservations`."""
+
+    def __init__(self, index: ExchangeIndex, recent: RecentIntervals) -> None:
+        self._index = index
+        self._recent = recent
+        self._requests: list[int] = []
+        self._exchanges: dict[int, Exchange] = {}
+        self._callers: dict[int, int] = {}
+        """From the ID of a followed server's request to that of the call."""
+        self._intervals: dict[tuple[int, float], ThreadInterval] = {}
+        self._expanded: set[int] = set()
+        self._cut_short: set[int] = set()
+        self._size_to_stop_following = 0
+        self._visited = defaultdict[int, list[tuple[float, float]]](list)
+
+    @property
+    def size(self) -> int:
+        """The number of exchanges and intervals so far."""
+        return len(self._exchanges) + len(self._intervals)
+
+    def add(self, request: Exchange) -> None:
+        """Add a request of a target, and all that it depended on."""
+        self._requests.append(request.id)
+        self._size_to_stop_following = self.size + MAX_SIZE_TO_FOLLOW_WAKERS
+        self._add_request(request, hops=0)
+
+    def _add_request(self, request: Exchange, hops: int) -> None:
+        if not self._expands(request):
+            return
+        calls = [*self._index.calls_for(request), *self._calls_before_response(request)]
+        for call in calls:
+            self._add_call(call, hops)
+        if self.size >= MAX_SIZE:
+            self._cut_short.add(request.id)
+        threads = {request.first_thread, request.last_thread}
+        for thread in threads.union(call.first_thread for call in calls):
+            self._add_thread(thread, request.began, request.ended, hops, wakers=0)
+
+    def _calls_before_response(self, request: Exchange) -> list[Exchange]:
+        """Follow `Exchange.previous` back to the request's arrival, and one step further."""
+        calls: list[Exchange] = []
+        call = self._index.get(request.previous)
+        while call is not None and call.ended > request.began and len(calls) < MAX_SIZE:
+            calls.append(call)
+            call = self._index.get(call.previous)
+        return calls
+
+    def _add_call(self, call: Exchange, hops: int) -> None:
+        if not self._expands(call):
+            return
+        if (parent := self._index.get(call.parent)) is not None:
+            self._exchanges[parent.id] = parent
+        served = self._index.other_end(call)
+        if served is None or hops >= MAX_HOPS:
+            return
+        # Even the end of a short call says which process the server is.
+        self._exchanges[served.id] = served
+        self._callers[served.id] = call.id
+        if call.seconds >= MIN_SECONDS_TO_FOLLOW:
+            self._add_request(served, hops + 1)
+
+    def _expands(self, exchange: Exchange) -> bool:
+        """Add an exchange, and return whether what it depends on is still to be added."""
+        if exchange.id in self._expanded or self.size >= MAX_SIZE:
+            return False
+        self._expanded.add(exchange.id)
+        self._exchanges[exchange.id] = exchange
+        return True
+
+    def _add_thread(self, thread: int, began: float, ended: float, hops: int, wakers: int) -> None:
+        visited = self._visited[thread]
+        if self.size >= MAX_SIZE or any(start <= began and ended <= end for start, end in visited):
+            return
+        visited.append((began, ended))
+        intervals = self._recent.overlapping(thread, began, ended)[self.size - MAX_SIZE :]
+        self._intervals.update({(thread, interval.start): interval for interval in intervals})
+        for exchange in self._index.on_thread(thread, began, ended):
+            if exchange.is_call and (wakers or exchange.seconds >= MIN_SECONDS_TO_FOLLOW):
+                self._add_call(exchange, hops)
+            elif exchange.seconds >= MIN_SECONDS_TO_FOLLOW and self.size < MAX_SIZE:
+                self._exchanges[exchange.id] = exchange
+        if wakers >= MAX_WAKERS:
+            return
+        # An event loop's wait for a worker may be cut into many by its other work.
+        for rank, (waker, until) in enumerate(_last_wake_ups(intervals)):
+            if self.size >= self._size_to_stop_following and (rank or wakers):
+                return
+            self._add_thread(waker, began, min(ended, until), hops, wakers + 1)
+
+    def finish(
+        self, time: float, privacy: Privacy, thread_name: Callable[[int, int], str]
+    ) -> RequestObservations | None:
+        """Return the event, or None if no request was added. ``thread_name`` takes PID and TID."""
+        if not self._requests:
+            return None
+        numbers = {number: index for index, number in enumerate(sorted(self._exchanges), 1)}
+        exchanges = tuple(self._observed(self._exchanges[number], numbers) for number in numbers)
+        intervals = privacy.intervals(_without_overlaps(self._intervals))
+        threads = {(each.pid, each.tid) for each in intervals}
+        threads |= {(pid, pid) for pid, _ in threads} | {(each.pid, each.pid) for each in exchanges}
+        names = tuple(NamedThread(tid, thread_name(pid, tid)) for pid, tid in sorted(threads))
+        requests = tuple(numbers[number] for number in self._requests if number in numbers)
+        return RequestObservations(time, requests, exchanges, intervals, names)
+
+    def _observed(self, exchange: Exchange, numbers: dict[int, int]) -> ObservedExchange:
+        parent = exchange.parent if exchange.is_call else self._callers.get(exchange.id, 0)
+        return ObservedExchange(
+            id=numbers[exchange.id],
+            is_call=exchange.is_call,
+            pid=exchange.pid,
+            first_thread=exchange.first_thread,
+            last_thread=exchange.last_thread,
+            began=exchange.began,
+            read=exchange.read,
+            responded=exchange.responded,
+            ended=exchange.ended,
+            endpoint=exchange.endpoint,
+            name=exchange.label.name if exchange.is_call else exchange.name,
+            parent=numbers.get(parent, 0),
+            previous=numbers.get(exchange.previous, 0),
+            messages=exchange.messages,
+            connecting=exchange.connecting or None,
+            connected=exchange.connected or None,
+            is_handshake=exchange.label.is_handshake,
+            status=exchange.status,
+            response_parts=exchange.response_parts,
+            response_bytes=exchange.response_bytes,
+            client_seconds=exchange.client_seconds,
+            is_unanswered=exchange.is_unanswered,
+            has_all_calls=exchange.is_sampled and exchange.id not in self._cut_short,
+        )
+
+
+def _last_wake_ups(intervals: list[ThreadInterval]) -> list[tuple[int, float]]:
+    """Return when each waker last ended a long wait. The one that was awaited most comes first."""
+    seconds, last = defaultdict[int, float](float), dict[int, float]()
+    for interval in intervals:
+        if interval.waker and interval.seconds >= MIN_SECONDS_TO_FOLLOW:
+            seconds[interval.waker] += interval.seconds
+            last[interval.waker] = interval.end
+    return sorted(last.items(), key=lambda item: seconds[item[0]], reverse=True)
+
+
+def _without_overlaps(intervals: dict[tuple[int, float], ThreadInterval]) -> list[ThreadInterval]:
+    """Order the intervals by thread and time. A slice in progress may repeat a part of another."""
+    result: list[ThreadInterval] = []
+    for key in sorted(intervals):
+        interval = intervals[key]
+        is_same_thread = bool(result) and result[-1].tid == interval.tid
+        start = max(interval.start, result[-1].end) if is_same_thread else interval.start
+        if interval.end - start >= _MIN_INTERVAL_SECONDS / 2:
+            result.append(with_range(interval, start, interval.end))
+    return result

@@ -1,0 +1,46 @@
+"""Lets the HTTP calls of a proxy stand in for its own requests, if those cannot be measured.
+
+nginx that speaks HTTP/2 inside TLS still passes each request on in HTTP/1 or FastCGI.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvtop.collectors.bpf.pacing import is_front_request
+from kvtop.collectors.requests.records import Exchange
+
+SUFFIX = " (next hop)"
+"""Marks a route whose latency lacks the time in the proxy itself."""
+
+
+def with_stand_ins(measurable: Sequence[Exchange], has_multiplexed_front: bool) -> list[Exchange]:
+    """Return the exchanges of an interval, with a request around each call that stands in."""
+    if not has_multiplexed_front or any(map(is_front_request, measurable)):
+        return list(measurable)
+    exchanges = []
+    for exchange in measurable:
+        if exchange.is_call and exchange.hop == 0 and exchange.label.has_path:
+            request = _request_around(exchange)
+            exchanges += [request, exchange._replace(parent=request.id, previous=0)]
+        else:
+            exchanges.append(exchange)
+    return exchanges
+
+
+def _request_around(call: Exchange) -> Exchange:
+    began = call.connecting or call.began
+    return call._replace(
+        id=-call.id,  # The kernel's IDs are times, and so positive.
+        is_call=False,
+        began=began,
+        read=began,
+        responded=call.ended,
+        label=call.label._replace(name=call.label.name + SUFFIX),
+        parent=0,
+        previous=0,
+        connecting=0.0,
+        connected=0.0,
+        response_parts=1,
+        is_sampled=True,
+    )

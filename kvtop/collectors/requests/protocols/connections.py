@@ -1,0 +1,180 @@
+"""Finds the protocol of each connection, and keeps its decoder.
+
+A client can send anything, but a server answers only in its own protocols. So the protocols of a
+listener are those of its responses.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple, TypeVar
+
+from kvtop.collectors.requests.protocols.base import (
+    CONTROL,
+    UNKNOWN,
+    CpuBudget,
+    Decoder,
+    Message,
+    MessageKind,
+    Outcome,
+    Request,
+    RequestLabel,
+)
+from kvtop.collectors.requests.protocols.fastcgi import FastCgi
+from kvtop.collectors.requests.protocols.http1 import Http1
+from kvtop.collectors.requests.protocols.http2 import Http2
+from kvtop.collectors.requests.protocols.ignored import Ignored
+from kvtop.collectors.requests.protocols.mysql import MySql
+from kvtop.collectors.requests.protocols.postgres import Postgres
+from kvtop.collectors.requests.protocols.redis import Redis
+from kvtop.collectors.requests.protocols.tls import Tls
+
+PROTOCOLS: tuple[type[Decoder], ...] = (
+    Http1,
+    Redis,
+    Tls,
+    FastCgi,
+    # MySQL starts with a length, which may equal the first byte of either of the next two.
+    MySql,
+    Postgres,
+    Http2,
+    Ignored,
+)
+MAX_CONNECTIONS = 4096
+"""The least recently used are forgotten. That loses only the texts of prepared statements."""
+MAX_LISTENERS = 1024
+
+_K = TypeVar("_K")
+_V = TypeVar("_V")
+
+
+class Listener(NamedTuple):
+    """A TCP port, or else the process that has accepted a connection on a Unix socket."""
+
+    port: int
+    pid: int = 0
+
+
+class Turn(NamedTuple):
+    """What the kernel has captured of an exchange."""
+
+    connection: int
+    id: int
+    preceding: int
+    """The ID of the exchange before it on the connection, or 0 if that is unknown."""
+    listener: Listener | None
+    """None for a call."""
+    request: Message
+    response: Message | None = None
+    before_pause: Message | None = None
+    """The response as it was when it first paused."""
+    has_unread_data: bool = False
+    """Whether the rest of the request may be waiting for the server."""
+
+
+class DecodedTurn(NamedTuple):
+    """All that is kept of an exchange's bytes."""
+
+    label: RequestLabel
+    messages: int = 1
+    outcome: Outcome = Outcome()
+    ends_at_pause: bool = False
+    """Whether the data after a pause is not part of the response."""
+
+
+@dataclass(slots=True)
+class _Connection:
+    decoder: Decoder | None = None
+    last_id: int = -1
+    last_size: int = 0
+    last_request: Request | None = None
+    """The kernel reports an exchange several times, but a decoder must see it once."""
+
+
+class Connections:
+    """Decodes exchanges. Those of one connection must come in order, but some may be missing."""
+
+    def __init__(self) -> None:
+        self.budget = CpuBudget()
+        self._connections = OrderedDict[int, _Connection]()
+        self._listeners = OrderedDict[Listener, set[type[Decoder]]]()
+
+    def decode(self, turn: Turn) -> DecodedTurn:
+        """Return the label and the outcome of an exchange."""
+        connection = _recently_used(
+            self._connections, turn.connection, _Connection, MAX_CONNECTIONS
+        )
+        if (turn.id, turn.request.size) != (connection.last_id, connection.last_size):
+            connection.last_request = self._decode_request(connection, turn)
+            connection.last_id, connection.last_size = turn.id, turn.request.size
+        request = connection.last_request or Request(UNKNOWN)
+        decoder = connection.decoder if connection.last_request else None
+
+        ends_at_pause, outcome = turn.before_pause is not None, None
+        if decoder and turn.before_pause and (early := decoder.response(turn.before_pause)):
+            is_unknown = early.is_complete is None
+            ends_at_pause = decoder.has_notifications if is_unknown else bool(early.is_complete)
+            outcome = early if ends_at_pause else None
+        if decoder and turn.response and outcome is None:
+            outcome = decoder.response(turn.response)
+
+        is_unfinished = request.is_complete is False and not turn.has_unread_data
+        if (turn.response is None and is_unfinished) or (outcome and outcome.is_clients_turn):
+            request = Request(CONTROL)
+        elif turn.listener is not None:
+            protocol = type(decoder) if decoder else None
+            request = self._check(request, protocol, turn.listener, outcome, bool(turn.response))
+        return DecodedTurn(request.label, request.messages, outcome or Outcome(), ends_at_pause)
+
+    def _decode_request(self, connection: _Connection, turn: Turn) -> Request | None:
+        known = connection.decoder
+        if known is not None:
+            if connection.last_id not in (turn.preceding, turn.id):
+                known.skip()
+            if request := known.request(turn.request):
+                return request
+            known.skip()
+        # The protocol can change: a database's connection may go on in TLS.
+        for protocol in PROTOCOLS:
+            decoder = protocol(self.budget)
+            if request := decoder.request(turn.request):
+                connection.decoder = decoder
+                return request
+        return None
+
+    def _check(
+        self,
+        request: Request,
+        protocol: type[Decoder] | None,
+        listener: Listener,
+        outcome: Outcome | None,
+        is_answered: bool,
+    ) -> Request:
+        """Return a request without its name, unless the listener may speak its protocol."""
+        spoken = _recently_used(self._listeners, listener, set, MAX_LISTENERS)
+        if protocol and outcome:
+            spoken.add(protocol)
+        if protocol in spoken or request.label.kind in (
+            MessageKind.CONTROL,
+            MessageKind.MULTIPLEXED,
+        ):
+            return request
+        if spoken:
+            # Without a response, the server is still waiting for something that it understands.
+            return Request(UNKNOWN if is_answered else CONTROL)
+        if protocol and protocol.needs_confirmation:
+            return Request(request.label._replace(name=""))
+        return request
+
+
+def _recently_used(entries: OrderedDict[_K, _V], key: _K, new: Callable[[], _V], limit: int) -> _V:
+    """Return an entry. Adding it may drop the one that has been unused for longest."""
+    if key in entries:
+        entries.move_to_end(key)
+    else:
+        entries[key] = new()
+        if len(entries) > limit:
+            entries.popitem(last=False)
+    return entries[key]

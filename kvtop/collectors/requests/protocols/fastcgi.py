@@ -1,0 +1,70 @@
+"""FastCGI, as nginx speaks it to php-fpm."""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Iterator
+from http import HTTPStatus
+
+from kvtop.collectors.requests.protocols.base import (
+    Decoder,
+    Message,
+    MessageKind,
+    Outcome,
+    Request,
+    RequestLabel,
+)
+from kvtop.collectors.requests.protocols.paths import route_label
+
+_HEADER = struct.Struct(">xB2xHBx")
+_END_REQUEST, _STDOUT = 3, 6
+_BEGIN_REQUEST = re.compile(rb"\x01\x01..\x00\x08", re.DOTALL)
+_RESPONSE = re.compile(rb"\x01[\x03\x06\x07].{5}\0", re.DOTALL)
+_METHOD = re.compile(rb"\x0e([\x03-\x08])REQUEST_METHOD([A-Z]{3,8})")
+_URI = re.compile(rb"\x0b([\x01-\x7f]|\x80\x00..)REQUEST_URI", re.DOTALL)
+_STATUS = re.compile(rb"(?:^|\n)Status: ([1-5]\d\d)")
+_EVENT_STREAM = re.compile(rb"(?:^|\n)content-type: *text/event-stream", re.IGNORECASE)
+_UNNAMED = RequestLabel(MessageKind.REQUEST, "FastCGI request")
+
+
+class FastCgi(Decoder):
+    """Names a request by its method and path."""
+
+    has_notifications = False
+
+    def request(self, message: Message) -> Request | None:
+        """Decode the parameters of a request."""
+        head = message.head
+        if not _BEGIN_REQUEST.match(head):
+            return None
+        method, uri = _METHOD.search(head), _URI.search(head)
+        if method is None or uri is None:
+            return Request(_UNNAMED)
+        length = int.from_bytes(uri[1][-2:], "big")
+        return Request(route_label(method[2][: method[1][0]], head[uri.end() :][:length]))
+
+    def response(self, message: Message) -> Outcome | None:
+        """Decode the headers of a response. Without a status, it is 200."""
+        if not _RESPONSE.match(message.head):
+            return None
+        records = dict(reversed(list(_records(message.head))))
+        is_complete = _END_REQUEST in records or (None if message.is_cut else False)
+        headers = records.get(_STDOUT, b"").partition(b"\r\n\r\n")[0]
+        if not headers:
+            return Outcome(is_complete=is_complete)
+        match = _STATUS.search(headers)
+        status = int(match[1]) if match else HTTPStatus.OK.value
+        is_stream = _EVENT_STREAM.search(headers) is not None
+        is_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR
+        return Outcome(str(status), is_error, is_stream or is_complete, is_stream)
+
+
+def _records(head: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and the content of each record."""
+    offset = 0
+    while offset + _HEADER.size <= len(head):
+        kind, length, padding = _HEADER.unpack_from(head, offset)
+        offset += _HEADER.size
+        yield kind, head[offset : offset + length]
+        offset += length + padding

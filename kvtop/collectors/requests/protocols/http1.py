@@ -1,0 +1,121 @@
+"""HTTP/1 (RFC 9112), and what follows an upgrade."""
+
+from __future__ import annotations
+
+import re
+from http import HTTPStatus
+
+from kvtop.collectors.requests.protocols.base import (
+    CONTROL,
+    CpuBudget,
+    Decoder,
+    Message,
+    Outcome,
+    Request,
+    RequestLabel,
+)
+from kvtop.collectors.requests.protocols.paths import METHODS, route_label
+
+_REQUEST_LINE = re.compile(rb"(%b) (?:https?://[^/ ?#\r\n]*)?([^ ?#;\r\n]*)" % METHODS)
+_STATUS_LINE = re.compile(rb"HTTP/1\.[01] ([1-5]\d\d)")
+_INTERIM_RESPONSES = re.compile(rb"(?:HTTP/1\.1 10[023](?:[^\r]*+\r\n)+?\r\n)*+")
+_END_OF_HEADERS = re.compile(rb"\n\r?\n")
+_CONTENT_LENGTH = re.compile(rb"\ncontent-length: *(\d{1,15})\r?\n", re.IGNORECASE)
+_CHUNKED = re.compile(rb"\ntransfer-encoding:[^\n]{0,20}chunked", re.IGNORECASE)
+_EVENT_STREAM = re.compile(
+    rb"\ncontent-type: *(?:text/event-stream|multipart/x-mixed-replace)", re.IGNORECASE
+)
+_LAST_CHUNK = b"\n0\r\n\r\n", b"\x000\r\n\r\n"
+"""The byte before it is unknown if the chunk has a buffer of its own."""
+_METHODS_WITHOUT_BODY = b"GET", b"HEAD", b"OPTIONS", b"CONNECT", b"TRACE", b"PURGE"
+_STATUSES_WITHOUT_BODY = HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED
+
+
+class Http1(Decoder):
+    """Names a request by its method and path."""
+
+    has_notifications = False
+
+    def __init__(self, budget: CpuBudget) -> None:
+        super().__init__(budget)
+        self._method = b""
+        self._label: RequestLabel | None = None
+        self._awaits_body = False
+        """Whether the last response was "100 Continue"."""
+        self._is_upgraded = False
+
+    def request(self, message: Message) -> Request | None:
+        """Decode a request, or the body that the server has just asked for."""
+        if self._is_upgraded:
+            return Request(CONTROL)
+        awaits_body, self._awaits_body = self._awaits_body, False
+        match = _REQUEST_LINE.match(message.head)
+        if match is None:
+            return Request(self._label) if awaits_body and self._label else None
+        self._method, self._label = match[1], route_label(match[1], match[2])
+        return Request(self._label, self._is_request_complete(message))
+
+    def _is_request_complete(self, message: Message) -> bool | None:
+        headers, has_all_headers = _headers(message.head)
+        if has_all_headers or _CONTENT_LENGTH.search(headers) or _CHUNKED.search(headers):
+            return _has_whole_body(message, without_length=True)
+        if not message.is_cut:
+            return False
+        if self._method in _METHODS_WITHOUT_BODY:
+            return message.ends_with(b"\n\r\n", b"\n\n")
+        return None
+
+    def response(self, message: Message) -> Outcome | None:
+        """Decode the status and the headers that say where the body ends."""
+        interim = _INTERIM_RESPONSES.match(message.head)
+        if interim and (skipped := interim.end()):
+            self._awaits_body = skipped == message.size and message.head[9:12] == b"100"
+            if skipped == len(message.head):
+                is_complete = None if message.is_cut else self._awaits_body
+                return Outcome(is_complete=is_complete, is_clients_turn=self._awaits_body)
+            message = Message(message.head[skipped:], message.size - skipped, message.tail)
+        match = _STATUS_LINE.match(message.head)
+        if match is None:
+            return None
+        status = int(match[1])
+        is_tunnel = self._method == b"CONNECT" and status == HTTPStatus.OK
+        self._is_upgraded = is_tunnel or status == HTTPStatus.SWITCHING_PROTOCOLS
+        ends_at_first_byte = (
+            self._is_upgraded
+            or self._method == b"HEAD"
+            or _EVENT_STREAM.search(_headers(message.head)[0]) is not None
+        )
+        has_no_body = ends_at_first_byte or status in _STATUSES_WITHOUT_BODY
+        return Outcome(
+            str(status),
+            is_error=status >= HTTPStatus.INTERNAL_SERVER_ERROR,
+            is_complete=has_no_body or _has_whole_body(message, without_length=False),
+            ends_at_first_byte=ends_at_first_byte,
+            is_clients_turn=status == HTTPStatus.REQUEST_TIMEOUT,
+        )
+
+    def skip(self) -> None:
+        """Forget the request whose body was due."""
+        self._awaits_body = False
+
+
+def _headers(head: bytes) -> tuple[bytes, bool]:
+    """Return the bytes before the body, and whether those are all of the headers."""
+    end = _END_OF_HEADERS.search(head)
+    return (head, False) if end is None else (head[: end.end()], True)
+
+
+def _has_whole_body(message: Message, without_length: bool) -> bool | None:
+    """``without_length`` is the result if the headers announce neither a length nor chunks."""
+    headers, has_all_headers = _headers(message.head)
+    if _CHUNKED.search(headers):
+        return message.ends_with(*_LAST_CHUNK)
+    if length := _CONTENT_LENGTH.search(headers):
+        if message.size < len(headers) + int(length[1]):
+            return False
+        return True if has_all_headers else None
+    if has_all_headers:
+        return without_length
+    if not message.is_cut:
+        return False
+    return message.ends_with(*_LAST_CHUNK) or None

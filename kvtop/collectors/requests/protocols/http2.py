@@ -1,0 +1,224 @@
+"""HTTP/2 (RFC 9113) without TLS, and gRPC: their frames, and what their header fields mean.
+
+`kvtop.collectors.requests.streams` pairs the requests with their responses.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Iterator, Mapping
+from http import HTTPStatus
+from types import MappingProxyType
+from typing import NamedTuple
+
+from kvtop.collectors.requests.protocols import hpack
+from kvtop.collectors.requests.protocols.base import (
+    CpuBudget,
+    Decoder,
+    Message,
+    MessageKind,
+    Outcome,
+    Request,
+    RequestLabel,
+    shortened,
+)
+from kvtop.collectors.requests.protocols.paths import METHODS, route_label
+
+SUFFIX = " (HTTP/2)"
+UNPAIRED = RequestLabel(MessageKind.MULTIPLEXED, suffix=SUFFIX)
+DATA, HEADERS, RST_STREAM, PUSH_PROMISE, GOAWAY, WINDOW_UPDATE, CONTINUATION = 0, 1, 3, 5, 7, 8, 9
+END_STREAM, END_HEADERS, PADDED, PRIORITY = 0x01, 0x04, 0x08, 0x20
+MAX_BLOCK_BYTES = 32_768
+"""Most servers reject larger headers."""
+_WITH_PAYLOAD = frozenset((HEADERS, RST_STREAM, PUSH_PROMISE, CONTINUATION))
+"""``keeps_payload`` in ``frames.h``."""
+_WITHOUT_PAYLOAD = frozenset((DATA, GOAWAY, WINDOW_UPDATE))
+"""The other frames that matter."""
+_HEADER = struct.Struct(">IBI")
+_PRIORITY_BYTES, _PROMISED_STREAM_BYTES = 5, 4
+_UNNAMED = RequestLabel(MessageKind.REQUEST, suffix=SUFFIX)
+_METHOD = re.compile(METHODS)
+_STATUS = re.compile(rb"[1-5]\d\d")
+_GRPC_PATH = re.compile(rb"/(?:[A-Za-z]\w{0,40}\.){0,10}[A-Z]\w{0,60}/[A-Za-z]\w{0,60}")
+_GRPC_STATUSES = {
+    b"%d" % code: name
+    for code, name in enumerate(
+        (
+            *("OK", "CANCELLED", "UNKNOWN", "INVALID_ARGUMENT", "DEADLINE_EXCEEDED", "NOT_FOUND"),
+            *("ALREADY_EXISTS", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED", "FAILED_PRECONDITION"),
+            *("ABORTED", "OUT_OF_RANGE", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"),
+            "UNAUTHENTICATED",
+        )
+    )
+}
+_GRPC_SERVER_ERRORS = "UNKNOWN", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"
+"""As in OpenTelemetry, except for UNIMPLEMENTED, which any client can cause, like a 404."""
+_RESETS_BY_FAILURE = b"\0\0\0\x02", b"\0\0\0\x07"
+"""INTERNAL_ERROR and REFUSED_STREAM. The other codes blame the client."""
+_PREFACE = b"PRI * HTTP/2"
+_FRAME = re.compile(
+    # DATA, HEADERS and RST_STREAM of a client's stream, which has an odd number.
+    rb"\0..(?:[\0\x01\x03][\0-\x2d][\0-\x7f]..(?P<stream>.)"
+    # SETTINGS, PING and WINDOW_UPDATE.
+    rb"|\x04[\0\x01]\0{4}|(?<=\0\x08)\x06[\0\x01]\0{4}|(?<=\0\x04)\x08\0[\0-\x7f]...)",
+    re.DOTALL,
+)
+
+Fields = Mapping[bytes, bytes]
+
+
+class Http2(Decoder):
+    """Recognizes frames that the kernel has not followed, so that their turns are not timed."""
+
+    def __init__(self, budget: CpuBudget) -> None:
+        super().__init__(budget)
+        self._is_confirmed = False
+
+    def request(self, message: Message) -> Request | None:
+        """Recognize the preface or a frame. Later messages may begin within a frame."""
+        is_http2 = self._is_confirmed or message.head.startswith(_PREFACE) or _is_frame(message)
+        return Request(UNPAIRED) if is_http2 else None
+
+    def response(self, message: Message) -> Outcome | None:
+        """Only note that the server sends frames too."""
+        self._is_confirmed |= _is_frame(message)
+        return None
+
+
+def _is_frame(message: Message) -> bool:
+    match = _FRAME.match(message.head)
+    return match is not None and (match["stream"] is None or match["stream"][0] % 2 == 1)
+
+
+class Frame(NamedTuple):
+    """A frame. HEADERS includes the CONTINUATION frames that follow it."""
+
+    type: int
+    flags: int
+    stream: int
+    length: int
+    number: int
+    """How many frames had ended before it in its record."""
+    offset: int
+    """Its distance on the connection from the first frame of its record."""
+    payload: bytes = b""
+    """Only of RST_STREAM."""
+    fields: Fields = MappingProxyType({})
+
+
+class GapError(Exception):
+    """The frames of a connection cannot be followed any further."""
+
+
+class FrameReader:
+    """Splits what ``frames.h`` keeps of one direction of a connection."""
+
+    def __init__(self) -> None:
+        self._table = hpack.HeaderTable()
+        self._partial_frame = b""
+        self._continued: Frame | None = None
+        self._block = b""
+
+    def read(self, data: bytes, continues_payload: bool) -> Iterator[Frame]:
+        """Yield the frames that end in a record. Raise `GapError` if a part is missing."""
+        if continues_payload != bool(self._partial_frame):
+            raise GapError
+        data, start, number, offset = self._partial_frame + data, 0, 0, 0
+        while start + _HEADER.size <= len(data):
+            length_and_type, flags, stream = _HEADER.unpack_from(data, start)
+            length, kind = length_and_type >> 8, length_and_type & 0xFF
+            end = start + _HEADER.size
+            if kind not in _WITH_PAYLOAD:
+                if kind in _WITHOUT_PAYLOAD:
+                    yield Frame(kind, flags, stream, length, number, offset)
+            elif (end := end + length) > len(data):
+                break
+            else:
+                frame = Frame(kind, flags, stream, length, number, offset, data[end - length : end])
+                if whole := frame if kind == RST_STREAM else self._add_to_block(frame):
+                    yield whole
+            start, number, offset = end, number + 1, offset + _HEADER.size + length
+        self._partial_frame = data[start:]
+        if len(self._partial_frame) + len(self._block) > MAX_BLOCK_BYTES:
+            raise GapError
+
+    def _add_to_block(self, frame: Frame) -> Frame | None:
+        """Return the frame that began a header block, once that is complete."""
+        if (frame.type == CONTINUATION) != (self._continued is not None):
+            raise GapError
+        first = self._continued or frame
+        self._block += frame.payload if self._continued else _fragment(frame)
+        if not frame.flags & END_HEADERS:
+            self._continued = first._replace(payload=b"")
+            return None
+        fields, self._block, self._continued = self._table.decode(self._block), b"", None
+        kind, flags, stream, length, number, offset, *_ = first
+        return Frame(kind, flags, stream, length, number, offset, fields=fields)
+
+
+def _fragment(frame: Frame) -> bytes:
+    """Return the part of a header block that is in HEADERS or PUSH_PROMISE."""
+    payload = frame.payload
+    if frame.flags & PADDED and payload:
+        payload = payload[1 : max(0, len(payload) - payload[0])]
+    if frame.type == PUSH_PROMISE:
+        return payload[_PROMISED_STREAM_BYTES:]
+    return payload[_PRIORITY_BYTES:] if frame.flags & PRIORITY else payload
+
+
+def is_request(fields: Fields) -> bool:
+    """Return whether a client's header block begins a request. Otherwise it has trailers."""
+    return hpack.SCHEME in fields or hpack.METHOD in fields or hpack.PATH in fields
+
+
+def is_grpc(fields: Fields) -> bool | None:
+    """Return whether a message is of gRPC, or None if its content type is unknown."""
+    content_type = fields.get(hpack.CONTENT_TYPE)
+    return None if content_type is None else content_type.startswith(b"application/grpc")
+
+
+def request_label(fields: Fields) -> RequestLabel:
+    """Return the label of a request. It has no name unless its method and path are known."""
+    method, path = fields.get(hpack.METHOD, b""), fields.get(hpack.PATH, b"")
+    if not path or not _METHOD.fullmatch(method):
+        return _UNNAMED
+    says_grpc = is_grpc(fields)
+    may_be_grpc = b"." in path if says_grpc is None else says_grpc  # The dot follows a package.
+    if method == b"POST" and may_be_grpc and _GRPC_PATH.fullmatch(path):
+        # It has no variables, but its words are long enough to be taken for tokens.
+        return RequestLabel(MessageKind.REQUEST, shortened(f"POST {path.decode()}"))
+    return route_label(method, path)
+
+
+def streaming_label(request: RequestLabel) -> RequestLabel:
+    """Return the label of a stream that was open for long by design.
+
+    It has a name of its own. Otherwise any client could make a route look like a long poll.
+    """
+    name = shortened(f"{request.name} (stream)") if request.name and not request.has_path else ""
+    return RequestLabel(MessageKind.LONG_POLL, name, suffix=" (HTTP/2 stream)")
+
+
+def is_interim(fields: Fields) -> bool:
+    """Return whether a server's header block precedes the response, like "100 Continue"."""
+    return fields.get(hpack.STATUS, b"").startswith(b"1")
+
+
+def outcome(fields: Fields) -> Outcome:
+    """Return what the headers or the trailers of a response say."""
+    if name := _GRPC_STATUSES.get(fields.get(hpack.GRPC_STATUS, b"")):
+        return Outcome(name, is_error=name in _GRPC_SERVER_ERRORS)
+    status = fields.get(hpack.STATUS, b"")
+    if not _STATUS.fullmatch(status):
+        return Outcome()
+    return Outcome(
+        status.decode(),
+        is_error=int(status) >= HTTPStatus.INTERNAL_SERVER_ERROR,
+        ends_at_first_byte=fields.get(hpack.CONTENT_TYPE, b"").startswith(b"text/event-stream"),
+    )
+
+
+def reset_outcome(frame: Frame) -> Outcome:
+    """Return the outcome of a stream that the server has reset."""
+    return Outcome("reset", is_error=frame.payload in _RESETS_BY_FAILURE)

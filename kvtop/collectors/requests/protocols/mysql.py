@@ -1,0 +1,123 @@
+"""MySQL's and MariaDB's protocol ("Client/Server Protocol" in MySQL's source documentation)."""
+
+from __future__ import annotations
+
+import re
+
+from kvtop.collectors.requests.protocols import sql
+from kvtop.collectors.requests.protocols.base import (
+    CONTROL,
+    CpuBudget,
+    Decoder,
+    Message,
+    Outcome,
+    Request,
+    RequestLabel,
+    database_outcome,
+)
+from kvtop.util import redact
+
+MAX_STATEMENTS = 256
+"""Per connection. The server never gives a statement's ID to another one."""
+_HEADER_BYTES = 4
+_COM_STMT_PREPARE = b"\x16"
+_OK, _ERR = b"\0", b"\xff"
+# A command has the sequence number 0. MySQL 8 puts two bytes of query attributes before the text.
+_QUERY = re.compile(rb"...\0([\x03\x16])(?:\0\x01)?(?=[\s(]*+(?:[A-Za-z#]|/\*|--))", re.DOTALL)
+# A PostgreSQL message of length 0x16 starts like COM_STMT_PREPARE, but its text ends with NUL.
+_POSTGRES_LIKE_PREPARE = re.compile(rb"[A-Za-z]\0\0\0\x16.{0,17}\0", re.DOTALL)
+_EXECUTE = re.compile(rb"...\0\x17(....)[\0-\x08]\x01\0\0\0", re.DOTALL)
+_STATEMENT_CLOSES = re.compile(rb"(?:\x05\0\0\0\x19....)*+", re.DOTALL)
+_LOGIN = re.compile(rb"..\0\x01.{9}\0{19}", re.DOTALL)
+_MORE_AUTHENTICATION = re.compile(rb"..\0[\x02-\x09]", re.DOTALL)
+_QUIT = b"\x01\0\0\0\x01"
+_RESPONSE = re.compile(rb"..\0[\x01-\x0a].", re.DOTALL)
+_PREPARE_OK = re.compile(rb".\0\0\x01\0(....)", re.DOTALL)
+# An EOF packet, or the OK packet that replaces it, as far as it fits into a tail.
+_END_OF_ROWS = re.compile(rb"\0\0.\xfe....|.\xfe\0\0....", re.DOTALL)
+_TOKEN = re.compile(
+    # Whether a backslash escapes a quote depends on the SQL mode, so all that follows is hidden.
+    r"""
+      (?P<string> '(?:[^'\\]|''|\\[^'])*+(?:'|.*) | "(?:[^"\\]|""|\\[^"])*+(?:"|.*) )
+    | (?P<comment> (?:\#|--(?![^\0-\ ]))[^\n]*+ | /\*(?:.*?\*/|.*) )
+    | `[^`]*+`?
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+_UNKNOWN_STATEMENT = sql.database_label("prepared statement")
+
+
+class MySql(Decoder):
+    """Names a request by its query, and remembers the statements that were prepared."""
+
+    has_notifications = False
+    needs_confirmation = True
+
+    def __init__(self, budget: CpuBudget) -> None:
+        super().__init__(budget)
+        self._statements: dict[bytes, RequestLabel] = {}
+        self._preparing: RequestLabel | None = None
+        self._is_logging_in = False
+
+    def request(self, message: Message) -> Request | None:
+        """Decode a command, or a step of the login."""
+        head, self._preparing = message.head, None
+        continues_login = self._is_logging_in and _MORE_AUTHENTICATION.match(head)
+        begins_login = _LOGIN.match(head) and _is_one_packet_or_before_tls(message)
+        self._is_logging_in = bool(begins_login or continues_login)
+        if self._is_logging_in:
+            return Request(sql.CONNECT)
+        closes = _STATEMENT_CLOSES.match(head)
+        skipped = closes.end() if closes else 0
+        head = head[skipped:]
+        if head.startswith(_QUIT) or (skipped and not head):
+            return Request(CONTROL)
+        label = self._command(head)
+        return label and Request(label, message.size - skipped >= _packet_bytes(head))
+
+    def _command(self, head: bytes) -> RequestLabel | None:
+        if match := _EXECUTE.match(head):
+            return self._statements.get(match[1], _UNKNOWN_STATEMENT)
+        match = _QUERY.match(head)
+        if match is None or _POSTGRES_LIKE_PREPARE.match(head):
+            return None
+        end = _packet_bytes(head)
+        # MySQL's strings and comments differ from PostgreSQL's, which `query_label` knows.
+        text = _TOKEN.sub(_hide_token, head[match.end() : end].decode(errors="replace"))
+        label = sql.query_label(text, end > len(head), self._budget)
+        if label is None or match[1] != _COM_STMT_PREPARE:
+            return label
+        self._preparing = label
+        return sql.preparation_of(label)
+
+    def response(self, message: Message) -> Outcome | None:
+        """Decode the first packet, and look for the end of the rows."""
+        head = message.head
+        if not _RESPONSE.match(head):
+            return None
+        if self._preparing is not None and (prepared := _PREPARE_OK.match(head)):
+            if len(self._statements) >= MAX_STATEMENTS:
+                del self._statements[next(iter(self._statements))]
+            self._statements[prepared[1]] = self._preparing
+        kind = head[_HEADER_BYTES : _HEADER_BYTES + 1]
+        is_one_packet = kind in (_OK, _ERR) and message.size == _packet_bytes(head)
+        is_complete = is_one_packet or _END_OF_ROWS.fullmatch(message.tail) is not None
+        return database_outcome(kind == _ERR, is_complete or None)
+
+
+def _is_one_packet_or_before_tls(message: Message) -> bool:
+    # A client that asks for TLS sends its ClientHello without waiting for a reply.
+    end = _packet_bytes(message.head)
+    return message.size == end or message.head[end:].startswith(b"\x16\x03")
+
+
+def _packet_bytes(head: bytes) -> int:
+    return _HEADER_BYTES + int.from_bytes(head[:3], "little")
+
+
+def _hide_token(token: re.Match[str]) -> str:
+    if token["string"]:
+        return redact.SQL_PLACEHOLDER
+    if token["comment"]:
+        return " "
+    return token[0].replace("'", "").replace('"', "")  # In a name, they start no string.

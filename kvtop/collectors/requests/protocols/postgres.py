@@ -1,0 +1,161 @@
+"""PostgreSQL's protocol ("Message Formats" in its manual)."""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from kvtop.collectors.requests.protocols import sql
+from kvtop.collectors.requests.protocols.base import (
+    CONTROL,
+    CpuBudget,
+    Decoder,
+    Message,
+    Outcome,
+    Request,
+    RequestLabel,
+    database_outcome,
+)
+
+MAX_STATEMENTS = 256
+"""Per connection. It is the size of the JDBC driver's cache."""
+_MAX_NAME_BYTES = 63
+"""The server ignores the rest of a name."""
+_NAMES_IN_BIND = 2
+_HEADER = struct.Struct(">cI")
+_QUERY = re.compile(rb"[QP]\0...|B\0...[^\0]*\0[\w.-]{0,63}\0|[CD]\0\0..[SP]", re.DOTALL)
+_STARTUP = re.compile(rb"\0\0..(?:\0\x03\0.|\x04\xd2\x16.)|p\0\0..", re.DOTALL)
+_CONTROL = re.compile(rb"X\0\0\0\x04|[dcf]\0...", re.DOTALL)
+_RESPONSE = re.compile(rb"[123ACDEGHINRSTWZnstv]\0...|[SN]\Z", re.DOTALL)
+_STATEMENT_NAME = re.compile(rb"[\w.-]{0,63}")
+_NEVER_REUSED = re.compile(
+    rb"(?:_pg3_|S_|sqlx_s_|PGBOUNCER_|[as])?\d+|(?:__asyncpg_stmt|stmtcache|pdo_stmt)_\w+"
+)
+"""Drivers make these names from a counter or a hash, so each stands for one text only."""
+_SYNC = b"S\0\0\0\x04"
+_READY_FOR_QUERY = tuple(b"Z\0\0\0\x05" + status for status in (b"I", b"T", b"E"))
+_READY_AFTER_ERROR = b"\0\0" + _READY_FOR_QUERY[0]
+"""The fields of an error end with two zeros, and the tag of a completed command with one."""
+_DESCRIBE_AND_SYNC_BYTES = 12
+"""Without the name of the statement."""
+_DESCRIBE_EXECUTE_AND_SYNC_BYTES = 22
+
+
+class _Part(NamedTuple):
+    """One of the protocol's messages."""
+
+    type: bytes
+    body: bytes
+    """As far as it was captured."""
+    end: int
+
+
+class Postgres(Decoder):
+    """Names a request by its query, and remembers the statements that were prepared."""
+
+    needs_confirmation = True
+
+    def __init__(self, budget: CpuBudget) -> None:
+        super().__init__(budget)
+        self._statements: dict[bytes, RequestLabel] = {}
+        self._reusable_names: set[bytes] = set()
+        self._awaits_ready_for_query = False
+
+    def request(self, message: Message) -> Request | None:
+        """Decode a simple query, or the messages of an extended one."""
+        self._awaits_ready_for_query = False
+        if not _QUERY.match(message.head):
+            if _STARTUP.match(message.head):
+                return Request(sql.CONNECT)
+            return Request(CONTROL) if _CONTROL.match(message.head) else None
+        parts = list(_parts(message.head))
+        if len(parts) > 1 and parts[-1].type == b"B" and parts[-1].body.count(0) < _NAMES_IN_BIND:
+            parts.pop()  # It is cut off before the name of its statement.
+        last = parts[-1]
+        self._awaits_ready_for_query = last.type == b"Q" or bool(message.ends_with(_SYNC))
+        executed = [label for label in map(self._execute, parts) if label is not None]
+        unseen_bytes = message.size - last.end
+        prepared = [
+            part.body.partition(b"\0")[0][:_MAX_NAME_BYTES] for part in parts if part.type == b"P"
+        ]
+        label = self._statements.get(prepared[-1], sql.UNNAMED_QUERY) if prepared else None
+        if (
+            label
+            and last.type == b"P"
+            and unseen_bytes > _DESCRIBE_AND_SYNC_BYTES + len(prepared[-1])
+        ):
+            executed.append(label)  # Its Bind follows the bytes that were captured.
+        if executed:
+            # Drivers send the BEGIN of a transaction together with its first query.
+            label = next((each for each in executed if each.name != "BEGIN"), executed[0])
+        else:
+            label = sql.preparation_of(label) if label else sql.UNNAMED_QUERY
+        if executed and unseen_bytes > _DESCRIBE_EXECUTE_AND_SYNC_BYTES:
+            self.skip()
+        is_complete = False if unseen_bytes < 0 else self._awaits_ready_for_query or None
+        return Request(label, is_complete, max(1, len(executed)))
+
+    def _execute(self, part: _Part) -> RequestLabel | None:
+        """Apply a message to the prepared statements, and return the query that it runs."""
+        first, _, rest = part.body.partition(b"\0")
+        name = first[:_MAX_NAME_BYTES]
+        if part.type == b"Q":
+            self._statements.pop(b"", None)
+            if first[:10].upper().startswith((b"DEALLOCATE", b"DISCARD")):
+                self.skip()
+            return self._query(part.body)
+        if part.type == b"B":
+            name, has_end, _ = rest.partition(b"\0")
+            name = name[:_MAX_NAME_BYTES]
+            if has_end and name in self._statements:
+                return self._statements[name]
+            shown = name.decode() if has_end and _STATEMENT_NAME.fullmatch(name) else ""
+            return sql.database_label(f"prepared statement {shown}".rstrip())
+        if part.type == b"P":
+            self._statements.pop(name, None)
+            if len(self._statements) >= MAX_STATEMENTS:
+                del self._statements[next(iter(self._statements))]
+            if len(self._reusable_names) >= MAX_STATEMENTS:
+                self.skip()
+            self._statements[name] = self._query(rest)
+            if not _NEVER_REUSED.fullmatch(name):
+                self._reusable_names.add(name)
+        elif part.type == b"C" and first.startswith(b"S"):
+            self._statements.pop(first[1:][:_MAX_NAME_BYTES], None)
+        return None
+
+    def _query(self, body: bytes) -> RequestLabel:
+        text, has_end, _ = body.partition(b"\0")
+        label = sql.query_label(text.decode(errors="replace"), not has_end, self._budget)
+        return label or sql.UNNAMED_QUERY
+
+    def response(self, message: Message) -> Outcome | None:
+        """Look for an ErrorResponse at the beginning, and for ReadyForQuery at the end."""
+        if not _RESPONSE.match(message.head):
+            return None
+        types = {part.type for part in _parts(message.head)}
+        is_complete: bool | None = bool(message.ends_with(*_READY_FOR_QUERY))
+        is_copy_from_client = not types.isdisjoint((b"G", b"W"))
+        if not is_complete and (is_copy_from_client or not self._awaits_ready_for_query):
+            is_complete = None
+        has_failed = b"E" in types or bool(message.ends_with(_READY_FOR_QUERY[-1]))
+        if b"D" in types and message.is_cut:  # A query can fail after many rows.
+            has_failed |= bool(message.ends_with(_READY_AFTER_ERROR))
+        return database_outcome(has_failed, is_complete)
+
+    def skip(self) -> None:
+        """Forget the statements whose names may have been given to other queries."""
+        for name in self._reusable_names:
+            self._statements.pop(name, None)
+        self._reusable_names.clear()
+
+
+def _parts(head: bytes) -> Iterator[_Part]:
+    offset = 0
+    while offset + _HEADER.size <= len(head):
+        kind, length = _HEADER.unpack_from(head, offset)
+        end = offset + max(_HEADER.size, len(kind) + length)
+        yield _Part(kind, head[offset + _HEADER.size : end], end)
+        offset = end

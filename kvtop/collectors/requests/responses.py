@@ -1,0 +1,68 @@
+"""Decides when a response is over, while its connection stays open.
+
+The kernel knows that only once the next request arrives, which may take minutes. Until then it
+reports the exchange as open whenever its response has grown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kvtop.collectors.requests.records import Exchange
+
+MIN_PAUSE_SECONDS = 0.25
+"""``MIN_PAUSE_NS`` in ``exchanges.h``. Later data is a notification or a goodbye."""
+MAX_QUIET_SECONDS = 20.0
+"""By then the kernel has closed an exchange (``MAX_QUIET_NS``), and will not report it again."""
+MAX_SECONDS_OF_UNKNOWN_RESPONSE = 5.0
+"""An encrypted response that goes on for longer is a stream of events, such as a WebSocket's."""
+_MAX_REMEMBERED = 20_000
+
+
+class Responses:
+    """Passes on each answered exchange once, with all of its response."""
+
+    def __init__(self) -> None:
+        self._growing: dict[int, Exchange] = {}
+        self._passed_on: dict[int, float] = {}
+        """The open exchanges that were taken to be over, and when their response last grew."""
+
+    def settle(self, reported: Iterable[Exchange], now: float, is_last: bool) -> list[Exchange]:
+        """Return the exchanges that are over by now, and the unanswered ones.
+
+        ``is_last`` says that tracing pauses, so that no response will be seen to grow. One that is
+        known to be incomplete is then lost, like the requests that have none yet.
+        """
+        latest = self._growing | {exchange.id: exchange for exchange in reported}
+        self._growing, settled = {}, []
+        for exchange in latest.values():
+            if exchange.id in self._passed_on:
+                self._passed_on[exchange.id] = now
+            elif exchange.is_unanswered or not exchange.is_open:
+                settled.append(_without_stream(exchange))
+            elif _is_over(exchange, now, is_last):
+                self._passed_on[exchange.id] = now
+                settled.append(_without_stream(exchange))
+            elif len(self._growing) < _MAX_REMEMBERED:
+                self._growing[exchange.id] = exchange
+        recent = [item for item in self._passed_on.items() if now - item[1] < MAX_QUIET_SECONDS]
+        self._passed_on = dict(recent[-_MAX_REMEMBERED:])
+        return settled
+
+
+def _is_over(exchange: Exchange, now: float, is_last: bool) -> bool:
+    quiet_seconds = now - exchange.ended
+    if exchange.is_response_complete is not None:
+        return exchange.is_response_complete or quiet_seconds >= MAX_QUIET_SECONDS
+    return is_last or quiet_seconds >= MIN_PAUSE_SECONDS or _is_stream(exchange)
+
+
+def _is_stream(exchange: Exchange) -> bool:
+    is_long = exchange.ended - exchange.responded > MAX_SECONDS_OF_UNKNOWN_RESPONSE
+    return is_long and exchange.is_response_complete is None
+
+
+def _without_stream(exchange: Exchange) -> Exchange:
+    if not _is_stream(exchange):
+        return exchange
+    return exchange._replace(ended=exchange.responded, client_seconds=0.0)

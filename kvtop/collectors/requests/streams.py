@@ -1,0 +1,446 @@
+"""Turns the frames that the kernel reports of HTTP/2 into one exchange for each stream.
+
+The times come from the frames' headers alone, so they are also known on a connection that is older
+than the tracing. A connection with a gap, or with too many frames, is reported as not measurable.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import NamedTuple
+
+from kvtop.collectors.requests.protocols import http2
+from kvtop.collectors.requests.protocols.base import CpuBudget, Outcome, RequestLabel
+from kvtop.collectors.requests.protocols.http2 import Frame, FrameReader, GapError
+from kvtop.collectors.requests.records import CERTAIN, NS, OPEN, SAMPLED, Exchange, endpoint_name
+from kvtop.collectors.requests.responses import MAX_SECONDS_OF_UNKNOWN_RESPONSE, MIN_PAUSE_SECONDS
+
+RECORD_FRAMES = 7
+FROM_CLIENT, IS_CALL, BACKLOG, CLOSED, LOST = 128, 256, 512, 1024, 2048
+CONTINUES_PAYLOAD, HAS_CALLS = 4096, 8192
+FRAMES = struct.Struct("=4I7Q2I2HI16s")
+MAX_CONNECTIONS = 2000
+"""The least recently used are forgotten. For an idle one, that loses only the names."""
+MAX_OPEN_STREAMS = 20_000
+"""Of all connections together. Those with the most are given up."""
+MAX_UNANSWERED = 2048
+"""``MAX_LISTED_EXCHANGES`` in ``exchanges.h``."""
+MIN_ABANDONED_SECONDS = 0.1
+"""A client that cancels sooner has changed its mind, and has not given up waiting."""
+MIN_SECONDS_WITHOUT_WINDOW = 0.025
+"""A client acknowledges data sooner than this, unless it is what the connection waits for."""
+_CONNECTION_KEY = slice(16, 32)
+"""The epoch and the inode of a record."""
+_HASH_FACTOR = 0x9E3779B97F4A7C15
+_SEQUENCE_NUMBERS = 1 << 32
+
+
+class RawFrames(NamedTuple):
+    """The fields of ``struct frames``, up to its data. Times are in nanoseconds."""
+
+    type: int = RECORD_FRAMES
+    pid: int = 0
+    tid: int = 0
+    flags: int = 0
+    epoch: int = 0
+    inode: int = 0
+    time: int = 0
+    arrived: int = 0
+    message_id: int = 0
+    parent: int = 0
+    previous: int = 0
+    draw: int = 0
+    hop: int = 0
+    family: int = 0
+    port: int = 0
+    size: int = 0
+    address: bytes = b""
+
+
+class Sampling(NamedTuple):
+    """Which streams are passed on. `kvtop.collectors.bpf.tracer.Settings` explains the fields."""
+
+    keep_requests: float = 0.0
+    keep_others: float = 0.0
+    sampled_share: float = 1.0
+
+
+@dataclass
+class StreamReading:
+    """The streams that have ended since the previous reading, and the unanswered ones."""
+
+    exchanges: list[Exchange] = field(default_factory=list)
+    responses: int = 0
+    """How many requests of the user's targets the exchanges stand for."""
+
+
+@dataclass(slots=True)
+class _Stream:
+    """Times are in seconds, and 0 until they are known."""
+
+    opening: RawFrames | None = None
+    """The record with the request's headers. That of a quick response can overtake it."""
+    closing: RawFrames | None = None
+    """The record with the latest frame of the response."""
+    id: int = 0
+    message_id: int = 0
+    label: RequestLabel = http2.UNPAIRED
+    outcome: Outcome = Outcome()  # noqa: RUF009 (it is immutable)
+    is_grpc: bool | None = None
+    began: float = 0.0
+    read: float = 0.0
+    responded: float = 0.0
+    first_data: float = 0.0
+    ended: float = 0.0
+    window_opened: float = 0.0
+    client_seconds: float = 0.0
+    previous: int = 0
+    response_parts: int = 0
+    response_bytes: int = 0
+    is_request_complete: bool = False
+    is_two_way: bool = False
+    """Whether the client was still sending when the response began, or long after its headers."""
+    is_over: bool = False
+    is_abandoned: bool = False
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether it was open for long by design. A unary RPC ends right after its message."""
+        if self.is_two_way:
+            return self.ended - self.began >= MIN_PAUSE_SECONDS
+        sending_seconds = self.ended - self.first_data if self.first_data else 0.0
+        if self.is_grpc is None:
+            return sending_seconds > MAX_SECONDS_OF_UNKNOWN_RESPONSE
+        return self.is_grpc and sending_seconds >= MIN_PAUSE_SECONDS
+
+
+class _Connection:
+    """Follows the streams of one connection. It may start at any frame."""
+
+    def __init__(self, raw: RawFrames) -> None:
+        self.is_call = bool(raw.flags & IS_CALL)
+        self.endpoint = endpoint_name(raw.family, raw.port, raw.address if self.is_call else None)
+        self.open: dict[int, _Stream] = {}
+        self._over: list[_Stream] = []
+        self._client, self._server = FrameReader(), FrameReader()
+        self._last_number = 0
+        self._arrived = self._last_data = self._window_opened = 0.0
+        self._is_confirmed = self.is_call
+        """Whether the server speaks HTTP/2. Any client can send frames to one that does not."""
+        self._is_going_away = False
+
+    @property
+    def has_had_requests(self) -> bool:
+        return self._last_number > 0
+
+    def read(self, raw: RawFrames, data: bytes) -> None:
+        """Account for a read or a write, or raise `GapError`."""
+        is_from_client = bool(raw.flags & FROM_CLIENT)
+        continues_payload = bool(raw.flags & CONTINUES_PAYLOAD)
+        time = raw.arrived * NS
+        if is_from_client != self.is_call:
+            # Go reads a frame's header and its payload apart, and only the first has an arrival.
+            if raw.arrived < raw.time or not continues_payload:
+                self._arrived = time
+            time = self._arrived
+        if is_from_client:
+            for frame in self._client.read(data, continues_payload):
+                self._on_client_frame(frame, raw, time)
+        else:
+            self._is_confirmed = True
+            for frame in self._server.read(data, continues_payload):
+                self._on_server_frame(frame, raw, time)
+
+    def close(self, raw: RawFrames) -> None:
+        """End all streams."""
+        for number in list(self.open):
+            self._cancel(number, raw.time * NS)
+
+    def take_ended(self) -> list[_Stream]:
+        """Return the streams that have ended, and forget responses to unknown requests."""
+        self.open = {number: each for number, each in self.open.items() if each.opening}
+        ended, self._over = self._over, []
+        return ended
+
+    def unanswered(self) -> Iterator[_Stream]:
+        """Yield the streams whose client waits for the first byte of a response."""
+        if self._is_confirmed:
+            streams = self.open.values()
+            yield from (each for each in streams if each.is_request_complete and not each.responded)
+
+    def _on_client_frame(self, frame: Frame, raw: RawFrames, time: float) -> None:
+        if frame.type == http2.HEADERS and frame.stream > self._last_number:
+            self._begin_request(frame, raw, time)
+        stream = self.open.get(frame.stream)
+        if stream is None or stream.opening is None:
+            is_update = frame.type == http2.WINDOW_UPDATE and not frame.stream
+            last_progress = max(self._last_data, self._window_opened)
+            if is_update and time - last_progress >= MIN_SECONDS_WITHOUT_WINDOW:
+                self._window_opened = time
+        elif frame.type == http2.WINDOW_UPDATE:
+            stream.window_opened = time
+        elif frame.type == http2.RST_STREAM:
+            self._cancel(frame.stream, time)
+        elif frame.type in (http2.HEADERS, http2.DATA) and not stream.is_request_complete:
+            stream.is_request_complete = bool(frame.flags & http2.END_STREAM)
+            if self.is_call:
+                stream.is_two_way |= time - stream.began >= MIN_PAUSE_SECONDS
+            elif not stream.responded and raw.arrived < raw.time:
+                # Until the last part of a request has arrived, the server waits for its client.
+                stream.began = max(stream.began, time)
+            if stream.is_over:
+                self._end(frame.stream)
+
+    def _begin_request(self, frame: Frame, raw: RawFrames, time: float) -> None:
+        if not http2.is_request(frame.fields) or self._is_going_away:
+            return
+        self._last_number = frame.stream
+        stream = self.open.setdefault(frame.stream, _Stream())
+        stream.opening, stream.id, stream.began = raw, raw.time + frame.number, time
+        if raw.family == socket.AF_UNIX:
+            stream.message_id = raw.message_id + frame.stream
+        else:
+            stream.message_id = (raw.message_id + frame.offset) % _SEQUENCE_NUMBERS
+        stream.label = http2.request_label(frame.fields)
+        if stream.is_grpc is None:
+            stream.is_grpc = http2.is_grpc(frame.fields)
+        if self.is_call:
+            stream.previous = raw.previous
+        else:
+            stream.read = raw.time * NS
+
+    def _on_server_frame(self, frame: Frame, raw: RawFrames, time: float) -> None:
+        self._is_going_away |= frame.type == http2.GOAWAY
+        if frame.type not in (http2.HEADERS, http2.DATA, http2.RST_STREAM):
+            return
+        stream = self.open.get(frame.stream)
+        if stream is None and frame.stream > self._last_number:
+            stream = self.open[frame.stream] = _Stream()
+        if stream is not None and not stream.is_over and not http2.is_interim(frame.fields):
+            # All frames of a read have the arrival of its first byte, which may be too early.
+            is_too_early = time <= max(stream.began, stream.ended)
+            self._extend_response(stream, frame, raw, raw.time * NS if is_too_early else time)
+            if stream.is_over and stream.opening:
+                self._end(frame.stream)
+        if frame.type == http2.DATA:
+            self._last_data = time
+
+    def _extend_response(self, stream: _Stream, frame: Frame, raw: RawFrames, time: float) -> None:
+        if frame.type == http2.RST_STREAM:
+            stream.outcome = http2.reset_outcome(frame)
+        elif frame.type == http2.HEADERS:
+            _read_response_fields(stream, frame)
+        else:
+            stream.first_data = stream.first_data or time
+            stream.response_bytes += frame.length
+        if not stream.responded:
+            stream.responded = time
+            stream.is_two_way |= stream.opening is not None and not stream.is_request_complete
+            if self.is_call:
+                stream.read = raw.time * NS
+            else:
+                stream.previous = raw.previous
+        elif frame.type == http2.DATA and not self.is_call:
+            opened = max(stream.window_opened, self._window_opened)
+            held_until = time if raw.flags & BACKLOG else min(time, opened)
+            stream.client_seconds += max(0.0, held_until - stream.ended)
+        stream.response_parts += stream.closing is not raw
+        stream.closing, stream.ended = raw, time
+        stream.is_over = (
+            frame.type == http2.RST_STREAM
+            or bool(frame.flags & http2.END_STREAM)
+            or stream.outcome.ends_at_first_byte
+        )
+
+    def _cancel(self, number: int, time: float) -> None:
+        stream = self.open[number]
+        has_waited = stream.is_request_complete and time - stream.began >= MIN_ABANDONED_SECONDS
+        if stream.opening is None or not (stream.responded or (has_waited and self._is_confirmed)):
+            del self.open[number]
+            return
+        if not stream.responded:
+            stream.responded, stream.ended, stream.is_abandoned = time, time, True
+        elif stream.is_grpc is not False and time - stream.responded >= MIN_PAUSE_SECONDS:
+            stream.ended, stream.is_two_way = time, True  # This is how a subscription ends.
+        self._end(number)
+
+    def _end(self, number: int) -> None:
+        self._over.append(self.open.pop(number))
+
+
+def _read_response_fields(stream: _Stream, frame: Frame) -> None:
+    fields = frame.fields
+    if stream.is_grpc is None:
+        # Hardly anything else has trailers.
+        stream.is_grpc = True if stream.responded else http2.is_grpc(fields)
+    outcome = http2.outcome(fields)
+    may_be_grpc = bool(frame.flags & http2.END_STREAM) if stream.is_grpc is None else stream.is_grpc
+    if may_be_grpc and outcome.status in ("", "200"):
+        stream.outcome = Outcome()  # gRPC also fails with "200".
+    elif outcome.status:
+        stream.outcome = outcome
+
+
+class Streams:
+    """Keeps the open streams of all connections."""
+
+    def __init__(self, budget: CpuBudget) -> None:
+        self._budget = budget
+        self._connections: dict[bytes, _Connection] = {}
+        """The least recently used first."""
+
+    def decode(self, records: Sequence[bytes], now: float, sampling: Sampling) -> StreamReading:
+        """Decode all records of a reading. A connection that has none is gone.
+
+        The connections with the least data come first, so that a flood spends only its own budget.
+        """
+        by_connection = defaultdict[bytes, list[bytes]](list)
+        for data in records:
+            by_connection[data[_CONNECTION_KEY]].append(data)
+        self._connections = {
+            key: each for key, each in self._connections.items() if key in by_connection
+        }
+        reading, listed = StreamReading(), []
+        for key in sorted(by_connection, key=lambda key: sum(map(len, by_connection[key]))):
+            own = by_connection[key]
+            if last := self._decode_connection(key, own, reading, sampling):
+                listed.append((key, last))
+        self._give_up_excess(reading, dict(listed))
+        unanswered = (
+            _exchange(connection, stream, sampling, now)
+            for key, _ in listed
+            if (connection := self._connections.get(key))
+            for stream in connection.unanswered()
+        )
+        reading.exchanges += islice(filter(None, unanswered), MAX_UNANSWERED)
+        return reading
+
+    def _decode_connection(
+        self, key: bytes, records: Sequence[bytes], reading: StreamReading, sampling: Sampling
+    ) -> RawFrames | None:
+        """Return the record that lists the connection as open, if there is one."""
+        connection, listing = self._connections.get(key), None
+        for data in records:
+            raw = RawFrames._make(FRAMES.unpack_from(data))
+            if raw.flags & OPEN:
+                listing = raw
+            elif raw.flags & (CLOSED | LOST):
+                self._connections.pop(key, None)
+                if connection and raw.flags & CLOSED:
+                    connection.close(raw)
+                elif connection and connection.has_had_requests:
+                    _add_unpaired(reading, raw, len(connection.open))
+                break
+            else:
+                connection = connection or _Connection(raw)
+                try:
+                    if self._budget.is_spent:
+                        raise GapError
+                    connection.read(raw, data[FRAMES.size :])
+                except GapError:
+                    self._connections.pop(key, None)
+                    _add_unpaired(reading, raw, len(records))
+                    return None
+                self._connections.pop(key, None)
+                self._connections[key] = connection
+        if connection is None:
+            return None
+        for stream in connection.take_ended():
+            if exchange := _exchange(connection, stream, sampling):
+                reading.exchanges.append(exchange)
+            reading.responses += _is_front(stream.opening) and not stream.is_abandoned
+        return listing
+
+    def _give_up_excess(self, reading: StreamReading, listings: dict[bytes, RawFrames]) -> None:
+        connections = self._connections
+        excess = list(connections)[:-MAX_CONNECTIONS]
+        streams = 0
+        for key in sorted(connections, key=lambda key: len(connections[key].open)):
+            streams += len(connections[key].open)
+            if streams > MAX_OPEN_STREAMS:
+                excess.append(key)
+        for key in dict.fromkeys(excess):
+            if (streams := len(connections.pop(key).open)) and key in listings:
+                _add_unpaired(reading, listings[key], streams)
+
+
+def _is_front(raw: RawFrames | None) -> bool:
+    return raw is not None and not raw.flags & IS_CALL and raw.hop == 0
+
+
+def _add_unpaired(reading: StreamReading, raw: RawFrames, messages: int) -> None:
+    """Add an exchange that says that about this many messages of a connection were not timed."""
+    is_call, time = bool(raw.flags & IS_CALL), raw.time * NS
+    endpoint = endpoint_name(raw.family, raw.port, raw.address if is_call else None)
+    threads, times = (raw.tid, raw.tid), (time, time, time, time)
+    exchange = Exchange(
+        raw.time, is_call, raw.pid, raw.hop, *threads, *times, endpoint, http2.UNPAIRED
+    )
+    reading.exchanges.append(exchange._replace(connection=raw.inode, messages=max(1, messages)))
+    reading.responses += _is_front(raw)
+
+
+def _draw(number: int) -> float:
+    """Return the random draw (0..1) of an ID, as ``sampling_of`` in ``exchanges.h`` does."""
+    return (number * _HASH_FACTOR >> 32) % CERTAIN / CERTAIN
+
+
+def _exchange(
+    connection: _Connection, stream: _Stream, sampling: Sampling, now: float = 0.0
+) -> Exchange | None:
+    """Return a stream that has ended, or that is unanswered ``now``, unless sampling drops it.
+
+    The sampling is that of ``report_exchange`` in ``exchanges.h``.
+    """
+    opening = stream.opening
+    assert opening is not None
+    closing, is_front = stream.closing or opening, _is_front(opening)
+    began = stream.began
+    responded, ended = max(began, stream.responded or now), max(began, stream.ended or now)
+
+    draw = opening.draw / CERTAIN if opening.parent else _draw(stream.id)
+    is_sampled = bool(opening.flags & SAMPLED) if opening.parent else draw < sampling.sampled_share
+    keep = sampling.keep_requests if is_front else sampling.keep_others
+    chance = (ended - began) / keep if ended - began < keep else 1.0
+    involves_call = not is_front or bool(closing.flags & HAS_CALLS)
+    if involves_call:
+        chance = max(chance, sampling.sampled_share)
+    if draw >= chance and not (involves_call and is_sampled):
+        return None
+
+    label, client_seconds = stream.label, min(stream.client_seconds, ended - responded)
+    if stream.is_streaming:
+        label, client_seconds = http2.streaming_label(label), 0.0
+    return Exchange(
+        id=stream.id,
+        is_call=connection.is_call,
+        pid=opening.pid,
+        hop=opening.hop,
+        first_thread=opening.tid,
+        last_thread=closing.tid,
+        began=began,
+        read=max(began, stream.read or ended),
+        responded=responded,
+        ended=ended,
+        endpoint=connection.endpoint,
+        label=label,
+        message_id=stream.message_id,
+        connection=opening.inode,
+        weight=1 / max(chance, 1 / CERTAIN),
+        parent=opening.parent,
+        previous=stream.previous,
+        client_seconds=client_seconds,
+        response_parts=stream.response_parts,
+        response_bytes=stream.response_bytes,
+        status=stream.outcome.status,
+        is_error=stream.outcome.is_error,
+        is_response_complete=stream.is_over,
+        is_sampled=is_sampled,
+        is_abandoned=stream.is_abandoned,
+        is_unanswered=not stream.responded,
+    )

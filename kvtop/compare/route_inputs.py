@@ -1,0 +1,86 @@
+"""Reads the tables of a server's routes, for a whole run and for each block of it."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator
+from dataclasses import replace
+from itertools import pairwise
+from math import inf, nextafter
+
+from kvtop.analysis.requests.functions import FunctionFinder
+from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.table import RouteTable, Row
+from kvtop.compare.blocks import MAX_BLOCKS
+from kvtop.compare.model import RouteBlock, RouteCost, RouteRun
+from kvtop.diagnosis.messages.rows import is_query
+from kvtop.formats.route_table import line_of
+from kvtop.profile.ring import SampleFilter
+from kvtop.state.run_state import RunState
+
+_MAX_ROUTES = 20
+"""Those with the most time. The collector examines the requests of fewer in each second."""
+_MAX_UNATTRIBUTED_SHARE = 0.25
+"""With more, a row could seem to change only because more or less of its time is known."""
+
+
+def read_routes(state: RunState, start: float) -> dict[str, RouteRun]:
+    """Return the routes whose requests were examined since a time, by name."""
+    whole = measure_traffic(state, start, inf)
+    if whole is None:
+        return {}
+    functions = FunctionFinder(state, SampleFilter(start))
+    blocks = list(_blocks(state, start))
+    routes = {}
+    for route in filter(_is_known, whole.routes[:_MAX_ROUTES]):
+        parts = (block.route(route.name) for block in blocks)
+        own = (request for request in whole.requests if request.name == route.name)
+        routes[route.name] = RouteRun(
+            _costs(route, functions.named(route.table)),
+            [_costs(part, part.table) for part in parts if part is not None and _is_known(part)],
+            counts_calls=any(request.calls is not None for request in own),
+        )
+    return routes
+
+
+def _blocks(state: RunState, start: float) -> Iterator[Traffic]:
+    """Cut the run at the ends of intervals, so that ten seconds give enough blocks for a test."""
+    times = sorted(interval.time for interval in state.served.items if interval.time >= start)
+    count = min(len(times), MAX_BLOCKS)
+    starts = [times[index * len(times) // count] for index in range(count)]
+    for first, following in pairwise([*starts, inf]):
+        if traffic := measure_traffic(state, first, nextafter(following, -inf)):
+            yield traffic
+
+
+def _is_known(route: Route) -> bool:
+    table = route.table
+    unattributed = sum(row.times.mean for row in table.rows if row.phase is Phase.UNKNOWN)
+    return route.count > 0 and unattributed < _MAX_UNATTRIBUTED_SHARE * table.total.mean
+
+
+def _costs(route: Route, table: RouteTable) -> RouteBlock:
+    costs: dict[Hashable, RouteCost] = {}
+    for row in table.rows:
+        line = line_of(row, table)
+        function = line.function or next((part.function for part in row.functions), None)
+        cost = RouteCost(
+            line.title,
+            row.phase,
+            row.state,
+            row.times.mean,
+            row.calls or 0.0,
+            function,
+            depth=len(row.hops),
+            is_query=row.phase is Phase.CALLING and is_query(row),
+        )
+        key = _key_across_runs(row) if row.hops else line.key
+        if same := costs.get(key):
+            cost = replace(same, seconds=same.seconds + cost.seconds, calls=same.calls + cost.calls)
+        costs[key] = cost
+    return RouteBlock(route.count, costs)
+
+
+def _key_across_runs(row: Row) -> Hashable:
+    """Leave out servers where calls have names, and ports. Both may differ between two runs."""
+    return row.phase, tuple(hop.request or hop.server.rsplit(":", 1)[0] for hop in row.hops)

@@ -1,0 +1,68 @@
+"""How many calls a program makes: counted in the kernel, or else estimated from TCP packets."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.table import Row
+from kvtop.diagnosis.metrics import ProgramMetrics
+from kvtop.events import KernelState
+
+MIN_CAPPED_SHARE = 0.5
+"""A pool's size shows as the same number of calls in flight in most polls."""
+MIN_CONNECTIONS_PER_CALL = 0.5
+MAX_OVERLAP_OF_SEQUENTIAL_CALLS = 1.3
+"""The time of all calls, relative to the time in which any is in flight."""
+
+
+@dataclass(frozen=True)
+class CallCount:
+    """The calls that a program makes to one server."""
+
+    server: str
+    query: str
+    """Their name or an example; empty if unknown."""
+    calls: float
+    is_per_request: bool
+    """Whether `calls` is per incoming request. For programs without clients it is per second."""
+    is_estimate: bool
+    response_bytes: float = 0.0
+    """Per incoming request; 0 in an estimate."""
+    are_sequential: bool = True
+    connection_limit: int = 0
+    """The number of connections that concurrent calls share; 0 if there is no such limit."""
+    reconnects: bool = False
+    """Whether each call opens a connection. Polls miss many of these, and so count too few."""
+
+
+def counted_calls(row: Row) -> CallCount | None:
+    """Return the calls of a row; None if it has none that were counted."""
+    if row.phase is not Phase.CALLING or row.calls is None:
+        return None
+    last = row.hops[-1]
+    are_sequential = row.call_seconds <= MAX_OVERLAP_OF_SEQUENTIAL_CALLS * row.times.mean
+    return CallCount(
+        last.server, last.request, row.calls, True, False, row.call_bytes, are_sequential
+    )
+
+
+def estimated_calls(program: ProgramMetrics) -> CallCount | None:
+    """Take each packet to a server for a call. Return None if the program waits for no server."""
+    upstream = program.upstream_calls
+    if upstream is None:
+        return None
+    packets = program.outbound_packets
+    # Threads that block on a socket make one call at a time. Only event loops fan out.
+    fans_out = upstream.concurrency > 1 and not program.seconds_in(KernelState.PEER)
+    is_capped = fans_out and upstream.capped_share > MIN_CAPPED_SHARE
+    return CallCount(
+        upstream.server,
+        upstream.query,
+        calls=packets / (program.requests or upstream.seconds),
+        is_per_request=bool(program.requests),
+        is_estimate=True,
+        are_sequential=upstream.waiting_clients >= upstream.concurrency,
+        connection_limit=upstream.concurrency if is_capped else 0,
+        reconnects=program.new_connections > MIN_CONNECTIONS_PER_CALL * packets > 0,
+    )

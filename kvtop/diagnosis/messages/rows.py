@@ -1,0 +1,110 @@
+"""The wording for the rows of a route's table, in findings and in the table itself."""
+
+from __future__ import annotations
+
+import re
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.requests.table import Reason, RouteTable, Row
+from kvtop.diagnosis.messages.phrases import function_location, function_name
+from kvtop.events import STEP_NAMES, Hop, ThreadState
+from kvtop.util.formatting import plural
+
+_AWAITED = {
+    ThreadState.LOCK: "a lock",
+    ThreadState.GIL: "the GIL",
+    ThreadState.CONNECTION: "a pooled connection",
+    ThreadState.QUEUE: "space in a queue",
+    ThreadState.TRANSACTION: "another transaction",
+}
+_DOING: dict[ThreadState, str] = {state: name for state, name in STEP_NAMES.items()}  # noqa: C416
+_QUERY = re.compile(r"\(*(select|insert|update|delete|with|prepared statement)\b", re.IGNORECASE)
+
+
+def row_title(row: Row, table: RouteTable) -> str:
+    """Return what a row is, without its function: a call's name, or a phrase in lower case."""
+    server = row.hops[-1].server if row.hops else ""
+    match row.phase:
+        case Phase.CALLING:
+            return row.hops[-1].request or f"calls to {server}"
+        case Phase.CONNECTING:
+            return f"connecting to {server}"
+        case Phase.SENDING:
+            return f"sending the response in {plural(round(table.writes), 'write')}"
+        case Phase.CLIENT:
+            return "waiting for the client to read"
+        case Phase.WORKING if row.state is ThreadState.IDLE:
+            return "waiting for a timer or event"
+        case Phase.WORKING if row.state is not None:
+            return _DOING[row.state]
+        case Phase.QUEUED:
+            return f"queued in {server}" if server else "waiting for a worker"
+        case Phase.BLOCKED | Phase.AWAITING_TURN:
+            return f"waiting for {_awaited(row)}" + (f" in {server}" if server else "")
+    return Phase.UNKNOWN.value
+
+
+def _awaited(row: Row) -> str:
+    reason = row.main_reason()
+    if reason is not None and row.phase is Phase.AWAITING_TURN:
+        return f"its turn to call {reason.process}"
+    if reason is not None and reason.is_garbage_collection:
+        return "garbage collection"
+    if waits_for_other_session(row):
+        return "a lock"
+    return _AWAITED.get(row.state or ThreadState.THREAD, "another thread")
+
+
+def waits_for_other_session(row: Row) -> bool:
+    """Return whether a query waits for a thread that has its own client, unlike a helper."""
+    reason = row.main_reason()
+    if row.phase is not Phase.BLOCKED or not row.hops or not is_query(row) or reason is None:
+        return False
+    return bool(row.behind) or reason.state in (ThreadState.IDLE, ThreadState.INPUT)
+
+
+def reason_text(reason: Reason, with_location: bool = True) -> str:
+    """Return a phrase that reads well after "it is", such as "sleeping in retry (mail.py:12)"."""
+    if reason.is_garbage_collection:
+        return "collecting garbage"
+    if reason.hops:
+        return f"waiting for {call_text(reason.hops)}"
+    if reason.state is ThreadState.UPSTREAM:
+        return f"waiting for {reason.process}"
+    return work_text(reason, with_location)
+
+
+def work_text(reason: Reason, with_location: bool = True) -> str:
+    """Return what the thread at the end of a reason's calls does."""
+    doing = reason.native.description if reason.native else _DOING[reason.state]
+    if reason.state is ThreadState.IDLE:
+        doing = "idle" if reason.thread_name else "waiting for a timer or event"
+    if reason.function is None or (reason.native is not None and not reason.function.file):
+        return doing
+    return f"{doing} in {place_text(reason.function, with_location)}"
+
+
+def place_text(function: AppFunction, with_location: bool = True) -> str:
+    """Return a function's name, with or without its file and line."""
+    return function_location(function) if with_location else function_name(function)
+
+
+def call_text(hops: tuple[Hop, ...]) -> str:
+    """Return the last of some calls: ``"SELECT ?" in postgres, via gunicorn``."""
+    *via, last = hops
+    route = f", via {' and '.join(hop.server for hop in via)}" if via else ""
+    return (f'"{last.request}" in {last.server}' if last.request else last.server) + route
+
+
+def is_query(row: Row) -> bool:
+    """Return whether a row's calls are SQL queries."""
+    return _QUERY.match(row.hops[-1].request) is not None
+
+
+def count_text(row: Row) -> str:
+    """Return the number of a row's calls per request: "150 queries" or "5 calls"."""
+    count = max(1, round(row.calls or 0))
+    if is_query(row):
+        return plural(count, "query", "queries")
+    return plural(count, "call")

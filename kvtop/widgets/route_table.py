@@ -1,0 +1,188 @@
+"""The pane that shows where the time of one route goes."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from dataclasses import replace
+from typing import ClassVar, NamedTuple
+
+from textual.strip import Strip
+from typing_extensions import override
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.requests.routes import measure_traffic
+from kvtop.analysis.requests.table import RouteTable
+from kvtop.events import REQUEST_TRACER
+from kvtop.formats.route_table import LineCells, ShownTable, TableLine, route_title, shown_table
+from kvtop.formats.routes import RouteRow, errors_text, route_row
+from kvtop.util.formatting import duration_text, plural, rounded_number
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets import tracks
+from kvtop.widgets.requests import function_finder
+from kvtop.widgets.time_labels import time_text
+from kvtop.widgets.toolkit.border import Label, text_label, value_label
+from kvtop.widgets.toolkit.line import clip, fit, width_of
+from kvtop.widgets.toolkit.table import COLUMN_GAP, Cell, Column, LiveTable, Row, widened
+from kvtop.widgets.viewer import RunViewer
+
+_SECONDS_BETWEEN_UPDATES = 2
+"""Naming the functions of a route with many calls takes tenths of a second."""
+_MAX_ROWS = 20
+_MAX_NAME_SHARE = 0.4
+"""Of the frame's width. A query can be longer than the frame, and the latencies need room too."""
+_BAR_WIDTH = 16
+_MIN_WIDTH_FOR_BARS = 110
+
+
+class _Line(NamedTuple):
+    line: TableLine
+    cells: LineCells
+
+
+class RouteTablePane(LiveTable[_Line]):
+    """Shows a route's table for the time window. Its lines move only if the times clearly do."""
+
+    COLLECTORS = (REQUEST_TRACER,)
+    SORTABLE = False
+    DEFAULT_CSS = "RouteTablePane { padding: 0 1; }"
+    COLUMNS: ClassVar[tuple[Column, ...]] = (
+        Column("mean", "", 6),
+        Column("slowest", "", 10),
+        Column("calls", "", 5, rank=1),
+        Column("bar", "", _BAR_WIDTH, rank=3, align_right=False),
+        Column("title", "", 24, align_right=False),
+        Column("location", "", 8, rank=2, align_right=False, clip_middle=True),
+    )
+
+    def __init__(self, viewer: RunViewer, route: str) -> None:
+        super().__init__(viewer.state)
+        self._viewer = viewer
+        self.route = self._heading = route
+        self.table = RouteTable()
+        """With its functions."""
+        self._shown: ShownTable | None = None
+        self._summary: RouteRow | None = None
+        self._title_width = 0
+        self._location = self.COLUMNS[-1]
+        """Neither column ever shrinks, so that both stay in place."""
+
+    @property
+    def function(self) -> AppFunction | None:
+        """The function of the selected line, or else of its largest part."""
+        if self.chosen is None:
+            return None
+        lines = self.chosen.line, *self.chosen.line.parts
+        return next((line.function for line in lines if line.function is not None), None)
+
+    @override
+    def data_revision(self) -> object:
+        state, served = self.state, self.state.served.items
+        period = served[-1].time // _SECONDS_BETWEEN_UPDATES if served else None
+        return period, state.ended, len(state.locations), self._viewer.scope
+
+    @override
+    def update_data(self) -> None:
+        traffic = measure_traffic(self.state, *tracks.shown_time(self._viewer))
+        route = None if traffic is None else traffic.route(self.route)
+        if route is None:
+            self.table, self._shown, self._summary = RouteTable(), None, None
+            self.update_items([])
+            return
+        self._summary = route_row(route)
+        self.table = function_finder(self._viewer).named(route.table)
+        self._heading = route_title(route, self.table)
+        self._shown = shown_table(self.table, _MAX_ROWS, previous=self._shown)
+        lines = [
+            _Line(line, LineCells(*map(safe_text, cells))) for line, cells in self._shown.lines()
+        ]
+        self._title_width = max(self._title_width, *(width_of(each.cells.title) for each in lines))
+        self._location = widened(self._location, (each.cells.location for each in lines))
+        self.update_items(lines)
+
+    @override
+    def columns(self) -> Sequence[Column]:
+        headings = self._shown.headings._asdict() if self._shown else {}
+        mean, slowest, calls, bar, title, location = (
+            replace(column, title=headings.get(column.key, ""))
+            for column in (*self.COLUMNS[:-1], self._location)
+        )
+        numbers = [mean, replace(slowest, width=max(slowest.width, len(slowest.title))), calls]
+        if self.inner_width >= _MIN_WIDTH_FOR_BARS:
+            numbers.append(bar)
+        # The location follows the longest title, and not the far edge of a wide terminal.
+        room = self.inner_width - sum(each.width + COLUMN_GAP for each in (*numbers, location))
+        title_width = max(title.width, min(self._title_width, room))
+        return [*numbers, replace(title, width=title_width), location]
+
+    @property
+    @override
+    def has_titles(self) -> bool:
+        return self._shown is not None
+
+    @override
+    def identity(self, item: _Line) -> Hashable:
+        return item.line.key
+
+    @override
+    def filter_text(self, item: _Line) -> str:
+        return f"{item.cells.title} {item.cells.location}"
+
+    @override
+    def row(self, item: _Line) -> Row:
+        assert self._shown is not None
+        total, is_part = self._shown.total, not item.cells.mean
+        style = "bold" if item.line is total else "dim" if item.line.phase is None else ""
+        row = {key: Cell(text, style) for key, text in item.cells._asdict().items()}
+        row["location"] = Cell(item.cells.location, "dim")
+        if item.line is not total and not is_part and total.times.mean:
+            cells = round(_BAR_WIDTH * item.line.times.mean / total.times.mean)
+            row["bar"] = Cell("━" * cells, "first")
+        return row
+
+    @override
+    def item_lines(self, item: _Line, has_cursor: bool, width: int) -> list[Strip]:
+        """Let a part without a location use that column too."""
+        if item.cells.mean or item.cells.location:
+            return super().item_lines(item, has_cursor, width)
+        text = fit(" " * self.cells_of("title").start + item.cells.title, width)
+        return [self.line_of((text, "cursor" if has_cursor else "dim"))]
+
+    @override
+    def title_label(self) -> Label:
+        name = clip(safe_text(self._heading), int(_MAX_NAME_SHARE * self.outer_size.width))
+        return text_label(name, "title")
+
+    @override
+    def status_labels(self) -> Sequence[Label]:
+        row = self._summary
+        if row is None or row.rate is None:
+            return []
+        labels = [text_label(row.remark, "bad bold")] if row.remark else []
+        if row.count:
+            labels += [
+                text_label(f"{rounded_number(row.rate)} req/s", "bold"),
+                value_label("p50", duration_text(row.p50)),
+                value_label("p99", duration_text(row.p99)),
+                value_label(
+                    "errors", errors_text(row.error_share), "bad" if row.errors else "bold"
+                ),
+            ]
+        return labels
+
+    @override
+    def footer_labels(self) -> Sequence[Label]:
+        window = text_label(time_text(self.state, self._viewer.scope))
+        if self._shown is None:
+            return [window]
+        return [window, text_label(f"{plural(self._shown.observed_requests, 'request')} examined")]
+
+    @override
+    def empty_text(self, width: int) -> list[str]:
+        if self.items:
+            return super().empty_text(width)
+        return ["This route has no requests in this time window"]
+
+    @override
+    def open_selection(self) -> None:
+        if self.function is not None:
+            self._viewer.show_function(self.function.frame)

@@ -1,0 +1,374 @@
+"""The latency of a request is divided among its causes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvtop.analysis.requests.attribution import Attributor
+from kvtop.analysis.requests.stages import Phase, Request, Stage, Work, total_duration
+from kvtop.collectors.requests.protocols.base import MessageKind, RequestLabel
+from kvtop.collectors.requests.records import Exchange
+from kvtop.events import Hop, KernelState, ThreadState
+from kvtop.events.exchanges import MAX_HOPS
+from tests.collectors.requests.synthetic import (
+    DATABASE,
+    DATABASE_ENDPOINT,
+    NAMES,
+    SERVER,
+    WORKER,
+    call,
+    observations_of,
+    request,
+)
+from tests.collectors.scheduler.synthetic import WAITS, raw_slice, running, waiting
+
+REMOTE_QUERY = Hop(DATABASE_ENDPOINT, 0, "SELECT ?")
+
+
+def explained(served: Exchange, slices: Sequence[bytes], others: Sequence[Exchange]) -> Request:
+    [result] = Attributor(observations_of(served, slices, others)).requests()
+    return result
+
+
+def explain(
+    served: Exchange, slices: Sequence[bytes], others: Sequence[Exchange] = ()
+) -> list[Stage]:
+    """Return the stages of a request, without those that come from rounding to nanoseconds."""
+    return [stage for stage in explained(served, slices, others).stages if stage.seconds > 1e-9]
+
+
+def work(stage: Stage) -> Work:
+    assert stage.work is not None
+    return stage.work
+
+
+def seconds_in(stages: Sequence[Stage], state: ThreadState) -> float:
+    return total_duration(stage for stage in stages if work(stage).state is state)
+
+
+def phases(stages: Sequence[Stage]) -> list[tuple[Phase, float]]:
+    return [(stage.phase, round(stage.seconds, 6)) for stage in stages]
+
+
+# Threads
+
+
+def test_the_stages_are_what_the_serving_thread_did() -> None:
+    stages = explain(request(1, 7), [raw_slice(SERVER, (1, 2, 4, 7), KernelState.DISK)])
+
+    assert [work(stage).state for stage in stages] == [
+        ThreadState.RUNNABLE,
+        ThreadState.ON_CPU,
+        ThreadState.DISK,
+    ]
+    assert [stage.seconds for stage in stages] == pytest.approx([1, 2, 3])
+
+
+def test_time_in_which_the_thread_was_not_seen_is_not_attributed() -> None:
+    stages = explain(request(1, 4), [running(SERVER, 3, 4)])
+
+    assert phases(stages) == [(Phase.UNKNOWN, 2), (Phase.WORKING, 1)]
+
+
+def test_queueing_names_the_request_in_front() -> None:
+    slices = [running(SERVER, 1, 4)]
+
+    queued, served = explain(request(2, 4, read=3), slices, [request(1, 3, "GET /report")])
+
+    assert (queued.phase, work(queued).behind, queued.seconds) == (Phase.QUEUED, "GET /report", 1)
+    assert (served.phase, work(served).behind) == (Phase.WORKING, "")
+
+
+@pytest.mark.parametrize(
+    ("others", "phase"),
+    [([], Phase.WORKING), ([request(1, 3, "GET /report")], Phase.QUEUED)],
+    ids=["free", "within another request"],
+)
+def test_a_thread_that_waits_for_a_cpu_is_a_queue_only_if_it_has_another_request(
+    others: list[Exchange], phase: Phase
+) -> None:
+    slices = [raw_slice(SERVER, (2, 3, 4, 4), KernelState.RUNNABLE)]
+
+    first, _ = explain(request(2, 4, read=3), slices, others)
+
+    assert (first.phase, work(first).state) == (phase, ThreadState.RUNNABLE)
+
+
+def test_a_wait_for_a_lock_is_charged_to_the_thread_that_released_it() -> None:
+    slices = [
+        waiting(SERVER, 1, 2, KernelState.FUTEX, WORKER),
+        waiting(WORKER, 1, 2, KernelState.DISK),
+    ]
+
+    [stage] = explain(request(1, 2), slices)
+
+    assert (stage.phase, stage.thread) == (Phase.BLOCKED, SERVER)
+    holder = work(stage)
+    assert (holder.state, holder.thread, holder.thread_name) == (ThreadState.DISK, WORKER, "worker")
+
+
+def test_the_call_of_a_locks_holder_is_not_the_waiting_requests() -> None:
+    on_worker = {"first_thread": WORKER, "last_thread": WORKER}
+    holder = request(0.5, 2.5, "GET /checkout", **on_worker)
+    held_during = call(0.9, 2, "GET /v1/tax", parent=holder.id, **on_worker)
+    slices = [
+        waiting(SERVER, 1, 2, KernelState.FUTEX, WORKER),
+        waiting(WORKER, 0.9, 2, KernelState.PEER),
+    ]
+
+    result = explained(request(1, 2), slices, [holder, held_during])
+
+    stage = result.longest_stage
+    assert (stage.phase, stage.hops, result.calls) == (Phase.BLOCKED, (), ())
+    assert work(stage).behind == "GET /checkout"
+    assert work(stage).hops == (Hop(DATABASE_ENDPOINT, 0, "GET /v1/tax"),)
+
+
+def test_attempts_that_timed_out_are_charged_to_the_final_waker() -> None:
+    attempts = [
+        waiting(SERVER, 1, 2, KernelState.FUTEX),
+        waiting(SERVER, 2, 3, KernelState.FUTEX, WORKER),
+    ]
+
+    stages = explain(request(1, 3), [*attempts, running(WORKER, 1, 3)])
+
+    assert seconds_in(stages, ThreadState.ON_CPU) == pytest.approx(2)
+
+
+def test_a_timed_wait_that_nobody_ends_is_not_a_lock() -> None:
+    [stage] = explain(request(1, 2), [waiting(SERVER, 1, 2, KernelState.FUTEX)])
+
+    assert work(stage).state is ThreadState.IDLE
+
+
+def test_threads_that_wake_each_other_are_followed_only_once() -> None:
+    slices = [
+        waiting(SERVER, 1, 2, KernelState.FUTEX, WORKER),
+        waiting(WORKER, 1, 2, KernelState.FUTEX, SERVER),
+    ]
+
+    [stage] = explain(request(1, 2), slices)
+
+    assert (work(stage).state, work(stage).thread) == (ThreadState.LOCK, WORKER)
+
+
+def test_what_a_mostly_idle_event_loop_does_meanwhile_is_not_charged() -> None:
+    slices = [
+        waiting(SERVER, 1, 2, KernelState.EVENTS),
+        raw_slice(SERVER, (2, 2, 3, 4), KernelState.EVENTS),
+    ]
+
+    [stage] = explain(request(1, 4), slices)
+
+    assert work(stage).state is ThreadState.IDLE
+
+
+def test_many_short_stages_keep_their_totals() -> None:
+    times = ((time, time, time + 1, time + 4) for time in range(1, 401, 4))
+
+    stages = explain(request(1, 401), [raw_slice(SERVER, four, KernelState.DISK) for four in times])
+
+    assert seconds_in(stages, ThreadState.ON_CPU) == pytest.approx(100)
+    assert seconds_in(stages, ThreadState.DISK) == pytest.approx(300)
+
+
+# Thread pools
+
+
+def test_the_work_and_calls_of_a_pools_thread_belong_to_the_request_that_it_was_handed() -> None:
+    query = call(2, 4, first_thread=WORKER, last_thread=WORKER)
+    slices = [
+        waiting(SERVER, 1, 4, KernelState.EVENTS, WORKER),
+        raw_slice(WORKER, (1, 1, 2, 4), KernelState.PEER),
+    ]
+
+    result = explained(request(1, 4), slices, [query])
+
+    assert phases(result.stages) == [(Phase.WORKING, 1), (Phase.CALLING, 2)]
+    assert {stage.thread for stage in result.stages} == {WORKER}
+    assert [each.hops for each in result.calls or ()] == [(REMOTE_QUERY,)]
+
+
+def test_a_pools_previous_job_is_queueing_if_the_event_loop_answers() -> None:
+    slices = [
+        waiting(SERVER, 1, 3, KernelState.EVENTS, WORKER),
+        raw_slice(SERVER, (3, 3, 3.001, 4), KernelState.EVENTS, WORKER),
+        running(WORKER, 0.5, 4),
+    ]
+
+    stages = explain(request(1, 4), slices, [request(0.5, 3.001, "GET /report")])
+
+    assert phases(stages) == [(Phase.QUEUED, 2), (Phase.WORKING, 1)]
+
+
+def test_a_pools_previous_job_is_queueing_if_its_thread_answers() -> None:
+    ahead = request(0.5, 3, "GET /report", last_thread=WORKER)
+
+    stages = explain(request(1, 4, last_thread=WORKER), [running(WORKER, 0.5, 4)], [ahead])
+
+    assert phases(stages) == [(Phase.QUEUED, 2), (Phase.WORKING, 1)]
+    assert work(stages[0]).behind == "GET /report"
+
+
+def test_jobs_that_follow_each_other_on_two_threads_of_a_pool_are_both_the_requests() -> None:
+    other = WORKER + 1
+    slices = [
+        waiting(SERVER, 1, 2, KernelState.EVENTS, WORKER),
+        running(SERVER, 2, 2.1),
+        waiting(SERVER, 2.1, 4, KernelState.EVENTS, other),
+        running(WORKER, 1, 2),
+        waiting(other, 0, 2.1, KernelState.FUTEX, SERVER),
+        running(other, 2.1, 4),
+    ]
+
+    stages = explain(request(1, 4), slices)
+
+    assert [stage.thread for stage in stages] == [WORKER, SERVER, other]
+    assert seconds_in(stages, ThreadState.ON_CPU) == pytest.approx(3)
+
+
+# Calls
+
+
+@pytest.mark.parametrize(
+    "wait", [KernelState.PEER, KernelState.EVENTS], ids=["blocking", "event loop"]
+)
+def test_a_call_to_a_local_server_is_explained_by_that_server(wait: KernelState) -> None:
+    served = request(1, 4.001)
+    query = call(1, 4, message_id=7, parent=served.id)
+    exchanges = [query, request(2, 4, pid=DATABASE, hop=1, message_id=7)]
+    slices = [waiting(SERVER, 1, 4, wait), running(DATABASE, 2, 4)]
+
+    *stages, _ = explain(served, slices, exchanges)
+
+    assert [work(stage).state for stage in stages] == [ThreadState.UPSTREAM, ThreadState.ON_CPU]
+    assert {stage.hops for stage in stages} == {(Hop("postgres", DATABASE, "SELECT ?"),)}
+
+
+def test_a_call_to_another_machine_is_named_by_its_address() -> None:
+    [stage] = explain(request(1, 2), [waiting(SERVER, 1, 2, KernelState.PEER)], [call(1, 2)])
+
+    assert (work(stage).state, stage.hops) == (ThreadState.UPSTREAM, (REMOTE_QUERY,))
+
+
+def test_a_server_that_calls_itself_is_followed_for_a_limited_number_of_hops() -> None:
+    exchanges = [call(1, 2, message_id=7), request(1, 2, hop=1, message_id=7)]
+
+    [stage] = explain(request(1, 2), [waiting(SERVER, 1, 2, KernelState.PEER)], exchanges)
+
+    assert len(stage.hops) == MAX_HOPS + 1
+
+
+def test_a_call_that_had_to_wait_for_that_of_another_request_awaits_its_turn() -> None:
+    served, other = request(2, 4), request(1.9, 3.0001, "GET /report")
+    ahead = call(2.1, 3, "SELECT slow", parent=other.id)
+    own = call(3.0002, 4, parent=served.id, previous=ahead.id)
+
+    result = explained(served, [waiting(SERVER, 1, 10, KernelState.EVENTS)], [other, ahead, own])
+
+    turn, *_, calling = result.stages
+    assert phases([turn, calling]) == [(Phase.AWAITING_TURN, 1), (Phase.CALLING, 0.9998)]
+    assert work(turn).behind == "GET /report"
+    assert [each.hops for each in result.calls or ()] == [(REMOTE_QUERY,)]
+
+
+def test_connecting_and_logging_in_are_not_counted_as_calls() -> None:
+    served = request(1, 5)
+    handshake = RequestLabel(MessageKind.HANDSHAKE, "connect")
+    login = call(2, 3, label=handshake, connecting=1, connected=2, parent=served.id)
+    slices = [waiting(SERVER, 1, 5, KernelState.PEER)]
+
+    result = explained(served, slices, [login, call(3, 5, parent=served.id)])
+
+    assert phases(result.stages) == [(Phase.CONNECTING, 2), (Phase.CALLING, 2)]
+    assert [each.hops for each in result.calls or ()] == [(REMOTE_QUERY,)]
+
+
+@pytest.mark.parametrize(
+    ("calls", "cpu_seconds", "is_charged"),
+    [(3, 0.0029, True), (2, 0.0029, False), (3, 0.0031, False)],
+)
+def test_brief_cpu_time_between_repeated_calls_is_theirs(
+    calls: int, cpu_seconds: float, is_charged: bool
+) -> None:
+    served = request(1, 1 + calls)
+    seconds = range(1, 1 + calls)
+    slices = [raw_slice(SERVER, (s, s, s + cpu_seconds, s + 1), KernelState.PEER) for s in seconds]
+    queries = [call(second + cpu_seconds, second + 1, parent=served.id) for second in seconds]
+
+    stages = explain(served, slices, queries)
+
+    between = total_duration(stage for stage in stages if stage.phase is Phase.BETWEEN_CALLS)
+    assert between == pytest.approx((calls - 1) * cpu_seconds if is_charged else 0)
+
+
+def test_a_pipelined_call_counts_with_all_of_its_commands() -> None:
+    served = request(1, 2)
+
+    result = explained(served, [], [call(1, 2, parent=served.id, messages=3)])
+
+    assert [each.messages for each in result.calls or ()] == [3]
+
+
+def test_calls_are_not_counted_if_the_short_ones_were_left_out() -> None:
+    served = request(1, 2, is_sampled=False)
+
+    result = explained(served, [], [call(1, 2, parent=served.id, is_sampled=False)])
+
+    assert result.calls is None
+
+
+# Responses
+
+
+@pytest.mark.parametrize(("client_seconds", "phase"), [(0.0, Phase.SENDING), (2.5, Phase.CLIENT)])
+def test_the_time_after_the_first_byte_is_the_clients_if_that_does_not_read(
+    client_seconds: float, phase: Phase
+) -> None:
+    served = request(1, 5, responded=2, client_seconds=client_seconds)
+
+    stages = explain(served, [raw_slice(SERVER, (1, 1, 2, 5), KernelState.EVENTS)])
+
+    assert phases(stages) == [(Phase.WORKING, 1), (phase, 3)]
+
+
+THREADS = st.sampled_from(list(NAMES))
+TIMES = st.integers(1, 9)
+WAITING = st.builds(waiting, THREADS, TIMES, TIMES, st.sampled_from(list(WAITS)), THREADS)
+EXCHANGES = st.builds(
+    request,
+    st.integers(1, 5),
+    st.integers(5, 9),
+    read=TIMES,
+    pid=THREADS,
+    last_thread=THREADS,
+    hop=st.integers(0, 1),
+    is_call=st.booleans(),
+    is_unanswered=st.booleans(),
+)
+
+
+@given(st.lists(WAITING, max_size=8), st.lists(EXCHANGES, max_size=8), THREADS)
+def test_stages_cover_the_request_whatever_the_records_say(
+    slices: list[bytes], exchanges: list[Exchange], last_thread: int
+) -> None:
+    stages = explain(request(2, 8, read=3, last_thread=last_thread), slices, exchanges)
+
+    assert (stages[0].began, stages[-1].ended) == pytest.approx((2, 8))
+    assert all(earlier.ended == pytest.approx(later.began) for earlier, later in pairwise(stages))
+
+
+def test_a_proxys_call_belongs_to_the_request_that_gets_its_response() -> None:
+    waiting_longer = request(0.5, 9, "GET /a")
+    passed_on = call(3, 4, "GET /a", parent=waiting_longer.id)
+    served = request(1, 4.001, "GET /a", previous=passed_on.id)
+    slices = [waiting(SERVER, 1, 4, KernelState.EVENTS), running(SERVER, 4, 4.001)]
+
+    result = explained(served, slices, [waiting_longer, passed_on])
+
+    assert [each.hops[-1].request for each in result.calls or ()] == ["GET /a"]

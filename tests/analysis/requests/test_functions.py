@@ -1,0 +1,80 @@
+"""The rows of a table get their functions from the samples of exactly their stages."""
+
+from __future__ import annotations
+
+from math import inf
+
+import pytest
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.requests.functions import FunctionFinder
+from kvtop.analysis.requests.routes import measure_traffic
+from kvtop.analysis.requests.table import RouteTable
+from kvtop.events import Hop, KernelState
+from kvtop.profile.ring import SampleFilter
+from tests.diagnosis.scenario import Scenario
+from tests.diagnosis.served import serve
+from tests.diagnosis.stacks import FLASK, SOCKET_READ, app
+from tests.factories.observed import OTHER_THREAD, Calling, Doing, WaitingFor
+
+QUERY, TAX = Hop("10.0.0.5:5432", 0, "SELECT ?"), Hop("10.0.0.6:80", 0, "GET /v1/tax")
+
+
+def named_table(scenario: Scenario) -> RouteTable:
+    traffic = measure_traffic(scenario.state, 0.0, inf)
+    assert traffic is not None
+    return FunctionFinder(scenario.state, SampleFilter()).named(traffic.routes[0].table)
+
+
+def place(function: AppFunction | None) -> tuple[str, int] | None:
+    return None if function is None else (function.symbol, function.line)
+
+
+def with_two_calls() -> Scenario:
+    """Each request queries for 0.3 s and then calls for 0.1 s."""
+    scenario = serve(Scenario(), Calling(QUERY, seconds=0.3), Calling(TAX, seconds=0.1))
+    scenario.waits(0.29, KernelState.PEER, FLASK, app("checkout", 3), app("load", 12), SOCKET_READ)
+    return scenario.waits(
+        0.1, KernelState.PEER, FLASK, app("checkout", 4), app("add_tax", 20), SOCKET_READ
+    )
+
+
+def test_each_call_has_its_own_calling_line() -> None:
+    rows = named_table(with_two_calls()).rows
+
+    assert [place(row.function) for row in rows] == [("load", 12), ("add_tax", 20)]
+
+
+def test_the_handler_is_where_the_framework_enters_the_application() -> None:
+    handler = named_table(with_two_calls()).handler
+
+    assert handler is not None and handler.symbol == "checkout"
+
+
+def test_a_wait_and_its_holders_work_have_their_own_functions() -> None:
+    scenario = serve(Scenario(), WaitingFor("worker", Doing(KernelState.SLEEP, 0.3)))
+    scenario.waits(0.29, KernelState.FUTEX, app("sell", 4))
+    scenario.waits(0.29, KernelState.SLEEP, app("refresh", 8), tid=OTHER_THREAD)
+
+    [row] = named_table(scenario).rows
+
+    assert (place(row.function), place(row.reasons[0].function)) == (("sell", 4), ("refresh", 8))
+
+
+def test_cpu_time_is_divided_among_functions() -> None:
+    scenario = serve(Scenario(), Doing(KernelState.RUNNING, 1.0))
+    scenario.wall_samples(300, app("render", 4)).wall_samples(100, app("parse", 9))
+
+    [row] = named_table(scenario).rows
+
+    shares = {part.function.symbol: part.times.mean / row.times.mean for part in row.functions}
+    assert shares == pytest.approx({"render": 0.75, "parse": 0.25}, abs=0.01)
+
+
+@pytest.mark.parametrize(("count", "expected"), [(10, ("render", 4)), (9, None)])
+def test_a_few_samples_name_no_function(count: int, expected: tuple[str, int] | None) -> None:
+    scenario = serve(Scenario(seconds=count), Doing(KernelState.RUNNING, 0.5))
+
+    [row] = named_table(scenario.waits(0.25, KernelState.RUNNING, app("render", 4))).rows
+
+    assert place(row.function) == expected

@@ -1,0 +1,125 @@
+"""The screen of one route, and the screens that it opens."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from kvtop.app.screens.function import FunctionScreen
+from kvtop.state.run_state import RunState
+from tests.app.run import Run
+from tests.factories.server import ITEMS, LONG_POLL, ORDERS, served, server_state
+from tests.factories.shop import QUERY, Shop
+
+
+@asynccontextmanager
+async def opened(
+    directory: Path, state: RunState, *keys: str, size: tuple[int, int] = (120, 40)
+) -> AsyncIterator[Run]:
+    """Press some keys in the Requests pane, and then enter."""
+    run = Run(directory, "--attach", "1", state=state)
+    async with run.app.run_test(size=size) as run.pilot:
+        await run.text()
+        await run.press("tab", *keys, "enter")
+        yield run
+
+
+@pytest.mark.parametrize("size", [(80, 24), (120, 40), (200, 50)], ids=str)
+async def test_enter_shows_the_table_of_a_route(tmp_path: Path, size: tuple[int, int]) -> None:
+    async with opened(tmp_path, Shop(errors_per_second=1).state(), size=size) as run:
+        text = await run.text()
+
+    assert re.search(r"GET /books ─+ 4 req/s  p50 \d+ ms  p99 \d+ ms  errors 25%", text)
+    assert re.search(rf"149 ms +149 ms +15 [ ━]+db:5432: {re.escape(QUERY)} +books.py:9 ", text)
+    assert re.search(r"50 ms +50 ms [ ━]+on CPU in render +books.py:21", text)
+    assert re.search(r"199 ms +199 ms +15 +total", text)
+    assert re.search(r"enter source  esc back  f its flamegraph .* r its slowest requests", text)
+
+
+async def test_a_long_query_leaves_room_for_its_location(tmp_path: Path) -> None:
+    state = Shop(query="SELECT " + "column, " * 20).state()
+    async with opened(tmp_path, state, size=(80, 24)) as run:
+        assert re.search(r"SELECT column.*… +books.py:9", await run.text())
+
+
+async def test_control_characters_in_a_query_are_escaped(tmp_path: Path) -> None:
+    async with opened(tmp_path, Shop(query="GET \x1b[2J").state()) as run:
+        assert r"db:5432: GET \x1b[2J" in await run.text()
+
+
+async def test_the_finding_about_the_route_is_above_its_table(tmp_path: Path) -> None:
+    async with opened(tmp_path, server_state()) as run:
+        assert f"▲ {ORDERS.name} takes" in await run.text()
+
+
+async def test_the_finding_about_another_route_is_not_shown(tmp_path: Path) -> None:
+    async with opened(tmp_path, server_state(), "down") as run:
+        text = await run.text()
+
+    assert "not attributed" in text and "▲" not in text
+
+
+async def test_a_long_poll_has_no_table(tmp_path: Path) -> None:
+    async with opened(tmp_path, server_state([ITEMS, LONG_POLL]), "down") as run:
+        assert run.app.top is run.app.dashboard
+
+
+async def test_the_table_follows_new_requests(tmp_path: Path) -> None:
+    state = Shop().state()
+    async with opened(tmp_path, state) as run:
+        for event in Shop(queries=40, seconds=40).events(state.table, state.newest):
+            state.apply(event)
+
+        assert re.search(r"450 ms +450 ms +40 +total", await run.text())
+
+
+async def test_the_screen_says_when_the_requests_have_stopped(tmp_path: Path) -> None:
+    state = server_state()
+    async with opened(tmp_path, state) as run:
+        for event in served([], start=state.newest):
+            state.apply(event)
+
+        assert "This route has no requests in this time window" in await run.text()
+        assert "This route has no requests in this time window" in await run.press("f")
+
+
+async def test_enter_opens_the_function_of_the_selected_row(tmp_path: Path) -> None:
+    async with opened(tmp_path, Shop().state()) as run:
+        await run.press("down", "enter")
+
+        assert isinstance(run.app.top, FunctionScreen)
+        assert run.app.top.frame.symbol == "render"
+
+
+async def test_the_flamegraph_divides_the_mean_latency_among_functions(tmp_path: Path) -> None:
+    async with opened(tmp_path, Shop().state()) as run:
+        text = await run.press("f")
+
+    assert "Flamegraph · GET /books" in text
+    assert re.search(r"75.0% +75.0% .*describe", text) and re.search(r"25.0% .*render", text)
+
+
+async def test_s_saves_the_flamegraph_of_the_route(tmp_path: Path) -> None:
+    async with opened(tmp_path, Shop().state()) as run:
+        await run.press("f", "s")
+
+    (path,) = run.app.saved_paths
+    assert "one request to GET /books" in path.read_text() and "describe" in path.read_text()
+
+
+async def test_r_shows_a_waterfall_with_functions(tmp_path: Path) -> None:
+    async with opened(tmp_path, Shop().state()) as run:
+        text = await run.press("r")
+
+    assert "from describe (books.py:9)" in text and "in render (books.py:21)" in text
+
+
+async def test_r_leaves_out_the_requests_of_other_routes(tmp_path: Path) -> None:
+    async with opened(tmp_path, server_state(), "down") as run:
+        text = await run.press("r")
+
+    assert "Slowest requests" in text and ORDERS.name not in text

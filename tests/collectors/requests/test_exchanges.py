@@ -1,0 +1,285 @@
+"""The BPF program finds the end of each request, and the request that each call is for."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from math import inf
+from pathlib import Path
+
+import pytest
+
+from kvtop.analysis.requests.routes import measure_traffic
+from kvtop.collectors.requests.records import Exchange
+from kvtop.collectors.requests.responses import MIN_PAUSE_SECONDS
+from kvtop.collectors.requests.route_stats import MIN_UNANSWERED_SECONDS
+from tests.collectors.helpers import processes, read_line
+from tests.collectors.requests.live import (
+    Server,
+    analyze,
+    counts,
+    finish,
+    get,
+    serving,
+    tracing,
+    with_both_hooks,
+)
+from tests.collectors.requests.protocols.wire import mysql, mysql_query, postgres_query
+from tests.collectors.requests.server import RESPONSE
+from tests.diagnosis.scenario import Scenario
+from tests.environment import needs_bpf
+
+pytestmark = [pytest.mark.e2e, needs_bpf]
+CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+CHUNK = b"3e8\r\n" + b"a" * 1000 + b"\r\n"
+HERE = Path(__file__).parent
+CALLERS = sys.executable, "-IS", str(HERE / "callers.py")
+
+
+@with_both_hooks
+def test_a_response_lasts_until_its_last_byte_and_is_reported_once(use_socket_hooks: bool) -> None:
+    with serving() as server, tracing(server, use_socket_hooks) as tracer:
+        client = server.connect()
+        with client:
+            client.sendall(get("/script"))
+            server.write(CHUNKED)
+            server.write(CHUNK)
+            time.sleep(MIN_PAUSE_SECONDS)
+            assert tracer.read().exchanges == []
+
+            before_last_chunk = time.monotonic()
+            server.write(b"0\r\n")
+            server.write(b"\r\n")
+            [request] = tracer.read().exchanges
+            server.proceed()
+            finish(client)
+
+        assert tracer.read().exchanges == []
+    assert request.responded < before_last_chunk < request.ended
+    assert (request.response_parts, request.status, request.is_response_complete) == (
+        4,
+        "200",
+        True,
+    )
+
+
+def test_a_stream_of_events_ends_at_its_first_byte() -> None:
+    with serving() as server, tracing(server) as tracer, server.connect() as client:
+        client.sendall(get("/script"))
+        server.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
+        server.write(b"data: a\n\n")
+
+        [request] = tracer.read().exchanges
+
+    assert request.ended == request.responded
+
+
+def test_a_server_error_is_counted() -> None:
+    with serving() as server, tracing(server) as tracer, server.connect() as client:
+        client.sendall(get("/script"))
+        server.write(b"HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n")
+
+        [route] = analyze(tracer).stats.routes
+
+    assert (route.count, route.errors) == (1, 1)
+
+
+@with_both_hooks
+def test_a_clients_pause_within_its_request_is_not_latency(use_socket_hooks: bool) -> None:
+    with serving() as server, tracing(server, use_socket_hooks) as tracer:
+        with server.connect() as client:
+            client.sendall(b"GET /checkout HTTP/1.0\r\n")
+            read_line(server.process)
+            time.sleep(MIN_UNANSWERED_SECONDS)
+            assert analyze(tracer).stats.routes == ()
+
+            before_last_part = time.monotonic()
+            client.sendall(b"\r\n")
+            finish(client)
+
+        [request] = tracer.read().exchanges
+
+    assert request.name == "GET /checkout"
+    assert request.began > before_last_part
+
+
+def test_a_client_that_leaves_within_its_request_has_not_abandoned_one() -> None:
+    with serving() as server, tracing(server) as tracer, server.connect() as client:
+        client.sendall(b"GET /checkout HTTP/1.0\r\n")
+        time.sleep(MIN_UNANSWERED_SECONDS)
+        finish(client)
+
+        assert analyze(tracer).stats.routes == ()
+
+
+def test_a_query_sent_to_a_web_server_does_not_become_a_route() -> None:
+    with serving() as server, tracing(server) as tracer:
+        server.exchange(postgres_query("SELECT call_this_number FROM now"))
+
+        [route] = analyze(tracer).stats.routes
+
+    assert route.name == f"port {server.address[1]}"
+
+
+def test_a_query_does_not_begin_when_the_previous_statement_is_closed() -> None:
+    code = (
+        "import socket, sys; print(0, flush=True); input()\n"
+        "client = socket.create_connection(('127.0.0.1', int(sys.argv[1])))\n"
+        "while True: client.sendall(eval(input())); print(flush=True)"
+    )
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        processes([sys.executable, "-c", code, str(listener.getsockname()[1])]) as (process,),
+        tracing(client := Server(process, socket.AF_INET)) as tracer,
+    ):
+        client.proceed()
+        client.write(mysql(b"\x19" + bytes(4)))
+        closed = time.monotonic()
+        client.write(mysql_query("SELECT a"))
+
+        [query] = tracer.read().unanswered
+
+    assert query.name == "SELECT a"
+    assert query.began > closed
+
+
+# Calls
+
+
+@contextmanager
+def calling(*command: str) -> Iterator[Server]:
+    with processes([*CALLERS, "upstream"]) as (upstream,):
+        port = Server(upstream, socket.AF_INET).address[1]
+        with processes([*command, str(port)]) as (front,):
+            yield Server(front, socket.AF_INET)
+
+
+def fetch(server: Server, path: str, requests: int) -> None:
+    with server.connect(is_accepted=False) as client:
+        for _ in range(requests):
+            client.sendall(get(path))
+            assert client.recv(len(RESPONSE), socket.MSG_WAITALL) == RESPONSE
+        finish(client)
+
+
+def request_calls(server: Server, calls: int, requests: int = 1) -> None:
+    fetch(server, f"/calls/{calls}", requests)
+
+
+def calls_of_sampled_requests(exchanges: Sequence[Exchange]) -> Counter[tuple[str, ...]]:
+    """Return how many requests made each sequence of calls."""
+    calls = defaultdict[int, list[str]](list)
+    for exchange in exchanges:
+        calls[exchange.parent].append(exchange.name)
+    requests = (each for each in exchanges if each.is_sampled and not each.is_call)
+    return Counter(tuple(calls[request.id]) for request in requests)
+
+
+TWO_CALLS, FIVE_CALLS = ("GET /for/c",) * 2, ("GET /for/f",) * 5
+
+
+def calls_of_concurrent_requests(
+    command: Sequence[str], use_socket_hooks: bool | None = None
+) -> Counter[tuple[str, ...]]:
+    with calling(*command) as server, tracing(server, use_socket_hooks) as tracer:
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda calls: request_calls(server, calls, requests=20), (2, 5)))
+        return calls_of_sampled_requests(tracer.read(is_last=True).exchanges)
+
+
+@with_both_hooks
+def test_each_call_of_a_thread_belongs_to_its_request(use_socket_hooks: bool) -> None:
+    calls = calls_of_concurrent_requests([*CALLERS, "threads"], use_socket_hooks)
+
+    assert calls == {TWO_CALLS: 20, FIVE_CALLS: 20}
+
+
+@pytest.mark.skipif(not shutil.which("go"), reason="needs Go")
+def test_each_call_of_a_goroutine_belongs_to_its_request(tmp_path: Path) -> None:
+    subprocess.run(["go", "build", "-o", tmp_path / "callers", HERE / "callers.go"], check=True)
+
+    calls = calls_of_concurrent_requests([str(tmp_path / "callers")])
+
+    assert calls == {TWO_CALLS: 20, FIVE_CALLS: 20}
+
+
+@with_both_hooks
+def test_each_call_of_an_event_loop_belongs_to_its_request(use_socket_hooks: bool) -> None:
+    """The loop reads the responses to two calls before it acts on the first."""
+    with ExitStack() as stack:
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        [loop] = stack.enter_context(processes([*CALLERS, "loop", str(listener.getsockname()[1])]))
+        server = Server(loop, socket.AF_INET)
+        tracer = stack.enter_context(tracing(server, use_socket_hooks))
+        clients, upstreams = [], []
+        for calls in (2, 5):
+            clients.append(stack.enter_context(server.connect(is_accepted=False)))
+            clients[-1].sendall(get(f"/calls/{calls}"))
+            upstreams.append(stack.enter_context(listener.accept()[0]))
+        while upstreams := [upstream for upstream in upstreams if upstream.recv(4096)]:
+            loop.send_signal(signal.SIGSTOP)
+            os.waitpid(loop.pid, os.WUNTRACED)
+            for upstream in upstreams:
+                upstream.sendall(RESPONSE)
+            loop.send_signal(signal.SIGCONT)
+        for client in clients:
+            finish(client)
+
+        exchanges = tracer.read().exchanges
+
+    assert calls_of_sampled_requests(exchanges) == {TWO_CALLS: 1, FIVE_CALLS: 1}
+
+
+@with_both_hooks
+def test_only_the_first_call_on_a_connection_has_connected(use_socket_hooks: bool) -> None:
+    with calling(*CALLERS, "threads") as server, tracing(server, use_socket_hooks) as tracer:
+        request_calls(server, 2)
+
+        request, first, second = sorted(tracer.read().exchanges)
+
+    assert request.read < first.connecting < first.connected < first.began
+    assert (second.connecting, second.connected) == (0, 0)
+    assert (first.previous, second.previous, request.previous) == (0, first.id, second.id)
+
+
+@pytest.mark.gate
+def test_repeated_calls_are_counted_exactly_beside_a_fast_route() -> None:
+    with calling(*CALLERS, "threads") as server, tracing(server) as tracer:
+        with ThreadPoolExecutor() as pool:
+            fast = pool.submit(fetch, server, "/health", requests=200)
+            request_calls(server, 25, requests=4)
+            fast.result()
+        result = analyze(tracer)
+
+    assert result.observations is not None
+    state = Scenario(seconds=0).event(result.observations).event(result.stats).state
+    traffic = measure_traffic(state, -inf, inf)
+    assert traffic is not None
+    assert counts(result) == {"GET /calls/{id}": 4, "GET /health": 200}
+    route = traffic.route("GET /calls/{id}")
+    assert route is not None
+    calls = {row.hops[-1].request: row.calls for row in route.table.rows if row.calls}
+    assert calls == {"GET /for/z": pytest.approx(25)}
+
+
+def test_a_sampled_request_is_reported_with_all_of_its_calls() -> None:
+    with calling(*CALLERS, "threads") as server, tracing(server) as tracer:
+        tracer.settings.keep_requests = tracer.settings.keep_others = 1000.0
+        tracer.settings.sampled_share = 0.5
+        tracer.apply_settings()
+        request_calls(server, 5, requests=60)
+
+        reading = tracer.read()
+
+    [(calls, requests)] = calls_of_sampled_requests(reading.exchanges).items()
+    assert calls == FIVE_CALLS
+    assert requests < reading.responses == 60

@@ -1,0 +1,66 @@
+"""Segments that vary become variables, and real routes stay apart."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import product
+
+import pytest
+
+from kvtop.collectors.requests.path_templates import (
+    MAX_SIBLINGS,
+    MIN_MEMBERS_OF_COLLECTION,
+    MIN_REQUESTS_OF_ROUTE,
+    PathTemplates,
+)
+from kvtop.collectors.requests.protocols.paths import route_label
+from tests.collectors.requests.synthetic import request
+
+WORDS = ["".join(letters) for letters in product("klmn", "aeiou", "lmnrt")]
+NAMES = WORDS[:MIN_MEMBERS_OF_COLLECTION]
+
+
+def routes(templates: PathTemplates, paths: Iterable[str], status: str = "200") -> set[str]:
+    labels = (route_label(b"GET", path.encode()) for path in paths)
+    exchanges = templates.apply([request(1, 2, label=label, status=status) for label in labels])
+    return {exchange.name.removeprefix("GET ") for exchange in exchanges}
+
+
+@pytest.mark.parametrize("template", ["/users/{id}", "/v1/users/{id}/orders"])
+def test_the_members_of_a_collection_become_a_variable(template: str) -> None:
+    assert routes(PathTemplates(), (template.format(id=name) for name in NAMES)) == {template}
+
+
+def test_a_few_words_after_a_plural_stay_apart() -> None:
+    paths = {f"/reports/{word}" for word in NAMES[1:]}
+
+    assert routes(PathTemplates(), paths) == paths
+
+
+def test_a_variable_also_hides_later_names_but_not_actions() -> None:
+    templates = PathTemplates()
+    routes(templates, (f"/users/{name}" for name in NAMES))
+
+    assert routes(templates, ["/users/alice", "/users/me"], "404") == {"/users/{id}", "/users/me"}
+
+
+@pytest.mark.parametrize("prefix", ["", "/api", "/v1", "/settings"])
+def test_the_routes_of_a_large_application_stay_apart(prefix: str) -> None:
+    paths = {f"{prefix}/{word}" for word in WORDS[:MAX_SIBLINGS]}
+
+    assert routes(PathTemplates(), paths) == paths
+
+
+def test_a_flood_of_accepted_paths_does_not_merge_the_routes_in_use() -> None:
+    templates = PathTemplates()
+    routes(templates, ["/books"] * MIN_REQUESTS_OF_ROUTE)
+
+    assert routes(templates, (f"/{word}" for word in [*WORDS, "books"])) == {"/books", "/{id}"}
+
+
+@pytest.mark.parametrize("status", ["404", "401", "301", ""])
+def test_nothing_is_learned_from_paths_that_the_server_does_not_accept(status: str) -> None:
+    templates = PathTemplates()
+    routes(templates, (f"/reports/{word}" for word in WORDS), status)
+
+    assert routes(templates, ["/reports/daily"]) == {"/reports/daily"}

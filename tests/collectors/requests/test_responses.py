@@ -1,0 +1,33 @@
+"""An exchange that the kernel reports several times is passed on once, when it is over."""
+
+from __future__ import annotations
+
+from kvtop.collectors.requests.responses import MIN_PAUSE_SECONDS, Responses
+from tests.collectors.requests.synthetic import request
+
+OPEN = request(1, 2, is_open=True)
+INCOMPLETE = OPEN._replace(is_response_complete=False)
+
+
+def test_a_complete_response_is_passed_on_at_once_and_only_once() -> None:
+    responses, complete = Responses(), OPEN._replace(is_response_complete=True)
+
+    assert responses.settle([complete], 2, is_last=False) == [complete]
+    assert responses.settle([complete._replace(is_open=False)], 3, is_last=False) == []
+
+
+def test_a_response_of_an_unknown_protocol_is_over_after_a_pause() -> None:
+    responses = Responses()
+
+    assert responses.settle([OPEN], 2, is_last=False) == []
+    assert responses.settle([], 2 + MIN_PAUSE_SECONDS, is_last=False) == [OPEN]
+
+
+def test_an_incomplete_response_is_not_cut_short_when_tracing_pauses() -> None:
+    assert Responses().settle([INCOMPLETE], 3, is_last=True) == []
+
+
+def test_an_endless_response_of_an_unknown_protocol_ends_at_its_first_byte() -> None:
+    [stream] = Responses().settle([OPEN._replace(ended=60)], 60, is_last=False)
+
+    assert stream.ended == OPEN.responded
