@@ -2,10 +2,10 @@
 # Installs the Debian packages that are needed to record the corpus. Replaying it needs none.
 set -eu
 packages="
-    apache2-bin curl default-jdk-headless esbuild g++ golang-go haproxy iproute2 libhikaricp-java
-    libnginx-mod-http-echo libpostgresql-jdbc-java make mariadb-server nginx nodejs openssl php-cli
-    php-fpm php-mysql php-twig postgresql puma python3-venv redis-server ruby-sinatra
-    tomcat10-common
+    apache2-bin curl default-jdk-headless esbuild g++ golang-github-gomodule-redigo-dev golang-go
+    haproxy iproute2 libhikaricp-java libnginx-mod-http-echo libpostgresql-jdbc-java make
+    mariadb-server nginx nodejs openssl php-cli php-fpm php-mysql php-twig postgresql procps puma
+    python3-venv redis-server ruby-sinatra tomcat10-common
 "
 # Some builds of nodejs include npm, and conflict with its package.
 [ -x /usr/bin/npm ] || packages="$packages npm"
