@@ -130,8 +130,12 @@ class Attributor:
         worker = calls[0].first_thread if calls else request.last_thread
         if worker != request.first_thread:
             first_action = min(calls[0].began if calls else request.responded, ended)
-            taken = self._previous_response(request, worker, read, first_action)
-            yield from self._queued(path, worker, read, taken)
+            taken = self._seen.last_job(worker, request.first_thread, read, first_action)
+            if taken is not None:
+                yield from self._serving(path, request.first_thread, read, taken)
+            else:
+                taken = self._previous_response(request, worker, read, first_action)
+                yield from self._queued(path, worker, read, taken)
             read = taken
         yield from self._with_calls(path, calls, request.last_thread, read, ended)
 

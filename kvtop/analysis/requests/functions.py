@@ -26,7 +26,7 @@ from kvtop.analysis.wall_time.slices import (
     seconds_by,
     total_seconds,
 )
-from kvtop.events import ON_CPU, WALL_CLOCK, ThreadState, is_cpu_time
+from kvtop.events import ON_CPU, WALL_CLOCK, Hop, OnSocket, ThreadState, is_cpu_time
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_package_code
 from kvtop.profile.frames import Frame
 from kvtop.profile.model import Profile
@@ -246,11 +246,20 @@ class FunctionFinder:
         stacks = self._wall_clock.during(_own_periods(row.telling_stages), counts_rounds=True)
         threads = {stage.thread for stage in row.telling_stages}
         waits = [each for each in self._slices if each.tid in threads and each.state in states]
-        function = self._dominant(stacks) or self._main_function(waits)
+        if row.hops:  # The same threads may wait for other servers, on behalf of other routes.
+            waits = [each for each in waits if _may_wait_for(each, row.hops[0])]
+        function = self._dominant(stacks) or self._unless_refuted(
+            self._main_function(waits), stacks
+        )
         if function is not None:
             waits = [each for each in waits if _is_in(each, function)] or waits
         state = main_state(waits) if waits else row.state
         return replace(row, function=function, state=state, stacks=stacks)
+
+    def _unless_refuted(self, function: AppFunction | None, counts: _Counts) -> AppFunction | None:
+        """Return a function, unless there are samples of a row and none of them has it."""
+        seen = {each.frame for each in self._named_functions(counts)} if counts else set()
+        return function if function and (not seen or function.frame in seen) else None
 
     def _named_reason(self, reason: Reason) -> Reason:
         if reason.state in _WITHOUT_FUNCTION or reason.is_garbage_collection:
@@ -378,6 +387,12 @@ def _first_callback(table: StackTable, stack: int) -> Frame | None:
         if is_own and code_origin(caller) < CodeOrigin.ENTRY_POINT:
             return frame.function
     return None
+
+
+def _may_wait_for(piece: Slice, hop: Hop) -> bool:
+    if not hop.address or not isinstance(piece.waits_on, OnSocket):
+        return True
+    return piece.waits_on.peer.endswith(hop.address)
 
 
 def _is_in(piece: Slice, function: AppFunction) -> bool:

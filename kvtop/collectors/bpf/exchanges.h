@@ -361,8 +361,13 @@ static __always_inline struct errand current_errand(struct transfer *transfer)
 
 static __always_inline void take_errand(struct transfer *transfer, struct errand errand)
 {
-	if (transfer->thread)
-		transfer->thread->errand = errand;
+	struct thread *thread = transfer->thread;
+
+	if (thread) {
+		thread->reads_requests |= errand.request && !errand.call;
+		thread->new_errands += !thread->new_errands || thread->errand.request != errand.request;
+		thread->errand = errand;
+	}
 	if (transfer->goroutine.address)
 		bpf_map_update_elem(&goroutines, &transfer->goroutine, &errand, BPF_ANY);
 }

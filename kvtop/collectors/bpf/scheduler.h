@@ -69,6 +69,9 @@ struct thread {
 	// Whether it is on the timeline. The threads of followed servers never are.
 	bool is_recorded;
 	bool lacks_goroutines;
+	bool reads_requests;
+	// How many errands it has taken since it was last idle, or gave one away.
+	u32 new_errands;
 	u64 last_blocked;
 	struct errand errand;
 	struct wait wait;
@@ -325,6 +328,24 @@ int switched(u64 *context)
 	return 0;
 }
 
+// A thread that reads requests wakes an idle thread of a pool in order to give it one. If it has
+// read several since, nobody knows which. A wait with a timeout may be one for Python's GIL.
+static __always_inline void hand_over(struct thread *giver, struct thread *taker)
+{
+	struct wait *wait = &taker->wait;
+
+	if (!giver || !giver->reads_requests || taker->reads_requests || giver->pid != taker->pid)
+		return;
+	if (wait->syscall != __NR_futex || wait->has_value || wait->has_timeout)
+		return;
+	taker->errand = (struct errand){};
+	if (giver->new_errands == 1) {
+		taker->errand.socket = giver->errand.socket;
+		taker->errand.request = giver->errand.request;
+	}
+	giver->new_errands = 0;
+}
+
 SEC("tp_btf/sched_waking")
 int waking(u64 *context)
 {
@@ -337,8 +358,13 @@ int waking(u64 *context)
 	if (!thread || !thread->slept || thread->wait.sleep == SLEEP_PREEMPTED)
 		return 0;
 	u64 now = bpf_ktime_get_ns();
-	if (wakes_on_purpose(waker, context))
+	if (wakes_on_purpose(waker, context)) {
 		describe_waker(&thread->wait, sleeper, waker, config);
+		if (thread->wait.syscall == __NR_futex)
+			hand_over(traced_thread(waker, config), thread);
+	}
+	if (thread->wait.syscall != __NR_futex)
+		thread->new_errands = 0;
 	end_wait(thread, COARSE, sleeper, now, config);
 	// A request does not wait for the client that happens to send the next one.
 	if (waker->tgid != sleeper->tgid && !is_synchronizing(waker))

@@ -1,7 +1,7 @@
 """A server whose route /calls/N makes N calls. It needs only the standard library.
 
-Usage: callers.py upstream, or callers.py threads|loop UPSTREAM_PORT. It prints its address. The
-calls have the path /for/N, with N as a letter.
+Usage: callers.py upstream, or callers.py threads|loop|pool UPSTREAM_PORT. It prints its address.
+The calls have the path /for/N, with N as a letter.
 """
 
 import asyncio
@@ -9,6 +9,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from string import ascii_lowercase
 
 RESPONSE = b"HTTP/1.1 204 No Content\r\n\r\n"
@@ -52,6 +53,13 @@ async def serve_with_loop(listener: socket.socket, upstream: Address) -> None:
     await (await asyncio.start_server(serve, sock=listener)).serve_forever()
 
 
+def serve_with_pool(listener: socket.socket, upstream: Address) -> None:
+    """One thread reads and answers the requests, and another makes their calls."""
+    pool = ThreadPoolExecutor(1)
+    pool.submit(int).result()
+    serve_with_threads(listener, lambda request: pool.submit(call, upstream, request).result())
+
+
 def main() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         print(repr(listener.getsockname()), flush=True)
@@ -60,6 +68,8 @@ def main() -> None:
         upstream = "127.0.0.1", int(sys.argv[2])
         if sys.argv[1] == "threads":
             serve_with_threads(listener, lambda request: call(upstream, request))
+        if sys.argv[1] == "pool":
+            serve_with_pool(listener, upstream)
         asyncio.run(serve_with_loop(listener, upstream))
 
 

@@ -41,6 +41,8 @@ from tests.environment import needs_bpf
 pytestmark = [pytest.mark.e2e, needs_bpf]
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 CHUNK = b"3e8\r\n" + b"a" * 1000 + b"\r\n"
+FUTEX = "202"
+"""The number of the system call on x86-64."""
 HERE = Path(__file__).parent
 CALLERS = sys.executable, "-IS", str(HERE / "callers.py")
 
@@ -201,6 +203,28 @@ def test_each_call_of_a_thread_belongs_to_its_request(use_socket_hooks: bool) ->
     calls = calls_of_concurrent_requests([*CALLERS, "threads"], use_socket_hooks)
 
     assert calls == {TWO_CALLS: 20, FIVE_CALLS: 20}
+
+
+def is_at_rest(pid: int) -> bool:
+    """Return whether every thread is blocked, and none of them on the GIL."""
+    calls = (path.read_text().split() for path in Path(f"/proc/{pid}/task").glob("*/syscall"))
+    return all(call != ["running"] and (call[0] != FUTEX or call[4] == "0x0") for call in calls)
+
+
+def test_each_call_of_a_pools_thread_belongs_to_the_request_that_it_was_woken_for() -> None:
+    with (
+        calling(*CALLERS, "pool") as server,
+        tracing(server) as tracer,
+        server.connect(is_accepted=False) as client,
+    ):
+        for calls in (2, 5, 5, 5):  # The first one shows the tracer where the pool waits.
+            client.sendall(get(f"/calls/{calls}"))
+            assert client.recv(len(RESPONSE), socket.MSG_WAITALL) == RESPONSE
+            while not is_at_rest(server.pid):
+                time.sleep(0.01)
+        exchanges = tracer.read(is_last=True).exchanges
+
+    assert calls_of_sampled_requests(exchanges)[FIVE_CALLS] == 3
 
 
 @pytest.mark.skipif(not shutil.which("go"), reason="needs Go")
