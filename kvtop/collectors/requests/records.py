@@ -231,6 +231,7 @@ def _turn(raw: RawExchange, data: bytes) -> Turn:
         response,
         before_pause,
         has_unread_data=bool(raw.flags & UNREAD),
+        has_calls=bool(raw.last_call),
     )
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from kvtop.collectors.requests.protocols.connections import Connections
 from kvtop.collectors.requests.records import (
+    ABANDONED,
     CERTAIN,
     RECORD_CALL,
     SAMPLED,
@@ -70,3 +71,11 @@ def test_a_request_that_stays_sampled_in_a_burst_keeps_all_of_its_calls() -> Non
 
     calls = Counter(exchange.parent for exchange in exchanges)
     assert {calls[exchange.id] for exchange in exchanges if exchange.is_sampled} == {7}
+
+
+@pytest.mark.parametrize(("last_call", "name"), [(0, ""), (1, "POST /checkout")])
+def test_an_abandoned_request_with_cut_headers_needs_a_call(last_call: int, name: str) -> None:
+    head = b"POST /checkout HTTP/1.1\r\nCookie: a"
+    fields = {"request_bytes": 900, "response_parts": 0, "last_call": last_call}
+
+    assert decode(raw_exchange(1, 2, head, b"", flags=ABANDONED, **fields)).label.name == name

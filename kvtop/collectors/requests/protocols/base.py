@@ -144,6 +144,8 @@ class Decoder(ABC):
     """Whether data after a pause may be something other than the rest of a response."""
     needs_confirmation: ClassVar[bool] = False
     """Whether a listener must have answered in this protocol before its labels are believed."""
+    needs_whole_request: ClassVar[bool] = False
+    """Whether an unanswered request counts only if it is known to be complete, or has a call."""
 
     def __init__(self, budget: CpuBudget) -> None:
         self._budget = budget

@@ -72,6 +72,8 @@ class Turn(NamedTuple):
     """The response as it was when it first paused."""
     has_unread_data: bool = False
     """Whether the rest of the request may be waiting for the server."""
+    has_calls: bool = False
+    """Whether the server has made a call for the request."""
 
 
 class DecodedTurn(NamedTuple):
@@ -120,8 +122,7 @@ class Connections:
         if decoder and turn.response and outcome is None:
             outcome = decoder.response(turn.response)
 
-        is_unfinished = request.is_complete is False and not turn.has_unread_data
-        if (turn.response is None and is_unfinished) or (outcome and outcome.is_clients_turn):
+        if _may_await_client(turn, request, decoder) or (outcome and outcome.is_clients_turn):
             request = Request(CONTROL)
         elif turn.listener is not None:
             protocol = type(decoder) if decoder else None
@@ -167,6 +168,15 @@ class Connections:
         if protocol and protocol.needs_confirmation:
             return Request(request.label._replace(name=""))
         return request
+
+
+def _may_await_client(turn: Turn, request: Request, decoder: Decoder | None) -> bool:
+    """Return whether a request may have no response because its client has not finished it."""
+    if turn.response is not None or turn.has_unread_data:
+        return False
+    if request.is_complete is None and decoder and decoder.needs_whole_request:
+        return turn.listener is not None and not turn.has_calls
+    return request.is_complete is False
 
 
 def _recently_used(entries: OrderedDict[_K, _V], key: _K, new: Callable[[], _V], limit: int) -> _V:

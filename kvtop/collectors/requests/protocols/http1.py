@@ -35,6 +35,7 @@ class Http1(Decoder):
     """Names a request by its method and path."""
 
     has_notifications = False
+    needs_whole_request = True  # Anyone can send long headers, and withhold the rest.
 
     def __init__(self, budget: CpuBudget) -> None:
         super().__init__(budget)

@@ -245,6 +245,9 @@ UNFINISHED_REQUESTS = [
     b"GET /checkout HTTP/1.1\r\n" + LONG_HEADER,
     b"POST /checkout HTTP/1.1\r\nContent-Length: 9\r\n\r\nhalf",
     b"POST /checkout HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n",
+    b"POST /checkout HTTP/1.1\r\n" + LONG_HEADER,
+    b"POST /checkout HTTP/1.1\r\n" + LONG_HEADER + b"Content-Length: 5\r\n\r\n",
+    b"POST /checkout HTTP/1.1\r\nContent-Length: 5\r\n" + LONG_HEADER + b"\r\n",
     tls(23, 80)[:40],
     redis("SET", "a", "b")[:-3],
     SELECT[:-3],
@@ -265,6 +268,21 @@ def test_a_server_that_does_not_read_the_rest_of_a_request_is_late() -> None:
     headers = captured(b"POST /checkout HTTP/1.1\r\nContent-Length: 9\r\n\r\n")
     turn = Turn(1, 1, 0, Listener(80), headers, has_unread_data=True)
 
+    assert Connections().decode(turn).label.name == "POST /checkout"
+
+
+LONG_POST = b"POST /checkout HTTP/1.1\r\n" + LONG_HEADER + b"Content-Length: 2\r\n\r\n{}"
+
+
+@pytest.mark.parametrize(
+    "turn",
+    [
+        pytest.param(Turn(1, 1, 0, Listener(80), captured(LONG_POST), captured(EMPTY)), id="reply"),
+        pytest.param(Turn(1, 1, 0, Listener(80), captured(LONG_POST), has_calls=True), id="call"),
+        pytest.param(Turn(1, 1, 0, None, captured(LONG_POST)), id="sent by the target"),
+    ],
+)
+def test_a_request_whose_end_is_unknown_counts_with_other_evidence(turn: Turn) -> None:
     assert Connections().decode(turn).label.name == "POST /checkout"
 
 
