@@ -43,26 +43,36 @@ class _Moment(NamedTuple):
     exchange: Exchange
 
 
+class _Verdict(NamedTuple):
+    is_long_poll: bool
+    is_of_answered: bool
+
+
 class LongPollDetector:
     """Judges each route by its most recent slow requests."""
 
     def __init__(self, index: ExchangeIndex, recent: RecentIntervals) -> None:
         self._index = index
         self._recent = recent
-        self._verdicts: dict[str, deque[bool]] = {}
+        self._verdicts: dict[str, deque[_Verdict]] = {}
 
     def is_long_poll(self, request: Exchange) -> bool:
         """Return whether a request is slow, and most slow ones of its route were long polls.
 
         Fast requests always count. Otherwise one idle client would hide a route, or a TLS port.
+        For the same reason, an answered request is judged by answered ones, if there are any.
         """
         if request.seconds < MIN_SECONDS or not request.label.may_be_long_poll:
             return False
-        verdicts = self._verdicts.get(request.name)
-        return bool(verdicts) and fmean(verdicts or ()) >= 1 / 2
+        verdicts: Sequence[_Verdict] = self._verdicts.get(request.name, ())
+        if not request.is_unanswered and not request.is_abandoned:
+            verdicts = [each for each in verdicts if each.is_of_answered] or verdicts
+        return bool(verdicts) and fmean(each.is_long_poll for each in verdicts) >= 1 / 2
 
     def observe(self, requests: Sequence[Exchange]) -> None:
         """Judge the routes of one interval's requests."""
+        # The client chooses when an abandoned request ends, so that says nothing about its route.
+        requests = [request for request in requests if not request.is_abandoned]
         slow = _slowest_of_routes(requests)
         if not slow:
             return
@@ -75,7 +85,7 @@ class LongPollDetector:
             verdict = _waited_by_design(request, requests, ends, reads)
             verdict = verdict and not _is_stall(request, answered) and self._is_idle(request)
             verdicts = self._verdicts.setdefault(request.name, deque(maxlen=_VERDICTS_PER_ROUTE))
-            verdicts.append(verdict)
+            verdicts.append(_Verdict(verdict, not request.is_unanswered))
 
     def _is_idle(self, request: Exchange, hops: int = 0) -> bool:
         """Return whether no thread worked on a request for most of its time, in any server."""

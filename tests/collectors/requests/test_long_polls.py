@@ -147,3 +147,30 @@ def test_a_request_that_waits_until_calls_like_its_own_have_ended_is_no_long_pol
     own, released_with_it = call(10.28, 10.3, parent=POLL.id), request(10.1, 10.301, "GET /poll")
 
     assert not after_idle(POLL, released_with_it, own, *ahead).is_long_poll(POLL)
+
+
+@pytest.mark.parametrize("ended", [10.301, 11.5, 40], ids=["with it", "together", "late"])
+def test_abandoned_requests_do_not_hide_an_answered_one(ended: float) -> None:
+    abandoned = [request(10, ended, POLL.name, is_abandoned=True) for _ in range(2)]
+
+    assert not after_idle(POLL, *abandoned).is_long_poll(POLL)
+
+
+def test_unanswered_requests_of_earlier_intervals_do_not_hide_an_answered_one() -> None:
+    detector = after_idle()
+    for now in (11, 12, 13):
+        detector.observe([request(10, now, POLL.name, is_unanswered=True)])
+    answered = request(13, 13.3, POLL.name)
+
+    detector.observe([answered])
+
+    assert not detector.is_long_poll(answered)
+
+
+def test_a_long_poll_stays_one_when_its_client_leaves() -> None:
+    detector = after_idle(request(10, 11, POLL.name, is_unanswered=True))
+    abandoned = request(10, 12, POLL.name, is_abandoned=True)
+
+    detector.observe([abandoned])
+
+    assert detector.is_long_poll(abandoned)
