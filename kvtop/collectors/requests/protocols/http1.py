@@ -16,7 +16,10 @@ from kvtop.collectors.requests.protocols.base import (
 )
 from kvtop.collectors.requests.protocols.paths import METHODS, route_label
 
-_REQUEST_LINE = re.compile(rb"(%b) (?:https?://[^/ ?#\r\n]*)?([^ ?#;\r\n]*)" % METHODS)
+_REQUEST_LINE = re.compile(
+    rb"(%b) (?:https?://[^/ ?#\r\n]*|(?=[/*])|(?<=CONNECT ))([^ ?#;\r\n]*)" % METHODS
+)
+"""The target has one of HTTP's four forms. Redis's inline "GET key" has none of them."""
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] ([1-5]\d\d)")
 _INTERIM_RESPONSES = re.compile(rb"(?:HTTP/1\.1 10[023](?:[^\r]*+\r\n)+?\r\n)*+")
 _END_OF_HEADERS = re.compile(rb"\n\r?\n")

@@ -68,6 +68,8 @@ def test_a_token_in_a_path_is_hidden(encode: Encoding, token: str) -> None:
     [
         (http("/cart", "POST"), "POST /cart"),
         (http("http://ann:pw@example.com/cart"), "GET /cart"),
+        (http("*", "OPTIONS"), "OPTIONS {id}"),
+        (http("example.com:443", "CONNECT"), "CONNECT {id}"),
         (fastcgi("/cart")[:30], "FastCGI request"),
         (redis("get", "key"), "GET"),
         (redis("JSON.SET", "key", "$", "1"), "JSON.SET"),
@@ -261,6 +263,7 @@ MYSQL_QUERIES_WITH_SECRETS = [
         fastcgi(f"/a?next=/{SECRET}"),
         fastcgi(f"/a;session=/{SECRET}"),
         redis("AUTH", SECRET),
+        pytest.param(f"GET {SECRET}\r\n".encode(), id="an inline command of Redis"),
         redis("BLPOP", SECRET, "0"),
         redis("XREAD", "BLOCK", "0", "STREAMS", SECRET),
         postgres(b"B", b"\0\0\0\0\0\x01\0\0\0\x06" + SECRET.encode()),
