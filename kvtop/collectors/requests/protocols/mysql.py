@@ -37,9 +37,15 @@ _PREPARE_OK = re.compile(rb".\0\0\x01\0(....)", re.DOTALL)
 _END_OF_ROWS = re.compile(rb"\0\0.\xfe....|.\xfe\0\0....", re.DOTALL)
 _TOKEN = re.compile(
     # Whether a backslash escapes a quote depends on the SQL mode, so all that follows is hidden.
+    # So it is if the end of /*! */ or /*+ */ depends on whether the server parses what is inside.
     r"""
       (?P<string> '(?:[^'\\]|''|\\[^'])*+(?:'|.*) | "(?:[^"\\]|""|\\[^"])*+(?:"|.*) )
-    | (?P<comment> (?:\#|--(?![^\0-\ ]))[^\n]*+ | /\*(?:.*?\*/|.*) )
+    | (?P<comment>
+          (?:\#|--(?![^\0-\ ]))[^\n]*+
+        | /\*(?:M?!|\+)
+          (?: '[^'\\*]*+' | "[^"\\*]*+" | `[^`*]*+` | (?!\*/|/\*|--)[^'"`\#] )*+ (?:\*/|.*)
+        | /\*(?:.*?\*/|.*)
+      )
     | `[^`]*+`?
     """,
     re.VERBOSE | re.DOTALL,

@@ -83,6 +83,7 @@ def test_a_token_in_a_path_is_hidden(encode: Encoding, token: str) -> None:
         (postgres(b"p", b"select-a-password\0"), "connect"),
         (postgres_query('SELECT "Name" FROM t WHERE a = $1'), 'SELECT "Name" FROM t WHERE a = ?'),
         (postgres_query("/* " + "x" * HEAD_BYTES)[:HEAD_BYTES], "query"),
+        (mysql_query("SELECT /*+ INDEX(`t`) */ /*! 'x', */ a FROM t"), "SELECT a FROM t"),
         (mysql_query("SELECT `it's#` FROM t"), "SELECT `its#` FROM t"),
         (mysql_query('# it\'s\nSELECT a FROM t WHERE b LIKE"x"'), "SELECT a FROM t WHERE b LIKE?"),
         (mysql(b"\x17" + struct.pack("<IBI", 7, 0, 1) + bytes(90)), "prepared statement"),
@@ -250,6 +251,11 @@ MYSQL_QUERIES_WITH_SECRETS = [
     f"SELECT `it's`, '{SECRET}'",
     f"SELECT 1--'\n{SECRET}'",
     f'SELECT /* " */ "{SECRET}"',
+    f"SELECT /*!50000 'a*/b', */ '{SECRET}'",
+    f"SELECT /*!99999 ' */ '{SECRET}'",
+    f'SELECT /*M! "a*/b", */ "{SECRET}"',
+    f"SELECT /*! 1 # */ '\n, */ '{SECRET}'",
+    f"SELECT /*+ SET_VAR(a='*/') */ '{SECRET}'",
 ]
 
 
