@@ -178,7 +178,7 @@ class _Connection:
             self._begin_request(frame, raw, time)
         stream = self.open.get(frame.stream)
         if stream is None or stream.opening is None:
-            is_update = frame.type == http2.WINDOW_UPDATE and not frame.stream
+            is_update = http2.may_open_all_windows(frame)
             last_progress = max(self._last_data, self._window_opened)
             if is_update and time - last_progress >= MIN_SECONDS_WITHOUT_WINDOW:
                 self._window_opened = time

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from kvtop.collectors.requests.multiplexing import MultiplexingDetector
 from kvtop.collectors.requests.protocols.base import MAX_LABEL_LENGTH, CpuBudget, MessageKind
 from kvtop.collectors.requests.protocols.http2 import (
+    ACK,
     CONTINUATION,
     DATA,
     END_HEADERS,
@@ -186,6 +187,17 @@ def test_the_wait_for_a_window_is_the_clients_time(window: int) -> None:
     peer.server(5, data(1, END_STREAM))
 
     assert timed(peer.read()) == [("GET /a", 1)]
+
+
+@pytest.mark.parametrize(("flags", "seconds"), [(0, 1), (ACK, 4)], ids=["new", "acknowledged"])
+def test_only_new_settings_can_open_a_window(flags: int, seconds: float) -> None:
+    peer = Peer()
+    peer.client(1, SETTINGS + get(1))
+    peer.server(2, headers(1))
+    peer.client(5, http2(4, flags, 0, b""))
+    peer.server(5, data(1, END_STREAM))
+
+    assert timed(peer.read()) == [("GET /a", seconds)]
 
 
 @pytest.mark.parametrize("request_flags", [END_STREAM, 0], ids=["server streaming", "two-way"])

@@ -27,13 +27,15 @@ from kvtop.collectors.requests.protocols.paths import METHODS, route_label
 
 SUFFIX = " (HTTP/2)"
 UNPAIRED = RequestLabel(MessageKind.MULTIPLEXED, suffix=SUFFIX)
-DATA, HEADERS, RST_STREAM, PUSH_PROMISE, GOAWAY, WINDOW_UPDATE, CONTINUATION = 0, 1, 3, 5, 7, 8, 9
+DATA, HEADERS, RST_STREAM, SETTINGS, PUSH_PROMISE = 0, 1, 3, 4, 5
+GOAWAY, WINDOW_UPDATE, CONTINUATION = 7, 8, 9
 END_STREAM, END_HEADERS, PADDED, PRIORITY = 0x01, 0x04, 0x08, 0x20
+ACK = 0x01
 MAX_BLOCK_BYTES = 32_768
 """Most servers reject larger headers."""
 _WITH_PAYLOAD = frozenset((HEADERS, RST_STREAM, PUSH_PROMISE, CONTINUATION))
 """``keeps_payload`` in ``frames.h``."""
-_WITHOUT_PAYLOAD = frozenset((DATA, GOAWAY, WINDOW_UPDATE))
+_WITHOUT_PAYLOAD = frozenset((DATA, SETTINGS, GOAWAY, WINDOW_UPDATE))
 """The other frames that matter."""
 _HEADER = struct.Struct(">IBI")
 _PRIORITY_BYTES, _PROMISED_STREAM_BYTES = 5, 4
@@ -165,6 +167,13 @@ def _fragment(frame: Frame) -> bytes:
     if frame.type == PUSH_PROMISE:
         return payload[_PROMISED_STREAM_BYTES:]
     return payload[_PRIORITY_BYTES:] if frame.flags & PRIORITY else payload
+
+
+def may_open_all_windows(frame: Frame) -> bool:
+    """Return whether a frame may let any stream go on. SETTINGS can raise INITIAL_WINDOW_SIZE."""
+    if frame.type == SETTINGS:
+        return not frame.flags & ACK
+    return frame.type == WINDOW_UPDATE and not frame.stream
 
 
 def is_request(fields: Fields) -> bool:
