@@ -10,6 +10,7 @@ from kvtop.collectors.requests.protocols.base import (
     CpuBudget,
     Decoder,
     Message,
+    MessageKind,
     Outcome,
     Request,
     RequestLabel,
@@ -32,6 +33,8 @@ _LAST_CHUNK = b"\n0\r\n\r\n", b"\x000\r\n\r\n"
 """The byte before it is unknown if the chunk has a buffer of its own."""
 _METHODS_WITHOUT_BODY = b"GET", b"HEAD", b"OPTIONS", b"CONNECT", b"TRACE", b"PURGE"
 _STATUSES_WITHOUT_BODY = HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED
+_PIPELINE = RequestLabel(MessageKind.REQUEST, suffix=" (pipeline)")
+"""Several requests that are timed as one. Any of their routes may be the slow one."""
 
 
 class Http1(Decoder):
@@ -57,6 +60,8 @@ class Http1(Decoder):
         if match is None:
             return Request(self._label) if awaits_body and self._label else None
         self._method, self._label = match[1], route_label(match[1], match[2])
+        if _is_pipeline(message):
+            return Request(_PIPELINE, is_complete=True)
         return Request(self._label, self._is_request_complete(message))
 
     def _is_request_complete(self, message: Message) -> bool | None:
@@ -107,6 +112,18 @@ def _headers(head: bytes) -> tuple[bytes, bool]:
     """Return the bytes before the body, and whether those are all of the headers."""
     end = _END_OF_HEADERS.search(head)
     return (head, False) if end is None else (head[: end.end()], True)
+
+
+def _is_pipeline(message: Message) -> bool:
+    """Return whether another request is seen to follow the first one."""
+    headers, has_all_headers = _headers(message.head)
+    if not has_all_headers or _CHUNKED.search(headers):
+        return False
+    length = _CONTENT_LENGTH.search(headers)
+    end = len(headers) + (int(length[1]) if length else 0)
+    if length and message.is_cut:
+        return message.size > end + len(b"\r\n")  # Some clients add an empty line to a body.
+    return _REQUEST_LINE.match(message.head[end:].lstrip()) is not None
 
 
 def _has_whole_body(message: Message, without_length: bool) -> bool | None:

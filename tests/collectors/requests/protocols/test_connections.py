@@ -142,6 +142,22 @@ def test_pipelined_messages_are_counted(sent: bytes, messages: int) -> None:
     assert Wire().send(sent).messages == messages
 
 
+def post(body: bytes) -> bytes:
+    return b"POST /a HTTP/1.1\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+
+
+@pytest.mark.parametrize("first", [GET, post(b"a"), post(bytes(900))], ids=len)
+def test_pipelined_requests_are_not_charged_to_the_first_route(first: bytes) -> None:
+    label = Wire(port=80).send(first + http("/slow"), EMPTY * 2).label
+
+    assert (label.name, label.suffix) == ("", " (pipeline)")
+
+
+@pytest.mark.parametrize("sent", [post(GET), post(bytes(900)) + b"\r\n"], ids=len)
+def test_a_body_is_not_a_pipelined_request(sent: bytes) -> None:
+    assert Wire(port=80).send(sent, EMPTY).label.name == "POST /a"
+
+
 def test_the_body_after_100_continue_is_the_request() -> None:
     wire = Wire()
 
