@@ -22,6 +22,8 @@ _COMMAND = re.compile(rb"\*\d{1,7}\r\n\$\d{1,2}\r\n([A-Za-z][A-Za-z._]{1,23})\r\
 _BLOCKING = re.compile(r"B(L|R)POP(LPUSH)?|BL(MOVE|MPOP)|BZ(POPM..|MPOP)|WAIT(AOF)?")
 _BLOCK_OPTION = re.compile(rb"\r\nBLOCK\r\n", re.IGNORECASE)
 _STREAMING = re.compile(r"[PS]?(UN)?SUBSCRIBE|MONITOR|P?SYNC|REPLCONF|QUIT")
+_NO_REPLY = re.compile(rb"\$5\r\nREPLY\r\n\$[34]\r\n(?:OFF|SKIP)\r\n", re.IGNORECASE)
+"""The arguments of CLIENT after which the server does not reply."""
 _HANDSHAKES = "AUTH", "HELLO"
 _REPLY = re.compile(rb"[-+][A-Za-z]|[:$*%~>=!,(]-?\d|[_#][tf]?\r\n")
 _LINE = re.compile(
@@ -58,6 +60,8 @@ class Redis(Decoder):
         count = len(commands.types)
         self._replies_due = count if commands.is_complete else None
         command = match[1].decode().upper()
+        if command == "CLIENT" and _NO_REPLY.match(message.head, match.end()):
+            return Request(CONTROL)
         if command.startswith("XREAD") and _BLOCK_OPTION.search(message.head):
             command += " BLOCK"
         return Request(_label(command, count > 1), commands.is_complete, count)
