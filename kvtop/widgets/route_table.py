@@ -13,7 +13,14 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.requests.table import RouteTable
 from kvtop.events import REQUEST_TRACER
-from kvtop.formats.route_table import LineCells, ShownTable, TableLine, route_title, shown_table
+from kvtop.formats.route_table import (
+    PART_MARK,
+    LineCells,
+    ShownTable,
+    TableLine,
+    route_title,
+    shown_table,
+)
 from kvtop.formats.routes import RouteRow, errors_text, route_row
 from kvtop.util.formatting import duration_text, plural, rounded_number
 from kvtop.util.sanitize import safe_text
@@ -21,13 +28,15 @@ from kvtop.widgets import tracks
 from kvtop.widgets.requests import function_finder
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.toolkit.border import Label, text_label, value_label
-from kvtop.widgets.toolkit.line import clip, fit, width_of
+from kvtop.widgets.toolkit.line import clip, fit, width_of, wrap
 from kvtop.widgets.toolkit.table import COLUMN_GAP, Cell, Column, LiveTable, Row, widened
 from kvtop.widgets.viewer import RunViewer
 
 _SECONDS_BETWEEN_UPDATES = 2
 """Naming the functions of a route with many calls takes tenths of a second."""
 _MAX_ROWS = 20
+_MAX_LINES_PER_TITLE = 3
+"""Enough for kvtop's own phrases in 80 columns. A query could fill the screen."""
 _MAX_NAME_SHARE = 0.4
 """Of the frame's width. A query can be longer than the frame, and the latencies need room too."""
 _BAR_WIDTH = 16
@@ -65,6 +74,8 @@ class RouteTablePane(LiveTable[_Line]):
         self._title_width = 0
         self._location = self.COLUMNS[-1]
         """Neither column ever shrinks, so that both stay in place."""
+        self._titles: dict[Hashable, list[str]] = {}
+        """The lines of each shown item's title, as last drawn."""
 
     @property
     def function(self) -> AppFunction | None:
@@ -141,11 +152,43 @@ class RouteTablePane(LiveTable[_Line]):
 
     @override
     def item_lines(self, item: _Line, has_cursor: bool, width: int) -> list[Strip]:
-        """Let a part without a location use that column too."""
+        titles = self._titles[item.line.key]
+        indent = " " * self.cells_of("title").start
+        style = "cursor" if has_cursor else "dim" if item.line.phase is None else ""
+        lines = [self.line_of((fit(indent + title, width), style)) for title in titles]
         if item.cells.mean or item.cells.location:
-            return super().item_lines(item, has_cursor, width)
-        text = fit(" " * self.cells_of("title").start + item.cells.title, width)
-        return [self.line_of((text, "cursor" if has_cursor else "dim"))]
+            first = item._replace(cells=item.cells._replace(title=titles[0]))
+            lines[:1] = super().item_lines(first, has_cursor, width)
+        return lines
+
+    @override
+    def draw(self, width: int, height: int) -> list[Strip]:
+        """Wrap long titles, from the top, as far as there are lines to spare."""
+        self._column_widths = self.fitting_columns()
+        spare = max(0, height - self.header_height - len(self.shown))
+        self._titles = {}
+        for item in self.shown:
+            lines = self._wrapped_title(item, width, min(_MAX_LINES_PER_TITLE, 1 + spare))
+            self._titles[item.line.key] = lines
+            spare -= len(lines) - 1
+        return super().draw(width, height)
+
+    def _wrapped_title(self, item: _Line, width: int, max_lines: int) -> list[str]:
+        title, cells = item.cells.title, self.cells_of("title")
+        is_part = not item.cells.mean
+        # A part without a location uses that column too.
+        room = width - cells.start if is_part and not item.cells.location else len(cells)
+        if width_of(title) <= room or max_lines == 1:
+            return [title]
+        mark = PART_MARK if is_part else ""
+        first, *rest = wrap(title.removeprefix(mark), room - len(mark), max_lines) or [""]
+        return [mark + first, *(" " * len(mark) + line for line in rest)]
+
+    @override
+    def index_at(self, line: int) -> int:
+        indices = [index for index, lines in enumerate(self._titles.values()) for _ in lines]
+        line += self.scroll_offset.y
+        return indices[line] if line < len(indices) else len(self.shown)
 
     @override
     def title_label(self) -> Label:

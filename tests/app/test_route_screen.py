@@ -10,8 +10,13 @@ from pathlib import Path
 import pytest
 
 from kvtop.app.screens.function import FunctionScreen
+from kvtop.events import Hop, KernelState
 from kvtop.state.run_state import RunState
+from kvtop.widgets.key_bar import KeyBar
 from tests.app.run import Run
+from tests.diagnosis.scenario import Scenario
+from tests.diagnosis.served import serve
+from tests.factories.observed import Calling, Doing, Queued
 from tests.factories.server import ITEMS, LONG_POLL, ORDERS, served, server_state
 from tests.factories.shop import QUERY, Shop
 
@@ -37,13 +42,44 @@ async def test_enter_shows_the_table_of_a_route(tmp_path: Path, size: tuple[int,
     assert re.search(rf"149 ms +149 ms +15 [ ━]+db:5432: {re.escape(QUERY)} +books.py:9 ", text)
     assert re.search(r"50 ms +50 ms [ ━]+on CPU in render +books.py:21", text)
     assert re.search(r"199 ms +199 ms +15 +total", text)
-    assert re.search(r"enter source  esc back  f its flamegraph .* r its slowest requests", text)
+    assert re.search(r"enter source  esc back  f its flamegraph .* r slowest", text)
 
 
 async def test_a_long_query_leaves_room_for_its_location(tmp_path: Path) -> None:
     state = Shop(query="SELECT " + "column, " * 20).state()
     async with opened(tmp_path, state, size=(80, 24)) as run:
-        assert re.search(r"SELECT column.*… +books.py:9", await run.text())
+        assert re.search(r"SELECT column.*, +books.py:9 .*\n.*\n.*column.*…", await run.text())
+
+
+async def test_a_narrow_screen_wraps_what_the_worker_does(tmp_path: Path) -> None:
+    queued = Queued("GET /export/customers", Calling(Hop("db:5432", 0, QUERY), seconds=0.2))
+    state = serve(Scenario(), queued, Doing(KernelState.RUNNING, 0.01)).state
+    async with opened(tmp_path, state, size=(80, 24)) as run:
+        words = " ".join((await run.text()).replace("│", "").split())
+
+    assert "waiting for a worker, behind GET /export/customers" in words
+    assert f'200 ms waiting for "{QUERY}" in db:5432' in words
+
+
+async def test_a_click_below_a_wrapped_row_selects_the_row_under_it(tmp_path: Path) -> None:
+    state = Shop(query="SELECT " + "column, " * 20).state()
+    async with opened(tmp_path, state, size=(80, 24)) as run:
+        lines = (await run.text()).splitlines()
+        y = next(y for y, line in enumerate(lines) if "books.py:21" in line and "on CPU" in line)
+        await run.pilot.click(offset=(40, y))
+        await run.press("enter")
+
+        assert isinstance(run.app.top, FunctionScreen)
+        assert run.app.top.frame.symbol == "render"
+
+
+async def test_a_narrow_footer_keeps_its_keys_while_recording(tmp_path: Path) -> None:
+    async with opened(tmp_path, Shop().state(), size=(80, 24)) as run:
+        await run.text()
+        bar = run.app.top.query_one(KeyBar)
+        bar.set_banner(" ● REC 360 kB ")
+
+        assert "r slowest  ? help" in bar.draw(bar.size.width, 1)[0].text
 
 
 async def test_control_characters_in_a_query_are_escaped(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ class RouteScreen(PaneScreen):
 
     FOOTER_LABELS: ClassVar[dict[str, str]] = {
         "f": "its flamegraph",
-        "r": "its slowest requests",
+        "r": "slowest",
         "s": "",
         "tab": "",
     }

@@ -273,6 +273,10 @@ class LiveTable(Pane, Generic[Item]):
         """Return the line of an item. More than one is allowed only if all items still fit."""
         return [self._row_strip(self.row(item), has_cursor, width)]
 
+    def index_at(self, line: int) -> int:
+        """Return the index in `shown` of the item in a line, counted from the first visible row."""
+        return self.scroll_offset.y + line
+
     @property
     def shows_cursor(self) -> bool:
         """Whether to highlight the selected row. On the dashboard only the focused pane does."""
@@ -363,7 +367,7 @@ class LiveTable(Pane, Generic[Item]):
                     self.sort_by(column.key)
                     return
                 left += cells + COLUMN_GAP
-        elif y >= head and (row := self.scroll_offset.y + y - head) < len(self.shown):
+        elif y >= head and (row := self.index_at(y - head)) < len(self.shown):
             self.move_cursor_to(row)
             if event.chain > 1:
                 self.open_selection()
