@@ -10,7 +10,17 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from kvtop.analysis.requests.routes import CPU, DISK, QUEUED, WAITING, Traffic, measure_traffic
+from kvtop.analysis.requests.routes import (
+    CPU,
+    DISK,
+    FOR_CPU,
+    FOR_TURN,
+    FOR_WORKER,
+    QUEUES,
+    WAITING,
+    Traffic,
+    measure_traffic,
+)
 from kvtop.events import REQUEST_TRACER
 from kvtop.formats.routes import RouteRow, errors_text, method_text, shares_text, traffic_rows
 from kvtop.util.formatting import MISSING, duration_text, rounded_number
@@ -22,7 +32,14 @@ from kvtop.widgets.toolkit.line import Span, fit, width_of
 from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell
 from kvtop.widgets.viewer import RunViewer
 
-_CATEGORY_STYLES = {CPU: "second", QUEUED: "bad", DISK: "kernel", WAITING: "dim"}
+_CATEGORY_STYLES = {
+    CPU: "second",
+    FOR_WORKER: "bad",
+    FOR_TURN: "bad",
+    FOR_CPU: "muted",
+    DISK: "kernel",
+    WAITING: "dim",
+}
 _UPSTREAM_STYLES = ("first", "third", "counter")
 _MAX_CATEGORY_LENGTH = 20
 _CAPTION_WIDTH = 17
@@ -47,7 +64,7 @@ class RoutesPane(LiveTable[RouteRow]):
         Column("p99", "p99", 6),
         Column("max", "max", 6, rank=4),
         Column("errors", "errors", 6, rank=1),
-        Column("time", "where its time goes", 27, rank=3, align_right=False, grow=1),
+        Column("time", "time of slowest requests", 27, rank=3, align_right=False, grow=1),
     )
 
     def __init__(self, viewer: RunViewer) -> None:
@@ -57,6 +74,8 @@ class RoutesPane(LiveTable[RouteRow]):
         self._highest_p99 = 0.0
         self._name_width = 0
         """The longest name so far. It never shrinks, so that the columns stay in place."""
+        self._caption_width = _CAPTION_WIDTH
+        """It grows for the name of a queue, and never shrinks, so that bars keep their scale."""
         self._has_had_errors = False
         """The column of errors appears with the first one, and then stays."""
         self._upstream_styles: dict[str, str] = {}
@@ -84,6 +103,9 @@ class RoutesPane(LiveTable[RouteRow]):
         rows = [] if self._traffic is None else traffic_rows(self._traffic)
         self._highest_p99 = max((row.p99 or 0.0 for row in rows), default=0.0)
         self._name_width = max([self._name_width, *(width_of(safe_text(row.name)) for row in rows)])
+        for name, _ in (largest for row in rows for largest in row.time_shares[:1]):
+            if name in QUEUES:
+                self._caption_width = max(self._caption_width, len(shares_text([(name, 1.0)])))
         self._has_had_errors |= any(row.errors for row in rows)
         self.update_items(rows)
         self._assign_upstream_styles()
@@ -147,10 +169,12 @@ class RoutesPane(LiveTable[RouteRow]):
             style = "bad" if row.unanswered or row.abandoned else "dim"
         if not row.p99:
             return [(fit(caption, width), style)]
-        bar_width = max(_MIN_BAR_WIDTH, width - _CAPTION_WIDTH - 1)
+        bar_width = max(_MIN_BAR_WIDTH, width - self._caption_width - 1)
         cells = max(1, round(bar_width * row.p99 / self._highest_p99))
         if row.remark:
             cells = max(1, min(cells, width - width_of(caption) - 1))
+        elif width_of(caption) >= width - cells:
+            caption = caption.replace("waiting for", "for")  # The legend has the whole name.
         parts = [(share, self._style_of(category)) for category, share in row.time_shares]
         return [*stacked_bar(parts, cells), (fit(f" {caption}", width - cells), style)]
 

@@ -288,6 +288,14 @@ def test_json_has_the_requests_of_a_server() -> None:
     assert slowest["time_shares"] == pytest.approx({"postgres": 0.9, "CPU": 0.1})
 
 
+def test_json_calls_waiting_for_a_cpu_queued() -> None:
+    state = Shop(queries=0, render_seconds=0.05, run_queue_seconds=0.15).state()
+
+    (books,) = server_report(state)["requests"]["routes"]
+
+    assert books["time_shares"] == pytest.approx({"queued": 0.75, "CPU": 0.25})
+
+
 def test_short_json_has_the_table_of_the_main_route() -> None:
     report = make_report(session("--attach", "1", state=Shop().state()), 30.0)
 

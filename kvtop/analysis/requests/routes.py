@@ -30,8 +30,10 @@ MIN_TAIL_TIMES_MEDIAN = 5.0
 """Queueing in a healthy server makes the p99 a few times the median."""
 MIN_SHARE_OF_MEDIAN = 0.9
 """If the median itself is slow, requests just below it belong to the same problem."""
-CPU, QUEUED, DISK, WAITING = "CPU", "queued", "disk", "waiting"
-"""The categories of `Route.time_shares`. Any other category is the name of an upstream server."""
+FOR_CPU, FOR_WORKER, FOR_TURN = "waiting for a CPU", "waiting for a worker", "waiting for its turn"
+CPU, DISK, WAITING = "CPU", "disk", "waiting"
+"""These six are the categories of `Route.time_shares`. Any other is an upstream server's name."""
+QUEUES = FOR_CPU, FOR_WORKER, FOR_TURN
 _MIN_LONG_POLL_SECONDS = 0.1
 """The collector counts faster requests as ordinary ones, whatever their route."""
 
@@ -218,8 +220,12 @@ def _add_up(
 def _category(row: Row, reason: Reason) -> str:
     if row.hops and not reason.is_between_calls:
         return row.hops[-1].server
-    if row.phase in (Phase.QUEUED, Phase.AWAITING_TURN) or reason.state is ThreadState.RUNNABLE:
-        return QUEUED
+    if row.phase is Phase.QUEUED:
+        return FOR_WORKER
+    if row.phase is Phase.AWAITING_TURN:
+        return FOR_TURN
+    if reason.state is ThreadState.RUNNABLE:
+        return FOR_CPU
     if row.phase is Phase.BLOCKED:
         return WAITING
     if reason.state is ThreadState.ON_CPU:

@@ -7,11 +7,13 @@ keys out, but never renames one or shortens a list, so a script also works with 
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from dataclasses import asdict
 from typing import Any
 
 from kvtop import __version__
 from kvtop.analysis.command.parts import InChildren, InFunction, RunAccount, RunPart
+from kvtop.analysis.requests.routes import QUEUES
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.cli.headless.model import (
     ProfileSummary,
@@ -145,7 +147,10 @@ def _requests(requests: RequestSummary, is_full: bool) -> dict[str, Any]:
 
 
 def _route(row: RouteRow) -> dict[str, Any]:
-    return asdict(row) | {"time_shares": dict(row.time_shares)}
+    shares = defaultdict[str, float](float)
+    for category, share in row.time_shares:
+        shares["queued" if category in QUEUES else category] += share  # As the schema promises.
+    return asdict(row) | {"time_shares": dict(shares)}
 
 
 def _route_table(route: TableOfRoute) -> dict[str, Any]:

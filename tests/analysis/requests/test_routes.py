@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.requests.routes import CPU, QUEUED, Traffic, measure_traffic
+from kvtop.analysis.requests.routes import CPU, FOR_WORKER, Traffic, measure_traffic
 from kvtop.events import (
     Hop,
     KernelState,
@@ -46,6 +46,16 @@ def test_an_unanswered_request_counts_once_with_its_latest_age() -> None:
     assert (total.unanswered, total.count, total.max) == (1, 0, 3.0)
 
 
+def test_waiting_for_a_cpu_is_told_from_waiting_for_a_worker() -> None:
+    queued = Queued("GET /", Doing(KernelState.RUNNING, 0.06))
+
+    [orders] = traffic_of(serve(Scenario(), queued, Doing(KernelState.RUNNABLE, 0.04))).routes
+
+    assert dict(orders.time_shares) == pytest.approx(
+        {"waiting for a worker": 0.6, "waiting for a CPU": 0.4}
+    )
+
+
 def test_the_time_of_a_route_is_divided_among_servers_cpu_and_queues() -> None:
     scenario = serve(
         Scenario(),
@@ -56,7 +66,7 @@ def test_the_time_of_a_route_is_divided_among_servers_cpu_and_queues() -> None:
 
     [orders] = traffic_of(scenario).routes
 
-    assert dict(orders.time_shares) == pytest.approx({"postgres": 0.6, CPU: 0.3, QUEUED: 0.1})
+    assert dict(orders.time_shares) == pytest.approx({"postgres": 0.6, CPU: 0.3, FOR_WORKER: 0.1})
 
 
 def test_a_route_stays_a_long_poll_if_one_interval_disagrees() -> None:
