@@ -17,7 +17,7 @@ from kvtop.compare.functions import (
 from kvtop.compare.gate import Gate, Status, Verdict
 from kvtop.compare.metrics import MetricChange, metric_changes
 from kvtop.compare.model import Pair
-from kvtop.compare.routes import RouteChange, route_changes
+from kvtop.compare.routes import RouteChange, route_changes, route_notes
 from kvtop.compare.run_time import RunTimeChange, run_time_change
 from kvtop.config.settings import UsageError
 from kvtop.profile.diff import Noise
@@ -87,6 +87,7 @@ def compare(
     run_time = run_time_change(normalizer, metrics, alpha) if pair.per_run else None
     verdicts = Gate(pair, metrics, functions, normalizer, run_time, alpha).verdicts(conditions)
     tested_alone = [function for verdict in verdicts for function in verdict.culprits]
+    routes = route_changes(pair, confidence)
     return Comparison(
         pair,
         confidence,
@@ -98,9 +99,13 @@ def compare(
         culprit=find_culprit(normalizer, functions, alpha, tested_alone),
         metrics=tuple(metrics),
         functions=tuple(functions),
-        routes=tuple(route_changes(pair, confidence)),
+        routes=tuple(routes),
         verdicts=tuple(verdicts),
-        notes=(*_input_notes(pair), *_precision_notes(pair, normalizer)),
+        notes=(
+            *_input_notes(pair),
+            *route_notes(pair, confidence, routes),
+            *_precision_notes(pair, normalizer),
+        ),
     )
 
 

@@ -56,6 +56,8 @@ _REFERENCE_SHARE = 0.25
 """`Pair.detectable_change` is computed for a function of this size."""
 _DETECTABLE_STANDARD_ERRORS = 4
 """About 2.6 for significance at 1%, 0.8 for 80% power, and a margin for testing many functions."""
+MAX_UNATTRIBUTED_SHARE = 0.25
+"""Of a route's time. With more, a row could seem to change only because more of it is known."""
 _MAX_DETECTABLE_CHANGE = 0.25
 """If only larger changes of a share could be detected, "no change" would mislead."""
 
@@ -162,6 +164,8 @@ class RouteRun:
     blocks: Sequence[RouteBlock]
     counts_calls: bool
     """False for a recording of kvtop 1.0."""
+    unattributed_share: float
+    """Of its mean latency."""
 
 
 @dataclass(slots=True)
@@ -368,6 +372,8 @@ class Pair:
         """Why there are too few samples to compare functions; '' if there are enough."""
         if self.detectable_change < _MAX_DETECTABLE_CHANGE:
             return ""
+        if self.detectable_change >= 1 - _REFERENCE_SHARE:  # No share can exceed 100%.
+            return "too few samples; record for longer"
         return (
             f"too few samples to detect changes below {100 * self.detectable_change:.0f} "
             "percentage points; record for longer"

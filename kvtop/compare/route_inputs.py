@@ -12,7 +12,7 @@ from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import RouteTable, Row
 from kvtop.compare.blocks import MAX_BLOCKS
-from kvtop.compare.model import RouteBlock, RouteCost, RouteRun
+from kvtop.compare.model import MAX_UNATTRIBUTED_SHARE, RouteBlock, RouteCost, RouteRun
 from kvtop.diagnosis.messages.rows import is_query
 from kvtop.formats.route_table import line_of
 from kvtop.profile.ring import SampleFilter
@@ -20,25 +20,24 @@ from kvtop.state.run_state import RunState
 
 _MAX_ROUTES = 20
 """Those with the most time. The collector examines the requests of fewer in each second."""
-_MAX_UNATTRIBUTED_SHARE = 0.25
-"""With more, a row could seem to change only because more or less of its time is known."""
 
 
 def read_routes(state: RunState, start: float) -> dict[str, RouteRun]:
-    """Return the routes whose requests were examined since a time, by name."""
+    """Return the routes that had responses since a time, by name."""
     whole = measure_traffic(state, start, inf)
     if whole is None:
         return {}
     functions = FunctionFinder(state, SampleFilter(start))
     blocks = list(_blocks(state, start))
     routes = {}
-    for route in filter(_is_known, whole.routes[:_MAX_ROUTES]):
+    for route in filter(_has_table, whole.routes[:_MAX_ROUTES]):
         parts = (block.route(route.name) for block in blocks)
         own = (request for request in whole.requests if request.name == route.name)
         routes[route.name] = RouteRun(
             _costs(route, functions.named(route.table)),
             [_costs(part, part.table) for part in parts if part is not None and _is_known(part)],
             counts_calls=any(request.calls is not None for request in own),
+            unattributed_share=_unattributed_share(route.table),
         )
     return routes
 
@@ -53,10 +52,18 @@ def _blocks(state: RunState, start: float) -> Iterator[Traffic]:
             yield traffic
 
 
+def _has_table(route: Route) -> bool:
+    return route.count > 0 and route.table.total.mean > 0
+
+
 def _is_known(route: Route) -> bool:
-    table = route.table
-    unattributed = sum(row.times.mean for row in table.rows if row.phase is Phase.UNKNOWN)
-    return route.count > 0 and unattributed < _MAX_UNATTRIBUTED_SHARE * table.total.mean
+    return _has_table(route) and _unattributed_share(route.table) < MAX_UNATTRIBUTED_SHARE
+
+
+def _unattributed_share(table: RouteTable) -> float:
+    return (
+        sum(row.times.mean for row in table.rows if row.phase is Phase.UNKNOWN) / table.total.mean
+    )
 
 
 def _costs(route: Route, table: RouteTable) -> RouteBlock:

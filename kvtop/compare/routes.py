@@ -7,9 +7,11 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from kvtop.analysis.requests.stages import Phase
-from kvtop.compare.model import Pair, RouteBlock, RouteCost, RouteRun
+from kvtop.compare.model import MAX_UNATTRIBUTED_SHARE, Pair, RouteBlock, RouteCost, RouteRun
 from kvtop.events import ThreadState
 from kvtop.profile.statistics import Difference, Estimate, Observation, difference, estimate, pool
+from kvtop.util.formatting import duration_text, listing, percent_text, rounded_number
+from kvtop.util.sanitize import safe_text
 
 MIN_RATIO_OF_CALLS = 1.25
 """Requests of one route differ in their calls, and only some of them are examined."""
@@ -21,6 +23,8 @@ MIN_CHANGE_OF_SECONDS = 0.001
 """A busy machine delays a request by about this much."""
 MIN_SHARE_OF_CHANGE = 0.5
 """A row must have this much of the change of its route's latency, and the other way round."""
+_MAX_ROUTES_IN_NOTE = 3
+_MAX_NAME_IN_NOTE = 60
 
 
 class RowChange(NamedTuple):
@@ -66,13 +70,57 @@ class RouteChange:
 
 def route_changes(pair: Pair, confidence: float) -> list[RouteChange]:
     """Return the routes that changed: those that got worse first, and among them the costliest."""
-    names = [name for name in pair.after[0].routes if all(name in run.routes for run in pair.runs)]
+    return _changes(pair, confidence, ignores_noise=False)
+
+
+def route_notes(pair: Pair, confidence: float, changes: Sequence[RouteChange]) -> Iterator[str]:
+    """Say why routes that may have changed are not among the ``changes``."""
+    unknown = [name for name in _common_routes(pair) if not _is_attributed(pair, name)]
+    if unknown:
+        reasons = [_unattributed_text(pair, name) for name in unknown]
+        yield f"too little time is attributed to compare {_first_few(reasons)}"
+    established = {change.name for change in changes}
+    possible = _changes(pair, confidence, ignores_noise=True)
+    if texts := [_change_text(change) for change in possible if change.name not in established]:
+        yield f"noise could explain the change of {_first_few(texts)}; record for longer"
+
+
+def _first_few(texts: Sequence[str]) -> str:
+    omitted = len(texts) - _MAX_ROUTES_IN_NOTE
+    return listing([*texts[:_MAX_ROUTES_IN_NOTE], f"{omitted} more"] if omitted > 0 else texts)
+
+
+def _unattributed_text(pair: Pair, name: str) -> str:
+    run = max(pair.runs, key=lambda run: run.routes[name].unattributed_share)
+    share = percent_text(1 - run.routes[name].unattributed_share, 0)
+    return f"{safe_text(name, _MAX_NAME_IN_NOTE)} ({share} in {safe_text(run.name)})"
+
+
+def _change_text(route: RouteChange) -> str:
+    if route.of_calls:
+        before, after = map(rounded_number, (route.change.before.value, route.change.after.value))
+        after += " queries" if route.of_queries else " calls"
+    else:
+        before, after = map(duration_text, route.mean_seconds)
+    return f"{safe_text(route.name, _MAX_NAME_IN_NOTE)} (from {before} to {after} per request)"
+
+
+def _common_routes(pair: Pair) -> list[str]:
+    return [name for name in pair.after[0].routes if all(name in run.routes for run in pair.runs)]
+
+
+def _is_attributed(pair: Pair, name: str) -> bool:
+    return all(run.routes[name].unattributed_share < MAX_UNATTRIBUTED_SHARE for run in pair.runs)
+
+
+def _changes(pair: Pair, confidence: float, ignores_noise: bool) -> list[RouteChange]:
+    names = [name for name in _common_routes(pair) if _is_attributed(pair, name)]
     changes = []
     for name in names:
         before, after = ([run.routes[name] for run in side] for side in pair.sides)
         # Bonferroni correction: each route has a test of its calls, and one of its time.
         alpha = (1 - confidence) / (2 * len(names))
-        route = _RoutePair(name, before, after, pair.independent, alpha)
+        route = _RoutePair(name, before, after, pair.independent, alpha, ignores_noise)
         if change := route.change_of_calls() or route.change_of_time():
             changes.append(change)
 
@@ -92,11 +140,13 @@ class _RoutePair:
         after: Sequence[RouteRun],
         independent: bool,
         alpha: float,
+        ignores_noise: bool,
     ) -> None:
         self._name = name
         self._sides = before, after
         self._independent = independent
         self._alpha = alpha
+        self._ignores_noise = ignores_noise
         self._rows = dict(_rows_on_both_sides(before, after))
 
     def change_of_calls(self) -> RouteChange | None:
@@ -144,7 +194,8 @@ class _RoutePair:
         """Return the change of a sum over some rows, unless noise could explain it."""
         before, after = (self._estimate(side, keys, value) for side in self._sides)
         change = difference(before, after, 1 - self._alpha, self._independent)
-        return change if change.p is not None and change.p < self._alpha else None
+        is_significant = change.p is not None and change.p < self._alpha
+        return change if is_significant or self._ignores_noise else None
 
     def _estimate(
         self,

@@ -130,6 +130,17 @@ def test_unusable_options_get_one_line_and_exit_code_2(
     assert output.out == "" and output.err.startswith("kvtop: ") and output.err.count("\n") == 1
 
 
+def test_a_handful_of_samples_gives_no_impossible_limit(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = tmp_path / "a.folded"
+    path.write_text("main;price 1\nmain;read 3\n")
+
+    main(["diff", str(path), str(path)])
+
+    assert capsys.readouterr().out.startswith("Cannot compare functions: too few samples; record")
+
+
 def test_a_gate_with_too_few_samples_does_not_pass(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -72,6 +73,27 @@ def test_a_large_difference_within_the_noise_is_no_change(tmp_path: Path) -> Non
     before = Shop(1, 0.1, seconds=5, noise=0.95)
 
     assert not compared(tmp_path, before, replace(before, query_seconds=0.2)).routes
+
+
+def test_a_note_names_a_large_change_that_noise_could_explain(tmp_path: Path) -> None:
+    notes = compared(tmp_path, Shop(), Shop(queries=60, seconds=3)).notes
+
+    assert (
+        "noise could explain the change of GET /books (from 15 to 60 queries per request); "
+        "record for longer"
+    ) in notes
+
+
+def test_a_note_names_a_route_whose_time_is_not_attributed(tmp_path: Path) -> None:
+    comparison = compared(tmp_path, replace(N_PLUS_ONE, is_examined=False), HEALTHY)
+
+    assert not comparison.routes
+    assert any(
+        re.fullmatch(
+            r"too little time is attributed to compare GET /books \(0% in .*a.kvtop\)", note
+        )
+        for note in comparison.notes
+    )
 
 
 def test_several_runs_per_side_are_compared_as_runs(tmp_path: Path) -> None:

@@ -54,6 +54,7 @@ class Shop:
     noise: float = 0.0
     """Each second's query time differs from ``query_seconds`` by up to this share."""
     seed: int = 1
+    is_examined: bool = True
 
     def state(self) -> RunState:
         state = filled(self.seconds, has_cluster=False)
@@ -81,7 +82,8 @@ class Shop:
             yield SampleBatch((StackSample(began, PID, PID, "shop", "cpu-clock", 1, native),))
             yield self._samples(table, began, self.queries * query_seconds)
             yield ServedRequests(end, 1.0, 1.0, (replace(stats, errors=self.errors_per_second),))
-            yield observed(BOOKS, parts, began, time=end)
+            if self.is_examined:
+                yield observed(BOOKS, parts, began, time=end)
             yield PipelineStats(end, second + 1, 0, 0, 0, 0.1, "cpu-clock", 99, "fp")
 
     def _samples(self, table: StackTable, began: float, waited: float) -> RuntimeSampleBatch:
