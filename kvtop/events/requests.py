@@ -52,7 +52,7 @@ STEP_NAMES: dict[StepState, str] = {
     ThreadState.OUTPUT: "blocked writing",
     ThreadState.CHILD: "waiting for a child process",
     ThreadState.STOPPED: "stopped by a signal",
-    ThreadState.IDLE: "not being worked on",
+    ThreadState.IDLE: "waiting for a timer or event",
     ThreadState.UPSTREAM: "waiting for a response",
     ThreadState.CONNECTION: "queued for a connection",
     ThreadState.UNOBSERVED: "not traced",

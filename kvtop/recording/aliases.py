@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from kvtop.events import ON_CPU, STALL_NAMES, STEP_NAMES
+from kvtop.events import ON_CPU, STALL_NAMES, STEP_NAMES, ThreadState
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,10 @@ class Aliases:
 NO_ALIASES = Aliases()
 RETIRED_EVENTS = frozenset(["WaitStats"])
 """Older recordings have these, but nothing is lost by ignoring them."""
-FORMER_VALUES = {name: kind for kind, name in (*STEP_NAMES.items(), *STALL_NAMES.items())}
+FORMER_VALUES = {
+    **{name: kind for kind, name in (*STEP_NAMES.items(), *STALL_NAMES.items())},
+    "not being worked on": ThreadState.IDLE,
+}
 """Before format 2.2, steps and stalls were stored under their names instead of thread states."""
 
 _FORMAT_1 = Aliases(

@@ -247,7 +247,9 @@ def measured_stage(
 
 
 def _stage_name(phase: Phase, hops: tuple[Hop, ...], work: Work) -> str:
-    doing = STEP_NAMES[work.state]
+    doing = (
+        "idle" if work.state is ThreadState.IDLE and work.thread_name else STEP_NAMES[work.state]
+    )
     match phase:
         case Phase.CALLING if work.state is ThreadState.UPSTREAM:
             return hops[-1].request or doing

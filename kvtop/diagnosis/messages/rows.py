@@ -34,8 +34,6 @@ def row_title(row: Row, table: RouteTable) -> str:
             return f"sending the response in {plural(round(table.writes), 'write')}"
         case Phase.CLIENT:
             return "waiting for the client to read"
-        case Phase.WORKING if row.state is ThreadState.IDLE:
-            return "waiting for a timer or event"
         case Phase.WORKING if row.state is not None:
             return _DOING[row.state]
         case Phase.QUEUED:
@@ -78,8 +76,8 @@ def reason_text(reason: Reason, with_location: bool = True) -> str:
 def work_text(reason: Reason, with_location: bool = True) -> str:
     """Return what the thread at the end of a reason's calls does."""
     doing = reason.native.description if reason.native else _DOING[reason.state]
-    if reason.state is ThreadState.IDLE:
-        doing = "idle" if reason.thread_name else "waiting for a timer or event"
+    if reason.state is ThreadState.IDLE and reason.thread_name:
+        doing = "idle"
     if reason.function is None or (reason.native is not None and not reason.function.file):
         return doing
     return f"{doing} in {place_text(reason.function, with_location)}"

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.stages import Phase, Request
 from kvtop.analysis.requests.table import RouteTable, Row, tabulate
+from kvtop.diagnosis.messages.rows import row_title
 from kvtop.events import Hop, KernelState, ThreadState
 from kvtop.util.histogram import GROWTH, Histogram
 from tests.factories.observed import Calling, Doing, Part, Queued, WaitingFor, observed
@@ -85,6 +86,13 @@ def test_the_rows_add_up_to_the_mean_latency_of_all_requests(
             parts = [reason.times[column] for reason in row.reasons]
             assert min(parts) >= 0 and sum(parts) == pytest.approx(row.times[column])
     assert table.total.mean <= table.total.slowest * (1 + 1e-9) <= max(latencies) * (1 + 1e-6)
+
+
+def test_a_waterfall_names_an_idle_thread_as_the_table_does() -> None:
+    idle = request(Doing(KernelState.EVENTS, 0.1))
+    table = table_of(idle)
+
+    assert idle.stages[0].name == row_title(table.rows[0], table) == "waiting for a timer or event"
 
 
 def test_a_route_without_requests_has_no_rows() -> None:
