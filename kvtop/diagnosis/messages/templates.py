@@ -771,10 +771,10 @@ def _allocator_sentences(allocators: memory.Allocators) -> str:
 @template(host.HostCpuSaturated)
 def _host_cpu_saturated(evidence: host.HostCpuSaturated) -> Message:
     delay = percent(evidence.run_queue_share)
-    neighbor_share = f" uses {percent(evidence.neighbor_share)} of the machine's CPUs."
+    neighbor_share = f", uses {percent(evidence.neighbor_share)} of the machine's CPUs."
     return Message(
         f"Host CPUs are saturated: the program waits for a CPU {delay} of the time",
-        _optional("", evidence.neighbor, neighbor_share),
+        _optional("Another program, ", evidence.neighbor, neighbor_share),
         _ADD_CPUS,
     )
 
