@@ -385,6 +385,7 @@ ROWS_OF_ALL_REQUESTS = [
     row(Phase.CALLING, ThreadState.ON_CPU, {"native": SORTING}, hops=TO_DATABASE, calls=1),
     row(Phase.CALLING, ThreadState.UPSTREAM, hops=(Hop("10.0.0.5:5432", 0),)),
     row(Phase.CALLING, ThreadState.IDLE, hops=TO_DATABASE),
+    row(Phase.CALLING, ThreadState.IDLE, {"times": Times(0.1125, 0.1125)}, hops=TO_DATABASE),
     replace(
         row(Phase.BLOCKED, ThreadState.IDLE, {"thread_name": "mariadbd"}, hops=TO_DATABASE),
         state=ThreadState.LOCK,

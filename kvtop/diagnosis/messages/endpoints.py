@@ -26,6 +26,8 @@ from kvtop.util.formatting import duration_text, plural
 MIN_CALLS_TO_COUNT = 1.5
 MIN_SHARE_OF_REASON = 0.4
 """A reason with less of its row's time does not explain the row."""
+MIN_SHARE_OF_REASON_IN_HEADLINE = 0.7
+"""Of a call's time. The headline's share is that of the whole call, and is read as the reason's."""
 MIN_SHARE_OF_SECOND_ROW = 0.15
 _MAX_ROUTE_IN_HEADLINE = 28
 _BLOCKING_CALLS = ThreadState.SLEEP, ThreadState.INPUT, ThreadState.CHILD
@@ -99,8 +101,12 @@ def _main_reason(route: SlowRoute, row: Row) -> Reason | None:
     reason = row.main_reason(route.is_tail)
     if reason is None:
         return None
-    is_large = reason.times.of(route.is_tail) >= MIN_SHARE_OF_REASON * row.times.of(route.is_tail)
-    return reason if is_large else None
+    return reason if _share_of_row(route, row, reason) >= MIN_SHARE_OF_REASON else None
+
+
+def _share_of_row(route: SlowRoute, row: Row, reason: Reason) -> float:
+    seconds = row.times.of(route.is_tail)
+    return reason.times.of(route.is_tail) / seconds if seconds else 1.0
 
 
 def _is_repeated(row: Row) -> bool:
@@ -119,7 +125,7 @@ def _predicates(route: SlowRoute) -> Iterator[str]:
     row, reason = route.row, _main_reason(route, route.row)
     title = row_title(row, route.table)
     if row.phase is Phase.CALLING:
-        yield from _call_predicates(row, reason)
+        yield from _call_predicates(route, row, reason)
         return
     if row.phase is Phase.WORKING and reason is not None:
         for with_location in (True, False):
@@ -149,10 +155,11 @@ def _awaited_function(row: Row, reason: Reason | None) -> AppFunction | None:
     return reason.function if is_vague or reason.state is ThreadState.IDLE else None
 
 
-def _call_predicates(row: Row, reason: Reason | None) -> Iterator[str]:
+def _call_predicates(route: SlowRoute, row: Row, reason: Reason | None) -> Iterator[str]:
     server = row.hops[-1].server
     if reason is not None and _is_inside_server(reason) and not row.is_chatty:
-        yield from (f"in {server}, {work_text(reason, full)}" for full in (True, False))
+        if _share_of_row(route, row, reason) >= MIN_SHARE_OF_REASON_IN_HEADLINE:
+            yield from (f"in {server}, {work_text(reason, full)}" for full in (True, False))
         yield f"in {server}"
     elif _is_repeated(row):
         if row.function is not None:
@@ -224,10 +231,9 @@ def _call_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
     caller = f", from {place_text(row.function)}" if row.function else ""
     if not _is_repeated(row):
         yield f"They wait for {call_text(hops)}{caller}."
-    elif last.request:
-        yield f"Each repeats {call_text(hops)}{caller}."
     else:
-        yield f"Each makes {count_text(row)} to {call_text(hops)}{caller}."
+        calls = f"{count_text(row)} {'of' if last.request else 'to'} {call_text(hops)}"
+        yield f"Each request makes {calls}{caller}."
     own = (each for each in row.reasons if each.is_between_calls)
     overhead = sum(each.times.of(route.is_tail) for each in own if each.state is ThreadState.ON_CPU)
     if overhead >= MIN_SHARE_OF_SECOND_ROW * row.times.of(route.is_tail):
@@ -236,7 +242,11 @@ def _call_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
         return
     reason = _main_reason(route, row)
     if reason is not None and _is_inside_server(reason) and work_text(reason) not in headline:
-        yield f"That server is mostly {work_text(reason)}."
+        share = _share_of_row(route, row, reason)
+        if share >= MIN_SHARE_OF_REASON_IN_HEADLINE:
+            yield f"That server is mostly {work_text(reason)}."
+        else:
+            yield f"For {percent(share)} of that time, the server is {work_text(reason)}."
 
 
 def _with_pid(server: str, pid: int) -> str:
