@@ -24,10 +24,12 @@ from kvtop.collectors.perf.annotate.source_lines import (
     CallSite,
     Inlined,
     SampleRange,
+    as_file_offset,
     parse_chains,
     parse_inlined,
     parse_locations,
     run_tool,
+    split_mappings,
 )
 from kvtop.collectors.perf.pipe import EventAttr
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
@@ -253,6 +255,15 @@ def test_return_addresses_are_moved_into_the_call_instruction() -> None:
         frozenset((CallSite(0x3013, "hash(int)"), CallSite(0x304F, "serve"))): 1,
         frozenset((CallSite(0x3020, ""),)): 1,
     }
+
+
+def test_a_virtual_address_is_found_in_its_file_after_the_process_has_exited() -> None:
+    mapping = "[0x55882303e000(0x2000) @ 0x2000 fe:00 1786533 1454384588]: r-xp /srv/store"
+    mappings, rest = split_mappings(f"  4211 PERF_RECORD_MMAP2 4211/4211: {mapping}\n{CHAINS}")
+
+    code = as_file_offset(CodeAddress(4211, "/srv/store", 0x55882303F013, raw=True), mappings)
+
+    assert (code.address, code.raw, rest) == (0x3013, False, CHAINS)
 
 
 def test_a_sample_counts_once_per_line() -> None:

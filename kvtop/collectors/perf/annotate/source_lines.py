@@ -50,6 +50,11 @@ SourceLocation = tuple[str, int]
 """A source file and a line number, or "" and 0 if they are unknown."""
 UNKNOWN_LOCATION: SourceLocation = ("", 0)
 _LOCATION = re.compile(r"^(.*):(\d+|\?)(?: \(discriminator \d+\))?$")
+_ANY_MMAP_EVENT = re.compile(r"^ *-?\d+ PERF_RECORD_MMAP.*\n", re.MULTILINE)
+_MMAP_EVENT = re.compile(
+    r"PERF_RECORD_MMAP2? \S+ \[0x([0-9a-f]+)\(0x([0-9a-f]+)\) @ (?:0x)?([0-9a-f]+)"
+    r"[^]\n]*\]: \S+ (.*)"
+)
 _LIBRARY_CODE = re.compile(
     r"^/usr/(include|lib|share|src|local/go)/|^/rustc/|/go/(src|pkg/mod)/|/\.cargo/|/\.rustup/"
 )
@@ -134,6 +139,15 @@ class Inlined(NamedTuple):
     line: int
 
 
+class MappedFile(NamedTuple):
+    """A part of a file in the memory of a process."""
+
+    path: str
+    start: int
+    length: int
+    offset: int
+
+
 class CallSite(NamedTuple):
     """The address at which a stack passed through a function, and its callee ("" for a leaf)."""
 
@@ -209,12 +223,16 @@ async def find_calls(
         command = *perf_command("script", debug, code.symbol, directory), "-i", str(data)
         with suppress(AnnotateError):
             if command not in script_output:
-                options = "-F", "pid,ip,sym,dso", "--no-inline"
+                options = "-F", "pid,ip,sym,dso", "--no-inline", "--show-mmap-events"
                 script_output[command], _ = await run_tool((*command, *options))
-            text = script_output[command]
+            mappings, text = split_mappings(script_output[command])
             pid, chains = await asyncio.to_thread(parse_chains, text, code.symbol, code.path)
             addresses = sorted({call.address for calls in chains for call in calls})
-            linked = await asyncio.to_thread(linked_addresses, code.path, pid, addresses, code.raw)
+            codes = {
+                address: as_file_offset(code._replace(pid=pid, address=address), mappings)
+                for address in addresses
+            }
+            linked = await asyncio.to_thread(_link, code.path, pid, codes)
             # binutils misnames an inlined function on the first query for it. So query all
             # addresses twice, and use the second results.
             twice = 2 * list(linked.values())
@@ -257,17 +275,29 @@ def _symbol_in(line: str) -> str:
     return make_frame(name, dso.removesuffix(")")).symbol
 
 
-def linked_addresses(path: str, pid: int, addresses: Iterable[int], raw: bool) -> dict[int, int]:
-    """Translate addresses that ``perf script`` printed to those that addr2line understands."""
+def split_mappings(text: str) -> tuple[list[MappedFile], str]:
+    """Return the mappings that ``perf script --show-mmap-events`` printed, and all other text."""
+    mappings = [
+        MappedFile(path, *(int(number, 16) for number in numbers))
+        for *numbers, path in _MMAP_EVENT.findall(text)
+    ]
+    return mappings, _ANY_MMAP_EVENT.sub("", text)
+
+
+def as_file_offset(code: CodeAddress, mappings: Iterable[MappedFile]) -> CodeAddress:
+    """Convert a virtual address, which /proc no longer explains once its process has exited."""
+    for path, start, length, offset in mappings:
+        if code.raw and path == code.path and start <= code.address < start + length:
+            return code._replace(address=code.address - start + offset, raw=False)
+    return code
+
+
+def _link(path: str, pid: int, codes: Mapping[int, CodeAddress]) -> dict[int, int]:
+    """Translate the addresses in one object to those that addr2line understands."""
 
     def translate(elf: ElfFile) -> dict[int, int]:
-        locations = {
-            address: linked_address(elf, CodeAddress(pid, path, address, raw))
-            for address in addresses
-        }
-        return {
-            address: location for address, location in locations.items() if location is not None
-        }
+        linked = {key: linked_address(elf, code) for key, code in codes.items()}
+        return {key: address for key, address in linked.items() if address is not None}
 
     return read_object(pid, path, translate) or {}
 
