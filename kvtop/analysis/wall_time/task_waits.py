@@ -13,7 +13,13 @@ from typing import NamedTuple
 
 from kvtop.analysis.wall_time.hidden_waits import HiddenWait, unexplained_wait_share
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
-from kvtop.analysis.wall_time.slices import Slice, concurrent_tasks, main_state, total_seconds
+from kvtop.analysis.wall_time.slices import (
+    Slice,
+    concurrent_tasks,
+    main_state,
+    seconds_by,
+    total_seconds,
+)
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import has_working_children
 from kvtop.events import ThreadState
@@ -91,9 +97,26 @@ def attribute_to_tasks(
     if not attributed:
         return loop_slices
     remaining_share = 1 - total_seconds(attributed) / loop_seconds
-    return attributed + [
+    return _spread_over_threads(attributed, loop_slices) + [
         piece._replace(state=ThreadState.IDLE, seconds=remaining_share * piece.seconds)
         for piece in loop_slices
+    ]
+
+
+def _spread_over_threads(tasks: Sequence[Slice], loop_slices: Sequence[Slice]) -> list[Slice]:
+    """Give each thread back the time that the tasks take from it. Go's take turns in the loop."""
+    total = total_seconds(loop_slices)
+    by_thread = seconds_by(loop_slices, lambda piece: piece.tid)
+    return [
+        task._replace(
+            tid=tid,
+            thread_count=seconds / total,
+            seconds=task.seconds * seconds / total,
+            task_count=task.task_count * seconds / total,
+        )
+        for task in tasks
+        for tid, seconds in by_thread.items()
+        if seconds > 0
     ]
 
 
@@ -101,9 +124,7 @@ def _make_task_slices(
     loop_slices: Sequence[Slice], task_stacks: Iterable[TaskStack], process: ProcessTotals
 ) -> list[Slice]:
     """Return a slice with the right state, but no time yet, for each stack of application tasks."""
-    # Go's threads take turns running the loop, so they are presented as a single thread.
-    loop = max(loop_slices, key=lambda piece: process.threads[piece.tid].cpu_seconds)
-    template = loop._replace(thread_count=1.0, seconds=0.0)
+    template = loop_slices[0]._replace(thread_count=1.0, seconds=0.0)
     tasks = []
     for task in task_stacks:
         if task.traits.origin < CodeOrigin.ENTRY_POINT:
