@@ -44,6 +44,8 @@ MIN_SHARE_OF_CPU_FUNCTION = 0.1
 MAX_CPU_FUNCTIONS = 5
 MIN_SHARE_OF_WAITING_FUNCTION = 0.7
 """The timeline does not tell routes apart, so a function must have most of a thread's waits."""
+MAX_WAITERS = 3
+"""A sentence that lists more functions no longer says where to look."""
 MIN_SHARE_OF_HANDLER = 0.6
 """Of a route's samples. With less, several handlers share its time."""
 MAX_SECONDS_TO_START_CHILD = 0.02
@@ -254,7 +256,8 @@ class FunctionFinder:
         if function is not None:
             waits = [each for each in waits if _is_in(each, function)] or waits
         state = main_state(waits) if waits else row.state
-        return replace(row, function=function, state=state, stacks=stacks)
+        waiters = () if function or stacks else self._main_functions(waits, MAX_WAITERS)
+        return replace(row, function=function, waiters=waiters, state=state, stacks=stacks)
 
     def _unless_refuted(self, function: AppFunction | None, counts: _Counts) -> AppFunction | None:
         """Return a function, unless there are samples of a row and none of them has it."""
@@ -370,14 +373,23 @@ class FunctionFinder:
         ]
 
     def _main_function(self, slices: Iterable[Slice]) -> AppFunction | None:
+        return next(iter(self._main_functions(slices, 1)), None)
+
+    def _main_functions(self, slices: Iterable[Slice], limit: int) -> tuple[AppFunction, ...]:
+        """Return the fewest functions that have most of some waits; none if that takes more."""
         with_stack = [piece for piece in slices if piece.stack is not None]
         own = [piece for piece in with_stack if piece.traits.origin >= CodeOrigin.ENTRY_POINT]
+        missing_seconds = MIN_SHARE_OF_WAITING_FUNCTION * total_seconds(with_stack)
+        functions: list[AppFunction] = []
         for frame, seconds in seconds_by(own, lambda piece: piece.traits.function).items():
-            is_main = seconds >= MIN_SHARE_OF_WAITING_FUNCTION * total_seconds(with_stack)
-            if frame is not None and is_main:
-                function = AppFunction(frame.function, frame.file, frame.line)
-                return self._located(function, microseconds_by_stack(own))
-        return None
+            if frame is None or len(functions) == limit:
+                continue
+            functions.append(AppFunction(frame.function, frame.file, frame.line))
+            missing_seconds -= seconds
+            if missing_seconds <= 0:
+                weights = microseconds_by_stack(own)
+                return tuple(self._located(function, weights) for function in functions)
+        return ()
 
 
 def _first_callback(table: StackTable, stack: int) -> Frame | None:

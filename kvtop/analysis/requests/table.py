@@ -102,8 +102,10 @@ class Row:
     function: AppFunction | None = None
     """Where the requests' own thread was: the line that calls, waits or computes.
 
-    This and the next two come from `kvtop.analysis.requests.functions`.
+    This and the next three come from `kvtop.analysis.requests.functions`.
     """
+    waiters: tuple[AppFunction, ...] = field(default=(), compare=False)
+    """For a wait without one ``function``: the few that have most of its threads' waits."""
     functions: tuple[FunctionTimes, ...] = field(default=(), compare=False)
     """For CPU time: its larger parts. The rest had no sample, or is spread thinly."""
     stacks: Mapping[int, int] = field(default_factory=dict, compare=False, repr=False)

@@ -270,11 +270,18 @@ def _waiting_sentences(route: SlowRoute, row: Row, reason: Reason | None) -> Ite
         if route.workers > 1 and not row.hops:
             yield f"Only {route.workers} threads work on them."
     else:
-        waiter = f"{place_text(row.function)} waits" if row.function else "They wait"
         serves = f' while it serves "{row.behind}"' if row.behind else ""
-        yield f"{waiter} for another thread, which is {doing}{serves}."
+        yield f"{_who_waits(row)} for another thread, which is {doing}{serves}."
     if reason.hops and _is_inside_server(reason):
         yield f"That server is {work_text(reason)}."
+
+
+def _who_waits(row: Row) -> str:
+    if row.function is not None:
+        return f"{place_text(row.function)} waits"
+    if row.waiters:
+        return f"Their threads wait in {' and '.join(map(place_text, row.waiters))}"
+    return "They wait"
 
 
 def _recommendation(route: SlowRoute) -> str:

@@ -317,6 +317,15 @@ def test_an_idle_thread_in_the_standard_library_alone_is_not_named() -> None:
     assert slow_route(scenario).function is None
 
 
+def test_compiled_handlers_that_share_a_wait_for_another_thread_are_all_named() -> None:
+    scenario = Scenario().process({KernelState.FUTEX: 20}, cpu=0.05, **SERVER)
+    serve(scenario, WaitingFor("shop", Doing(KernelState.SLEEP, 0.5)))
+    for count, handler in ((500, "Store::put"), (400, "Store::get")):
+        scenario.off_cpu_samples(count, "main shop", f"{handler} shop", "sem_wait libc.so.6")
+
+    assert "Their threads wait in Store::put and Store::get for another" in scenario.first.detail
+
+
 def test_the_stack_of_an_event_loop_does_not_explain_its_own_timers() -> None:
     scenario = serve(light_server(), Doing(KernelState.EVENTS, 0.5))
     scenario.event(RuntimeSampleBatch(samples(scenario, WALL_CLOCK, [0.2], *POLLING)))
