@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from math import inf
+from typing import TYPE_CHECKING
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.requests.functions import FunctionFinder
@@ -24,10 +25,12 @@ from kvtop.formats.routes import (
 )
 from kvtop.profile.ring import SampleFilter
 from kvtop.report.blocks import Block, Code, Table, Text, code_columns, number_columns, text_columns
-from kvtop.report.source import RecordedRun
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import MISSING, duration_text, plural, rounded_number
 from kvtop.util.sanitize import safe_text
+
+if TYPE_CHECKING:  # --once prints a table from here, and should not load every file format.
+    from kvtop.report.source import RecordedRun
 
 _MAX_ROUTES = 40
 _MAX_TABLES = 8
