@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from io import FileIO
-from os import pread
 
 from kvtop.linux.procfs import proc_bytes, threads_of
-
-_LOADAVG_BYTES = 128
 
 
 class TaskCreationWatch:
@@ -16,7 +12,6 @@ class TaskCreationWatch:
 
     def __init__(self, max_seconds_between_scans: float = 0.5) -> None:
         self._max_seconds_between_scans = max_seconds_between_scans
-        self._loadavg = FileIO("/proc/loadavg")
         self._newest_pid = b""
         self._has_just_changed = False
         self._scan_due_at = 0.0
@@ -24,7 +19,7 @@ class TaskCreationWatch:
     def should_scan(self, now: float) -> bool:
         """Return whether a process or thread may have been created since the last call."""
         # The last field is the most recently assigned PID (proc_loadavg(5)).
-        newest_pid = pread(self._loadavg.fileno(), _LOADAVG_BYTES, 0).rpartition(b" ")[2]
+        newest_pid = proc_bytes("loadavg").rpartition(b" ")[2]
         has_changed = newest_pid != self._newest_pid
         # A task appears in /proc only some time after it got its PID, so scan once more.
         should_scan = has_changed or self._has_just_changed or now >= self._scan_due_at
