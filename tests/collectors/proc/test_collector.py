@@ -194,7 +194,11 @@ async def test_waits_for_local_processes_are_classified(
 ) -> None:
     source = f"import os, socket, subprocess; print('ready'); {blocking_call}"
 
-    assert main_channel(await watch_program(python(source))) is expected
+    readings = await watch_program(python(source))
+
+    # A child that starts after the collector is sampled too, and sleeps just as long.
+    own = (interval for interval in readings.sampled if interval.pid == readings[0].pid)
+    assert most_common_channel(own) is expected
 
 
 BLOCKED_BACKEND = """
