@@ -144,6 +144,8 @@ def _predicates(route: SlowRoute) -> Iterator[str]:
             yield from (f"{title} in {place_text(row.function, full)}" for full in (True, False))
     elif row.phase is Phase.QUEUED and row.behind not in ("", route.name):
         yield f"queued behind {row.behind}"
+    elif row.phase is Phase.QUEUED and (awaited := _awaited_function(row, reason)) is not None:
+        yield from (f"queued behind {place_text(awaited, full)}" for full in (True, False))
     yield title
 
 
