@@ -88,6 +88,8 @@ enum exchange_flag {
 	HAS_CALLS = 8192,
 	// Like FRAMED, for a connection to Redis that several requests share (pipelines.h).
 	PIPELINED = 16384,
+	// A write of the response has blocked at the time of `ended`, and has not returned yet.
+	WRITE_BLOCKED = 32768,
 };
 
 // One direction of an exchange.
@@ -124,7 +126,7 @@ struct exchange {
 	u64 read;
 	// The first byte of the response, the last one before a pause, and the very last one.
 	u64 responded, paused, ended;
-	// The time between writes in which the client had not taken the earlier ones.
+	// The time in which a write was blocked, or the client had not taken the earlier ones.
 	u64 client_ns;
 	// For a request: when a call was last sent for it.
 	u64 last_call;
@@ -746,7 +748,8 @@ static __always_inline void begin_response(struct exchange *exchange, struct tra
 		counts->responses++;
 }
 
-static __always_inline void continue_response(struct exchange *exchange, struct transfer *transfer)
+// Moves the end of a response to the time of a transfer.
+static __always_inline void extend_response(struct exchange *exchange, struct transfer *transfer)
 {
 	// On loopback, a response can arrive before the call that sent the request has returned.
 	u64 earliest = exchange->ended ?: exchange->began;
@@ -754,7 +757,8 @@ static __always_inline void continue_response(struct exchange *exchange, struct 
 
 	if (!exchange->responded) {
 		begin_response(exchange, transfer, time);
-	} else if (transfer->is_server && has_backlog(transfer)) {
+	} else if (exchange->flags & WRITE_BLOCKED || (transfer->bytes && transfer->is_server &&
+						       has_backlog(transfer))) {
 		exchange->client_ns += time - exchange->ended;
 	} else if (!exchange->paused && time - exchange->ended >= MIN_PAUSE_NS) {
 		exchange->paused = exchange->ended;
@@ -763,6 +767,12 @@ static __always_inline void continue_response(struct exchange *exchange, struct 
 	}
 	exchange->ended = time;
 	exchange->last_tid = transfer->tid;
+}
+
+static __always_inline void continue_response(struct exchange *exchange, struct transfer *transfer)
+{
+	extend_response(exchange, transfer);
+	exchange->flags &= ~WRITE_BLOCKED;
 	if (transfer->is_read)
 		take_errand(transfer, errand_after(exchange));
 	add_part(&exchange->response, exchange->response_head, MAX_RESPONSE_HEAD_BYTES, transfer);
@@ -991,6 +1001,30 @@ static __always_inline struct sock *socket_of_descriptor(u32 fd)
 		return 0;
 	struct socket *socket = BPF_CORE_READ(file, private_data);
 	return BPF_CORE_READ(socket, sk);
+}
+
+// The other hooks see a write only when it returns, and its client decides when that is.
+static __noinline void block_in_write(struct thread *thread, u64 now)
+{
+	struct pt_regs *registers = user_registers(bpf_get_current_task_btf());
+	struct sock *sk = socket_of_descriptor(BPF_CORE_READ(registers, di));
+	struct exchange *exchange = bpf_map_lookup_elem(&latest, &sk);
+
+	if (!exchange || exchange->type != RECORD_REQUEST || exchange->inode != inode_of(sk))
+		return;
+	if (exchange->flags & (FRAMED | PIPELINED))
+		return;
+	struct transfer transfer = {
+		.sk = sk,
+		.thread = thread,
+		.goroutine = {thread->pid, current_goroutine(thread, registers)},
+		.now = now,
+		.arrived = now,
+		.tid = thread->tid,
+		.is_server = 1,
+	};
+	extend_response(exchange, &transfer);
+	exchange->flags |= WRITE_BLOCKED;
 }
 
 SEC("raw_tp/sys_exit")

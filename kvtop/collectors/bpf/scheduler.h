@@ -296,6 +296,9 @@ static __always_inline void enter_cpu(struct thread *thread, struct task_struct 
 	thread->slept = thread->queued = 0;
 }
 
+// This is in exchanges.h.
+static void block_in_write(struct thread *thread, u64 now);
+
 static __always_inline void leave_cpu(struct thread *thread, struct task_struct *task,
 				      bool is_preempted, u64 now, struct settings *config)
 {
@@ -303,6 +306,8 @@ static __always_inline void leave_cpu(struct thread *thread, struct task_struct 
 	if (!is_preempted) {
 		describe_wait(&thread->wait, task, 1, config);
 		thread->last_blocked = now;
+		if (waits_for_room_in_socket(&thread->wait))
+			block_in_write(thread, now);
 	}
 	barrier();
 	thread->slept = now;

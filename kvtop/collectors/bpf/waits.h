@@ -277,6 +277,20 @@ static __always_inline void describe_wait(struct wait *wait, struct task_struct 
 	describe_file(wait, task, fd);
 }
 
+// A write that waits for the disk or for a lock cannot be interrupted.
+static __always_inline bool waits_for_room_in_socket(struct wait *wait)
+{
+	switch (wait->syscall) {
+	case __NR_write:
+	case __NR_writev:
+	case __NR_sendto:
+	case __NR_sendmsg:
+	case __NR_sendfile:
+		return wait->file == FILE_SOCKET && wait->sleep == SLEEP_INTERRUPTIBLE;
+	}
+	return 0;
+}
+
 // A timer or a device wakes a thread from an interrupt, in which the current thread is a bystander.
 // An interrupt of user code leaves no system call number. Any other one, and a softirq, has a stack
 // of its own, and a hook's `context` lies on the stack that is in use.

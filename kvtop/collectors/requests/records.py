@@ -172,7 +172,7 @@ def decode_exchange(data: bytes, now: float, connections: Connections) -> Exchan
     if decoded.outcome.ends_at_first_byte:
         ended, client_ns = raw.responded, 0
     elif decoded.ends_at_pause:
-        ended, client_ns = raw.paused, 0
+        ended, client_ns = raw.paused, min(client_ns, max(0, raw.paused - raw.responded))
     # Until the last part of a request has arrived, the server waits for its client.
     began = (raw.began if is_call else raw.completed) * NS
     now = max(now, began)

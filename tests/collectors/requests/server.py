@@ -12,6 +12,8 @@ from contextlib import suppress
 
 SLEEP_SECONDS = 0.05
 RESPONSE = b"HTTP/1.1 204 No Content\r\n\r\n"
+LARGE_BODY_BYTES = 20_000_000
+"""More than the buffers of both sockets hold."""
 ONE_WAY_MESSAGE = b"\x01\x02" * 1000
 """A message of an unknown protocol that gets no response. It is larger than a small request."""
 
@@ -41,6 +43,10 @@ def serve(connection: socket.socket) -> None:
             continue
         if request.startswith(b"GET /script "):
             write_script(connection)
+            continue
+        if request.startswith(b"GET /large "):
+            head = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % LARGE_BODY_BYTES
+            connection.sendall(head + bytes(LARGE_BODY_BYTES))
             continue
         if request.startswith(b"GET ") and not request.endswith(b"\r\n\r\n"):
             print("waiting", flush=True)
