@@ -136,6 +136,7 @@ async def test_the_flamegraph_divides_the_mean_latency_among_functions(tmp_path:
         text = await run.press("f")
 
     assert "Flamegraph · GET /books" in text
+    assert re.search(r"all · \d+ ms", text) and not re.search(r"\d us\b", text)
     assert re.search(r"75.0% +75.0% .*describe", text) and re.search(r"25.0% .*render", text)
 
 

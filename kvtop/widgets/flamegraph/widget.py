@@ -23,7 +23,7 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.labels import object_name
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import ROOT, Groups, TreeOptions
-from kvtop.util.formatting import amount, plural
+from kvtop.util.formatting import amount, duration_text, plural
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.flamegraph.palette import COMPONENT_OF_CATEGORY, Emphasis, FrameStyle, Palette
 from kvtop.widgets.flamegraph.rows import draw_row
@@ -296,8 +296,8 @@ class Flamegraph(LineWidget):
     def _root_label(self, width: int) -> str:
         total = self.state.tree.total[ROOT]
         if has_too_few_samples(total, self.unit):
-            return f"all · only {amount(total, self.unit)}"
-        return f"all · {amount(total, self.unit)}"
+            return f"all · only {self._amount(total)}"
+        return f"all · {self._amount(total)}"
 
     def _frame_name(self, frame: Frame) -> str:
         frame = self.state.table.display_frame(frame)
@@ -337,7 +337,7 @@ class Flamegraph(LineWidget):
         tree = self.state.tree
         dim, plain = self.style("dim"), self.style("")
         if node == ROOT:
-            return [(amount(tree.total[ROOT], self.unit), plain)]
+            return [(self._amount(tree.total[ROOT]), plain)]
         pieces = [
             ("total ", dim),
             (self._share(tree.total[node]), plain),
@@ -345,7 +345,7 @@ class Flamegraph(LineWidget):
         if has_too_few_samples(tree.total[ROOT], self.unit):
             pieces.append((" samples", dim))
         else:
-            pieces.append((f" ({amount(tree.total[node], self.unit)})", dim))
+            pieces.append((f" ({self._amount(tree.total[node])})", dim))
         call_paths = tree.frame.count(tree.frame[node])
         if call_paths > 1:  # The table of functions shows the sum of all of them.
             pieces.append((f" on 1 of {call_paths:,} paths", dim))
@@ -353,6 +353,10 @@ class Flamegraph(LineWidget):
 
     def _share(self, weight: int) -> str:
         return share_text(weight, self.state.tree.total[ROOT], self.unit)
+
+    def _amount(self, weight: int) -> str:
+        """Format a weight. Microseconds look like the durations in other panes."""
+        return duration_text(weight / 1e6) if self.unit == "us" else amount(weight, self.unit)
 
     def _legend_line(self, width: int) -> Strip:
         pieces = self._legend_pieces()
