@@ -64,7 +64,7 @@ class Activity:
 
 SORTING_ROWS = Activity(
     "sorting rows",
-    "create an index in the order of the query, or sort fewer rows",
+    "sort fewer rows, or by indexed columns; no index helps with a random order",
     functions=(
         r"filesort|create_sort_index|merge_(buffers|many_buff)|Filesort_buffer::.*",  # MySQL
         r"tuplesort_\w+",  # PostgreSQL
@@ -176,8 +176,8 @@ ACTIVITIES = (
         functions=(r"JOIN_CACHE::join_(matching_)?records",),
     ),
     Activity(
-        "filling a temporary table",
-        "create an index that gives the order of GROUP BY or ORDER BY",
+        "filling a temporary table to sort, group or combine rows",
+        "make the query read fewer rows; EXPLAIN shows the step that needs the table",
         functions=(r"end_(write|update|unique_update)(_group)?|handler::ha_write_tmp_row",),
     ),
     TEMPORARY_FILES,

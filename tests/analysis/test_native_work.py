@@ -29,6 +29,7 @@ def described(stacks: dict[str, int]) -> tuple[str, float] | None:
     ("stack", "description"),
     [
         ("filesort(THD*, TABLE*);handler::ha_rnd_next;row_search_mvcc", "sorting rows"),
+        ("handler::ha_write_tmp_row", "filling a temporary table to sort, group or combine rows"),
         ("ExecScan;heap_getnextslot@plt", "scanning a whole table"),
         ("ExecSeqScan;[unknown] in llvmjit.so;[unknown] in libLLVM-14.so", "JIT-compiling a query"),
         ("sqlite3VdbeExec;sqlite3VdbeSorterWrite", "sorting rows"),
