@@ -247,6 +247,8 @@ class ServedRequests:
     multiplexed: tuple[str, ...] = ()
     """The ports whose requests cannot be measured, such as "port 8080 (HTTP/2)"."""
     lost_records: int = 0
+    renamed_routes: tuple[tuple[str, str], ...] = ()
+    """Names from earlier intervals, each with the path template that it has turned out to have."""
 
     @property
     def scale(self) -> float:

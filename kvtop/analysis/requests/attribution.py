@@ -41,6 +41,7 @@ from kvtop.events import (
     ObservedExchange,
     OnSocket,
     RequestObservations,
+    ServedRequests,
     ThreadInterval,
     ThreadState,
 )
@@ -179,8 +180,10 @@ class Attributor:
 
     def _count(self, path: _Path, call: ObservedExchange, hop: Hop) -> None:
         if not path.phase.is_for_others and not call.is_handshake:
-            hops = *path.hops, hop
-            self._calls.append(Call(hops, call.messages, call.seconds, call.response_bytes))
+            hops, is_followed = (*path.hops, hop), self._seen.other_end(call) is not None
+            self._calls.append(
+                Call(hops, call.messages, call.seconds, call.response_bytes, is_followed)
+            )
 
     def _blocks_thread(self, call: ObservedExchange) -> bool:
         intervals = self._seen.intervals(call.first_thread, call.began, call.ended)
@@ -509,4 +512,20 @@ def measured_requests(state: RunState, start: float, end: float) -> list[Request
         for timed in trace.timed
         if timed.began < timed.ended
     ]
-    return [request for time, request in dated if time >= newest or not request.is_unanswered]
+    names = renamed_routes(each for each in state.served.items if start <= each.time <= end)
+    return [
+        replace(request, name=names[request.name]) if request.name in names else request
+        for time, request in dated
+        if time >= newest or not request.is_unanswered
+    ]
+
+
+def renamed_routes(intervals: Iterable[ServedRequests]) -> dict[str, str]:
+    """Return the latest template of each route that got one after it had been listed."""
+    names: dict[str, str] = {}
+    for interval in intervals:
+        if templates := dict(interval.renamed_routes):
+            names = {old: templates.get(new, new) for old, new in names.items()} | templates
+        for stats in interval.routes if names else ():
+            names.pop(stats.name, None)  # It is a route after all, or is one on another port.
+    return names

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
 
-from kvtop.analysis.requests.attribution import measured_requests
+from kvtop.analysis.requests.attribution import measured_requests, renamed_routes
 from kvtop.analysis.requests.stages import Phase, Request
 from kvtop.analysis.requests.table import Reason, RouteTable, Row, tabulate
 from kvtop.events import (
@@ -131,11 +131,11 @@ def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None
     if not intervals:
         return None
     grouped = defaultdict[tuple[str, bool], list[tuple[ServedRequests, RouteStats]]](list)
-    long_polls = _long_poll_routes(intervals)
+    long_polls, names = _long_poll_routes(intervals), renamed_routes(intervals)
     for interval in intervals:
         for stats in interval.routes:
             is_long_poll = stats.is_long_poll or (stats.name in long_polls and _has_waits(stats))
-            grouped[stats.name, is_long_poll].append((interval, stats))
+            grouped[names.get(stats.name, stats.name), is_long_poll].append((interval, stats))
     ordinary = [part for (_, waits), parts in grouped.items() if not waits for part in parts]
     total = _add_up(ALL_ROUTES, ordinary, intervals, is_long_poll=False)
     explain = cache(partial(measured_requests, state, start, end))

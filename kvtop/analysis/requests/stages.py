@@ -91,6 +91,8 @@ class Call(NamedTuple):
     """How many pipelined commands or queries it carries."""
     seconds: float = 0.0
     response_bytes: int = 0
+    is_followed: bool = True
+    """Whether the server's own request was seen, and so the calls that it made in turn."""
 
 
 @dataclass(frozen=True)

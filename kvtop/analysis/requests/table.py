@@ -394,10 +394,14 @@ def _row(
         def of_request(request: Request) -> float | None:
             if request.calls is None or key.phase is not Phase.CALLING:
                 return None
+            if any(_hides(call, key) for call in request.calls):
+                return None
             own = (call for call in request.calls if _names(call.hops) == key.hops)
             return sum(map(value, own))
 
-        return _mean(requests, of_request)
+        # An unanswered request has made only some of its calls.
+        answered = [(request, weight) for request, weight in requests if not request.is_unanswered]
+        return _mean(answered, of_request) or _mean(requests, of_request)
 
     return Row(
         key.phase,
@@ -413,6 +417,15 @@ def _row(
         stages=stages,
         slowest_stages=slowest_stages,
     )
+
+
+def _hides(call: Call, key: _RowKey) -> bool:
+    """Return whether a call may have led to those of a row, in a server that was not traced yet."""
+    depth = len(call.hops)
+    if call.is_followed or depth >= len(key.hops):
+        return False
+    _, request = key.hops[depth - 1]
+    return request == call.hops[-1].request
 
 
 def _by_knowledge(stage: Stage) -> tuple[bool, float]:

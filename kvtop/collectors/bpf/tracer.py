@@ -123,6 +123,8 @@ class Reading:
     """On the CPU that had the most."""
     skipped_life_events: int = 0
     slices_in_progress: list[bytes] = field(default_factory=list)
+    renamed_routes: dict[str, str] = field(default_factory=dict)
+    """The path templates that routes of earlier readings have turned out to have."""
 
 
 class Tracer:
@@ -270,6 +272,8 @@ class Tracer:
         exchanges += self._decode_streams(reading, now)
         for exchange in self._templates.apply(exchanges):
             (reading.unanswered if exchange.is_unanswered else reading.exchanges).append(exchange)
+        served = (each for each in reading.exchanges if not each.is_call and each.hop == 0)
+        reading.renamed_routes = self._templates.renamed_routes(served)
         del reading.slices[:-MAX_SLICES_PER_READING]
         return reading
 

@@ -99,6 +99,7 @@ class IntervalAnalyzer:
             routes=count_routes(requests, self._is_long_poll),
             multiplexed=multiplexed,
             lost_records=reading.lost_records,
+            renamed_routes=tuple(reading.renamed_routes.items()),
         )
         observations = self._observe(list(filterfalse(self._is_long_poll, requests)), period)
         return IntervalResult(stats, observations, _upstream_pids(observations))

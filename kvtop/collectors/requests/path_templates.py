@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from kvtop.collectors.requests.protocols.base import shortened
@@ -21,7 +21,12 @@ MAX_SIBLINGS = 48
 """Anywhere else, as after /api, this many words can be routes. Further ones are variables."""
 MIN_REQUESTS_OF_ROUTE = 3
 """When there are too many siblings, these keep their names. A scanner tries each path once."""
+MIN_REQUESTS_WITHOUT_VARIETY = 200
+"""If this many requests for a variable have no more than `MAX_SIBLINGS` words, it was a scan."""
+MAX_NAMED_SIBLINGS = 4 * MAX_SIBLINGS
+"""Bounds the names that a client can add in that way."""
 MAX_POSITIONS = 2000
+MAX_REMEMBERED_ROUTES = 2000
 _COLLECTION = re.compile(r"(?!(?:settings|stats|analytics|metrics|status)$)[\w-]{2,}[^s]s")
 _FIXED_SEGMENT = re.compile(
     r"|…|\{id\}.*|v\d+|all|count|create|current|delete|edit|export|feed|import|latest|list|login"
@@ -39,22 +44,38 @@ class _Position:
     is_in_collection: bool
     requests_by_word: Counter[str] = field(default_factory=Counter)
     is_variable: bool = False
+    hidden: Counter[str] = field(default_factory=Counter)
+    """The latest requests whose word has been taken for a value of the variable."""
 
     def learn(self, word: str, requests: int) -> None:
         if self.is_variable:
+            if not self.is_in_collection and word not in self.requests_by_word:
+                self._reconsider(word, requests)
             return
         words = self.requests_by_word
         words[word] += requests
         if self.is_in_collection and len(words) >= MIN_MEMBERS_OF_COLLECTION:
             self.is_variable, self.requests_by_word = True, Counter()
         elif len(words) > MAX_SIBLINGS:
-            routes = {
-                each: count for each, count in words.items() if count >= MIN_REQUESTS_OF_ROUTE
-            }
-            self.is_variable, self.requests_by_word = True, Counter(routes)
+            self.is_variable, self.requests_by_word = True, _routes_among(words)
+
+    def _reconsider(self, word: str, requests: int) -> None:
+        """Give words their names back once the variety has ended. A real variable keeps varying."""
+        hidden = self.hidden
+        hidden[word] += requests
+        if len(hidden) > MAX_SIBLINGS:
+            hidden.clear()
+        elif hidden.total() >= MIN_REQUESTS_WITHOUT_VARIETY:
+            if len(self.requests_by_word) < MAX_NAMED_SIBLINGS:
+                self.requests_by_word += _routes_among(hidden)
+            hidden.clear()
 
     def name_of(self, word: str) -> str:
         return ID if self.is_variable and word not in self.requests_by_word else word
+
+
+def _routes_among(words: Counter[str]) -> Counter[str]:
+    return Counter({word: count for word, count in words.items() if count >= MIN_REQUESTS_OF_ROUTE})
 
 
 class PathTemplates:
@@ -63,6 +84,9 @@ class PathTemplates:
     def __init__(self) -> None:
         self._positions: dict[tuple[str, ...], _Position] = {}
         """By endpoint and preceding segments, the least recently used first."""
+        self._named: dict[tuple[str, str], None] = {}
+        """The endpoints and names of the routes that `renamed_routes` has been given."""
+        self._has_new_variable = False
 
     def apply(self, exchanges: Sequence[Exchange]) -> list[Exchange]:
         """Learn from some exchanges, and then return them with templates as their names."""
@@ -86,6 +110,24 @@ class PathTemplates:
 
         return list(map(renamed, exchanges))
 
+    def renamed_routes(self, requests: Iterable[Exchange]) -> dict[str, str]:
+        """Remember the names of some requests. Return the templates that earlier ones have got.
+
+        Each is returned once.
+        """
+        renamed = {}
+        if self._has_new_variable:
+            self._has_new_variable = False
+            for endpoint, name in list(self._named):
+                if (template := self._template(endpoint, name)) != name:
+                    renamed[name] = template
+                    del self._named[endpoint, name]
+                    self._named[endpoint, template] = None
+        for request in requests:
+            if request.label.has_path and len(self._named) < MAX_REMEMBERED_ROUTES:
+                self._named[request.endpoint, request.label.name] = None
+        return renamed
+
     def _template(self, endpoint: str, name: str, accepted_requests: int = 0) -> str:
         method, _, path = name.partition(" ")
         segments: list[str] = []
@@ -94,7 +136,9 @@ class PathTemplates:
             if not _FIXED_SEGMENT.fullmatch(word):
                 position = self._position((endpoint, *segments), create=accepted_requests > 0)
             if position is not None and accepted_requests:
+                was_variable = position.is_variable
                 position.learn(word, accepted_requests)
+                self._has_new_variable |= position.is_variable and not was_variable
             segments.append(word if position is None else position.name_of(word))
         return shortened(f"{method} {'/'.join(segments)}")
 

@@ -97,3 +97,45 @@ def test_a_request_that_was_observed_while_it_was_unanswered_is_explained_once()
         scenario.event(ServedRequests(second, 1.0, 1.0))
 
     assert [request.seconds for request in traffic_of(scenario).requests] == [3.0]
+
+
+def test_requests_from_before_a_template_was_learned_count_for_it() -> None:
+    first, partial, template = (
+        "GET /users/ann/lists/old",
+        "GET /users/{id}/lists/old",
+        "GET /users/{id}/lists/{id}",
+    )
+    scenario = Scenario().event(observed(first, [Doing(KernelState.RUNNING, 0.01)], began=0.5))
+    scenario.event(ServedRequests(1.0, 1.0, 1.0, (route(first, 0.01, 1),)))
+    for second, (old, new) in enumerate([(first, partial), (partial, template)], 2):
+        routes = (route(new, 0.01, 1),)
+        scenario.event(ServedRequests(second, 1.0, 1.0, routes, renamed_routes=((old, new),)))
+
+    [merged] = traffic_of(scenario).routes
+
+    assert (merged.name, merged.count, merged.table.observed_requests) == (template, 3, 1)
+
+
+QUERY = Calling(Hop("10.0.0.5:5432", 0, "SELECT ?"), seconds=0.02)
+
+
+def queries_per_request(scenario: Scenario) -> float | None:
+    [orders] = traffic_of(scenario).routes
+    [row] = (row for row in orders.table.rows if row.hops and row.hops[-1].request == "SELECT ?")
+    return row.calls
+
+
+def test_a_request_from_before_the_next_server_was_traced_does_not_lower_its_calls() -> None:
+    scenario = serve(Scenario(), Calling(Hop("gunicorn", 41, SLOW_ROUTE), QUERY, QUERY, QUERY))
+    untraced = Calling(Hop("127.0.0.1:8000", 0, SLOW_ROUTE), seconds=0.06)
+    scenario.event(observed(SLOW_ROUTE, [untraced], began=29.5))
+
+    assert queries_per_request(scenario) == pytest.approx(3)
+
+
+def test_an_unanswered_request_does_not_lower_the_calls_per_request() -> None:
+    scenario = serve(Scenario(), QUERY, QUERY, QUERY)
+    parts = [QUERY, Doing(KernelState.RUNNING, 0.04)]
+    scenario.event(observed(SLOW_ROUTE, parts, began=29.95, is_unanswered=True))
+
+    assert queries_per_request(scenario) == pytest.approx(3)

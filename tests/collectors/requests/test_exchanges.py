@@ -41,8 +41,8 @@ from tests.environment import needs_bpf
 pytestmark = [pytest.mark.e2e, needs_bpf]
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 CHUNK = b"3e8\r\n" + b"a" * 1000 + b"\r\n"
-FUTEX = "202"
-"""The number of the system call on x86-64."""
+FUTEX, SENDTO = "202", "44"
+"""The numbers of the system calls on x86-64."""
 HERE = Path(__file__).parent
 CALLERS = sys.executable, "-IS", str(HERE / "callers.py")
 
@@ -112,6 +112,49 @@ def test_a_clients_pause_within_its_request_is_not_latency(use_socket_hooks: boo
 
     assert request.name == "GET /checkout"
     assert request.began > before_last_part
+
+
+def wait_until_write_blocks(server: Server, client: socket.socket) -> None:
+    client.recv(1, socket.MSG_PEEK)
+    while Path(f"/proc/{server.pid}/syscall").read_text().split()[0] != SENDTO:
+        time.sleep(0.01)
+
+
+@with_both_hooks
+@pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX])
+def test_the_time_in_which_one_large_write_blocks_is_the_clients(
+    family: socket.AddressFamily, use_socket_hooks: bool
+) -> None:
+    with serving(family) as server, tracing(server, use_socket_hooks) as tracer:
+        with server.connect() as client:
+            client.sendall(get("/large"))
+            wait_until_write_blocks(server, client)
+            blocked = time.monotonic()
+            assert tracer.read().unanswered == []
+
+            resumed = time.monotonic()
+            finish(client)
+
+        [request] = tracer.read().exchanges
+
+    assert (request.name, request.status) == ("GET /large", "200")
+    assert request.responded < blocked < resumed < request.ended
+    assert request.client_seconds == pytest.approx(request.ended - request.responded)
+
+
+def test_a_client_that_leaves_during_a_blocked_write_has_not_abandoned_its_request() -> None:
+    with serving() as server, tracing(server) as tracer:
+        with server.connect() as client:
+            client.sendall(get("/large"))
+            wait_until_write_blocks(server, client)
+            blocked = time.monotonic()
+            time.sleep(MIN_UNANSWERED_SECONDS)
+        server.exchange(get("/"))
+
+        [request] = (each for each in tracer.read().exchanges if each.name == "GET /large")
+
+    assert not request.is_abandoned
+    assert request.began + request.seconds < blocked
 
 
 def test_a_client_that_leaves_within_its_request_has_not_abandoned_one() -> None:
@@ -307,3 +350,16 @@ def test_a_sampled_request_is_reported_with_all_of_its_calls() -> None:
     [(calls, requests)] = calls_of_sampled_requests(reading.exchanges).items()
     assert calls == FIVE_CALLS
     assert requests < reading.responses == 60
+
+
+def test_a_route_is_not_listed_beside_the_template_that_is_learned_later() -> None:
+    names = "ann", "bob", "eve", "joe", "kim", "lea", "max", "sam", "tom"
+    scenario = Scenario(seconds=0)
+    with serving() as server, tracing(server) as tracer:
+        for batch in (names[:2], names[2:]):
+            server.exchange(*(get(f"/users/{name}") for name in batch))
+            scenario.event(analyze(tracer).stats)
+
+    traffic = measure_traffic(scenario.state, -inf, inf)
+    assert traffic is not None
+    assert {route.name: route.count for route in traffic.routes} == {"GET /users/{id}": 9}

@@ -11,6 +11,7 @@ from kvtop.collectors.requests.path_templates import (
     MAX_SIBLINGS,
     MIN_MEMBERS_OF_COLLECTION,
     MIN_REQUESTS_OF_ROUTE,
+    MIN_REQUESTS_WITHOUT_VARIETY,
     PathTemplates,
 )
 from kvtop.collectors.requests.protocols.paths import route_label
@@ -64,3 +65,38 @@ def test_nothing_is_learned_from_paths_that_the_server_does_not_accept(status: s
     routes(templates, (f"/reports/{word}" for word in WORDS), status)
 
     assert routes(templates, ["/reports/daily"]) == {"/reports/daily"}
+
+
+def test_the_routes_from_before_a_template_was_learned_are_renamed_once() -> None:
+    templates = PathTemplates()
+    early = [
+        request(1, 2, label=route_label(b"GET", path)) for path in (b"/users/ann", b"/users/me")
+    ]
+    assert templates.renamed_routes(early) == {}
+
+    routes(templates, (f"/users/{name}" for name in NAMES))
+
+    assert templates.renamed_routes([]) == {"GET /users/ann": "GET /users/{id}"}
+    assert templates.renamed_routes([]) == {}
+
+
+def test_a_route_that_is_first_seen_after_a_scan_gets_its_name() -> None:
+    templates = PathTemplates()
+    routes(templates, (f"/{word}" for word in WORDS[: MAX_SIBLINGS + 1]))
+
+    assert routes(templates, ["/books"] * (MIN_REQUESTS_WITHOUT_VARIETY - 1)) == {"/{id}"}
+    assert routes(templates, ["/books"]) == {"/books"}
+
+
+def test_a_variable_that_keeps_varying_keeps_hiding_its_values() -> None:
+    templates = PathTemplates()
+    paths = [f"/{word}" for word in WORDS]
+
+    assert {name for _ in range(10) for name in routes(templates, paths)} == {"/{id}"}
+
+
+def test_a_frequent_member_of_a_collection_stays_hidden() -> None:
+    templates = PathTemplates()
+    routes(templates, (f"/users/{name}" for name in NAMES))
+
+    assert routes(templates, ["/users/ann"] * MIN_REQUESTS_WITHOUT_VARIETY) == {"/users/{id}"}
