@@ -22,7 +22,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.rules.busy_loop import BusyPolling
 from kvtop.diagnosis.rules.cluster import ClusterHotspot, Overloaded
 from kvtop.diagnosis.rules.cpu import PhpRecompiling
-from kvtop.diagnosis.rules.requests import SlowEndpoint
+from kvtop.diagnosis.rules.requests import FailingEndpoint, SlowEndpoint
 from kvtop.diagnosis.rules.summary import ClusterHealthy
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.summary import MAX_MOSTLY_IDLE_SHARE, summarize
@@ -131,6 +131,15 @@ class _RuleRunner:
         cost = max(cause.cost, alarm.cost)
         return [replace(cause, route=route, function=function, view=alarm.view, cost=cost), *rest]
 
+    def check_errors(self) -> Iterator[Detection]:
+        traffic = self.snapshot.traffic
+        for route in traffic.routes if traffic else ():
+            if route.errors and not route.is_long_poll:
+                checks = self.start(FailingEndpoint.id, route.name)
+                checks.evidence = evidence = FailingEndpoint.detect(route, checks)
+                if evidence is not None:
+                    yield standalone_detection(evidence, checks)
+
     def check_processes(self) -> Iterator[Detection]:
         processes = self.snapshot.program.processes
         for process in processes:
@@ -201,6 +210,8 @@ def diagnose(
             problems.append(detection)
     if alarm is not None:
         problems = runner.explain_route(alarm, bottlenecks or hot_functions, problems)
+    for failure in runner.check_errors():
+        problems = _with_failure(problems, failure)
 
     summary = summarize(snapshot, hot_functions, slow_clients if long_polling else None)
     return Result(tuple(problems), _with_cpu_cause(snapshot, summary), tuple(runner.evaluations))
@@ -228,6 +239,14 @@ def diagnose_cluster(cluster: ClusterState) -> Result:
         if cluster.hottest is not None and cluster.hottest.self_share >= MIN_DOMINANT_SHARE:
             summary = _about_cpu_time_of(cluster.hottest, summary)
     return Result(tuple(problems), summary, tuple(evaluations))
+
+
+def _with_failure(problems: Sequence[Detection], failure: Detection) -> list[Detection]:
+    """Add a failing route to the finding about that route, or else as a finding of its own."""
+    first = problems[0] if problems else None
+    if first is not None and first.route is not None and first.route_name == failure.route_name:
+        return [replace(first, companion=failure), *problems[1:]]
+    return [*problems, failure]
 
 
 def _may_cause(problem: Detection, route: SlowRoute) -> bool:

@@ -61,6 +61,7 @@ class Kind(StrEnum):
     SWAP = "swap"
     PACKETS = "packets"
     REQUESTS = "requests"
+    ERRORS = "errors"
     CLUSTER = "cluster"
 
 

@@ -50,8 +50,8 @@ def pair_with_cpu_saturation(problems: Sequence[Detection]) -> Sequence[Detectio
             # The requests screen shows that finding by itself, and hosts may differ.
             if (
                 Kind.REQUESTS in (first.kind, second.kind)
-                or first.route
-                or second.route
+                or first.route_name is not None
+                or second.route_name is not None
                 or first.host
             ):
                 return problems

@@ -77,7 +77,7 @@ def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> F
         evidence=detection.evidence,
         hot_path=(*path.functions[:-1], function) if path and function else (),
         hot_path_sentence=safe_text(steps_sentence(path)) if path and function else "",
-        route=None if detection.route is None else detection.route.name,
+        route=detection.route_name,
     )
 
 

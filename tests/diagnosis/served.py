@@ -51,17 +51,19 @@ def serve(
     fast_seconds: float = 0.002,
     slow_in: Iterable[int] | None = None,
     slow_per_second: int = 1,
+    errors_per_second: int = 0,
 ) -> Scenario:
     """Serve ``fast`` requests every second, and slow ones with these parts in some seconds.
 
-    A slow request starts at the beginning of its second.
+    A slow request starts at the beginning of its second. The errors are among these requests.
     """
     seconds = range(1, scenario.seconds + 1)
     slow_seconds = set(seconds if slow_in is None else slow_in) if parts else set()
     for second in seconds:
         routes = [route("GET /", fast_seconds, fast)] if fast else []
         if second in slow_seconds:
-            routes.append(route(SLOW_ROUTE, sum(each.seconds for each in parts), slow_per_second))
+            latency = sum(each.seconds for each in parts)
+            routes.append(route(SLOW_ROUTE, latency, slow_per_second, errors=errors_per_second))
             scenario.event(observed(SLOW_ROUTE, parts, second - 1.0, time=second))
         scenario.event(ServedRequests(second, 1.0, 1.0, tuple(routes)))
     return scenario

@@ -120,7 +120,7 @@ from kvtop.diagnosis.rules.postgres import (
     SlowQuery,
     TransactionLockWait,
 )
-from kvtop.diagnosis.rules.requests import SlowEndpoint
+from kvtop.diagnosis.rules.requests import FailingEndpoint, SlowEndpoint
 from kvtop.diagnosis.rules.resources import (
     CpuThrottled,
     FileLeak,
@@ -411,6 +411,7 @@ ROWS_OF_TAILS = [
 ]
 DETECTIONS = [
     *map(in_usual_context, EXAMPLES),
+    about(FailingEndpoint("GET /orders", 0.96, 1200), None),
     about(
         ClusterHotspot(ClusterHealth(9.0, ClusterCondition.HEALTHY, 3, 3, "node2", 2, 1000), SELL),
         Context(ON_CPU, SELL),

@@ -29,6 +29,8 @@ MIN_SHARE_OF_REASON = 0.4
 MIN_SHARE_OF_REASON_IN_HEADLINE = 0.7
 """Of a call's time. The headline's share is that of the whole call, and is read as the reason's."""
 MIN_SHARE_OF_SECOND_ROW = 0.15
+MIN_SHARE_TO_LIST = 0.02
+"""The other parts of a time then still add up to about 100%."""
 _MAX_ROUTE_IN_HEADLINE = 28
 _BLOCKING_CALLS = ThreadState.SLEEP, ThreadState.INPUT, ThreadState.CHILD
 _RECOMMENDATIONS = {
@@ -59,6 +61,16 @@ def describe(route: SlowRoute, instead_of_row: tuple[str, ...] = ()) -> Message:
     headline = first_that_fits(*with_route, *without_route)
     sentences = _sentences(route, headline, explains_row=not instead_of_row)
     return Message(headline, " ".join(sentences), _recommendation(route))
+
+
+def describe_errors(route: str, share: float, responses: int) -> Message:
+    """Say that most responses of a route are errors."""
+    fails = f"fails: {percent(share)} of its {responses:,} responses are errors"
+    return Message(
+        first_that_fits(f"{route} {fails}", f"{_shorten(route)} {fails}"),
+        "Its latency includes these responses.",
+        "look for the error in the server's log",
+    )
 
 
 def largest_row_sentence(route: SlowRoute) -> str:
@@ -224,7 +236,7 @@ def _row_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
     elif row.state is ThreadState.IDLE and not reason.thread_name:
         yield "Their thread is idle meanwhile, as it is for a rate limit, a delay or a queue."
     elif reason.function is not None and place_text(reason.function) not in headline:
-        yield f"That is {work_text(reason)}."
+        yield f"Their thread is {work_text(reason)}."
 
 
 def _call_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
@@ -236,11 +248,13 @@ def _call_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
     else:
         calls = f"{count_text(row)} {'of' if last.request else 'to'} {call_text(hops)}"
         yield f"Each request makes {calls}{caller}."
-    own = (each for each in row.reasons if each.is_between_calls)
-    overhead = sum(each.times.of(route.is_tail) for each in own if each.state is ThreadState.ON_CPU)
-    if overhead >= MIN_SHARE_OF_SECOND_ROW * row.times.of(route.is_tail):
-        waiting = duration_text(row.times.of(route.is_tail) - overhead)
-        yield f"That is {waiting} of waiting, and {duration_text(overhead)} of CPU between calls."
+    on_cpu = _share_between_calls(route, row, ThreadState.ON_CPU)
+    for_cpu = _share_between_calls(route, row, ThreadState.RUNNABLE)
+    if on_cpu >= MIN_SHARE_OF_SECOND_ROW:
+        server = percent(max(0.0, 1 - on_cpu - for_cpu))
+        delay = f", {percent(for_cpu)} waiting for a CPU" if for_cpu >= MIN_SHARE_TO_LIST else ""
+        own = f"{percent(on_cpu)} is CPU time between the calls{delay}"
+        yield f"Of that time, {own}, and {server} waiting for the server."
         return
     reason = _main_reason(route, row)
     if reason is not None and _is_inside_server(reason) and work_text(reason) not in headline:
@@ -249,6 +263,11 @@ def _call_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
             yield f"That server is mostly {work_text(reason)}."
         else:
             yield f"For {percent(share)} of that time, the server is {work_text(reason)}."
+
+
+def _share_between_calls(route: SlowRoute, row: Row, state: ThreadState) -> float:
+    own = (each for each in row.reasons if each.is_between_calls and each.state is state)
+    return sum(_share_of_row(route, row, each) for each in own)
 
 
 def _with_pid(server: str, pid: int) -> str:

@@ -434,9 +434,8 @@ def _sequential_calls(evidence: network.SequentialCalls) -> Message:
 
 def _chatty_calls_message(title: str, evidence: network.ChattyCallsRule) -> Message:
     count = evidence.count
-    if not count.is_estimate:  # The route's own sentences have the server and the call.
-        manner = ", one after the other" if count.are_sequential else ""
-        headline = f"{title}: {count.calls:,.0f} round trips per request{manner}"
+    if not count.is_estimate:  # The route's own sentences have the server, the call and the count.
+        headline = f"{title}, one after the other" if count.are_sequential else title
         return Message(headline, recommendation=_ADVICE_FOR_CALLS[type(evidence)])
     calls = f"{'at least' if count.reconnects else 'about'} {count.calls:,.0f}"
     period = "request" if count.is_per_request else "second"
@@ -856,6 +855,11 @@ def _slow_requests(evidence: cluster.SlowRequests) -> Message:
 @template(requests.SlowEndpoint)
 def _slow_endpoint(evidence: requests.SlowEndpoint) -> Message:
     return endpoints.describe(evidence.route)
+
+
+@template(requests.FailingEndpoint)
+def _failing_endpoint(evidence: requests.FailingEndpoint) -> Message:
+    return endpoints.describe_errors(evidence.route, evidence.error_share, evidence.responses)
 
 
 # Summaries

@@ -178,6 +178,7 @@ ALL_RULES: tuple[type[Rule], ...] = (
     *PROCESS_RULES,
     *HOST_RULES,
     requests.SlowEndpoint,
+    requests.FailingEndpoint,
     cluster.SlowRequests,
     *CLUSTER_RULES,
     *SUMMARIES,

@@ -1,11 +1,11 @@
-"""The rule for requests that were measured in the kernel."""
+"""The rules for requests that were measured in the kernel."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Self
 
-from kvtop.analysis.requests.routes import SLOW_SECONDS
+from kvtop.analysis.requests.routes import SLOW_SECONDS, Route
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import StandaloneRule
@@ -71,3 +71,39 @@ class SlowEndpoint(StandaloneRule):
     def cost(self) -> float:
         """Clients are known to wait, which outranks any share of time that may not matter."""
         return 1.0
+
+
+@dataclass(frozen=True)
+class FailingEndpoint(StandaloneRule):
+    """Most responses of a route are errors, so its latency is not that of its real work.
+
+    It needs the request tracer. HTTP's 5xx count, and the errors of gRPC, SQL and Redis. If the
+    route is also slow, this is a part of that finding.
+    """
+
+    id = "failing-endpoint"
+    kind = Kind.ERRORS
+    view = View.SLOW_REQUESTS
+
+    route: str
+    error_share: float
+    responses: int = field(compare=False)
+
+    MIN_ERROR_SHARE = AtLeast(
+        0.5, Unit.SHARE, "From here on, the route's median is the latency of a failure."
+    )
+    MIN_ERRORS = AtLeast(5, Unit.COUNT, "Fewer may be one client's bad request, and its retries.")
+
+    @classmethod
+    def detect(cls, route: Route, checks: Evaluation) -> Self | None:
+        """Check that a route fails often, and more than a few times."""
+        if not checks.passes(cls.MIN_ERROR_SHARE, route.error_share):
+            return None
+        if not checks.passes(cls.MIN_ERRORS, route.errors):
+            return None
+        return cls(route.name, route.error_share, route.count)
+
+    @property
+    def cost(self) -> float:
+        """At most that of slow requests. Among failing routes, the worst comes first."""
+        return self.error_share

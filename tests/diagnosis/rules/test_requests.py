@@ -11,7 +11,7 @@ from kvtop.analysis.requests.table import Reason
 from kvtop.diagnosis.rules.cpu import CpuHotspot, UnevenLoad
 from kvtop.diagnosis.rules.event_loop import EventLoopBlocked
 from kvtop.diagnosis.rules.network import LargeResult, NPlusOneQueries
-from kvtop.diagnosis.rules.requests import SlowEndpoint
+from kvtop.diagnosis.rules.requests import FailingEndpoint, SlowEndpoint
 from kvtop.diagnosis.rules.summary import Idle, RequestsUnknown, Serving
 from kvtop.events import (
     ON_CPU,
@@ -441,3 +441,32 @@ def test_a_shortage_of_cpus_is_a_problem_only_while_it_lasts(
         scenario.event(observed("GET /", [Doing(KernelState.RUNNING, 0.002)], second + 0.5))
 
     assert scenario.rule_ids == expected
+
+
+# Errors
+
+QUICK = Doing(KernelState.RUNNING, 0.002)
+
+
+@pytest.mark.parametrize(("errors", "expected"), [(5, [FailingEndpoint.id]), (4, [])])
+def test_a_fast_route_is_a_problem_if_half_of_its_responses_are_errors(
+    errors: int, expected: list[str]
+) -> None:
+    scenario = serve(light_server(), QUICK, fast=99, slow_per_second=10, errors_per_second=errors)
+    assert scenario.rule_ids == expected
+
+
+@pytest.mark.parametrize(("errors", "expected"), [(5, [FailingEndpoint.id]), (4, [])])
+def test_a_few_errors_are_no_problem(errors: int, expected: list[str]) -> None:
+    seconds = range(10, 10 + errors)
+    scenario = serve(light_server(), QUICK, fast=99, slow_in=seconds, errors_per_second=1)
+    assert scenario.rule_ids == expected
+
+
+def test_the_finding_about_a_slow_route_says_that_it_fails() -> None:
+    scenario = serve(light_server(), COMPUTING, errors_per_second=1)
+
+    [finding] = scenario.diagnose().findings
+
+    assert finding.headline.startswith("GET /orders takes")
+    assert "GET /orders fails: 100% of its" in finding.detail
