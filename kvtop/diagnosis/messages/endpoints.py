@@ -247,7 +247,8 @@ def _call_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
         yield f"They wait for {call_text(hops)}{caller}."
     else:
         calls = f"{count_text(row)} {'of' if last.request else 'to'} {call_text(hops)}"
-        yield f"Each request makes {calls}{caller}."
+        bound = "at least " if route.latency.statistic is Statistic.UNANSWERED else ""
+        yield f"Each request makes {bound}{calls}{caller}."
     on_cpu = _share_between_calls(route, row, ThreadState.ON_CPU)
     for_cpu = _share_between_calls(route, row, ThreadState.RUNNABLE)
     if on_cpu >= MIN_SHARE_OF_SECOND_ROW:
