@@ -103,7 +103,9 @@ class KvtopApp(SessionApp):
             return self.session.load is not None
         if action == "open('requests')":
             has_requests = bool(self.state.requests.items) or self.state.serves_requests
-            return has_requests or self.session.load is not None
+            latest = (each[-1] for each in self.state.activity.processes.values() if each)
+            listens = any(interval.inbound.ports for interval in latest)
+            return has_requests or listens or self.session.load is not None
         if action == "toggle_processes":
             return self.state.serves_requests
         if action == "next_event":

@@ -1,9 +1,10 @@
-"""How many calls a program makes: counted in the kernel, or else estimated from TCP packets."""
+"""How many calls a program makes: the rows of a measured or estimated route, for rules."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
+from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row
 from kvtop.diagnosis.metrics import ProgramMetrics
@@ -47,22 +48,28 @@ def counted_calls(row: Row) -> CallCount | None:
     )
 
 
+def calling_row(estimate: Route) -> Row | None:
+    """Return the one row that an estimate has for all calls; None if it has no calls."""
+    return next((row for row in estimate.table.rows if row.phase is Phase.CALLING), None)
+
+
 def estimated_calls(program: ProgramMetrics) -> CallCount | None:
-    """Take each packet to a server for a call. Return None if the program waits for no server."""
+    """Return the calls of the estimated route; None if the program waits for no server."""
     upstream = program.upstream_calls
     if upstream is None:
         return None
-    packets = program.outbound_packets
+    row, rate = calling_row(program.estimated_route), program.estimated_call_rate
+    rate_while_waiting = rate * program.seconds / upstream.seconds
     # Threads that block on a socket make one call at a time. Only event loops fan out.
     fans_out = upstream.concurrency > 1 and not program.seconds_in(KernelState.PEER)
     is_capped = fans_out and upstream.capped_share > MIN_CAPPED_SHARE
     return CallCount(
         upstream.server,
         upstream.query,
-        calls=packets / (program.requests or upstream.seconds),
-        is_per_request=bool(program.requests),
+        calls=rate_while_waiting if row is None else row.calls or 0.0,
+        is_per_request=row is not None,
         is_estimate=True,
         are_sequential=upstream.waiting_clients >= upstream.concurrency,
         connection_limit=upstream.concurrency if is_capped else 0,
-        reconnects=program.new_connections > MIN_CONNECTIONS_PER_CALL * packets > 0,
+        reconnects=program.new_connections_per_second > MIN_CONNECTIONS_PER_CALL * rate > 0,
     )

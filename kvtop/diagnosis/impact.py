@@ -185,7 +185,7 @@ def _waits_for_next_job(piece: Slice, process: ProcessTotals) -> bool:
     if thread.dormant_seconds > thread.seconds / 2:
         return True  # It does not run at all for seconds at a time.
     is_idle_loop = piece.channel is KernelState.EVENTS and not piece.task_count
-    return is_idle_loop and not process.total(lambda interval: interval.outbound.packets_sent)
+    return is_idle_loop and not process.sends_requests
 
 
 def _highest_utilization(snapshot: Snapshot, hot_functions: Sequence[Bottleneck]) -> float:
@@ -227,13 +227,13 @@ def _process_utilization(snapshot: Snapshot) -> float:
     cpu_bound = (
         process
         for process in snapshot.program.processes
-        if process.pid in pids_with_gil or _has_costly_requests(process)
+        if process.pid in pids_with_gil or _has_costly_requests(snapshot, process)
     )
     return max((process.cpu_cores for process in cpu_bound), default=0.0)
 
 
-def _has_costly_requests(process: ProcessTotals) -> bool:
-    requests_per_second = process.rate(lambda interval: interval.inbound.packets_received)
+def _has_costly_requests(snapshot: Snapshot, process: ProcessTotals) -> bool:
+    requests_per_second = snapshot.requests_to(snapshot.program.only([process.pid])).rate
     if not requests_per_second:
         return False
     return process.cpu_cores / requests_per_second > MAX_CPU_SECONDS_OF_CHEAP_REQUEST

@@ -1,7 +1,6 @@
 """The kernel's counters for a program and its host, under the names that rules use.
 
-All values cover the time range of one diagnosis. Rates are per second of wall time. kvtop polls
-sockets instead of tracing requests, so counts of requests are counts of packets that carried data.
+All values cover the time range of one diagnosis. Rates are per second of wall time.
 """
 
 from __future__ import annotations
@@ -12,6 +11,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from statistics import fmean, median, mode
 
+from kvtop.analysis.requests.estimates import estimate_call_rate, estimate_route
+from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals, most_common_name
 from kvtop.analysis.wall_time.slices import Slice, concurrent_threads, total_seconds
 from kvtop.diagnosis.thresholds import ratio
@@ -181,9 +182,9 @@ class ProgramMetrics:
         return any(process.is_server for process in self.processes)
 
     @cached_property
-    def requests(self) -> float:
-        """The number of requests from clients."""
-        return self.total(lambda interval: interval.inbound.packets_received)
+    def estimated_route(self) -> Route:
+        """All of its requests, as far as polls see them."""
+        return estimate_route(self.processes)
 
     @property
     def waiting_clients(self) -> float:
@@ -208,29 +209,14 @@ class ProgramMetrics:
     # As a client
 
     @cached_property
-    def outbound_packets(self) -> float:
-        """The number of TCP packets with data that were sent to other servers."""
-        return self.total(lambda interval: interval.outbound.packets_sent)
-
-    @property
-    def outbound_packets_per_second(self) -> float:
-        """The rate of `outbound_packets`."""
-        return self.rate(lambda interval: interval.outbound.packets_sent)
-
-    @property
-    def new_connections(self) -> float:
-        """The number of connections that were opened. Most short-lived ones are missed."""
-        return self.total(lambda interval: interval.outbound.new_connections)
+    def estimated_call_rate(self) -> float:
+        """The calls to other servers per second. The tracer counts only those of requests."""
+        return estimate_call_rate(self.processes)
 
     @property
     def new_connections_per_second(self) -> float:
-        """The rate of `new_connections`."""
+        """The rate at which connections are opened. Most short-lived ones are missed."""
         return self.rate(lambda interval: interval.outbound.new_connections)
-
-    @property
-    def received_bytes(self) -> float:
-        """The size of all responses from other servers."""
-        return self.total(lambda interval: interval.outbound.bytes_received)
 
     @cached_property
     def peer(self) -> str:

@@ -128,6 +128,10 @@ class InboundActivity:
     """Data packets from clients, an estimate of the number of requests."""
     dropped_connections: int = 0
     """Connections that did not fit into the accept queue."""
+    ports: tuple[int, ...] = ()
+    """The ports on which it serves clients."""
+    closed_connections: int = 0
+    """Clients' connections that a poll saw, and the next did not. Their last packets are missed."""
 
 
 @dataclass(frozen=True, slots=True)

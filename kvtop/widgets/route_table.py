@@ -10,7 +10,8 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.requests.routes import measure_traffic
+from kvtop.analysis.requests.estimates import estimate_routes
+from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.analysis.requests.table import RouteTable
 from kvtop.events import REQUEST_TRACER
 from kvtop.formats.route_table import (
@@ -18,11 +19,12 @@ from kvtop.formats.route_table import (
     LineCells,
     ShownTable,
     TableLine,
+    estimate_title,
     route_title,
     shown_table,
 )
 from kvtop.formats.routes import RouteRow, errors_text, route_row
-from kvtop.util.formatting import duration_text, plural, rounded_number
+from kvtop.util.formatting import duration_text, rounded_number
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks
 from kvtop.widgets.requests import function_finder
@@ -87,21 +89,23 @@ class RouteTablePane(LiveTable[_Line]):
 
     @override
     def data_revision(self) -> object:
-        state, served = self.state, self.state.served.items
-        period = served[-1].time // _SECONDS_BETWEEN_UPDATES if served else None
+        state = self.state
+        readings = state.served.items if state.serves_requests else state.activity.machine
+        period = readings[-1].time // _SECONDS_BETWEEN_UPDATES if readings else None
         return period, state.ended, len(state.locations), self._viewer.scope
 
     @override
     def update_data(self) -> None:
-        traffic = measure_traffic(self.state, *tracks.shown_time(self._viewer))
-        route = None if traffic is None else traffic.route(self.route)
+        route = self._find_route()
         if route is None:
             self.table, self._shown, self._summary = RouteTable(), None, None
             self.update_items([])
             return
-        self._summary = route_row(route)
         self.table = function_finder(self._viewer).named(route.table)
-        self._heading = route_title(route, self.table)
+        if self.table.is_estimate:
+            self._summary, self._heading = None, estimate_title(route)
+        else:
+            self._summary, self._heading = route_row(route), route_title(route, self.table)
         self._shown = shown_table(self.table, _MAX_ROWS, previous=self._shown)
         lines = [
             _Line(line, LineCells(*map(safe_text, cells))) for line, cells in self._shown.lines()
@@ -109,6 +113,14 @@ class RouteTablePane(LiveTable[_Line]):
         self._title_width = max(self._title_width, *(width_of(each.cells.title) for each in lines))
         self._location = widened(self._location, (each.cells.location for each in lines))
         self.update_items(lines)
+
+    def _find_route(self) -> Route | None:
+        span = tracks.shown_time(self._viewer)
+        if not self.state.serves_requests:
+            estimates = estimate_routes(self.state, *span)
+            return next((route for route in estimates if route.name == self.route), None)
+        traffic = measure_traffic(self.state, *span)
+        return None if traffic is None else traffic.route(self.route)
 
     @override
     def columns(self) -> Sequence[Column]:
@@ -118,6 +130,8 @@ class RouteTablePane(LiveTable[_Line]):
             for column in (*self.COLUMNS[:-1], self._location)
         )
         numbers = [mean, replace(slowest, width=max(slowest.width, len(slowest.title))), calls]
+        if self.table.is_estimate:
+            numbers = [replace(mean, width=mean.width + len("~")), calls]
         if self.inner_width >= _MIN_WIDTH_FOR_BARS:
             numbers.append(bar)
         # The location follows the longest title, and not the far edge of a wide terminal.
@@ -217,12 +231,14 @@ class RouteTablePane(LiveTable[_Line]):
         window = text_label(time_text(self.state, self._viewer.scope))
         if self._shown is None:
             return [window]
-        return [window, text_label(f"{plural(self._shown.observed_requests, 'request')} examined")]
+        return [window, text_label(self._shown.basis)]
 
     @override
     def empty_text(self, width: int) -> list[str]:
         if self.items:
             return super().empty_text(width)
+        if not self.state.serves_requests:
+            return ["Polls saw too little for an estimate in this time window"]
         return ["This route has no requests in this time window"]
 
     @override

@@ -14,7 +14,7 @@ from kvtop.events import Hop, KernelState
 from kvtop.state.run_state import RunState
 from kvtop.widgets.key_bar import KeyBar
 from tests.app.run import Run
-from tests.diagnosis.scenario import Scenario
+from tests.diagnosis.scenario import Scenario, polled_server
 from tests.diagnosis.served import serve
 from tests.factories.observed import Calling, Doing, Queued
 from tests.factories.server import ITEMS, LONG_POLL, ORDERS, served, server_state
@@ -43,6 +43,18 @@ async def test_enter_shows_the_table_of_a_route(tmp_path: Path, size: tuple[int,
     assert re.search(r"50 ms +50 ms [ ━]+on CPU in render +books.py:21", text)
     assert re.search(r"199 ms +199 ms +15 +total", text)
     assert re.search(r"enter source  esc back  f its flamegraph .* r slowest", text)
+
+
+async def test_r_shows_an_estimate_if_requests_are_not_traced(tmp_path: Path) -> None:
+    run = Run(tmp_path, "--attach", "1", state=polled_server().state)
+    async with run.app.run_test(size=(80, 24)) as run.pilot:
+        await run.text()
+        await run.press("r")
+        text = await run.text()
+
+    assert "port 8080, ~20 req/s" in text and "estimated from polls" in text
+    assert re.search(r"~40 ms +15 +calls, mostly waiting for 10.0.0.5:5432", text)
+    assert "slowest" not in text
 
 
 async def test_a_long_query_leaves_room_for_its_location(tmp_path: Path) -> None:

@@ -43,7 +43,7 @@ class Route:
     """The requests with one route, command or query. Latencies are in seconds.
 
     They run from a request's arrival at the socket to the last byte of its response, and are None
-    without requests. A request that is still unanswered counts with its age.
+    without requests and in an estimate. A request that is still unanswered counts with its age.
     """
 
     name: str

@@ -109,7 +109,7 @@ class Row:
     functions: tuple[FunctionTimes, ...] = field(default=(), compare=False)
     """For CPU time: its larger parts. The rest had no sample, or is spread thinly."""
     stacks: Mapping[int, int] = field(default_factory=dict, compare=False, repr=False)
-    """The number of samples of each stack of the requests' own thread."""
+    """The weight of each stack of the requests' own thread: samples, or time in an estimate."""
     stages: Sequence[Stage] = field(default=(), compare=False, repr=False)
     slowest_stages: Sequence[Stage] = field(default=(), compare=False, repr=False)
 
@@ -148,6 +148,8 @@ class RouteTable:
     response_bytes: float = 0.0
     handler: AppFunction | None = None
     """The application's function that most of the time is under, from `FunctionFinder.named`."""
+    is_estimate: bool = False
+    """Whether it comes from polls. It then has only means, and its rows have no reasons."""
 
     def with_idle_time_as(self, state: ThreadState) -> RouteTable:
         """Return the table with the time in which the requests' threads idle in another row."""

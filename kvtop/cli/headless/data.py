@@ -10,6 +10,7 @@ from math import inf
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import listed_symbols
 from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.analysis.requests.estimates import estimate_routes
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.analysis.run_metrics import client_totals
@@ -29,7 +30,7 @@ from kvtop.cli.headless.model import (
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.events import REQUEST_TRACER, Health, pid_on_host
-from kvtop.formats.route_table import route_title, shown_table
+from kvtop.formats.route_table import estimate_title, route_title, shown_table
 from kvtop.formats.routes import main_routes, route_row, total_row
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope
@@ -37,6 +38,7 @@ from kvtop.session.base import Session
 from kvtop.state.run_state import RunState
 
 _MAX_FUNCTIONS = 100
+_NOT_TRACED = "No request was traced."
 _MAX_TABLES = 3
 _MAX_TABLE_ROWS = 6
 
@@ -112,8 +114,8 @@ def _percentile_range(median: float | None, worst: float | None) -> PercentileRa
 def _requests(state: RunState, diagnosis: Diagnosis, start: float) -> RequestSummary | None:
     """Return a server's requests since a time, or why they are unknown; None without a server."""
     traffic = measure_traffic(state, start, inf) if state.serves_requests else None
+    functions = FunctionFinder(state, SampleFilter(max(start, state.info.started)))
     if traffic is not None:
-        functions = FunctionFinder(state, SampleFilter(max(start, state.info.started)))
         return RequestSummary(
             total_row(traffic),
             [route_row(route) for route in traffic.routes],
@@ -125,14 +127,18 @@ def _requests(state: RunState, diagnosis: Diagnosis, start: float) -> RequestSum
             ],
         )
     status = state.health(REQUEST_TRACER)
-    if status.health is not Health.UNAVAILABLE:
+    reason = status.reason if status.health is Health.UNAVAILABLE else None
+    estimates = estimate_routes(state, start, inf)[:_MAX_TABLES]
+    if reason is None and not estimates:
         return None
-    return RequestSummary(not_measured=status.reason)
+    tables = [_table_of(route, functions) for route in estimates]
+    return RequestSummary(not_measured=reason or _NOT_TRACED, tables=tables)
 
 
 def _table_of(route: Route, functions: FunctionFinder) -> TableOfRoute:
     table = functions.named(route.table)
-    return TableOfRoute(route.name, route_title(route, table), shown_table(table, _MAX_TABLE_ROWS))
+    title = estimate_title(route) if table.is_estimate else route_title(route, table)
+    return TableOfRoute(route.name, title, route.rate, shown_table(table, _MAX_TABLE_ROWS))
 
 
 def _profile(session: Session, window: float) -> ProfileSummary:

@@ -64,6 +64,7 @@ class TableOfRoute:
 
     name: str
     title: str
+    rate: float
     table: ShownTable
 
 

@@ -85,6 +85,8 @@ def report_blocks(report: RunReport, is_full: bool) -> Iterator[Block]:
     yield _node_table(report.nodes)
     if report.requests is not None:
         yield from _requests(report.requests)
+        for route in report.requests.tables:
+            yield route_table_block(safe_text(route.title, _MAX_ROUTE_LENGTH), route.table)
     is_brief = account is not None and not is_full
     if is_brief:
         hint = "; --full lists the functions" if report.profile.functions else ""
@@ -183,8 +185,6 @@ def _requests(requests: RequestSummary) -> Iterator[Block]:
     for port in requests.not_measurable:
         yield Text(f"requests on {port} are {NOT_MEASURABLE}")
     yield _route_list(requests.routes)
-    for route in requests.tables:
-        yield route_table_block(safe_text(route.title, _MAX_ROUTE_LENGTH), route.table)
 
 
 def _route_list(routes: Sequence[RouteRow]) -> Table:

@@ -27,6 +27,8 @@ _CLIENT_CHECK_INTERVAL_RANGE = 0.4, 1.0
 """The interval is random, so that it never stays in phase with clients that send once a second."""
 _MAX_INSPECTED_FILES = 2000
 """Each file descriptor costs a readlink(2)."""
+_MAX_REPORTED_PORTS = 4
+"""They only name the server."""
 
 
 class NetworkReading(NamedTuple):
@@ -52,6 +54,7 @@ class _Tally:
     packets_to_servers: int = 0
     new_connections: int = 0
     dropped_connections: int = 0
+    closed_connections: int = 0
     waits_by_server: Counter[str] = field(default_factory=Counter)
     """How many polls found a thread waiting for each server."""
     bytes_by_server: Counter[str] = field(default_factory=Counter)
@@ -156,6 +159,8 @@ class NetworkMonitor:
             back_to_back_clients=sum(1 for client in clients if client.is_back_to_back),
             packets_received=tally.packets_from_clients,
             dropped_connections=tally.dropped_connections,
+            ports=tuple(sorted(self._ports)[:_MAX_REPORTED_PORTS]),
+            closed_connections=tally.closed_connections,
         )
 
     def _read_outbound(self, tally: _Tally, peer: str, upstream: Upstream) -> OutboundActivity:
@@ -229,6 +234,8 @@ class NetworkMonitor:
         if previous is None:  # The first totals include traffic from before kvtop attached.
             return
         tally = self._tally
+        gone = previous.keys() - self._packets_by_inode.keys()
+        tally.closed_connections += sum(1 for inode in gone if previous[inode].from_clients)
         for inode, new in self._packets_by_inode.items():
             old = previous.get(inode, PacketCounts())
             tally.packets_from_clients += max(0, new.from_clients - old.from_clients)

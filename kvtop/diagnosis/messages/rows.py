@@ -17,6 +17,9 @@ _AWAITED = {
     ThreadState.CONNECTION: "a pooled connection",
     ThreadState.QUEUE: "space in a queue",
     ThreadState.TRANSACTION: "another transaction",
+    ThreadState.THREAD: "another thread",
+    ThreadState.TASK: "a timer or another task",
+    ThreadState.CLIENT: "one client",
 }
 _DOING: dict[ThreadState, str] = {state: name for state, name in STEP_NAMES.items()}  # noqa: C416
 _QUERY = re.compile(r"\(*(select|insert|update|delete|with|prepared statement)\b", re.IGNORECASE)
@@ -26,6 +29,8 @@ def row_title(row: Row, table: RouteTable) -> str:
     """Return what a row is, without its function: a call's name, or a phrase in lower case."""
     server = row.hops[-1].server if row.hops else ""
     match row.phase:
+        case Phase.CALLING if table.is_estimate:  # Polls count the calls to all servers together.
+            return f"calls, mostly waiting for {server}" if server else "calls to other servers"
         case Phase.CALLING:
             return row.hops[-1].request or f"calls to {server}"
         case Phase.CONNECTING:
@@ -34,6 +39,8 @@ def row_title(row: Row, table: RouteTable) -> str:
             return f"sending the response in {plural(round(table.writes), 'write')}"
         case Phase.CLIENT:
             return "waiting for the client to read"
+        case Phase.WORKING if row.state in _AWAITED:
+            return f"waiting for {_AWAITED[row.state]}"
         case Phase.WORKING if row.state is not None:
             return _DOING[row.state]
         case Phase.QUEUED:

@@ -143,19 +143,19 @@ class SmallRequests(BottleneckRule):
         4, Unit.COUNT, "A request needs a read and a write, and twice that in a proxy."
     )
     MAX_BYTES_PER_REQUEST = AtMost(
-        1024, Unit.BYTES, "Requests are counted as packets, and a bulk upload has fuller ones."
+        1024, Unit.BYTES, "Larger requests, such as bulk uploads, gain little from batching."
     )
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Compare the number of small reads and writes with the number of requests."""
         program = bottleneck.program
-        if not checks.holds("the program serves requests", program.requests > 0):
+        requests_per_second = snapshot.requests_to(program).rate
+        if not checks.holds("the program serves requests", requests_per_second > 0):
             return None
         io = SmallIo.detect(snapshot, bottleneck, checks)
         if io is None:
             return None
-        requests_per_second = program.rate(lambda interval: interval.inbound.packets_received)
         calls_per_request = io.calls_per_second / requests_per_second
         if not checks.passes(cls.MAX_CALLS_PER_REQUEST, calls_per_request):
             return None

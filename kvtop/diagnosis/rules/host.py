@@ -175,7 +175,7 @@ class PacketLoss(HostRule):
         share = host.retransmits_per_second / max(1.0, host.segments_per_second)
         if not checks.passes(cls.MIN_RETRANSMIT_SHARE, share):
             return None
-        uses_network = program.requests + program.outbound_packets > 0
+        uses_network = program.estimated_route.rate + program.estimated_call_rate > 0
         if not checks.holds("the program uses the network", uses_network):
             return None
         return cls(host.retransmits_per_second, share)

@@ -8,7 +8,7 @@ from typing import ClassVar, Self
 from kvtop.analysis.requests.table import MIN_CALLS_OF_CHATTY_ROW
 from kvtop.analysis.wall_time.slices import majority
 from kvtop.diagnosis.bottleneck import Bottleneck
-from kvtop.diagnosis.calls import CallCount, counted_calls, estimated_calls
+from kvtop.diagnosis.calls import CallCount, calling_row, counted_calls, estimated_calls
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
@@ -139,7 +139,7 @@ class NPlusOneQueries(ChattyCallsRule):
             return None
         if bottleneck.state is ThreadState.ON_CPU:
             program = bottleneck.program
-            cpu_per_call = ratio(program.cpu_cores, program.outbound_packets_per_second)
+            cpu_per_call = ratio(program.cpu_cores, program.estimated_call_rate)
             if not checks.passes(cls.MAX_CPU_PER_CALL, cpu_per_call):
                 return None
         return cls._if_frequent(count, checks)
@@ -204,9 +204,8 @@ class LargeResult(BottleneckRule):
         """Return the largest result. Parsing it may take much longer than waiting for it."""
         program, route, row = bottleneck.program, snapshot.slow_route, bottleneck.row
         if not snapshot.counts_calls:
-            if not program.requests:
-                return None
-            return cls(program.peer, program.query, program.received_bytes / program.requests)
+            calls = calling_row(program.estimated_route)
+            return None if calls is None else cls(program.peer, program.query, calls.call_bytes)
         if route is None or row is None:
             return None
         rows = [row] if row.hops else [each for each in route.table.rows if len(each.hops) == 1]

@@ -8,12 +8,19 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
+from kvtop.analysis.requests.estimates import estimate_routes
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Traffic, measure_traffic
 from kvtop.diagnosis.messages.requests import describe_explanation
 from kvtop.diagnosis.model import Finding
 from kvtop.formats import waterfall
-from kvtop.formats.route_table import ShownTable, route_title, shown_table
+from kvtop.formats.route_table import (
+    LineCells,
+    ShownTable,
+    estimate_title,
+    route_title,
+    shown_table,
+)
 from kvtop.formats.routes import (
     RouteRow,
     errors_text,
@@ -26,7 +33,7 @@ from kvtop.formats.routes import (
 from kvtop.profile.ring import SampleFilter
 from kvtop.report.blocks import Block, Code, Table, Text, code_columns, number_columns, text_columns
 from kvtop.state.run_state import RunState
-from kvtop.util.formatting import MISSING, duration_text, plural, rounded_number
+from kvtop.util.formatting import MISSING, duration_text, rounded_number
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:  # --once prints a table from here, and should not load every file format.
@@ -46,8 +53,12 @@ def served_traffic(state: RunState) -> Traffic | None:
 def endpoints(recorded: RecordedRun, findings: Sequence[Finding]) -> list[Block]:
     """Return the list of a server's routes, and where the time of the main ones goes."""
     traffic = served_traffic(recorded.state)
+    functions = FunctionFinder(recorded.state, SampleFilter())
     if traffic is None:
-        return []
+        return [
+            route_table_block(estimate_title(route), shown_table(functions.named(route.table)))
+            for route in estimate_routes(recorded.state, -inf, inf)[:_MAX_TABLES]
+        ]
     shown, omitted = traffic.routes[:_MAX_ROUTES], traffic.routes[_MAX_ROUTES:]
     rows = traffic_rows(replace(traffic, routes=shown))
     if len(traffic.routes) > 1:
@@ -61,7 +72,6 @@ def endpoints(recorded: RecordedRun, findings: Sequence[Finding]) -> list[Block]
     blocks: list[Block] = [Table(columns, [_cells(row) for row in rows], caption)]
     if omitted:
         blocks.append(Text(f"Further endpoints not shown: {len(omitted):,}.", muted=True))
-    functions = FunctionFinder(recorded.state, SampleFilter())
     for route in main_routes(traffic, findings, _MAX_TABLES):
         table = functions.named(route.table)
         lines = shown_table(table, _MAX_TABLE_ROWS)
@@ -74,11 +84,13 @@ def route_table_block(name: str, table: ShownTable) -> Table:
     mean, slowest, calls, title, location = map(str.capitalize, table.headings)
     columns = number_columns(mean, slowest, calls) + text_columns(title, location)
     rows = [
-        cells._replace(title=safe_text(cells.title, _MAX_TITLE_LENGTH))
+        list(cells._replace(title=safe_text(cells.title, _MAX_TITLE_LENGTH)))
         for _, cells in table.lines()
     ]
-    observed = plural(table.observed_requests, "request")
-    return Table(columns, rows, f"Time per request ({name}; {observed} examined)")
+    if table.is_estimate:
+        for cells in (columns, *rows):
+            del cells[LineCells._fields.index("slowest")]
+    return Table(columns, rows, f"Time per request ({name}; {table.basis})")
 
 
 def _cells(row: RouteRow) -> list[str]:
