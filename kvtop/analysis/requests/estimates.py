@@ -92,8 +92,7 @@ def _tabulate(
     by_state = defaultdict[ThreadState, list[Slice]](list)
     for piece in slices:
         if piece.pid in lifetimes and piece.state.is_active:
-            # The tasks of an event loop wait at the same time, each for a request of its own.
-            seconds = max(piece.seconds, piece.task_count * lifetimes[piece.pid])
+            seconds = max(piece.seconds, _waiting_tasks(piece) * lifetimes[piece.pid])
             by_state[piece.state].append(piece._replace(seconds=seconds))
 
     def times(own: Sequence[Slice]) -> Times:
@@ -125,6 +124,12 @@ def _tabulate(
         rows.append(Row(Phase.UNKNOWN, Times(waited - total)))
         total = waited
     return RouteTable(tuple(rows), Times(total), is_estimate=True)
+
+
+def _waiting_tasks(piece: Slice) -> float:
+    """Return the tasks that each wait for a request. One on a bare future may be an idle reader."""
+    stack = piece.traits
+    return piece.task_count if stack.sleeps or stack.is_client or stack.awaits_connection else 0.0
 
 
 def _slow_client_seconds(processes: Sequence[ProcessTotals], rate: float) -> float:
