@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from kvtop.app.screens.function import FunctionScreen
-from kvtop.events import Hop, KernelState
+from kvtop.events import Hop, KernelState, ProcessUsage
 from kvtop.state.run_state import RunState
 from kvtop.widgets.key_bar import KeyBar
 from tests.app.run import Run
-from tests.diagnosis.scenario import Scenario, polled_server
+from tests.diagnosis.scenario import PID, SECONDS, Scenario, polled_server
 from tests.diagnosis.served import serve
 from tests.factories.observed import Calling, Doing, Queued
 from tests.factories.server import ITEMS, LONG_POLL, ORDERS, served, server_state
@@ -46,7 +46,8 @@ async def test_enter_shows_the_table_of_a_route(tmp_path: Path, size: tuple[int,
 
 
 async def test_r_shows_an_estimate_if_requests_are_not_traced(tmp_path: Path) -> None:
-    run = Run(tmp_path, "--attach", "1", state=polled_server().state)
+    server = polled_server().event(ProcessUsage(SECONDS, "shop", PID, 20.0, 1 << 20, 1, "running"))
+    run = Run(tmp_path, "--attach", "1", state=server.state)
     async with run.app.run_test(size=(80, 24)) as run.pilot:
         await run.text()
         await run.press("r")
