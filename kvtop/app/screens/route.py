@@ -68,7 +68,7 @@ class RouteScreen(PaneScreen):
     def footer_label(self, key: Key) -> str:
         if key.key == "enter":
             return "" if self.table.function is None else "source"
-        if key.key == "r" and not self.state.serves_requests:
+        if key.label == "r" and not self.state.serves_requests:
             return ""  # Polls see no single request.
         return super().footer_label(key)
 
