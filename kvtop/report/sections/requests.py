@@ -88,8 +88,10 @@ def route_table_block(name: str, table: ShownTable) -> Table:
         for _, cells in table.lines()
     ]
     if table.is_estimate:
-        for cells in (columns, *rows):
-            del cells[LineCells._fields.index("slowest")]
+        index = LineCells._fields.index("slowest")
+        del columns[index]
+        for row in rows:
+            del row[index]
     return Table(columns, rows, f"Time per request ({name}; {table.basis})")
 
 
