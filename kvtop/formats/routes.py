@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from kvtop.analysis.requests.routes import Route, Traffic
+from kvtop.analysis.requests.routes import Route, Traffic, whole_route
 from kvtop.diagnosis.model import Finding
 from kvtop.events import PORT_PREFIX, UNIX_SOCKET
 from kvtop.util.formatting import duration_text, percent_text
@@ -46,6 +46,9 @@ class RouteRow:
 
 def route_row(route: Route) -> RouteRow:
     """Return what may be shown of a route."""
+    if route.is_part:  # Only the port's requests as a whole were counted and timed.
+        remark = f"estimated mean {duration_text(route.table.total.mean)}"
+        return RouteRow(route.name, time_shares=route.time_shares, remark=remark)
     row = RouteRow(
         route.name,
         route.rate,
@@ -77,9 +80,10 @@ def _missing_responses(route: Route) -> str:
 
 
 def traffic_rows(traffic: Traffic) -> list[RouteRow]:
-    """Return a row for each route, and then one for each port that cannot be measured."""
+    """Return a row for each route and its parts, and then for each port that is not measurable."""
     ports = [RouteRow(port, remark=NOT_MEASURABLE) for port in traffic.multiplexed]
-    return [*map(route_row, traffic.routes), *ports]
+    routes = (each for route in traffic.routes for each in (route, *route.parts))
+    return [*map(route_row, routes), *ports]
 
 
 def total_row(traffic: Traffic) -> RouteRow:
@@ -94,12 +98,13 @@ def main_routes(traffic: Traffic, findings: Sequence[Finding], limit: int) -> li
     accused = {finding.route for finding in findings}
     min_seconds = _MIN_SHARE_OF_MAIN_ROUTE * traffic.total.histogram.total_seconds()
     routes = [
-        route
+        part
         for route in traffic.routes
-        if route.name in accused or route.histogram.total_seconds() >= min_seconds
-        if route.table.observed_requests
+        for index, part in enumerate(route.parts or [route])
+        if (route.name in accused and not index) or part.histogram.total_seconds() >= min_seconds
+        if part.table.observed_requests
     ]
-    return sorted(routes, key=lambda route: route.name not in accused)[:limit]
+    return sorted(routes, key=lambda route: whole_route(route.name) not in accused)[:limit]
 
 
 def findings_about(route: str | None, findings: Sequence[Finding]) -> list[Finding]:
@@ -108,7 +113,7 @@ def findings_about(route: str | None, findings: Sequence[Finding]) -> list[Findi
     if route is None:
         return about_requests
     # A finding does not name the route if that is only the port on which all requests arrive.
-    names = (route, "") if route.startswith((PORT_PREFIX, UNIX_SOCKET)) else (route,)
+    names = (whole_route(route), "") if route.startswith((PORT_PREFIX, UNIX_SOCKET)) else (route,)
     return [finding for finding in about_requests if finding.route in names]
 
 

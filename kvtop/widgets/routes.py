@@ -219,4 +219,5 @@ class RoutesPane(LiveTable[RouteRow]):
 
 
 def _is_measured(row: RouteRow) -> bool:
-    return row.rate is not None and not row.is_long_poll
+    """Return whether a row has a table. A part of a port has one, but no rate."""
+    return (row.rate is not None or bool(row.time_shares)) and not row.is_long_poll

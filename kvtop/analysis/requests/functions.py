@@ -6,8 +6,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property
-from itertools import pairwise
+from functools import cache, cached_property, partial
 from math import inf
 from typing import NamedTuple
 
@@ -15,7 +14,14 @@ from kvtop.analysis.app_frames import AppFunction, app_stacks, dominant_function
 from kvtop.analysis.hot_path import hot_paths_for
 from kvtop.analysis.interpreters import find_interpreter
 from kvtop.analysis.native_work import recognize
-from kvtop.analysis.requests.stages import Phase, Stage, total_duration
+from kvtop.analysis.requests.handlers import (
+    MIN_SHARE_OF_HANDLER,
+    CallPath,
+    SampledRequest,
+    application_path,
+    group_by_handler,
+)
+from kvtop.analysis.requests.stages import Phase, Request, Stage, total_duration
 from kvtop.analysis.requests.table import FunctionTimes, Reason, RouteTable, Row, Times
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
@@ -31,7 +37,6 @@ from kvtop.profile.code_origin import CodeOrigin, code_origin, is_package_code
 from kvtop.profile.frames import Frame
 from kvtop.profile.model import Profile
 from kvtop.profile.ring import SampleFilter, SampleRing
-from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunState
 
 MIN_SAMPLES = 10
@@ -46,8 +51,6 @@ MIN_SHARE_OF_WAITING_FUNCTION = 0.7
 """The timeline does not tell routes apart, so a function must have most of a thread's waits."""
 MAX_WAITERS = 3
 """A sentence that lists more functions no longer says where to look."""
-MIN_SHARE_OF_HANDLER = 0.6
-"""Of a route's samples. With less, several handlers share its time."""
 MAX_SECONDS_TO_START_CHILD = 0.02
 """From a fork until the parent waits. An older child was not started for that wait."""
 SECONDS_PER_ROUND = 0.01
@@ -164,6 +167,7 @@ class FunctionFinder:
         self._span = span
         self._locator = locator or SourceLocator(state)
         self._stacks = app_stacks(state.table)
+        self._path_of = cache(partial(application_path, state.table))
         runtime_rings = state.runtime_samples, state.upstream_samples
         self._running = _Samples(runtime_rings, ON_CPU.__eq__, span)
         self._wall_clock = _Samples(runtime_rings, WALL_CLOCK.__eq__, span)
@@ -199,13 +203,31 @@ class FunctionFinder:
         counts = self._wall_clock.during(periods, counts_rounds=True) or self._on_cpu(periods)
         return self._dominant(counts, min_samples=1)
 
+    def place_in(self, table: RouteTable, function: Frame) -> AppFunction:
+        """Return a function with its line in the samples of a named table."""
+        return self._located(AppFunction(function, function.file, 0), _stacks_of(table.rows))
+
+    def by_handler(self, requests: Iterable[Request]) -> dict[Frame, list[Request]]:
+        """Return the requests that were seen in each handler."""
+        return group_by_handler(SampledRequest(each, self._paths(each)) for each in requests)
+
+    def _paths(self, request: Request) -> Counter[CallPath]:
+        # While a request is parked, its event loop runs the handlers of others.
+        periods = _own_periods(stage for stage in request.stages if not _is_parked(stage))
+        paths = Counter[CallPath]()
+        for source in (self._wall_clock, self._running, self._perf):
+            for stack, count in source.during(periods, source is self._wall_clock).items():
+                if path := self._path_of(stack):
+                    paths[path] += count
+            if paths:
+                break
+        return paths
+
     def _handler(self, rows: Sequence[Row]) -> AppFunction | None:
         """Return the function through which a framework enters the application in most samples."""
-        samples, counts = Counter[Frame | None](), Counter[int]()
-        for row in rows:
-            counts.update(row.stacks)
+        samples, counts = Counter[Frame | None](), _stacks_of(rows)
         for stack, count in counts.items():
-            samples[_first_callback(self._state.table, stack)] += count
+            samples[next(iter(self._path_of(stack)), None)] += count
         for frame, count in samples.most_common(1):
             if frame is not None and count >= max(
                 MIN_SAMPLES, MIN_SHARE_OF_HANDLER * counts.total()
@@ -405,13 +427,13 @@ class FunctionFinder:
         return ()
 
 
-def _first_callback(table: StackTable, stack: int) -> Frame | None:
-    """Return the outermost function of the application that other code has called."""
-    for caller, frame in pairwise(map(table.frame, table.frames(stack))):
-        is_own = code_origin(frame) is CodeOrigin.APPLICATION
-        if is_own and code_origin(caller) < CodeOrigin.ENTRY_POINT:
-            return frame.function
-    return None
+def _stacks_of(rows: Iterable[Row]) -> Counter[int]:
+    return sum((Counter(row.stacks) for row in rows), Counter[int]())
+
+
+def _is_parked(stage: Stage) -> bool:
+    work = stage.work
+    return work is not None and work.state is ThreadState.IDLE and work.thread == stage.thread
 
 
 def _may_wait_for(piece: Slice, hop: Hop) -> bool:

@@ -8,8 +8,10 @@ from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
 
 from kvtop.analysis.requests.attribution import measured_requests, renamed_routes
+from kvtop.analysis.requests.functions import FunctionFinder
+from kvtop.analysis.requests.handlers import MIN_REQUESTS_OF_HANDLER
 from kvtop.analysis.requests.stages import Phase, Request
-from kvtop.analysis.requests.table import Reason, RouteTable, Row, tabulate
+from kvtop.analysis.requests.table import Reason, RouteTable, Row, divide_latencies, tabulate
 from kvtop.events import (
     OTHER_ROUTES,
     PORT_PREFIX,
@@ -18,6 +20,9 @@ from kvtop.events import (
     ServedRequests,
     ThreadState,
 )
+from kvtop.profile.frames import Frame
+from kvtop.profile.labels import strip_arguments
+from kvtop.profile.ring import SampleFilter
 from kvtop.state.run_state import RunState
 from kvtop.util.histogram import Histogram
 
@@ -36,6 +41,8 @@ CPU, DISK, WAITING = "CPU", "disk", "waiting"
 QUEUES = FOR_CPU, FOR_WORKER, FOR_TURN
 _MIN_LONG_POLL_SECONDS = 0.1
 """The collector counts faster requests as ordinary ones, whatever their route."""
+_PART_SEPARATOR = ", handler "
+_NOT_SEEN = "not seen"
 
 
 @dataclass(frozen=True)
@@ -63,11 +70,21 @@ class Route:
     is_long_poll: bool = False
     histogram: Histogram = field(default_factory=Histogram, compare=False, repr=False)
     tabulate: Callable[[], RouteTable] = field(default=RouteTable, compare=False, repr=False)
+    divide: Callable[[], tuple[Route, ...]] = field(default=tuple, compare=False, repr=False)
+    is_part: bool = False
+    """Whether it is one of a port's `parts`. It then has only a table and an estimated histogram."""
+    handler: Frame | None = None
+    """For a part: the function in which its requests were seen, if any."""
 
     @property
     def is_port(self) -> bool:
         """Whether it is all requests to a port, because they are encrypted or undecodable."""
-        return self.name.startswith((PORT_PREFIX, UNIX_SOCKET))
+        return self.name.startswith((PORT_PREFIX, UNIX_SOCKET)) and not self.is_part
+
+    @cached_property
+    def parts(self) -> tuple[Route, ...]:
+        """A port's requests by handler, the most time first; empty unless stacks set some apart."""
+        return self.divide()
 
     @property
     def error_share(self) -> float:
@@ -120,9 +137,19 @@ class Traffic:
         return any(route.is_long_poll for route in self.routes)
 
     def route(self, name: str) -> Route | None:
-        """Return the route with this name, unless it has only long polls."""
-        matches = (route for route in self.routes if route.name == name and not route.is_long_poll)
-        return next(matches, None)
+        """Return the route or the part of a port with this name, unless it has only long polls."""
+        for route in self.routes:
+            if route.name == name and not route.is_long_poll:
+                return route
+            if route.name == whole_route(name) and not route.is_long_poll:
+                return next((part for part in route.parts if part.name == name), None)
+        return None
+
+
+def whole_route(name: str) -> str:
+    """Return the port's name for that of one of its `Route.parts`, and any other name as it is."""
+    is_of_port = name.startswith((PORT_PREFIX, UNIX_SOCKET))
+    return name.partition(_PART_SEPARATOR)[0] if is_of_port else name
 
 
 def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None:
@@ -141,11 +168,16 @@ def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None
     explain = cache(partial(measured_requests, state, start, end))
 
     def with_table(route: Route) -> Route:
-        def table() -> RouteTable:
-            own = (each for each in explain() if route is total or each.name == route.name)
-            return tabulate(own, route.histogram, _slow_seconds(total))
+        def own() -> list[Request]:
+            return [each for each in explain() if route is total or each.name == route.name]
 
-        return route if route.is_long_poll else replace(route, tabulate=table)
+        def table() -> RouteTable:
+            return tabulate(own(), route.histogram, _slow_seconds(total))
+
+        def parts() -> tuple[Route, ...]:
+            return _parts(state, route, own(), _slow_seconds(total)) if route.is_port else ()
+
+        return route if route.is_long_poll else replace(route, tabulate=table, divide=parts)
 
     routes = [_add_up(name, parts, intervals, waits) for (name, waits), parts in grouped.items()]
     routes = [with_table(route) for route in routes if route.max is not None]
@@ -160,6 +192,41 @@ def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None
         traced_share=min(1.0, traced_seconds / seconds) if seconds > 0 else 0.0,
         explain=explain,
     )
+
+
+def _parts(
+    state: RunState, port: Route, requests: Sequence[Request], slow_seconds: float
+) -> tuple[Route, ...]:
+    if not requests:
+        return ()
+    span = SampleFilter(min(request.began for request in requests))
+    by_handler = FunctionFinder(state, span).by_handler(requests)
+    seen = {id(request) for group in by_handler.values() for request in group}
+    handlers = [*by_handler, None]
+    groups = [*by_handler.values(), [each for each in requests if id(each) not in seen]]
+    histograms = divide_latencies(groups, port.histogram)
+    parts = [
+        Route(
+            port.name + _PART_SEPARATOR + _handler_name(handler, list(by_handler)),
+            histogram=histogram,
+            tabulate=partial(tabulate, group, histogram, slow_seconds),
+            is_part=True,
+            handler=handler,
+        )
+        for handler, group, histogram in zip(handlers, groups, histograms, strict=True)
+        if histogram.count >= MIN_REQUESTS_OF_HANDLER
+    ]
+    parts.sort(key=lambda part: part.histogram.total_seconds(), reverse=True)
+    return tuple(parts) if len(parts) > 1 else ()
+
+
+def _handler_name(handler: Frame | None, handlers: Sequence[Frame]) -> str:
+    """Add the file if that is needed: each module of views may have an ``index``."""
+    if handler is None:
+        return _NOT_SEEN
+    name = strip_arguments(handler.symbol)
+    is_unique = sum(strip_arguments(other.symbol) == name for other in handlers) == 1
+    return name if is_unique else f"{handler.symbol} ({handler.file or handler.dso})"
 
 
 def _slow_seconds(total: Route) -> float:

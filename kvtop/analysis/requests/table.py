@@ -8,7 +8,7 @@ Which requests were picked then affects only the noise, and not the result.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import ceil
@@ -266,6 +266,28 @@ def tabulate(requests: Iterable[Request], histogram: Histogram, slow_seconds: fl
         writes=_mean(counted, lambda request: request.writes) or 0.0,
         response_bytes=_mean(counted, lambda request: request.response_bytes) or 0.0,
     )
+
+
+def divide_latencies(groups: Sequence[Sequence[Request]], histogram: Histogram) -> list[Histogram]:
+    """Estimate the latencies of each group: each goes to those of the requests closest to it.
+
+    The last group also gets the latencies that are unlike any request.
+    """
+    observed = sorted(
+        (_latency(request), index)
+        for index, group in enumerate(groups)
+        for request in filter(_latency, group)
+    )
+    latencies = [seconds for seconds, _ in observed]
+    parts, totals = [Histogram() for _ in groups], [0.0] * len(groups)
+    for seconds, count in sorted(histogram.durations(), reverse=True):
+        closest = [observed[each][1] for each in _closest(latencies, seconds)] or [len(groups) - 1]
+        for index, number in Counter(closest).items():
+            # Rounding the running total loses nothing.
+            totals[index] += count * number / len(closest)
+            if added := round(totals[index]) - parts[index].count:
+                parts[index].add(min(seconds, histogram.maximum), added)
+    return parts
 
 
 def _first(durations: Sequence[tuple[float, int]], count: int) -> list[tuple[float, int]]:

@@ -8,6 +8,7 @@ from typing import ClassVar
 from textual.app import ComposeResult
 from typing_extensions import override
 
+from kvtop.analysis.requests.routes import whole_route
 from kvtop.analysis.requests.table import RouteTable
 from kvtop.app.screens.base import PaneScreen, ProfileScreen
 from kvtop.app.screens.graph import GraphScreen
@@ -92,7 +93,8 @@ class RouteScreen(PaneScreen):
     def narrowed(self, name: str) -> ProfileScreen | None:
         if name == "flamegraph":
             return RouteGraphScreen(self.viewer, self.table.route, self.table.table)
-        return RequestsScreen(self.viewer, self.table.route) if name == "requests" else None
+        route = whole_route(self.table.route)
+        return RequestsScreen(self.viewer, route) if name == "requests" else None
 
 
 class RouteGraphScreen(GraphScreen):
