@@ -8,14 +8,16 @@ that thread waited for another one, the other thread is examined too (as in wPer
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cache, partial
 from itertools import groupby
 from math import inf
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from kvtop.analysis.requests.goroutines import calls_from_handlers
 from kvtop.analysis.requests.observed import (
     MAX_REACTION_SECONDS,
     Observed,
@@ -87,9 +89,9 @@ class _Path(NamedTuple):
 class Attributor:
     """Explains the requests of one report."""
 
-    def __init__(self, report: RequestObservations) -> None:
+    def __init__(self, report: RequestObservations, go_clients: Collection[int] = ()) -> None:
         self._report = report
-        self._seen = Observed(report)
+        self._seen = Observed(report, go_clients)
         self._calls: list[Call] = []
 
     def requests(self) -> list[Request]:
@@ -113,7 +115,7 @@ class Attributor:
             stages=tuple(stages),
             name=request.name,
             is_unanswered=request.is_unanswered,
-            calls=tuple(self._calls) if request.has_all_calls else None,
+            calls=tuple(self._calls) if self._seen.has_all_calls(request) else None,
             status=request.status,
             writes=request.response_parts,
             response_bytes=request.response_bytes,
@@ -497,9 +499,12 @@ def measured_requests(state: RunState, start: float, end: float) -> list[Request
     """Return the observed requests that ended in a time range. Each report is explained once."""
     reports = [report for report in state.observed_requests.items if start <= report.time <= end]
     known = _EXPLAINED.setdefault(state, {})
+    is_go_client = cache(partial(calls_from_handlers, state))
     for report in reports:
         if id(report) not in known:
-            known[id(report)] = report, Attributor(report).requests()
+            callers = {each.pid for each in report.exchanges if each.is_call}
+            go_clients = list(filter(is_go_client, callers))
+            known[id(report)] = report, Attributor(report, go_clients).requests()
     for key in known.keys() - set(map(id, state.observed_requests.items)):
         del known[key]
     # An unanswered request is reported every second, and once more when it ends.

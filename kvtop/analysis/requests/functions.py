@@ -14,6 +14,7 @@ from kvtop.analysis.app_frames import AppFunction, app_stacks, dominant_function
 from kvtop.analysis.hot_path import hot_paths_for
 from kvtop.analysis.interpreters import find_interpreter
 from kvtop.analysis.native_work import recognize
+from kvtop.analysis.requests.goroutines import mutex_waits
 from kvtop.analysis.requests.handlers import (
     MIN_SHARE_OF_HANDLER,
     CallPath,
@@ -182,13 +183,21 @@ class FunctionFinder:
 
         if table.is_estimate:
             return replace(table, rows=tuple(map(self._named_by_stacks, table.rows)))
+        idle = [row for row in table.rows if _is_idle(row)]
+        parked = [*idle, *filter(_waits_for_idle_threads, table.rows)]
+        in_mutex = self._mutex_waits(parked, table.has_all_calls) if idle else Counter()
+        if in_mutex:
+            table = table.with_rows_as(ThreadState.LOCK, parked)
         # Node.js waits for a synchronous command in an event loop of its own.
-        if any(
-            row.state is ThreadState.IDLE and self._runs_children(row.stages) for row in table.rows
-        ):
-            table = table.with_idle_time_as(ThreadState.CHILD)
+        elif any(self._runs_children(row.stages) for row in idle):
+            table = table.with_rows_as(ThreadState.CHILD, idle)
         rows = []
         for row in table.rows:
+            if in_mutex and row.phase is Phase.WORKING and row.state is ThreadState.LOCK:
+                function = self._dominant(in_mutex, min_samples=1)
+                reason = replace(row.reasons[0], function=function)
+                rows.append(replace(row, reasons=(reason,), function=function, stacks=in_mutex))
+                continue
             reasons = (
                 self._named_reason(reason) if matters(reason.times) else reason
                 for reason in row.reasons
@@ -263,6 +272,12 @@ class FunctionFinder:
         if row.phase in (Phase.CALLING, Phase.CONNECTING):
             return replace(self._named_wait(row, [ThreadState.UPSTREAM]), state=None)
         return row
+
+    def _mutex_waits(self, parked: Sequence[Row], has_all_calls: bool) -> Counter[int]:
+        """Return the stacks of the goroutines, if some rows are their wait for a mutex."""
+        [(pid, _)] = Counter(stage.pid for stage in parked[0].stages).most_common(1)
+        periods = [(stage.began, stage.ended) for row in parked for stage in row.stages]
+        return mutex_waits(self._state, pid, periods, has_all_calls)
 
     def _runs_children(self, stages: Sequence[Stage]) -> bool:
         """Return whether processes that the requests' threads started fill most of their waits."""
@@ -429,6 +444,18 @@ class FunctionFinder:
 
 def _stacks_of(rows: Iterable[Row]) -> Counter[int]:
     return sum((Counter(row.stacks) for row in rows), Counter[int]())
+
+
+def _is_idle(row: Row) -> bool:
+    return row.phase is Phase.WORKING and row.state is ThreadState.IDLE
+
+
+def _waits_for_idle_threads(row: Row) -> bool:
+    """Go's idle threads wake each other, and a mutex that is held during a call orders calls."""
+    if row.hops or (reason := row.main_reason()) is None:
+        return False
+    is_woken_by_idle = row.phase is Phase.BLOCKED and reason.state is ThreadState.IDLE
+    return is_woken_by_idle or row.phase is Phase.AWAITING_TURN
 
 
 def _is_parked(stage: Stage) -> bool:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from operator import attrgetter
 
+from kvtop.analysis.requests.goroutines import match_calls
 from kvtop.collectors.requests.activities import activity_of
 from kvtop.collectors.scheduler.recent import with_range
 from kvtop.events import (
@@ -38,8 +39,16 @@ class Observed:
     The searches raise TooManyLookups.
     """
 
-    def __init__(self, report: RequestObservations) -> None:
+    def __init__(self, report: RequestObservations, go_clients: Collection[int] = ()) -> None:
+        """``go_clients`` are the processes whose handlers use the HTTP client of Go."""
         self._lookups_left = MAX_LOOKUPS
+        self._matched: dict[int, ObservedExchange] = {}
+        """By the ID of a call: the request that the times show, in place of its parent."""
+        self._uncertain = set[int]()
+        for pid in go_clients:
+            owners, uncertain = match_calls(each for each in report.exchanges if each.pid == pid)
+            self._matched |= owners
+            self._uncertain |= uncertain
         self._by_id = {exchange.id: exchange for exchange in report.exchanges}
         self._names = dict(report.thread_names)
         self._children = defaultdict[int, list[ObservedExchange]](list)
@@ -49,7 +58,8 @@ class Observed:
         self._servers: dict[str, int] = {}
         """The process that answered at a TCP endpoint."""
         for exchange in sorted(report.exchanges, key=_ENDED):
-            self._children[exchange.parent].append(exchange)
+            matched = self._matched.get(exchange.id)
+            self._children[matched.id if matched else exchange.parent].append(exchange)
             self._by_thread[exchange.last_thread, exchange.is_call].append(exchange)
             if not exchange.is_call:
                 self._note_request(exchange)
@@ -101,6 +111,8 @@ class Observed:
         The kernel's choice of a parent is wrong if that request did not wait for the call. This
         happens when a pool hands a connection or a thread from one request to the next.
         """
+        if call.id in self._matched:
+            return self._matched[call.id]
         answered = self._answered_after.get(call.id)
         if answered is not None and self._idles_after(call, until=answered.responded):
             answered = None
@@ -119,6 +131,10 @@ class Observed:
         intervals = self.intervals(call.last_thread, since, until)
         idle = sum(each.seconds for each in intervals if activity_of(each) is ThreadState.IDLE)
         return idle > MAX_REACTION_SECONDS
+
+    def has_all_calls(self, request: ObservedExchange) -> bool:
+        """Return whether no call of a request was left out, or may as well be another's."""
+        return request.has_all_calls and request.id not in self._uncertain
 
     def calls_of(self, request: ObservedExchange) -> list[ObservedExchange]:
         """Return a request's calls, in the order in which they were sent."""

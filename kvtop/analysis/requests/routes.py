@@ -72,7 +72,7 @@ class Route:
     tabulate: Callable[[], RouteTable] = field(default=RouteTable, compare=False, repr=False)
     divide: Callable[[], tuple[Route, ...]] = field(default=tuple, compare=False, repr=False)
     is_part: bool = False
-    """Whether it is one of a port's `parts`. It then has only a table and an estimated histogram."""
+    """Whether it is one of a port's `parts`. It has only a table and an estimated histogram."""
     handler: Frame | None = None
     """For a part: the function in which its requests were seen, if any."""
 

@@ -146,20 +146,19 @@ class RouteTable:
     writes: float = 0.0
     """Per response."""
     response_bytes: float = 0.0
+    has_all_calls: bool = False
+    """Whether most of the requests are known with all of their calls."""
     handler: AppFunction | None = None
     """The application's function that most of the time is under, from `FunctionFinder.named`."""
     is_estimate: bool = False
     """Whether it comes from polls. It then has only means, and its rows have no reasons."""
 
-    def with_idle_time_as(self, state: ThreadState) -> RouteTable:
-        """Return the table with the time in which the requests' threads idle in another row."""
-        merged = [
-            row
-            for row in self.rows
-            if row.phase is Phase.WORKING and row.state in (state, ThreadState.IDLE)
-        ]
+    def with_rows_as(self, state: ThreadState, idle: Sequence[Row]) -> RouteTable:
+        """Return the table with some rows in that of a state. The first is `Phase.WORKING`."""
         # A row that had that state already also has the stacks that show its line.
-        model = next((row for row in merged if row.state is state), merged[0])
+        same = (row for row in self.rows if row.phase is Phase.WORKING and row.state is state)
+        merged = [*same, *idle]
+        model = merged[0]
         times = _total(row.times for row in merged)
         reason = replace(model.reasons[0], state=state, times=times)
         rows = [row for row in self.rows if not any(row is each for each in merged)]
@@ -265,6 +264,7 @@ def tabulate(requests: Iterable[Request], histogram: Histogram, slow_seconds: fl
         len(observed),
         writes=_mean(counted, lambda request: request.writes) or 0.0,
         response_bytes=_mean(counted, lambda request: request.response_bytes) or 0.0,
+        has_all_calls=sum(each.calls is not None for each in observed) > len(observed) / 2,
     )
 
 

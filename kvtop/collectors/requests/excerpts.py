@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from itertools import islice
 
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
@@ -20,6 +21,8 @@ MAX_SIZE = 12_000
 """Exchanges and intervals of one report. Its line in a recording then has under 400 kB."""
 MAX_SIZE_TO_FOLLOW_WAKERS = 1500
 """Per request. Threads that share the GIL all wake each other, and would fill a report."""
+MAX_ORPHANS, MAX_REQUESTS_AROUND_ORPHAN = 50, 10
+"""Per request, and per call. A busy pool makes many calls without a parent all the time."""
 _MIN_INTERVAL_SECONDS = 1e-6
 
 
@@ -49,6 +52,14 @@ class Excerpt:
         self._requests.append(request.id)
         self._size_to_stop_following = self.size + MAX_SIZE_TO_FOLLOW_WAKERS
         self._add_request(request, hops=0)
+        self._add_orphans(request)
+
+    def _add_orphans(self, request: Exchange) -> None:
+        """Add the calls that may be a request's, and the other requests whose they may be."""
+        for call in islice(self._index.orphans_during(request), MAX_ORPHANS):
+            if self.size < MAX_SIZE:
+                around = islice(self._index.requests_around(call), MAX_REQUESTS_AROUND_ORPHAN)
+                self._exchanges.update({each.id: each for each in (call, *around)})
 
     def _add_request(self, request: Exchange, hops: int) -> None:
         if not self._expands(request):

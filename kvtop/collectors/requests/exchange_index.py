@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator
-from itertools import islice
+from itertools import islice, takewhile
 from operator import attrgetter
 
 from kvtop.collectors.requests.records import Exchange
@@ -52,10 +52,12 @@ class ExchangeIndex:
         self._by_parent = _ByKey()
         self._by_thread = _ByKey()
         self._by_message = _ByKey()
+        self._by_process = _ByKey()
+        """Its calls and its requests are separate groups."""
 
     def update(self, exchanges: Iterable[Exchange], forget_before: float) -> None:
         """Add exchanges. The unanswered ones among them replace those of the previous update."""
-        for groups in (self._by_parent, self._by_thread, self._by_message):
+        for groups in (self._by_parent, self._by_thread, self._by_message, self._by_process):
             groups.forget(forget_before)
         self._by_id = {
             number: exchange
@@ -67,6 +69,7 @@ class ExchangeIndex:
             self._by_thread.add(exchange.last_thread, exchange)
             if exchange.parent:
                 self._by_parent.add(exchange.parent, exchange)
+            self._by_process.add((exchange.pid, exchange.is_call), exchange)
             if exchange.hop and not exchange.is_call:
                 self._by_message.add(exchange.message_id, exchange)
 
@@ -77,6 +80,20 @@ class ExchangeIndex:
     def calls_for(self, request: Exchange) -> Iterator[Exchange]:
         """Yield the calls that the kernel took to be for a request."""
         return self._by_parent.ending_from(request.id, request.began)
+
+    def orphans_during(self, request: Exchange) -> Iterator[Exchange]:
+        """Yield the calls of a request's process during it that have no parent in progress."""
+        calls = self._by_process.ending_from((request.pid, True), request.read)
+        ended = takewhile(lambda call: call.ended <= request.ended, calls)
+        for call in ended:
+            parent = self.get(call.parent)
+            if call.began >= request.read and (parent is None or parent.ended < call.responded):
+                yield call
+
+    def requests_around(self, call: Exchange) -> Iterator[Exchange]:
+        """Yield the requests that a call's process was serving all through it."""
+        requests = self._by_process.ending_from((call.pid, False), call.ended)
+        return (request for request in requests if request.read <= call.began)
 
     def other_end(self, call: Exchange) -> Exchange | None:
         """Return the request that a call was for the server, if that server is watched."""

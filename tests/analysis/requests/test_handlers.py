@@ -11,7 +11,14 @@ import pytest
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Traffic, measure_traffic
 from kvtop.analysis.requests.slow_route import find_slow_route
-from kvtop.events import WALL_CLOCK, Hop, KernelState, RuntimeSampleBatch, ServedRequests, StackSample
+from kvtop.events import (
+    WALL_CLOCK,
+    Hop,
+    KernelState,
+    RuntimeSampleBatch,
+    ServedRequests,
+    StackSample,
+)
 from kvtop.formats.routes import main_routes, traffic_rows
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import SampleFilter

@@ -1,0 +1,125 @@
+"""What the kernel cannot see of a Go server: whose calls ``net/http`` makes, and waits for a mutex.
+
+The client of ``net/http`` writes and reads in two goroutines of the connection, so the kernel often
+finds no parent for a call, or a wrong one. Stacks show that handlers wait for such calls, but they
+are rare and do not say which request a goroutine serves. Only the times can.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+
+from kvtop.analysis.timeline import timeline_of
+from kvtop.events import TASKS, ObservedExchange
+from kvtop.profile.ring import SampleFilter
+from kvtop.state.run_state import RunState
+
+MAX_SECONDS_TO_RESUME = 0.001
+"""From reading a response until the goroutine that waited for it acts. It usually takes 0.1 ms."""
+MIN_SHARE_OF_HANDLERS = 0.9
+"""Of the goroutines that wait for a call. With less, a call may well be a background job's."""
+MIN_RESPONSES_AFTER_CALL, MIN_SHARE_AFTER_CALL = 3, 0.6
+"""Of a route's requests in one report. A few responses follow another request's call by chance."""
+MAX_PAIRS = 250_000
+"""Of a request and a call, per report. Comparing them takes about 20 ms."""
+MIN_SNAPSHOTS, MIN_SHARE_OF_SNAPSHOTS = 3, 0.8
+"""That show a wait for a mutex. With fewer, the requests may also wait for something else."""
+_ROUND_TRIP = "net/http.(*persistConn).roundTrip"
+_IN_HTTP_CLIENT = re.compile(r"net/http\.\(\*(Client|Transport|bodyEOFSignal)\)")
+_IN_MUTEX = re.compile(r"sync\.\(\*(RW)?Mutex\)")
+
+
+def calls_from_handlers(state: RunState, pid: int) -> bool:
+    """Return whether it is a process's request handlers that wait for ``net/http``'s calls."""
+    tasks = SampleFilter(pids=frozenset([pid]), events=frozenset([TASKS]))
+    waiting = Counter[bool]()
+    for stack, count in state.runtime_samples.stack_counts(tasks).items():
+        traits = timeline_of(state).traits(stack)
+        if _ROUND_TRIP in traits.callee_path:
+            waiting[traits.is_callback] += count
+    return bool(waiting) and waiting[True] >= MIN_SHARE_OF_HANDLERS * waiting.total()
+
+
+def match_calls(
+    exchanges: Iterable[ObservedExchange],
+) -> tuple[dict[int, ObservedExchange], set[int]]:
+    """Match the calls of one such process with its requests.
+
+    Return the request by a call's ID, and the IDs of the requests that may have further calls.
+    """
+    requests, calls = list[ObservedExchange](), list[ObservedExchange]()
+    for exchange in exchanges:
+        (calls if exchange.is_call else requests).append(exchange)
+    if len(requests) * len(calls) > MAX_PAIRS:
+        return {}, {request.id for request in requests}
+    candidates = {call.id: [each for each in requests if _spans(each, call)] for call in calls}
+    owners, uncertain = _last_calls(calls, candidates), set[int]()
+    for call in calls:
+        others = candidates[call.id]
+        if call.id in owners or any(each.id == call.parent for each in others):
+            continue
+        if len(others) == 1:
+            owners[call.id] = others[0]
+        else:
+            uncertain.update(each.id for each in others)
+    return owners, uncertain
+
+
+def _spans(request: ObservedExchange, call: ObservedExchange) -> bool:
+    return request.read <= call.began and call.responded <= request.responded
+
+
+def _last_calls(
+    calls: Sequence[ObservedExchange], candidates: dict[int, list[ObservedExchange]]
+) -> dict[int, ObservedExchange]:
+    """Pair a call with the response that follows at once, if neither has another such partner."""
+    pairs = [
+        (call, request)
+        for call in calls
+        for request in candidates[call.id]
+        if not call.is_unanswered and not request.is_unanswered
+        if request.responded - max(call.read, call.ended) <= MAX_SECONDS_TO_RESUME
+    ]
+    partners = Counter(each.id for pair in pairs for each in pair)
+    spanning = {each for own in candidates.values() for each in own if not each.is_unanswered}
+    of_route = Counter(request.name for request in spanning)
+    following = Counter(request.name for request in {request for _, request in pairs})
+    return {
+        call.id: request
+        for call, request in pairs
+        if partners[call.id] == partners[request.id] == 1
+        if following[request.name] >= MIN_RESPONSES_AFTER_CALL
+        if following[request.name] >= MIN_SHARE_AFTER_CALL * of_route[request.name]
+    }
+
+
+def mutex_waits(
+    state: RunState, pid: int, periods: Sequence[tuple[float, float]], has_all_calls: bool
+) -> Counter[int]:
+    """Return the stacks in which parked requests wait for a mutex; none unless that is clear.
+
+    It is clear in a snapshot in which all handlers do. Those in a call do not count if the calls
+    of these requests are known, because ``periods`` are then outside of them.
+    """
+    first, last = min(periods)[0], max(ended for _, ended in periods)
+    snapshots = defaultdict[float, list[int]](list)
+    for origin, time, _, stack in state.runtime_samples.rows(pid, first, last):
+        if origin.event == TASKS:
+            snapshots[time].append(stack)
+    traits = timeline_of(state).traits
+    times = [time for time in snapshots if any(began < time < ended for began, ended in periods)]
+    clear = []
+    for time in times:
+        stacks = [
+            stack
+            for stack in snapshots[time]
+            if traits(stack).is_callback
+            if not (has_all_calls and _IN_HTTP_CLIENT.search(traits(stack).callee_path))
+        ]
+        if stacks and all(_IN_MUTEX.search(traits(stack).callee_path) for stack in stacks):
+            clear.append(stacks)
+    if len(clear) < max(MIN_SNAPSHOTS, MIN_SHARE_OF_SNAPSHOTS * len(times)):
+        return Counter()
+    return Counter(stack for stacks in clear for stack in stacks)

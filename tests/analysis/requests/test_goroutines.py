@@ -1,0 +1,147 @@
+"""The calls of Go's HTTP client, and the waits for a mutex, are found without the kernel's help."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+
+import pytest
+
+from kvtop.analysis.requests.attribution import Attributor
+from kvtop.analysis.requests.functions import FunctionFinder
+from kvtop.analysis.requests.goroutines import calls_from_handlers, match_calls
+from kvtop.analysis.requests.routes import measure_traffic
+from kvtop.analysis.requests.table import Row
+from kvtop.collectors.requests.records import Exchange
+from kvtop.diagnosis.messages.rows import row_title
+from kvtop.events import (
+    TASKS,
+    Hop,
+    KernelState,
+    ObservedExchange,
+    RuntimeSampleBatch,
+    StackSample,
+    ThreadState,
+)
+from kvtop.profile.frames import make_frame
+from kvtop.profile.ring import SampleFilter
+from tests.collectors.requests.synthetic import SERVER, call, observations_of, request
+from tests.collectors.scheduler.synthetic import waiting
+from tests.diagnosis.scenario import PID, Scenario
+from tests.diagnosis.served import serve
+from tests.factories.observed import AwaitingTurn, Calling, Doing
+
+HANDLER = "runtime.goexit", "net/http.(*conn).serve", "main.refresh"
+ROUND_TRIP = "net/http.(*Client).do", "net/http.(*persistConn).roundTrip", "runtime.gopark"
+CALLING = *HANDLER, *ROUND_TRIP
+POLLING = "runtime.goexit", "main.poll", *ROUND_TRIP
+LOCKING = *HANDLER, "sync.(*Mutex).Lock", "runtime.gopark"
+SLEEPING = *HANDLER, "time.Sleep", "runtime.gopark"
+ELSEWHERE = {"first_thread": 150, "last_thread": 150}
+"""A thread that has nothing else to do with the request."""
+
+
+def with_goroutines(scenario: Scenario, *stacks: Sequence[str]) -> Scenario:
+    """Add a snapshot of these goroutines, a tenth into each second."""
+    table = scenario.state.table
+    ids = [table.stack_id([table.intern(make_frame(name, "shop")) for name in s]) for s in stacks]
+    for second in range(scenario.seconds):
+        samples = (StackSample(second + 0.1, PID, PID, "task", TASKS, 1, stack) for stack in ids)
+        scenario.event(RuntimeSampleBatch(tuple(samples)))
+    return scenario
+
+
+def call_names(served: Exchange, *others: Exchange) -> list[str] | None:
+    report = observations_of(served, [waiting(SERVER, 1, 10, KernelState.EVENTS)], others)
+    [explained] = Attributor(report, [SERVER]).requests()
+    return None if explained.calls is None else [each.hops[-1].request for each in explained.calls]
+
+
+def exchange(number: int, began: float, ended: float, is_call: bool = False) -> ObservedExchange:
+    read = ended if is_call else began
+    return ObservedExchange(number, is_call, PID, PID, PID, began, read, ended, ended, "", "GET /")
+
+
+def taking_turns(count: int) -> list[ObservedExchange]:
+    """Requests that arrive at once, and make their calls one after the other."""
+    requests = [exchange(1 + turn, 0, turn + 1.0001) for turn in range(count)]
+    return requests + [exchange(101 + turn, turn + 0.0002, turn + 1, True) for turn in range(count)]
+
+
+def owners(exchanges: Sequence[ObservedExchange]) -> dict[int, int]:
+    return {number: owner.id for number, owner in match_calls(exchanges)[0].items()}
+
+
+def parked_row(*stacks: Sequence[str]) -> tuple[str, Row]:
+    state = with_goroutines(serve(Scenario(), Doing(KernelState.EVENTS, 0.3)), *stacks).state
+    traffic = measure_traffic(state, 0.0, inf)
+    assert traffic is not None
+    table = FunctionFinder(state, SampleFilter()).named(traffic.routes[0].table)
+    return row_title(table.rows[0], table), table.rows[0]
+
+
+@pytest.mark.parametrize(
+    ("stacks", "expected"), [([CALLING], True), ([CALLING, POLLING], False), ([LOCKING], False)]
+)
+def test_calls_are_matched_only_if_it_is_handlers_that_wait_for_them(
+    stacks: Sequence[Sequence[str]], expected: bool
+) -> None:
+    assert calls_from_handlers(with_goroutines(Scenario(), *stacks).state, PID) is expected
+
+
+def test_a_call_belongs_to_the_only_request_in_progress() -> None:
+    assert call_names(request(2, 5), call(3, 4, "own", **ELSEWHERE)) == ["own"]
+
+
+def test_a_parent_that_has_been_answered_does_not_keep_a_call() -> None:
+    earlier = request(1, 1.5)
+    own = call(3, 4, "own", parent=earlier.id, **ELSEWHERE)
+
+    assert call_names(request(2, 5), earlier, own) == ["own"]
+
+
+def test_calls_are_not_counted_if_one_may_be_another_requests() -> None:
+    assert call_names(request(2, 5), request(2, 6, **ELSEWHERE), call(3, 4, **ELSEWHERE)) is None
+
+
+def test_a_call_belongs_to_the_request_that_responds_right_after_it() -> None:
+    assert owners(taking_turns(3)) == {101: 1, 102: 2, 103: 3}
+
+
+def test_a_response_right_after_a_call_overrules_the_kernels_parent() -> None:
+    exchanges = [each._replace(parent=3) if each.is_call else each for each in taking_turns(3)]
+
+    assert owners(exchanges) == {101: 1, 102: 2, 103: 3}
+
+
+def test_a_call_that_two_responses_follow_has_no_owner() -> None:
+    assert 101 not in owners([*taking_turns(3), exchange(9, 0, 1.0002)])
+
+
+def test_a_response_that_follows_a_call_by_chance_does_not_own_it() -> None:
+    sleepers = [exchange(number, 0, number + 0.5) for number in range(4, 10)]
+
+    assert owners([*taking_turns(3), *sleepers]) == {}
+
+
+def test_parked_requests_wait_for_a_lock_if_all_handlers_outside_of_calls_do() -> None:
+    title, row = parked_row(LOCKING, LOCKING, CALLING)
+
+    assert row.function is not None
+    assert (title, row.function.symbol) == ("waiting for a lock", "main.refresh")
+
+
+def test_the_turn_for_a_call_is_part_of_the_wait_for_the_mutex_around_it() -> None:
+    api = Hop("10.0.0.6:80", 0, "GET /v1/accounts")
+    parts = AwaitingTurn(api, 0.2), Calling(api, seconds=0.1), Doing(KernelState.EVENTS, 0.3)
+    state = with_goroutines(serve(Scenario(), *parts), LOCKING, CALLING).state
+    traffic = measure_traffic(state, 0.0, inf)
+    assert traffic is not None
+
+    lock, _ = FunctionFinder(state, SampleFilter()).named(traffic.routes[0].table).rows
+
+    assert (lock.state, lock.times.mean) == (ThreadState.LOCK, pytest.approx(0.5, rel=0.02))
+
+
+def test_a_request_that_may_be_the_sleeping_one_does_not_wait_for_a_lock() -> None:
+    assert parked_row(*[LOCKING] * 9, SLEEPING)[0] == "waiting for a timer or event"
