@@ -90,6 +90,8 @@ def _last_calls(
         call.id: request
         for call, request in pairs
         if partners[call.id] == partners[request.id] == 1
+        # After a wait for a CPU, unrelated goroutines resume together.
+        if all(each.name == request.name for each in candidates[call.id] if each.id == call.parent)
         if following[request.name] >= MIN_RESPONSES_AFTER_CALL
         if following[request.name] >= MIN_SHARE_AFTER_CALL * of_route[request.name]
     }

@@ -114,6 +114,13 @@ def test_a_response_right_after_a_call_overrules_the_kernels_parent() -> None:
     assert owners(exchanges) == {101: 1, 102: 2, 103: 3}
 
 
+def test_a_parent_of_another_route_keeps_its_call() -> None:
+    parent = exchange(9, 0, 9)._replace(name="GET /other")
+    exchanges = [each._replace(parent=9) if each.is_call else each for each in taking_turns(3)]
+
+    assert owners([parent, *exchanges]) == {}
+
+
 def test_a_call_that_two_responses_follow_has_no_owner() -> None:
     assert 101 not in owners([*taking_turns(3), exchange(9, 0, 1.0002)])
 
@@ -134,7 +141,7 @@ def test_parked_requests_wait_for_a_lock_if_all_handlers_outside_of_calls_do() -
 def test_the_turn_for_a_call_is_part_of_the_wait_for_the_mutex_around_it() -> None:
     api = Hop("10.0.0.6:80", 0, "GET /v1/accounts")
     parts = AwaitingTurn(api, 0.2), Calling(api, seconds=0.1), Doing(KernelState.EVENTS, 0.3)
-    state = with_goroutines(serve(Scenario(), *parts), LOCKING, CALLING).state
+    state = with_goroutines(serve(Scenario(), *parts), LOCKING).state
     traffic = measure_traffic(state, 0.0, inf)
     assert traffic is not None
 
