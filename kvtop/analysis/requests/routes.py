@@ -226,7 +226,7 @@ def _handler_name(handler: Frame | None, handlers: Sequence[Frame]) -> str:
         return _NOT_SEEN
     name = strip_arguments(handler.symbol)
     is_unique = sum(strip_arguments(other.symbol) == name for other in handlers) == 1
-    return name if is_unique else f"{handler.symbol} ({handler.file or handler.dso})"
+    return name if is_unique else f"{handler.symbol} ({handler.file or handler.object})"
 
 
 def _slow_seconds(total: Route) -> float:
