@@ -23,6 +23,8 @@ MIN_REQUESTS_OF_HANDLER = 3
 """The mean of fewer requests says little about the others."""
 MIN_SAMPLES_IN_CALLEE = 2
 """Per request. A shorter callee is missing from the samples of some requests by mere chance."""
+MIN_SHARE_OF_CALLEE = 0.9
+"""Of its requests' samples. A callee with less is a step of a handler, and not dispatched to."""
 MAX_DISPATCHERS = 8
 """Middleware and decorators nest a few levels deep. Stacks from a target can be of any depth."""
 
@@ -72,8 +74,10 @@ def _divided(
     parts = []
     for callee, _ in totals.most_common():
         counts = [callees[callee] for _, callees in remaining if callee in callees]
-        if len(counts) >= MIN_REQUESTS_OF_HANDLER and median(counts) >= MIN_SAMPLES_IN_CALLEE:
-            inside = [each for each, callees in remaining if callee in callees]
+        if len(counts) < MIN_REQUESTS_OF_HANDLER or median(counts) < MIN_SAMPLES_IN_CALLEE:
+            continue
+        inside = [each for each, callees in remaining if callee in callees]
+        if sum(counts) >= MIN_SHARE_OF_CALLEE * sum(sum(each.paths.values()) for each in inside):
             remaining = [(each, callees) for each, callees in remaining if callee not in callees]
             parts += _divided(inside, (*path, callee))
     if remaining:

@@ -118,6 +118,12 @@ def test_the_steps_of_one_short_handler_are_not_taken_for_handlers() -> None:
     assert handlers(*steps) == []
 
 
+def test_a_step_that_the_samples_of_some_requests_miss_is_not_taken_for_a_handler() -> None:
+    with_step = BOOKS._replace(stacks=samples(7, "books") + samples(3, "books", "get"))
+
+    assert handlers(BOOKS, with_step) == []
+
+
 def test_a_parked_request_does_not_get_the_handler_that_runs_meanwhile() -> None:
     parked = Kind(5, [Doing(KernelState.EVENTS, 0.02)], samples(2, "author"))
 
