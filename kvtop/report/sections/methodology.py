@@ -93,7 +93,7 @@ def _describe_sampling(source: ReportInput, state: RunState) -> Iterator[str]:
 def _describe_request_tracing(traffic: Traffic) -> str:
     return (
         f"Requests were traced in the kernel for {percent_text(traffic.traced_share, 0)} of the "
-        "time. Latency runs from a request's arrival at the socket to the first byte of the "
+        "time. Latency runs from a request's arrival at the socket to the last byte of the "
         "response. An unanswered request counts with its age, and long polls are left out."
     )
 
