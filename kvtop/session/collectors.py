@@ -18,7 +18,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from kvtop.collectors.cluster.etcd_log import EtcdLogs
 from kvtop.collectors.perf.errors import PerfSupport
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.short_run import MIN_BUFFER_BYTES, ShortRun
@@ -93,7 +92,6 @@ class LocalCollectors(Collectors):
             started=self._count_started, overhead_meter=overhead_meter
         )
         self._activity.threads.is_gil = self._is_gil
-        self._etcd_logs = EtcdLogs()
         self._spans: SpanListener | None = None
         self._sources = SourceCollector(state.table, state.sources)
         self._tracer: BpfCollector | None = None
@@ -162,9 +160,8 @@ class LocalCollectors(Collectors):
             self._emit(CollectorStatus(time.monotonic(), name, health, reason))
 
     def launch_process_monitors(self) -> None:
-        """Start reading /proc, etcd's logs and source files, and receiving spans if asked to."""
+        """Start reading /proc and source files, and receiving spans if asked to."""
         self.launch(self._activity)
-        self.launch(self._etcd_logs)
         self.launch(self._sources)
         if self._config.otlp is not None:
             from kvtop.collectors.otlp import SpanListener
@@ -335,8 +332,7 @@ class LocalCollectors(Collectors):
     def retarget(self, targets: tuple[Target, ...], counted: tuple[Target, ...]) -> None:
         """Follow these targets from now on. Those in ``counted`` get their own perf stat."""
         self._stat.retarget(counted, {target.parent for target in targets})
-        proc = self._activity, self._etcd_logs
-        for collector in (*proc, self._trace, self._spans, self._tracer):
+        for collector in (self._activity, self._trace, self._spans, self._tracer):
             if collector is not None:
                 collector.retarget(targets)
         if self._python is not None:

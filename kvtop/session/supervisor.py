@@ -17,7 +17,6 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from kvtop.collectors.cluster.etcd_log import to_trace
 from kvtop.config.settings import Config
 from kvtop.events import (
     STALL_NAMES,
@@ -41,7 +40,6 @@ from kvtop.linux.scheduling import restore_priority
 from kvtop.util import redact
 from kvtop.util.async_tasks import result_within
 from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
-from kvtop.workload.etcd.traces import LoggedRequest
 from kvtop.workload.process import module_command, signal_name
 from kvtop.workload.supervisor import protocol
 from kvtop.workload.supervisor.children import TemporaryFiles, kill_group
@@ -331,9 +329,6 @@ class SupervisorProcess:
             LeaderBatch(taken, agreed, answered, by, write, tuple(map(tuple, requests)))
             for taken, agreed, answered, by, write, requests in event.batches
         )
-        if event.timed:
-            self._emit(to_trace(event.name, *(LoggedRequest(*row) for row in event.timed)))
-            return
         self._emit(
             RequestTrace(
                 time=event.time,

@@ -25,7 +25,7 @@ from kvtop.widgets.tracks import shown_time
 from kvtop.widgets.viewer import RunViewer
 
 _NO_REQUESTS = (
-    "No requests were traced. kvtop traces servers (as root), its own cluster, etcd, and services "
+    "No requests were traced. kvtop traces servers (as root), its own cluster, and services "
     "that send OpenTelemetry spans (--otlp). Press w to see what threads wait for."
 )
 _NO_SLOW_REQUESTS = "No slow request was traced in this time window."

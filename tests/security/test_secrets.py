@@ -14,14 +14,12 @@ import pytest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
 from kvtop.app.picker import ProcessList
-from kvtop.collectors.cluster.etcd_log import to_trace
 from kvtop.collectors.otlp import TraceSpan
 from kvtop.collectors.targets.attach import target_of
 from kvtop.config.crash_log import report_crash
 from kvtop.events import Event
 from kvtop.session.local import MachineWatch
 from kvtop.session.supervisor import SupervisorProcess
-from kvtop.workload.etcd.traces import LoggedRequest
 from kvtop.workload.supervisor import protocol
 from tests.collectors.helpers import KVTOP, kvtop, needs_perf, processes, until
 from tests.e2e.terminal import Terminal
@@ -205,12 +203,6 @@ async def test_list_of_the_whole_machine_redacts(pid: int) -> None:
 )
 def test_span_name_is_redacted(name: str, expected: str) -> None:
     assert TraceSpan.from_proto(Span(name=name)).name == expected
-
-
-def test_etcd_trace_is_redacted() -> None:
-    request = LoggedRequest(f"put {URL}", 0.0, 1.0, ((f"check token={SECRET}", 0.0, 1.0),))
-
-    assert SECRET not in repr(to_trace("node0", request))
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,6 @@ from pathlib import Path
 from resource import struct_rusage
 from typing import NamedTuple
 
-from kvtop.collectors.cluster.etcd_log import to_trace
 from kvtop.collectors.perf.unwinding import has_unwind_tables
 from kvtop.collectors.targets.attach import AttachError, program_names
 from kvtop.events import CommandExit, Emit, LogLine, Role, StackSample, Target
@@ -42,7 +41,6 @@ from kvtop.symbols.runtimes import is_runtime
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
 from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
-from kvtop.workload.etcd.traces import parse_trace
 from kvtop.workload.process import die_with_parent, signal_name
 
 _GRACE_SECONDS = 3.0
@@ -312,8 +310,6 @@ class Command:
             data = _drain(self._output)
             texts = self._lines(data)
             now = time.monotonic()
-            if requests := [request for request in map(parse_trace, texts) if request is not None]:
-                emit(to_trace(self.label, *requests))
             for text in texts[-_MAX_LINES_PER_READ:]:
                 emit(LogLine(now, self.name, "info", safe_text(self._redact(text))))
             if len(texts) > _MAX_LINES_PER_READ:

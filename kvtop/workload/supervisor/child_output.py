@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from kvtop.util.histogram import Histogram
-from kvtop.workload.etcd.traces import parse_log_line, parse_trace
+from kvtop.workload.etcd.log import parse_log_line
 from kvtop.workload.supervisor.protocol import Error, Event, Log, Serving, Stress, Trace
 
 INTERVAL = 0.5
@@ -93,9 +93,6 @@ class ChildOutputParser:
         """Handle a line in etcd's log format or in ours. Any other line counts as an error."""
         now = time.monotonic()
         text = line.decode("utf-8", "replace").rstrip()
-        if (slow_request := parse_trace(text)) is not None:
-            self._emit(Trace(now, name, timed=(slow_request,)))
-            return
         if text.startswith("{") and (etcd_line := parse_log_line(text)) is not None:
             level, message = etcd_line
             if level != "info":  # etcd logs far too much at this level

@@ -245,8 +245,6 @@ class Trace:
     batches: tuple[list[Any], ...] = ()
     """From the leader."""
     stalls: tuple[list[Any], ...] = ()
-    timed: tuple[Sequence[Any], ...] = ()
-    """From etcd's log. See `etcd.traces`."""
 
 
 @dataclass(frozen=True, slots=True)

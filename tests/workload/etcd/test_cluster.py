@@ -25,7 +25,6 @@ from kvtop.workload.supervisor.protocol import (
     Start,
     Started,
     Stress,
-    Trace,
 )
 from tests.collectors.helpers import needs_etcd
 from tests.workload.harness import SupervisedCluster, wait_all_gone
@@ -50,11 +49,9 @@ async def test_cluster_recovers_from_a_killed_and_from_a_paused_leader(tmp_path:
         assert (restarted.name, restarted.port) == (killed.name, port)
         cluster.send(Pause(cluster.all(Serving)[-1].leader))
         paused = await cluster.wait_for(Paused)
-        await asyncio.sleep(0.3)
+        since = len(cluster.events)
         cluster.send(Resume(paused.name))
-        trace = await cluster.wait_for(Trace, lambda event: event.timed)
-        _, began, ended, _ = trace.timed[0]
-        assert ended - began > 0.1
+        await cluster.wait_for(Stress, lambda event: event.operations > 0, since)
         pids = cluster.pids
     assert not any(map(process_exists, pids))
     assert (tmp_path / PORTS_FILE).exists()
