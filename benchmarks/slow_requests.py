@@ -31,7 +31,7 @@ from typing import NamedTuple
 
 from benchmarks.cpu_clock import cpu_seconds
 from benchmarks.tables import show
-from kvtop.analysis.requests.tail_latency import Explanation, explain
+from kvtop.analysis.requests.cluster_stalls import Explanation, explain
 from kvtop.cli.main import build_parser
 from kvtop.config.settings import load
 from kvtop.diagnosis.messages.requests import describe_explanation

@@ -94,7 +94,7 @@ condition is met, save the minute around it with a report, and print its cause o
 Metrics: {", ".join(METRICS)}. Events: {", ".join(EVENTS)}.
 A service that is selected by name, cgroup, container or unit is watched again after it restarts.
 """
-_USE_SPANS = "use --otlp with --on 'request>50ms'"
+_USE_SPANS = "send the server's OpenTelemetry spans to --otlp"
 INDEX = "incidents.txt"
 _LOCK_FILE = ".lock"
 _MAX_INCIDENTS_IN_INDEX = 1000
@@ -192,10 +192,12 @@ def _reject_unmeasurable(conditions: Iterable[Condition], config: Config) -> Non
 
 
 def _why_traffic_is_unknown(config: Config) -> str:
-    """Return why neither stress clients nor the kernel would measure requests, and the fix."""
+    """Return why no stress clients, spans or kernel would time requests, and the fix."""
     if not config.attaches:
         if config.endpoints or config.no_stress:
             return "for a cluster, this needs kvtop's stress clients; use --on 'request>50ms'"
+        return ""
+    if config.otlp is not None:
         return ""
     if config.all:
         return "requests are not measured with --all; choose a server, as with --attach PID"

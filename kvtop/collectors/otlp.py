@@ -1,4 +1,4 @@
-"""Receives OpenTelemetry spans over OTLP/HTTP and reports the slowest requests.
+"""Receives OpenTelemetry spans over OTLP/HTTP and reports the requests that they time.
 
 See https://opentelemetry.io/docs/specs/otlp/#otlphttp. Spans are attributed to the process at the
 other end of the connection, regardless of the service that they name.
@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from heapq import nlargest
 from http import HTTPStatus
 from itertools import islice
-from statistics import median
+from math import floor, log
 
 import psutil
 from google.protobuf.message import DecodeError
@@ -30,9 +30,22 @@ from kvtop.collectors.otlp_request import (
     has_gzip_body,
     parse_spans,
 )
-from kvtop.events import Emit, Health, LogLine, RequestTrace, Step, Target, TimedRequest
+from kvtop.collectors.requests.route_stats import MAX_ROUTES
+from kvtop.events import (
+    OTHER_ROUTES,
+    Emit,
+    Health,
+    LogLine,
+    RequestTrace,
+    RouteStats,
+    ServedRequests,
+    Step,
+    Target,
+    TimedRequest,
+)
 from kvtop.util import redact
 from kvtop.util.async_tasks import CpuThrottle
+from kvtop.util.histogram import Histogram
 from kvtop.util.http_stream import ServerStream, encode_response
 from kvtop.util.sanitize import safe_text
 
@@ -47,13 +60,17 @@ _REQUEST_SECONDS = 10.0
 _MAX_ATTRIBUTES = 256
 """Attributes of a span that are searched. The SDKs send at most 128 by default."""
 _MAX_WAITING_SPANS = 20_000
-_MAX_REQUESTS = 10
-"""The slowest requests that are reported per process and interval."""
+_MAX_SLOWEST = 10
+_MAX_TYPICAL = 30
+"""Requests that are reported with their steps in one interval. The others are only counted."""
+_RATIO_OF_LATENCY_CLASS = 1.5
+"""A route's table divides each latency like that of a similar request, so each class needs one."""
+_MAX_NAMES = 1000
 _REPORT_INTERVAL = 2.0
+_MAX_SECONDS_BETWEEN_BATCHES = 10.0
+"""The SDKs export every 5 s by default. Only a longer silence means that there are no requests."""
 _MAX_STEPS = 100
 _MAX_DEPTH = 50
-_MAX_DURATIONS_PER_NAME = 200
-_MAX_NAMES = 1000
 _MAX_NAME_LENGTH = 200
 _REMOTE_PARENT = 0x300
 """SPAN_FLAGS_CONTEXT_HAS_IS_REMOTE_MASK | SPAN_FLAGS_CONTEXT_IS_REMOTE_MASK"""
@@ -61,14 +78,15 @@ _ENTRY_KINDS = trace_pb2.Span.SPAN_KIND_SERVER, trace_pb2.Span.SPAN_KIND_CONSUME
 
 
 class SpanListener(StatusReporter):
-    """An OTLP server on loopback that emits a RequestTrace per target every two seconds."""
+    """An OTLP server on loopback that emits `ServedRequests`, and a `RequestTrace` per target."""
 
     name = "otlp"
 
     def __init__(self, port: int, targets: Sequence[Target] = ()) -> None:
         self.port = port
         self._spans: dict[int, SpanTrees] = {}
-        self._slowest: dict[int, list[TimedRequest]] = {}
+        self._interval = SpanInterval(time.monotonic())
+        self._has_had_requests = False
         self._body_slots = asyncio.Semaphore(_MAX_BODIES_IN_MEMORY)
         self._deadlines: dict[asyncio.StreamWriter, asyncio.Timeout] = {}
         """The open connections, oldest first."""
@@ -96,7 +114,7 @@ class SpanListener(StatusReporter):
         try:
             while True:
                 await asyncio.sleep(_REPORT_INTERVAL)
-                self.emit_slowest(emit)
+                self.end_interval(emit, time.monotonic())
         finally:
             server.close()
 
@@ -153,20 +171,74 @@ class SpanListener(StatusReporter):
             return  # the process exited while its body was being read
         # A list first: a malformed span must not leave the trees half updated.
         parsed = [TraceSpan.from_proto(span) for span in islice(spans, _MAX_WAITING_SPANS)]
-        requests = self._slowest.get(pid, []) + trees.add(parsed)
-        self._slowest[pid] = nlargest(_MAX_REQUESTS, requests, key=lambda r: r.ended - r.began)
+        for entry, request in trees.add(parsed):
+            self._interval.add(self._labels[pid], request, entry.is_error)
+            self._has_had_requests = True
         self._report(emit, Health.OK)
 
-    def emit_slowest(self, emit: Emit) -> None:
-        """Emit each target's slowest requests since the last call."""
-        slowest, self._slowest = self._slowest, {}
-        for pid, requests in slowest.items():
-            if requests and pid in self._labels:
-                usual = self._spans[pid].usual
-                timed = tuple(
-                    replace(request, median_seconds=usual(request.name)) for request in requests
-                )
-                emit(RequestTrace(time.monotonic(), self._labels[pid], timed=timed))
+    def end_interval(self, emit: Emit, now: float) -> None:
+        """Emit the requests since the last report, unless their batch may still be on its way."""
+        interval = self._interval
+        if interval.is_empty and now - interval.began < _MAX_SECONDS_BETWEEN_BATCHES:
+            return
+        self._interval = SpanInterval(now)
+        if self._has_had_requests:
+            for trace in interval.traces(now):
+                emit(trace)
+            emit(interval.served(now))
+
+
+class SpanInterval:
+    """Counts the requests of one interval by name, and keeps the slowest and some typical ones."""
+
+    def __init__(self, began: float) -> None:
+        self.began = began
+        self._latencies = defaultdict[str, Histogram](Histogram)
+        self._errors = Counter[str]()
+        self._slowest: list[tuple[str, TimedRequest]] = []
+        self._typical: dict[tuple[str, int], tuple[str, TimedRequest]] = {}
+        """By name and class of latency. Like the slowest, each has the label of its process."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no request has been added."""
+        return not self._latencies
+
+    def add(self, label: str, request: TimedRequest, is_error: bool) -> None:
+        """Add a request of the process with this label. Its duration must be positive."""
+        has_room = request.name in self._latencies or len(self._latencies) < _MAX_NAMES
+        name = request.name if has_room else OTHER_ROUTES
+        self._latencies[name].add(request.seconds)
+        self._errors[name] += is_error
+        self._slowest.append((label, request))
+        self._slowest.sort(key=lambda pair: pair[1].seconds, reverse=True)
+        del self._slowest[_MAX_SLOWEST:]
+        if len(self._typical) < _MAX_TYPICAL:
+            latency_class = floor(log(request.seconds, _RATIO_OF_LATENCY_CLASS))
+            self._typical.setdefault((name, latency_class), (label, request))
+
+    def traces(self, now: float) -> list[RequestTrace]:
+        """Return the requests that were kept, by process."""
+        by_label = defaultdict[str, list[TimedRequest]](list)
+        for label, request in dict.fromkeys([*self._slowest, *self._typical.values()]):
+            by_label[label].append(request)
+        return [RequestTrace(now, label, timed=tuple(own)) for label, own in by_label.items()]
+
+    def served(self, now: float) -> ServedRequests:
+        """Return the statistics of the names that took the most time, and one for the rest."""
+        latencies, errors = defaultdict[str, Histogram](Histogram), Counter[str]()
+        totals = {name: each.total_seconds() for name, each in self._latencies.items()}
+        largest = nlargest(MAX_ROUTES, totals, key=totals.__getitem__)
+        for name, histogram in self._latencies.items():
+            route = name if name in largest else OTHER_ROUTES
+            latencies[route].merge(histogram)
+            errors[route] += self._errors[name]
+        routes = tuple(
+            RouteStats(name, tuple(sorted(each.buckets.items())), each.maximum, errors=errors[name])
+            for name, each in latencies.items()
+        )
+        seconds = now - self.began
+        return ServedRequests(now, seconds, seconds, routes, is_from_spans=True)
 
 
 def _find_sender(port: int, server_port: int, pids: Iterable[int]) -> int | None:
@@ -191,6 +263,7 @@ class TraceSpan:
     id: bytes
     parent: bytes
     """Empty for an entry span, with which a request enters the process."""
+    is_error: bool = False
 
     @classmethod
     def from_proto(cls, span: trace_pb2.Span) -> TraceSpan:
@@ -207,6 +280,7 @@ class TraceSpan:
             thread if 0 < thread < 1 << 31 else 0,
             span.span_id[:8],
             b"" if entry else span.parent_span_id[:8],
+            span.status.code == trace_pb2.Status.STATUS_CODE_ERROR,
         )
 
 
@@ -219,12 +293,9 @@ class SpanTrees:
     def __init__(self) -> None:
         self._children: OrderedDict[bytes, list[TraceSpan]] = OrderedDict()
         self._pending_count = 0
-        self._durations: defaultdict[str, deque[float]] = defaultdict(
-            lambda: deque(maxlen=_MAX_DURATIONS_PER_NAME)
-        )
 
-    def add(self, spans: Iterable[TraceSpan]) -> list[TimedRequest]:
-        """Add spans, and return the requests that they complete."""
+    def add(self, spans: Iterable[TraceSpan]) -> list[tuple[TraceSpan, TimedRequest]]:
+        """Add spans, and return the requests that they complete, each with its entry span."""
         entries = []
         for span in spans:
             if span.parent:
@@ -234,33 +305,33 @@ class SpanTrees:
                 entries.append(span)
         while self._pending_count > _MAX_WAITING_SPANS:
             self._pending_count -= len(self._children.popitem(last=False)[1])
-        for span in entries:
-            if len(self._durations) > _MAX_NAMES:
-                self._durations.clear()
-            self._durations[span.name].append(span.ended - span.began)
-        return [self._request(span) for span in entries]
-
-    def usual(self, name: str) -> float:
-        """Return the median duration of the latest requests with this name, in seconds."""
-        return median(self._durations.get(name) or (0.0,))
+        return [(span, self._request(span)) for span in entries]
 
     def _request(self, entry: TraceSpan) -> TimedRequest:
-        steps = tuple(self._steps(entry, entry.began, entry.ended, _MAX_DEPTH))
+        counts = Counter[str]()
+        steps = tuple(self._steps(entry, entry.began, entry.ended, _MAX_DEPTH, counts))
         if len(steps) > _MAX_STEPS:
             steps = _merge_by_name(steps)
-        return TimedRequest(entry.name, entry.began, entry.ended, steps)
+        span_counts = tuple(counts.most_common(_MAX_STEPS))
+        return TimedRequest(entry.name, entry.began, entry.ended, steps, span_counts=span_counts)
 
-    def _steps(self, span: TraceSpan, began: float, ended: float, depth: int) -> Iterator[Step]:
-        """Split a span into steps: its children, and its self time between them."""
+    def _steps(
+        self, span: TraceSpan, began: float, ended: float, depth: int, counts: Counter[str]
+    ) -> Iterator[Step]:
+        """Split a span into steps: its children, and its self time between them.
+
+        The names of the children are added to ``counts``.
+        """
         covered_until = began
         children = self._children.pop(span.id, []) if depth else []
         self._pending_count -= len(children)
+        counts.update(child.name for child in children)
         for child in sorted(children, key=lambda child: child.began):
             start, end = max(covered_until, child.began), min(child.ended, ended)
             if end > start:
                 if start > covered_until:
                     yield Step(span.name, covered_until, start, span.thread)
-                yield from self._steps(child, start, end, depth - 1)
+                yield from self._steps(child, start, end, depth - 1, counts)
                 covered_until = end
         if ended > covered_until:
             yield Step(span.name, covered_until, ended, span.thread)

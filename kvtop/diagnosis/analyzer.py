@@ -9,8 +9,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
+from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.requests.routes import Traffic, measure_traffic
-from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
@@ -235,12 +235,6 @@ def _add_slow_requests(analysis: Analysis, requests: Explanation) -> None:
     if evidence.cause is ThreadState.RUNNABLE and host_is_saturated:
         checks.reject("superseded by host-cpu-saturated")
     else:
-        # The program's own spans have better names than the kernel's measurements.
-        _reject(
-            (problem for problem in analysis.problems if problem.route),
-            f"superseded by {evidence.id}",
-        )
-        analysis.problems = [problem for problem in analysis.problems if problem.route is None]
         analysis.problems.append(standalone_detection(evidence, checks))
 
 

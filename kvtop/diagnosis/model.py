@@ -7,7 +7,7 @@ from enum import IntEnum, StrEnum
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.command.parts import RunAccount
-from kvtop.analysis.requests.tail_latency import Explanation
+from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.events.trace import TraceView

@@ -73,8 +73,6 @@ class StallCause(StrEnum):
     LARGE = "a large value"
     NETWORK = "the network"
     """Packets were lost and retransmitted."""
-    STEP = "a step of the request"
-    """A part of the request that the program timed and named."""
     QUEUE = "other requests"
 
 
@@ -193,10 +191,15 @@ class TimedRequest:
     began: Timestamp
     ended: Timestamp
     steps: tuple[Step, ...] = ()
-    median_seconds: float = 0.0
-    """The median duration of requests with this name, or 0 if unknown."""
     is_unanswered: bool = False
     """Whether it was still waiting at ``ended``. It is then reported again later."""
+    span_counts: tuple[tuple[str, int], ...] = ()
+    """How many child spans it has with each name."""
+
+    @property
+    def seconds(self) -> float:
+        """The latency."""
+        return self.ended - self.began
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,8 +212,6 @@ class RequestTrace:
     batches: tuple[LeaderBatch, ...] = ()
     stalls: tuple[Stall, ...] = ()
     timed: tuple[TimedRequest, ...] = ()
-    is_measured: bool = False
-    """Whether kvtop 1.0 measured it in the kernel. That is now a `RequestObservations`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,7 +238,7 @@ class RouteStats:
 
 @dataclass(frozen=True, slots=True)
 class ServedRequests:
-    """The requests that the targets served in one interval, as measured in the kernel."""
+    """The requests that the targets served in one interval."""
 
     time: Timestamp
     interval: float
@@ -249,6 +250,8 @@ class ServedRequests:
     lost_records: int = 0
     renamed_routes: tuple[tuple[str, str], ...] = ()
     """Names from earlier intervals, each with the path template that it has turned out to have."""
+    is_from_spans: bool = False
+    """Whether the program timed them, and not the kernel. A run has only one of the two."""
 
     @property
     def scale(self) -> float:

@@ -117,9 +117,7 @@ def _cause_bars(request: Request, stage: Stage) -> list[Bar]:
     rows = [bar for bar in causes if bar.seconds >= min_seconds and bar.name != stage.name]
     rows.sort(key=lambda bar: bar.parts[0])
     unexplained = stage.seconds - sum(bar.seconds for bar in causes)
-    # The steps of a request that the program named itself need no further explanation.
-    expects_causes = bool(stage.process) and not request.name
-    if expects_causes and unexplained >= _MIN_UNEXPLAINED_SHARE * request.seconds:
+    if stage.process and unexplained >= _MIN_UNEXPLAINED_SHARE * request.seconds:
         rows.append(Bar("not explained", "", unexplained, (), is_cause=True))
     return rows
 

@@ -129,7 +129,6 @@ _FORMAT_1 = Aliases(
         "Stall": {"loop": "on_event_loop"},
         "LeaderBatch": {"taken": "received_at", "agreed": "quorum_at", "answered": "answered_at"},
         "ClientRequest": {"sent": "sent_at", "problem": "retry_reason"},
-        "TimedRequest": {"usual": "median_seconds"},
         "RequestTrace": {"turns": "batches", "holds": "stalls"},
         "TraceReading": {"tool": "view", "recording": "coverage"},
         "TraceCoverage": {"events": "event_rate"},

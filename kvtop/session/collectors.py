@@ -172,12 +172,14 @@ class LocalCollectors(Collectors):
     def launch_tracer(self, *, requests: bool, launcher: int = 0) -> None:
         """Start tracing the targets' threads, and those that the process ``launcher`` leads to.
 
-        With ``requests``, also measure those, and profile the servers that they wait for.
+        With ``requests``, also measure those, and profile the servers that they wait for. With
+        ``--otlp`` the program's spans time them instead, so that none is counted twice.
         """
         # Imported only now, so that perf starts sooner.
         from kvtop.collectors.bpf.collector import BpfCollector
 
         config, targets = self._config, tuple(self._state.targets.values())
+        requests = requests and config.otlp is None
         if requests and (config.no_bpf or config.no_requests):
             option = "--no-bpf" if config.no_bpf else "--no-requests"
             reason = f"Requests are not measured: {option} is set."

@@ -9,8 +9,8 @@ from kvtop.analysis.requests.blocking_thread import (
     explain_slow_requests,
     functions_during_stalls,
 )
-from kvtop.analysis.requests.stages import Cause
-from kvtop.analysis.requests.tail_latency import Explanation, explain
+from kvtop.analysis.requests.cluster_stalls import Explanation, explain
+from kvtop.analysis.requests.stages import Cause, from_timed_request
 from kvtop.diagnosis.messages.requests import describe_explanation
 from kvtop.events import (
     ClientRequest,
@@ -385,40 +385,12 @@ def test_stages_add_up_to_the_latency_and_get_no_invented_cause() -> None:
     assert sorted(len(request.stages) for request in explanation.requests) == [1] * 5 + [4] * 5
 
 
-def test_names_the_slow_step_of_requests_that_the_program_timed() -> None:
-    timed = tuple(
-        TimedRequest("range", second, second + 0.2, (Step("read", second + 0.01, second + 0.17),))
-        for second in range(10)
-    )
-    explanation = explain([RequestTrace(10.0, "etcd", timed=timed)], 0.0, 20.0)
-    assert headline_and_detail(explanation) == (
-        'Slow requests spend 160 ms in "read" on etcd',
-        "10 of the 10 slowest requests spent 160 ms of 200 ms on this.",
-    )
-    stages = [(stage.name, round(stage.seconds, 3)) for stage in explanation.requests[0].stages]
-    assert stages == [("range", 0.01), ("read", 0.16), ("range", 0.03)]
-
-
 def test_a_long_step_name_is_truncated_only_in_a_narrow_waterfall() -> None:
     name = "agreement among raft nodes before linearized reading"
     timed = TimedRequest("range", 1.0, 1.2, (Step(name, 1.0, 1.2),))
-    (request,) = explain([RequestTrace(2.0, "node0", timed=(timed,))], 0.0, 2.0).requests
+    request = from_timed_request("node0", timed)
     assert lines(request, 160)[1].startswith(f"{name} node0 ")
     assert lines(request, 78)[1].startswith("agreement among raft node… node0 ")
-
-
-def test_the_step_of_unusually_slow_requests_outranks_an_always_long_step() -> None:
-    timed = []
-    for second in range(50):
-        lock = 0.2 if second % 8 == 0 else 0.0
-        steps = (
-            Step("lock", second, second + lock),
-            Step("work", second + lock, second + lock + 0.05),
-        )
-        timed.append(TimedRequest("GET /", second, steps[-1].ended, steps, median_seconds=0.05))
-    explanation = explain([RequestTrace(50.0, "app", timed=tuple(timed))], 0.0, 60.0)
-    assert headline_of(explanation).endswith('in "lock" on app')
-    assert detail_of(explanation).startswith("7 of the 7 slowest requests")
 
 
 def functions_during_one_stall(kind: StallKind) -> list[StallFunction]:

@@ -148,7 +148,7 @@ class Command:
         step = Step("idle", 0.0, seconds, WORKER, ThreadState.IDLE, other_thread="python")
         request = timed("GET /", [step], STARTED + sum(self.cpu.values()))
         return [
-            RequestTrace(end, "python", timed=(request,), is_measured=True),
+            RequestTrace(end, "python", timed=(request,)),
             ServedRequests(end, seconds, seconds, (route("GET /", seconds, 1),)),
         ]
 

@@ -21,12 +21,12 @@ provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(), schedule_dela
 tracer = provider.get_tracer("service")
 while True:
     with tracer.start_as_current_span("GET /report"), tracer.start_as_current_span("render"):
-        time.sleep(0.05)
+        time.sleep(0.08)
 """
 
 
 def names_the_render_span(reports: list[Report]) -> bool:
-    return any('in "render" on ' in finding["headline"] for finding in reports[-1]["findings"])
+    return any('in span "render"' in finding["headline"] for finding in reports[-1]["findings"])
 
 
 @pytest.mark.e2e

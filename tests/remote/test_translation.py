@@ -56,7 +56,7 @@ def request_trace(start: float) -> RequestTrace:
         requests=(ClientRequest(start, start + 8, True, 4000, 1, sent_at=start + 1),),
         batches=(LeaderBatch(start + 2, start + 3, start + 4, "node1", True, ((4000, 1, 1),)),),
         stalls=(Stall(StallCause.GC, start + 2, start + 3, on_event_loop=True),),
-        timed=(TimedRequest("GET", start, start + 8, (Step("sql", start, start + 5),), 0.5),),
+        timed=(TimedRequest("GET", start, start + 8, (Step("sql", start, start + 5),)),),
     )
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.analysis.requests.tail_latency import explain
+from kvtop.analysis.requests.cluster_stalls import explain
 from kvtop.events import (
     Event,
     RequestTrace,

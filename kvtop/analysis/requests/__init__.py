@@ -1,9 +1,17 @@
-"""Explains what the slowest requests waited for.
+"""Explains where the time of requests goes. Each is a `stages.Request`, whoever timed it.
 
-1. `traces` joins what clients, the leader and followers reported into a request with `stages`.
-2. `tail_latency` looks for a common cause of the slowest requests, and returns `evidence`.
-   For requests that the kernel measured, `measured` does that, with the totals from `routes`.
-3. `blocking_thread` adds what the CPU samples and /proc know about the thread that held them up.
+For a server, whose requests the kernel or its own OpenTelemetry spans have timed:
 
-Times are monotonic seconds. The wording is in `kvtop.diagnosis.messages.requests`.
+1. `attribution` divides each request into stages. `observed` is its index of the kernel's report.
+2. `routes` adds up the latencies by route, and `table` divides them into rows.
+3. `functions` names the rows from stack samples.
+4. `slow_route` finds the slow route and its largest row, which `kvtop.diagnosis` then explains.
+
+For kvtop's own Raft cluster, whose nodes report their stalls:
+
+1. `traces` joins what clients, the leader and followers reported into requests.
+2. `cluster_stalls` looks for a stall that the slowest have in common, and returns `evidence`.
+3. `blocking_thread` adds what the CPU samples and /proc know about the thread that stalled.
+
+Times are monotonic seconds. The wording is in `kvtop.diagnosis.messages`.
 """

@@ -513,7 +513,7 @@ def measured_requests(state: RunState, start: float, end: float) -> list[Request
     dated += [
         (trace.time, from_timed_request(trace.label, timed))
         for trace in state.requests.items
-        if trace.is_measured and start <= trace.time <= end
+        if start <= trace.time <= end
         for timed in trace.timed
         if timed.began < timed.ended
     ]

@@ -1,12 +1,11 @@
-"""Examines the thread that held up the slow requests of a run.
+"""Examines the thread that held up the slow requests to kvtop's own Raft cluster.
 
-`tail_latency` names a process and a cause from request traces alone. This module adds what the rest
-of the run's state knows: whether the leader is saturated, and which functions ran during a stall.
+`cluster_stalls` names a process and a cause from request traces alone. This module adds what else
+the run's state knows: whether the leader is saturated, and which functions ran during a stall.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from heapq import nlargest
@@ -16,10 +15,10 @@ from typing import NamedTuple
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
 from kvtop.analysis.requests.attribution import measured_requests
+from kvtop.analysis.requests.cluster_stalls import MAX_REQUESTS, Explanation, explain
 from kvtop.analysis.requests.evidence import SaturatedLeader
 from kvtop.analysis.requests.functions import MIN_SAMPLES
 from kvtop.analysis.requests.stages import Cause
-from kvtop.analysis.requests.tail_latency import MAX_REQUESTS, Explanation, explain
 from kvtop.analysis.run_metrics import median_of_known
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ThreadTotals
@@ -27,7 +26,6 @@ from kvtop.events import (
     StallCause,
     ThreadState,
 )
-from kvtop.profile.code_origin import is_event_loop
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.stacks import merge_counts
 from kvtop.state.run_state import RunState
@@ -51,7 +49,6 @@ _ON_CPU_CAUSES = (
     StallCause.GC,
     StallCause.LARGE,
     ThreadState.GIL,
-    StallCause.STEP,
 )
 
 
@@ -71,12 +68,12 @@ class StallFunction(NamedTuple):
 
 
 def explain_slow_requests(state: RunState, start: float, end: float) -> Explanation:
-    """Explain the slowest of the traced requests that ended between two times.
+    """Explain the slowest of the cluster's requests that ended between two times.
 
-    Without any, the result only lists the slowest of those that the kernel measured.
+    For any other server, the result only lists the slowest requests.
     """
     explanation = _explain_traced(state, start, end)
-    if explanation.evidence is not None or not state.serves_requests:
+    if explanation.evidence is not None:
         return explanation
     requests = *explanation.requests, *measured_requests(state, start, end)
     slowest = nlargest(MAX_REQUESTS, requests, key=lambda request: request.seconds)
@@ -84,12 +81,11 @@ def explain_slow_requests(state: RunState, start: float, end: float) -> Explanat
 
 
 def _explain_traced(state: RunState, start: float, end: float) -> Explanation:
-    traces = [trace for trace in state.requests.items if not trace.is_measured]
     latest = min(end, state.throughput.p50.last_time or end)
     baseline = median_of_known(
         p50 for _, p50 in state.throughput.p50.since(latest - BASELINE_SECONDS)
     )
-    explanation = explain(traces, start, end, baseline or 0.0, state.markers.items)
+    explanation = explain(state.requests.items, start, end, baseline or 0.0, state.markers.items)
     if explanation.kind not in _SYMPTOMS_OF_OVERLOAD:
         return explanation
     saturated = _find_saturated_leader(state, start, end)
@@ -135,7 +131,7 @@ def functions_during_stalls(
     """
     if explanation.kind not in _ON_CPU_CAUSES:
         return []
-    stalls = _stalls_by_thread(state, explanation, SampleFilter(start, end))
+    stalls = _stalls_by_thread(state, explanation)
     # Prefer the runtime sampler, which has names where perf sees only the interpreter.
     for ring in (state.runtime_samples, state.ring):
         ranges = (span for tid, causes in stalls.items() for span in _merge_ranges(tid, causes))
@@ -162,31 +158,18 @@ def _compare_profiles(
     return [row for row in rows if dominant and row.function.frame == dominant.frame]
 
 
-def _stalls_by_thread(
-    state: RunState, explanation: Explanation, time_range: SampleFilter
-) -> dict[int, list[Cause]]:
+def _stalls_by_thread(state: RunState, explanation: Explanation) -> dict[int, list[Cause]]:
     """Return the longest stalls of the responsible process, by the TID that may have run then."""
     target = state.targets.get(explanation.process)
     if target is None:
         return {}
-    by_thread = defaultdict[int, list[Cause]](list)
-    for cause in nlargest(MAX_STALLS_EXAMINED, explanation.causes, key=lambda cause: cause.seconds):
-        if cause.process == explanation.process:
-            by_thread[cause.thread].append(cause)
-
-    without_thread = by_thread.pop(0, [])
-    main_tid = target.pid
-    if explanation.kind is ThreadState.GIL:
-        # Any thread but the main one may have held the GIL.
-        tids = {origin.tid for origin in state.ring.origins if origin.pid == target.pid}
-        return by_thread | dict.fromkeys(tids - {main_tid}, without_thread)
-    if not without_thread:
-        return by_thread
-    # Stalls are measured on the main thread, but without an event loop a step can run anywhere.
-    is_step = explanation.kind is StallCause.STEP
-    if not is_step or _runs_event_loop(state, replace(time_range, tids=frozenset([main_tid]))):
-        by_thread[main_tid] += without_thread
-    return by_thread
+    longest = nlargest(MAX_STALLS_EXAMINED, explanation.causes, key=lambda cause: cause.seconds)
+    stalls = [cause for cause in longest if cause.process == explanation.process]
+    if explanation.kind is not ThreadState.GIL:
+        return {target.pid: stalls}  # They are measured on the main thread.
+    # Any thread but the main one may have held the GIL.
+    tids = {origin.tid for origin in state.ring.origins if origin.pid == target.pid}
+    return dict.fromkeys(tids - {target.pid}, stalls)
 
 
 def _merge_ranges(tid: int, causes: Iterable[Cause]) -> Iterator[SampleFilter]:
@@ -196,9 +179,3 @@ def _merge_ranges(tid: int, causes: Iterable[Cause]) -> Iterator[SampleFilter]:
         if cause.ended > covered_until:
             yield SampleFilter(max(covered_until, cause.began), cause.ended, tids=frozenset([tid]))
             covered_until = cause.ended
-
-
-def _runs_event_loop(state: RunState, thread: SampleFilter) -> bool:
-    stacks = [*state.ring.stack_counts(thread), *state.runtime_samples.stack_counts(thread)]
-    frame_ids = {frame_id for stack in stacks for frame_id in state.table.frames(stack)}
-    return any(is_event_loop(state.table.frame(frame_id)) for frame_id in frame_ids)

@@ -1,4 +1,4 @@
-"""The possible explanations of the slow requests that a program or our cluster traced, as data."""
+"""The possible explanations of the slow requests to kvtop's own Raft cluster, as data."""
 
 from __future__ import annotations
 

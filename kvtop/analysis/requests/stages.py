@@ -1,7 +1,8 @@
 """A request as a sequence of stages, whether the kernel, the program or our cluster timed it.
 
-The kernel says for each stage which `Phase` the request was in, and which `Work` it depended on. A
-stage of the cluster has the stalls that delayed it instead, each as a `Cause`.
+The kernel says for each stage which `Phase` the request was in, and which `Work` it depended on.
+The program names the span that it was in. A stage of the cluster has the stalls that delayed it
+instead, each as a `Cause`.
 """
 
 from __future__ import annotations
@@ -46,6 +47,8 @@ class Phase(StrEnum):
     """Its thread is between the first byte of the response and the last."""
     CLIENT = "client"
     """The client does not take the response."""
+    SPAN = "span"
+    """The program has timed it as a span, and does not say what it depended on."""
     UNKNOWN = "not attributed"
 
     @property
@@ -104,8 +107,6 @@ class Cause:
     """The label of the stalled process, such as "node2"."""
     began: float
     ended: float
-    thread: int = 0
-    """The TID; 0 for the main thread, or if unknown."""
     reasons: tuple[Cause, ...] = ()
     """For an election: the stalls that kept the old leader from sending heartbeats."""
 
@@ -117,7 +118,7 @@ class Cause:
     def clip(self, began: float, ended: float) -> Cause:
         """Return the part that lies within a time range."""
         began, ended = max(began, self.began), min(ended, self.ended)
-        return Cause(self.kind, self.process, began, ended, self.thread)
+        return Cause(self.kind, self.process, began, ended)
 
 
 @dataclass(frozen=True)
@@ -134,7 +135,7 @@ class Stage:
     thread: int = 0
     """The TID of the thread that had the request; 0 if none had, or if that is unknown."""
     work: Work | None = None
-    """Set if the kernel measured it. Only then do the following fields say anything."""
+    """Set if the kernel or a span timed it. Only then do the following fields say anything."""
     phase: Phase = Phase.WORKING
     hops: tuple[Hop, ...] = ()
     """The request's own calls that were in progress, outermost first."""
@@ -156,9 +157,7 @@ class Request:
     is_write: bool
     stages: tuple[Stage, ...]
     name: str = ""
-    """The program's name for it, if it comes from the program's own spans or log."""
-    usual_seconds: float = 0.0
-    """The median latency of requests with this name; 0 if unknown."""
+    """Its route, or the name of its entry span; empty for a request to the cluster."""
     is_unanswered: bool = False
     calls: tuple[Call, ...] | None = None
     """None if they were not counted."""
@@ -169,11 +168,13 @@ class Request:
     response_bytes: int = 0
     client_seconds: float = 0.0
     """The part of its time that is not counted as latency, because the client was slow."""
+    span_counts: tuple[tuple[str, int], ...] = ()
+    """How many child spans it has with each name."""
 
     @property
     def is_measured(self) -> bool:
-        """Whether the kernel timed it, and not the program."""
-        return any(stage.work is not None for stage in self.stages)
+        """Whether the kernel or spans timed it, and not the clients of our cluster."""
+        return bool(self.name) or any(stage.work is not None for stage in self.stages)
 
     @property
     def began(self) -> float:
@@ -222,7 +223,7 @@ def total_duration(periods: Iterable[Cause | Stage | Request]) -> float:
 def from_timed_request(process: str, timed: TimedRequest) -> Request:
     """Convert a request that the program timed, such as an OpenTelemetry trace, or kvtop 1.0.
 
-    Steps are clipped so that they do not overlap. Gaps between them get the request's own name.
+    Steps are clipped so that they do not overlap. Gaps between them are not attributed.
     """
     stages = []
     position = timed.began
@@ -236,8 +237,14 @@ def from_timed_request(process: str, timed: TimedRequest) -> Request:
         position = ended
     if timed.ended > position:
         stages.append(Stage(timed.name, process, position, timed.ended))
-    usual_seconds = timed.median_seconds
-    return Request(process, False, tuple(stages), timed.name, usual_seconds, timed.is_unanswered)
+    return Request(
+        process,
+        False,
+        tuple(stages),
+        timed.name,
+        timed.is_unanswered,
+        span_counts=timed.span_counts,
+    )
 
 
 def measured_stage(
@@ -274,7 +281,8 @@ def _stage_name(phase: Phase, hops: tuple[Hop, ...], work: Work) -> str:
 
 def _stage_of(step: Step, process: str, began: float, ended: float) -> Stage:
     if step.activity is None:
-        return Stage(step.name, process, began, ended, thread=step.thread)
+        unknown = Work(ThreadState.UNOBSERVED, process, thread=step.thread)
+        return Stage(step.name, process, began, ended, (), step.thread, unknown, Phase.SPAN)
     phase = _phase_of(step)
     last = step.hops[-1] if step.hops else Hop(process, 0)
     work = Work(step.activity, last.server, last.pid, step.thread, thread_name=step.other_thread)

@@ -11,9 +11,9 @@ from typing_extensions import override
 
 from kvtop.analysis.requests.attribution import measured_requests
 from kvtop.analysis.requests.blocking_thread import functions_during_stalls
+from kvtop.analysis.requests.cluster_stalls import MAX_REQUESTS, Explanation
 from kvtop.analysis.requests.estimates import estimate_routes
 from kvtop.analysis.requests.stages import Request
-from kvtop.analysis.requests.tail_latency import MAX_REQUESTS, Explanation
 from kvtop.app.screens.base import PaneScreen
 from kvtop.diagnosis.messages.requests import describe_explanation, describe_slowest
 from kvtop.diagnosis.model import Diagnosis, Kind

@@ -159,6 +159,8 @@ def _predicates(route: SlowRoute) -> Iterator[str]:
     elif row.phase is Phase.QUEUED and (awaited := _awaited_function(row, reason)) is not None:
         yield from (f"queued behind {place_text(awaited, full)}" for full in (True, False))
     yield title
+    if row.span:
+        yield f'in span "{_shorten(row.span)}"'
 
 
 def _awaited_function(row: Row, reason: Reason | None) -> AppFunction | None:
@@ -225,6 +227,8 @@ def _row_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
     reason = _main_reason(route, row)
     if row.phase is Phase.CALLING:
         yield from _call_sentences(route, row, headline)
+    elif row.phase is Phase.SPAN:
+        yield from _span_sentences(row, headline)
     elif row.phase.is_for_others:
         yield from _waiting_sentences(route, row, reason)
     elif row.phase is Phase.UNKNOWN:
@@ -237,6 +241,15 @@ def _row_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
         yield "Their thread is idle meanwhile, as it is for a rate limit, a delay or a queue."
     elif reason.function is not None and place_text(reason.function) not in headline:
         yield f"Their thread is {work_text(reason)}."
+
+
+def _span_sentences(row: Row, headline: str) -> Iterator[str]:
+    if row.span and row.span not in headline:
+        yield f'The span is "{row.span}".'
+    if _is_repeated(row):
+        yield f"Each request has {plural(round(row.calls or 0), 'such span')}."
+    if row.function is not None:
+        yield f"Meanwhile, most samples of their thread are in {place_text(row.function)}."
 
 
 def _call_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
@@ -316,6 +329,10 @@ def _recommendation(route: SlowRoute) -> str:
             return "keep kvtop running, so that it examines more of these requests"
         case Phase.SENDING if reason is None or reason.native is None:
             return "send the response in fewer, larger parts"
+        case Phase.SPAN if row.is_chatty:
+            return "repeat that step less often: do all that a request needs at once"
+        case Phase.SPAN if row.function is None:
+            return "divide that time with more spans, or run kvtop as root without --otlp"
         case Phase.CONNECTING:
             return "keep connections open, and reuse them"
         case Phase.AWAITING_TURN:

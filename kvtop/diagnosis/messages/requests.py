@@ -1,7 +1,8 @@
-"""The wording for slow requests. `kvtop.analysis.requests` detects their causes."""
+"""The wording for the slow requests to kvtop's own Raft cluster, and for their causes."""
 
 from __future__ import annotations
 
+from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.requests.evidence import (
     Affected,
     CommonStall,
@@ -12,7 +13,6 @@ from kvtop.analysis.requests.evidence import (
     SlowStage,
 )
 from kvtop.analysis.requests.stages import Request
-from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.events import STALL_NAMES, StallCause, ThreadState
 from kvtop.util.formatting import duration_text, plural
@@ -30,7 +30,6 @@ _STALLS = {
     ThreadState.GIL: "another thread of {process} held the GIL for {time}",
     StallCause.LARGE: "a large value blocked {process} for {time}",
     StallCause.NETWORK: "TCP retransmits to {process} cost {time}",
-    StallCause.STEP: "one step in {process} took {time}",
     StallCause.QUEUE: "requests queued at {process} for {time}",
 }
 RECOMMENDATIONS = {
@@ -46,7 +45,6 @@ RECOMMENDATIONS = {
     ThreadState.GIL: "move that thread's work to another process",
     StallCause.LARGE: "split the value, or store it elsewhere",
     StallCause.NETWORK: "run ss -ti to see which connections retransmit",
-    StallCause.STEP: "profile that step",
     StallCause.QUEUE: "send fewer concurrent requests, or give the leader more CPU time",
 }
 
@@ -124,7 +122,7 @@ def _leader_change(change: LeaderChange) -> Message:
 def _slow_stage(slow: SlowStage) -> Message:
     spent = f'Slow requests spend {duration_text(slow.affected.delay_seconds)} in "{slow.stage}"'
     headline = first_that_fits(f"{spent} on {slow.process}" if slow.process else spent, spent)
-    return Message(headline, _impact(slow.affected), RECOMMENDATIONS[StallCause.STEP])
+    return Message(headline, _impact(slow.affected), "profile that step")
 
 
 def _disk_bound_writes(writes: DiskBoundWrites) -> Message:

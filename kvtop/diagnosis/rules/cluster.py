@@ -20,8 +20,8 @@ from kvtop.analysis.cluster_health import (
     NodeProblem,
     ProblemKind,
 )
+from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.requests.evidence import Evidence
-from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.rules.base import StandaloneRule
@@ -311,7 +311,7 @@ def _unexplained_recent_election(health: ClusterHealth, checks: Evaluation) -> E
 
 @dataclass(frozen=True)
 class SlowRequests(StandaloneRule):
-    """The slowest of the traced requests have a common cause."""
+    """The slowest requests to kvtop's own Raft cluster have a common cause."""
 
     id = "slow-requests"
     kind = Kind.REQUESTS
@@ -324,7 +324,7 @@ class SlowRequests(StandaloneRule):
 
     @classmethod
     def detect(cls, explanation: Explanation, checks: Evaluation) -> Self | None:
-        """Adopt the result of the tail latency analysis."""
+        """Adopt the explanation from the cluster's traces."""
         cause, details = explanation.kind, explanation.evidence
         if not checks.exists(details, "the slow requests have something in common"):
             return None

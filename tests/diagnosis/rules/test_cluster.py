@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.requests.evidence import DiskBoundWrites
-from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Severity
 from kvtop.diagnosis.rules.cluster import NewLeader, NodeDown, NoQuorum, Overloaded, SlowRequests

@@ -346,7 +346,7 @@ def test_a_recording_of_version_1_0_is_still_diagnosed() -> None:
     steps = [part(ThreadState.DISK, 0.25, hops=(PHP, DATABASE))]
     for second in range(1, scenario.seconds + 1):
         request = timed(SLOW_ROUTE, steps, second - 1.0)
-        scenario.event(RequestTrace(second, "shop", timed=(request,), is_measured=True))
+        scenario.event(RequestTrace(second, "shop", timed=(request,)))
         scenario.event(ServedRequests(second, 1.0, 1.0, (route(SLOW_ROUTE, 0.25, 1),)))
 
     row = slow_route(scenario).row

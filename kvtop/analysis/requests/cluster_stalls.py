@@ -1,8 +1,12 @@
-"""Finds the common cause of the slowest requests in their traces.
+"""Finds the stall behind the slowest requests to kvtop's own Raft cluster, in its traces.
+
+Its nodes report their own stalls, such as a garbage collection or an election, and a request waits
+for whichever node completes the majority. So the question is which stall of which node the slow
+requests have in common. The requests of any other server are explained by `slow_route`.
 
 `explain` tries these explanations in order, and returns the first that has enough support:
 
-1. The slow requests waited for the same kind of stall, or spent unusually long in the same step.
+1. The slow requests waited for the same kind of stall.
 2. No write stands out, because all of them wait for a slow disk.
 3. The slow requests spent their time in the same stage, for an unknown reason.
 """
@@ -29,7 +33,6 @@ from kvtop.analysis.requests.stages import (
     Cause,
     Request,
     Stage,
-    from_timed_request,
     total_duration,
 )
 from kvtop.analysis.requests.traces import TraceIndex
@@ -99,14 +102,7 @@ def explain(
     # A queued request waited for its predecessor, whose own trace has the cause.
     unqueued = map(_without_queue_time, requests)
     slow = [request for request in unqueued if _is_slow(request, median_seconds)]
-    traced = [request for request in slow if not request.name]
-    unusually_slow_named = [
-        request
-        for request in slow
-        if request.name and request.seconds > MIN_TIMES_USUAL * request.usual_seconds
-    ]
-
-    explanation = _strongest(_explain_by_stalls(traced), _explain_by_stage(unusually_slow_named))
+    explanation = _explain_by_stalls(slow)
     if explanation.evidence is None:
         explanation = _explain_by_slow_disk(requests, median_seconds)
     if explanation.evidence is None:
@@ -130,15 +126,6 @@ def find_slowest(traces: Iterable[RequestTrace], start: float, end: float) -> li
     # Joining is expensive, so select first.
     selected = nlargest(MAX_REQUESTS, from_clients, key=lambda pair: pair[1].seconds)
     requests = [index.join(client, request) for client, request in selected]
-    # An unanswered request is reported every second, and once more when it ends.
-    newest = max((trace.time for trace in nearby if trace.time <= end), default=end)
-    requests += [
-        from_timed_request(trace.label, request)
-        for trace in nearby
-        for request in trace.timed
-        if start <= request.ended <= end and request.began < request.ended
-        if trace.time == newest or not request.is_unanswered
-    ]
     return nlargest(MAX_REQUESTS, requests, key=lambda request: request.seconds)
 
 
@@ -290,18 +277,10 @@ def _explain_by_stage(slow: Sequence[Request]) -> Explanation:
         for request in slow
     ]
     affected, share = _measure_impact(slow, stages, "request")
-    if affected.count < MIN_SLOW_REQUESTS:
+    if affected.count < MIN_SLOW_REQUESTS or affected.count <= len(slow) / 2:
         return Explanation()
-    # A step that the program has named is a cause in itself. A stage of Raft is only a location.
-    is_named_step = bool(slow[0].name)
-    if not is_named_step and affected.count <= len(slow) / 2:
-        return Explanation()
-    causes = tuple(
-        Cause(StallCause.STEP, process, stage.began, stage.ended, thread=stage.thread)
-        for stage in chain.from_iterable(stages)
-    )
-    kind = StallCause.STEP if is_named_step else None
-    return Explanation(SlowStage(name, process, affected), kind, process, share, causes)
+    # A stage of Raft is only a location, so the kind of stall stays unknown.
+    return Explanation(SlowStage(name, process, affected), None, process, share)
 
 
 def _explain_by_slow_disk(requests: Iterable[Request], median_seconds: float) -> Explanation:
