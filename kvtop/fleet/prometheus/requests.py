@@ -1,4 +1,4 @@
-"""Adds up the requests that the kernel has measured, in a bounded number of histograms."""
+"""Adds up the requests that the targets served, in a bounded number of histograms."""
 
 from __future__ import annotations
 
