@@ -35,7 +35,7 @@ from kvtop.analysis.wall_time.slices import (
 )
 from kvtop.analysis.wall_time.stack_traits import inspect_stack
 from kvtop.events import ON_CPU, WALL_CLOCK, Hop, OnSocket, ThreadState, is_cpu_time
-from kvtop.profile.code_origin import CodeOrigin, code_origin, is_package_code
+from kvtop.profile.code_origin import CodeOrigin, code_origin, is_event_loop, is_package_code
 from kvtop.profile.frames import Frame
 from kvtop.profile.model import Profile
 from kvtop.profile.ring import SampleFilter, SampleRing
@@ -318,11 +318,12 @@ class FunctionFinder:
 
     def _event_loop_thread(self, label: str) -> int:
         """Return a process's main thread if it runs an event loop, and so all spans; or else 0."""
-        for name, pid in reversed(self._state.all_targets):
-            if name == label:
-                main = (each for each in self._slices if each.tid == pid)
-                return pid if any(each.traits.in_event_loop for each in main) else 0
-        return 0
+        pid = dict(self._state.all_targets.keys()).get(label, 0)
+        main_thread = [_Period(pid, pid, -inf, inf)]
+        stacks = self._wall_clock.during(main_thread) or self._perf.during(main_thread)
+        table = self._state.table
+        frames = (table.frame(frame) for stack in stacks for frame in table.frames(stack))
+        return pid if any(map(is_event_loop, frames)) else 0
 
     def _is_idle_loop(self, stack: int) -> bool:
         table = self._state.table
