@@ -89,8 +89,9 @@ def test_every_field_of_format_1_maps_to_a_distinct_current_field(stored_class: 
 
     paths = [aliases.field_name(class_name, name) for name in STORED_SCHEMA[stored_class]]
 
-    # kvtop.recording.upgrade reads the polls.
-    assert set(paths) - {"wait_channels"} <= current_field_paths(class_name)
+    # kvtop.recording.upgrade reads the polls. A route's histogram has replaced the usual duration.
+    unmapped = {"ThreadActivity": {"wait_channels"}, "TimedRequest": {"usual"}}
+    assert set(paths) - unmapped.get(stored_class, set()) <= current_field_paths(class_name)
     assert len(set(paths)) == len(paths)
 
 
