@@ -135,7 +135,7 @@ def _is_inside_server(reason: Reason | None) -> bool:
 def _predicates(route: SlowRoute) -> Iterator[str]:
     """Yield what follows the share in the headline, from the most detailed to the shortest."""
     row, reason = route.row, _main_reason(route, route.row)
-    title = row_title(row, route.table)
+    title = row_title(replace(row, span=_shorten(row.span)), route.table)
     if row.phase is Phase.CALLING:
         yield from _call_predicates(route, row, reason)
         return
@@ -159,8 +159,6 @@ def _predicates(route: SlowRoute) -> Iterator[str]:
     elif row.phase is Phase.QUEUED and (awaited := _awaited_function(row, reason)) is not None:
         yield from (f"queued behind {place_text(awaited, full)}" for full in (True, False))
     yield title
-    if row.span:
-        yield f'in span "{_shorten(row.span)}"'
 
 
 def _awaited_function(row: Row, reason: Reason | None) -> AppFunction | None:
