@@ -65,13 +65,15 @@ FILES = {
     ' http.ListenAndServe("127.0.0.1:PORT", http.HandlerFunc(func(w http.ResponseWriter,'
     " _ *http.Request) { time.Sleep(2 * time.Millisecond) })) }",
     "work.py": """
-import socket, threading
+import socket, threading, timeit
+seconds_per_item = min(timeit.repeat("sum(range(25_000))", number=10)) / 250_000
+items = int(0.0009 / seconds_per_item)  # With the system calls, a request takes about 1 ms.
 listener, count = socket.create_server(("127.0.0.1", PORT)), 0
 def serve(client):
     global count
     while request := client.recv(999):
         if not request.startswith(b"INFO"):
-            count += sum(range(25_000)) > 0
+            count += sum(range(items)) > 0
         client.send(b"total_commands_processed:%d" % count)
 while True:
     threading.Thread(target=serve, args=(listener.accept()[0],)).start()
