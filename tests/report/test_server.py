@@ -58,7 +58,7 @@ def test_a_server_that_was_only_polled_has_an_estimate(tmp_path: Path) -> None:
 
     assert isinstance(table, Table)
     assert table.caption == "Time per request (port 80, ~30 req/s; estimated from polls)"
-    assert table.rows == [["~10 ms", "", "on CPU", ""], ["~10 ms", "", "total", ""]]
+    assert table.rows == [("~10 ms", "", "on CPU", ""), ("~10 ms", "", "total", "")]
 
 
 def test_an_endpoint_has_its_rate_latency_and_breakdown(endpoints: dict[str, list[str]]) -> None:

@@ -83,15 +83,14 @@ def route_table_block(name: str, table: ShownTable) -> Table:
     """Return where the time of one route goes, for reports and for ``--once``."""
     mean, slowest, calls, title, location = map(str.capitalize, table.headings)
     columns = number_columns(mean, slowest, calls) + text_columns(title, location)
-    rows = [
-        list(cells._replace(title=safe_text(cells.title, _MAX_TITLE_LENGTH)))
+    rows: list[tuple[str, ...]] = [
+        cells._replace(title=safe_text(cells.title, _MAX_TITLE_LENGTH))
         for _, cells in table.lines()
     ]
     if table.is_estimate:
         index = LineCells._fields.index("slowest")
         del columns[index]
-        for row in rows:
-            del row[index]
+        rows = [row[:index] + row[index + 1 :] for row in rows]
     return Table(columns, rows, f"Time per request ({name}; {table.basis})")
 
 
