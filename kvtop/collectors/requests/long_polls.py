@@ -31,6 +31,8 @@ MAX_SECONDS_AFTER_EVENT = 0.003
 """A server passes an event on, and answers all of its subscribers, within this time."""
 MIN_IDLE_SHARE_OF_EVENT_LOOP = 0.2
 """An event loop with less idle time is what its requests wait for."""
+SECONDS_OF_WORK_EXAMINED = 1.0
+"""Before the response. All threads of the process are read for this long, which bounds the cost."""
 MAX_ROUTES_JUDGED = 8
 """Per interval, each by its slowest request."""
 _VERDICTS_PER_ROUTE = 10
@@ -108,7 +110,24 @@ class LongPollDetector:
         idle = [interval for interval in intervals if self._awaits_event(interval, request)]
         has_event_loop = sum(activity_of(interval) is ThreadState.IDLE for interval in idle) > 1
         min_share = MIN_IDLE_SHARE_OF_EVENT_LOOP if has_event_loop else MIN_IDLE_SHARE
-        return _seconds(idle, request) >= min_share * known
+        return _seconds(idle, request) >= min_share * known and not self._process_worked(request)
+
+    def _process_worked(self, request: Exchange) -> bool:
+        """Return whether a process kept computing, and not for much shorter requests.
+
+        The thread that responds need not be the one that worked, as in Go. So the threads together
+        must have had as much idle time as an event loop.
+        """
+        end = request.responded
+        start = max(request.read, end - SECONDS_OF_WORK_EXAMINED)
+        busy = self._recent.busy_threads(request.pid, start, end)
+        for_others = sum(
+            other.weight * max(0.0, min(other.ended, end) - max(other.read, start))
+            for thread in busy
+            for other in self._index.on_thread(thread, start, end)
+            if not other.is_call and other.seconds < request.seconds / 2
+        )
+        return sum(busy.values()) - for_others > (1 - MIN_IDLE_SHARE_OF_EVENT_LOOP) * (end - start)
 
     def _awaited_its_turn(self, request: Exchange, call: Exchange) -> bool:
         """Return whether calls like a request's were in flight for as long as it had to wait."""

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from operator import itemgetter
 
-from kvtop.collectors.scheduler.records import decode_slice, slice_range
+from kvtop.collectors.scheduler.records import busy_seconds, decode_slice, slice_range
 from kvtop.events import ThreadInterval
 
 MAX_SLICES_PER_RANGE = 3000
@@ -47,6 +47,15 @@ class RecentIntervals:
             for interval in _consecutive_intervals(data)
             if interval.start < end and interval.end > start
         ]
+
+    def busy_threads(self, pid: int, start: float, end: float) -> dict[int, float]:
+        """Return the seconds in which each thread of a process had or wanted a CPU in a range."""
+        latest = {tid: history[-1][1] for tid, history in self._slices.items()} | self._in_progress
+        return {
+            tid: sum(busy_seconds(each, start, end) for each in self._slices_in(tid, start, end))
+            for tid, data in latest.items()
+            if slice_range(data)[0] == pid
+        }
 
     def _slices_in(self, tid: int, start: float, end: float) -> Iterator[bytes]:
         history = self._slices.get(tid, [])

@@ -28,6 +28,7 @@ SLICE_HEADER = struct.Struct(f"=BB?x3I6Q{WAIT.size}s")
 SUM = struct.Struct(f"=Q{WAIT.size}s")
 LIFE_EVENT = struct.Struct("=4IQ16s")
 _SLICE_RANGE = struct.Struct("=4x2I4xQ16xQ")
+_SLICE_ACTIVE_RANGE = struct.Struct("=16xQ8xQ")
 _NAME_BYTES = 16
 _MAX_COMMAND_LENGTH = 400
 """A compiler's source file often comes after many options."""
@@ -53,6 +54,16 @@ def slice_range(data: bytes) -> tuple[int, int, float, float]:
     """Return the PID, TID, start and end of a slice, without decoding the rest."""
     pid, tid, began_ns, ended_ns = _SLICE_RANGE.unpack_from(data)
     return pid, tid, began_ns // 1000 / 1e6, ended_ns // 1000 / 1e6
+
+
+def busy_seconds(data: bytes, start: float, end: float) -> float:
+    """Return how long a slice's thread had or wanted a CPU in a range, without decoding waits."""
+    began_ns, slept_ns = _SLICE_ACTIVE_RANGE.unpack_from(data)
+    overlap = min(end, slept_ns / 1e9) - max(start, began_ns / 1e9)
+    if overlap <= 0:
+        return 0.0
+    waited_ns: int = sum(wait_ns for wait_ns, _ in SUM.iter_unpack(data[SLICE_HEADER.size :]))
+    return float(overlap * max(0.0, 1 - waited_ns / (slept_ns - began_ns)))
 
 
 def split_listing(listing: bytes) -> Iterator[tuple[str, bytes]]:

@@ -19,7 +19,7 @@ from tests.collectors.requests.synthetic import (
     recent_of,
     request,
 )
-from tests.collectors.scheduler.synthetic import running, waiting
+from tests.collectors.scheduler.synthetic import raw_slice, running, waiting
 
 POLL = request(10, 10.3, "GET /poll")
 TIMED_OUT = request(10, 40, "GET /poll")
@@ -78,6 +78,30 @@ def test_a_request_that_is_not_idle_is_not_a_long_poll(
     slices: list[bytes], others: list[Exchange]
 ) -> None:
     assert not after(slices, TIMED_OUT, *others).is_long_poll(TIMED_OUT)
+
+
+COMPUTING = raw_slice(WORKER, (10, 10, 40, 40), KernelState.RUNNABLE, pid=SERVER)
+
+
+def test_a_request_is_no_long_poll_while_another_thread_of_its_process_computes() -> None:
+    assert not after([IDLE, COMPUTING], TIMED_OUT).is_long_poll(TIMED_OUT)
+
+
+def test_a_long_poll_stays_one_while_its_process_computes_for_shorter_requests() -> None:
+    others = [request(n / 20, (n + 1) / 20, "GET /", last_thread=WORKER) for n in range(700, 800)]
+
+    assert after([IDLE, COMPUTING], TIMED_OUT, *others).is_long_poll(TIMED_OUT)
+
+
+def test_a_long_poll_stays_one_while_another_process_computes() -> None:
+    assert after([IDLE, running(DATABASE, 10, 40)], TIMED_OUT).is_long_poll(TIMED_OUT)
+
+
+def test_a_long_poll_stays_one_beside_a_thread_that_only_wakes_often() -> None:
+    naps = [(KernelState.SLEEP, 29.0)]
+    monitor = raw_slice(WORKER, (10, 10, 40, 40), KernelState.SLEEP, short_waits=naps, pid=SERVER)
+
+    assert after([IDLE, monitor], TIMED_OUT).is_long_poll(TIMED_OUT)
 
 
 def test_a_request_that_was_not_read_is_not_a_long_poll() -> None:

@@ -43,13 +43,14 @@ def raw_slice(
     *,
     short_waits: Sequence[tuple[KernelState, float]] = (),
     cpu: float | None = None,
+    pid: int = 0,
 ) -> bytes:
     """Return a slice. ``times`` are when it began, ran, slept and ended."""
     began, ran, slept, ended = times
     if cpu is None:
         cpu = max(0, slept - ran - sum(seconds for _, seconds in short_waits))
     nanoseconds = (round(seconds * 1e9) for seconds in (*times, cpu, max(0, ran - began)))
-    ids = RECORD_COARSE_SLICE, len(short_waits), slept == ended, tid, tid, ran > began
+    ids = RECORD_COARSE_SLICE, len(short_waits), slept == ended, pid or tid, tid, ran > began
     sums = (SUM.pack(round(seconds * 1e9), raw_wait(state)) for state, seconds in short_waits)
     return SLICE_HEADER.pack(*ids, *nanoseconds, raw_wait(wait, waker)) + b"".join(sums)
 
