@@ -8,16 +8,15 @@ that thread waited for another one, the other thread is examined too (as in wPer
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache, partial
 from itertools import groupby
 from math import inf
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from kvtop.analysis.requests.goroutines import calls_from_handlers
+from kvtop.analysis.requests.goroutines import go_processes
 from kvtop.analysis.requests.observed import (
     MAX_REACTION_SECONDS,
     Observed,
@@ -89,9 +88,10 @@ class _Path(NamedTuple):
 class Attributor:
     """Explains the requests of one report."""
 
-    def __init__(self, report: RequestObservations, go_clients: Collection[int] = ()) -> None:
+    def __init__(self, report: RequestObservations, go: Mapping[int, bool] | None = None) -> None:
+        """``go`` is the result of `go_processes`."""
         self._report = report
-        self._seen = Observed(report, go_clients)
+        self._seen = Observed(report, go)
         self._calls: list[Call] = []
 
     def requests(self) -> list[Request]:
@@ -131,7 +131,7 @@ class Attributor:
         yield from self._queued(path, request.first_thread, began, read)
         calls = self._seen.calls_of(request)
         worker = calls[0].first_thread if calls else request.last_thread
-        if worker != request.first_thread:
+        if worker != request.first_thread and not self._seen.has_goroutines(request.pid):
             first_action = min(calls[0].began if calls else request.responded, ended)
             taken = self._seen.last_job(worker, request.first_thread, read, first_action)
             if taken is not None:
@@ -400,6 +400,8 @@ class Attributor:
     def _other_request(
         self, path: _Path, thread: int, interval: ThreadInterval
     ) -> ObservedExchange | None:
+        if self._seen.has_goroutines(interval.pid or path.request.pid):
+            return None
         served = self._seen.on_thread(thread, interval.start, interval.end, is_call=False)
         others = (other for other in served if other is not path.request)
         return most_overlapping(others, interval.start, interval.end)
@@ -416,6 +418,8 @@ class Attributor:
         is_long = interval.seconds >= MIN_SECONDS_TO_FOLLOW
         if activity is ThreadState.LOCK and is_long and not interval.waker:
             activity = ThreadState.IDLE  # No thread released it: this was a timed wait.
+        if self._seen.is_idle_in_go(interval):
+            activity = ThreadState.IDLE
         if phase in (Phase.WORKING, Phase.SENDING):
             if activity is ThreadState.UNOBSERVED:
                 phase = Phase.UNKNOWN
@@ -499,12 +503,10 @@ def measured_requests(state: RunState, start: float, end: float) -> list[Request
     """Return the observed requests that ended in a time range. Each report is explained once."""
     reports = [report for report in state.observed_requests.items if start <= report.time <= end]
     known = _EXPLAINED.setdefault(state, {})
-    is_go_client = cache(partial(calls_from_handlers, state))
-    for report in reports:
-        if id(report) not in known:
-            callers = {each.pid for each in report.exchanges if each.is_call}
-            go_clients = list(filter(is_go_client, callers))
-            known[id(report)] = report, Attributor(report, go_clients).requests()
+    new = [report for report in reports if id(report) not in known]
+    go = go_processes(state) if new else {}
+    for report in new:
+        known[id(report)] = report, Attributor(report, go).requests()
     for key in known.keys() - set(map(id, state.observed_requests.items)):
         del known[key]
     # An unanswered request is reported every second, and once more when it ends.

@@ -197,7 +197,7 @@ class FunctionFinder:
         if table.is_estimate:
             return replace(table, rows=tuple(map(self._named_by_stacks, table.rows)))
         idle = [row for row in table.rows if _is_idle(row)]
-        parked = [*idle, *filter(_waits_for_idle_threads, table.rows)]
+        parked = [*idle, *filter(_awaits_turn, table.rows)]
         in_mutex = self._mutex_waits(parked, table.has_all_calls) if idle else Counter()
         if in_mutex:
             table = table.with_rows_as(ThreadState.LOCK, parked)
@@ -501,12 +501,9 @@ def _is_idle(row: Row) -> bool:
     return row.phase is Phase.WORKING and row.state is ThreadState.IDLE
 
 
-def _waits_for_idle_threads(row: Row) -> bool:
-    """Go's idle threads wake each other, and a mutex that is held during a call orders calls."""
-    if row.hops or (reason := row.main_reason()) is None:
-        return False
-    is_woken_by_idle = row.phase is Phase.BLOCKED and reason.state is ThreadState.IDLE
-    return is_woken_by_idle or row.phase is Phase.AWAITING_TURN
+def _awaits_turn(row: Row) -> bool:
+    """A mutex that is held during a call orders the calls."""
+    return row.phase is Phase.AWAITING_TURN and not row.hops
 
 
 def _is_parked(stage: Stage) -> bool:

@@ -26,20 +26,26 @@ MAX_PAIRS = 250_000
 """Of a request and a call, per report. Comparing them takes about 20 ms."""
 MIN_SNAPSHOTS, MIN_SHARE_OF_SNAPSHOTS = 3, 0.8
 """That show a wait for a mutex. With fewer, the requests may also wait for something else."""
+_ROOT = "runtime.goexit"
 _ROUND_TRIP = "net/http.(*persistConn).roundTrip"
 _IN_HTTP_CLIENT = re.compile(r"net/http\.\(\*(Client|Transport|bodyEOFSignal)\)")
 _IN_MUTEX = re.compile(r"sync\.\(\*(RW)?Mutex\)")
 
 
-def calls_from_handlers(state: RunState, pid: int) -> bool:
-    """Return whether it is a process's request handlers that wait for ``net/http``'s calls."""
-    tasks = SampleFilter(pids=frozenset([pid]), events=frozenset([TASKS]))
-    waiting = Counter[bool]()
-    for stack, count in state.runtime_samples.stack_counts(tasks).items():
-        traits = timeline_of(state).traits(stack)
-        if _ROUND_TRIP in traits.callee_path:
-            waiting[traits.is_callback] += count
-    return bool(waiting) and waiting[True] >= MIN_SHARE_OF_HANDLERS * waiting.total()
+def go_processes(state: RunState) -> dict[int, bool]:
+    """Return the PIDs with goroutines, and whether their handlers make ``net/http``'s calls."""
+    table, traits = state.table, timeline_of(state).traits
+    tasks = state.runtime_samples.stack_counts_by_origin(SampleFilter(events=frozenset([TASKS])))
+    waiting = defaultdict[int, Counter[bool]](Counter)
+    for origin, counts in tasks.items():
+        for stack, count in counts.items():
+            if any(table.frame(root).symbol == _ROOT for root in table.frames(stack)[:1]):
+                is_calling = _ROUND_TRIP in traits(stack).callee_path
+                waiting[origin.pid][traits(stack).is_callback] += count if is_calling else 0
+    return {
+        pid: own[True] > 0 and own[True] >= MIN_SHARE_OF_HANDLERS * own.total()
+        for pid, own in waiting.items()
+    }
 
 
 def match_calls(

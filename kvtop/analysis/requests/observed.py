@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from operator import attrgetter
 
 from kvtop.analysis.requests.goroutines import match_calls
@@ -26,6 +27,7 @@ CPU time for one call."""
 MAX_LOOKUPS = 200_000
 """Exchanges and intervals that may be visited per report. In a hostile recording, all of them can
 refer to each other."""
+_PARKED = KernelState.FUTEX, KernelState.FUTEX_TIMED
 _END, _ENDED = attrgetter("end"), attrgetter("ended")
 
 
@@ -39,14 +41,20 @@ class Observed:
     The searches raise TooManyLookups.
     """
 
-    def __init__(self, report: RequestObservations, go_clients: Collection[int] = ()) -> None:
-        """``go_clients`` are the processes whose handlers use the HTTP client of Go."""
+    def __init__(
+        self, report: RequestObservations, go_processes: Mapping[int, bool] | None = None
+    ) -> None:
+        """``go_processes`` is the result of `goroutines.go_processes`."""
+        self._go_processes = go_processes or {}
         self._lookups_left = MAX_LOOKUPS
         self._matched: dict[int, ObservedExchange] = {}
         """By the ID of a call: the request that the times show, in place of its parent."""
         self._uncertain = set[int]()
-        for pid in go_clients:
-            owners, uncertain = match_calls(each for each in report.exchanges if each.pid == pid)
+        of_go_clients = defaultdict[int, list[ObservedExchange]](list)
+        for exchange in report.exchanges:
+            if self._go_processes.get(exchange.pid):
+                of_go_clients[exchange.pid].append(exchange)
+        for owners, uncertain in map(match_calls, of_go_clients.values()):
             self._matched |= owners
             self._uncertain |= uncertain
         self._by_id = {exchange.id: exchange for exchange in report.exchanges}
@@ -65,7 +73,8 @@ class Observed:
                 self._note_request(exchange)
         self._intervals = defaultdict[int, list[ThreadInterval]](list)
         for interval in sorted(report.intervals, key=_END):
-            self._intervals[interval.tid].append(interval)
+            own = replace(interval, waker=0) if self.is_idle_in_go(interval) else interval
+            self._intervals[interval.tid].append(own)
 
     def _note_request(self, request: ObservedExchange) -> None:
         call = self.get(request.previous)
@@ -83,6 +92,16 @@ class Observed:
     def get(self, number: int) -> ObservedExchange | None:
         """Return the exchange with an ID."""
         return self._by_id.get(number) if number else None
+
+    def has_goroutines(self, pid: int) -> bool:
+        """Return whether a process's requests move between threads, and never wait for one."""
+        return pid in self._go_processes
+
+    def is_idle_in_go(self, wait: ThreadInterval) -> bool:
+        """Return whether a thread has no goroutine to run. Who ends that says nothing about one."""
+        if not self.has_goroutines(wait.pid):
+            return False
+        return wait.state in _PARKED or activity_of(wait) is ThreadState.IDLE
 
     def thread_name(self, tid: int) -> str:
         """Return the name of a thread, or "" if it is unknown."""

@@ -9,8 +9,9 @@ import pytest
 
 from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.goroutines import calls_from_handlers, match_calls
+from kvtop.analysis.requests.goroutines import go_processes, match_calls
 from kvtop.analysis.requests.routes import measure_traffic
+from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row
 from kvtop.collectors.requests.records import Exchange
 from kvtop.diagnosis.messages.rows import row_title
@@ -25,8 +26,8 @@ from kvtop.events import (
 )
 from kvtop.profile.frames import make_frame
 from kvtop.profile.ring import SampleFilter
-from tests.collectors.requests.synthetic import SERVER, call, observations_of, request
-from tests.collectors.scheduler.synthetic import waiting
+from tests.collectors.requests.synthetic import SERVER, WORKER, call, observations_of, request
+from tests.collectors.scheduler.synthetic import raw_slice, waiting
 from tests.diagnosis.scenario import PID, Scenario
 from tests.diagnosis.served import serve
 from tests.factories.observed import AwaitingTurn, Calling, Doing
@@ -53,7 +54,7 @@ def with_goroutines(scenario: Scenario, *stacks: Sequence[str]) -> Scenario:
 
 def call_names(served: Exchange, *others: Exchange) -> list[str] | None:
     report = observations_of(served, [waiting(SERVER, 1, 10, KernelState.EVENTS)], others)
-    [explained] = Attributor(report, [SERVER]).requests()
+    [explained] = Attributor(report, {SERVER: True}).requests()
     return None if explained.calls is None else [each.hops[-1].request for each in explained.calls]
 
 
@@ -86,7 +87,34 @@ def parked_row(*stacks: Sequence[str]) -> tuple[str, Row]:
 def test_calls_are_matched_only_if_it_is_handlers_that_wait_for_them(
     stacks: Sequence[Sequence[str]], expected: bool
 ) -> None:
-    assert calls_from_handlers(with_goroutines(Scenario(), *stacks).state, PID) is expected
+    assert go_processes(with_goroutines(Scenario(), *stacks).state) == {PID: expected}
+
+
+def test_a_process_with_coroutines_is_not_taken_for_go() -> None:
+    assert go_processes(with_goroutines(Scenario(), ("handle", "sleep")).state) == {}
+
+
+@pytest.mark.parametrize(
+    ("served", "other"),
+    [
+        pytest.param(request(2, 5), request(1, 6, last_thread=WORKER), id="woken by its thread"),
+        pytest.param(request(2, 5, first_thread=WORKER), request(1, 4), id="on the same thread"),
+    ],
+)
+def test_a_sleeping_goroutine_does_not_wait_for_another_request(
+    served: Exchange, other: Exchange
+) -> None:
+    slices = [
+        waiting(SERVER, 1, 5, KernelState.FUTEX, WORKER),
+        raw_slice(WORKER, (1, 1, 1, 5), KernelState.FUTEX, 150, pid=SERVER),
+    ]
+
+    [explained] = Attributor(observations_of(served, slices, [other]), {SERVER: False}).requests()
+
+    [stage] = explained.stages
+    assert stage.work is not None
+    assert (stage.phase, stage.work.state) == (Phase.WORKING, ThreadState.IDLE)
+    assert not stage.work.behind
 
 
 def test_a_call_belongs_to_the_only_request_in_progress() -> None:
