@@ -502,7 +502,7 @@ def _is_idle(row: Row) -> bool:
 
 
 def _awaits_turn(row: Row) -> bool:
-    """A mutex that is held during a call orders the calls."""
+    """Return whether calls take turns, as they do if a mutex is held during them."""
     return row.phase is Phase.AWAITING_TURN and not row.hops
 
 

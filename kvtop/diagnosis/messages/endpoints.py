@@ -111,7 +111,7 @@ def _subject(route: str, latency: Latency, others: str = "Requests") -> str:
 
 def _main_reason(route: SlowRoute, row: Row) -> Reason | None:
     reason = row.main_reason(route.is_tail)
-    if reason is None:
+    if reason is None or reason.state is ThreadState.UNOBSERVED:
         return None
     return reason if _share_of_row(route, row, reason) >= MIN_SHARE_OF_REASON else None
 

@@ -470,3 +470,12 @@ def test_the_finding_about_a_slow_route_says_that_it_fails() -> None:
 
     assert finding.headline.startswith("GET /orders takes")
     assert "GET /orders fails: 100% of its" in finding.detail
+
+
+def test_nothing_is_said_about_a_worker_that_was_not_traced() -> None:
+    queued = Queued("GET /report", Doing(KernelState.UNOBSERVED, 0.3))
+
+    finding = serve(light_server(), queued, Doing(KernelState.RUNNING, 0.01)).first
+
+    assert "queued behind GET /report" in finding.headline
+    assert "not traced" not in finding.headline + finding.detail
