@@ -238,7 +238,11 @@ class FileLeak(GrowthRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
         """Measure the sustained growth of the number of file descriptors."""
-        growth = process.growth_rate(lambda interval: interval.io.open_files)
+        growth = min(
+            process.growth_rate(lambda interval: interval.io.open_files),
+            # The connections of waiting clients pile up in an overloaded server, and are in use.
+            process.growth_rate(lambda each: (each.io.open_files or 0) - each.inbound.slow_clients),
+        )
         if not checks.passes(cls.MIN_GROWTH, growth):
             return None
         if not checks.passes(cls.MIN_SECONDS, process.seconds):

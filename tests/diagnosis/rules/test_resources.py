@@ -103,6 +103,19 @@ def test_a_file_leak_must_outlast_the_warm_up(seconds: int, expected: bool) -> N
     assert sleeper(seconds, growth={"open_files": 9}).matches(FileLeak) is expected
 
 
+@pytest.mark.parametrize(("waiting_per_second", "expected"), [(9, False), (5, True)])
+def test_the_connections_of_waiting_clients_are_no_file_leak(
+    waiting_per_second: int, expected: bool
+) -> None:
+    scenario = Scenario()
+    for second in range(SECONDS):
+        files, clients = 20 + 9 * second, waiting_per_second * second
+        scenario.process(
+            SLEEPING, open_files=files, slow_clients=clients, since=second, until=second + 1
+        )
+    assert scenario.matches(FileLeak) is expected
+
+
 @given(st.lists(st.integers(20, 80), min_size=SECONDS, max_size=SECONDS))
 def test_open_files_that_return_to_their_minimum_are_no_leak(counts: list[int]) -> None:
     scenario = Scenario()
