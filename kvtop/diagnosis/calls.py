@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from kvtop.analysis.requests.estimates import misses_requests
 from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row
@@ -35,6 +36,8 @@ class CallCount:
     """The number of connections that concurrent calls share; 0 if there is no such limit."""
     reconnects: bool = False
     """Whether each call opens a connection. Polls miss many of these, and so count too few."""
+    max_calls_per_request: float | None = None
+    """An upper bound, if `calls` is per second because polls saw only some of the requests."""
 
 
 def counted_calls(row: Row) -> CallCount | None:
@@ -63,11 +66,14 @@ def estimated_calls(program: ProgramMetrics) -> CallCount | None:
     # Threads that block on a socket make one call at a time. Only event loops fan out.
     fans_out = upstream.concurrency > 1 and not program.seconds_in(KernelState.PEER)
     is_capped = fans_out and upstream.capped_share > MIN_CAPPED_SHARE
+    per_request = None if row is None else row.calls or 0.0
+    is_upper_bound = misses_requests(program.processes)
     return CallCount(
         upstream.server,
         upstream.query,
-        calls=rate_while_waiting if row is None else row.calls or 0.0,
-        is_per_request=row is not None,
+        calls=rate_while_waiting if per_request is None or is_upper_bound else per_request,
+        is_per_request=per_request is not None and not is_upper_bound,
+        max_calls_per_request=per_request if is_upper_bound else None,
         is_estimate=True,
         are_sequential=upstream.waiting_clients >= upstream.concurrency,
         connection_limit=upstream.concurrency if is_capped else 0,

@@ -67,6 +67,13 @@ def estimate_call_rate(processes: Sequence[ProcessTotals]) -> float:
     return _rate(processes, lambda interval: interval.outbound.packets_sent)
 
 
+def misses_requests(processes: Sequence[ProcessTotals]) -> bool:
+    """Return whether clients use short connections, so that polls count too few requests."""
+    closed = _total(processes, lambda interval: interval.inbound.closed_connections)
+    count = _total(processes, lambda interval: interval.inbound.packets_received)
+    return closed > MAX_CLOSED_CONNECTIONS_PER_REQUEST * count
+
+
 def _ports(process: ProcessTotals) -> str:
     ports = {port for interval in process.intervals for port in interval.inbound.ports}
     return ", ".join(map(str, sorted(ports)))
@@ -74,10 +81,7 @@ def _ports(process: ProcessTotals) -> str:
 
 def _is_reliable(route: Route, processes: Sequence[ProcessTotals]) -> bool:
     polls = max(process.total(lambda interval: interval.inbound.polls) for process in processes)
-    closed = _total(processes, lambda interval: interval.inbound.closed_connections)
-    if route.count < MIN_REQUESTS or polls < MIN_POLLS:
-        return False
-    if closed > MAX_CLOSED_CONNECTIONS_PER_REQUEST * route.count:
+    if route.count < MIN_REQUESTS or polls < MIN_POLLS or misses_requests(processes):
         return False
     # Time that no client was seen to wait for is background work. Polls see only slow requests.
     longest = _slow_client_seconds(processes, route.rate) + SLOW_SECONDS

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
+from kvtop.analysis.requests.estimates import misses_requests
 from kvtop.analysis.requests.table import MIN_CALLS_OF_CHATTY_ROW
 from kvtop.analysis.wall_time.slices import majority
 from kvtop.diagnosis.bottleneck import Bottleneck
@@ -108,6 +109,9 @@ class ChattyCallsRule(BottleneckRule):
 
     @classmethod
     def _if_frequent(cls, count: CallCount, checks: Evaluation) -> Self | None:
+        at_most = count.max_calls_per_request
+        if at_most is not None and not checks.passes(cls.MIN_CALLS_PER_REQUEST, at_most):
+            return None
         threshold = cls.MIN_CALLS_PER_REQUEST if count.is_per_request else cls.MIN_CALLS_PER_SECOND
         return cls(count) if checks.passes(threshold, count.calls) else None
 
@@ -205,7 +209,9 @@ class LargeResult(BottleneckRule):
         program, route, row = bottleneck.program, snapshot.slow_route, bottleneck.row
         if not snapshot.counts_calls:
             calls = calling_row(program.estimated_route)
-            return None if calls is None else cls(program.peer, program.query, calls.call_bytes)
+            if calls is None or misses_requests(program.processes):
+                return None
+            return cls(program.peer, program.query, calls.call_bytes)
         if route is None or row is None:
             return None
         rows = [row] if row.hops else [each for each in route.table.rows if len(each.hops) == 1]

@@ -96,6 +96,22 @@ def test_n_plus_one_counts_calls_per_request() -> None:
     assert proxy(packets_received=5, packets_sent=200).first.evidence == evidence
 
 
+def test_n_plus_one_counts_calls_per_second_if_clients_use_short_connections() -> None:
+    evidence = proxy(packets_received=5, packets_sent=200, closed_connections=4).first.evidence
+    assert isinstance(evidence, NPlusOneQueries)
+    assert (evidence.count.calls, evidence.count.is_per_request) == (200, False)
+
+
+def test_one_call_for_each_short_connection_is_no_n_plus_one_at_any_rate() -> None:
+    scenario = proxy(packets_received=200, packets_sent=200, closed_connections=100)
+    assert not scenario.matches(NPlusOneQueries)
+
+
+def test_the_size_of_a_result_is_unknown_if_clients_use_short_connections() -> None:
+    scenario = cpu_bound(packets_received=2, bytes_received=4_000_000, closed_connections=2)
+    assert scenario.cpu_samples(900, *NATIVE_READ).first.evidence == CpuHotspot()
+
+
 def test_n_plus_one_counts_calls_per_second_in_a_batch_job() -> None:
     scenario = blocked(KernelState.PEER, **CALLS_UPSTREAM, packets_sent=300, query="select 1")
     evidence = scenario.first.evidence
