@@ -7,6 +7,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable
 from enum import Enum, auto
+from http import HTTPStatus
 from typing import ClassVar, NamedTuple
 
 MAX_LABEL_LENGTH = 120
@@ -101,6 +102,12 @@ class Outcome(NamedTuple):
     """Whether the client does not wait for the rest, as with a stream of events."""
     is_clients_turn: bool = False
     """Whether the server only asks for the rest of the request, or has given up waiting for it."""
+
+
+def is_server_error(status: int) -> bool:
+    """Return whether an HTTP status is a failure. Any client can get a 501 or a 505 at will."""
+    unsupported = HTTPStatus.NOT_IMPLEMENTED, HTTPStatus.HTTP_VERSION_NOT_SUPPORTED
+    return status >= HTTPStatus.INTERNAL_SERVER_ERROR and status not in unsupported
 
 
 def database_outcome(is_error: bool, is_complete: bool | None) -> Outcome:

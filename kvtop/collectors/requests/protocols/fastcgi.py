@@ -14,6 +14,7 @@ from kvtop.collectors.requests.protocols.base import (
     Outcome,
     Request,
     RequestLabel,
+    is_server_error,
 )
 from kvtop.collectors.requests.protocols.paths import route_label
 
@@ -56,8 +57,7 @@ class FastCgi(Decoder):
         match = _STATUS.search(headers)
         status = int(match[1]) if match else HTTPStatus.OK.value
         is_stream = _EVENT_STREAM.search(headers) is not None
-        is_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR
-        return Outcome(str(status), is_error, is_stream or is_complete, is_stream)
+        return Outcome(str(status), is_server_error(status), is_stream or is_complete, is_stream)
 
 
 def _records(head: bytes) -> Iterator[tuple[int, bytes]]:

@@ -14,6 +14,7 @@ from kvtop.collectors.requests.protocols.base import (
     Outcome,
     Request,
     RequestLabel,
+    is_server_error,
 )
 from kvtop.collectors.requests.protocols.paths import METHODS, route_label
 
@@ -97,7 +98,7 @@ class Http1(Decoder):
         has_no_body = ends_at_first_byte or status in _STATUSES_WITHOUT_BODY
         return Outcome(
             str(status),
-            is_error=status >= HTTPStatus.INTERNAL_SERVER_ERROR,
+            is_error=is_server_error(status),
             is_complete=has_no_body or _has_whole_body(message, without_length=False),
             ends_at_first_byte=ends_at_first_byte,
             is_clients_turn=status == HTTPStatus.REQUEST_TIMEOUT,

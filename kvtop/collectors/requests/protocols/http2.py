@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Iterator, Mapping
-from http import HTTPStatus
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -21,6 +20,7 @@ from kvtop.collectors.requests.protocols.base import (
     Outcome,
     Request,
     RequestLabel,
+    is_server_error,
     shortened,
 )
 from kvtop.collectors.requests.protocols.paths import METHODS, route_label
@@ -223,7 +223,7 @@ def outcome(fields: Fields) -> Outcome:
         return Outcome()
     return Outcome(
         status.decode(),
-        is_error=int(status) >= HTTPStatus.INTERNAL_SERVER_ERROR,
+        is_error=is_server_error(int(status)),
         ends_at_first_byte=fields.get(hpack.CONTENT_TYPE, b"").startswith(b"text/event-stream"),
     )
 

@@ -58,6 +58,8 @@ def mysql_execute(statement: int) -> bytes:
 
 EXCHANGES = [
     (GET, EMPTY, "200", False, True),
+    (GET, b"HTTP/1.1 501 Unsupported\r\ncontent-length: 0\r\n\r\n", "501", False, True),
+    (GET, b"HTTP/1.1 505 Version\r\ncontent-length: 0\r\n\r\n", "505", False, True),
     (GET, b"HTTP/1.1 503 Busy\r\ncontent-length: 2\r\n\r\nno", "503", True, True),
     (GET, b"HTTP/1.1 404 Not Found\r\nContent-Length: 2\r\n\r\nn", "404", False, False),
     (GET, b"HTTP/1.1 304 Not Modified\r\nContent-Length: 9\r\n\r\n", "304", False, True),
