@@ -530,9 +530,13 @@ def measured_requests(state: RunState, start: float, end: float) -> list[Request
 def renamed_routes(intervals: Iterable[ServedRequests]) -> dict[str, str]:
     """Return the latest template of each route that got one after it had been listed."""
     names: dict[str, str] = {}
-    for interval in intervals:
-        if templates := dict(interval.renamed_routes):
-            names = {old: templates.get(new, new) for old, new in names.items()} | templates
-        for stats in interval.routes if names else ():
-            names.pop(stats.name, None)  # It is a route after all, or is one on another port.
+    templates: dict[str, str] = {}
+    listed_since = set[str]()  # These are routes after all, or are so on another port.
+    # Going backward visits each name once. Clients can cause thousands in every interval.
+    for interval in reversed(list(intervals)):
+        listed_since.update(stats.name for stats in interval.routes)
+        latest = {old: templates.get(new, new) for old, new in interval.renamed_routes}
+        templates |= latest
+        for old in latest.keys() - listed_since:
+            names.setdefault(old, latest[old])
     return names

@@ -8,6 +8,7 @@ are rare and do not say which request a goroutine serves. Only the times can.
 from __future__ import annotations
 
 import re
+from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 
@@ -117,7 +118,7 @@ def mutex_waits(
         if origin.event == TASKS:
             snapshots[time].append(stack)
     traits = timeline_of(state).traits
-    times = [time for time in snapshots if any(began < time < ended for began, ended in periods)]
+    times = _within(snapshots, periods)
     clear = []
     for time in times:
         stacks = [
@@ -131,3 +132,9 @@ def mutex_waits(
     if len(clear) < max(MIN_SNAPSHOTS, MIN_SHARE_OF_SNAPSHOTS * len(times)):
         return Counter()
     return Counter(stack for stacks in clear for stack in stacks)
+
+
+def _within(times: Iterable[float], periods: Sequence[tuple[float, float]]) -> list[float]:
+    """Return the times at which more periods have begun than ended."""
+    starts, ends = sorted(start for start, _ in periods), sorted(end for _, end in periods)
+    return [time for time in times if bisect_left(starts, time) > bisect_right(ends, time)]

@@ -27,6 +27,8 @@ MIN_SHARE_OF_CALLEE = 0.9
 """Of its requests' samples. A callee with less is a step of a handler, and not dispatched to."""
 MAX_DISPATCHERS = 8
 """Middleware and decorators nest a few levels deep. Stacks from a target can be of any depth."""
+MAX_CALLEES = 50
+"""Of one function. Each is compared with all requests, and rarer ones have too few samples."""
 
 CallPath = tuple[Frame, ...]
 
@@ -72,7 +74,7 @@ def _divided(
     remaining = [(each, _callees(each, path)) for each in sampled]
     totals = sum((callees for _, callees in remaining), Counter[Frame]())
     parts = []
-    for callee, _ in totals.most_common():
+    for callee, _ in totals.most_common(MAX_CALLEES):
         counts = [callees[callee] for _, callees in remaining if callee in callees]
         if len(counts) < MIN_REQUESTS_OF_HANDLER or median(counts) < MIN_SAMPLES_IN_CALLEE:
             continue

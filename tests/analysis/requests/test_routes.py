@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvtop.analysis.requests.attribution import renamed_routes
 from kvtop.analysis.requests.routes import CPU, FOR_WORKER, Traffic, measure_traffic
 from kvtop.events import (
     Hop,
@@ -114,6 +115,15 @@ def test_requests_from_before_a_template_was_learned_count_for_it() -> None:
     [merged] = traffic_of(scenario).routes
 
     assert (merged.name, merged.count, merged.table.observed_requests) == (template, 3, 1)
+
+
+def test_a_flood_of_renamed_routes_is_resolved() -> None:
+    intervals = [
+        ServedRequests(n, 1.0, 1.0, renamed_routes=((f"GET /{n}", f"GET /{n + 1}"),))
+        for n in range(50_000)
+    ]
+
+    assert set(renamed_routes(intervals).values()) == {"GET /50000"}
 
 
 QUERY = Calling(Hop("10.0.0.5:5432", 0, "SELECT ?"), seconds=0.02)
