@@ -124,8 +124,10 @@ class PathTemplates:
                     del self._named[endpoint, name]
                     self._named[endpoint, template] = None
         for request in requests:
-            if request.label.has_path and len(self._named) < MAX_REMEMBERED_ROUTES:
+            if request.label.has_path:
                 self._named[request.endpoint, request.label.name] = None
+        if len(self._named) > MAX_REMEMBERED_ROUTES:  # A scan must not fill it for good.
+            self._named = dict.fromkeys(list(self._named)[-MAX_REMEMBERED_ROUTES:])
         return renamed
 
     def _template(self, endpoint: str, name: str, accepted_requests: int = 0) -> str:

@@ -8,6 +8,7 @@ from itertools import product
 import pytest
 
 from kvtop.collectors.requests.path_templates import (
+    MAX_REMEMBERED_ROUTES,
     MAX_SIBLINGS,
     MIN_MEMBERS_OF_COLLECTION,
     MIN_REQUESTS_OF_ROUTE,
@@ -78,6 +79,18 @@ def test_the_routes_from_before_a_template_was_learned_are_renamed_once() -> Non
 
     assert templates.renamed_routes([]) == {"GET /users/ann": "GET /users/{id}"}
     assert templates.renamed_routes([]) == {}
+
+
+def test_routes_are_still_renamed_after_a_scan() -> None:
+    templates = PathTemplates()
+    label = route_label(b"GET", b"/users/ann")
+    scan = (label._replace(name=f"GET /missing{n}") for n in range(MAX_REMEMBERED_ROUTES))
+    templates.renamed_routes(request(1, 2, label=each) for each in scan)
+    templates.renamed_routes([request(1, 2, label=label)])
+
+    routes(templates, (f"/users/{name}" for name in NAMES))
+
+    assert templates.renamed_routes([]) == {"GET /users/ann": "GET /users/{id}"}
 
 
 def test_a_route_that_is_first_seen_after_a_scan_gets_its_name() -> None:
