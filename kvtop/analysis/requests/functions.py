@@ -14,7 +14,7 @@ from kvtop.analysis.app_frames import AppFunction, app_stacks, dominant_function
 from kvtop.analysis.hot_path import hot_paths_for
 from kvtop.analysis.interpreters import find_interpreter
 from kvtop.analysis.native_work import recognize
-from kvtop.analysis.requests.goroutines import mutex_waits
+from kvtop.analysis.requests.goroutines import go_processes, may_have_run, mutex_waits
 from kvtop.analysis.requests.handlers import (
     MIN_SHARE_OF_HANDLER,
     CallPath,
@@ -204,6 +204,8 @@ class FunctionFinder:
         # Node.js waits for a synchronous command in an event loop of its own.
         elif any(self._runs_children(row.stages) for row in idle):
             table = table.with_rows_as(ThreadState.CHILD, idle)
+        elif may_have_run(self._state, self._stages_in_go(idle)):
+            table = table.with_rows_unknown(idle)
         rows = []
         for row in table.rows:
             if in_mutex and row.phase is Phase.WORKING and row.state is ThreadState.LOCK:
@@ -293,6 +295,13 @@ class FunctionFinder:
         [(pid, _)] = Counter(stage.pid for stage in parked[0].stages).most_common(1)
         periods = [(stage.began, stage.ended) for row in parked for stage in row.stages]
         return mutex_waits(self._state, pid, periods, has_all_calls)
+
+    def _stages_in_go(self, rows: Iterable[Row]) -> list[Stage]:
+        return [stage for row in rows for stage in row.stages if stage.pid in self._go_processes]
+
+    @cached_property
+    def _go_processes(self) -> Mapping[int, bool]:
+        return go_processes(self._state)
 
     def _named_span(self, row: Row) -> Row:
         """Find the function that the requests' threads are in for most of a span."""

@@ -11,9 +11,11 @@ import re
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from heapq import nlargest
 
+from kvtop.analysis.requests.stages import Stage, total_duration
 from kvtop.analysis.timeline import timeline_of
-from kvtop.events import TASKS, ObservedExchange
+from kvtop.events import TASKS, ObservedExchange, ThreadState
 from kvtop.profile.ring import SampleFilter
 from kvtop.state.run_state import RunState
 
@@ -27,6 +29,12 @@ MAX_PAIRS = 250_000
 """Of a request and a call, per report. Comparing them takes about 20 ms."""
 MIN_SNAPSHOTS, MIN_SHARE_OF_SNAPSHOTS = 3, 0.8
 """That show a wait for a mutex. With fewer, the requests may also wait for something else."""
+MAX_BUSY_SHARE_OF_WAIT = 0.8
+"""If threads ran for less of a wait, its goroutine cannot have been running throughout."""
+MAX_CPU_SHARE_OF_WAIT = 0.25
+"""On a saturated host, even threads that only wake up now and then wait for a CPU all the time."""
+MAX_WAITS_EXAMINED = 3
+"""Per table, the longest ones. Each takes a query of the timeline."""
 _ROOT = "runtime.goexit"
 _ROUND_TRIP = "net/http.(*persistConn).roundTrip"
 _IN_HTTP_CLIENT = re.compile(r"net/http\.\(\*(Client|Transport|bodyEOFSignal)\)")
@@ -132,6 +140,22 @@ def mutex_waits(
     if len(clear) < max(MIN_SNAPSHOTS, MIN_SHARE_OF_SNAPSHOTS * len(times)):
         return Counter()
     return Counter(stack for stacks in clear for stack in stacks)
+
+
+def may_have_run(state: RunState, parked: Iterable[Stage]) -> bool:
+    """Return whether a Go process computed while the threads that responded were idle.
+
+    A goroutine changes threads when it is preempted, so it may have been the one that ran.
+    """
+    longest = nlargest(MAX_WAITS_EXAMINED, parked, key=lambda stage: stage.seconds)
+    seconds = defaultdict[ThreadState, float](float)
+    for stage in longest:
+        during = SampleFilter(stage.began, stage.ended, pids=frozenset([stage.pid]))
+        for piece in timeline_of(state).slices(during):
+            seconds[piece.state] += piece.seconds
+    on_cpu, waited = seconds[ThreadState.ON_CPU], total_duration(longest)
+    is_busy = on_cpu + seconds[ThreadState.RUNNABLE] > MAX_BUSY_SHARE_OF_WAIT * waited
+    return is_busy and on_cpu > MAX_CPU_SHARE_OF_WAIT * waited
 
 
 def _within(times: Iterable[float], periods: Sequence[tuple[float, float]]) -> list[float]:

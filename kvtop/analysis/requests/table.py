@@ -167,6 +167,13 @@ class RouteTable:
         rows.append(replace(model, state=state, times=times, reasons=(reason,)))
         return replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
 
+    def with_rows_unknown(self, doubtful: Sequence[Row]) -> RouteTable:
+        """Return the table with the time of some rows in the one that is not attributed."""
+        merged = [*doubtful, *(row for row in self.rows if row.phase is Phase.UNKNOWN)]
+        rows = [row for row in self.rows if not any(row is each for each in merged)]
+        rows.append(Row(Phase.UNKNOWN, _total(row.times for row in merged)))
+        return replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
+
     def with_calls_of_slowest(self) -> RouteTable:
         """Return the table with `Row.calls` as the slowest requests have them."""
         return replace(

@@ -28,7 +28,7 @@ from kvtop.profile.frames import make_frame
 from kvtop.profile.ring import SampleFilter
 from tests.collectors.requests.synthetic import SERVER, WORKER, call, observations_of, request
 from tests.collectors.scheduler.synthetic import raw_slice, waiting
-from tests.diagnosis.scenario import PID, Scenario
+from tests.diagnosis.scenario import PID, RUNNING, Scenario
 from tests.diagnosis.served import serve
 from tests.factories.observed import AwaitingTurn, Calling, Doing
 
@@ -180,3 +180,19 @@ def test_the_turn_for_a_call_is_part_of_the_wait_for_the_mutex_around_it() -> No
 
 def test_a_request_that_may_be_the_sleeping_one_does_not_wait_for_a_lock() -> None:
     assert parked_row(*[LOCKING] * 9, SLEEPING)[0] == "waiting for a timer or event"
+
+
+@pytest.mark.parametrize(
+    ("stack", "phase"), [(POLLING, Phase.UNKNOWN), (("handle", "sleep"), Phase.WORKING)]
+)
+def test_only_a_goroutine_may_have_run_elsewhere_while_its_process_computed(
+    stack: Sequence[str], phase: Phase
+) -> None:
+    scenario = serve(Scenario().process(RUNNING, cpu=1.0), Doing(KernelState.EVENTS, 0.3))
+    state = with_goroutines(scenario, stack).state
+    traffic = measure_traffic(state, 0.0, inf)
+    assert traffic is not None
+
+    [row] = FunctionFinder(state, SampleFilter()).named(traffic.routes[0].table).rows
+
+    assert (row.phase, row.times.mean) == (phase, pytest.approx(0.3, rel=0.02))
