@@ -30,9 +30,7 @@ MAX_PAIRS = 250_000
 MIN_SNAPSHOTS, MIN_SHARE_OF_SNAPSHOTS = 3, 0.8
 """That show a wait for a mutex. With fewer, the requests may also wait for something else."""
 MAX_BUSY_SHARE_OF_WAIT = 0.8
-"""If threads ran for less of a wait, its goroutine cannot have been running throughout."""
-MAX_CPU_SHARE_OF_WAIT = 0.25
-"""On a saturated host, even threads that only wake up now and then wait for a CPU all the time."""
+"""If threads were runnable for less of a wait, its goroutine cannot have run throughout."""
 MAX_WAITS_EXAMINED = 3
 """Per table, the longest ones. Each takes a query of the timeline."""
 _ROOT = "runtime.goexit"
@@ -153,9 +151,8 @@ def may_have_run(state: RunState, parked: Iterable[Stage]) -> bool:
         during = SampleFilter(stage.began, stage.ended, pids=frozenset([stage.pid]))
         for piece in timeline_of(state).slices(during):
             seconds[piece.state] += piece.seconds
-    on_cpu, waited = seconds[ThreadState.ON_CPU], total_duration(longest)
-    is_busy = on_cpu + seconds[ThreadState.RUNNABLE] > MAX_BUSY_SHARE_OF_WAIT * waited
-    return is_busy and on_cpu > MAX_CPU_SHARE_OF_WAIT * waited
+    busy_seconds = seconds[ThreadState.ON_CPU] + seconds[ThreadState.RUNNABLE]
+    return busy_seconds > MAX_BUSY_SHARE_OF_WAIT * total_duration(longest)
 
 
 def _within(times: Iterable[float], periods: Sequence[tuple[float, float]]) -> list[float]:
