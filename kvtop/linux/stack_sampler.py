@@ -35,11 +35,22 @@ _PERF_RECORD_SAMPLE = 9
 _PERF_SAMPLE_REGS_ABI_64 = 2
 
 # The kernel's numbers of the registers that we need (asm/perf_regs.h).
-_REGISTER_NUMBERS = (
-    {"frame_pointer": 29, "stack_pointer": 31, "second_argument": 1, "third_argument": 2}
-    if platform.machine() == "aarch64"
-    else {"frame_pointer": 6, "stack_pointer": 7, "second_argument": 4, "third_argument": 3}
-)
+_X86_REGISTERS = {
+    "third_argument": 3,
+    "second_argument": 4,
+    "frame_pointer": 6,
+    "stack_pointer": 7,
+    "program_counter": 8,
+}
+_ARM_REGISTERS = {
+    "second_argument": 1,
+    "third_argument": 2,
+    "frame_pointer": 29,
+    "link_register": 30,
+    "stack_pointer": 31,
+    "program_counter": 32,
+}
+_REGISTER_NUMBERS = _ARM_REGISTERS if platform.machine() == "aarch64" else _X86_REGISTERS
 _REGISTERS_IN_SAMPLE = sorted(_REGISTER_NUMBERS, key=_REGISTER_NUMBERS.__getitem__)
 
 # struct perf_event_attr, up to clockid: type, size, config, sample_period, sample_type,
@@ -47,7 +58,8 @@ _REGISTERS_IN_SAMPLE = sorted(_REGISTER_NUMBERS, key=_REGISTER_NUMBERS.__getitem
 # sample_regs_user, sample_stack_user, clockid.
 _ATTR = struct.Struct("=IIQQQQQIIQQQQIi")
 _RECORD_HEADER = struct.Struct("=IHH")  # type, misc, size
-_SAMPLE_START = struct.Struct("=8xQQ4QQ")  # time, register ABI, four registers, size of the stack
+# The time, the register ABI, the registers, and the size of the stack.
+_SAMPLE_START = struct.Struct(f"=8xQQ{len(_REGISTER_NUMBERS)}QQ")
 _POSITION = struct.Struct("=Q")
 _DATA_HEAD_OFFSET = 1024  # in struct perf_event_mmap_page
 _DATA_TAIL_OFFSET = 1032
@@ -67,6 +79,9 @@ class StackCopy(NamedTuple):
     second_argument: int
     third_argument: int
     """The argument registers. They are meaningful if the thread was in a system call."""
+    program_counter: int = 0
+    link_register: int = 0
+    """Only on AArch64."""
 
 
 class StackSampler:

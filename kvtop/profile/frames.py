@@ -61,6 +61,8 @@ class Frame:
     """0 if unknown. For a managed frame, it is the line that was executing."""
     is_wrapper: bool = False
     """Whether it only passes a blocking call on. The analysis sets this; it is never recorded."""
+    language: str = ""
+    """The name of a module in `kvtop.profile.languages`; empty for C, C++, Rust and the like."""
 
     @property
     def name_bytes(self) -> int:
@@ -174,13 +176,14 @@ def make_frame(raw_symbol: str, raw_dso: str) -> Frame:
     return Frame(safe_text(name), object_name, _kind(symbol, dso, object_name))
 
 
-def managed_frame(name: str, file: str, line: int = 0) -> Frame:
+def managed_frame(name: str, file: str, line: int = 0, language: str = "") -> Frame:
     """Build the frame of a Python or Java function.
 
     Its object is the source file, so the frame is the same in every process.
     """
     file = safe_text(file)
-    return Frame(safe_text(name), short_file_name(file), FrameKind.MANAGED, file, line)
+    symbol, object_name = safe_text(name), short_file_name(file)
+    return Frame(symbol, object_name, FrameKind.MANAGED, file, line, language=language)
 
 
 def javascript_frame(name: str, file: str, line: int) -> Frame:
