@@ -56,7 +56,7 @@ class LoadedProgram:
     """The ELF objects in a process's memory. Runtimes are recognized by what these export."""
 
     def __init__(self, memory: Memory, maps: bytes) -> None:
-        """``maps`` is the content of /proc/PID/maps. ``memory`` stays the driver's to close."""
+        """Take the content of /proc/PID/maps. ``memory`` stays the driver's to close."""
         self.memory = memory
         self._starts = [int(start, 16) for start in _START_OF_FILE.findall(maps)[:_MAX_OBJECTS]]
         self._objects: dict[int, DynamicSymbols] = {}
