@@ -9,7 +9,6 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import mmap
-import os
 import platform
 import struct
 from collections.abc import Iterator
@@ -84,42 +83,33 @@ class StackCopy(NamedTuple):
     """Only on AArch64."""
 
 
-class StackSampler:
-    """Samples one thread each time that it has used ``period_seconds`` of CPU time.
+def open_event(tid: int, period_seconds: float) -> int:
+    """Return an event that copies a thread's stack each time that it has used this much CPU time.
 
-    The descriptor from `fileno` becomes readable with every sample. Always `close` the sampler.
+    The copies are dropped while the event has no `StackBuffer`. Raises OSError if the thread has
+    exited or may not be profiled.
     """
+    try:
+        return _open_event(tid, period_seconds, flags=_USE_CLOCKID)
+    except PermissionError:
+        return _open_event(tid, period_seconds, flags=_USE_CLOCKID | _EXCLUDE_KERNEL)
 
-    def __init__(self, tid: int, period_seconds: float, buffer_bytes: int) -> None:
-        """Start sampling. Raises OSError if the thread has exited or may not be profiled.
 
-        ``buffer_bytes`` must be a power of two. If the user may not lock that much memory, the
-        buffer has `MIN_BUFFER_BYTES`.
-        """
-        self.period_seconds = period_seconds
-        try:
-            self._fd = _open_event(tid, period_seconds, flags=_USE_CLOCKID)
-        except PermissionError:
-            self._fd = _open_event(tid, period_seconds, flags=_USE_CLOCKID | _EXCLUDE_KERNEL)
-        try:
-            self._buffer = _map_buffer(self._fd, buffer_bytes)
-        except OSError:
-            os.close(self._fd)
-            raise
+def set_period(event: int, seconds: float) -> None:
+    """Change an event's period. Read its buffer first: copies do not say which period they had."""
+    fcntl.ioctl(event, _PERF_EVENT_IOC_PERIOD, struct.pack("=Q", round(seconds * 1e9)))
 
-    def fileno(self) -> int:
-        """Return the descriptor of the perf event."""
-        return self._fd
+
+class StackBuffer:
+    """The ring buffer of an event, which becomes readable with every copy. Always `close` it."""
+
+    def __init__(self, event: int, size: int) -> None:
+        """``size`` is a power of two. Raises OSError if the user may not lock that much memory."""
+        self._buffer = mmap.mmap(event, mmap.PAGESIZE + size)
 
     def close(self) -> None:
-        """Stop sampling and release the ring buffer."""
+        """Release the locked memory. The event can get another buffer later."""
         self._buffer.close()
-        os.close(self._fd)
-
-    def set_period(self, seconds: float) -> None:
-        """Change the period. `read` first, because samples do not say which period they had."""
-        fcntl.ioctl(self._fd, _PERF_EVENT_IOC_PERIOD, struct.pack("=Q", round(seconds * 1e9)))
-        self.period_seconds = seconds
 
     def read(self) -> list[StackCopy]:
         """Return the samples since the last call, the oldest first."""
@@ -141,13 +131,6 @@ class StackSampler:
         data = self._buffer[start : start + size]
         wrapped = self._buffer[mmap.PAGESIZE : mmap.PAGESIZE + size - len(data)]
         return data + wrapped
-
-
-def _map_buffer(descriptor: int, size: int) -> mmap.mmap:
-    try:
-        return mmap.mmap(descriptor, mmap.PAGESIZE + size)
-    except PermissionError:
-        return mmap.mmap(descriptor, mmap.PAGESIZE + MIN_BUFFER_BYTES)
 
 
 def _open_event(tid: int, period_seconds: float, flags: int) -> int:

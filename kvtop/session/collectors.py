@@ -60,12 +60,11 @@ if TYPE_CHECKING:
     from kvtop.collectors.bpf.collector import BpfCollector
     from kvtop.collectors.otlp import SpanListener
     from kvtop.collectors.perf.annotate.source_lines import SampleRange
-    from kvtop.collectors.runtimes.nodejs import NodeStacks
-    from kvtop.collectors.runtimes.python.collector import PythonStacks
+    from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
     from kvtop.collectors.trace.base import TraceCollector
     from kvtop.collectors.trace.memory import MemoryAccesses
     from kvtop.profile.listing import Listing
-    from kvtop.session.python_sampling import PythonSampling
+    from kvtop.session.runtime_sampling import RuntimeSampling
     from kvtop.session.upstreams import UpstreamProfiler
     from kvtop.symbols.objects import CodeAddress
 
@@ -97,8 +96,7 @@ class LocalCollectors(Collectors):
         self._tracer: BpfCollector | None = None
         self._upstreams: UpstreamProfiler | None = None
         # Runtime samplers
-        self._python: PythonSampling | None = None
-        self._node: NodeStacks | None = None
+        self._runtimes: RuntimeSampling | None = None
         # Collectors that run only while their view is open
         self._trace: OnDemand[TraceCollector | MemoryAccesses] = OnDemand(self.launch)
 
@@ -206,20 +204,20 @@ class LocalCollectors(Collectors):
             )
         self._upstreams.add(pids)
 
-    def _python_sampling(self) -> PythonSampling:
+    def _runtime_sampling(self) -> RuntimeSampling:
         # Imported only now, so that perf starts sooner.
-        from kvtop.session.python_sampling import PythonSampling
+        from kvtop.session.runtime_sampling import RuntimeSampling
 
-        if self._python is None:
-            self._python = PythonSampling(self._state.runtime_samples, self._launch_sampler)
-        return self._python
+        if self._runtimes is None:
+            self._runtimes = RuntimeSampling(self._state.runtime_samples, self._launch_sampler)
+        return self._runtimes
 
     @property
-    def _python_sampler(self) -> PythonStacks | None:
-        return None if self._python is None else self._python.sampler
+    def _runtime_driver(self) -> RuntimeDriver | None:
+        return None if self._runtimes is None else self._runtimes.sampler
 
     def _is_gil(self, pid: int, address: int) -> bool:
-        sampler = self._python_sampler
+        sampler = self._runtime_driver
         return sampler is not None and sampler.is_gil(pid, address)
 
     def _launch_sampler(self, sampler: Collector) -> asyncio.Task[None]:
@@ -233,27 +231,17 @@ class LocalCollectors(Collectors):
         return self.launch(sampler, emit)
 
     async def prepare_runtime_samplers(self, command_pid: int) -> None:
-        """Get ready to sample a command's Python and JavaScript code from its first instruction."""
+        """Get ready to sample a command's runtime from its first instruction."""
         gateway.start_worker()  # A short command may exit while the worker is still starting.
-        self._launch_node_sampler()
-        await self._python_sampling().prepare_for_command(command_pid)
-
-    def _launch_node_sampler(self) -> None:
-        # Imported only now, so that perf starts sooner.
-        from kvtop.collectors.runtimes.nodejs import NodeStacks
-
-        if self._node is None:
-            self._node = NodeStacks(self._state.table, lambda: self._pids)
-            self._launch_sampler(self._node)
+        await self._runtime_sampling().prepare_for_command(command_pid)
 
     def launch_runtime_samplers(self) -> None:
-        """Start sampling Python, Java and Node.js stacks, and the tasks of event loops."""
+        """Start sampling the stacks of runtimes, and the tasks of event loops."""
         from kvtop.collectors.runtimes.async_tasks import TaskStacks
         from kvtop.collectors.runtimes.java import JavaStacks
 
-        self._python_sampling().start(self._pids)
+        self._runtime_sampling().start(self._pids)
         self.launch(JavaStacks(self._state.table, lambda: self._pids, self._config.readonly))
-        self._launch_node_sampler()
         if not self._state.info.has_cluster:
             self.launch(TaskStacks(self._state.table, lambda: pids_with_event_loop(self._state)))
 
@@ -272,10 +260,8 @@ class LocalCollectors(Collectors):
         self._stat.finish()
         if self._tracer is not None:
             await self._tracer.flush()
-        if (sampler := self._python_sampler) is not None:
+        if (sampler := self._runtime_driver) is not None:
             await sampler.finish(within)
-        if self._node is not None:
-            await self._node.finish(within)
         self._activity.threads.report(self._emit, is_last=True)
         if self._perf_tasks:
             await asyncio.wait(self._perf_tasks, timeout=within)
@@ -295,13 +281,13 @@ class LocalCollectors(Collectors):
             self._stat,
             self._trace,
             self._upstreams,
-            self._python_sampler,
+            self._runtime_driver,
         )
         pids = tuple(pid for owner in owners if owner is not None for pid in owner.child_pids)
         return pids + gateway.worker_pids()
 
     def _sampler_cpu_seconds(self) -> float:
-        sampler = self._python_sampler
+        sampler = self._runtime_driver
         return 0.0 if sampler is None else sampler.cpu_seconds
 
     def _count_started(self, pid: int, processes: bool) -> int | None:
@@ -337,26 +323,25 @@ class LocalCollectors(Collectors):
         for collector in (self._activity, self._trace, self._spans, self._tracer):
             if collector is not None:
                 collector.retarget(targets)
-        if self._python is not None:
-            self._python.retarget(target.pid for target in targets)
+        if self._runtimes is not None:
+            self._runtimes.retarget(target.pid for target in targets)
 
     @property
     def _pids(self) -> list[int]:
-        # The Node.js sampler calls this from its own thread, so the targets are copied in one step.
-        return [target.pid for target in list(self._state.targets.values())]
+        return [target.pid for target in self._state.targets.values()]
 
     def reduce_overhead(self) -> None:
-        """Keep no raw samples, and lower the budgets of the tracer and the Python sampler."""
+        """Keep no raw samples, and lower the budgets of the tracer and the runtime sampler."""
         if self._tracer is not None:
             self._tracer.reduce_overhead()
         if self.record is not None:
             self.record.window.seconds = 0.0
-        if (sampler := self._python_sampler) is not None:
+        if (sampler := self._runtime_driver) is not None:
             sampler.limit_cpu(_REDUCED_SAMPLER_CPU_SHARE)
 
     def boost_sampling(self) -> None:
-        """Refill the Python sampler's CPU budget."""
-        if (sampler := self._python_sampler) is not None:
+        """Refill the runtime sampler's CPU budget."""
+        if (sampler := self._runtime_driver) is not None:
             sampler.sample_faster()
 
     # Off-CPU stacks and trace views, on demand
@@ -422,14 +407,14 @@ class LocalCollectors(Collectors):
     async def annotate_processes(self, frame: Frame, span: SampleRange) -> Listing:
         """Annotate a function for the given processes and time range."""
         from kvtop.collectors.perf.annotate.source_lines import AnnotateError
-        from kvtop.collectors.runtimes.python.lines import SAMPLER_IS_OFF, function_source
+        from kvtop.collectors.runtimes.lines import SAMPLER_IS_OFF, function_source
 
         # A function that did not run within the span still has its source shown.
         readers = span.pids or self._sources.readers_of(frame.file)
         if frame.kind is FrameKind.MANAGED:
             if self._config.python_frames == "off":
                 return await function_source(frame, readers, SAMPLER_IS_OFF)
-            return await self._python_sampling().listing(frame, span, readers)
+            return await self._runtime_sampling().listing(frame, span, readers)
         if frame.file:
             return await function_source(frame, readers, "Samples per line are not available.")
         if self.record is None:

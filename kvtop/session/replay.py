@@ -8,7 +8,7 @@ from typing import NoReturn
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.collectors.runtimes.async_tasks import TaskListError
-from kvtop.collectors.runtimes.python.lines import line_samples, with_line_samples
+from kvtop.collectors.runtimes.lines import line_samples, with_line_samples
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import TimeOfDay
 from kvtop.events import WALL_CLOCK, CollectorStatus, Health

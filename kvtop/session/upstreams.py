@@ -13,8 +13,7 @@ from dataclasses import replace
 
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.privacy import Privacy
-from kvtop.collectors.runtimes.nodejs import NodeStacks
-from kvtop.collectors.runtimes.python.collector import PythonStacks
+from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.collectors.targets.attach import attachable, comm_of
 from kvtop.config.settings import Config
 from kvtop.events import Batch, Emit, Event, LogLine, StackSample, UpstreamBatch
@@ -50,12 +49,12 @@ class UpstreamProfiler:
         self._servers: list[int] = []
         self._pids: tuple[int, ...] = ()
         self._record: PerfRecord | None = None
-        self._python: PythonStacks | None = None
+        self._runtimes: RuntimeDriver | None = None
 
     @property
     def child_pids(self) -> tuple[int, ...]:
         """The PIDs of the helper processes, whose cost counts as kvtop's overhead."""
-        owners = (owner for owner in (self._record, self._python) if owner is not None)
+        owners = (owner for owner in (self._record, self._runtimes) if owner is not None)
         return tuple(pid for owner in owners for pid in owner.child_pids)
 
     def add(self, pids: Sequence[int]) -> None:
@@ -79,17 +78,16 @@ class UpstreamProfiler:
     def _sample(self) -> None:
         if self._record is not None:
             self._record.reconfigure(replace(self._record.options, pids=self._pids))
-            if self._python is not None:
-                self._python.follow(self._pids)
+            if self._runtimes is not None:
+                self._runtimes.follow(self._pids)
             return
         table = self._state.table
         self._record = PerfRecord(table, self._pids, self._config.frequency)
         self._record.window.seconds = 0.0  # Nothing annotates these samples.
         self._launch(self._record, self._forward)
         if self._config.python_frames != "off":
-            self._python = PythonStacks(table, self._pids)
-            self._launch(self._python, self._forward)
-            self._launch(NodeStacks(table, lambda: self._pids), self._forward)
+            self._runtimes = RuntimeDriver(table, self._pids)
+            self._launch(self._runtimes, self._forward)
 
     def _forward(self, event: Event) -> None:
         """Pass on samples only: statuses and statistics would be taken for the targets'."""

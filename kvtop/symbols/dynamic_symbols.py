@@ -6,7 +6,9 @@ linker's own, through the GNU hash table. Sources: elf(5), and glibc's elf/dl-lo
 
 from __future__ import annotations
 
+import re
 import struct
+from itertools import islice
 
 from kvtop.linux.procfs import Memory
 
@@ -17,12 +19,15 @@ _DYNAMIC_ENTRY = struct.Struct("<QQ")  # d_tag, d_ptr
 _HASH_HEADER = struct.Struct("<III4x")  # buckets, index of the first symbol, Bloom filter words
 _SYMBOL = struct.Struct("<I2xHQQ")  # st_name, st_shndx, st_value, st_size
 _PT_LOAD, _PT_DYNAMIC, _PT_GNU_EH_FRAME = 1, 2, 0x6474E550
-_DT_NULL, _DT_STRTAB, _DT_SYMTAB, _DT_GNU_HASH = 0, 5, 6, 0x6FFFFEF5
+_DT_NULL, _DT_STRTAB, _DT_SYMTAB, _DT_STRSZ, _DT_GNU_HASH = 0, 5, 6, 10, 0x6FFFFEF5
 
 # Real objects stay far below these limits.
 _MAX_SEGMENTS = 64
 _MAX_DYNAMIC_ENTRIES = 256
 _MAX_CHAIN_LENGTH = 256
+_MAX_STRING_TABLE_BYTES = 32 << 20
+_MAX_NAME_BYTES = 200
+_MAX_NAMES = 4096
 
 
 class DynamicSymbols:
@@ -37,6 +42,7 @@ class DynamicSymbols:
         self.eh_frame_hdr = 0
         """The address of the index of its unwind tables."""
         self._tables: dict[int, int] = {}
+        self._string_table_bytes = 0
         header = memory.at(start, _HEADER.size)
         if len(header) < _HEADER.size:
             return
@@ -57,13 +63,25 @@ class DynamicSymbols:
         if dynamic is not None:
             self._read_dynamic_section(self._load_bias + dynamic)
 
+    @property
+    def has_tables(self) -> bool:
+        """False for a static program, and for a library that is still being loaded."""
+        return self._tables.keys() >= {_DT_STRTAB, _DT_SYMTAB, _DT_GNU_HASH}
+
+    def names_with_prefix(self, prefix: str) -> list[str]:
+        """Return the names in the string table that start like this. It may take milliseconds."""
+        size = min(self._string_table_bytes, _MAX_STRING_TABLE_BYTES)
+        strings = self._memory.at(self._tables.get(_DT_STRTAB, 0), size)
+        pattern = re.escape(prefix.encode()) + rb"\w{0,%d}(?=\0)" % _MAX_NAME_BYTES
+        return [name[0].decode() for name in islice(re.finditer(pattern, strings), _MAX_NAMES)]
+
     def address_of(self, name: str) -> int:
         """Return the address of a function or variable that the object defines, or 0."""
         return self.extent_of(name).start
 
     def extent_of(self, name: str) -> range:
         """Return the addresses that a function or variable takes, or ``range(0)``."""
-        if not self._tables.keys() >= {_DT_STRTAB, _DT_SYMTAB, _DT_GNU_HASH}:
+        if not self.has_tables:
             return range(0)
         wanted = name.encode() + b"\0"
         for index in self._candidates(_gnu_hash(name)):
@@ -78,6 +96,8 @@ class DynamicSymbols:
         for tag, pointer in self._records(_DYNAMIC_ENTRY, address, _MAX_DYNAMIC_ENTRIES):
             if tag == _DT_NULL:
                 return
+            if tag == _DT_STRSZ:
+                self._string_table_bytes = pointer
             # glibc adds the load bias to these entries in place; musl does not.
             is_relocated = pointer >= self._load_bias
             self._tables[tag] = pointer if is_relocated else pointer + self._load_bias

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from collections import deque
 
+from kvtop.collectors.runtimes.registry import STATUS_NAMES
 from kvtop.events import (
     ENOUGH_SAMPLES,
-    PYTHON_SAMPLER,
     Health,
     PipelineStats,
     StackIssue,
@@ -98,7 +98,7 @@ class ProfileQuality:
             and not ended_with_samples
         ):
             return safe_text(status.reason, 300)
-        for runtime in ("java", "node", PYTHON_SAMPLER):
+        for runtime in ("java", *STATUS_NAMES):
             if state.health(runtime).health is Health.UNAVAILABLE:
                 return safe_text(state.health(runtime).reason, 300)
         for share, issue in self.issues():
@@ -129,8 +129,8 @@ class ProfileQuality:
             )
         if (frames := state.info.python_frames) not in ("on", "off"):
             lines.append(f"Python functions: {safe_text(frames)}")
-        if reason := state.health(PYTHON_SAMPLER).reason:
-            lines.append(safe_text(reason, 300))
+        reasons = (state.health(name).reason for name in STATUS_NAMES)
+        lines += [safe_text(reason, 300) for reason in dict.fromkeys(reasons) if reason]
         lines += self._cost_lines()
         for kind, title in _TITLE_BY_KIND.items():
             issues = [(share, issue) for share, issue in self.issues() if issue.kind is kind]

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf import errors as perf_errors
-from kvtop.collectors.runtimes.python import collector as python_collector
+from kvtop.collectors.runtimes.driver import collector as driver
+from kvtop.collectors.runtimes.python.reader import PYTHON
 from kvtop.collectors.targets import attach, rules
 from kvtop.config.values import Address
 from kvtop.linux.permissions import Permissions
@@ -66,12 +67,12 @@ def test_known_failures_of_ssh_are_explained(code: int, stderr: str, expected: s
 def test_no_hint_tells_the_user_to_run_kvtop_with_sudo() -> None:
     user = Permissions(frozenset(), 0, 1000)
     messages = [perf_errors.explain_refusal(0, paranoid, user) for paranoid in (None, 1, 2, 3)]
-    messages += [python_collector.permission_problem(), perf_errors.tracepoints_unreadable(True)]
+    messages += [driver.problem_message(PYTHON, ""), perf_errors.tracepoints_unreadable(True)]
     for message in messages:
         assert "add --ssh-sudo" in reword(message, ADDRESS, False)
         assert "kvtop with" not in reword(message, ADDRESS, True)
     # Rewording relies on two fixed phrases, so no other phrasing may occur in the source.
-    for module in (attach, rules, local, perf_errors, python_collector):
+    for module in (attach, rules, local, perf_errors, driver):
         text = " ".join(Path(str(module.__file__)).read_text().replace('"\n', "").split())
         remaining_text = text.replace("start kvtop with sudo", "").replace(
             "run kvtop with sudo", ""

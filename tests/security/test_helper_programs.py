@@ -16,7 +16,7 @@ import pytest
 from kvtop.collectors.perf.annotate.source_lines import SampleRange, addr2line
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.runtimes.python.collector import PythonStacks
+from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.events import ON_CPU, WALL_CLOCK
 from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY
 from kvtop.linux.procfs import proc_link, proc_text
@@ -58,7 +58,7 @@ async def test_the_python_sampler_has_no_privileges_and_stays_outside_of_a_conta
     containerized_python: int,
 ) -> None:
     samples = RuntimeSamples()
-    sampler = PythonStacks(samples.table, [containerized_python])
+    sampler = RuntimeDriver(samples.table, [containerized_python])
 
     async with running(sampler, samples.emit):
         await until(lambda: samples.of(WALL_CLOCK))
@@ -79,7 +79,7 @@ async def test_the_python_sampler_tells_sleeping_from_running_in_a_container(
 ) -> None:
     samples = RuntimeSamples()
 
-    async with running(PythonStacks(samples.table, [containerized_python]), samples.emit):
+    async with running(RuntimeDriver(samples.table, [containerized_python]), samples.emit):
         await until(lambda: len(samples.of(ON_CPU)) >= 100)
 
     assert samples.share(ON_CPU, "compute") > 0.9

@@ -19,9 +19,7 @@ from kvtop.collectors.perf.jit import injector
 from kvtop.collectors.perf.jit.injector import JitDumps, JitObjects
 from kvtop.collectors.perf.pipe import MmapRecord, Record, as_record
 from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2
-from kvtop.collectors.runtimes.v8 import V8Memory
 from kvtop.linux import gateway, procfs
-from kvtop.linux.blocked_call import read_blocked_call
 from kvtop.linux.subprocesses import MAX_HEAP_BYTES, output_of
 from tests.collectors.helpers import KVTOP, needs_perf, until
 from tests.collectors.perf.test_jit import ATTR, HEADER, load
@@ -177,9 +175,9 @@ async def test_a_helper_cannot_take_memory_without_bound() -> None:
 
 RUNS_PYTHON_SAMPLER = """
 import asyncio, sys
-from kvtop.collectors.runtimes.python.collector import PythonStacks
+from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.profile.stacks import StackTable
-asyncio.run(PythonStacks(StackTable(), [int(sys.argv[1])]).run(lambda event: None))
+asyncio.run(RuntimeDriver(StackTable(), [int(sys.argv[1])]).run(lambda event: None))
 """
 
 
@@ -200,22 +198,6 @@ async def test_a_stopped_python_sampler_does_not_outlive_kvtop(sandbox: Sandbox)
     finally:
         with suppress(psutil.NoSuchProcess):
             sampler.kill()
-
-
-async def test_reading_a_javascript_stack_stops_at_the_deadline(sandbox: Sandbox) -> None:
-    script = "function ask() { console.log(1); require('fs').readSync(0, Buffer.alloc(1)) }; ask()"
-    target = wait_until_ready(sandbox.start("node", "-e", script))
-
-    def stack_in(memory: V8Memory) -> object:
-        call = read_blocked_call(target.pid, target.pid)
-        return call and memory.sleeping_stack(call)
-
-    await until(lambda: stack_in(V8Memory(target.pid)))
-    memory = V8Memory(target.pid)
-
-    memory.cpu_deadline = 0.0
-
-    assert stack_in(memory) == ()
 
 
 def blocked_children(pid: int) -> list[psutil.Process]:

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from kvtop.collectors.runtimes.python.collector import PythonStacks
+from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.events import ON_CPU
 from tests.collectors.helpers import SPIN, processes, read_line, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
@@ -17,11 +17,12 @@ pytestmark = pytest.mark.e2e
 
 FORGES_ITS_STATE = """
 import ctypes, os
+from kvtop.collectors.runtimes.interface import LoadedProgram
 from kvtop.collectors.runtimes.python.interpreter import find_interpreter
 from kvtop.linux.procfs import Memory, proc_bytes
 
 memory = Memory(os.getpid())
-layout = find_interpreter(memory, proc_bytes("self/maps")).layout
+layout = find_interpreter(LoadedProgram(memory, proc_bytes("self/maps"))).layout
 ctypes.pythonapi.PyThreadState_Get.restype = ctypes.c_void_p
 state = ctypes.pythonapi.PyThreadState_Get()
 
@@ -55,7 +56,7 @@ async def test_other_processes_are_still_sampled(forgery: str) -> None:
 
     with processes(forger, SPIN) as (hostile, honest):
         assert read_line(hostile) == b"forged\n"
-        sampler = PythonStacks(samples.table, [hostile.pid, honest.pid])
+        sampler = RuntimeDriver(samples.table, [hostile.pid, honest.pid])
         async with running(sampler, samples.emit):
             await until(lambda: sum(s.pid == honest.pid for s in samples.of(ON_CPU)) >= 50)
 
@@ -66,13 +67,13 @@ async def test_a_process_that_may_not_be_read_is_reported_with_the_fix() -> None
     not_dumpable = "import ctypes; ctypes.CDLL(None).prctl(4, 0); print(flush=True); input()"
     without_capabilities = f"""
 import asyncio, sys
-from kvtop.collectors.runtimes.python.collector import PythonStacks
+from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.profile.stacks import StackTable
 drop_privileges(Credentials({os.geteuid()}, {os.getegid()}, {tuple(os.getgroups())}))
 def emit(status):
     if status.reason: print(status.reason, flush=True)
-asyncio.run(PythonStacks(StackTable(), [int(sys.argv[1])]).run(emit))
+asyncio.run(RuntimeDriver(StackTable(), [int(sys.argv[1])]).run(emit))
 """
     with processes((sys.executable, "-c", not_dumpable)) as (target,):
         assert read_line(target)

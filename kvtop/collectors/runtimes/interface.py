@@ -105,11 +105,33 @@ class Unwinder(Protocol):
         """Unwind a thread that is blocked in this call, from its memory."""
 
 
+@runtime_checkable
+class BuiltinWaits(Protocol):
+    """Optional for a `FrameReader` whose builtin functions have no frames."""
+
+    def builtin_in_futex(self, frames: RawFrames) -> Location | None:
+        """Return the builtin in which a thread waits for a futex, unless that is a plain lock."""
+
+
 class Runtime(NamedTuple):
-    """A runtime that kvtop can read."""
+    """A runtime that kvtop can read. `registry` lists them."""
 
     language: str
     """The `Frame.language` of its functions."""
     attach: Callable[[LoadedProgram], FrameReader | Unwinder | None]
     """Returns None for another program. Raises `InconsistentReadError` while the runtime is still
     starting, so that it is tried again, and `UnsupportedRuntimeError`."""
+    symbol: str
+    """What the runtime exports in every version, and nothing else does."""
+    name: str
+    """The name of its status in recordings, and what its program is usually called: "node".
+
+    A process is never recognized by this. It only decides whether a process that kvtop may not
+    read is worth a message.
+    """
+    title: str
+    """The language in messages: "JavaScript"."""
+    event_loop: str = ""
+    """The native function in which the main thread is whenever it runs no code of the language."""
+    prefers_perf_map: bool = False
+    """Whether a process that writes a perf map is left to perf."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 MIN_INTERVAL_SECONDS = 0.002
 """250 samples in half a second give a function's share to about 3 points (standard deviation)."""
+STEADY_INTERVAL_SECONDS = 0.01
 JITTER = 0.3
 """Intervals vary by this fraction, so that samples are never in step with the program's timers."""
 _YOUNG_SECONDS = 1.0

@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.runtimes.python.collector import PythonStacks, SamplerError
-from kvtop.collectors.runtimes.python.stack_reader import MAX_DEPTH, TRUNCATED
+from kvtop.collectors.runtimes.driver.collector import RuntimeDriver, SamplerError
+from kvtop.collectors.runtimes.interface import TRUNCATED
+from kvtop.collectors.runtimes.python.stack_reader import MAX_DEPTH
 from kvtop.collectors.targets.command import Command
 from kvtop.events import ON_CPU, WALL_CLOCK, Health, KernelState, OnFutex
 from kvtop.linux.procfs import threads_of
@@ -49,7 +50,7 @@ async def sampling(*commands: Sequence[str]) -> AsyncIterator[RuntimeSamples]:
     """Start programs, and attach the sampler to them."""
     samples = RuntimeSamples()
     with processes(*commands) as started:
-        sampler = PythonStacks(samples.table, [process.pid for process in started])
+        sampler = RuntimeDriver(samples.table, [process.pid for process in started])
         async with running(sampler, samples.emit):
             yield samples
 
@@ -58,7 +59,7 @@ async def sample_command(*argv: str) -> RuntimeSamples:
     """Sample a command from its start to its exit, as ``kvtop -- COMMAND`` does."""
     samples, command = RuntimeSamples(), Command(argv)
     await command.prepare()
-    sampler = PythonStacks(samples.table, [command.pid], is_command=True)
+    sampler = RuntimeDriver(samples.table, [command.pid], is_command=True)
     try:
         async with running(sampler, samples.emit), asyncio.timeout(60):
             await sampler.wait_until_ready()
@@ -181,7 +182,7 @@ async def test_shares_agree_with_the_cpu_time_used() -> None:
 async def test_a_stalled_sampler_does_not_make_up_for_the_time_it_missed() -> None:
     samples = RuntimeSamples()
     with processes(SPIN) as (process,):
-        sampler = PythonStacks(samples.table, [process.pid])
+        sampler = RuntimeDriver(samples.table, [process.pid])
         async with running(sampler, samples.emit):
             await until(lambda: samples.of(ON_CPU))
             os.kill(sampler.child_pids[0], signal.SIGSTOP)
@@ -253,7 +254,7 @@ for _ in range(3): threading.Thread(target=work).start()
 async def test_a_script_that_execs_python_is_sampled() -> None:
     samples, script = RuntimeSamples(), f"read line; exec {PYTHON_IN_SHELL} -c 'input()'"
     with processes(("/bin/sh", "-c", script), python_program("input()")) as (shell, other):
-        sampler = PythonStacks(samples.table, [shell.pid, other.pid])
+        sampler = RuntimeDriver(samples.table, [shell.pid, other.pid])
         async with running(sampler, samples.emit):
             await until(lambda: sampler.sampled_pids == {other.pid})
             send_line(shell, b"go")
@@ -317,14 +318,14 @@ input()
 
     with processes(python_program(code)) as (process,):
         assert read_line(process)
-        async with running(PythonStacks(samples.table, [process.pid]), samples.emit):
+        async with running(RuntimeDriver(samples.table, [process.pid]), samples.emit):
             await until(lambda: threads_with_long_samples() == set(threads_of(process.pid)))
 
 
 async def test_the_exit_of_a_target_is_no_error() -> None:
     samples = RuntimeSamples()
     with processes(SPIN) as (process,):
-        sampler = PythonStacks(samples.table, [process.pid])
+        sampler = RuntimeDriver(samples.table, [process.pid])
         async with running(sampler, samples.emit):
             await until(lambda: samples.of(ON_CPU))
             process.kill()
@@ -336,7 +337,7 @@ async def test_the_exit_of_a_target_is_no_error() -> None:
 async def test_a_killed_sampler_is_an_error_and_its_cpu_time_still_counts() -> None:
     samples = RuntimeSamples()
     with processes(SPIN) as (process,):
-        sampler = PythonStacks(samples.table, [process.pid])
+        sampler = RuntimeDriver(samples.table, [process.pid])
         task = asyncio.create_task(sampler.run(samples.emit))
         cpu_seconds = await until(lambda: sampler.cpu_seconds)
         os.kill(sampler.child_pids[0], signal.SIGKILL)

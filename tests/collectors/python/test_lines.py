@@ -15,16 +15,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
-from kvtop.collectors.runtimes.python import lines
-from kvtop.collectors.runtimes.python.lines import LineSamples, function_source, line_samples
+from kvtop.collectors.runtimes import lines
+from kvtop.collectors.runtimes.lines import LineSamples, function_source, line_samples
 from kvtop.events import ON_CPU, WALL_CLOCK, Event, Role, RuntimeSampleBatch, StackSample
 from kvtop.profile.frames import Frame, make_frame, managed_frame
 from kvtop.profile.listing import Listing
 from kvtop.profile.ring import ALL_SAMPLES, SampleRing
 from kvtop.profile.stacks import StackTable
-from kvtop.session import python_sampling
+from kvtop.session import runtime_sampling
 from kvtop.session.jobs import Collector
-from kvtop.session.python_sampling import PythonSampling
+from kvtop.session.runtime_sampling import RuntimeSampling
 from kvtop.util.async_tasks import cancel
 from tests.collectors.helpers import processes, read_line, until
 
@@ -39,7 +39,7 @@ class Run:
     def __init__(self) -> None:
         self.ring = SampleRing(StackTable())
         self.ring.show_event(ON_CPU)
-        self.sampling = PythonSampling(self.ring, self._launch)
+        self.sampling = RuntimeSampling(self.ring, self._launch)
         self.tasks: list[asyncio.Task[None]] = []
 
     def add(
@@ -244,7 +244,7 @@ async def test_lines_are_sampled_on_demand(run: Run, program: tuple[Frame, int])
 async def test_sampling_on_demand_ends_after_the_last_request(
     run: Run, program: tuple[Frame, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(python_sampling, "SECONDS_AFTER_LAST_REQUEST", 0.5)
+    monkeypatch.setattr(runtime_sampling, "SECONDS_AFTER_LAST_REQUEST", 0.5)
 
     await run.live_listing(*program)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.runtimes.nodejs import NodeStacks
+from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.events import ON_CPU, WALL_CLOCK, KernelState
 from tests.collectors.helpers import processes, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
@@ -44,7 +44,7 @@ async def test_stacks_have_javascript_functions_and_lines(
         return any(stack[-len(innermost) :] == innermost for stack in stacks)
 
     with processes(["node", str(tmp_path / "app.js"), activity]) as (node,):
-        async with running(NodeStacks(samples.table, lambda: (node.pid,)), samples.emit):
+        async with running(RuntimeDriver(samples.table, [node.pid]), samples.emit):
             await until(has_expected_stack)
 
     frames = [frame for sample in samples.of(event) for frame in samples.frames(sample)]
@@ -56,7 +56,7 @@ async def test_stacks_have_javascript_functions_and_lines(
 async def test_a_blocked_stack_comes_with_its_system_call() -> None:
     samples = RuntimeSamples()
     with processes(["node", "-e", "setTimeout(() => 0, 6e5)"]) as (node,):
-        async with running(NodeStacks(samples.table, lambda: (node.pid,)), samples.emit):
+        async with running(RuntimeDriver(samples.table, [node.pid]), samples.emit):
             await until(
                 lambda: (
                     KernelState.EVENTS in [each.state for each in samples.intervals_in("uv_run")]
@@ -86,12 +86,12 @@ ways[process.argv[2]]();
 @pytest.mark.parametrize("way", ["main", "worker", "child"])
 async def test_half_a_second_of_work_before_the_exit_is_named(way: str, tmp_path: Path) -> None:
     (tmp_path / "app.js").write_text(SHORT_PROGRAM)
-    samples, pids = RuntimeSamples(), list[int]()
-    collector = NodeStacks(samples.table, lambda: tuple(pids))
+    samples = RuntimeSamples()
+    collector = RuntimeDriver(samples.table, [])
 
     async with running(collector, samples.emit):
         with processes(["node", str(tmp_path / "app.js"), way]) as (node,):
-            pids.append(node.pid)
+            collector.follow([node.pid])
             await until(lambda: node.poll() is not None)
         await collector.finish(within=60)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 from typing import NamedTuple
 
+from kvtop.collectors.runtimes.interface import InconsistentReadError, Location
 from kvtop.collectors.runtimes.python.interpreter import Interpreter
 from kvtop.collectors.runtimes.python.line_tables import line_delta
 from kvtop.linux.procfs import Memory
@@ -24,24 +25,12 @@ _DECODE_BY_CHARACTER_SIZE = {
 }
 
 
-class InconsistentReadError(Exception):
-    """The target's memory does not hold what it should, usually because it changed meanwhile."""
-
-
-class Location(NamedTuple):
-    """A line in a Python function. The names are raw text from the target; line 0 is unknown."""
-
-    function: str
-    file: str
-    line: int
-    is_resumable: bool = False
-    """Whether the function is a generator or a coroutine."""
-
-
 class _Code(NamedTuple):
     identity: tuple[int, ...]
     """Members that tell this object from another one that is later put at the same address."""
     start: Location
+    is_resumable: bool
+    """Whether the function is a generator or a coroutine."""
     line_table: bytes
     locations: dict[int, Location]
     """By the frame's instruction member."""
@@ -85,7 +74,7 @@ class CodeObjects:
     def is_known_generator(self, address: int) -> bool:
         """Return whether the code at an address was a generator or coroutine when last read."""
         code = self._cache.get(address)
-        return code is not None and code.start.is_resumable
+        return code is not None and code.is_resumable
 
     def _code(self, memory: Memory, address: int) -> _Code:
         layout = self._layout
@@ -101,7 +90,7 @@ class CodeObjects:
         file = self._string(memory, _number(header, layout.code_file), MAX_FILE_LENGTH)
         table = self._bytes(memory, _number(header, layout.code_line_table), _MAX_LINE_TABLE_BYTES)
         is_resumable = bool(_number(header, layout.code_flags, 4) & _RESUMABLE_FLAGS)
-        code = _Code(identity, Location(name, file, first_line, is_resumable), table, {})
+        code = _Code(identity, Location(name, file, first_line), is_resumable, table, {})
         self._cache[address] = code
         self._cached_bytes += _BYTES_PER_CACHE_ENTRY + len(name) + len(file) + len(table)
         return code

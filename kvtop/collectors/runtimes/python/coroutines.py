@@ -17,13 +17,13 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.collectors.runtimes.python.code_objects import CodeObjects, InconsistentReadError
-from kvtop.collectors.runtimes.python.interpreter import (
-    Interpreter,
-    UnsupportedPythonError,
-    find_interpreter,
-    may_be_python,
+from kvtop.collectors.runtimes.interface import (
+    InconsistentReadError,
+    LoadedProgram,
+    UnsupportedRuntimeError,
 )
+from kvtop.collectors.runtimes.python.code_objects import CodeObjects
+from kvtop.collectors.runtimes.python.interpreter import Interpreter, find_interpreter
 from kvtop.collectors.runtimes.python.stack_reader import POINTER_TAG_BITS
 from kvtop.linux.procfs import Memory, proc_bytes, read_mappings
 from kvtop.profile.frames import Frame, managed_frame
@@ -115,10 +115,9 @@ class CoroutineReader:
     @classmethod
     def for_process(cls, pid: int) -> CoroutineReader | None:
         """Return None unless the process runs a supported version of CPython."""
-        maps, interpreter = proc_bytes(f"{pid}/maps"), None
-        if may_be_python(maps):
-            with suppress(OSError, UnsupportedPythonError), Memory(pid) as memory:
-                interpreter = find_interpreter(memory, maps)
+        interpreter = None
+        with suppress(OSError, UnsupportedRuntimeError), Memory(pid) as memory:
+            interpreter = find_interpreter(LoadedProgram(memory, proc_bytes(f"{pid}/maps")))
         if interpreter is None or interpreter.version not in _LAYOUTS:
             return None
         is_free_threaded = interpreter.layout.object_type != _OBJECT_TYPE

@@ -9,19 +9,11 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
+from kvtop.collectors.runtimes.interface import LoadedProgram, UnsupportedRuntimeError
 from kvtop.collectors.runtimes.python.layout_table import LAYOUT_TABLE
 from kvtop.linux.procfs import Memory
-from kvtop.symbols.dynamic_symbols import DynamicSymbols
 
 Version = tuple[int, int]
-
-_START_OF_FILE = re.compile(rb"^([0-9a-f]+)-\S+ \S+ 0+ \S+ \d+ +(/.*)$", re.MULTILINE)
-_INTERPRETER_FILE = re.compile(rb"/(lib)?python[^/]*$")
-_SIGN_OF_PYTHON = re.compile(
-    rb"/(?:(?:lib)?python[^/\n]*$|uwsgi[^/\n]*$|lib-dynload/)|\.cpython-\d", re.MULTILINE
-)
-"""A program with a statically linked interpreter gives itself away by its extension modules."""
-_MAX_OBJECTS = 8
 
 _DEBUG_OFFSETS_COOKIE = b"xdebugpy"
 _FREE_THREADED_FLAG_OFFSET = 16  # in _Py_DebugOffsets, after the cookie and the version
@@ -44,10 +36,6 @@ _LOAD_RIP_RELATIVE = re.compile(rb"\x48\x8b\x05(.{4})", re.DOTALL)  # x86-64: mo
 _LOAD_ARGUMENT = re.compile(rb"\x48\x8b[\x05\x3d](.{4})", re.DOTALL)  # the same, or into rdi
 _SEMAPHORE_BYTES = 32
 _ACCESSOR_BYTES = 16
-
-
-class UnsupportedPythonError(Exception):
-    """The process runs a CPython that cannot be read. The message says which."""
 
 
 class Layout(NamedTuple):
@@ -123,14 +111,13 @@ class Interpreter(NamedTuple):
         return range(semaphore, semaphore + _SEMAPHORE_BYTES)
 
 
-def may_be_python(maps: bytes) -> bool:
-    """Return whether the content of /proc/PID/maps justifies reading the process's memory."""
-    return _SIGN_OF_PYTHON.search(maps) is not None
-
-
-def find_interpreter(memory: Memory, maps: bytes) -> Interpreter | None:
-    """Return None if the process has not loaded CPython. Raises UnsupportedPythonError."""
-    objects = [DynamicSymbols(memory, start) for start in _objects_to_search(maps)]
+def find_interpreter(program: LoadedProgram) -> Interpreter | None:
+    """Return None if the process has not loaded CPython. Raises UnsupportedRuntimeError."""
+    memory, library = program.memory, program.exporter_of("Py_Initialize")
+    if library is None:
+        return None
+    # The executable comes first: it has its own copy of each variable of libpython that it uses.
+    objects = next(program.objects()), library
 
     def address_of(name: str) -> int:
         return next(filter(None, (symbols.address_of(name) for symbols in objects)), 0)
@@ -147,9 +134,6 @@ def find_interpreter(memory: Memory, maps: bytes) -> Interpreter | None:
         first_interpreter = runtime + layout.runtime_interpreters
     coroutine_type = address_of("PyCoro_Type")
     # Before 3.7, the GIL is among the static variables.
-    library = next(
-        (symbols for symbols in objects if symbols.address_of("Py_Initialize")), objects[0]
-    )
     extents = (symbols.extent_of("_PyRuntime") for symbols in objects)
     gil_addresses, gil_pointer = next(filter(None, extents), library.variables), 0
     if version == (2, 7):
@@ -159,35 +143,25 @@ def find_interpreter(memory: Memory, maps: bytes) -> Interpreter | None:
     )
 
 
-def _objects_to_search(maps: bytes) -> list[int]:
-    """Return the start addresses of the program and of libpython, in the dynamic linker's order."""
-    starts = []
-    for index, (start, path) in enumerate(_START_OF_FILE.findall(maps)):
-        is_program = index == 0
-        if is_program or _INTERPRETER_FILE.search(path):
-            starts.append(int(start, 16))
-    return starts[:_MAX_OBJECTS]
-
-
 def _read_version(memory: Memory, address_of: Callable[[str], int]) -> Version:
     if address := address_of("Py_Version"):
         return memory.number(address + 3, 1), memory.number(address + 2, 1)
     for version, symbol in _NEW_SYMBOL_BY_VERSION.items():
         if address_of(symbol):
             return version
-    raise UnsupportedPythonError("Python before 2.7 is not supported")
+    raise UnsupportedRuntimeError("Python before 2.7 is not supported")
 
 
 def _read_layout(memory: Memory, version: Version, runtime: int) -> Layout:
     """Return the table's row for a version, updated with the offsets that the process publishes."""
     if version == (3, 0):
-        raise UnsupportedPythonError("Python 3.0 to 3.4 is not supported")
+        raise UnsupportedRuntimeError("Python 3.0 to 3.4 is not supported")
     name = "{}.{}".format(*version)
     publishes_offsets = memory.at(runtime, len(_DEBUG_OFFSETS_COOKIE)) == _DEBUG_OFFSETS_COOKIE
     if publishes_offsets and memory.number(runtime + _FREE_THREADED_FLAG_OFFSET):
         name += "t"
     if name not in LAYOUT_TABLE:
-        raise UnsupportedPythonError(f"this version of kvtop does not support Python {name}")
+        raise UnsupportedRuntimeError(f"this version of kvtop does not support Python {name}")
     row = LAYOUT_TABLE[name]
     offsets = {member: row[member] for member in Layout._fields if member in row}
     for member in offsets:
@@ -195,7 +169,7 @@ def _read_layout(memory: Memory, version: Version, runtime: int) -> Layout:
             offsets[member] = memory.number(runtime + row[f"debug_{member}"])
         is_in_large_struct = member.startswith(("runtime_", "interpreter_"))
         if offsets[member] > (_MAX_STRUCT_OFFSET if is_in_large_struct else _MAX_HEADER_OFFSET):
-            raise UnsupportedPythonError(f"this build of Python {name} has an unknown layout")
+            raise UnsupportedRuntimeError(f"this build of Python {name} has an unknown layout")
     return Layout(**offsets)
 
 
@@ -203,7 +177,7 @@ def _variable_returned_by(memory: Memory, function: int) -> int:
     """Return the address of the static variable that a one-line accessor function returns."""
     if variable := _variable_loaded_by(memory, function, _LOAD_RIP_RELATIVE):
         return variable
-    raise UnsupportedPythonError("Python before 3.7 is supported on x86-64 only")
+    raise UnsupportedRuntimeError("Python before 3.7 is supported on x86-64 only")
 
 
 def _variable_loaded_by(memory: Memory, function: int, instruction: re.Pattern[bytes]) -> int:

@@ -7,7 +7,7 @@ Sources: CPython's descrobject.h, methodobject.h, iterobject.c and pycore_frame.
 
 from __future__ import annotations
 
-from kvtop.collectors.runtimes.python.code_objects import Location
+from kvtop.collectors.runtimes.interface import Location
 from kvtop.collectors.runtimes.python.interpreter import Interpreter
 from kvtop.collectors.runtimes.python.stack_reader import POINTER_TAG_BITS, RawFrame
 from kvtop.linux.procfs import Memory

@@ -11,22 +11,22 @@ import struct
 from collections.abc import Collection, Iterator
 from operator import itemgetter
 
-from kvtop.collectors.runtimes.python.code_objects import (
-    CodeObjects,
+from kvtop.collectors.runtimes.interface import (
+    TRUNCATED,
     InconsistentReadError,
     Location,
+    RawFrames,
+    Stack,
+    UnsupportedRuntimeError,
 )
-from kvtop.collectors.runtimes.python.interpreter import Interpreter, UnsupportedPythonError
+from kvtop.collectors.runtimes.python.code_objects import CodeObjects
+from kvtop.collectors.runtimes.python.interpreter import Interpreter
 from kvtop.linux.procfs import Memory
 
-RawFrame = tuple[int, int, int]
+RawFrame = tuple[int, ...]
 """A frame's address, the address of its code object, and its instruction member."""
-Stack = tuple[Location, ...]
-"""The root first."""
 
 MAX_DEPTH = 2048  # twice Python's default recursion limit
-TRUNCATED = Location("[truncated]", "", 0)
-"""The root of a stack that is deeper than `MAX_DEPTH`."""
 _TRUNCATION_MARK: RawFrame = (0, 0, 0)
 MAX_THREAD_STATES = 4096
 _MAX_INTERPRETERS = 64
@@ -42,7 +42,7 @@ _TID_OFFSETS_IN_PTHREAD = 0x2D0, 0xD0, 0x30, 0x20
 
 
 class StackReader:
-    """Reads the stacks of one process. Raises UnsupportedPythonError if its layout is absurd."""
+    """Reads the stacks of one process. Raises UnsupportedRuntimeError if its layout is absurd."""
 
     def __init__(self, memory: Memory, interpreter: Interpreter) -> None:
         self._memory = memory
@@ -58,14 +58,15 @@ class StackReader:
         self._frame_size = max(self._frame_struct.size, (layout.frame_owner or 0) + 1)
 
     def thread_states(self, tids: Collection[int]) -> dict[int, list[int]]:
-        """Return the addresses of the thread states of these threads: one for each interpreter.
+        """Return the addresses of each thread's states: one for each interpreter.
 
-        ``tids`` are thread IDs in the process's own PID namespace.
+        Thread IDs are those in the process's own PID namespace. A state that belongs to none of
+        the known ``tids`` is listed under every ID that it may have.
         """
         states: dict[int, list[int]] = {}
         for state in self._all_thread_states():
-            tid = next((tid for tid in self._possible_tids(state) if tid in tids), None)
-            if tid is not None:
+            known = next((tid for tid in self._possible_tids(state) if tid in tids), None)
+            for tid in set(self._possible_tids(state)) if known is None else [known]:
                 states.setdefault(tid, []).append(state)
         return states
 
@@ -106,7 +107,7 @@ class StackReader:
             address = caller
         return [*frames, _TRUNCATION_MARK]
 
-    def symbolize(self, frames: list[RawFrame], known: dict[RawFrame, Location]) -> Stack:
+    def symbolize(self, frames: RawFrames, known: dict[RawFrame, Location]) -> Stack:
         """Return the stack of captured frames.
 
         ``known`` has the frames of the thread's previous stack, and is updated. A frame that is
@@ -129,6 +130,11 @@ class StackReader:
         known.clear()
         known.update(zip(frames, locations, strict=True))
         return tuple(reversed(locations))
+
+    def is_resumable(self, frame: RawFrame) -> bool:
+        """Return whether a frame that has been symbolized is a generator's or a coroutine's."""
+        _, code, _ = frame
+        return self._code_objects.is_known_generator(code)
 
     def _reread_caller(self, frame: int) -> int:
         """Return the caller of a generator that has just yielded, if it is resumed right away.
@@ -173,6 +179,6 @@ def _struct_of(*members: tuple[int, str]) -> tuple[struct.Struct, itemgetter[tup
     for offset, member_format in by_offset:
         padding = offset - struct.calcsize(struct_format)
         if padding < 0:
-            raise UnsupportedPythonError("this build of Python has an unknown layout")
+            raise UnsupportedRuntimeError("this build of Python has an unknown layout")
         struct_format += f"{padding}x{member_format}"
     return struct.Struct(struct_format), itemgetter(*map(by_offset.index, members))

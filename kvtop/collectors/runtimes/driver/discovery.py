@@ -1,4 +1,4 @@
-"""Keeps track of which processes in a tree run Python, as they fork, exec and exit."""
+"""Keeps track of which processes in a tree have a runtime, as they fork, exec and exit."""
 
 from __future__ import annotations
 
@@ -6,26 +6,39 @@ import os
 import time
 from collections.abc import Collection, Iterator
 from io import FileIO
+from math import inf
 from typing import NamedTuple
 
-from kvtop.collectors.runtimes.python.interpreter import (
-    UnsupportedPythonError,
-    find_interpreter,
-    may_be_python,
+from kvtop.collectors.runtimes.driver.polled import PolledProcess
+from kvtop.collectors.runtimes.driver.process import Tools
+from kvtop.collectors.runtimes.driver.protocol import MAX_SAMPLED_PROCESSES, Problem
+from kvtop.collectors.runtimes.driver.recognition import Recognizer, suspected_runtime
+from kvtop.collectors.runtimes.driver.unwound import UnwoundProcess
+from kvtop.collectors.runtimes.driver.watchdog import ReaderError
+from kvtop.collectors.runtimes.interface import (
+    FrameReader,
+    InconsistentReadError,
+    LoadedProgram,
+    Runtime,
 )
-from kvtop.collectors.runtimes.python.process import PythonProcess, Sample
 from kvtop.linux.process_tree import TaskCreationWatch, children_of
 from kvtop.linux.procfs import Memory, proc_bytes, threads_of
 
-MAX_PYTHON_PROCESSES = 128
 _MAX_PROCESSES = 1024
 _MAX_MAPS_BYTES = 8 << 20
 _MAX_CPU_SHARE_OF_INSPECTIONS = 0.002  # for each process that keeps mapping memory
 _STARTUP_SECONDS = 0.25
-"""For this long after an exec, the dynamic linker may still be loading the interpreter."""
+"""For this long after an exec, the dynamic linker may still be loading the runtime."""
+_PAUSE_PER_SECOND_OF_STARTING = 0.2
+"""A runtime that is still starting is tried again after this share of the time so far."""
+_MAX_SECONDS_TO_START = 10.0
+"""After that, the user is told. The attempts go on."""
 
 _PF_FORKNOEXEC = 0x40
-_STAT_FLAGS, _STAT_START_TIME, _STAT_VSIZE = 6, 19, 20  # counted from the state (proc_pid_stat(5))
+# Counted from the state (proc_pid_stat(5)).
+_STAT_PARENT, _STAT_FLAGS, _STAT_START_TIME, _STAT_VSIZE = 1, 6, 19, 20
+
+AnyProcess = PolledProcess | UnwoundProcess
 
 
 class _Program(NamedTuple):
@@ -43,22 +56,23 @@ class _OpenRequestedError(Exception):
 class _Process:
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self.python: PythonProcess | None = None
+        self.sampled: AnyProcess | None = None
         self.program: _Program | None = None
         self.program_seen_at = 0.0
         self.inspected_size = b""
-        """The size of the address space when its mappings were last searched for Python."""
+        """The size of the address space when its mappings were last searched for a runtime."""
         self.inspection_due_at = 0.0
         self.opened: dict[str, int | None] = {}
         """Descriptors from kvtop, by file name. None means that kvtop could not open it."""
         self.is_waiting_for_kvtop = False
-        self.unsupported = ""
-        self.is_denied = False
+        self.problem: Problem | None = None
+        self.starting_since: float | None = None
+        """When its runtime was first found to be still starting."""
         self.is_skipped = False
 
     def may_have_changed(self, now: float) -> bool:
-        """Return False if a cheap test shows that the process still runs the same Python."""
-        if self.python is None or self.python.is_gone:
+        """Return False if a cheap test shows that the process still runs the same program."""
+        if self.sampled is None or self.sampled.is_gone:
             return True
         # After vfork(2), the memory is the parent's, and so it outlives the child's exec.
         is_forked_copy = self.program is not None and self.program.is_forked_copy
@@ -68,29 +82,26 @@ class _Process:
 class ProcessTree:
     """The followed processes and all their descendants."""
 
-    def __init__(self, samples: list[Sample]) -> None:
-        """Create an empty tree. It appends the last samples of exited processes to ``samples``."""
+    def __init__(self, tools: Tools) -> None:
         self.open_requests: list[tuple[int, str]] = []
-        self.pythons: dict[int, PythonProcess] = {}
-        self._samples = samples
+        self.sampled: dict[int, AnyProcess] = {}
+        self._tools = tools
+        self._recognizer = Recognizer()
         self._processes: dict[int, _Process] = {}
         self._roots: set[int] = set()
         self._creation = TaskCreationWatch()
         self._must_scan = False
 
     @property
-    def unsupported(self) -> str:
-        """Why a process's Python cannot be read, if there is such a process."""
-        return next((p.unsupported for p in self._processes.values() if p.unsupported), "")
-
-    @property
-    def is_denied(self) -> bool:
-        """Whether there is a Python process whose memory even kvtop may not read."""
-        return any(process.is_denied for process in self._processes.values())
+    def problems(self) -> list[Problem]:
+        """Why processes with a runtime are not sampled, or not fully."""
+        problems = [process.problem for process in self._processes.values() if process.problem]
+        hindered = (process for process in self.sampled.values() if process.problem)
+        return problems + [Problem(each.runtime.name, each.pid, each.problem) for each in hindered]
 
     @property
     def skipped(self) -> int:
-        """The number of Python processes beyond `MAX_PYTHON_PROCESSES`."""
+        """The number of processes beyond `MAX_SAMPLED_PROCESSES`."""
         return sum(process.is_skipped for process in self._processes.values())
 
     def follow(self, pids: Collection[int]) -> None:
@@ -101,6 +112,15 @@ class ProcessTree:
         for pid in pids:
             self._add(pid)
         self._must_scan = True
+
+    def give_up(self, pid: int, reason: str = "") -> None:
+        """Stop sampling a process until it runs another program. The user is told the reason."""
+        process = self._processes.get(pid)
+        if process is not None and process.sampled is not None:
+            runtime = process.sampled.runtime
+            self._detach(process)
+            process.problem = Problem(runtime.name, pid, reason) if reason else None
+            process.inspection_due_at = inf
 
     def receive_file(self, pid: int, name: str, descriptor: int | None) -> None:
         """Take kvtop's answer to one of the `open_requests`."""
@@ -116,17 +136,17 @@ class ProcessTree:
         is_scan_due = self._creation.should_scan(now) or self._must_scan
         if is_scan_due:
             self._must_scan = False
-            self._scan(now)
+            self._scan()
         for process in list(self._processes.values()):
             if is_scan_due or process.may_have_changed(now):
                 self._check(process, now)
 
-    def _scan(self, now: float) -> None:
+    def _scan(self) -> None:
         pids = list(self._processes)
         for pid in pids:
             tids = threads_of(pid)
-            if pid in self.pythons:
-                self.pythons[pid].add_threads(tids, now)
+            if pid in self.sampled:
+                self.sampled[pid].add_threads(tids)
             pids += filter(self._add, children_of(pid, tids))
 
     def _add(self, pid: int) -> bool:
@@ -143,11 +163,10 @@ class ProcessTree:
             _close_unused_files(process)
 
     def _detach(self, process: _Process) -> None:
-        if process.python is not None:
-            process.python.flush(self._samples)
-            process.python.close()
-            del self.pythons[process.pid]
-        process.python, process.inspected_size, process.inspection_due_at = None, b"", 0.0
+        if process.sampled is not None:
+            self.sampled.pop(process.pid).close()
+        process.sampled = process.problem = process.starting_since = None
+        process.inspected_size, process.inspection_due_at = b"", 0.0
 
     def _check(self, process: _Process, now: float) -> None:
         head, _, tail = proc_bytes(f"{process.pid}/stat").rpartition(b")")
@@ -160,14 +179,18 @@ class ProcessTree:
         if process.program is not None and process.program.started_at != program.started_at:
             self._remove(process.pid)
             return
-        is_gone = process.python is not None and process.python.is_gone
+        is_gone = process.sampled is not None and process.sampled.is_gone
         if program != process.program or is_gone:
             self._detach(process)
             process.program, process.program_seen_at = program, now
-        if process.python is not None or process.is_waiting_for_kvtop:
+        if process.sampled is not None or process.is_waiting_for_kvtop:
             return
         if fields[_STAT_VSIZE] == process.inspected_size or now < process.inspection_due_at:
             return
+        if is_forked_copy and isinstance(
+            self.sampled.get(int(fields[_STAT_PARENT])), UnwoundProcess
+        ):
+            return  # Such a runtime needs its threads, so the copy is about to call execve(2).
         cpu_before = time.thread_time()
         try:
             self._inspect(process, now)
@@ -175,39 +198,66 @@ class ProcessTree:
             process.is_waiting_for_kvtop = True
             return
         _close_unused_files(process)
-        process.inspected_size = b"" if process.is_skipped else fields[_STAT_VSIZE]
-        if now - process.program_seen_at > _STARTUP_SECONDS:
+        must_retry = process.is_skipped or process.starting_since is not None
+        process.inspected_size = b"" if must_retry else fields[_STAT_VSIZE]
+        pause = 0.0
+        if process.starting_since is not None:
+            pause = _PAUSE_PER_SECOND_OF_STARTING * (now - process.starting_since)
+        elif now - process.program_seen_at > _STARTUP_SECONDS:
             pause = (time.thread_time() - cpu_before) / _MAX_CPU_SHARE_OF_INSPECTIONS
-            process.inspection_due_at = now + pause
+        process.inspection_due_at = max(process.inspection_due_at, now + pause)
 
     def _inspect(self, process: _Process, now: float) -> None:
-        """Start sampling a process if it runs Python."""
-        process.unsupported, process.is_denied, process.is_skipped = "", False, False
+        """Start sampling a process if it has a runtime."""
         assert process.program is not None
-        is_python = process.program.comm.startswith(b"python")
+        maps, opened = b"", list[Memory]()
+
+        def memory() -> Memory:
+            if not opened:
+                opened.append(Memory(process.pid, self._open(process, "mem")))
+            return opened[0]
+
         try:
             maps = b"".join(_chunks(self._open(process, "maps")))
-            is_python = may_be_python(maps)
-            process.is_skipped = is_python and len(self.pythons) >= MAX_PYTHON_PROCESSES
-            if is_python and not process.is_skipped:
-                self._attach(process, maps, now)
+            runtimes = self._recognizer.runtimes_in(process.pid, maps, memory)
+            process.is_skipped = bool(runtimes) and len(self.sampled) >= MAX_SAMPLED_PROCESSES
+            process.problem = None
+            for runtime in runtimes:
+                if process.sampled is None and not process.is_skipped:
+                    self._attach(process, runtime, LoadedProgram(memory(), maps), now)
         except PermissionError:
-            process.is_denied = is_python
+            suspect = suspected_runtime(process.program.comm, maps)
+            process.problem = Problem(suspect.name, process.pid, "") if suspect else None
         except OSError:
             pass  # It has exited.
-        except UnsupportedPythonError as error:
-            process.unsupported = str(error)
-
-    def _attach(self, process: _Process, maps: bytes, now: float) -> None:
-        memory = Memory(process.pid, self._open(process, "mem"))
-        try:
-            if (interpreter := find_interpreter(memory, maps)) is not None:
-                process.python = PythonProcess(process.pid, memory, interpreter)
-                process.python.add_threads(threads_of(process.pid), now)
-                self.pythons[process.pid] = process.python
         finally:
-            if process.python is None:
-                memory.close()
+            if opened and process.sampled is None:
+                opened[0].close()
+
+    def _attach(
+        self, process: _Process, runtime: Runtime, program: LoadedProgram, now: float
+    ) -> None:
+        starting_since, process.starting_since = process.starting_since or now, None
+        try:
+            reader = self._tools.watchdog.call(runtime.attach, program)
+        except InconsistentReadError:
+            process.starting_since = starting_since
+            if now - starting_since > _MAX_SECONDS_TO_START:
+                process.problem = Problem(runtime.name, process.pid, "its runtime has not started")
+            return
+        except ReaderError as error:
+            process.problem = Problem(runtime.name, process.pid, str(error))
+            process.inspection_due_at = inf
+            return
+        if reader is None:
+            return
+        common = process.pid, runtime, program.memory, self._tools
+        if isinstance(reader, FrameReader):
+            process.sampled = PolledProcess(*common, reader)
+        else:
+            process.sampled = UnwoundProcess(*common, reader)
+        process.sampled.add_threads(threads_of(process.pid))
+        process.problem, self.sampled[process.pid] = None, process.sampled
 
     def _open(self, process: _Process, name: str) -> int:
         """Return a new descriptor of a file in /proc/PID. Raises OSError or _OpenRequestedError."""

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from kvtop.collectors.runtimes.python.wait_helper import serve
+from kvtop.collectors.runtimes.driver.helper import serve
 from kvtop.linux.procfs import proc_text
 from tests.collectors.helpers import processes, read_line, send_line, until
 
@@ -39,7 +39,7 @@ async def test_a_descriptor_from_before_an_exec_is_refused() -> None:
 def answers(pid: int, descriptor: int) -> bool:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
-        socket.send_fds(ours, [json.dumps([[pid, pid, True]]).encode()], [descriptor])
+        socket.send_fds(ours, [json.dumps(["wait", pid, [[pid, True]]]).encode()], [descriptor])
         os.close(descriptor)
         ours.shutdown(socket.SHUT_WR)
         serve(theirs)

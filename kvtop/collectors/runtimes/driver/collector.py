@@ -1,4 +1,4 @@
-"""Runs the Python sampler process (`sampler`), and turns its reports into events."""
+"""Runs the sampler process (`sampler`), and turns its reports into events."""
 
 from __future__ import annotations
 
@@ -6,27 +6,40 @@ import asyncio
 import json
 import os
 import socket
+import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from functools import lru_cache
 from io import FileIO
+from itertools import compress
 
-from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.perf.errors import ptrace_permission_hint
-from kvtop.collectors.runtimes.base import SampledIntervals, samples_of_thread
-from kvtop.collectors.runtimes.python.discovery import MAX_PYTHON_PROCESSES
-from kvtop.collectors.runtimes.python.interpreter import may_be_python
-from kvtop.collectors.runtimes.python.protocol import (
+from kvtop.collectors.runtimes.base import SampledIntervals
+from kvtop.collectors.runtimes.driver.frames import frame_at, frame_outside_of
+from kvtop.collectors.runtimes.driver.protocol import (
+    CPU_SHARE,
     MAX_REPORT_BYTES,
+    MAX_SAMPLED_PROCESSES,
     TARGET_FILES,
     Command,
     Report,
     WaitRow,
 )
-from kvtop.collectors.runtimes.python.sampler import CPU_SHARE, STEADY_INTERVAL_SECONDS
-from kvtop.collectors.runtimes.python.wait_rows import decode_wait
+from kvtop.collectors.runtimes.driver.search import RuntimeSearch
+from kvtop.collectors.runtimes.driver.wait_rows import decode_wait
+from kvtop.collectors.runtimes.interface import Runtime
+from kvtop.collectors.runtimes.pacing import STEADY_INTERVAL_SECONDS
+from kvtop.collectors.runtimes.registry import DRIVER, RUNTIMES
 from kvtop.collectors.thread_names import ThreadNames
-from kvtop.events import PYTHON_SAMPLER, Emit, Health, RuntimeSampleBatch, StackSample
+from kvtop.events import (
+    ON_CPU,
+    WALL_CLOCK,
+    CollectorStatus,
+    Emit,
+    Health,
+    RuntimeSampleBatch,
+    StackSample,
+)
 from kvtop.linux import gateway
 from kvtop.linux.credentials import (
     CAP_SETGID,
@@ -39,19 +52,19 @@ from kvtop.linux.credentials import (
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import ancestors, proc_bytes, read_stat
 from kvtop.linux.subprocesses import PIPE_SIZE, Child, big_pipe, wait_readable
-from kvtop.profile.frames import NO_PYTHON_FRAME, managed_frame
 from kvtop.profile.stacks import StackTable
+from kvtop.symbols.perf_map import has_perf_map
 from kvtop.util.async_tasks import cancel, set_within
 from kvtop.util.sanitize import safe_text
 
-_SECONDS_BETWEEN_CHECKS_FOR_PYTHON = 1.0
+_MAX_REMEMBERED = 4096  # processes, or futexes
 _SECONDS_TO_START = 10.0
 _MIN_READS_TO_JUDGE = 200
 _MAX_DISCARDED_SHARE = 0.1
 """Short-lived functions are discarded more often than others, so above this the shares suffer."""
 _NOTABLY_SLOW_INTERVAL_SECONDS = 3 * STEADY_INTERVAL_SECONDS
 
-_cached_frame = lru_cache(maxsize=20_000)(managed_frame)
+_RUNTIME_BY_NAME = {runtime.name: runtime for runtime in RUNTIMES}
 _cached_wait = lru_cache(maxsize=1024)(decode_wait)
 
 
@@ -59,20 +72,23 @@ class SamplerError(Exception):
     """The sampler process has failed."""
 
 
-class PythonStacks(StatusReporter):
-    """Emits the stacks of the followed Python processes and their descendants, and its status."""
+class RuntimeDriver:
+    """Emits the stacks of the followed processes and their descendants, in every listed runtime.
 
-    name = PYTHON_SAMPLER
+    Each runtime that it has found has a status of its own name.
+    """
+
+    name = DRIVER
 
     def __init__(self, table: StackTable, pids: Iterable[int], is_command: bool = False) -> None:
         """``is_command`` says that ``pids`` is a command which kvtop is about to start.
 
         The sampler then starts at once, and waits for that process to call execve(2). Otherwise it
-        starts when one of ``pids`` runs Python.
+        starts when one of ``pids`` has a runtime.
         """
         self.sampled_pids: frozenset[int] = frozenset()
         self.problem = ""
-        """Why some Python process cannot be sampled, as a sentence."""
+        """Why some process cannot be sampled, as a sentence."""
         self._table = table
         self._pids = tuple(pids)
         self._is_command = is_command
@@ -81,8 +97,12 @@ class PythonStacks(StatusReporter):
         self._thread_names = ThreadNames()
         self._child: Child | None = None
         self._helper: Child | None = None
-        self._gils: dict[int, range] = {}
+        self._interpreter_locks: set[tuple[int, int]] = set()
+        self._statuses: dict[str, tuple[Health, str]] = {}
+        self._has_perf_map: dict[int, bool] = {}
+        self._has_failed = False
         self._control: socket.socket | None = None
+        self._has_new_targets = asyncio.Event()
         self._has_reported = asyncio.Event()
         self._has_exited = asyncio.Event()
         self._is_finishing = False
@@ -103,12 +123,14 @@ class PythonStacks(StatusReporter):
         return self._cpu_seconds
 
     def is_gil(self, pid: int, address: int) -> bool:
-        """Return whether a futex belongs to the GIL of a process that has been sampled."""
-        return address in self._gils.get(pid, ())
+        """Return whether a futex is known to belong to the interpreter lock of a process."""
+        return (pid, address) in self._interpreter_locks
 
     def follow(self, pids: Iterable[int]) -> None:
         """Sample these processes and their descendants from now on."""
-        self._pids, self._awaits_exec = tuple(pids), False
+        before, self._pids, self._awaits_exec = self._pids, tuple(pids), False
+        if not set(before).issuperset(self._pids):
+            self._has_new_targets.set()
         self._send(Command.FOLLOW, *self._pids)
 
     def limit_cpu(self, share: float) -> None:
@@ -133,17 +155,23 @@ class PythonStacks(StatusReporter):
 
     async def run(self, emit: Emit) -> None:
         """Sample until cancelled or finished. Raises SamplerError and OSError."""
+        if self._has_failed:  # Whoever restarts this has reported the failure under its name.
+            emit(CollectorStatus(time.monotonic(), self.name, Health.OK))
+        search = RuntimeSearch()
         while not self._is_command and not self._is_finishing:
-            if await asyncio.to_thread(self._has_python_target):
+            self._has_new_targets.clear()
+            if runtime := await asyncio.to_thread(search.find, self._pids):
+                self._report(emit, runtime, Health.STARTING)
                 break
-            await asyncio.sleep(_SECONDS_BETWEEN_CHECKS_FOR_PYTHON)
+            await set_within(self._has_new_targets, search.pause_seconds)
         if self._is_finishing:
             return
-        if not self._is_command:
-            self._report(emit, Health.STARTING)
         self._has_exited.clear()
         try:
             await self._run_sampler(emit)
+        except Exception:
+            self._has_failed = True
+            raise
         finally:
             self._cpu_seconds_of_ended = self._cpu_seconds
             self._child = self._helper = self._control = None
@@ -151,27 +179,19 @@ class PythonStacks(StatusReporter):
             self._has_reported.set()
             self._has_exited.set()
 
-    def _has_python_target(self) -> bool:
-        # The name counts too: if the memory map may not be read, the sampler reports that.
-        return any(
-            proc_bytes(f"{pid}/comm").startswith(b"python")
-            or may_be_python(proc_bytes(f"{pid}/maps"))
-            for pid in self._pids
-        )
-
     async def _run_sampler(self, emit: Emit) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         reader, writer = big_pipe()
         with ours, FileIO(reader):
             with theirs, FileIO(writer, "w"):
                 child = self._child = await Child.spawn(
-                    gateway.isolated_python_command("kvtop.collectors.runtimes.python.sampler"),
+                    gateway.isolated_python_command("kvtop.collectors.runtimes.driver.sampler"),
                     stdin=theirs.fileno(),
                     stdout=writer,
                     environment=gateway.isolated_python_environment(),
                     is_punctual=True,
                 )
-            async with child, self._wait_helper() as to_helper:
+            async with child, self._start_helper() as to_helper:
                 ours.setblocking(False)
                 self._control = ours
                 self._send(Command.START, *self._credentials(), descriptors=[to_helper.fileno()])
@@ -185,14 +205,18 @@ class PythonStacks(StatusReporter):
             raise SamplerError(safe_text(reason, 120))
 
     @asynccontextmanager
-    async def _wait_helper(self) -> AsyncIterator[socket.socket]:
-        """Yield a socket whose first request starts the helper. Many runs never need it."""
+    async def _start_helper(self) -> AsyncIterator[socket.socket]:
+        """Yield a socket whose first request starts the helper. Many runs never need it.
+
+        For a command it starts at once, because a short one would exit meanwhile.
+        """
         to_helper, requests = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
         async def run_helper() -> None:
-            await wait_readable(requests.fileno())
+            if not self._is_command:
+                await wait_readable(requests.fileno())
             self._helper = await Child.spawn(
-                gateway.isolated_python_command("kvtop.collectors.runtimes.python.wait_helper"),
+                gateway.isolated_python_command("kvtop.collectors.runtimes.driver.helper"),
                 stdin=requests.fileno(),
                 environment=gateway.isolated_python_environment(),
                 is_punctual=True,
@@ -228,26 +252,60 @@ class PythonStacks(StatusReporter):
 
     def _handle_report(self, report: Report, emit: Emit) -> None:
         self._has_reported.set()
-        self.sampled_pids = frozenset(report.pids)
-        if len(self._gils) > 2 * MAX_PYTHON_PROCESSES:
-            self._gils.clear()
-        self._gils.update((pid, range(start, end)) for pid, start, end in report.gils)
+        self.sampled_pids = frozenset(pid for pid, _ in report.processes)
+        if len(self._interpreter_locks) > _MAX_REMEMBERED:
+            self._interpreter_locks.clear()
+        self._interpreter_locks.update((pid, address) for pid, address in report.interpreter_locks)
         for pid, name in report.open_requests:
             self._open_for_sampler(pid, name)
         self._reads += report.reads
         self._discarded += report.discarded
-        self.problem = _problem(report)
-        if self.problem:
-            self._report(emit, Health.DEGRADED if report.pids else Health.UNAVAILABLE, self.problem)
-        elif report.samples:
-            self._report(emit, Health.OK, self._caveats(report))
+        report = self._without_perfs_processes(report)
+        self._report_statuses(report, emit)
         if report.samples:
             emit(RuntimeSampleBatch(tuple(self._samples(report))))
             intervals = SampledIntervals()
-            for sampled_at, pid, tid, _, seconds, _, wait in report.samples:
+            for sampled_at, pid, tid, seconds, *_, wait in report.samples:
                 if wait is not None:
                     intervals.add(sampled_at, pid, tid, seconds, _cached_wait(WaitRow(*wait)))
             intervals.report(emit)
+
+    def _without_perfs_processes(self, report: Report) -> Report:
+        """Leave out the processes whose functions perf can name itself."""
+        if len(self._has_perf_map) > _MAX_REMEMBERED:
+            self._has_perf_map.clear()
+        # Not checked before the first sample, because a runtime creates the map while it starts.
+        runtimes = {pid: runtime for _, pid, _, _, runtime, *_ in report.samples}
+        runtimes.update((problem.pid, problem.runtime) for problem in report.problems)
+        for pid, runtime in runtimes.items():
+            if _RUNTIME_BY_NAME[runtime].prefers_perf_map and pid not in self._has_perf_map:
+                self._has_perf_map[pid] = has_perf_map(pid)
+        ignored = set(filter(self._has_perf_map.get, runtimes))
+        for pid in ignored & self.sampled_pids:
+            self._send(Command.IGNORE, pid)
+        return report._replace(
+            samples=[sample for sample in report.samples if sample[1] not in ignored],
+            problems=[problem for problem in report.problems if problem.pid not in ignored],
+        )
+
+    def _report_statuses(self, report: Report, emit: Emit) -> None:
+        self.problem = ""
+        hindered = {problem.pid for problem in report.problems}
+        working = {runtime for pid, runtime in report.processes if pid not in hindered}
+        with_samples = {runtime for _, _, _, _, runtime, *_ in report.samples}
+        reasons = {problem.runtime: problem.reason for problem in report.problems}
+        for runtime in RUNTIMES:
+            if runtime.name in reasons:
+                self.problem = problem_message(runtime, reasons[runtime.name])
+                health = Health.DEGRADED if runtime.name in working else Health.UNAVAILABLE
+                self._report(emit, runtime, health, self.problem)
+            elif runtime.name in with_samples:
+                self._report(emit, runtime, Health.OK, self._caveats(report))
+
+    def _report(self, emit: Emit, runtime: Runtime, health: Health, reason: str = "") -> None:
+        if self._statuses.get(runtime.name) != (health, reason):
+            self._statuses[runtime.name] = health, reason
+            emit(CollectorStatus(time.monotonic(), runtime.name, health, reason))
 
     def _open_for_sampler(self, pid: int, name: str) -> None:
         descriptors = []
@@ -261,21 +319,25 @@ class PythonStacks(StatusReporter):
 
     def _samples(self, report: Report) -> list[StackSample]:
         table = self._table
-        frame_ids = [table.intern(_cached_frame(*location)) for location in report.locations]
-        stack_ids = [
-            table.stack_id([frame_ids[index] for index in stack] or [table.intern(NO_PYTHON_FRAME)])
-            for stack in report.stacks
-        ]
+        frames = [frame_at(_RUNTIME_BY_NAME[at.runtime], at) for at in report.locations]
+        frame_ids = [table.intern(frame) for frame in frames]
+        stack_ids: dict[int, int] = {}
         samples: list[StackSample] = []
-        for sampled_at, pid, tid, is_running, seconds, stack, _ in report.samples:
-            thread = pid, tid, self._thread_names.name(pid, tid) or "python"
-            samples += samples_of_thread(sampled_at, thread, seconds, stack_ids[stack], is_running)
+        for at, pid, tid, seconds, runtime, is_wall_clock, is_on_cpu, stack, _ in report.samples:
+            if stack not in stack_ids:
+                ids = [frame_ids[index] for index in report.stacks[stack]]
+                ids = ids or [table.intern(frame_outside_of(_RUNTIME_BY_NAME[runtime]))]
+                stack_ids[stack] = table.stack_id(ids)
+            name, weight = self._thread_names.name(pid, tid) or runtime, round(1e9 * seconds)
+            events = compress((WALL_CLOCK, ON_CPU), (is_wall_clock, is_on_cpu))
+            stack_id = stack_ids[stack]
+            samples += (StackSample(at, pid, tid, name, e, weight, stack_id) for e in events)
         return samples
 
     def _caveats(self, report: Report) -> str:
         caveats = []
         if report.skipped_processes:
-            caveats.append(f"Only {MAX_PYTHON_PROCESSES} Python processes are sampled at a time.")
+            caveats.append(f"Only {MAX_SAMPLED_PROCESSES} processes are sampled at a time.")
         if report.interval > _NOTABLY_SLOW_INTERVAL_SECONDS:
             caveats.append(
                 f"The sampling rate is reduced to stay within {100 * self._cpu_share:g}% of a core."
@@ -295,18 +357,14 @@ def _may_become_nobody() -> bool:
     return os.geteuid() != 0 or has_capabilities(CAP_SETUID | CAP_SETGID)
 
 
-def _problem(report: Report) -> str:
-    if report.unsupported:
-        return f"Python function names are missing: {safe_text(report.unsupported)}."
-    if report.is_denied:
-        return permission_problem()
-    return ""
-
-
-def permission_problem() -> str:
-    """Return the message for a process whose memory kvtop may not read, with the fix."""
-    reason = f"kvtop may not read the program's memory: {ptrace_permission_hint()}"
-    return f"Python function names are missing, because {reason}."
+def problem_message(runtime: Runtime, reason: str) -> str:
+    """Return the sentence for a `Problem`."""
+    missing = f"{runtime.title} function names are missing"
+    if reason:
+        return f"{missing}: {safe_text(reason, 200)}."
+    return (
+        f"{missing}, because kvtop may not read the program's memory: {ptrace_permission_hint()}."
+    )
 
 
 async def _lines(descriptor: int) -> AsyncIterator[bytes]:

@@ -15,26 +15,20 @@ Pointers to heap objects are tagged: their lowest bit is set. Any other word is 
 from __future__ import annotations
 
 import os
-import re
 import struct
-import threading
 import time
-import weakref
 from itertools import pairwise
-from math import inf
 
-from kvtop.linux.blocked_call import BlockedCall
-from kvtop.linux.procfs import read_mappings
-from kvtop.linux.stack_sampler import STACK_BYTES, StackCopy
-from kvtop.profile.frames import (
-    Frame,
-    javascript_frame,
-    v8_builtin_frame,
+from kvtop.collectors.runtimes.interface import (
+    LoadedProgram,
+    Location,
+    Runtime,
+    Stack,
+    UnsupportedRuntimeError,
 )
-from kvtop.symbols.elf import ElfFile, read_object
-
-Stack = tuple[Frame, ...]
-"""The root first."""
+from kvtop.linux.blocked_call import BlockedCall
+from kvtop.linux.procfs import Memory
+from kvtop.linux.stack_sampler import STACK_BYTES, StackCopy
 
 _WORD_BYTES = 8
 _HEAP_OBJECT_TAG = 1
@@ -56,56 +50,56 @@ _MAX_STRING_DEPTH = 4
 _FUNCTION_CACHE_SECONDS = 10.0  # The garbage collector moves functions, and reuses their addresses.
 _MAX_CACHED_CLOSURES = 10_000
 _MAX_CACHED_SOURCES = 8
-_MAX_CACHED_BUILDS = 16
+_MAX_CACHED_FUNCTIONS = 20_000
+_MAX_NAME_LENGTH = 200
+_MAX_FILE_LENGTH = 512
 
-_NODE_FILE = re.compile(r"node[\d.so]*$")
 _IS_ARM = os.uname().machine == "aarch64"
 _EPOLL_SYSCALLS = "epoll_wait", "epoll_pwait"
 _EPOLL_EVENT_BYTES = 16 if _IS_ARM else 12
 _LIBUV_MAX_EVENTS = 1024
 """The length of the array that uv__io_poll keeps on its stack and passes to epoll."""
 
-_constants_by_build: dict[frozenset[tuple[str, int]], dict[str, int]] = {}
-"""Reading them takes as long as a short-lived child process runs."""
-_constants_lock = threading.Lock()
+_CONSTANTS = frozenset(
+    (
+        *("ConsStringTag", "OneByteStringTag", "SeqStringTag", "ThinStringTag"),
+        *("FirstNonstringType", "StringEncodingMask", "StringRepresentationMask"),
+        *("class_ConsString__first", "class_ConsString__second", "class_ThinString__actual"),
+        *("class_SeqOneByteString__chars", "class_String__length", "class_Map__instance_type"),
+        *("class_JSFunction__shared", "class_Script__name", "class_Script__source"),
+        *("class_SharedFunctionInfo__name_or_scope_info", "class_SharedFunctionInfo__script"),
+        *("frametype_BuiltinExitFrame", "frametype_ExitFrame"),
+        *("frametype_ConstructEntryFrame", "frametype_EntryFrame"),
+        *("scopeinfo_idx_first_vars", "scopeinfo_idx_ncontextlocals"),
+        *("type_ScopeInfo", "type_Script", "type_SharedFunctionInfo"),
+    )
+)
+"""The debugger metadata that is needed, as `_constant_name` calls it."""
 
 
-class _OutOfTimeError(Exception):
-    """`V8Memory.cpu_deadline` has passed."""
+class V8Unwinder:
+    """Reads the JavaScript stacks of one process, which keeps running meanwhile.
 
+    A `Location` is where the function's parameter list starts. A builtin has line 0.
+    """
 
-class V8Memory:
-    """Reads the JavaScript stacks of one process, which keeps running meanwhile."""
-
-    def __init__(self, pid: int) -> None:
-        """Open the process. Raises OSError, or LookupError if it has no debugger metadata."""
-        self.cpu_deadline = inf
-        """The `time.thread_time` after which a stack with a new function is returned empty."""
-        self._descriptor = os.open(f"/proc/{pid}/mem", os.O_RDONLY | os.O_CLOEXEC)
-        # A worker thread may still be reading when the collector is cancelled.
-        weakref.finalize(self, os.close, self._descriptor)
-        self._constants = _debugger_constants(pid)
+    def __init__(self, memory: Memory, constants: dict[str, int]) -> None:
+        self._memory = memory
+        self._descriptor = memory.fileno()
+        self._constants = constants
         self._exit_markers = self._frame_markers("Exit", "BuiltinExit")
         """They mark calls from JavaScript to C++."""
         self._entry_markers = self._frame_markers("Entry", "ConstructEntry")
         """They mark calls from C++ to JavaScript."""
-        self._functions: dict[int, Frame | None] = {}
+        self._functions: dict[int, Location | None] = {}
         """By the address of their SharedFunctionInfo."""
-        self._closures: dict[int, Frame | None] = {}
+        self._closures: dict[int, Location | None] = {}
         """By the address of their JSFunction. They name the samples that are read after an exit."""
         self._sources: dict[int, str] = {}
         """By the address of their Script."""
         self._cache_expires_at = 0.0
 
-    @property
-    def is_gone(self) -> bool:
-        """Whether the process has exited, or has replaced its program with execve(2)."""
-        try:
-            return not os.pread(self._descriptor, 1, 0)
-        except OSError:
-            return False  # There still is an address space, in which address 0 is not mapped.
-
-    def running_stack(self, copy: StackCopy) -> Stack:
+    def running_stack(self, tid: int, copy: StackCopy) -> Stack:
         """Return the JavaScript functions in a copy of a running thread's stack."""
         frame_pointer = copy.frame_pointer
         points_into_stack = 0 <= copy.second_argument - copy.stack_pointer < len(copy.stack)
@@ -113,35 +107,29 @@ class V8Memory:
             frame_pointer = _end_of_events(copy.second_argument, copy.third_argument)
         return self._stack(copy.stack_pointer, frame_pointer, copy.stack)
 
-    def sleeping_stack(self, call: BlockedCall) -> Stack:
+    def blocked_stack(self, tid: int, call: BlockedCall) -> Stack:
         """Return the JavaScript functions of a thread that is blocked in this call."""
         if not call.arguments:
             return ()
         start, frame_pointer = call.stack_pointer, 0
         if call.name in _EPOLL_SYSCALLS:
             frame_pointer = _end_of_events(call.arguments[1], call.arguments[2])
-        try:
-            data = os.pread(self._descriptor, STACK_BYTES, start)
-        except (OSError, OverflowError):
-            return ()
-        return self._stack(start, frame_pointer, data)
+        return self._stack(start, frame_pointer, self._memory.at(start, STACK_BYTES))
 
     def _frame_markers(self, *frame_types: str) -> set[int]:
         # A marker is shifted by one bit, so that it does not look like a pointer.
         return {self._constants[f"frametype_{name}Frame"] << 1 for name in frame_types}
 
     def _stack(self, start: int, frame_pointer: int, data: bytes) -> Stack:
-        if time.monotonic() > self._cache_expires_at:
+        is_full = len(self._functions) > _MAX_CACHED_FUNCTIONS
+        if is_full or time.monotonic() > self._cache_expires_at:
             self._functions.clear()
             self._sources.clear()
             self._cache_expires_at = time.monotonic() + _FUNCTION_CACHE_SECONDS
         whole_words = data[: len(data) - len(data) % _WORD_BYTES]
-        try:
-            return tuple(reversed(self._unwind(start, frame_pointer, whole_words)))
-        except _OutOfTimeError:
-            return ()
+        return tuple(reversed(self._unwind(start, frame_pointer, whole_words)))
 
-    def _unwind(self, start: int, frame_pointer: int, data: bytes) -> list[Frame]:
+    def _unwind(self, start: int, frame_pointer: int, data: bytes) -> list[Location]:
         """Return the functions in a copy of the stack from address ``start``, innermost first.
 
         ``frame_pointer`` is used if it points into the copy. C++ code may omit frame pointers, so
@@ -154,7 +142,7 @@ class V8Memory:
             next_frame = max(next_frame, (frame_pointer - start) // _WORD_BYTES)
         indexed_words = enumerate(words[next_frame:-_BUILTIN_SLOT], next_frame)
         candidates = [index for index, word in indexed_words if start < word < end]
-        functions: list[Frame] = []
+        functions: list[Location] = []
         confirmed, is_called_from_cpp = 0, False
         for index in candidates:
             is_exit = words[index + _MARKER_SLOT] in self._exit_markers
@@ -176,21 +164,19 @@ class V8Memory:
             del functions[confirmed:]  # Real JavaScript frames end in an entry frame.
         return functions
 
-    def _function_of_frame(self, words: memoryview, index: int, is_exit: bool) -> Frame | None:
+    def _function_of_frame(self, words: memoryview, index: int, is_exit: bool) -> Location | None:
         has_context = words[index + _MARKER_SLOT] & _HEAP_OBJECT_TAG
         if has_context:
             return self._function(words[index + _FUNCTION_SLOT])
         return self._function(words[index + _BUILTIN_SLOT]) if is_exit else None
 
-    def _function(self, pointer: int) -> Frame | None:
-        """Return the frame for a JSFunction, or None if the word is anything else."""
+    def _function(self, pointer: int) -> Location | None:
+        """Return the location of a JSFunction, or None if the word is anything else."""
         if pointer & _STRONG_POINTER_MASK != _HEAP_OBJECT_TAG:
             return None
         try:
             shared_info = self._field(pointer, "JSFunction__shared")
             if shared_info not in self._functions:
-                if time.thread_time() > self.cpu_deadline:
-                    raise _OutOfTimeError
                 self._functions[shared_info] = self._read_function(shared_info)
         except struct.error:  # The read was empty, so the address space is gone.
             return self._closures.get(pointer)
@@ -201,7 +187,7 @@ class V8Memory:
         function = self._closures[pointer] = self._functions[shared_info]
         return function
 
-    def _read_function(self, shared_info: int) -> Frame | None:
+    def _read_function(self, shared_info: int) -> Location | None:
         if not self._has_type(shared_info, "SharedFunctionInfo"):
             return None
         name_or_scope = self._field(shared_info, "SharedFunctionInfo__name_or_scope_info")
@@ -211,10 +197,12 @@ class V8Memory:
             name, position = self._string(name_or_scope), 0
         script = self._field(shared_info, "SharedFunctionInfo__script")
         if not self._has_type(script, "Script"):
-            return v8_builtin_frame(name)
+            return Location(name[:_MAX_NAME_LENGTH], "", 0)
         file = self._string(self._field(script, "Script__name")).removeprefix("file://")
-        line = self._source(script).count("\n", 0, position) + 1
-        return javascript_frame(name, file, line)
+        source = self._source(script)
+        line = source.count("\n", 0, position) + 1
+        column = position - source.rfind("\n", 0, position) if position <= len(source) else 0
+        return Location(name[:_MAX_NAME_LENGTH], file[:_MAX_FILE_LENGTH], line, column)
 
     def _source(self, script: int) -> str:
         if script not in self._sources:
@@ -298,38 +286,37 @@ def _end_of_events(address: int, count: int) -> int:
     return address + _EPOLL_EVENT_BYTES * count
 
 
-def _debugger_constants(pid: int) -> dict[str, int]:
-    """Return the ``v8dbg_*`` constants of a process, which has them in node or in libnode."""
-    mappings = [mapping for mapping in read_mappings(pid) if _NODE_FILE.search(mapping.file)]
-    files = {mapping.file for mapping in mappings}
-    build = frozenset((mapping.device, mapping.inode) for mapping in mappings)
-    with _constants_lock:
-        if build in _constants_by_build:
-            return _constants_by_build[build]
-        candidates = (read_object(pid, file, _read_constants) or {} for file in files)
-        constants = max(candidates, key=len, default={})
-        if "frametype_ExitFrame" in constants and len(_constants_by_build) < _MAX_CACHED_BUILDS:
-            _constants_by_build[build] = constants
-        return constants
-
-
-def _read_constants(elf: ElfFile) -> dict[str, int]:
-    section = elf.section(".data")
-    if section is None:
-        return {}
-    content = elf.read(section)
+def debugger_constants(program: LoadedProgram) -> dict[str, int]:
+    """Return the ``v8dbg_*`` constants, from node or libnode. Raises UnsupportedRuntimeError."""
     constants = {"class_Script__source": 8}  # Node.js 16 lacks this symbol.
-    for symbol, address in elf.variables(b"v8dbg_"):
-        offset = address - section.address
-        # Constants that are zero are in .bss, outside of this section.
-        value = content[offset : offset + 4] if offset >= 0 else b""
-        constants[_constant_name(symbol)] = int.from_bytes(value, "little", signed=True)
-    if offset := constants.get("class_SharedFunctionInfo__script_or_debug_info", 0):
-        constants["class_SharedFunctionInfo__script"] = offset  # its name in older versions
+    if (symbols := program.exporter_of("v8dbg_frametype_ExitFrame")) is not None:
+        for symbol in symbols.names_with_prefix("v8dbg_"):
+            name = _constant_name(symbol)
+            if name in _CONSTANTS and (address := symbols.address_of(symbol)):
+                value = program.memory.at(address, 4)
+                constants[name] = int.from_bytes(value, "little", signed=True)
+    if constants.keys() != _CONSTANTS:
+        raise UnsupportedRuntimeError("this build of Node.js has no debugger metadata")
     return constants
 
 
 def _constant_name(symbol: str) -> str:
     """Drop the prefix, and the varying type suffix of ``v8dbg_class_Script__name__Object``."""
+    symbol = symbol.replace("__script_or_debug_info", "__script")  # its name in older versions
     parts = symbol.removeprefix("v8dbg_").split("__")
     return "__".join(parts[:2]) if parts[0].startswith("class_") else parts[0]
+
+
+def _attach(program: LoadedProgram) -> V8Unwinder:
+    return V8Unwinder(program.memory, debugger_constants(program))
+
+
+NODE = Runtime(
+    "javascript",
+    _attach,
+    symbol="node_module_register",
+    name="node",
+    title="JavaScript",
+    event_loop="uv_run",
+    prefers_perf_map=True,
+)

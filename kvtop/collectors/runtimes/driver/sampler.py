@@ -1,4 +1,4 @@
-"""The process that samples Python stacks for kvtop. `protocol` describes how it is controlled.
+"""The process that samples the stacks of runtimes for kvtop, which controls it by `protocol`.
 
 It is a process of its own, so that kvtop's event loop and GIL cannot disturb its timing, and so
 that the targets' memory is parsed with few privileges. It only reads: no target is stopped,
@@ -17,24 +17,45 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
-from kvtop.collectors.runtimes.pacing import JITTER, MIN_INTERVAL_SECONDS, CpuBudget, interval_at
-from kvtop.collectors.runtimes.python.code_objects import Location
-from kvtop.collectors.runtimes.python.discovery import ProcessTree
-from kvtop.collectors.runtimes.python.process import Sample, Tick
-from kvtop.collectors.runtimes.python.protocol import MAX_COMMAND_BYTES, Command, Report, SampleRow
-from kvtop.collectors.runtimes.python.stack_reader import Stack
-from kvtop.collectors.runtimes.python.wait_reader import MAX_THREADS_PER_REQUEST, WaitReader
+from kvtop.collectors.runtimes.driver.discovery import AnyProcess, ProcessTree
+from kvtop.collectors.runtimes.driver.helper_client import HelperClient
+from kvtop.collectors.runtimes.driver.polled import PolledProcess
+from kvtop.collectors.runtimes.driver.process import Sample, Tick, Tools
+from kvtop.collectors.runtimes.driver.protocol import (
+    CPU_SHARE,
+    MAX_COMMAND_BYTES,
+    Command,
+    LocationRow,
+    Report,
+    SampleRow,
+)
+from kvtop.collectors.runtimes.driver.stack_copies import MAX_LOCKED_BYTES, StackCopies
+from kvtop.collectors.runtimes.driver.watchdog import ReaderError, Watchdog
+from kvtop.collectors.runtimes.interface import Location, Stack
+from kvtop.collectors.runtimes.pacing import (
+    JITTER,
+    MIN_INTERVAL_SECONDS,
+    STEADY_INTERVAL_SECONDS,
+    CpuBudget,
+    interval_at,
+)
 from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.scheduling import request_prompt_wakeups
 from kvtop.linux.thread_probe import Wakeup, WakeupClock
 from kvtop.workload.process import die_with_parent
 
-STEADY_INTERVAL_SECONDS = 0.01
-CPU_SHARE = 0.04  # of one core
+_PART_FOR_STACK_COPIES = 0.6
+"""How much of the CPU share the kernel's copies may take. The rounds get whatever is left."""
+_MIN_UNWOUND_INTERVAL_SECONDS, _STEADY_UNWOUND_INTERVAL_SECONDS = 0.015, 0.03
+"""Rounds give only wall-clock samples of unwound processes, and cost more than a stack copy."""
+_MAX_CPU_SECONDS_PER_ROUND = 0.01
+"""A process that takes more sits out some rounds, so that it does not slow down the others."""
 _BURST_CPU_SECONDS = 0.5
 _STEADY_DISCOVERY_INTERVAL_SECONDS = 0.05
 _MAX_CPU_SHARE_OF_DISCOVERY = 0.01
@@ -49,19 +70,20 @@ _MAX_ADDRESS_SPACE_BYTES = 4 << 30
 class Sampler:
     """The main loop: waits for commands, looks for processes, takes samples and reports them."""
 
-    def __init__(self, control: socket.socket, waits: WaitReader) -> None:
+    def __init__(self, control: socket.socket, helper: HelperClient, watchdog: Watchdog) -> None:
         now = time.monotonic()
         self._control = control
-        self._waits = waits
+        self._helper = helper
+        self._copies = StackCopies(_PART_FOR_STACK_COPIES * CPU_SHARE, control.fileno())
         self._wakeup_clock = WakeupClock()
         self._samples: list[Sample] = []
-        self._tree = ProcessTree(self._samples)
+        self._tree = ProcessTree(Tools(self._samples, watchdog, helper, self._copies))
         self._budget = CpuBudget(CPU_SHARE, _BURST_CPU_SECONDS, now)
         self._discovery_budget = CpuBudget(
             _MAX_CPU_SHARE_OF_DISCOVERY, _BURST_CPU_SECONDS_OF_DISCOVERY, now
         )
         self._started_at = now
-        self._python_found_at: float | None = None
+        self._runtime_found_at: float | None = None
         self._interval = interval_at(0.0, STEADY_INTERVAL_SECONDS)
         self._discovery_due_at = self._report_due_at = now
         self._reads = self._discarded = 0
@@ -80,8 +102,7 @@ class Sampler:
                 self._started_at = now
                 due_at, cpu_before = now + MIN_INTERVAL_SECONDS, time.thread_time()
                 continue
-            self._sample(wakeup)
-            cpu_before -= self._read_waits()
+            cpu_before += self._sample(wakeup)
             if now >= self._discovery_due_at:
                 cpu_before += self._discover(now)
             if now >= self._report_due_at or self._tree.open_requests:
@@ -103,8 +124,7 @@ class Sampler:
 
     def _serve_commands_until(self, due_at: float) -> bool:
         """Return False if the sampler has to stop."""
-        self._wakeup_clock.before_sleep()
-        while select.select([self._control], [], [], max(0.0, due_at - time.monotonic()))[0]:
+        while self._wait_for_command(due_at):
             message, descriptors, _, _ = socket.recv_fds(self._control, MAX_COMMAND_BYTES, 1)
             command: list[Any] = json.loads(message) if message else [Command.FINISH]
             match command:
@@ -119,15 +139,30 @@ class Sampler:
                 case [Command.OPENED, pid, name]:
                     self._tree.receive_file(pid, name, descriptors[0] if descriptors else None)
                     self._discovery_due_at = 0.0
+                case [Command.IGNORE, pid]:
+                    self._tree.give_up(pid)
                 case [Command.SET_CPU_SHARE, share]:
+                    self._copies.budget.share = _PART_FOR_STACK_COPIES * share
                     self._budget.share = share
                     self._discovery_budget.share = min(share, _MAX_CPU_SHARE_OF_DISCOVERY)
                 case [Command.REFILL_BUDGET]:
                     self._budget.refill()
+                    self._copies.budget.refill()
                     due_at = 0.0
-            if not self._tree.pythons:
+            if not self._tree.sampled:
                 due_at = min(due_at, self._discovery_due_at)
         return True
+
+    def _wait_for_command(self, due_at: float) -> bool:
+        """Return False if none has come in time. Stack copies are read meanwhile."""
+        while True:
+            self._wakeup_clock.before_sleep()
+            timeout = max(0.0, due_at - time.monotonic())
+            if self._copies.is_empty:  # The timeout of select(2) is more precise.
+                return bool(select.select([self._control], [], [], timeout)[0])
+            has_command = self._copies.read_next(timeout)
+            if has_command or time.monotonic() >= due_at:
+                return has_command
 
     def _discover(self, now: float) -> float:
         """Update the process tree, and return the CPU seconds that this took."""
@@ -139,49 +174,70 @@ class Sampler:
         self._discovery_due_at = now + max(interval, self._discovery_budget.min_interval)
         return cost
 
-    def _sample(self, wakeup: Wakeup | None) -> None:
-        seconds = _MAX_INTERVALS_PER_SAMPLE * self._interval
-        processes = list(self._tree.pythons.values())
+    def _sample(self, wakeup: Wakeup | None) -> float:
+        """Take a round of samples. Return the CPU seconds used, less those to charge for it."""
+        seconds, cpu_before = _MAX_INTERVALS_PER_SAMPLE * self._interval, time.thread_time()
+        processes = list(self._tree.sampled.values())
         random.shuffle(processes)  # The last ones lose samples if the sampler is preempted.
+        costs = {each: 0.0 for each in processes if each.excess_cpu_seconds < _BURST_CPU_SECONDS}
+        for process in costs:
+            tick = Tick(time.monotonic(), seconds, wakeup)
+            costs[process] += self._cost_of(process, partial(process.sample, tick))
+        for process in costs:
+            costs[process] += self._cost_of(process, process.ask_helper)
+        charged = 0.0
         for process in processes:
-            process.sample(Tick(time.monotonic(), seconds, wakeup), self._samples)
+            owed = process.excess_cpu_seconds + costs.get(process, 0.0)
+            process.excess_cpu_seconds = max(0.0, owed - _MAX_CPU_SECONDS_PER_ROUND)
+            charged += owed - process.excess_cpu_seconds
             self._reads += process.reads
             self._discarded += process.discarded
             process.reads = process.discarded = 0
+        return time.thread_time() - cpu_before - charged
 
-    def _read_waits(self) -> float:
-        """Find out what the newly blocked threads wait for, and return the helper's CPU seconds.
+    def _cost_of(self, process: AnyProcess, step: Callable[[], None]) -> float:
+        """Take a step for a process, and return the CPU seconds of the sampler and the helper."""
+        cpu_before = time.thread_time() + self._helper.cpu_seconds
+        try:
+            if process.pid in self._tree.sampled:
+                step()
+        except ReaderError as error:
+            self._tree.give_up(process.pid, str(error))
+            return 0.0
+        return time.thread_time() + self._helper.cpu_seconds - cpu_before
 
-        This follows all stacks, because the helper's wake-up would displace a running thread.
-        """
-        pythons, cpu_before = self._tree.pythons, self._waits.cpu_seconds
-        requests = [request for process in pythons.values() for request in process.wait_requests()]
-        for start in range(0, len(requests), MAX_THREADS_PER_REQUEST):
-            batch = requests[start : start + MAX_THREADS_PER_REQUEST]
-            for request, wait in zip(batch, self._waits.read(batch), strict=False):
-                pythons[request.pid].set_wait(request.tid, wait)
-        return self._waits.cpu_seconds - cpu_before
+    @property
+    def _has_polled_process(self) -> bool:
+        return any(isinstance(each, PolledProcess) for each in self._tree.sampled.values())
 
     def _next_round(self, now: float) -> float:
         """Return the time of the next round."""
-        if not self._tree.pythons:
+        if not self._tree.sampled:
             return self._discovery_due_at
-        if self._python_found_at is None:
-            self._python_found_at = now
-        wanted = interval_at(now - self._python_found_at, STEADY_INTERVAL_SECONDS)
+        is_first_round = self._runtime_found_at is None
+        self._runtime_found_at = self._runtime_found_at or now
+        age = now - self._runtime_found_at
+        if self._has_polled_process or is_first_round:
+            wanted = interval_at(age, STEADY_INTERVAL_SECONDS)
+        else:
+            wanted = interval_at(age, _STEADY_UNWOUND_INTERVAL_SECONDS)
+            wanted = max(wanted, _MIN_UNWOUND_INTERVAL_SECONDS)
         self._interval = max(wanted, self._budget.min_interval)
         return now + self._interval * random.uniform(1 - JITTER, 1 + JITTER)
 
     def _report(self) -> None:
-        tree = self._tree
-        gils = {pid: process.gil for pid, process in tree.pythons.items()}
+        tree, processes = self._tree, self._tree.sampled.values()
+        period = self._copies.affordable_period(STEADY_INTERVAL_SECONDS)
         state = Report(
-            pids=list(tree.pythons),
-            unsupported=tree.unsupported,
-            is_denied=tree.is_denied,
+            processes=[(process.pid, process.runtime.name) for process in processes],
+            problems=tree.problems,
             skipped_processes=tree.skipped,
-            interval=self._interval,
-            gils=[(pid, gil.start, gil.stop) for pid, gil in gils.items()],
+            interval=self._interval if self._has_polled_process else period,
+            interpreter_locks=[
+                (process.pid, address)
+                for process in processes
+                for address in process.interpreter_locks
+            ],
         )
         news = state._replace(
             open_requests=tree.open_requests, reads=self._reads, discarded=self._discarded
@@ -199,13 +255,13 @@ class Sampler:
 def _with_samples(first: Report, others: Report, samples: list[Sample]) -> list[Report]:
     """Return ``first`` with the samples, and copies of ``others`` for those that do not fit."""
     reports: list[Report] = []
-    location_ids: dict[Location, int] = {}
-    stack_ids: dict[Stack, int] = {}
+    location_ids: dict[tuple[str, int, Location], int] = {}
+    stack_ids: dict[tuple[int, Stack], int] = {}
     stacks: list[list[int]] = []
     rows: list[SampleRow] = []
 
     def finish_report() -> None:
-        locations = [location[:3] for location in location_ids]
+        locations = [LocationRow(runtime, pid, *at) for runtime, pid, at in location_ids]
         report = others if reports else first
         reports.append(report._replace(locations=locations, stacks=stacks[:], samples=rows[:]))
         for collection in (location_ids, stack_ids, stacks, rows):
@@ -214,17 +270,22 @@ def _with_samples(first: Report, others: Report, samples: list[Sample]) -> list[
     for sample in samples:
         if len(location_ids) > _MAX_LOCATIONS_PER_REPORT:
             finish_report()
-        stack_id = stack_ids.setdefault(sample.stack, len(stacks))
+        stack_id = stack_ids.setdefault((sample.pid, sample.stack), len(stacks))
         if stack_id == len(stacks):
-            stacks.append([location_ids.setdefault(at, len(location_ids)) for at in sample.stack])
-        rows.append((*sample[:5], stack_id, sample.wait))
+            keys = [(sample.runtime, sample.pid if at.column else 0, at) for at in sample.stack]
+            stacks.append([location_ids.setdefault(key, len(location_ids)) for key in keys])
+        rows.append((*sample[:7], stack_id, sample.wait))
     finish_report()
     return reports
 
 
 def _confine(credentials: Credentials) -> None:
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # A thread takes three.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # A thread takes four.
+    _, max_locked = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    resource.setrlimit(resource.RLIMIT_MEMLOCK, (max_locked, max_locked))
+    with suppress(ValueError):  # Only root may raise it.
+        resource.setrlimit(resource.RLIMIT_MEMLOCK, (MAX_LOCKED_BYTES,) * 2)
     with suppress(ValueError):  # The limit is lower already.
         resource.setrlimit(resource.RLIMIT_AS, (_MAX_ADDRESS_SPACE_BYTES,) * 2)
     os.chdir("/")
@@ -242,4 +303,9 @@ def main() -> None:
             _, uid, gid, groups, capabilities = json.loads(message)
             _confine(Credentials(uid, gid, tuple(groups), capabilities))
             request_prompt_wakeups()
-            Sampler(control, WaitReader(socket.socket(fileno=descriptors[0]))).run()
+            watchdog = Watchdog()
+            watchdog.start()
+            try:
+                Sampler(control, HelperClient(socket.socket(fileno=descriptors[0])), watchdog).run()
+            finally:
+                watchdog.stop()

@@ -1,4 +1,4 @@
-"""The messages between kvtop and its Python sampler process, both as JSON.
+"""The messages between kvtop and its sampler process, both as JSON.
 
 kvtop sends commands, ``[NAME, ARGUMENT...]``, over a socket that is the sampler's standard input.
 The sampler writes one `Report` per line to its standard output.
@@ -11,6 +11,9 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import NamedTuple
 
+CPU_SHARE = 0.04
+"""Of one core, for the sampler and its helper. The search for processes may add a quarter."""
+MAX_SAMPLED_PROCESSES = 128
 MAX_COMMAND_BYTES = 1 << 16
 MAX_REPORT_BYTES = 64 << 20
 TARGET_FILES = "maps", "mem"
@@ -23,7 +26,7 @@ class Command(StrEnum):
     START = "start"
     """The first command. Its arguments are the `Credentials` under which the sampler runs.
 
-    It carries the socket of the `WaitReader`.
+    It carries the socket of the `HelperClient`.
     """
     FOLLOW = "follow"
     """Sample these PIDs and their descendants, and no others."""
@@ -31,10 +34,20 @@ class Command(StrEnum):
     """This PID is kvtop's launcher. Sample nothing until its execve(2), or the next `FOLLOW`."""
     OPENED = "opened"
     """A PID and a file name, with the descriptor attached unless kvtop cannot open it either."""
+    IGNORE = "ignore"
+    """Do not sample this PID until it runs another program."""
     SET_CPU_SHARE = "set-cpu-share"
     REFILL_BUDGET = "refill-budget"
     FINISH = "finish"
     """Report the remaining samples, and exit."""
+
+
+class Question(StrEnum):
+    """What the sampler asks its helper about some threads of a process; see `HelperClient`."""
+
+    WAIT = "wait"
+    CALL = "call"
+    EVENT = "event"
 
 
 class WaitRow(NamedTuple):
@@ -47,34 +60,51 @@ class WaitRow(NamedTuple):
     value: float | str = 0
 
 
-SampleRow = tuple[float, int, int, bool, float, int, WaitRow | None]
+class LocationRow(NamedTuple):
+    """A `Location`, and where it is from."""
+
+    runtime: str
+    pid: int
+    """The process in which to look for a source map; 0 if the location has no column."""
+    function: str
+    file: str
+    line: int
+    column: int
+
+
+class Problem(NamedTuple):
+    """Why a process with a runtime is not sampled."""
+
+    runtime: str
+    pid: int
+    reason: str
+    """Empty if nobody, not even kvtop, may read its memory."""
+
+
+SampleRow = tuple[float, int, int, float, str, bool, bool, int, WaitRow | None]
 
 
 class Report(NamedTuple):
     """What has happened since the previous report."""
 
-    locations: Sequence[tuple[str, str, int]] = ()
-    """Function, file and line."""
+    locations: Sequence[LocationRow] = ()
     stacks: Sequence[Sequence[int]] = ()
     """Indices into ``locations``, the root first."""
     samples: Sequence[SampleRow] = ()
     """The fields of a `Sample`, with an index into ``stacks`` for the stack."""
-    pids: Sequence[int] = ()
-    """The Python processes that are being sampled."""
+    processes: Sequence[tuple[int, str]] = ()
+    """The PID and the runtime of each process that is being sampled."""
     open_requests: Sequence[tuple[int, str]] = ()
     """PID and name of the files that the sampler is not permitted to open."""
-    unsupported: str = ""
-    """Why one of the Python processes cannot be read."""
-    is_denied: bool = False
-    """Whether nobody, not even kvtop, may read the memory of one of the Python processes."""
+    problems: Sequence[Problem] = ()
     skipped_processes: int = 0
     interval: float = 0.0
-    """The current seconds between samples."""
+    """The current seconds between the samples of a running thread."""
     reads: int = 0
     discarded: int = 0
     """How many of the ``reads`` of a stack were inconsistent."""
-    gils: Sequence[tuple[int, int, int]] = ()
-    """A PID, and the start and end of the addresses whose futexes belong to its GIL."""
+    interpreter_locks: Sequence[tuple[int, int]] = ()
+    """A PID, and the address of a futex that belongs to its interpreter lock."""
 
     def encode(self) -> bytes:
         """Return the report as one line."""
@@ -83,4 +113,8 @@ class Report(NamedTuple):
     @classmethod
     def decode(cls, line: bytes) -> Report:
         """Parse a line that `encode` returned."""
-        return cls(*json.loads(line))
+        report = cls(*json.loads(line))
+        return report._replace(
+            locations=[LocationRow(*row) for row in report.locations],
+            problems=[Problem(*row) for row in report.problems],
+        )

@@ -1,4 +1,4 @@
-"""Decides when the Python sampler runs: for the whole run, or while a source view needs lines."""
+"""Decides when runtimes are sampled: for the whole run, or while a source view needs lines."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
-from kvtop.collectors.runtimes.python import lines
-from kvtop.collectors.runtimes.python.collector import PythonStacks
+from kvtop.collectors.runtimes import lines
+from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.events import WALL_CLOCK
 from kvtop.linux.procfs import process_exists
 from kvtop.profile.frames import Frame
@@ -21,12 +21,12 @@ SECONDS_AFTER_LAST_REQUEST = 4.0
 _MAX_LAG_OF_LIVE_VIEW_SECONDS = 2.0
 
 
-class PythonSampling:
-    """Owns the Python sampler of a run."""
+class RuntimeSampling:
+    """Owns the runtime driver of a run."""
 
     def __init__(self, ring: SampleRing, launch: Callable[[Collector], asyncio.Task[None]]) -> None:
         """Create the owner. ``launch`` runs a collector, whose samples then arrive in ``ring``."""
-        self.sampler: PythonStacks | None = None
+        self.sampler: RuntimeDriver | None = None
         self._ring = ring
         self._launch = launch
         self._is_continuous = False
@@ -35,7 +35,7 @@ class PythonSampling:
 
     async def prepare_for_command(self, pid: int) -> None:
         """Start the sampler, and return when it is waiting for this process to call execve(2)."""
-        self.sampler = PythonStacks(self._ring.table, [pid], is_command=True)
+        self.sampler = RuntimeDriver(self._ring.table, [pid], is_command=True)
         self._is_continuous = True
         self._task = self._launch(self.sampler)
         await self.sampler.wait_until_ready()
@@ -94,7 +94,7 @@ class PythonSampling:
         if self._stop_timer is not None:
             self._stop_timer.cancel()
         if self.sampler is None:
-            self.sampler = PythonStacks(self._ring.table, pids)
+            self.sampler = RuntimeDriver(self._ring.table, pids)
         else:
             self.sampler.follow(pids)
         if self._task is None:

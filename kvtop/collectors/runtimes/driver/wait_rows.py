@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtop.collectors.proc.thread_state import MAX_NAME_LENGTH, Wait
-from kvtop.collectors.runtimes.python.protocol import WaitRow
+from kvtop.collectors.runtimes.driver.protocol import WaitRow
 from kvtop.events import KernelState, OnChild, OnFile, OnFutex, OnSocket, OnTimer, WaitObject
 from kvtop.util.sanitize import safe_text
 

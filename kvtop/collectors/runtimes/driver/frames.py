@@ -1,0 +1,36 @@
+"""Turns the sampler's locations into frames. This runs in kvtop, so it may open files."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from kvtop.collectors.runtimes.driver.protocol import LocationRow
+from kvtop.collectors.runtimes.interface import Runtime
+from kvtop.profile.frames import (
+    Frame,
+    FrameKind,
+    javascript_frame,
+    managed_frame,
+    v8_builtin_frame,
+)
+
+
+@lru_cache(maxsize=20_000)
+def frame_at(runtime: Runtime, location: LocationRow) -> Frame:
+    """Return the frame of a location, whose names are raw text from the target."""
+    if runtime.language == "javascript":
+        return _javascript_frame(location)
+    return managed_frame(location.function, location.file, location.line, runtime.language)
+
+
+def frame_outside_of(runtime: Runtime) -> Frame:
+    """Return the whole stack of a thread that runs no code of the language."""
+    symbol = runtime.event_loop or f"[no {runtime.title} frame]"
+    return Frame(symbol, runtime.name, FrameKind.NATIVE)
+
+
+def _javascript_frame(location: LocationRow) -> Frame:
+    """Return a frame without samples per line: its line is where the function starts."""
+    if not location.line:
+        return v8_builtin_frame(location.function)
+    return javascript_frame(location.function, location.file, location.line)

@@ -1,0 +1,122 @@
+"""The process that tells the sampler what blocked threads wait for, and opens perf events for it.
+
+The kernel checks the reader of /proc/PID/task/TID/syscall at every read, so an open descriptor is
+of no use to a sampler that has dropped its privileges, and kvtop itself is too busy to answer while
+a wait lasts. This process keeps kvtop's privileges. It parses none of a runtime's structures,
+and answers only about processes whose memory the sampler shows that it may read.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import socket
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import lru_cache
+
+from kvtop.collectors.proc.thread_state import RUNNING, WaitClassifier, futex_wait
+from kvtop.collectors.runtimes.driver.helper_client import (
+    MAX_MESSAGE_BYTES,
+    MAX_THREADS_PER_REQUEST,
+)
+from kvtop.collectors.runtimes.driver.protocol import Question, WaitRow
+from kvtop.collectors.runtimes.driver.wait_rows import encode_wait
+from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
+from kvtop.linux.scheduling import request_prompt_wakeups
+from kvtop.linux.stack_sampler import open_event
+
+
+def main() -> None:
+    """Serve the socket that is the standard input."""
+    request_prompt_wakeups()
+    with suppress(ConnectionError):
+        serve(socket.socket(fileno=sys.stdin.fileno()))
+
+
+def serve(connection: socket.socket) -> None:
+    """Answer the requests of a `HelperClient` until it closes the connection."""
+    classifier, cpu_before = WaitClassifier(), time.thread_time()
+    while True:
+        message, descriptors, _, _ = socket.recv_fds(connection, MAX_MESSAGE_BYTES, 1)
+        if not message:
+            return
+        question, pid, asked = json.loads(message)
+        pid, (memory,) = int(pid), descriptors
+        threads = [(int(tid), float(value)) for tid, value in asked[:MAX_THREADS_PER_REQUEST]]
+        rows: Sequence[object]
+        events: list[int] = []
+        if question == Question.EVENT:
+            results = [_open_event(pid, tid, period, memory) for tid, period in threads]
+            rows = [max(0, -result) for result in results]
+            events = [result for result in results if result >= 0]
+        elif not _is_memory(pid, memory):
+            rows = [None] * len(threads)
+        elif question == Question.CALL:
+            rows = [_read_call(classifier, pid, tid) for tid, _ in threads]
+        else:
+            rows = [_read_wait(classifier, pid, tid, bool(value)) for tid, value in threads]
+        answer = json.dumps([time.thread_time() - cpu_before, rows]).encode()
+        socket.send_fds(connection, [answer], events)
+        for descriptor in (memory, *events):
+            os.close(descriptor)
+
+
+def _open_event(pid: int, tid: int, period: float, memory: int) -> int:
+    """Return a descriptor, or minus errno. The kernel ends the event if a setuid program starts."""
+
+    def is_permitted() -> bool:
+        return os.access(f"/proc/{pid}/task/{tid}", os.F_OK) and _is_memory(pid, memory)
+
+    if not is_permitted():
+        return -errno.ESRCH
+    try:
+        event = open_event(tid, period)
+    except OSError as error:
+        return -(error.errno or errno.EINVAL)
+    if is_permitted():  # Again, because the thread may have been replaced meanwhile.
+        return event
+    os.close(event)
+    return -errno.ESRCH
+
+
+def _read_call(
+    classifier: WaitClassifier, pid: int, tid: int
+) -> tuple[WaitRow, BlockedCall | None] | None:
+    with suppress(OSError):
+        call = read_blocked_call(pid, tid)
+        return encode_wait(RUNNING if call is None else classifier.classify(pid, tid, call)), call
+    return None
+
+
+def _read_wait(
+    classifier: WaitClassifier, pid: int, tid: int, is_interruptible: bool
+) -> WaitRow | None:
+    with suppress(OSError):
+        if (call := read_blocked_call(pid, tid)) is not None:
+            if is_interruptible and call.name == "futex":
+                return _futex_row(call)
+            return encode_wait(classifier.classify(pid, tid, call))
+    return None
+
+
+@lru_cache(maxsize=1024)
+def _futex_row(call: BlockedCall) -> WaitRow:
+    """Threads that contend for the GIL are in a new one of these waits in every round."""
+    return encode_wait(futex_wait(call))
+
+
+def _is_memory(pid: int, descriptor: int) -> bool:
+    """Return whether a descriptor can read the memory of this process."""
+    # Address 0 is not mapped, so a valid descriptor fails with EIO. One that was opened with O_PATH
+    # fails with EBADF, and one from before the execve(2) of a setuid program reads nothing.
+    with suppress(OSError):
+        if os.path.samestat(os.fstat(descriptor), os.stat(f"/proc/{pid}/mem")):  # noqa: PTH116
+            try:
+                return bool(os.pread(descriptor, 1, 0))
+            except OSError as error:
+                return error.errno == errno.EIO
+    return False

@@ -1,0 +1,200 @@
+"""What the two ways to sample a process (`polled` and `unwound`) have in common."""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Collection
+from contextlib import suppress
+from time import monotonic
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+
+from kvtop.collectors.runtimes.driver.helper_client import HelperClient
+from kvtop.collectors.runtimes.driver.protocol import WaitRow
+from kvtop.collectors.runtimes.driver.watchdog import Watchdog
+from kvtop.collectors.runtimes.interface import Runtime, Stack
+from kvtop.linux.procfs import Memory
+from kvtop.linux.thread_probe import ThreadProbe, Wakeup
+
+if TYPE_CHECKING:
+    from kvtop.collectors.runtimes.driver.stack_copies import StackCopies
+
+MAX_THREADS = 2000
+MAX_SECONDS_PER_IDLE_SAMPLE = 0.5
+"""A thread that stays blocked is not read again, and gets one sample for this much time."""
+RUNNING = WaitRow("running")
+
+
+class Sample(NamedTuple):
+    """The stack of a thread at one moment. It is empty while it runs no code of the language."""
+
+    time: float
+    """Seconds on CLOCK_MONOTONIC."""
+    pid: int
+    tid: int
+    seconds: float
+    """How much of the thread's time, up to ``time``, the sample stands for."""
+    runtime: str
+    """A `Runtime.name`."""
+    is_wall_clock: bool
+    is_on_cpu: bool
+    stack: Stack
+    wait: WaitRow | None
+    """None if the thread's system call could not be read."""
+
+
+class Tick(NamedTuple):
+    """One round of sampling."""
+
+    time: float
+    seconds: float
+    """How much time its samples stand for, at most."""
+    wakeup: Wakeup | None
+
+
+class Tools(NamedTuple):
+    """What all sampled processes share."""
+
+    samples: list[Sample]
+    """Where they append their samples."""
+    watchdog: Watchdog
+    helper: HelperClient
+    copies: StackCopies
+
+
+class SampledThread:
+    """What is remembered of a thread from one sample to the next."""
+
+    def __init__(self, pid: int, tid: int) -> None:
+        """Open the thread's files. Raises OSError if it has exited."""
+        self.tid = tid
+        self.probe = ThreadProbe(pid, tid)
+        self.counters_off_cpu = b""
+        """The scheduler's counters when it was last read, if it was not on a CPU then."""
+        self.blocked_in: Stack | None = None
+        """None unless it is blocked, and its time is to be reported."""
+        self.wait: WaitRow | None = None
+        """The wait that it is in, while it is blocked."""
+        self.unreported_seconds = 0.0
+        self.last_blocked_at = 0.0
+
+    def close(self) -> None:
+        """Close the thread's files."""
+        self.probe.close()
+
+
+_Thread = TypeVar("_Thread", bound=SampledThread)
+
+
+class SampledProcess(ABC, Generic[_Thread]):
+    """One process with a runtime. Always `close` it. What calls its reader raises ReaderError."""
+
+    def __init__(self, pid: int, runtime: Runtime, memory: Memory, tools: Tools) -> None:
+        """Take over ``memory``."""
+        self.pid = pid
+        self.runtime = runtime
+        self.reads = 0
+        self.discarded = 0
+        """How many of the ``reads`` of a stack gave no consistent result."""
+        self.problem = ""
+        """Why some of its samples are missing."""
+        self.interpreter_locks: set[int] = set()
+        """The futexes of its interpreter lock that threads have been seen to wait for."""
+        self.excess_cpu_seconds = 0.0
+        """What it has cost beyond its part of each round."""
+        self._memory = memory
+        self._tools = tools
+        self._call = tools.watchdog.call
+        self._threads: dict[int, _Thread] = {}
+        self._sampled_at = monotonic()
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the process has exited, or has replaced its program with execve(2)."""
+        try:
+            return not os.pread(self._memory.fileno(), 1, 0)
+        except OSError:
+            return False  # There still is an address space, in which address 0 is not mapped.
+
+    def add_threads(self, tids: Collection[int]) -> None:
+        """Sample these threads too. Threads that exit are removed by `sample`."""
+        for tid in tids:
+            if tid not in self._threads and len(self._threads) < MAX_THREADS:
+                with suppress(OSError):
+                    self._threads[tid] = self._new_thread(tid)
+
+    def sample(self, tick: Tick) -> None:
+        """Take a sample of each thread that is running or blocked.
+
+        That of a blocked thread is held back until it has run again, or for half a second.
+        """
+        tick = tick._replace(seconds=min(tick.seconds, tick.time - self._sampled_at))
+        self._sampled_at = tick.time
+        for thread in list(self._threads.values()):
+            try:
+                counters = thread.probe.counters()
+                if counters != thread.counters_off_cpu:
+                    self._report_blocked_time(thread)
+                    thread.counters_off_cpu, thread.blocked_in, thread.wait = b"", None, None
+                    self._look_at(thread, counters, tick)
+                if thread.blocked_in is not None:
+                    thread.unreported_seconds += tick.seconds
+                    thread.last_blocked_at = tick.time
+                    if thread.unreported_seconds >= MAX_SECONDS_PER_IDLE_SAMPLE:
+                        self._report_blocked_time(thread)
+                        self._reconsider_wait(thread)
+            except OSError:
+                self._remove(thread)
+
+    def close(self) -> None:
+        """Report the samples that are being held back, and close all files."""
+        for thread in list(self._threads.values()):
+            self._remove(thread)
+        self._memory.close()
+
+    @abstractmethod
+    def ask_helper(self) -> None:
+        """Complete the samples that `sample` has begun.
+
+        This follows all polled stacks, because the helper's wake-up displaces a running thread.
+        """
+
+    @abstractmethod
+    def _new_thread(self, tid: int) -> _Thread:
+        """Open a thread. Raises OSError if it has exited."""
+
+    @abstractmethod
+    def _look_at(self, thread: _Thread, counters: bytes, tick: Tick) -> None:
+        """Sample a thread that may have run since the last round. Raises OSError."""
+
+    @abstractmethod
+    def _reconsider_wait(self, thread: _Thread) -> None:
+        """Have the wait of an idle thread read again, if it is not certain."""
+
+    def _wait_of(self, thread: _Thread) -> WaitRow | None:
+        return thread.wait
+
+    def _remove(self, thread: _Thread) -> None:
+        self._report_blocked_time(thread)
+        self._threads.pop(thread.tid).close()
+
+    def _report_blocked_time(self, thread: _Thread) -> None:
+        seconds, thread.unreported_seconds = thread.unreported_seconds, 0.0
+        if seconds and thread.blocked_in is not None:
+            time, wait = thread.last_blocked_at, self._wait_of(thread)
+            self._add_sample(time, thread, seconds, thread.blocked_in, wait)
+
+    def _add_sample(
+        self,
+        time: float,
+        thread: _Thread,
+        seconds: float,
+        stack: Stack,
+        wait: WaitRow | None,
+        *,
+        is_wall_clock: bool = True,
+        is_on_cpu: bool = False,
+    ) -> None:
+        kinds = is_wall_clock, is_on_cpu
+        sample = Sample(time, self.pid, thread.tid, seconds, self.runtime.name, *kinds, stack, wait)
+        self._tools.samples.append(sample)

@@ -1,0 +1,110 @@
+"""The `FrameReader` of CPython: finds each thread's state, and reads the frames from there."""
+
+from __future__ import annotations
+
+from time import monotonic
+
+from kvtop.collectors.runtimes.interface import (
+    InconsistentReadError,
+    LoadedProgram,
+    Location,
+    RawFrames,
+    Runtime,
+    Stack,
+)
+from kvtop.collectors.runtimes.python.interpreter import Interpreter, find_interpreter
+from kvtop.collectors.runtimes.python.simple_queue import SIMPLE_QUEUE_GET, SimpleQueueCalls
+from kvtop.collectors.runtimes.python.stack_reader import MAX_THREAD_STATES, RawFrame, StackReader
+from kvtop.linux.procfs import Memory
+
+_MIN_SECONDS_BETWEEN_SEARCHES = 0.001
+"""One search serves all threads in a round of sampling."""
+_MAX_SECONDS_BETWEEN_SEARCHES = 1.0
+_PAUSE_PER_SECOND_WITHOUT_FRAMES = 0.125
+
+
+class _Thread:
+    """What is remembered of a thread from one sample to the next."""
+
+    def __init__(self, now: float) -> None:
+        self.last_in_python_at = now
+        self.search_due_at = now
+        self.known_frames: dict[RawFrame, Location] = {}
+        self.starts_in_function = False
+        """Whether it was seen with a root frame that is no generator or coroutine."""
+
+
+class PythonReader:
+    """Reads one process. Raises UnsupportedRuntimeError if its layout is absurd."""
+
+    def __init__(self, memory: Memory, interpreter: Interpreter) -> None:
+        self._memory = memory
+        self._interpreter = interpreter
+        self._stacks = StackReader(memory, interpreter)
+        self._queue_calls = SimpleQueueCalls(memory, interpreter)
+        self._threads: dict[int, _Thread] = {}
+        self._states: dict[int, list[int]] = {}
+        """The addresses of each thread's PyThreadState structs."""
+        self._searched_at = 0.0
+
+    def capture(self, tid: int) -> RawFrames:
+        """Copy a thread's frames."""
+        now = monotonic()
+        if tid not in self._threads:
+            if len(self._threads) >= MAX_THREAD_STATES:  # Most of them have exited.
+                self._threads.clear()
+            self._threads[tid] = _Thread(now)
+        thread = self._threads[tid]
+        try:
+            frames = self._capture_known_states(tid)
+        except InconsistentReadError:
+            self._search_if_due(thread, now)  # Its state may have been freed.
+            raise
+        if not frames and self._search_if_due(thread, now):
+            frames = self._capture_known_states(tid)
+        if frames:
+            thread.last_in_python_at = thread.search_due_at = now
+        return frames
+
+    def symbolize(self, tid: int, frames: RawFrames) -> Stack:
+        """Name the frames that `capture` has just returned."""
+        thread = self._threads[tid]
+        stack = self._stacks.symbolize(frames, thread.known_frames)
+        if frames and not self._stacks.is_resumable(frames[-1]):
+            thread.starts_in_function = True
+        elif frames and thread.starts_in_function and self._capture_known_states(tid) != frames:
+            raise InconsistentReadError  # A generator yielded, which unlinks it from its caller.
+        return stack
+
+    def is_interpreter_lock(self, address: int) -> bool:
+        """Return whether a futex belongs to the GIL."""
+        return address in self._interpreter.find_gil(self._memory)
+
+    def builtin_in_futex(self, frames: RawFrames) -> Location | None:
+        """Return ``SimpleQueue.get`` if the thread is inside of it."""
+        return SIMPLE_QUEUE_GET if self._queue_calls.is_in_get(frames[0]) else None
+
+    def _capture_known_states(self, tid: int) -> list[RawFrame]:
+        for state in self._states.get(tid, ()):
+            # Each callback from C into Python gets a new state, so addresses are reused.
+            if self._stacks.belongs_to(state, tid) and (frames := self._stacks.capture(state)):
+                return frames
+        return []
+
+    def _search_if_due(self, thread: _Thread, now: float) -> bool:
+        """Look for new thread states; the longer a thread has had no frames, the less often."""
+        if now < max(thread.search_due_at, self._searched_at + _MIN_SECONDS_BETWEEN_SEARCHES):
+            return False
+        pause = _PAUSE_PER_SECOND_WITHOUT_FRAMES * (now - thread.last_in_python_at)
+        thread.search_due_at = now + min(pause, _MAX_SECONDS_BETWEEN_SEARCHES)
+        self._states = self._stacks.thread_states(self._threads)
+        self._searched_at = monotonic()
+        return True
+
+
+def _attach(program: LoadedProgram) -> PythonReader | None:
+    interpreter = find_interpreter(program)
+    return None if interpreter is None else PythonReader(program.memory, interpreter)
+
+
+PYTHON = Runtime("python", _attach, symbol="Py_Initialize", name="python", title="Python")

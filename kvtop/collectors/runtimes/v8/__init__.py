@@ -1,0 +1,1 @@
+"""Reads the JavaScript stacks of Node.js."""
