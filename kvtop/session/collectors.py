@@ -102,10 +102,17 @@ class LocalCollectors(Collectors):
 
     # Starting and stopping
 
-    def launch_perf(self, perf: PerfSupport, pids: tuple[int, ...], first_graph: str = "") -> None:
+    def launch_perf(
+        self,
+        perf: PerfSupport,
+        pids: tuple[int, ...],
+        first_graph: str = "",
+        starts_go: bool = False,
+    ) -> None:
         """Attach perf to some processes. If it cannot work, report why and continue without it.
 
         ``first_graph`` is the call graph mode to start with if the options leave it to kvtop.
+        ``starts_go`` says that the target is about to execute a Go program.
         """
         config = self._config
         health = Health.STARTING if perf.works else Health.UNAVAILABLE
@@ -122,6 +129,7 @@ class LocalCollectors(Collectors):
             period=config.period,
             delay=config.delay,
             first_graph=first_graph,
+            starts_go=starts_go,
             may_downsample=self._may_downsample,
             all_cpus=not perf.hardware,
             short_run=ShortRun(perf.hardware) if self._may_sample_faster() else None,

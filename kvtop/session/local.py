@@ -180,7 +180,8 @@ class AttachedSession(LocalSession):
             self.emit(LogLine(time.monotonic(), "targets", "warning", self._selection_warning))
         command = self._command
         pids = tuple(target.pid for target in targets) or (EVERY_PID,)
-        self.collectors.launch_perf(perf, pids, command.call_graph if command is not None else "")
+        first_graph, is_go = ("", False) if command is None else (command.call_graph, command.is_go)
+        self.collectors.launch_perf(perf, pids, first_graph, is_go)
         samples_runtimes = config.python_frames != "off" and not config.all
         if samples_runtimes and command is None:
             # At once: what perf samples before their first sample stays without function names.

@@ -79,6 +79,11 @@ class ElfSection:
     offset: int
     size: int
 
+    @property
+    def end(self) -> int:
+        """The address after its last byte."""
+        return self.address + self.size
+
 
 class _CodeSegment(NamedTuple):
     offset: int
@@ -184,14 +189,14 @@ class ElfFile:
 
     def relocated(self, address: int) -> int | None:
         """Return the pointer that a relocation stores at an address, or None if there is none."""
+        return next((pointer for target, pointer in self.relocations() if target == address), None)
+
+    def relocations(self) -> Iterator[tuple[int, int]]:
+        """Yield the address that each relocation changes, and the pointer that it stores there."""
         for section in self.sections:
             if section.type == _SHT_RELA:
                 data = self.read(section)
-                entries = data[: len(data) - len(data) % _RELOCATION.size]
-                for target, addend in _RELOCATION.iter_unpack(entries):
-                    if target == address:
-                        return int(addend)
-        return None
+                yield from _RELOCATION.iter_unpack(data[: len(data) - len(data) % _RELOCATION.size])
 
     def _read_at(self, offset: int, size: int) -> bytes:
         """Return up to ``size`` bytes. An offset beyond the end of the file gives none."""

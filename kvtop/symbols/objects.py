@@ -11,13 +11,13 @@ from collections import OrderedDict
 from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
 
 from kvtop.linux import gateway
 from kvtop.linux.procfs import read_mappings, shares_mount_namespace
 from kvtop.profile.frames import make_frame
 from kvtop.symbols.elf import ElfFile, is_held_by_kvtop, named_functions, read_object
-from kvtop.symbols.gopclntab import go_table
+from kvtop.symbols.gopclntab import GoTable, go_table
 from kvtop.symbols.perf_map import MAX_FUNCTIONS, PerfMap, map_pid
 from kvtop.symbols.stripped import function_starts, mini_debug_table
 
@@ -62,7 +62,8 @@ class ObjectSymbols:
         self.raw = False
         """Whether ``perf script`` prints virtual addresses rather than file offsets."""
         self._timeout = timeout
-        self._embedded_tables = _TableCache(_embedded_table, _MAX_LARGE_TABLES)
+        self._go_tables = _TableCache(go_table, _MAX_LARGE_TABLES)
+        self._mini_debug_tables = _TableCache(mini_debug_table, _MAX_LARGE_TABLES)
         self._container_tables = _TableCache(named_functions, _MAX_LARGE_TABLES)
         self._downloaded_tables = _TableCache(self._start_download, _MAX_SMALL_TABLES)
         self._unwind_tables = _TableCache(function_starts, _MAX_SMALL_TABLES)
@@ -94,7 +95,7 @@ class ObjectSymbols:
         if jit_pid is not None:
             return self._perf_map(jit_pid).name(address)
         code = CodeAddress(pid, path, address, self.raw)
-        name = self._embedded_tables.name(code)
+        name = self._go_tables.name(code) or self._mini_debug_tables.name(code)
         if name is None and not shares_mount_namespace(pid):
             name = self._container_tables.name(code)
         name = name or self._downloaded_tables.name(code) or self._unwind_tables.name(code)
@@ -103,6 +104,12 @@ class ObjectSymbols:
         # Tables are shared by path, so this one may be from another user's file. A name such as
         # py::main:/etc/shadow would have that file read with this process's permissions.
         return None if make_frame(name, path).file else name
+
+    def find_in_go_table(
+        self, pid: int, path: str, address: int
+    ) -> tuple[GoTable, int | None] | None:
+        """Return a Go program's table, and the link-time address if known. None for other files."""
+        return self._go_tables.find(CodeAddress(pid, path, address, self.raw))
 
     @property
     def is_waiting(self) -> bool:
@@ -165,47 +172,50 @@ class _Table(Protocol):
         """Return the function at a link-time address, or None."""
 
 
-def _embedded_table(elf: ElfFile) -> _Table | None:
-    return go_table(elf) or mini_debug_table(elf)
+_T = TypeVar("_T", bound=_Table)
 
 
-class _CachedTable(NamedTuple):
+class _CachedTable(NamedTuple, Generic[_T]):
     elf: ElfFile
     """Closed. It is kept for its segment headers."""
-    table: _Table
+    table: _T
 
 
-class _TableCache:
+class _TableCache(Generic[_T]):
     """An LRU cache of the function tables of up to ``max_tables`` objects, by path.
 
     Objects are read through the gateway, which also reaches into containers. If two different files
     have the same path, `SubstituteFiles` has already given the second one another path.
     """
 
-    def __init__(self, load: Callable[[ElfFile], _Table | None], max_tables: int) -> None:
+    def __init__(self, load: Callable[[ElfFile], _T | None], max_tables: int) -> None:
         self._load_table = load
         self._max_tables = max_tables
-        self._tables: OrderedDict[str, _CachedTable] = OrderedDict()
+        self._tables: OrderedDict[str, _CachedTable[_T]] = OrderedDict()
         self._paths_without_table: set[str] = set()
 
     def name(self, code: CodeAddress) -> str | None:
         """Look up an address, loading the object's table if necessary."""
+        table, address = self.find(code) or (None, None)
+        return None if table is None or address is None else table.name(address)
+
+    def find(self, code: CodeAddress) -> tuple[_T, int | None] | None:
+        """Return the object's table if it has one, and the link-time address if that is known."""
         if code.path in self._paths_without_table:
             return None
         cached = self._tables.get(code.path) or self._load(code)
         if cached is None:
             return None
         self._tables.move_to_end(code.path)
-        address = linked_address(cached.elf, code)
-        return None if address is None else cached.table.name(address)
+        return cached.table, linked_address(cached.elf, code)
 
     def cached_name(self, path: str, address: int) -> str | None:
         """Look up a link-time address, but only if the object's table is loaded."""
         cached = self._tables.get(path)
         return None if cached is None else cached.table.name(address)
 
-    def _load(self, code: CodeAddress) -> _CachedTable | None:
-        def load(elf: ElfFile) -> _CachedTable | None:
+    def _load(self, code: CodeAddress) -> _CachedTable[_T] | None:
+        def load(elf: ElfFile) -> _CachedTable[_T] | None:
             table = self._load_table(elf)
             return None if table is None else _CachedTable(elf, table)
 

@@ -137,7 +137,8 @@ def test_a_damaged_table_never_raises(
     if parsed is not None:
         for offset in (0, 0x10, 0x85, END - 1, 1 << 40):
             parsed.name(0x401000 + offset)
-            parsed.source_location(0x401000 + offset)
+            parsed.locations(0x401000 + offset)
+            parsed.frame_size(0x401000 + offset)
     file.close()
 
 

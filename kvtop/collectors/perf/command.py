@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from kvtop.collectors.perf.go_callers import COPY_EVENT
 from kvtop.linux.permissions import buffer_options, call_graph_options
 from kvtop.linux.procfs import EVERY_PID
 
@@ -14,6 +15,8 @@ DWARF = "dwarf,40960"
 libuv's uv__io_poll alone keeps 12 KiB on the stack. With 16 KiB, a quarter of a uvloop program's
 stacks are truncated, and with 24 KiB one in ten. The cluster's nodes need 32 to 40 KiB.
 """
+_DEFAULT_EVENT = "cycles:P"
+"""It has to be named once there is a second event. perf falls back to cpu-clock all the same."""
 _ALL_CPUS = "-e", "cpu-clock:I", "-m", "16M"
 """``:I`` excludes idle CPUs. A busy CPU fills 4 MiB with stacks every second."""
 
@@ -55,6 +58,8 @@ class Sampling:
     period: int = 0
     extra_event: str = ""
     """Sampled as well, at a frequency of its own. It needs an ``event``."""
+    finds_go_callers: bool = False
+    """Whether to record the stack copies for `GoCallers` too."""
 
     def command(self, start_disabled: bool = False, all_cpus: bool = False) -> list[str]:
         """Return the command line.
@@ -64,10 +69,12 @@ class Sampling:
         events = ["-c", str(self.period)] if self.period else ["-F", str(self.frequency)]
         if all_cpus:
             events += _ALL_CPUS
-        elif self.event is not None:
-            events += ["-e", self.event]
+        elif self.event is not None or self.finds_go_callers:
+            events += ["-e", self.event or _DEFAULT_EVENT]
         if self.extra_event:
             events += ["-e", self.extra_event]
+        if self.finds_go_callers:
+            events += ["-e", COPY_EVENT]
         pids = (EVERY_PID,) if all_cpus else self.pids
         return record_command(events, pids, self.call_graph, start_disabled)
 

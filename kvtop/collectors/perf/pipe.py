@@ -63,7 +63,9 @@ PID_TID_TIME = struct.Struct("=IIQ")
 _U64 = struct.Struct("=Q")
 _SP_BIT = {"x86_64": 7, "aarch64": 31}.get(platform.machine())
 _IP_BIT = {"x86_64": 8, "aarch64": 32}.get(platform.machine())
-"""The bits of two pointers in the mask of sampled registers (asm/perf_regs.h)."""
+_FP_BIT = {"x86_64": 6, "aarch64": 29}.get(platform.machine())
+_LR_BIT = {"aarch64": 30}.get(platform.machine())
+"""The bits of these pointers in the mask of sampled registers (asm/perf_regs.h)."""
 MAX_RECORD_BYTES = 1 << 16
 _REGS_ABI_32, _REGS_ABI_64 = 1, 2
 _HEADER_VERSION = 5
@@ -375,6 +377,38 @@ def _bytes_until_jit_code(
 def user_instruction_pointer(sample: bytes, attr: EventAttr) -> int | None:
     """Return where a sample with a stack copy was in user space; None for any other sample."""
     return _user_register(sample, _find_stack(sample, attr)[0], attr, _IP_BIT)
+
+
+class UserState(NamedTuple):
+    """Where a sampled thread was in user space."""
+
+    instruction_pointer: int
+    stack_pointer: int
+    frame_pointer: int
+    link_register: int | None
+    """None on x86-64, where a call puts its return address on the stack."""
+    stack: bytes
+    """A copy of the memory from the stack pointer upward."""
+
+    def word(self, address: int) -> int | None:
+        """Return the word at an address, or None if it was not copied."""
+        offset = address - self.stack_pointer
+        if not 0 <= offset <= len(self.stack) - _U64.size:
+            return None
+        return int(_U64.unpack_from(self.stack, offset)[0])
+
+
+def user_state(sample: bytes, attr: EventAttr) -> UserState | None:
+    """Return the registers and the stack copy of a sample, or None if it has none."""
+    stack_offset, used_offset = _find_stack(sample, attr)
+    ip, sp, fp, lr = (
+        _user_register(sample, stack_offset, attr, bit)
+        for bit in (_IP_BIT, _SP_BIT, _FP_BIT, _LR_BIT)
+    )
+    if ip is None or sp is None or fp is None:
+        return None
+    (used,) = _U64.unpack_from(sample, used_offset)
+    return UserState(ip, sp, fp, lr, sample[stack_offset : stack_offset + used])
 
 
 def _user_register(

@@ -29,10 +29,11 @@ from kvtop.collectors.perf.errors import (
     perf_missing,
     permission_hint,
 )
+from kvtop.collectors.perf.go_callers import GoCallers, runs_go
 from kvtop.collectors.perf.life_events import LifeEvents
 from kvtop.collectors.perf.lost_mappings import LostMappings
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
-from kvtop.collectors.perf.rewriter import Rewriter
+from kvtop.collectors.perf.rewriter import Rewriter, chain_filters
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.short_run import FAST_EVENT, FAST_EVENT_NAMES, MAX_SECONDS, ShortRun
 from kvtop.collectors.perf.short_threads import Coverage, ProcessTreeFilter
@@ -93,6 +94,7 @@ class PerfRecord(StatusReporter):
         period: int = 0,
         delay: int = 0,
         first_graph: str = "",
+        starts_go: bool = False,
         may_downsample: Callable[[], bool] = bool,
         all_cpus: bool = False,
         short_run: ShortRun | None = None,
@@ -102,7 +104,8 @@ class PerfRecord(StatusReporter):
         ``may_downsample`` returns whether samples may be skipped to save CPU time. With
         ``all_cpus``, all CPUs are sampled from the start if that is permitted and cheap. Otherwise
         that happens only once most of the targets' CPU time turns out to have no samples.
-        ``short_run`` is for a command that may exit too soon for ``frequency``.
+        ``short_run`` is for a command that may exit too soon for ``frequency``. ``starts_go`` says
+        that the target is about to execute a Go program.
         """
         self.options = Sampling(tuple(pids), frequency, call_graph, event, period)
         self.attached = asyncio.Event()
@@ -123,6 +126,7 @@ class PerfRecord(StatusReporter):
         self._unwinding = Unwinding(call_graph, first_graph)
         self._stats = StreamStats(self._parser, self._unwinding)
 
+        self._starts_go = starts_go
         self._short_run = short_run
         self._control: Control | None = None
         self._stream: Stream | None = None
@@ -288,15 +292,16 @@ class PerfRecord(StatusReporter):
         sampling = replace(self.options, pids=pids, call_graph=call_graph)
         if self._short_run is not None and self._short_run.is_undecided:
             sampling = replace(sampling, event=self._short_run.normal_event, extra_event=FAST_EVENT)
+        if call_graph == "fp" and self._samples_cpu_time and (self._starts_go or runs_go(pids)):
+            sampling = replace(sampling, finds_go_callers=True)
         command = sampling.command(start_disabled=delay > 0, all_cpus=all_cpus)
         self._control = control = Control(self.attached, delay, self.spawned)
         self.window.clear()
         tree_filter = ProcessTreeFilter(pids) if all_cpus else None
         self.callchains.begin_stream()
         life_events = None if EVERY_PID in pids else LifeEvents(emit)
-        rewriter = Rewriter(
-            self.substitutes, self.window, tree_filter, self.callchains, life_events
-        )
+        filters = chain_filters(tree_filter, GoCallers() if sampling.finds_go_callers else None)
+        rewriter = Rewriter(self.substitutes, self.window, filters, self.callchains, life_events)
         self._stats.begin(rewriter)
         mappings = LostMappings(self._table, rewriter)
         deliver = partial(self._deliver, mappings, emit)

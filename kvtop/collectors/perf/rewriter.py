@@ -59,6 +59,13 @@ _MIN_RATE_TO_START_DOWNSAMPLING, _MIN_RATE_TO_KEEP_DOWNSAMPLING = 100, 50
 _MAX_DOWNSAMPLING_STEPS = 100
 
 
+def chain_filters(first: RecordFilter | None, second: RecordFilter | None) -> RecordFilter | None:
+    """Return a filter that applies those of the two that are given."""
+    if first is None or second is None:
+        return first or second
+    return lambda records: second(first(records))
+
+
 class Rewriter:
     """Turns perf record's records into bytes for perf script. Times are monotonic seconds."""
 

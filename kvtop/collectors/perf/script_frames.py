@@ -5,7 +5,8 @@ A line has an address, a function and its object:
                 1fb2 work (/srv/program)
 
 If perf cannot name the function, `ObjectSymbols` tries. A symbol that has to be downloaded from
-debuginfod replaces the placeholder later.
+debuginfod replaces the placeholder later. A line in Go code stands for several frames if functions
+are inlined at its address.
 """
 
 from __future__ import annotations
@@ -16,14 +17,15 @@ import threading
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import pairwise
 from typing import Any, NamedTuple, cast
 
-from kvtop.collectors.perf.jit.anonymous_code import without_repeated_leaf
+from kvtop.collectors.perf.jit.anonymous_code import KERNEL_LINE_START, without_repeated_leaf
 from kvtop.collectors.perf.stack_quality import JIT_CODE, KERNEL_OBJECT, KERNEL_SPACE
 from kvtop.collectors.perf.unwinding import keeps_frame_pointers
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind, unsymbolized_address
 from kvtop.profile.stacks import StackTable
-from kvtop.symbols.gopclntab import dependency_module
+from kvtop.symbols.gopclntab import dependency_module, go_frame
 from kvtop.symbols.objects import CodeAddress, ObjectSymbols, resolve_cython_generator
 from kvtop.symbols.perf_map import map_pid
 
@@ -53,6 +55,14 @@ class _ResolvedLine(NamedTuple):
     lacks_frame_pointers: bool
 
 
+class _GoLine(NamedTuple):
+    """The functions at an address in Go code, the outermost first."""
+
+    as_leaf: list[tuple[Frame, CodeAddress]]
+    as_caller: list[tuple[Frame, CodeAddress]]
+    """If it is a return address. The call before it may belong to another inlined function."""
+
+
 class FrameParser:
     """Turns frame lines into frame IDs. The parameters are those of `ScriptParser`."""
 
@@ -69,11 +79,13 @@ class FrameParser:
         self._cache_size = cache_size
         self._frames: dict[str, int] = {}
         """Keyed by the line, without its address if perf knows the function's name."""
+        self._go_frames: dict[tuple[str, bool], list[int]] = {}
+        """Keyed by the line, and by whether it has a return address."""
         self._address_by_frame: dict[Frame, CodeAddress] = {}
         self._awaiting_name: dict[int, tuple[Frame, str]] = {}
         """Frames whose symbols are being downloaded, with the path of their file."""
         self._names_updated_at = 0.0
-        self._prefetched: dict[str, _ResolvedLine | None] = {}
+        self._prefetched: dict[str, _ResolvedLine | _GoLine | None] = {}
         self._symbols_lock = threading.Lock()
         """A cancelled stream's thread may still be using ``symbols`` when the next one starts."""
         self.by_frame_pointers = False
@@ -93,27 +105,36 @@ class FrameParser:
         frames = [lookup(line[_SYMBOL_COLUMN:]) for line in lines]
         if None not in frames:
             return cast(list[int], frames)
+        parsed = []
         for index, line in enumerate(lines):
-            if frames[index] is None:
-                frames[index] = lookup(line)
-            if frames[index] is None:
-                frames[index] = self._parse_line(line, pid)
-        return [frame for frame in frames if frame is not None]
+            if not self.is_known(line):
+                self._parse_line(line, pid)
+            parsed += self._frames_of(line, lines[index + 1] if index + 1 < len(lines) else "")
+        return parsed
+
+    def _frames_of(self, line: str, callee_line: str) -> list[int]:
+        """Return the frames of a line that has been parsed, the outermost first."""
+        frame_id = self._frames.get(line[_SYMBOL_COLUMN:], self._frames.get(line))
+        if frame_id is not None:
+            return [frame_id]
+        is_caller = bool(callee_line) and not callee_line.startswith(KERNEL_LINE_START)
+        return self._go_frames.get((line, is_caller), [])
 
     def is_known(self, line: str) -> bool:
         """Return whether a line can be parsed without reading any file."""
-        return line[_SYMBOL_COLUMN:] in self._frames or line in self._frames
+        frames = self._frames
+        return line[_SYMBOL_COLUMN:] in frames or line in frames or (line, True) in self._go_frames
 
     async def prefetch(self, pid_by_line: Mapping[str, int]) -> None:
         """Read the files that these lines need in a thread, so that `parse` does not block."""
 
-        def resolve_all() -> dict[str, _ResolvedLine | None]:
+        def resolve_all() -> dict[str, _ResolvedLine | _GoLine | None]:
             with self._symbols_lock:
                 return {line: self._resolve(line, pid) for line, pid in pid_by_line.items()}
 
         self._prefetched = await asyncio.to_thread(resolve_all)
 
-    def _resolve(self, line: str, pid: int) -> _ResolvedLine | None:
+    def _resolve(self, line: str, pid: int) -> _ResolvedLine | _GoLine | None:
         """Look a line up in the target's files, or return None if it is not a frame.
 
         This runs in a thread, so it must not change the stack table.
@@ -134,6 +155,8 @@ class FrameParser:
         is_file = path.startswith("/")
         # perf reads a perf map only once, so its name for JIT code may be stale.
         is_in_map = map_pid(path) is not None
+        if is_file and not is_in_map and (go := self._resolve_go(pid, path, address, symbol)):
+            return go
         if is_file and (is_in_map or not perf_has_name):
             symbol = self._symbols.name(pid, path, address) or symbol
         pid = self._symbols.reader_pid(pid)
@@ -147,11 +170,52 @@ class FrameParser:
             lacks_frame_pointers=checks_frame_pointers and not keeps_frame_pointers(pid, path),
         )
 
-    def _parse_line(self, line: str, pid: int) -> int | None:
+    def _resolve_go(self, pid: int, path: str, address: int, symbol: str) -> _GoLine | None:
+        """Return None unless the address is in a function that Go's table names."""
+        assert self._symbols is not None
+        table, linked = self._symbols.find_in_go_table(pid, path, address) or (None, None)
+        if table is None:
+            return None
+        if linked is None:  # The process has exited, and with it the address of its code.
+            as_leaf = as_caller = [] if symbol == UNKNOWN_SYMBOL else [symbol.removesuffix(".abi0")]
+        else:
+            as_leaf = table.names(linked)
+            # Some return addresses have already been moved back by one byte.
+            is_start = table.function_start(linked) == linked
+            as_caller = as_leaf if is_start else table.names(linked - 1)
+        if not as_leaf:
+            return None
+        code = CodeAddress(self._symbols.reader_pid(pid), path, address, self._symbols.raw)
+        object_name = self._object_name(path, address)
+
+        def locate(names: list[str], address: int) -> list[tuple[Frame, CodeAddress]]:
+            frames = [go_frame(code.pid, path, name, object_name) for name in names]
+            # perf annotate needs perf's name, which only the outermost function has.
+            symbols = names if symbol == UNKNOWN_SYMBOL else [symbol, *names[1:]]
+            codes = [code._replace(address=address, symbol=name) for name in symbols]
+            return list(zip(frames, codes, strict=False))
+
+        call = address if as_caller is as_leaf else address - 1
+        return _GoLine(locate(as_leaf, address), locate(as_caller, call))
+
+    def _parse_line(self, line: str, pid: int) -> None:
+        """Cache the frames of a line, unless it is malformed."""
         is_prefetched = line in self._prefetched
         resolved = self._prefetched.pop(line) if is_prefetched else self._resolve(line, pid)
-        if resolved is None:
-            return None
+        if isinstance(resolved, _GoLine):
+            self._add_go_frames(line, resolved)
+        elif resolved is not None:
+            self._add_frame(line, resolved)
+
+    def _add_go_frames(self, line: str, resolved: _GoLine) -> None:
+        clear_if_full(self._go_frames, self._cache_size)
+        for is_caller, located in (False, resolved.as_leaf), (True, resolved.as_caller):
+            frame_ids = [self._table.intern(frame) for frame, _ in located]
+            self._go_frames[line, is_caller] = frame_ids
+            for frame_id, (_, code) in zip(frame_ids, located, strict=True):
+                self._note_properties(frame_id, code)
+
+    def _add_frame(self, line: str, resolved: _ResolvedLine) -> None:
         frame_id = self._table.frame_id(resolved.shown_symbol, resolved.object_name)
         if not resolved.perf_has_name:
             self._await_name(frame_id, resolved.code.path)
@@ -162,7 +226,6 @@ class FrameParser:
         key = line[_SYMBOL_COLUMN:] if has_final_name and _REGULAR_LINE.match(line) else line
         clear_if_full(self._frames, self._cache_size)
         self._frames[key] = frame_id
-        return frame_id
 
     def _object_name(self, path: str, address: int) -> str:
         """Return the display name for the object path that perf printed."""
@@ -180,10 +243,11 @@ class FrameParser:
         if code.path[0] != "/":
             return
         if not is_unknown and len(self._address_by_frame) < _MAX_CODE_ADDRESSES:
-            self._address_by_frame.setdefault(frame, code)
+            self._address_by_frame.setdefault(replace(frame, language=""), code)
 
     def code_address(self, frame: Frame) -> CodeAddress | None:
         """Return where a function was first sampled, or None if that is unknown."""
+        frame = replace(frame, language="")  # A `FunctionLocation` does not have it.
         # In stacks without Python frames, interpreter functions are shown as native code.
         addresses = self._address_by_frame
         return addresses.get(frame) or addresses.get(replace(frame, kind=FrameKind.INTERPRETER))
@@ -191,9 +255,12 @@ class FrameParser:
     def with_addresses(self, text: str, pid: int) -> list[tuple[Frame, CodeAddress | None]]:
         """Return the frames of a sample that has just been parsed, each with its own address."""
         located = []
-        for line in filter(_REGULAR_LINE.match, text.split("\n")):
-            frame_id = self._frames.get(line[_SYMBOL_COLUMN:], self._frames.get(line))
-            if frame_id is not None and (parts := _FALLBACK_LINE.fullmatch(line[:_SYMBOL_COLUMN])):
+        lines = filter(_REGULAR_LINE.match, text.split("\n"))
+        for callee_line, line in pairwise(("", *lines)):
+            parts = _FALLBACK_LINE.fullmatch(line[:_SYMBOL_COLUMN])
+            if parts is None:
+                continue
+            for frame_id in reversed(self._frames_of(line, callee_line)):
                 frame = self._table.frame(frame_id)
                 code = self.code_address(frame)
                 # A virtual address means something only in the process that it comes from.
@@ -245,6 +312,7 @@ class FrameParser:
     def forget_ids(self) -> None:
         """Drop all cached frame IDs, because they are no longer valid."""
         self._frames.clear()
+        self._go_frames.clear()
         self.without_frame_pointer.clear()
         self.entry_callees.clear()
         self.unsymbolized_jit_frames.clear()

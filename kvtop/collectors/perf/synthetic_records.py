@@ -106,19 +106,45 @@ def make_sample(
 
 def add_user_frame(sample: bytes, attr: EventAttr, address: int) -> bytes:
     """Append a user address to a sample's call chain, unless there is none or no room."""
-    added = struct.pack("=QQ", _CONTEXT_USER, address)
-    size = len(sample) + len(added)
-    has_plain_chain = attr.sample_type & (pipe.READ | pipe.CALLCHAIN) == pipe.CALLCHAIN
-    if not has_plain_chain or size >= pipe.MAX_RECORD_BYTES:
-        return sample
+    chain = _read_chain(sample, attr)
+    return sample if chain is None else _with_chain(sample, attr, (*chain, _CONTEXT_USER, address))
+
+
+def user_frames(sample: bytes, attr: EventAttr) -> Sequence[int]:
+    """Return the user addresses in a sample's call chain, the innermost first."""
+    chain = _read_chain(sample, attr) or ()
+    return chain[chain.index(_CONTEXT_USER) + 1 :] if _CONTEXT_USER in chain else ()
+
+
+def insert_caller(sample: bytes, attr: EventAttr, return_address: int) -> bytes:
+    """Insert an address after the first of a sample's `user_frames`, unless there is no room."""
+    chain = _read_chain(sample, attr) or ()
+    after_leaf = chain.index(_CONTEXT_USER) + 2
+    return _with_chain(sample, attr, (*chain[:after_leaf], return_address, *chain[after_leaf:]))
+
+
+def _chain_bounds(sample: bytes, attr: EventAttr) -> tuple[int, int]:
+    """Return the offsets of a call chain's length, and of its end."""
     length_at = attr.period_offset + (8 if attr.sample_type & pipe.PERIOD else 0)
     length = int.from_bytes(sample[length_at : length_at + 8], "little")
-    end = length_at + 8 + 8 * length
-    if end > len(sample):
+    return length_at, length_at + 8 + 8 * length
+
+
+def _read_chain(sample: bytes, attr: EventAttr) -> tuple[int, ...] | None:
+    length_at, end = _chain_bounds(sample, attr)
+    if attr.sample_type & (pipe.READ | pipe.CALLCHAIN) != pipe.CALLCHAIN or end > len(sample):
+        return None
+    return tuple(memoryview(sample)[length_at + 8 : end].cast("Q"))
+
+
+def _with_chain(sample: bytes, attr: EventAttr, chain: Sequence[int]) -> bytes:
+    length_at, end = _chain_bounds(sample, attr)
+    packed = struct.pack(f"={len(chain) + 1}Q", len(chain), *chain)
+    body = sample[HEAD.size : length_at] + packed + sample[end:]
+    if HEAD.size + len(body) >= pipe.MAX_RECORD_BYTES:
         return sample
     kind, misc, _ = HEAD.unpack_from(sample)
-    chain = struct.pack("=Q", length + 2) + sample[length_at + 8 : end] + added
-    return HEAD.pack(kind, misc, size) + sample[HEAD.size : length_at] + chain + sample[end:]
+    return HEAD.pack(kind, misc, HEAD.size + len(body)) + body
 
 
 def map_into_own_process(data: bytes, attr: EventAttr) -> bytes:

@@ -6,6 +6,7 @@ registers saved in its ``g`` struct (runtime/runtime2.go), and frame pointers le
 
 from __future__ import annotations
 
+import mmap
 import random
 from collections.abc import Iterator
 from dataclasses import replace
@@ -13,13 +14,12 @@ from functools import lru_cache
 
 from kvtop.linux.procfs import Memory, proc_link, read_mappings
 from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.frames import Frame, make_frame
+from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, make_frame
 from kvtop.symbols.elf import ElfFile, ElfSection, read_object
-from kvtop.symbols.gopclntab import GoTable, dependency_module, go_table
+from kvtop.symbols.gopclntab import GoTable, go_frame, go_table
 from kvtop.util.sanitize import safe_text
 
 _WORD_BYTES = 8
-_PAGE_BYTES = 4096
 _PARK_FUNCTION = "runtime.gopark"
 """The innermost function of every blocked goroutine."""
 
@@ -37,7 +37,6 @@ _MAX_LISTED_GOROUTINES = 1 << 20
 _MAX_ALLGS_CAPACITY = 1 << 24
 _MAX_BSS_WORDS = 1 << 20
 _MAX_DEPTH = 64
-_MAX_LINE = 1 << 30
 _MAX_CACHED_FRAMES = 20_000
 
 
@@ -54,7 +53,7 @@ class GoroutineReader:
         self._load_bias = load_bias
         self._bss = bss
         self._allgs_address = 0
-        self._frame_at = lru_cache(maxsize=_MAX_CACHED_FRAMES)(self._symbolize)
+        self._frames_at = lru_cache(maxsize=_MAX_CACHED_FRAMES)(self._symbolize)
 
     @classmethod
     def for_process(cls, pid: int) -> GoroutineReader | None:
@@ -69,7 +68,7 @@ class GoroutineReader:
             if table is None or bss is None:
                 return None
             lowest_address = min(section.address or bss.address for section in elf.sections)
-            linked_at = lowest_address - lowest_address % _PAGE_BYTES
+            linked_at = lowest_address - lowest_address % mmap.PAGESIZE
             return cls(pid, path, table, loaded_at - linked_at, bss)
 
         return read_object(pid, path, from_elf)
@@ -83,7 +82,8 @@ class GoroutineReader:
         goroutines = memory.words(array, min(length, _MAX_LISTED_GOROUTINES))
         stacks = []
         for goroutine in random.sample(goroutines, min(len(goroutines), _MAX_SAMPLED_GOROUTINES)):
-            frames = [self._frame_at(address) for address in _return_addresses(memory, goroutine)]
+            addresses = _return_addresses(memory, goroutine)
+            frames = [frame for address in addresses for frame in self._frames_at(address)]
             if frames and frames[0].symbol == _PARK_FUNCTION:
                 stacks.append(tuple(reversed(frames)))
         return stacks
@@ -102,15 +102,15 @@ class GoroutineReader:
                 return start + _WORD_BYTES * index
         return 0
 
-    def _symbolize(self, return_address: int) -> Frame:
-        """Return the frame of a call. Only application code gets a file and a line."""
-        call_address = return_address - self._load_bias - 1
-        name = self._table.name(call_address) or ""
-        frame = make_frame(name, dependency_module(self._pid, self._path, name) or self._path)
-        if code_origin(frame) < CodeOrigin.ENTRY_POINT:
-            return frame
-        file, line = self._table.source_location(call_address)
-        return replace(frame, file=safe_text(file), line=line if 0 < line < _MAX_LINE else 0)
+    def _symbolize(self, return_address: int) -> list[Frame]:
+        """Return the frames of a call, innermost first. Only application code gets a line."""
+        frames = []
+        for name, file, line in self._table.locations(return_address - self._load_bias - 1):
+            frame = go_frame(self._pid, self._path, name, self._path)
+            if code_origin(frame) >= CodeOrigin.ENTRY_POINT:
+                frame = replace(frame, file=safe_text(file), line=line)
+            frames.append(frame)
+        return frames[::-1] or [make_frame(UNKNOWN_SYMBOL, self._path)]
 
 
 def _is_array_of_goroutines(memory: Memory, array: int, length: int) -> bool:

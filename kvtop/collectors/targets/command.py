@@ -37,6 +37,7 @@ from kvtop.linux.procfs import ProcStat, descendants, read_stat
 from kvtop.linux.scheduling import request_prompt_wakeups, restore_priority
 from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
 from kvtop.linux.terminal import has_controlling_terminal
+from kvtop.symbols.gopclntab import is_go_program
 from kvtop.symbols.runtimes import is_runtime
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
@@ -178,6 +179,11 @@ class Command:
         if not _is_python(self._program):
             return "off"
         return "on" if _PERF_OPTION.search(" ".join(self.argv)) else "sampled"
+
+    @property
+    def is_go(self) -> bool:
+        """Whether the program is written in Go."""
+        return is_go_program(os.getpid(), str(Path(self._program).absolute()))
 
     @property
     def call_graph(self) -> str:

@@ -143,7 +143,8 @@ async def test_a_goroutine_has_its_own_line_where_a_lock_is_inlined(
         text = describe_tasks(pid)
 
     assert [first_line(stack) for stack in stacks] == EXPECTED_LINES
-    assert "(*Mutex)" in call_chain(stacks[0])
+    assert "main.find>sync.(*Mutex).Lock>" in call_chain(stacks[0])
+    assert {frame.language for frame in stacks[0]} == {"go"}
     assert "main.find>time.Sleep" in call_chain(stacks[-1])
     assert "main.find (main.go:6)" in text
 

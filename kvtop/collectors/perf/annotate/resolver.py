@@ -25,6 +25,7 @@ from kvtop.collectors.perf.annotate.source_lines import (
 from kvtop.events import FunctionLocation, WaitSite
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.symbols.elf import ElfFile, read_object
+from kvtop.symbols.gopclntab import go_table
 from kvtop.symbols.objects import CodeAddress, debug_file, linked_address
 from kvtop.util.sanitize import safe_text
 
@@ -132,6 +133,8 @@ class NativeLines:
 
 async def first_line(code: CodeAddress) -> SourceLocation:
     """Return the source location where the function at ``code`` begins, or `UNKNOWN_LOCATION`."""
+    if location := await asyncio.to_thread(_first_line_in_go, code):
+        return location
     if shutil.which("addr2line") is None:
         return UNKNOWN_LOCATION
     debug = await asyncio.to_thread(debug_file, code)
@@ -145,6 +148,21 @@ async def first_line(code: CodeAddress) -> SourceLocation:
     # The last location is the function itself. Those before it are inlined there.
     name, line = parse_locations(text)[-1]
     return safe_text(name), line
+
+
+def _first_line_in_go(code: CodeAddress) -> SourceLocation | None:
+    """Return None unless the code is Go. An inlined function gets the line that was sampled."""
+
+    def read(elf: ElfFile) -> SourceLocation | None:
+        table = go_table(elf)
+        address = None if table is None else linked_address(elf, code)
+        if table is None or address is None or (start := table.function_start(address)) is None:
+            return None
+        inlined = [each for each in table.locations(address)[1:] if each.function == code.symbol]
+        locations = inlined or table.locations(start)
+        return (safe_text(locations[0].file), locations[0].line) if locations else None
+
+    return read_object(code.pid, code.path, read)
 
 
 def _find_function_start(code: CodeAddress, debug: Path | None) -> int | None:

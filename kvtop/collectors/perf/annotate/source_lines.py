@@ -9,6 +9,9 @@ resolves each address, to several functions if some are inlined (`parse_inlined`
     /srv/search.h:5          inlined into
     serve
     /srv/store.cc:28
+
+Go programs have a table of their own, even when stripped. Their inlined functions are already on
+the stacks, so each of them is looked up like any other function.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ from kvtop.profile.demangle import MANGLED_PREFIXES
 from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.labels import strip_arguments
 from kvtop.symbols.elf import ElfFile, is_held_by_kvtop, open_debug_info, read_object
+from kvtop.symbols.gopclntab import go_table
 from kvtop.symbols.objects import CodeAddress, debug_file, linked_address
 from kvtop.util.sanitize import safe_text
 
@@ -168,6 +172,19 @@ class Calls(NamedTuple):
         """The number of samples."""
         return sum(self.chains.values())
 
+    def only(self, symbol: str) -> Calls:
+        """Return the calls in one function, whether or not it is inlined."""
+        locations = {
+            address: own[:1]
+            for address, functions in self.locations.items()
+            if (own := [function for function in functions if function.symbol == symbol])
+        }
+        chains: Counter[frozenset[CallSite]] = Counter()
+        for calls, count in self.chains.items():
+            if own_calls := frozenset(call for call in calls if call.address in locations):
+                chains[own_calls] += count
+        return Calls(chains, locations)
+
     def lines(self) -> Counter[SourceLocation]:
         """Return the samples per line. A sample counts once per line, even in recursion."""
         samples_by_location: Counter[SourceLocation] = Counter()
@@ -219,39 +236,94 @@ async def find_calls(
     directory = data.parent
     result: defaultdict[CodeAddress, Calls] = defaultdict(Calls)
     script_output: dict[tuple[str, ...], str] = {}
+    go_calls: dict[str, Calls] = {}
+    """The calls of all functions, by the path of the program."""
     for code, debug in functions.items():
         command = *perf_command("script", debug, code.symbol, directory), "-i", str(data)
         with suppress(AnnotateError):
             if command not in script_output:
                 options = "-F", "pid,ip,sym,dso", "--no-inline", "--show-mmap-events"
                 script_output[command], _ = await run_tool((*command, *options))
-            mappings, text = split_mappings(script_output[command])
-            pid, chains = await asyncio.to_thread(parse_chains, text, code.symbol, code.path)
-            addresses = sorted({call.address for calls in chains for call in calls})
-            codes = {
-                address: as_file_offset(code._replace(pid=pid, address=address), mappings)
-                for address in addresses
-            }
-            linked = await asyncio.to_thread(_link, code.path, pid, codes)
-            # binutils misnames an inlined function on the first query for it. So query all
-            # addresses twice, and use the second results.
-            twice = 2 * list(linked.values())
-            # Use code.pid, not pid: the source files are later read with its permissions.
-            results = await addr2line(code.pid, code.path, debug, twice, "-a", "-i", "-f")
-            inlined = parse_inlined(results)
-            result[code] = Calls(chains, dict(zip(linked, inlined[len(linked) :], strict=False)))
+            text = script_output[command]
+            function = await asyncio.to_thread(_go_function, code, text)
+            if function is None:
+                result[code] = await _read_calls(code, debug, text, code.symbol)
+                continue
+            if code.path not in go_calls:
+                go_calls[code.path] = await _read_calls(code, debug, text, symbol=None)
+            result[code] = go_calls[code.path].only(function)
     return result
 
 
-def parse_chains(text: str, symbol: str, path: str) -> tuple[int, Counter[frozenset[CallSite]]]:
+async def _read_calls(
+    code: CodeAddress, debug: Path | None, script_output: str, symbol: str | None
+) -> Calls:
+    """Return the call sites in a function of the object of ``code``, or with None in all."""
+    mappings, text = split_mappings(script_output)
+    pid, chains = await asyncio.to_thread(parse_chains, text, symbol, code.path)
+    addresses = sorted({call.address for calls in chains for call in calls})
+    codes = {
+        address: as_file_offset(code._replace(pid=pid, address=address), mappings)
+        for address in addresses
+    }
+    linked = await asyncio.to_thread(_link, code.path, pid, codes)
+    # Use code.pid, not pid: the source files are later read with its permissions.
+    functions = await functions_at(code, debug, list(linked.values()))
+    return Calls(chains, dict(zip(linked, functions, strict=False)))
+
+
+def _go_function(code: CodeAddress, script_output: str) -> str | None:
+    """Return the name that Go's table has for the function of ``code``; None if it is not Go."""
+
+    def read(elf: ElfFile) -> str | None:
+        table = go_table(elf)
+        if table is None:
+            return None
+        address = linked_address(elf, as_file_offset(code, split_mappings(script_output)[0]))
+        names = [] if address is None else table.names(address)
+        # perf has another name for assembly and for some generic functions.
+        return code.symbol if code.symbol in names else next(iter(names), None)
+
+    return read_object(code.pid, code.path, read)
+
+
+async def functions_at(
+    code: CodeAddress, debug: Path | None, addresses: Sequence[int]
+) -> list[list[Inlined]]:
+    """Return the functions at each linked address in the object of ``code``, innermost first.
+
+    An unknown address has none. Raises AnnotateError on a timeout.
+    """
+    in_go = await asyncio.to_thread(_go_functions_at, code, addresses)
+    others = [address for address in addresses if address not in in_go]
+    # binutils misnames an inlined function on the first query for it. So query all addresses
+    # twice, and use the second results.
+    text = await addr2line(code.pid, code.path, debug, 2 * others, "-a", "-i", "-f")
+    found = in_go | dict(zip(others, parse_inlined(text)[len(others) :], strict=False))
+    return [found.get(address, []) for address in addresses]
+
+
+def _go_functions_at(code: CodeAddress, addresses: Sequence[int]) -> dict[int, list[Inlined]]:
+    table = read_object(code.pid, code.path, go_table)
+    return {
+        address: [Inlined(safe_text(name), file, line) for name, file, line in reversed(locations)]
+        for address in addresses
+        if table is not None and (locations := table.locations(address))
+    }
+
+
+def parse_chains(
+    text: str, symbol: str | None, path: str
+) -> tuple[int, Counter[frozenset[CallSite]]]:
     """Return a PID that ran the function, and the sample counts by call sites.
 
     Addresses are as ``perf script`` prints them, except that return addresses are moved back by one
-    byte, into the call instruction.
+    byte, into the call instruction. Without a symbol, all functions of the object count, and the
+    callees are left out.
     """
     chains: Counter[frozenset[CallSite]] = Counter()
     last_pid = 0
-    line_end = f" {symbol} ({path})"
+    line_end = f" ({path})" if symbol is None else f" {symbol} ({path})"
     for block in text.split("\n\n"):
         if line_end not in block:
             continue
@@ -260,8 +332,8 @@ def parse_chains(text: str, symbol: str, path: str) -> tuple[int, Counter[frozen
         for depth, line in enumerate(frames):
             if line.endswith(line_end):
                 with suppress(ValueError):
-                    address = int(line[: -len(line_end)], 16)
-                    callee = _symbol_in(frames[depth - 1]) if depth > 0 else ""
+                    address = int(line[: -len(line_end)] if symbol else line.split()[0], 16)
+                    callee = _symbol_in(frames[depth - 1]) if symbol and depth > 0 else ""
                     calls.add(CallSite(address - 1 if depth > 0 else address, callee))
         if calls and pid_line.strip().isdigit():
             last_pid = int(pid_line)

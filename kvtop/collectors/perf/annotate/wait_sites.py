@@ -15,12 +15,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
-from kvtop.collectors.perf.annotate.source_lines import (
-    AnnotateError,
-    Inlined,
-    addr2line,
-    parse_inlined,
-)
+from kvtop.collectors.perf.annotate.source_lines import AnnotateError, Inlined, functions_at
 from kvtop.events import WaitSite
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame, make_frame
@@ -89,14 +84,17 @@ class WaitSiteFinder:
             {address for each in linked.values() for address in (each.call, *each.body)}
         )
         debug = await asyncio.to_thread(debug_file, code)
-        # binutils misnames an inlined function on the first query for it.
-        text = await addr2line(code.pid, code.path, debug, 2 * wanted, "-a", "-i", "-f")
-        functions = dict(zip(wanted, parse_inlined(text)[len(wanted) :], strict=False))
+        functions = dict(zip(wanted, await functions_at(code, debug, wanted), strict=True))
         sites: list[WaitSite] = []
         for call, addresses in linked.items():
             lines = [functions[probe][-1].line for probe in addresses.body if functions.get(probe)]
             span = max(lines) - min(lines) + 1 if lines else 0
-            sites += self._sites(call, functions.get(addresses.call, []), span)
+            at_call = functions[addresses.call]
+            if call.function.language == "go" and at_call:
+                # Inlined functions have frames, and so calls, of their own.
+                span = span if at_call[-1].symbol == call.function.symbol else 0
+                at_call = [each for each in at_call if each.symbol == call.function.symbol][:1]
+            sites += self._sites(call, at_call, span)
         return sites
 
     def _sites(self, call: _Call, functions: Sequence[Inlined], span: int) -> Iterator[WaitSite]:

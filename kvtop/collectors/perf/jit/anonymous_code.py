@@ -18,7 +18,7 @@ from kvtop.symbols.perf_map import UNREADABLE_DIRECTORY
 _MAX_PROCESSES = 4096
 _MAX_MAPPINGS_PER_PROCESS = 64
 """Older ones are forgotten. Each sample of the process is compared with all of them."""
-_KERNEL_LINE_START = "\tffff"
+KERNEL_LINE_START = "\tffff"
 _ANONYMOUS_OBJECT = f"({UNREADABLE_DIRECTORY}/"
 
 
@@ -84,7 +84,7 @@ def without_repeated_leaf(lines: list[str]) -> list[str]:
     """
     for index in range(len(lines) - 1, 0, -1):
         line = lines[index]
-        if line.startswith(_KERNEL_LINE_START):
+        if line.startswith(KERNEL_LINE_START):
             continue
         if line == lines[index - 1] and _ANONYMOUS_OBJECT in line:
             return lines[:index] + lines[index + 1 :]

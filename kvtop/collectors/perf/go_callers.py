@@ -1,0 +1,198 @@
+"""Restores the caller that frame pointers skip when a Go function has no frame.
+
+Go gives no frame to a function without calls and local variables, such as ``runtime.memmove``, and
+every other function lacks one in its first and last instructions. The frame pointer is then still
+the caller's, so the kernel's chain continues with the caller's caller. The missing return address
+is on top of the stack or in the link register; Go's table of frame sizes says where.
+
+perf records either the chain or a copy of the stack. The chain cannot be given up: only it leads
+from the runtime's own stack to the goroutine for which that allocates memory or reads the clock. So
+a second event (`COPY_EVENT`) copies the top of the stack. A chain gets the caller from the copy
+that is nearest in time among those with the same function and the same caller's caller. Two clock
+events usually fire in one interrupt. Otherwise the callers get the proportions of the copies.
+"""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from kvtop.collectors.perf import pipe
+from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record, UserState
+from kvtop.collectors.perf.synthetic_records import insert_caller, user_frames
+from kvtop.linux.procfs import live_task, proc_link, process_exists, started_since
+from kvtop.symbols.elf import MAX_BYTES_READ, ElfFile, read_object
+from kvtop.symbols.gopclntab import GoTable, go_table, is_go_program
+
+_COPY_BYTES = 4096
+"""The copy has to span the caller's frame. Few frames are larger, because buffers escape."""
+COPY_EVENT = f"cpu-clock/call-graph=dwarf,stack-size={_COPY_BYTES},name=go_callers/I"
+_WORD = 8
+_MAX_PROCESSES = 4096
+_MAX_PROGRAMS = 64
+_MAX_PLACES = 50_000
+
+
+def runs_go(pids: Sequence[int]) -> bool:
+    """Return whether one of these processes or their descendants is a Go program."""
+    family = *pids, *started_since(pids, 0.0)
+    return any(is_go_program(pid, proc_link(f"{live_task(pid)}/exe")) for pid in family)
+
+
+def skipped_caller(table: GoTable, load_bias: int, state: UserState) -> int | None:
+    """Return the return address that the chain of frame pointers lacks, or None if it lacks none.
+
+    The frame pointer must be exactly where the caller keeps it. So a function that has switched
+    stacks, or uses that register for data, gets no wrong caller.
+    """
+    size = table.frame_size(state.instruction_pointer - load_bias)
+    if size is None:
+        return None
+    top = state.stack_pointer + size
+    if state.link_register is not None:
+        # On AArch64, a function saves the frame pointer just below its own frame.
+        return state.link_register if state.frame_pointer == top - _WORD else None
+    caller = state.word(top)
+    caller_size = None if caller is None else table.frame_size(caller - load_bias)
+    # On x86-64, it is saved in the highest word of the frame.
+    return caller if caller_size and state.frame_pointer == top + caller_size else None
+
+
+class _Place(NamedTuple):
+    """What a chain and a copy have in common if they lack the same caller."""
+
+    pid: int
+    function: int | None
+    frame_size: int | None
+    next_return_address: int | None
+
+
+class _Program(NamedTuple):
+    elf: ElfFile
+    """Closed. It is kept for its segment headers."""
+    table: GoTable | None
+
+
+class GoCallers:
+    """A `RecordFilter` that completes the chains in Go programs, and drops the stack copies."""
+
+    def __init__(self) -> None:
+        self._chain_attr: EventAttr | None = None
+        self._copy_attr: EventAttr | None = None
+        self._copy_ids: set[int] = set()
+        self._executables: dict[int, MmapRecord] = {}
+        """The first code that each process has mapped."""
+        self._programs: dict[tuple[bytes, bytes], _Program] = {}
+        """By path and file ID."""
+        self._unreadable: set[int] = set()
+        self._latest_callers: dict[_Place, int] = {}
+
+    def __call__(self, records: list[Record]) -> list[Record]:
+        """Return the records to forward. The samples of a batch are in no particular order."""
+        for record in records:
+            self._update(record)
+        callers = defaultdict[_Place, list[tuple[int, int]]](list)
+        """Pairs of a time and a return address."""
+        for copy in filter(self._is_copy, records):
+            self._read_copy(copy.data, callers)
+        if len(self._latest_callers) >= _MAX_PLACES:
+            self._latest_callers.clear()
+        for place, timed in callers.items():
+            timed.sort()
+            self._latest_callers[place] = timed[-1][1]
+        return [self._complete(record, callers) for record in records if not self._is_copy(record)]
+
+    def _update(self, record: Record) -> None:
+        if record.type == pipe.HEADER_ATTR:
+            attr = pipe.read_attr(record.data)
+            self._chain_attr = self._chain_attr or attr
+            if attr is not None and attr.stack_size and attr.sample_type & pipe.IDENTIFIER:
+                self._copy_attr = attr
+                self._copy_ids.update(pipe.event_ids(record.data))
+        elif record.type == pipe.COMM and record.misc & pipe.MISC_EXEC:
+            self._executables.pop(pipe.record_pid(record.data), None)
+            self._unreadable.discard(pipe.record_pid(record.data))
+        elif record.type == pipe.MMAP2 and (mapped := pipe.read_mmap2(record.data)):
+            self._executables.setdefault(mapped.pid, mapped)
+            if len(self._executables) > _MAX_PROCESSES:
+                self._forget_ended_processes()
+
+    def _forget_ended_processes(self) -> None:
+        alive = [(pid, mapped) for pid, mapped in self._executables.items() if process_exists(pid)]
+        self._executables = dict(alive[: _MAX_PROCESSES // 2])
+        self._unreadable.clear()
+
+    def _is_copy(self, record: Record) -> bool:
+        identifier = record.data[pipe.HEAD.size : pipe.HEAD.size + _WORD]
+        return record.type == pipe.SAMPLE and int.from_bytes(identifier, "little") in self._copy_ids
+
+    def _read_copy(self, copy: bytes, callers: dict[_Place, list[tuple[int, int]]]) -> None:
+        assert self._copy_attr is not None
+        pid, time_ns = self._copy_attr.pid_and_time(copy)
+        state = pipe.user_state(copy, self._copy_attr)
+        code = None if state is None else self._go_code(pid, state.instruction_pointer)
+        if state is None or code is None or (caller := skipped_caller(*code, state)) is None:
+            return
+        next_return_address = state.word(state.frame_pointer + _WORD)
+        place = _place(pid, *code, state.instruction_pointer, next_return_address)
+        callers[place].append((time_ns, caller))
+
+    def _complete(self, record: Record, callers: dict[_Place, list[tuple[int, int]]]) -> Record:
+        attr = self._chain_attr
+        if record.type != pipe.SAMPLE or attr is None:
+            return record
+        pid, time_ns = attr.pid_and_time(record.data)
+        chain = user_frames(record.data, attr)
+        code = self._go_code(pid, chain[0]) if len(chain) > 1 else None
+        if code is None:
+            return record
+        place = _place(pid, *code, chain[0], chain[1])
+        timed = callers.get(place)
+        caller = _nearest(timed, time_ns) if timed else self._latest_callers.get(place)
+        if caller is None:
+            return record
+        return record._replace(data=insert_caller(record.data, attr, caller))
+
+    def _go_code(self, pid: int, address: int) -> tuple[GoTable, int] | None:
+        """Return the table and the load bias, if the address is in a Go program."""
+        mapped = self._executables.get(pid)
+        if mapped is None or not 0 <= address - mapped.address < mapped.length:
+            return None
+        program = self._program(mapped)
+        if program is None or program.table is None:
+            return None
+        linked = program.elf.address(address - mapped.address + mapped.offset)
+        return None if linked is None else (program.table, address - linked)
+
+    def _program(self, mapped: MmapRecord) -> _Program | None:
+        key = mapped.filename, mapped.file
+        program = self._programs.pop(key, None)
+        if program is None and mapped.pid not in self._unreadable:
+            path = os.fsdecode(mapped.filename)
+            program = read_object(mapped.pid, path, lambda elf: _Program(elf, go_table(elf)))
+        if program is None:
+            self._unreadable.add(mapped.pid)
+            return None
+        self._programs[key] = program  # as the most recently used
+        while len(self._programs) > _MAX_PROGRAMS or self._table_bytes() > MAX_BYTES_READ:
+            del self._programs[next(iter(self._programs))]
+        return program
+
+    def _table_bytes(self) -> int:
+        return sum(program.elf.bytes_read for program in self._programs.values())
+
+
+def _place(
+    pid: int, table: GoTable, load_bias: int, address: int, next_return_address: int | None
+) -> _Place:
+    linked = address - load_bias
+    return _Place(pid, table.function_start(linked), table.frame_size(linked), next_return_address)
+
+
+def _nearest(timed: Sequence[tuple[int, int]], time_ns: int) -> int:
+    following = bisect_left(timed, (time_ns, 0))
+    neighbors = timed[max(0, following - 1) : following + 1]
+    return min(neighbors, key=lambda pair: abs(pair[0] - time_ns))[1]
