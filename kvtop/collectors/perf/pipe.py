@@ -343,6 +343,12 @@ def trim_stack(data: bytes | memoryview, attr: EventAttr, functions: Sequence[in
     )
 
 
+def has_full_stack_copy(sample: bytes, attr: EventAttr) -> bool:
+    """Return whether the stack's memory continues beyond a sample's copy of it."""
+    stack_offset, used_offset = _find_stack(sample, attr)
+    return bool(stack_offset) and _U64.unpack_from(sample, used_offset)[0] == attr.stack_size
+
+
 def _find_stack(data: bytes | memoryview, attr: EventAttr) -> tuple[int, int]:
     """Return the offsets of the stack copy and of its ``used`` field, or (0, 0) without a copy.
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -40,7 +41,7 @@ from kvtop.collectors.perf.short_threads import Coverage, ProcessTreeFilter
 from kvtop.collectors.perf.stream import ENDED, Stream
 from kvtop.collectors.perf.stream_stats import StreamStats
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
-from kvtop.collectors.perf.unwinding import Unwinding, is_large_machine
+from kvtop.collectors.perf.unwinding import COPIES_MORE_NOTE, Unwinding, is_large_machine
 from kvtop.events import (
     ENOUGH_SAMPLES,
     Emit,
@@ -147,6 +148,8 @@ class PerfRecord(StatusReporter):
         self._quality_window_start = 0.0, 0, 0
         """The start of the quality window: its time, and the total and truncated samples then."""
         self._missing_callers_before = 0
+        self._is_cut_off = Counter[bool]()
+        """The samples of the quality window, by whether their stack did not fit into its copy."""
 
     @property
     def child_pids(self) -> tuple[int, ...]:
@@ -354,6 +357,7 @@ class PerfRecord(StatusReporter):
             if has_children or self._short_run.has_enough_normal_samples:
                 self._choose_frequency(mappings, emit, is_short=False)
         self._emit_samples(mappings, emit, samples)
+        self._check_copy_size(samples, emit)
 
     def _choose_frequency(self, mappings: LostMappings, emit: Emit, is_short: bool) -> None:
         if self._short_run is not None and self._short_run.is_undecided:
@@ -428,6 +432,24 @@ class PerfRecord(StatusReporter):
     def _restart_quality_window(self) -> None:
         self._quality_window_start = time.monotonic(), self._parser.samples, self._parser.truncated
         self._missing_callers_before = self._parser.missing_callers
+        self._is_cut_off.clear()
+
+    def _check_copy_size(self, samples: list[StackSample], emit: Emit) -> None:
+        """Copy more of the stack if callers are cut off. Until then they are lost, so act early."""
+        if self._stream is None or self._finished_at < inf or self.call_graph != "dwarf":
+            return
+        full = set(self._stream.rewriter.full_copy_times)
+        counts = self._is_cut_off
+        counts.update(s.time in full and self._table.is_truncated(s.stack) for s in samples)
+        if counts[True] < _MIN_SAMPLES_TO_SWITCH_UNWINDER or self._sampling_since is None:
+            return
+        now = time.monotonic()
+        rate = self.forwarded / max(now - self._sampling_since, _STATS_INTERVAL)
+        # A restart would lose the last samples of targets that have exited.
+        is_running = any(map(process_exists, self.options.pids))
+        if is_running and self._unwinding.should_copy_more(counts[True] / counts.total(), rate):
+            emit(Marker(now, MarkerKind.NOTE, COPIES_MORE_NOTE))
+            self._changed.set()
 
     def _should_change_unwinding(self, samples: int, truncated: int, seconds: float) -> bool:
         if samples < _MIN_SAMPLES_TO_SWITCH_UNWINDER:

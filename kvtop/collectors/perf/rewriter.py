@@ -53,6 +53,7 @@ _COMPILING_SECONDS_AFTER_DUMP = 5.0
 _COMPILING_SECONDS_AFTER_FUNCTION = 1.0
 """How long more functions are expected after a new dump, and after a new function."""
 _MAX_TRACKED_EXECS = 4096
+_MAX_TRACKED_FULL_COPIES = 4096
 _COMM_IDS = struct.Struct("=II")  # the PID and TID with which a COMM record begins
 _MIN_RATE_TO_START_DOWNSAMPLING, _MIN_RATE_TO_KEEP_DOWNSAMPLING = 100, 50
 """Samples per second. Below that, there is too little CPU time to save."""
@@ -105,6 +106,8 @@ class Rewriter:
 
         self.copied = 0
         """The total size of all samples in bytes."""
+        self.full_copy_times: deque[float] = deque(maxlen=_MAX_TRACKED_FULL_COPIES)
+        """The times that perf script prints for the latest samples whose stack copy is full."""
         self.throttled = 0
         self.forwarded = 0
         self.started: Counter[tuple[int, bool]] = Counter()
@@ -308,6 +311,8 @@ class Rewriter:
         if not self.downsampler.passes():
             return
         self.forwarded += 1
+        if self.attr is not None and pipe.has_full_stack_copy(record.data, self.attr):
+            self.full_copy_times.append(self.attr.time_of(record) / 10**9)
         if self.attr is None or code:  # The functions of a JIT dump have ELF files.
             parts.append(record.data)
         else:

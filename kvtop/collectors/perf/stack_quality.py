@@ -51,7 +51,11 @@ _UNFLUSHED_SYMBOLS = (
 _DWARF_GRAPH = "--call-graph dwarf"
 TRY_DWARF = f"try {_DWARF_GRAPH}"
 TRY_FP = "try --call-graph fp"
-COPY_MORE = f"try {_DWARF_GRAPH},65528, or --call-graph fp if built with -fno-omit-frame-pointer"
+_FP_IF_KEPT = "--call-graph fp if built with -fno-omit-frame-pointer"
+COPY_MORE = f"try {_DWARF_GRAPH},65528, or {_FP_IF_KEPT}"
+TRY_FP_IF_KEPT = f"try {_FP_IF_KEPT}"
+LARGEST_COPY = "dwarf,64000"
+"""A record has at most 64 KiB. This leaves room for the registers and the kernel's frames."""
 _MAX_STACK = "kernel.perf_event_max_stack"
 """The sysctl that limits the stack depth. It also stands in for the responsible object."""
 MORE_FRAMES = f"quit kvtop and every other perf, run sudo sysctl {_MAX_STACK}=1024, {_THEN_RESTART}"
@@ -142,6 +146,8 @@ class StackIssueCounts:
         ]
         if dwarf_fails:
             issues = [replace(f, hint=_REBUILD) if f.hint == TRY_DWARF else f for f in issues]
+        if call_graph == LARGEST_COPY:
+            issues = [replace(f, hint=TRY_FP_IF_KEPT) if f.hint == COPY_MORE else f for f in issues]
         if lost:
             smaller = "" if call_graph.startswith("fp") else ", or --call-graph fp"
             hint = f"try a lower --frequency{smaller}"

@@ -13,7 +13,14 @@ import platform
 from collections.abc import Sequence
 from functools import lru_cache
 
-from kvtop.collectors.perf.stack_quality import COPY_MORE, MORE_FRAMES, TRY_DWARF, TRY_FP
+from kvtop.collectors.perf.stack_quality import (
+    COPY_MORE,
+    LARGEST_COPY,
+    MORE_FRAMES,
+    TRY_DWARF,
+    TRY_FP,
+    TRY_FP_IF_KEPT,
+)
 from kvtop.collectors.targets.attach import python_support
 from kvtop.linux.permissions import buffer_size
 from kvtop.linux.procfs import EVERY_PID, live_task, proc_link, started_since
@@ -21,7 +28,7 @@ from kvtop.symbols.elf import ElfFile, read_object
 from kvtop.symbols.gopclntab import GO_TABLE_SECTIONS
 from kvtop.symbols.runtimes import runtime_of
 
-_MODE_BY_FIX = {TRY_DWARF: "dwarf", TRY_FP: "fp", COPY_MORE: "fp"}
+_MODE_BY_FIX = {TRY_DWARF: "dwarf", TRY_FP: "fp", COPY_MORE: "fp", TRY_FP_IF_KEPT: "fp"}
 _SWITCH_NOTES = {
     ("dwarf", 2): "switched to DWARF unwinding: frame pointers are missing",
     ("dwarf", 3): "switched back to DWARF unwinding: frame pointers were no better",
@@ -29,6 +36,7 @@ _SWITCH_NOTES = {
     ("fp", 3): "switched back to frame pointers: DWARF was no better",
 }
 """Keyed by the new mode and the number of modes used so far."""
+COPIES_MORE_NOTE = "switched to larger stack copies: callers were cut off"
 _MAX_MODES = 3
 """The first mode, the other one, and the first one again."""
 _MAX_CPUS_FOR_DWARF = 10
@@ -36,6 +44,8 @@ _MAX_DWARF_SAMPLES_PER_SECOND = 1000.0
 """That is 32 MB/s of stack copies, and a whole core for perf script."""
 _MIN_DWARF_BUFFER_BYTES = 128 << 10
 """With a smaller ring buffer, all samples with DWARF stacks are lost."""
+_MIN_BUFFER_BYTES_FOR_LARGEST_COPY = 256 << 10
+"""It holds as many of those samples as the smallest buffer holds of the usual ones."""
 _ACCEPTABLE_TRUNCATED_SHARE = 0.1
 _MOSTLY_TRUNCATED_SHARE = 0.5
 _MIN_IMPROVEMENT = 0.1
@@ -105,7 +115,8 @@ class Unwinding:
 
     Only the stacks themselves show whether a program keeps frame pointers or has unwind tables. If
     most are truncated, the other method is tried once, and is kept only if it is clearly better. In
-    auto mode, ``first`` overrides the initial choice.
+    auto mode, ``first`` overrides the initial choice. If DWARF fails only because too little of the
+    stack is copied, the copy is enlarged for the rest of the run.
     """
 
     def __init__(self, requested: str, first: str = "") -> None:
@@ -117,6 +128,7 @@ class Unwinding:
         self._first_truncated_share = 0.0
         """The share of truncated stacks in the first mode."""
         self._may_change = False
+        self._copies_more = False
         self._pids: tuple[int, ...] = ()
 
     def begin(self, pids: Sequence[int]) -> str:
@@ -128,9 +140,29 @@ class Unwinding:
                 self._modes = [override or choose_call_graph(pids)]
             has_room = buffer_size() >= _MIN_DWARF_BUFFER_BYTES
             self.mode = self._modes[-1] if has_room else "fp"
+            if self.mode == "dwarf" and self._copies_more:
+                self.mode = LARGEST_COPY
             # System-wide, most truncated stacks belong to programs that do not matter.
             self._may_change = has_room and self._pids != (EVERY_PID,)
         return self.mode
+
+    def should_copy_more(self, cut_off_share: float, rate: float) -> bool:
+        """Return whether to restart perf with the largest copy, which `begin` then returns.
+
+        ``cut_off_share`` is the share of stacks that are truncated and have filled their copy.
+        """
+        if not self._may_change or self.mode != "dwarf":
+            return False
+        if cut_off_share <= _ACCEPTABLE_TRUNCATED_SHARE or rate > _MAX_DWARF_SAMPLES_PER_SECOND:
+            return False
+        if buffer_size() < _MIN_BUFFER_BYTES_FOR_LARGEST_COPY or self._needs_frame_pointers():
+            return False
+        self._copies_more, self._may_change = True, False
+        return True
+
+    def _needs_frame_pointers(self) -> bool:
+        """Return whether the targets or their children now run code without unwind tables."""
+        return choose_call_graph((*self._pids, *started_since(self._pids, 0.0))) == "fp"
 
     def should_change(self, truncated_share: float, rate: float, hint: str) -> bool:
         """Return whether to restart perf in another mode, which `begin` then returns.
@@ -166,7 +198,7 @@ class Unwinding:
         if truncated_share <= _ACCEPTABLE_TRUNCATED_SHARE:
             return ""
         other = _MODE_BY_FIX.get(hint, "")
-        if other in ("", self.mode):
+        if other in ("", self._modes[-1]):
             return ""
         if other == "dwarf" and rate > _MAX_DWARF_SAMPLES_PER_SECOND:
             return ""
@@ -174,8 +206,7 @@ class Unwinding:
         if truncated_share <= _MOSTLY_TRUNCATED_SHARE:
             # Only some stacks are truncated so far. But if the targets or their new children now
             # run code without unwind tables, soon all of them will be.
-            pids = (*self._pids, *started_since(self._pids, 0.0))
-            if other == "dwarf" or choose_call_graph(pids) != "fp":
+            if other == "dwarf" or not self._needs_frame_pointers():
                 return ""
             self._first_truncated_share = 1.0
         return other

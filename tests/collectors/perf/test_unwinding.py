@@ -12,8 +12,15 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.perf.stack_quality import COPY_MORE, MORE_FRAMES, TRY_DWARF, max_stack_depth
-from kvtop.collectors.perf.unwinding import Unwinding
+from kvtop.collectors.perf.stack_quality import (
+    COPY_MORE,
+    LARGEST_COPY,
+    MORE_FRAMES,
+    TRY_DWARF,
+    TRY_FP_IF_KEPT,
+    max_stack_depth,
+)
+from kvtop.collectors.perf.unwinding import COPIES_MORE_NOTE, Unwinding
 from kvtop.collectors.targets.attach import comm_of
 from kvtop.events import Marker, PipelineStats, StackIssue, StackIssueKind
 from kvtop.linux.procfs import EVERY_PID, started_since
@@ -73,6 +80,72 @@ def test_auto_switches_early_when_a_child_has_no_unwind_tables(
         assert unwinding.should_change(0.2, 99, COPY_MORE)
         assert unwinding.begin([shell.pid]) == "fp"
         assert not unwinding.should_change(0.3, 99, ""), "DWARF would have got worse meanwhile"
+
+
+@pytest.mark.parametrize(("share", "mode"), [(0.1, "dwarf"), (0.11, LARGEST_COPY)])
+def test_auto_copies_more_if_many_stacks_are_cut_off(share: float, mode: str) -> None:
+    with processes(SLEEP) as (sleeper,):
+        unwinding = started("auto", "dwarf", sleeper.pid)
+
+        unwinding.should_copy_more(share, 99)
+
+        assert unwinding.begin([sleeper.pid]) == mode
+
+
+def test_the_largest_copy_is_kept_if_frame_pointers_are_no_better() -> None:
+    with processes(SLEEP) as (sleeper,):
+        unwinding = started("auto", "dwarf", sleeper.pid)
+        assert unwinding.should_copy_more(1.0, 99)
+        unwinding.begin([sleeper.pid])
+        assert not unwinding.should_copy_more(1.0, 99)
+        assert unwinding.should_change(0.6, 99, TRY_FP_IF_KEPT)
+        assert unwinding.begin([sleeper.pid]) == "fp"
+        assert unwinding.should_change(1.0, 99, "")
+        assert unwinding.begin([sleeper.pid]) == LARGEST_COPY
+
+
+def test_an_explicit_copy_size_is_kept() -> None:
+    with processes(SLEEP) as (sleeper,):
+        assert not started("dwarf", pid=sleeper.pid).should_copy_more(1.0, 99)
+
+
+def test_no_more_is_copied_at_a_high_sample_rate() -> None:
+    with processes(SLEEP) as (sleeper,):
+        assert not started("auto", "dwarf", sleeper.pid).should_copy_more(1.0, 20_000)
+
+
+async def notes_until_main_is_seen(program: Path) -> list[str]:
+    """Sample a program from DWARF on, and return the switches that it took to get its callers."""
+    output = CollectedEvents()
+    with processes([str(program)]) as (process,):
+        record = PerfRecord(output.table, [process.pid], frequency=499, first_graph="dwarf")
+        async with running(record, output.events.append):
+            await until(lambda: sum("main" in output.symbols(s) for s in output.samples) >= 200)
+    return [marker.text for marker in of_kind(output.events, Marker)]
+
+
+@pytest.mark.e2e
+@needs_perf
+@pytest.mark.parametrize(("kib", "notes"), [(48, [COPIES_MORE_NOTE]), (24, [])])
+async def test_more_is_copied_for_a_frame_that_is_larger_than_the_copy(
+    kib: int, notes: list[str], tmp_path: Path
+) -> None:
+    flags = "-O1", "-fomit-frame-pointer", f"-DFRAME_BYTES={kib << 10}"
+
+    assert await notes_until_main_is_seen(compiled(tmp_path, "large_frame.c", *flags)) == notes
+
+
+@pytest.mark.e2e
+@needs_perf
+async def test_no_more_is_copied_if_stacks_are_truncated_for_another_reason(tmp_path: Path) -> None:
+    flags = "-DFRAME_BYTES=1024", "-O1", "-fomit-frame-pointer", "-fno-asynchronous-unwind-tables"
+    output = CollectedEvents()
+    with processes([str(compiled(tmp_path, "large_frame.c", *flags))]) as (process,):
+        record = PerfRecord(output.table, [process.pid], frequency=499, first_graph="dwarf")
+        async with running(record, output.events.append):
+            first, *_ = await until(lambda: of_kind(output.events, Marker))
+
+    assert first.text == "switched to frame pointers: DWARF stacks are truncated"
 
 
 def test_an_explicit_mode_is_kept() -> None:
