@@ -8,8 +8,8 @@ is on top of the stack or in the link register; Go's table of frame sizes says w
 perf records either the chain or a copy of the stack. The chain cannot be given up: only it leads
 from the runtime's own stack to the goroutine for which that allocates memory or reads the clock. So
 a second event (`COPY_EVENT`) copies the top of the stack. A chain gets the caller from the copy
-that is nearest in time among those with the same function and the same caller's caller. Two clock
-events usually fire in one interrupt. Otherwise the callers get the proportions of the copies.
+that is nearest in time among those with the same function and the same caller's caller. If
+several callers fit, they thus get the proportions that they have among the copies.
 """
 
 from __future__ import annotations
