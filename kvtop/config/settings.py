@@ -178,7 +178,7 @@ class Config:
         "N", values.integer(0, 3),
     )] = 3
     readonly: Annotated[bool, Option(
-        Group.PROFILE, "never signal or pause a target: no Java thread dumps, no fault injection",
+        Group.PROFILE, "never signal or pause a target: no fault injection",
     )] = False
     window: Annotated[float, Option(
         Group.PROFILE, "length of the profile's time window (default: {default:g})",

@@ -1,4 +1,4 @@
-"""The only way for kvtop to open a file or socket whose name came from a profiled process.
+"""The only way for kvtop to open a file whose name came from a profiled process.
 
 A target chooses these names freely, and kvtop is often root. So every request is carried out by a
 separate process (`kvtop.linux.gateway_worker`) that has the target's user, groups and root
@@ -16,7 +16,6 @@ import errno
 import json
 import os
 import socket
-import struct
 import subprocess
 import sys
 import threading
@@ -37,7 +36,6 @@ TIMEOUT_SECONDS = 3.0
 _MAX_PATH_BYTES = 4096  # PATH_MAX
 _MAX_REMEMBERED_PROCESSES = 65_536  # twice the default pid_max; about 30 MB
 _START_TIME_FIELD = 19  # in /proc/PID/stat, counted from the field after the name
-_UCRED = struct.Struct("=iII")  # struct ucred: PID, UID, GID
 
 
 class TargetContext(NamedTuple):
@@ -96,33 +94,6 @@ def _link_to_mapping(pid: int, path: str) -> str | None:
     return None
 
 
-def connect(pid: int, path: str) -> socket.socket:
-    """Connect to a Unix socket as process ``pid`` would. That process must be the listener."""
-    descriptor = _send_request(pid, Request(Operation.CONNECT, path, NOBODY, TIMEOUT_SECONDS))
-    connection = socket.socket(fileno=descriptor)
-    peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
-    if _UCRED.unpack(peer)[0] != pid:
-        connection.close()
-        raise OSError(errno.EPERM, "another process listens on the socket")
-    return connection
-
-
-def signal_with_trigger_file(pid: int, signal_number: int, trigger: str, awaited: str) -> None:
-    """Signal a process while the empty file ``trigger`` exists, until the file ``awaited`` appears.
-
-    This is how a JVM is asked to open its attach socket. The trigger is removed in every case.
-    """
-    request = Request(
-        Operation.TRIGGER,
-        trigger,
-        NOBODY,
-        TIMEOUT_SECONDS,
-        signal_number=signal_number,
-        awaited_path=awaited,
-    )
-    _send_request(pid, request)
-
-
 def context_of(pid: int) -> TargetContext:
     """Return the current context of a process, and remember it for the time after its exit."""
     with _open_process(pid) as (context, _):
@@ -166,7 +137,7 @@ def _open(pid: int, operation: Operation, path: str, max_bytes: int) -> int:
 
 
 def _send_request(pid: int, request: Request) -> int:
-    """Fill in the context of ``pid``, and return the descriptor from the worker, or -1."""
+    """Fill in the context of ``pid``, and return the descriptor from the worker."""
     if "\0" in request.path or len(request.path) > _MAX_PATH_BYTES:
         raise OSError(errno.EINVAL, "it is not a valid path")
     with _open_process(pid) as (context, proc_fd):
@@ -425,7 +396,7 @@ class _Worker:
         return () if self._process is None else (self._process.pid,)
 
     def call(self, request: Request, proc_fd: int | None) -> int:
-        """Return the descriptor that the worker replies with, or -1 if the reply has none."""
+        """Return the descriptor that the worker replies with."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours:
             with theirs, self._lock:
@@ -441,7 +412,7 @@ class _Worker:
         if error := json.loads(reply):
             raise OSError(*error)
         if not descriptors:
-            return -1
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))  # The kernel has dropped it.
         os.set_inheritable(descriptors[0], False)
         return descriptors[0]
 

@@ -28,8 +28,10 @@ from kvtop.linux.credentials import Credentials, check_libc_result, drop_privile
 
 MAX_MESSAGE_BYTES = 1 << 16
 _MAX_SYMLINKS = 40  # the kernel's own limit (path_resolution(7))
-_SECONDS_FOR_CLEANUP = 0.5
-_POLL_SECONDS = 0.01
+_SECONDS_OF_GRACE = 0.5
+"""A child is killed only after its caller has given up, which then reports a timeout."""
+_SECONDS_TO_REAP = 0.5
+_POLL_SECONDS = 0.001
 
 # File systems whose reads never wait for a server or a user's daemon (linux/magic.h).
 _LOCAL_FILE_SYSTEMS = {
@@ -58,10 +60,6 @@ class Operation(IntEnum):
     """Like OPEN, for a file in a shared directory: no other user may have put it there."""
     OPEN_PROC_LINK = 3
     """Like OPEN, for the file behind a link in /proc/PID, such as ``exe``."""
-    CONNECT = 4
-    """Connect to the Unix socket at ``path``."""
-    TRIGGER = 5
-    """Create the empty file ``path``, send a signal, wait until a file appears, and clean up."""
 
 
 class Request(NamedTuple):
@@ -77,8 +75,6 @@ class Request(NamedTuple):
     """False for a target in another user namespace, which can stack overlayfs on FUSE."""
     max_bytes: int = 0
     """The largest file that is copied from a file system that may hang."""
-    signal_number: int = 0
-    awaited_path: str = ""
 
     def encode(self) -> bytes:
         """Serialize the request for the worker's socket."""
@@ -111,7 +107,7 @@ def main() -> None:
                 if child == 0:
                     control.close()
                     _serve_in_child(request, *descriptors)
-                deadlines[child] = time.monotonic() + request.timeout_seconds + _SECONDS_FOR_CLEANUP
+                deadlines[child] = time.monotonic() + request.timeout_seconds + _SECONDS_OF_GRACE
             for descriptor in descriptors:
                 os.close(descriptor)
     finally:
@@ -129,13 +125,11 @@ def _reap_children(deadlines: dict[int, float]) -> None:
 
 def _stop_children(deadlines: dict[int, float]) -> None:
     for child in deadlines:
-        os.kill(child, signal.SIGTERM)
-    give_up_at = time.monotonic() + _SECONDS_FOR_CLEANUP
-    while deadlines and time.monotonic() < give_up_at:
-        time.sleep(_POLL_SECONDS / 10)
-        _reap_children(deadlines)
-    for child in deadlines:
         os.kill(child, signal.SIGKILL)
+    give_up_at = time.monotonic() + _SECONDS_TO_REAP
+    while deadlines and time.monotonic() < give_up_at:
+        time.sleep(_POLL_SECONDS)
+        _reap_children(deadlines)
 
 
 def _serve_in_child(request: Request, reply_fd: int, proc_fd: int = -1) -> NoReturn:
@@ -146,7 +140,7 @@ def _serve_in_child(request: Request, reply_fd: int, proc_fd: int = -1) -> NoRet
         except OSError as error:
             reply.send(json.dumps([error.errno or errno.EIO, error.strerror or ""]).encode())
         else:
-            socket.send_fds(reply, [b"[]"], [] if descriptor is None else [descriptor])
+            socket.send_fds(reply, [b"[]"], [descriptor])
     finally:
         os._exit(0)
 
@@ -166,14 +160,12 @@ class _Target:
             self._start = os.open("root", os.O_PATH, dir_fd=proc_fd)
         drop_privileges(request.credentials)
 
-    def carry_out(self) -> int | None:
-        """Perform the request, and return the resulting descriptor if there is one."""
-        handlers: dict[Operation, Callable[[], int | None]] = {
+    def carry_out(self) -> int:
+        """Perform the request, and return the resulting descriptor."""
+        handlers: dict[Operation, Callable[[], int]] = {
             Operation.OPEN: self._open,
             Operation.OPEN_PRIVATE: self._open_private,
             Operation.OPEN_PROC_LINK: self._open_proc_link,
-            Operation.CONNECT: self._connect,
-            Operation.TRIGGER: self._trigger,
         }
         return handlers[self._request.operation]()
 
@@ -211,39 +203,6 @@ class _Target:
         if status.st_size > self._request.max_bytes:
             raise OSError(errno.EFBIG, "it is too large")
         return copy_to_memory(descriptor, status.st_size)
-
-    def _connect(self) -> int:
-        handle = self._resolve_private(self._request.path)
-        if not stat.S_ISSOCK(os.fstat(handle).st_mode):
-            raise OSError(errno.ENOTSOCK, "it is not a socket")
-        connection = socket.socket(socket.AF_UNIX)
-        connection.connect(f"/proc/self/fd/{handle}")
-        return connection.detach()
-
-    def _trigger(self) -> None:
-        request = self._request
-        directory_path, name = os.path.split(request.path)
-        directory = resolve_in_root(self._start, directory_path)
-        give_up_at = time.monotonic() + request.timeout_seconds
-        # The file must outlive kvtop until the target has seen it, and then go away.
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        os.close(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory))
-        try:
-            # Through the /proc directory, so that it cannot reach a process that reuses the PID.
-            signal.pidfd_send_signal(self._proc_fd, request.signal_number)
-            while not self._exists(request.awaited_path):
-                if time.monotonic() > give_up_at:
-                    raise OSError(errno.ETIMEDOUT, "the process did not respond")
-                time.sleep(_POLL_SECONDS)
-        finally:
-            os.unlink(name, dir_fd=directory)
-
-    def _exists(self, path: str) -> bool:
-        try:
-            os.close(resolve_in_root(self._start, path, follow_last=False))
-        except FileNotFoundError:
-            return False
-        return True
 
 
 def resolve_in_root(root: int, path: str, follow_last: bool = True) -> int:

@@ -271,12 +271,6 @@ def namespace_pid(task: str) -> int | None:
     return None if match is None else int(match[1])
 
 
-def tids_by_namespace_tid(pid: int) -> dict[int, int]:
-    """Map thread IDs in the process's PID namespace to those in ours, the main thread first."""
-    pairs = ((namespace_pid(f"{pid}/task/{tid}"), tid) for tid in threads_of(pid))
-    return {inner_tid: tid for inner_tid, tid in pairs if inner_tid is not None}
-
-
 class ThreadTimes(NamedTuple):
     """A thread's time on a CPU and on the run queue, and its number of time slices."""
 

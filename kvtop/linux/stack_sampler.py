@@ -40,10 +40,12 @@ _X86_REGISTERS = {
     "frame_pointer": 6,
     "stack_pointer": 7,
     "program_counter": 8,
+    "bytecode_pointer": 21,
 }
 _ARM_REGISTERS = {
     "second_argument": 1,
     "third_argument": 2,
+    "bytecode_pointer": 22,
     "frame_pointer": 29,
     "link_register": 30,
     "stack_pointer": 31,
@@ -81,6 +83,8 @@ class StackCopy(NamedTuple):
     program_counter: int = 0
     link_register: int = 0
     """Only on AArch64."""
+    bytecode_pointer: int = 0
+    """r13 or x22, in which HotSpot's interpreter keeps its position."""
 
 
 def open_event(tid: int, period_seconds: float) -> int:

@@ -246,10 +246,8 @@ class LocalCollectors(Collectors):
     def launch_runtime_samplers(self) -> None:
         """Start sampling the stacks of runtimes, and the tasks of event loops."""
         from kvtop.collectors.runtimes.async_tasks import TaskStacks
-        from kvtop.collectors.runtimes.java import JavaStacks
 
         self._runtime_sampling().start(self._pids)
-        self.launch(JavaStacks(self._state.table, lambda: self._pids, self._config.readonly))
         if not self._state.info.has_cluster:
             self.launch(TaskStacks(self._state.table, lambda: pids_with_event_loop(self._state)))
 

@@ -26,7 +26,7 @@ MAX_PROCESSES_PER_SERVER = 64
 
 
 class UpstreamProfiler:
-    """Runs perf and the runtime samplers that only read. A JVM is never paused unasked."""
+    """Runs perf and the runtime sampler for those servers."""
 
     def __init__(
         self,

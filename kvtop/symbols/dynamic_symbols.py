@@ -36,6 +36,7 @@ class DynamicSymbols:
     def __init__(self, memory: Memory, start: int) -> None:
         """``start`` is the address at which the beginning of the object's file is mapped."""
         self._memory = memory
+        self.start = start
         self._load_bias = 0
         self.variables = range(0)
         """The addresses of its last segment, which holds its global and static variables."""

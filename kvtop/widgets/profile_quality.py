@@ -98,7 +98,7 @@ class ProfileQuality:
             and not ended_with_samples
         ):
             return safe_text(status.reason, 300)
-        for runtime in ("java", *STATUS_NAMES):
+        for runtime in STATUS_NAMES:
             if state.health(runtime).health is Health.UNAVAILABLE:
                 return safe_text(state.health(runtime).reason, 300)
         for share, issue in self.issues():

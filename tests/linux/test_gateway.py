@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 from collections.abc import Iterator
 from io import FileIO
 from pathlib import Path
@@ -72,16 +71,6 @@ def test_private_file_must_not_be_a_hard_link(tmp_path: Path) -> None:
 
     with pytest.raises(PermissionError, match="hard link"):
         gateway.open_private_file(os.getpid(), str(tmp_path / "map"), max_bytes=100)
-
-
-def test_socket_must_belong_to_the_target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)  # The address of a socket is limited to 108 bytes.
-    with socket.socket(socket.AF_UNIX) as ours, processes(["sleep", "60"]) as (target,):
-        ours.bind("socket")
-        ours.listen()
-
-        with pytest.raises(PermissionError, match="another process listens"):
-            gateway.connect(target.pid, str(tmp_path / "socket"))
 
 
 def test_files_of_a_command_can_be_read_after_it_has_exited(tmp_path: Path) -> None:

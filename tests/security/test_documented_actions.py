@@ -71,13 +71,12 @@ def java_command(directory: Path) -> Command:
     return ["java", "-XX:+PerfDisableSharedMem", "-cp", directory, "Spin"]
 
 
-TARGETS: dict[str, tuple[Callable[[Path], Command], list[str]]] = {
-    "C, C++, Rust": (c_command, []),
-    "Go": (go_command, []),
-    "Python": (python_command, []),
-    "Node.js": (nodejs_command, []),
-    "Java": (java_command, []),
-    "Java with `--readonly`": (java_command, ["--readonly"]),
+TARGETS: dict[str, Callable[[Path], Command]] = {
+    "C, C++, Rust": c_command,
+    "Go": go_command,
+    "Python": python_command,
+    "Node.js": nodejs_command,
+    "Java": java_command,
 }
 
 
@@ -113,16 +112,14 @@ def test_every_row_of_the_table_is_checked() -> None:
 @pytest.mark.parametrize("kind", TARGETS)
 @pytest.mark.alone
 def test_kvtop_does_exactly_what_the_table_says(kind: str, sandbox: Sandbox) -> None:
-    make_command, options = TARGETS[kind]
-    target = wait_until_ready(sandbox.start(*make_command(sandbox.directory)))
+    target = wait_until_ready(sandbox.start(*TARGETS[kind](sandbox.directory)))
     log = sandbox.root_only / "trace"
     strace = ["strace", "--seccomp-bpf", "-fyqq", "-e", f"trace={TRACED_CALLS}", "-o", log]
 
-    command = [*strace, *KVTOP, "--once", "--duration", "6", *options, str(target.pid)]
+    command = [*strace, *KVTOP, "--once", "--duration", "6", str(target.pid)]
     (sandbox.root_only / "private-tmp").mkdir()
     environment = os.environ | {"TMPDIR": str(sandbox.root_only / "private-tmp")}
     subprocess.run(command, env=environment, capture_output=True, check=True, timeout=100)
-    Path(f"/tmp/.java_pid{target.pid}").unlink(missing_ok=True)
 
     trace, thread_ids = log.read_text(), "|".join(map(str, threads_of(target.pid)))
     assert traced_actions(trace, target.pid, thread_ids) == documented_actions()[kind]

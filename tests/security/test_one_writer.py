@@ -18,7 +18,6 @@ EXEMPT = {
     "workload/etcd/cluster.py": "the same directory",
     "workload/process.py": "/proc/self/task/TID/comm",
     "linux/scheduling.py": "/proc/PID/autogroup",
-    "linux/gateway_worker.py": "the JVM's attach trigger, created as the target's user",
     "cli/streams.py": "/dev/null and the standard streams",
     "collectors/perf/annotate/source_lines.py": "a private temporary directory",
 }

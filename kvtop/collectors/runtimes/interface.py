@@ -113,6 +113,15 @@ class BuiltinWaits(Protocol):
         """Return the builtin in which a thread waits for a futex, unless that is a plain lock."""
 
 
+@runtime_checkable
+class Caveats(Protocol):
+    """Optional for an `Unwinder` whose stacks can be imprecise."""
+
+    @property
+    def caveat(self) -> str:
+        """Sentences that say how, and what would help. Empty until that is seen to matter."""
+
+
 class Runtime(NamedTuple):
     """A runtime that kvtop can read. `registry` lists them."""
 

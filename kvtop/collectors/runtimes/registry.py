@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvtop.collectors.runtimes.hotspot.unwinder import JAVA
 from kvtop.collectors.runtimes.interface import Runtime
 from kvtop.collectors.runtimes.python.reader import PYTHON
 from kvtop.collectors.runtimes.v8.unwinder import NODE
@@ -9,6 +10,7 @@ from kvtop.collectors.runtimes.v8.unwinder import NODE
 RUNTIMES: tuple[Runtime, ...] = (
     PYTHON,
     NODE,
+    JAVA,
 )
 DRIVER = "runtimes"
 """The name under which a failure of the driver itself is reported."""

@@ -14,8 +14,8 @@ from io import FileIO
 from itertools import compress
 
 from kvtop.collectors.perf.errors import ptrace_permission_hint
-from kvtop.collectors.runtimes.base import SampledIntervals
 from kvtop.collectors.runtimes.driver.frames import frame_at, frame_outside_of
+from kvtop.collectors.runtimes.driver.intervals import SampledIntervals
 from kvtop.collectors.runtimes.driver.protocol import (
     CPU_SHARE,
     MAX_REPORT_BYTES,
@@ -300,7 +300,7 @@ class RuntimeDriver:
                 health = Health.DEGRADED if runtime.name in working else Health.UNAVAILABLE
                 self._report(emit, runtime, health, self.problem)
             elif runtime.name in with_samples:
-                self._report(emit, runtime, Health.OK, self._caveats(report))
+                self._report(emit, runtime, Health.OK, self._caveats(report, runtime))
 
     def _report(self, emit: Emit, runtime: Runtime, health: Health, reason: str = "") -> None:
         if self._statuses.get(runtime.name) != (health, reason):
@@ -334,8 +334,8 @@ class RuntimeDriver:
             samples += (StackSample(at, pid, tid, name, e, weight, stack_id) for e in events)
         return samples
 
-    def _caveats(self, report: Report) -> str:
-        caveats = []
+    def _caveats(self, report: Report, runtime: Runtime) -> str:
+        caveats = [text for name, text in report.caveats if name == runtime.name]
         if report.skipped_processes:
             caveats.append(f"Only {MAX_SAMPLED_PROCESSES} processes are sampled at a time.")
         if report.interval > _NOTABLY_SLOW_INTERVAL_SECONDS:

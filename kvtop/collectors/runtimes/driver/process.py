@@ -116,6 +116,11 @@ class SampledProcess(ABC, Generic[_Thread]):
         except OSError:
             return False  # There still is an address space, in which address 0 is not mapped.
 
+    @property
+    def caveat(self) -> str:
+        """What its reader says with `Caveats`."""
+        return ""
+
     def add_threads(self, tids: Collection[int]) -> None:
         """Sample these threads too. Threads that exit are removed by `sample`."""
         for tid in tids:

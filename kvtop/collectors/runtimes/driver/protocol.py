@@ -105,6 +105,8 @@ class Report(NamedTuple):
     """How many of the ``reads`` of a stack were inconsistent."""
     interpreter_locks: Sequence[tuple[int, int]] = ()
     """A PID, and the address of a futex that belongs to its interpreter lock."""
+    caveats: Sequence[tuple[str, str]] = ()
+    """A runtime, and what one of its readers says with `Caveats`."""
 
     def encode(self) -> bytes:
         """Return the report as one line."""

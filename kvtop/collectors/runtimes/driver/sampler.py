@@ -233,6 +233,7 @@ class Sampler:
             problems=tree.problems,
             skipped_processes=tree.skipped,
             interval=self._interval if self._has_polled_process else period,
+            caveats=sorted({(each.runtime.name, each.caveat) for each in processes if each.caveat}),
             interpreter_locks=[
                 (process.pid, address)
                 for process in processes

@@ -24,7 +24,13 @@ from kvtop.collectors.runtimes.driver.process import (
 from kvtop.collectors.runtimes.driver.protocol import WaitRow
 from kvtop.collectors.runtimes.driver.stack_copies import ThreadEvent, first_period
 from kvtop.collectors.runtimes.driver.watchdog import ReaderError
-from kvtop.collectors.runtimes.interface import InconsistentReadError, Runtime, Stack, Unwinder
+from kvtop.collectors.runtimes.interface import (
+    Caveats,
+    InconsistentReadError,
+    Runtime,
+    Stack,
+    Unwinder,
+)
 from kvtop.collectors.runtimes.pacing import STEADY_INTERVAL_SECONDS, interval_at
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.procfs import Memory, read_stat
@@ -65,6 +71,11 @@ class UnwoundProcess(SampledProcess[_Thread]):
         self._due: list[_Thread] = []
         self._open_due_at = 0.0
         self._failure: ReaderError | None = None
+
+    @property
+    def caveat(self) -> str:
+        """What its unwinder says with `Caveats`."""
+        return self._unwinder.caveat if isinstance(self._unwinder, Caveats) else ""
 
     def ask_helper(self) -> None:
         """Have the kernel sample the threads that run, and poll those whose turn it is."""

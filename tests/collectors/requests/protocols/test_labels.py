@@ -341,7 +341,3 @@ def test_repetitive_bytes_do_not_make_a_pattern_backtrack(prefix: bytes) -> None
 
     for label in map(label_of, heads):
         assert_is_printable_and_bounded(label)
-
-
-def test_a_request_for_a_thread_dump_is_not_a_client_request() -> None:
-    assert label_of(b"1\0threaddump\0\0\0\0").kind is MessageKind.CONTROL

@@ -1,0 +1,117 @@
+"""Whatever a JVM's memory holds, the unwinder returns a bounded stack or one of its two errors."""
+
+from __future__ import annotations
+
+import random
+import signal
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from kvtop.collectors.runtimes.hotspot.unwinder import MAX_DEPTH, attach
+from kvtop.collectors.runtimes.hotspot.vm import Vm
+from kvtop.collectors.runtimes.interface import (
+    InconsistentReadError,
+    LoadedProgram,
+    UnsupportedRuntimeError,
+)
+from kvtop.linux.blocked_call import BlockedCall
+from kvtop.linux.procfs import Memory, proc_bytes
+from kvtop.linux.stack_sampler import StackCopy
+from tests.collectors.helpers import needs_perf, processes
+from tests.collectors.runtimes.hotspot.jvms import JDKS, command, started
+
+pytestmark = [pytest.mark.e2e, needs_perf]
+
+EXTREME_WORDS = bytes(8), b"\xff" * 8, b"\xff\xff\xff\x7f" * 2
+
+
+def corrupted(data: bytes, address: int, chance: random.Random) -> bytes:
+    """Replace a word by an extreme one, a pointer to itself or noise, or cut the data off there."""
+    at = 8 * chance.randrange(len(data) // 8 + 1)
+    itself = (address % 2**64).to_bytes(8, "little")
+    word = chance.choice([*EXTREME_WORDS, itself, chance.randbytes(8), None])
+    return data[:at] if word is None else (data[:at] + word + data[at + 8 :])[: len(data)]
+
+
+class ForgedMemory(Memory):
+    """A real process's memory, in which some of the reads go wrong."""
+
+    def __init__(self, pid: int, seed: int = 0) -> None:
+        super().__init__(pid)
+        self.chance = random.Random(seed)
+        self.share = 0.0
+        self.replaced: dict[int, bytes] = {}
+
+    def at(self, address: int, size: int) -> bytes:
+        assert size <= 2 << 20
+        data = self.replaced.get(address) or super().at(address, size)
+        return corrupted(data, address, self.chance) if self.chance.random() < self.share else data
+
+
+class Sampled(NamedTuple):
+    pid: int
+    maps: bytes
+    tid: int
+    copies: list[StackCopy]
+    blocked_tid: int
+    call: BlockedCall
+
+
+@pytest.fixture(scope="module", params=JDKS)
+def sampled(request: pytest.FixtureRequest, classes: Path) -> Iterator[Sampled]:
+    """Provide samples with interpreted, compiled and native frames, and their stopped JVM."""
+    with started(command(JDKS[request.param], classes, "clock")) as jvm:
+        tid, blocked_tid = jvm.tid(), jvm.tid("Finalizer")
+        copies, call = list(islice(jvm.copies(tid), 10)), next(jvm.calls(blocked_tid))
+        jvm.process.send_signal(signal.SIGSTOP)
+        yield Sampled(jvm.process.pid, jvm.maps, tid, copies, blocked_tid, call)
+
+
+@settings(max_examples=25, deadline=None)
+@given(seed=st.integers(), share=st.sampled_from([0.003, 0.03, 0.3]), forges_tables=st.booleans())
+def test_forged_memory_and_stacks_raise_only_the_expected_errors(
+    sampled: Sampled, seed: int, share: float, forges_tables: bool
+) -> None:
+    with ForgedMemory(sampled.pid, seed) as memory:
+        memory.share = share / 10 if forges_tables else 0.0
+        try:
+            unwinder = attach(LoadedProgram(memory, sampled.maps))
+        except (InconsistentReadError, UnsupportedRuntimeError):
+            return
+        if unwinder is None:
+            return
+        memory.share = share
+        for copy in sampled.copies:
+            forged = corrupted(copy.stack[:512], copy.stack_pointer, memory.chance)
+            with suppress(InconsistentReadError):
+                stack = unwinder.running_stack(
+                    sampled.tid, copy._replace(stack=forged + copy.stack[512:])
+                )
+                assert len(stack) < 2 * MAX_DEPTH
+            with suppress(InconsistentReadError):
+                stack = unwinder.blocked_stack(sampled.blocked_tid, sampled.call)
+                assert len(stack) < 2 * MAX_DEPTH
+
+
+def test_an_unknown_version_is_refused_with_its_number(sampled: Sampled) -> None:
+    with ForgedMemory(sampled.pid) as memory:
+        program = LoadedProgram(memory, sampled.maps)
+        library = program.exporter_of("gHotSpotVMStructs")
+        assert library is not None
+        version_at = Vm(memory, library).offsets["Abstract_VM_Version._vm_major_version"]
+        memory.replaced[version_at] = (99).to_bytes(4, "little")
+
+        with pytest.raises(UnsupportedRuntimeError, match="this is JDK 99"):
+            attach(program)
+
+
+def test_another_program_is_not_taken_for_a_jvm() -> None:
+    with processes(["cat"]) as (process,), Memory(process.pid) as memory:
+        assert attach(LoadedProgram(memory, proc_bytes(f"{process.pid}/maps"))) is None
