@@ -53,7 +53,7 @@ MAY_SAMPLE_ALL_CPUS = _MAY_MONITOR or PERF_EVENT_PARANOID <= 0
 MAY_LOAD_BPF = _IS_ADMIN or (_MAY_MONITOR and has_capability(Capability.BPF))
 
 KERNEL_SUPPORTS_BPF = (
-    platform.machine() == "x86_64"
+    platform.machine() in ("x86_64", "aarch64")
     and KERNEL_VERSION >= (5, 15)
     and Path("/sys/kernel/btf/vmlinux").exists()
 )
@@ -65,9 +65,7 @@ HAS_TRACEFS = _MAY_MOUNT_TRACEFS or os.access("/sys/kernel/tracing/events", os.R
 _HAS_PERF_TRAMPOLINE = bool(sysconfig.get_config_var("PY_HAVE_PERF_TRAMPOLINE"))
 HAS_PERF_JIT = sys.version_info >= (3, 13) and _HAS_PERF_TRAMPOLINE
 
-needs_bpf = pytest.mark.skipif(
-    not HAS_BPF, reason="needs root, libbpf, and Linux 5.15 with BTF on x86-64"
-)
+needs_bpf = pytest.mark.skipif(not HAS_BPF, reason="needs root, libbpf, and Linux 5.15 with BTF")
 needs_kernel_samples = pytest.mark.skipif(
     not MAY_SAMPLE_KERNEL, reason="needs permission to sample the kernel"
 )

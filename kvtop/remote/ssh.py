@@ -41,7 +41,7 @@ MODULES = (
     "analysis/wall_time/__init__.py",
     "analysis/wall_time/process_totals.py",
     *(f"{package}/**/*.py" for package in _PACKAGES),
-    "collectors/bpf/tracer.bpf.o",
+    "collectors/bpf/*.bpf.o",
     "workload/*.py",
     *(f"workload/{package}/*.py" for package in ("etcd", "external", "supervisor")),
 )

@@ -226,9 +226,9 @@ static __always_inline void find_data(struct transfer *transfer, struct buffer *
 				      struct buffer *vector)
 {
 	struct pt_regs *registers = transfer->registers;
-	void *argument = (void *)BPF_CORE_READ(registers, si);
+	void *argument = (void *)BPF_CORE_READ(registers, ARGUMENT_2);
 
-	switch (BPF_CORE_READ(registers, orig_ax)) {
+	switch (BPF_CORE_READ(registers, SYSCALL_NUMBER)) {
 	case __NR_read:
 	case __NR_write:
 	case __NR_recvfrom:
@@ -241,7 +241,7 @@ static __always_inline void find_data(struct transfer *transfer, struct buffer *
 		return;
 	case __NR_readv:
 	case __NR_writev:
-		*vector = (struct buffer){argument, BPF_CORE_READ(registers, dx)};
+		*vector = (struct buffer){argument, BPF_CORE_READ(registers, ARGUMENT_3)};
 	}
 }
 
@@ -330,7 +330,7 @@ static __always_inline void describe_server(struct exchange *exchange, struct tr
 
 // ---- Owners of calls ---------------------------------------------------------------------------
 
-// Go keeps the current goroutine in r14. Anything else there fails the test of the stack's bounds.
+// Go keeps the current goroutine in a register. Anything else fails the test of the stack's bounds.
 static __always_inline u64 current_goroutine(struct thread *thread, struct pt_regs *registers)
 {
 	struct {
@@ -339,7 +339,7 @@ static __always_inline u64 current_goroutine(struct thread *thread, struct pt_re
 
 	if (!thread || thread->lacks_goroutines)
 		return 0;
-	u64 address = BPF_CORE_READ(registers, r14), pointer = BPF_CORE_READ(registers, sp);
+	u64 address = BPF_CORE_READ(registers, GOROUTINE), pointer = BPF_CORE_READ(registers, sp);
 	bpf_probe_read_user(&stack, sizeof(stack), (void *)address);
 	if (stack.low <= pointer && pointer < stack.high &&
 	    stack.high - stack.low <= MAX_GOROUTINE_STACK_BYTES)
@@ -1007,7 +1007,7 @@ static __always_inline struct sock *socket_of_descriptor(u32 fd)
 static __noinline void block_in_write(struct thread *thread, u64 now)
 {
 	struct pt_regs *registers = user_registers(bpf_get_current_task_btf());
-	struct sock *sk = socket_of_descriptor(BPF_CORE_READ(registers, di));
+	struct sock *sk = socket_of_descriptor(BPF_CORE_READ(registers, ARGUMENT_1));
 	struct exchange *exchange = bpf_map_lookup_elem(&latest, &sk);
 
 	if (!exchange || exchange->type != RECORD_REQUEST || exchange->inode != inode_of(sk))
@@ -1037,9 +1037,9 @@ int syscall_exit(struct bpf_raw_tracepoint_args *context)
 
 	if (!config || bytes <= 0)
 		return 0;
-	switch (BPF_CORE_READ(registers, orig_ax)) {
+	switch (BPF_CORE_READ(registers, SYSCALL_NUMBER)) {
 	case __NR_recvfrom:
-		if (BPF_CORE_READ(registers, r10) & MSG_PEEK)
+		if (BPF_CORE_READ(registers, ARGUMENT_4) & MSG_PEEK)
 			return 0;
 		break;
 	case __NR_read:
@@ -1056,7 +1056,7 @@ int syscall_exit(struct bpf_raw_tracepoint_args *context)
 	default:
 		return 0;
 	}
-	struct sock *sk = socket_of_descriptor(BPF_CORE_READ(registers, di));
+	struct sock *sk = socket_of_descriptor(BPF_CORE_READ(registers, ARGUMENT_1));
 	if (sk)
 		on_transfer(sk, bytes, is_read, config);
 	return 0;

@@ -6,9 +6,10 @@
 
 #include <linux/bpf.h>
 
-#include <asm/unistd.h>
 #include <bpf/bpf_core_read.h>
 #include <bpf/bpf_helpers.h>
+
+#include "architecture.h"
 
 typedef __u8 u8;
 typedef __u16 u16;
@@ -18,9 +19,6 @@ typedef _Bool bool;
 
 // The kernel's fields that are read. libbpf finds their offsets when it loads the program (CO-RE).
 #pragma clang attribute push(__attribute__((preserve_access_index)), apply_to = record)
-struct pt_regs {
-	unsigned long di, si, dx, r10, r14, sp, orig_ax;
-};
 struct sock_common {
 	u32 skc_daddr;
 	u16 skc_family, skc_num, skc_dport;
@@ -117,9 +115,6 @@ struct list_head {
 struct sched_entity {
 	u64 sum_exec_runtime;
 };
-struct thread_info {
-	u32 status;
-};
 struct task_struct {
 	struct thread_info thread_info;
 	int pid, tgid, exit_code, on_cpu;
@@ -151,4 +146,4 @@ enum { TASK_INTERRUPTIBLE = 1, TASK_UNINTERRUPTIBLE = 2, TASK_STOPPED_OR_TRACED 
 enum { SOCK_DGRAM = 2, SOCK_BINDADDR_LOCK = 4, SOCK_BINDPORT_LOCK = 8 };
 enum { TASK_DEAD = 0x80, PF_EXITING = 4, PF_KTHREAD = 0x200000, SIGNAL_GROUP_EXIT = 4 };
 enum { S_IFIFO = 0010000, S_IFDIR = 0040000, S_IFREG = 0100000 };
-enum { CLOCK_MONOTONIC = 1, TIMER_ABSTIME = 1, TS_COMPAT = 2, TASK_COMM_LEN = 16 };
+enum { CLOCK_MONOTONIC = 1, TIMER_ABSTIME = 1, TASK_COMM_LEN = 16 };

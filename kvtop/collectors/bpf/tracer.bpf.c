@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT OR GPL-2.0-only
 //
 // kvtop's BPF program. docs/internals/bpf.md explains the design; `make bpf` compiles this file.
-// It needs Linux 5.15 with BTF, on x86-64.
+// It needs Linux 5.15 with BTF, on x86-64 or AArch64.
 
 #include "exchanges.h"
 #include "pipelines.h"

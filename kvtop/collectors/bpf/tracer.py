@@ -1,4 +1,4 @@
-"""Loads ``tracer.bpf.o``, switches it on and off, and reads what it has recorded."""
+"""Loads the BPF program, switches it on and off, and reads what it has recorded."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvtop.linux.libbpf import BpfObject, load_library
 from kvtop.linux.permissions import may_load_bpf, read_permissions
 from kvtop.linux.procfs import INITIAL_PID_NAMESPACE
 
-OBJECT_NAME = "tracer.bpf.o"
+OBJECT_BY_MACHINE = {"x86_64": "tracer.x86_64.bpf.o", "aarch64": "tracer.aarch64.bpf.o"}
 KERNEL_TYPES_PATH = Path("/sys/kernel/btf/vmlinux")
 MIN_KERNEL = (5, 15)
 """It added bpf_task_pt_regs."""
@@ -60,8 +60,8 @@ def why_unavailable() -> tuple[str, str] | None:
 
     The fix is an imperative in lower case, and is empty if there is none.
     """
-    if platform.machine() != "x86_64":
-        return "measuring works only on x86-64", ""
+    if platform.machine() not in OBJECT_BY_MACHINE:
+        return "measuring works only on x86-64 and AArch64", ""
     if kernel_version() < MIN_KERNEL or not KERNEL_TYPES_PATH.exists():
         return "measuring needs Linux 5.15 or newer, built with BTF", ""
     if not may_load_bpf():
@@ -160,7 +160,7 @@ class Tracer:
         self._previous_counters: list[tuple[int, ...]] = []
 
         # With --ssh, the object is inside an archive.
-        code = pkgutil.get_data(__name__, OBJECT_NAME) or b""
+        code = pkgutil.get_data(__name__, OBJECT_BY_MACHINE[platform.machine()]) or b""
         without = unused if requests else (*unused, *self._request_hooks, _EXCHANGE_LISTING)
         self._object = bpf = BpfObject(code, without)
         self._settings = bpf.map("settings", _SETTINGS.size)

@@ -174,15 +174,15 @@ static __always_inline void describe_file(struct wait *wait, struct task_struct 
 // Returns the duration of the current thread's sleep, or 0 if it is unknown.
 static __always_inline u64 requested_sleep_ns(struct pt_regs *registers)
 {
-	bool has_clock = registers->orig_ax == __NR_clock_nanosleep;
-	u64 first = registers->di, third = registers->dx;
+	bool has_clock = registers->SYSCALL_NUMBER == __NR_clock_nanosleep;
+	u64 first = registers->ARGUMENT_1, third = registers->ARGUMENT_3;
 	struct {
 		u64 seconds, nanoseconds;
 	} time = {};
 
 	bpf_probe_read_user(&time, sizeof(time), (void *)(has_clock ? third : first));
 	u64 ns = time.seconds * 1000000000 + time.nanoseconds;
-	if (!has_clock || !(registers->si & TIMER_ABSTIME))
+	if (!has_clock || !(registers->ARGUMENT_2 & TIMER_ABSTIME))
 		return ns;
 	u64 now = bpf_ktime_get_ns();
 	if (first != CLOCK_MONOTONIC || ns < now)
@@ -215,13 +215,13 @@ static __always_inline void describe_wait(struct wait *wait, struct task_struct 
 	if (wait->sleep == SLEEP_PREEMPTED || wait->sleep == SLEEP_STOPPED)
 		return;
 	// A 32-bit program numbers its system calls differently.
-	wait->syscall = task->thread_info.status & TS_COMPAT ? NO_SYSCALL : registers->orig_ax;
+	wait->syscall = IS_32_BIT(task) ? NO_SYSCALL : registers->SYSCALL_NUMBER;
 	switch (wait->syscall) {
 	case __NR_futex:
-		wait->second_argument = registers->si;
-		wait->has_value = (u32)registers->dx == GLIBC_MUTEX_CONTENDED;
-		wait->has_timeout = registers->r10 != 0;
-		set_object(wait, ON_FUTEX, registers->di);
+		wait->second_argument = registers->ARGUMENT_2;
+		wait->has_value = (u32)registers->ARGUMENT_3 == GLIBC_MUTEX_CONTENDED;
+		wait->has_timeout = registers->ARGUMENT_4 != 0;
+		set_object(wait, ON_FUTEX, registers->ARGUMENT_1);
 		return;
 	case __NR_nanosleep:
 	case __NR_clock_nanosleep:
@@ -234,19 +234,20 @@ static __always_inline void describe_wait(struct wait *wait, struct task_struct 
 		return;
 	case __NR_select:
 	case __NR_pselect6:
-		wait->has_value = registers->di != 0;
+		wait->has_value = registers->ARGUMENT_1 != 0;
 		return;
 	case __NR_poll:
 	case __NR_ppoll:
-		if (registers->si == 0 || registers->si > MAX_POLLED_FILES)
+		if (registers->ARGUMENT_2 == 0 || registers->ARGUMENT_2 > MAX_POLLED_FILES)
 			return;
-		wait->second_argument = registers->si;
-		if (is_current && bpf_probe_read_user(&fd, sizeof(fd), (void *)registers->di) == 0)
+		wait->second_argument = registers->ARGUMENT_2;
+		if (is_current &&
+		    bpf_probe_read_user(&fd, sizeof(fd), (void *)registers->ARGUMENT_1) == 0)
 			break;
 		wait->sleep = SLEEP_UNKNOWN;  // The samplers can find out.
 		return;
 	case __NR_fcntl:
-		wait->second_argument = registers->si;
+		wait->second_argument = registers->ARGUMENT_2;
 		__attribute__((fallthrough));
 	case __NR_flock:
 	case __NR_read:
@@ -269,7 +270,7 @@ static __always_inline void describe_wait(struct wait *wait, struct task_struct 
 	case __NR_fsync:
 	case __NR_fdatasync:
 	case __NR_sync_file_range:
-		fd = registers->di;
+		fd = registers->ARGUMENT_1;
 		break;
 	default:
 		return;
@@ -300,7 +301,7 @@ static __always_inline bool wakes_on_purpose(struct task_struct *waker, void *co
 
 	if (waker->flags & PF_KTHREAD)
 		return 0;
-	if ((long)registers->orig_ax < 0 && !(waker->flags & PF_EXITING))
+	if ((long)registers->SYSCALL_NUMBER < 0 && !(waker->flags & PF_EXITING))
 		return 0;
 	return context > waker->stack && context < (void *)registers;
 }
@@ -308,7 +309,7 @@ static __always_inline bool wakes_on_purpose(struct task_struct *waker, void *co
 // Returns whether the waker releases a lock or sends a signal, as opposed to sending data.
 static __always_inline bool is_synchronizing(struct task_struct *waker)
 {
-	switch (user_registers(waker)->orig_ax) {
+	switch (user_registers(waker)->SYSCALL_NUMBER) {
 	case __NR_futex:
 	case __NR_semop:
 	case __NR_semtimedop:

@@ -18,7 +18,7 @@ Wait = tuple[KernelState, WaitObject | None, int]
 
 WAIT = struct.Struct("=HBBH??IHH48s")
 SLEEP_UNKNOWN, SLEEP_PREEMPTED = 0, 5
-_SYSCALL_NAMES = syscall_names.names("x86_64")
+_SYSCALL_NAMES = syscall_names.names()
 _CONTENDED_MUTEX = 2
 
 

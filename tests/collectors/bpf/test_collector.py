@@ -62,7 +62,7 @@ async def test_a_program_that_the_kernel_rejects_is_reported() -> None:
     assert status.reason.endswith("kvtop cannot load the BPF program; run kvtop doctor.")
 
 
-@pytest.mark.skipif(not KERNEL_SUPPORTS_BPF, reason="needs Linux 5.15 with BTF on x86-64")
+@pytest.mark.skipif(not KERNEL_SUPPORTS_BPF, reason="needs Linux 5.15 with BTF")
 @pytest.mark.skipif(MAY_LOAD_BPF and os.geteuid() != 0, reason="this user may load BPF programs")
 def test_an_ordinary_user_is_told_how_to_enable_measuring() -> None:
     """Under root, the target is a process whose descriptors that user may not see."""

@@ -1,31 +1,37 @@
-"""The compiled BPF object is the one that its source gives."""
+"""The compiled BPF objects are those that their source gives."""
 
 from __future__ import annotations
 
 import hashlib
+import io
 import re
 import shutil
 import subprocess
+import zipfile
 from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.bpf.tracer import OBJECT_NAME
+from kvtop.collectors.bpf.tracer import OBJECT_BY_MACHINE
+from kvtop.remote.ssh import make_bundle
 
 REPOSITORY = Path(__file__).parents[3]
-OBJECT_PATH = REPOSITORY / "kvtop/collectors/bpf" / OBJECT_NAME
-SOURCE_PATHS = OBJECT_PATH.with_suffix(".c"), *sorted(OBJECT_PATH.parent.glob("*.h"))
+DIRECTORY = REPOSITORY / "kvtop/collectors/bpf"
+SOURCE_PATHS = DIRECTORY / "tracer.bpf.c", *sorted(DIRECTORY.glob("*.h"))
+
+for_each_object = pytest.mark.parametrize("name", OBJECT_BY_MACHINE.values())
 
 
-def origin() -> tuple[str, str]:
+def origin(name: str) -> tuple[str, str]:
     """Return the two lines of the section .kvtop.origin: the source's hash and the compiler."""
     pattern = rb"([0-9a-f]{64})  -\n(.*clang version.*)\n"
-    [(digest, compiler)] = re.findall(pattern, OBJECT_PATH.read_bytes())
+    [(digest, compiler)] = re.findall(pattern, (DIRECTORY / name).read_bytes())
     return digest.decode(), compiler.decode()
 
 
-def test_the_object_was_built_from_the_current_source() -> None:
-    digest, _ = origin()
+@for_each_object
+def test_the_object_was_built_from_the_current_source(name: str) -> None:
+    digest, _ = origin(name)
     source = b"".join(map(Path.read_bytes, SOURCE_PATHS))
 
     assert digest == hashlib.sha256(source).hexdigest(), "run make bpf"
@@ -38,19 +44,32 @@ def installed_clang() -> str | None:
 
 
 @pytest.mark.e2e
-def test_the_same_compiler_reproduces_the_object(tmp_path: Path) -> None:
-    _, compiler = origin()
+def test_the_same_compiler_reproduces_the_objects(tmp_path: Path) -> None:
+    _, compiler = origin(OBJECT_BY_MACHINE["x86_64"])
     if installed_clang() != compiler:
         pytest.skip("needs the release of clang that built the object")
     if not shutil.which("llvm-objcopy") or not Path("/usr/include/bpf/bpf_helpers.h").exists():
         pytest.skip("needs llvm and libbpf-dev")
 
-    subprocess.run([REPOSITORY / "scripts/build-bpf.sh", tmp_path / "an object"], check=True)
+    output = tmp_path / "a directory"
+    output.mkdir()
 
-    assert (tmp_path / "an object").read_bytes() == OBJECT_PATH.read_bytes()
+    subprocess.run([REPOSITORY / "scripts/build-bpf.sh", output], check=True)
+
+    for name in OBJECT_BY_MACHINE.values():
+        assert (output / name).read_bytes() == (DIRECTORY / name).read_bytes()
 
 
-def test_the_object_has_no_path_of_the_machine_that_built_it() -> None:
-    paths = re.findall(rb"(?<![\w.])(?:/[a-z][\w.-]+){2,}", OBJECT_PATH.read_bytes())
+@for_each_object
+def test_the_object_has_no_path_of_the_machine_that_built_it(name: str) -> None:
+    paths = re.findall(rb"(?<![\w.])(?:/[a-z][\w.-]+){2,}", (DIRECTORY / name).read_bytes())
 
     assert paths == []
+
+
+@for_each_object
+def test_the_object_is_sent_over_ssh(name: str) -> None:
+    _, upload = make_bundle()
+
+    with zipfile.ZipFile(io.BytesIO(upload)) as archive:
+        assert archive.read(f"kvtop/collectors/bpf/{name}") == (DIRECTORY / name).read_bytes()

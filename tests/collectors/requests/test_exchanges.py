@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 import shutil
 import signal
 import socket
@@ -41,8 +42,8 @@ from tests.environment import needs_bpf
 pytestmark = [pytest.mark.e2e, needs_bpf]
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 CHUNK = b"3e8\r\n" + b"a" * 1000 + b"\r\n"
-FUTEX, SENDTO = "202", "44"
-"""The numbers of the system calls on x86-64."""
+FUTEX, SENDTO = ("98", "206") if platform.machine() == "aarch64" else ("202", "44")
+"""The numbers of the system calls."""
 HERE = Path(__file__).parent
 CALLERS = sys.executable, "-IS", str(HERE / "callers.py")
 

@@ -11,7 +11,7 @@ from kvtop.events import KernelState
 from kvtop.linux import syscall_names
 
 ADDRESS = 0x1000
-_SYSCALLS = {name: number for number, name in syscall_names.names("x86_64").items()}
+_SYSCALLS = {name: number for number, name in syscall_names.names().items()}
 WAITS: dict[KernelState, tuple[str, int, FileKind]] = {
     KernelState.RUNNABLE: ("read", SLEEP_PREEMPTED, FileKind.NONE),
     KernelState.DISK: ("read", Sleep.IO, FileKind.REGULAR),
@@ -23,7 +23,7 @@ WAITS: dict[KernelState, tuple[str, int, FileKind]] = {
     KernelState.PIPE: ("write", Sleep.INTERRUPTIBLE, FileKind.PIPE),
     KernelState.CHILD: ("wait4", Sleep.INTERRUPTIBLE, FileKind.NONE),
     KernelState.STOPPED: ("read", Sleep.STOPPED, FileKind.NONE),
-    KernelState.EVENTS: ("epoll_wait", Sleep.INTERRUPTIBLE, FileKind.NONE),
+    KernelState.EVENTS: ("epoll_pwait", Sleep.INTERRUPTIBLE, FileKind.NONE),
 }
 
 
