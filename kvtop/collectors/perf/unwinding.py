@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 from collections.abc import Sequence
 from functools import lru_cache
 
@@ -50,6 +51,13 @@ _ACCEPTABLE_TRUNCATED_SHARE = 0.1
 _MOSTLY_TRUNCATED_SHARE = 0.5
 _MIN_IMPROVEMENT = 0.1
 """The other mode is kept only if it lowers the share of truncated stacks by this much."""
+_PROLOGUE_BY_MACHINE = {
+    "x86_64": re.compile(rb"\x55\x48\x89\xe5"),  # push %rbp; mov %rsp, %rbp
+    "aarch64": re.compile(rb"\xfd[\x03\x43\x83\xc3][\0-\x07]\x91"),  # add x29, sp, #N
+}
+_MAX_BYTES_PER_PROLOGUE = 4096
+"""With frame pointers, there is about one per KiB of code. Without them, hand-written assembly
+still has about one per 20 KiB."""
 
 
 def is_large_machine() -> bool:
@@ -64,12 +72,17 @@ def choose_call_graph(pids: Sequence[int], requested: str = "auto") -> str:
     as libc's. That would hide which function copies memory or waits. Frame pointers are used for
     code without unwind tables (Go, JIT compilers, Python under -X perf), and for all CPUs of a
     large machine.
+
+    On AArch64 they are the default. Compilers keep them there, perf finds the caller of a leaf
+    function in a register, and its DWARF unwinder stops at a signed return address.
     """
     if requested != "auto":
         return requested
     if EVERY_PID in pids and is_large_machine():
         return "fp"
     supports = [python_support(pid) for pid in pids]
+    if platform.machine() == "aarch64" and not any(s.jit_dump for s in supports):
+        return "fp"
     if any(s.is_python and (s.jit_dump or not s.perf_map) for s in supports):
         return "dwarf"
     lacks_tables = any(s.perf_map for s in supports) or any(
@@ -98,16 +111,10 @@ def keeps_frame_pointers(pid: int, path: str) -> bool:
 
 def _has_frame_pointer_prologues(elf: ElfFile) -> bool | None:
     code = elf.section(".text")
-    if (
-        platform.machine() != "x86_64"
-        or code is None
-        or elf.section(*GO_TABLE_SECTIONS) is not None
-    ):
+    prologue = _PROLOGUE_BY_MACHINE.get(platform.machine())
+    if prologue is None or code is None or elf.section(*GO_TABLE_SECTIONS) is not None:
         return None
-    # With frame pointers, this prologue occurs about once per KiB of code. Without them,
-    # hand-written assembly still has about one per 20 KiB.
-    prologue = b"\x55\x48\x89\xe5"  # push %rbp; mov %rsp, %rbp
-    return elf.read(code).count(prologue) * 4096 > code.size
+    return len(prologue.findall(elf.read(code))) * _MAX_BYTES_PER_PROLOGUE > code.size
 
 
 class Unwinding:

@@ -18,7 +18,9 @@ _MAX_PROCESSES = 256
 _MAX_PLACES_PER_PROCESS = 256
 _MAX_CPU_SHARE_OF_REREADING_MAPS = 0.0005
 """For each process whose stacks lead to addresses at which no code is known."""
-_CALLS_WITH_ONE_KERNEL_STACK = "futex", "epoll_wait", "epoll_pwait", "poll", "clock_nanosleep"
+_CALLS_WITH_ONE_KERNEL_STACK = frozenset(
+    ("futex", "epoll_wait", "epoll_pwait", "poll", "ppoll", "clock_nanosleep")
+)
 _KERNEL_FUNCTION = re.compile(r"\] ([\w.]+)\+")  # as in "[<0>] do_wait+0x5d/0x130"
 
 

@@ -6,6 +6,9 @@ wait recognizable, so that it is named only once.
 
 Each step follows the unwind tables, or else the frame pointer. That is known once a function has
 saved it. Until then, the frame is searched for above the function's local variables.
+
+On AArch64, a call leaves its return address in a register, which /proc does not show either. If
+the innermost function has not saved it, its direct caller is missing from the stack.
 """
 
 from __future__ import annotations
@@ -29,7 +32,8 @@ _MAX_CACHED_RULES = 4096
 _MAPPING = re.compile(rb"^(\w+)-(\w+) ..(.). (\w+) (\S+ (\d+))", re.MULTILINE)
 
 _IS_X86 = platform.machine() == "x86_64"
-_ADDRESS_MASK = (1 << (64 if _IS_X86 else 48)) - 1  # arm64 signs pointers in their upper bits
+_ADDRESS_MASK = (1 << (64 if _IS_X86 else 48)) - 1
+"""AArch64 may sign a return address in its upper bits (pointer authentication)."""
 _PROLOGUE_BYTES = 64
 _SUBTRACT_FROM_RSP = re.compile(rb"\x48\x83\xec([\x00-\x7f])|\x48\x81\xec(...\x00)", re.DOTALL)
 _BYTES_TO_EPILOGUE = 512
@@ -39,7 +43,7 @@ _MAX_CALL_BYTES = 7
 _CALL = re.compile(
     rb"(\xe8....|\xff[\x10-\x17\x50-\x57\x90-\x97\xd0-\xd7].{0,5})\Z"
     if _IS_X86
-    else rb"([\x94-\x97]|\x3f\xd6)\Z",
+    else rb"([\x94-\x97]|\x3f[\xd6\xd7])\Z",  # bl; blr, also with authentication
     re.DOTALL,
 )
 _RULE_BY_EPILOGUE = {
@@ -76,8 +80,12 @@ class _Code(NamedTuple):
     """Where the beginning of its file is mapped, or 0."""
 
 
-_Registers = tuple[int, int, int | None]
-"""The program counter, the stack pointer, and the frame pointer if it is known."""
+class _Registers(NamedTuple):
+    program_counter: int
+    stack_pointer: int
+    frame_pointer: int | None = None
+    is_stack_pointer_exact: bool = True
+    """Otherwise it is a lower bound: AArch64 may save the frame pointer anywhere in a frame."""
 
 
 class Unwinder:
@@ -111,9 +119,9 @@ class Unwinder:
         Raises TimeoutError if reading the tables takes beyond ``cpu_deadline`` (thread time).
         """
         addresses: list[int] = []
-        registers: _Registers | None = program_counter, stack.start, None
+        registers: _Registers | None = _Registers(program_counter, stack.start)
         while registers is not None and len(addresses) < MAX_DEPTH:
-            address = (registers[0] & _ADDRESS_MASK) - 1
+            address = (registers.program_counter & _ADDRESS_MASK) - 1
             if address not in self._rules and not self._read_rule(stack, address, cpu_deadline):
                 break
             addresses.append(address)
@@ -151,7 +159,7 @@ class Unwinder:
     def _caller(
         self, stack: StackCopy, rule: FrameRule | None, registers: _Registers
     ) -> _Registers | None:
-        program_counter, stack_pointer, frame_pointer = registers
+        program_counter, stack_pointer, frame_pointer, is_exact = registers
         if rule is None or rule.return_address_at is None:
             return self._caller_by_frame_pointer(stack, registers)
         base = stack_pointer
@@ -161,27 +169,35 @@ class Unwinder:
                 size = _size_of_locals(stack.memory, rule.function, program_counter)
                 frame_pointer = self._find_frame(stack, stack_pointer + size, is_chained=False)
             base = frame_pointer
+        elif not is_exact:
+            if frame_pointer is None or rule.frame_pointer_at is None:
+                return self._caller_by_frame_pointer(stack, registers)
+            base = frame_pointer - rule.frame_pointer_at - rule.cfa_offset
         cfa = base + rule.cfa_offset
         if cfa <= stack_pointer:
             return None
         if rule.frame_pointer_at is not None:
             frame_pointer = stack.word(cfa + rule.frame_pointer_at)
-        return stack.word(cfa + rule.return_address_at), cfa, frame_pointer
+        return _Registers(stack.word(cfa + rule.return_address_at), cfa, frame_pointer)
 
     def _caller_by_frame_pointer(
         self, stack: StackCopy, registers: _Registers
     ) -> _Registers | None:
-        program_counter, stack_pointer, frame_pointer = registers
+        program_counter, stack_pointer, frame_pointer, _ = registers
         if frame_pointer is None:
             top = stack.word(stack_pointer)
-            if _IS_X86 and stack_pointer == stack.start and self._follows_call(stack, top):
-                return top, stack_pointer + _WORD, None  # a system call's wrapper without a frame
+            if stack_pointer == stack.start and self._follows_call(stack, top):
+                # A system call's wrapper without a frame. On AArch64, this is Go, which saves
+                # the frame pointer just below the stack pointer.
+                saved = None if _IS_X86 else stack.memory.number(stack_pointer - _WORD)
+                return _Registers(top, stack_pointer + _WORD, saved, _IS_X86)
             size = _operand(_GO_EPILOGUE, stack.memory.at(program_counter, _BYTES_TO_EPILOGUE))
             frame_pointer = self._find_frame(stack, stack_pointer + size, is_chained=True)
         if frame_pointer < stack_pointer:
             return None
         return_address = stack.word(frame_pointer + _WORD)
-        return return_address, frame_pointer + 2 * _WORD, stack.word(frame_pointer)
+        above = frame_pointer + 2 * _WORD
+        return _Registers(return_address, above, stack.word(frame_pointer), _IS_X86)
 
     def _find_frame(self, stack: StackCopy, lowest: int, is_chained: bool) -> int:
         """Return the address of the next saved frame pointer and return address, or 0.
