@@ -36,7 +36,7 @@ _LOWER_PARANOID = "sudo sysctl kernel.perf_event_paranoid=1"
 _MIN_OPEN_FILES = 4096
 """perf opens a descriptor per thread and counter, so 1,024 covers only about 100 threads."""
 _SUGGESTED_OPEN_FILES = 65536
-_CONTROL_PAGE_KIB = 4
+_CONTROL_PAGE_KIB = resource.getpagesize() // 1024
 """The kernel locks one more page for each ring buffer."""
 _SUDO_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
 _UNWINDERS = "libunwind", "libdw-dwarf-unwind", "libdw"

@@ -269,7 +269,8 @@ class MemoryCopying(DominantWorkRule):
     id = "memory-copying"
     FUNCTIONS = (
         r"_*(GI_|libc_|int_|[jtm][eci]_)*([mc]alloc|realloc|free|mem(cpy|move))\w*"
-        r"|operator (new|delete).*|runtime\.(mallocgc|memmove|growslice)|asm_exc_page_fault"
+        r"|operator (new|delete).*|runtime\.(mallocgc|memmove|growslice)"
+        r"|asm_exc_page_fault|el0_da"
     )
 
 
