@@ -2,6 +2,7 @@
 # make install    Put kvtop on the PATH, also for sudo. make uninstall removes it.
 # make test       Set up the environment, then run the linters and the tests that gate a change.
 # make test-all   Run every test, including the slow ones, and report coverage.
+# make test-arm   Check kvtop on an emulated AArch64 machine (ARGS="python java"); needs Debian.
 # make explore, make sim, make torture    Search for new bugs with random inputs; takes minutes.
 # make dist       Build the sdist and the wheel into dist/, and test the wheel.
 # make score      Print how often the diagnosis is right on the recordings in corpus/.
@@ -22,7 +23,7 @@ ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 unexport PYTHONDONTWRITEBYTECODE
 COVERAGE := --cov --cov-append --cov-report=
 
-.PHONY: run install uninstall test test-all lint check explore sim torture dist bpf distros clean
+.PHONY: run install uninstall test test-all test-arm lint check explore sim torture dist bpf distros clean
 
 run: .venv/run.stamp
 	@$(BIN)/kvtop $(ARGS)
@@ -50,6 +51,9 @@ test-all: .venv/test-all.stamp lint
 	$(PYTEST) -m 'not alone' $(PARALLEL) $(COVERAGE) $(ARGS) $(ALLOW_EMPTY)
 	$(PYTEST) -m alone $(COVERAGE) $(ARGS) $(ALLOW_EMPTY)
 	$(BIN)/coverage report
+
+test-arm: .venv/test-arm.stamp
+	$(PYTEST) tests/arm/checks.py -k '$(subst $() , or ,$(strip $(ARGS)))'
 
 explore: .venv/test.stamp
 	$(PYTEST) -m 'hypothesis and not slow' --hypothesis-profile explore $(PARALLEL) $(ARGS)
@@ -93,6 +97,11 @@ distros:
 .venv/test-all.stamp: .venv/test.stamp
 	@scripts/system-packages.sh test-all
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test,test-all]'
+	@touch $@
+
+.venv/test-arm.stamp: .venv/test.stamp scripts/arm-image.sh tests/arm/init.sh
+	@scripts/system-packages.sh test-arm
+	@PYTHON=$(BIN)/python scripts/arm-image.sh .venv/arm
 	@touch $@
 
 clean:

@@ -4,6 +4,7 @@
 #   scripts/system-packages.sh run        perf, libbpf and Python's venv module
 #   scripts/system-packages.sh test       also tmux, compilers, language runtimes and ClickHouse
 #   scripts/system-packages.sh test-all   also Chromium, shells and the servers of the other tests
+#   scripts/system-packages.sh test-arm   those of test, and QEMU and a compiler for AArch64
 #
 # Without root or sudo, it prints what to install and still succeeds.
 set -u
@@ -58,6 +59,11 @@ if [ "$mode" != run ]; then
     want javac default-jdk-headless java-latest-openjdk-devel jdk-openjdk
     want node nodejs nodejs nodejs
     may_install_servers && want_if_packaged clickhouse-server clickhouse-server
+fi
+if [ "$mode" = test-arm ]; then
+    want qemu-system-aarch64 qemu-system-arm qemu-system-aarch64 qemu-system-aarch64
+    want aarch64-linux-gnu-gcc "gcc-aarch64-linux-gnu libc6-dev-arm64-cross" gcc-aarch64-linux-gnu aarch64-linux-gnu-gcc
+    want mke2fs e2fsprogs e2fsprogs e2fsprogs
 fi
 if [ "$mode" = test-all ]; then
     want strace strace strace strace
