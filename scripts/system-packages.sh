@@ -58,6 +58,7 @@ if [ "$mode" != run ]; then
     want go golang-go golang go
     want javac default-jdk-headless java-latest-openjdk-devel jdk-openjdk
     want node nodejs nodejs nodejs
+    want_if_packaged esbuild esbuild
     may_install_servers && want_if_packaged clickhouse-server clickhouse-server
 fi
 if [ "$mode" = test-arm ]; then

@@ -1,0 +1,156 @@
+"""Finds the source maps of the scripts that processes run, and keeps them.
+
+A script and its map are read through the gateway, with the permissions of the process that named
+the script. A map on another host is never fetched.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import posixpath
+import re
+import time
+from functools import partial
+from hashlib import sha256
+from io import FileIO
+from urllib.parse import unquote
+from weakref import WeakValueDictionary
+
+from kvtop.linux import gateway
+from kvtop.linux.procfs import process_exists
+from kvtop.symbols.source_maps import ScriptFunction, SourceMap, SourceMapError
+from kvtop.symbols.source_text import MAX_BYTES, SourceText, read_source
+
+MAX_FILE_BYTES = 64 << 20
+"""Of a script or a map. One string of this size stops all other threads for half a second."""
+_MAX_TOTAL_BYTES = 256 << 20
+_MAX_SCRIPTS = 20_000
+_MAX_URL_LENGTH = 4096  # PATH_MAX
+_BURST_SECONDS = 20.0
+_SHARE_OF_TIME = 0.05
+"""After the burst, so that a target cannot hold up samples by naming ever more scripts."""
+
+_URL_COMMENT = b"//# sourceMappingURL="
+_URL = re.compile(rb"([^\s'\"`]++)\s*+(?:\Z|//)")
+"""Only comments may follow it. Otherwise it is part of a string, as in a compiler's own code."""
+_SCHEME = re.compile(r"[a-zA-Z][\w+.-]*:")
+_FILE_SCHEME = "file://"
+_PACKAGES = "/node_modules/"
+
+
+class MappedScripts:
+    """The source maps of one run. Its methods block, so call them from a thread.
+
+    Whether a process's script has a map is decided once, so that a function keeps its name.
+    """
+
+    def __init__(self) -> None:
+        self._by_script: dict[tuple[int, str], SourceMap | None] = {}
+        """By PID and path."""
+        self._by_content: WeakValueDictionary[tuple[object, ...], SourceMap] = WeakValueDictionary()
+        """The workers of a server share one map, although each of them must be able to read it."""
+        self._repaid_at = 0.0
+        """When the time that was spent on loading will be within `_SHARE_OF_TIME`."""
+
+    def original(self, pid: int, function: ScriptFunction) -> ScriptFunction:
+        """Return a function as its source has it, or unchanged. Call this from one thread only."""
+        script = pid, function.file
+        if script not in self._by_script and function.file.startswith("/") and self._has_room():
+            self._by_script[script] = self._load_if_affordable(*script)
+        source_map = self._by_script.get(script)
+        return function if source_map is None else source_map.original(function)
+
+    def read_source(self, pid: int, path: str) -> SourceText:
+        """Like `source_text.read_source`, but prefer the copy in one of the process's maps.
+
+        It is the text that was compiled, and the file itself is often not deployed.
+        """
+        for (owner, _), source_map in self._by_script.copy().items():
+            content = source_map.content(path) if source_map and owner == pid else None
+            if content is not None and len(content) <= MAX_BYTES:
+                return SourceText(content)
+        return read_source(pid, path)
+
+    def _has_room(self) -> bool:
+        if len(self._by_script) >= _MAX_SCRIPTS:
+            self._forget_ended_processes()
+        return len(self._by_script) < _MAX_SCRIPTS
+
+    def _forget_ended_processes(self) -> None:
+        running = set(filter(process_exists, {pid for pid, _ in self._by_script}))
+        self._by_script = {key: each for key, each in self._by_script.items() if key[0] in running}
+
+    def _load_if_affordable(self, pid: int, path: str) -> SourceMap | None:
+        started_at = time.monotonic()
+        repaid_at = max(self._repaid_at, started_at)
+        if (repaid_at - started_at) * _SHARE_OF_TIME >= _BURST_SECONDS:
+            return None
+        try:
+            return self._load(pid, path)
+        except (OSError, ValueError, SourceMapError):
+            return None
+        finally:
+            self._repaid_at = repaid_at + (time.monotonic() - started_at) / _SHARE_OF_TIME
+
+    def _load(self, pid: int, path: str) -> SourceMap | None:
+        script, comment, rest = _read(pid, path).rpartition(_URL_COMMENT)
+        url = _URL.match(rest) if comment else None
+        if url is None:
+            return None
+        map_path, data = _read_map(pid, path, url[1])
+        key = path, map_path, sha256(script).digest(), sha256(data).digest()
+        if (known := self._by_content.get(key)) is not None:
+            return known
+        if self._used_bytes() > _MAX_TOTAL_BYTES:
+            self._forget_ended_processes()
+        if self._used_bytes() > _MAX_TOTAL_BYTES:
+            return None
+        resolve = partial(_source_path, path, map_path)
+        source_map = SourceMap(script.decode("utf-8-sig", "replace"), data, resolve)
+        self._by_content[key] = source_map
+        return source_map
+
+    def _used_bytes(self) -> int:
+        return sum(source_map.size for source_map in self._by_content.values())
+
+
+def _read(pid: int, path: str) -> bytes:
+    with FileIO(gateway.open_file(pid, path, MAX_FILE_BYTES)) as file:
+        size = os.fstat(file.fileno()).st_size
+        if size > MAX_FILE_BYTES:
+            raise SourceMapError("it is too large")
+        return file.read(size)
+
+
+def _read_map(pid: int, script: str, url: bytes) -> tuple[str, bytes]:
+    """Return the path that the map's sources are relative to, and the map."""
+    if url.startswith(b"data:"):
+        media_type, _, payload = url.partition(b",")
+        if not media_type.endswith(b";base64"):
+            raise SourceMapError("it is not in Base64")
+        return script, base64.b64decode(payload)
+    path = _local_path(script, url[:_MAX_URL_LENGTH].decode())
+    if path is None:
+        raise SourceMapError("it is not on this machine")
+    return path, _read(pid, path)
+
+
+def _local_path(base: str, url: str) -> str | None:
+    """Return the file that a URL in the file ``base`` refers to, or None for another scheme."""
+    reference = url.removeprefix(_FILE_SCHEME)
+    if _SCHEME.match(reference) or reference.startswith("//"):
+        return None
+    return posixpath.normpath(posixpath.join(posixpath.dirname(base), unquote(reference)))
+
+
+def _source_path(script: str, map_path: str, url: str) -> str:
+    """Return the path of a source. One that has no place on this machine is put inside the script.
+
+    So ``webpack://shop/./src/a.ts`` becomes ``/srv/main.js/shop/src/a.ts``. The sources of a
+    package stay in it too, or they would count as the application's.
+    """
+    path = _local_path(map_path, url)
+    if path is not None and (_PACKAGES in path or _PACKAGES not in script):
+        return path
+    return script + posixpath.normpath("/" + (path or url.partition(":")[2]).lstrip("/"))
