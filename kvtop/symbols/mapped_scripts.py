@@ -10,6 +10,7 @@ import base64
 import os
 import posixpath
 import re
+import threading
 import time
 from functools import partial
 from hashlib import sha256
@@ -19,8 +20,8 @@ from weakref import WeakValueDictionary
 
 from kvtop.linux import gateway
 from kvtop.linux.procfs import process_exists
+from kvtop.symbols.script_lines import URL_COMMENT
 from kvtop.symbols.source_maps import ScriptFunction, SourceMap, SourceMapError
-from kvtop.symbols.source_text import MAX_BYTES, SourceText, read_source
 
 MAX_FILE_BYTES = 64 << 20
 """Of a script or a map. One string of this size stops all other threads for half a second."""
@@ -31,7 +32,6 @@ _BURST_SECONDS = 20.0
 _SHARE_OF_TIME = 0.05
 """After the burst, so that a target cannot hold up samples by naming ever more scripts."""
 
-_URL_COMMENT = b"//# sourceMappingURL="
 _URL = re.compile(rb"([^\s'\"`]++)\s*+(?:\Z|//)")
 """Only comments may follow it. Otherwise it is part of a string, as in a compiler's own code."""
 _SCHEME = re.compile(r"[a-zA-Z][\w+.-]*:")
@@ -39,62 +39,81 @@ _FILE_SCHEME = "file://"
 _PACKAGES = "/node_modules/"
 
 
-class MappedScripts:
-    """The source maps of one run. Its methods block, so call them from a thread.
+Script = tuple[int, str]
+"""A PID and the path of a script that it runs."""
 
-    Whether a process's script has a map is decided once, so that a function keeps its name.
+
+class MappedScripts:
+    """Source maps by script. Only `load` blocks.
+
+    Whether a script has a map is decided once, so that its functions keep their names.
     """
 
     def __init__(self) -> None:
-        self._by_script: dict[tuple[int, str], SourceMap | None] = {}
-        """By PID and path."""
+        self._by_script: dict[Script, SourceMap | None] = {}
         self._by_content: WeakValueDictionary[tuple[object, ...], SourceMap] = WeakValueDictionary()
         """The workers of a server share one map, although each of them must be able to read it."""
         self._repaid_at = 0.0
         """When the time that was spent on loading will be within `_SHARE_OF_TIME`."""
+        self._loading = threading.Lock()
+
+    def is_decided(self, script: Script) -> bool:
+        """Return whether `load` has nothing left to do for a script."""
+        return script in self._by_script
+
+    def load(self, script: Script) -> None:
+        """Look for the map of a script. Call this from a thread."""
+        with self._loading:
+            if not self.is_decided(script):
+                self._decide(script, self._load_if_affordable(script))
 
     def original(self, pid: int, function: ScriptFunction) -> ScriptFunction:
-        """Return a function as its source has it, or unchanged. Call this from one thread only."""
-        script = pid, function.file
-        if script not in self._by_script and function.file.startswith("/") and self._has_room():
-            self._by_script[script] = self._load_if_affordable(*script)
-        source_map = self._by_script.get(script)
+        """Return a function as its source has it, or unchanged.
+
+        If the script's map has not been loaded by now, it never will be.
+        """
+        source_map = self._decide((pid, function.file), None)
         return function if source_map is None else source_map.original(function)
 
-    def read_source(self, pid: int, path: str) -> SourceText:
-        """Like `source_text.read_source`, but prefer the copy in one of the process's maps.
+    def content(self, pid: int, path: str) -> str | None:
+        """Return the text of a source, if one of the process's maps includes it."""
+        maps = (each for script, each in self._by_script.copy().items() if script[0] == pid)
+        return next(filter(None, (each.content(path) for each in maps if each)), None)
 
-        It is the text that was compiled, and the file itself is often not deployed.
-        """
-        for (owner, _), source_map in self._by_script.copy().items():
-            content = source_map.content(path) if source_map and owner == pid else None
-            if content is not None and len(content) <= MAX_BYTES:
-                return SourceText(content)
-        return read_source(pid, path)
-
-    def _has_room(self) -> bool:
+    def _decide(self, script: Script, source_map: SourceMap | None) -> SourceMap | None:
         if len(self._by_script) >= _MAX_SCRIPTS:
-            self._forget_ended_processes()
-        return len(self._by_script) < _MAX_SCRIPTS
+            return self._by_script.get(script)
+        return self._by_script.setdefault(script, source_map)
 
-    def _forget_ended_processes(self) -> None:
-        running = set(filter(process_exists, {pid for pid, _ in self._by_script}))
-        self._by_script = {key: each for key, each in self._by_script.items() if key[0] in running}
-
-    def _load_if_affordable(self, pid: int, path: str) -> SourceMap | None:
+    def _load_if_affordable(self, script: Script) -> SourceMap | None:
         started_at = time.monotonic()
         repaid_at = max(self._repaid_at, started_at)
         if (repaid_at - started_at) * _SHARE_OF_TIME >= _BURST_SECONDS:
             return None
         try:
-            return self._load(pid, path)
+            if self._is_full():
+                self._forget_ended_processes()
+            return self._load(*script)
         except (OSError, ValueError, SourceMapError):
             return None
         finally:
             self._repaid_at = repaid_at + (time.monotonic() - started_at) / _SHARE_OF_TIME
 
+    def _is_full(self) -> bool:
+        used_bytes = sum(source_map.size for source_map in self._by_content.values())
+        return used_bytes > _MAX_TOTAL_BYTES or len(self._by_script) >= _MAX_SCRIPTS
+
+    def _forget_ended_processes(self) -> None:
+        scripts = list(self._by_script)
+        running = set(filter(process_exists, {pid for pid, _ in scripts}))
+        for script in scripts:
+            if script[0] not in running:
+                del self._by_script[script]
+
     def _load(self, pid: int, path: str) -> SourceMap | None:
-        script, comment, rest = _read(pid, path).rpartition(_URL_COMMENT)
+        if not path.startswith("/"):
+            return None
+        script, comment, rest = _read(pid, path).rpartition(URL_COMMENT.encode())
         url = _URL.match(rest) if comment else None
         if url is None:
             return None
@@ -102,17 +121,16 @@ class MappedScripts:
         key = path, map_path, sha256(script).digest(), sha256(data).digest()
         if (known := self._by_content.get(key)) is not None:
             return known
-        if self._used_bytes() > _MAX_TOTAL_BYTES:
-            self._forget_ended_processes()
-        if self._used_bytes() > _MAX_TOTAL_BYTES:
+        if self._is_full():
             return None
         resolve = partial(_source_path, path, map_path)
         source_map = SourceMap(script.decode("utf-8-sig", "replace"), data, resolve)
         self._by_content[key] = source_map
         return source_map
 
-    def _used_bytes(self) -> int:
-        return sum(source_map.size for source_map in self._by_content.values())
+
+MAPPED_SCRIPTS = MappedScripts()
+"""The maps of the targets and of the servers that they call."""
 
 
 def _read(pid: int, path: str) -> bytes:

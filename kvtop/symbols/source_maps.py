@@ -2,7 +2,7 @@
 
 The format is Source Map version 3 (ECMA-426). A map is a list of segments, each of which says where
 the script's text at one position came from. It knows nothing of functions, so a name is found by
-looking at the text around the function's start. Columns count UTF-16 code units.
+looking at the text around the function's start.
 
 This is our own code because maps are hostile input, and because ``--ssh`` ships it.
 """
@@ -15,16 +15,16 @@ import time
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable
-from functools import cached_property, lru_cache
-from itertools import islice
+from functools import lru_cache
 from sys import getsizeof
 from typing import NamedTuple
+
+from kvtop.symbols.script_lines import ScriptLines, code_units
 
 MAX_CPU_SECONDS = 10.0
 """For one map, while samples wait for it. A map of 10 MB takes about 2 s."""
 MAX_SEGMENTS = 4_000_000  # 96 MB
 _MAX_SOURCES = 30_000  # Each has a path of up to 5 kB.
-_MAX_LINES = 2_000_000
 _MAX_JSON_VALUES = 500_000
 _MAX_JSON_DEPTH = 8  # The deepest list in an index map is at 4.
 _MAX_PATH_LENGTH = 1024
@@ -41,7 +41,6 @@ _NUMBER = re.compile(r"[g-z0-9+/]{0,6}[A-Za-f]")  # The upper half of the digits
 _SEGMENT = re.compile(rf"{_NUMBER.pattern}(?:(?:{_NUMBER.pattern}){{3,4}})?")
 _COLUMN_BITS = 32
 _ABSENT = -1
-_TWO_CODE_UNITS = re.compile("[\U00010000-\U0010ffff]")
 
 _NAME = r"(?<![\w$])(?!(?:async|function|class|constructor)(?![\w$]))(?P<name>[\w$]++)"
 _FUNCTION_KEYWORD = r"(?:async\s++)?function\b[\s*]*+"
@@ -85,27 +84,8 @@ class _Text:
 
     def __init__(self, text: str) -> None:
         self.text = text
-
-    @cached_property
-    def units(self) -> str:
-        """The text with one character for each UTF-16 code unit."""
-        return self.text if self.text.isascii() else _TWO_CODE_UNITS.sub("??", self.text)
-
-    @cached_property
-    def _line_starts(self) -> array[int]:
-        starts = array("I", [0])
-        starts.extend(match.end() for match in islice(re.finditer("\n", self.units), _MAX_LINES))
-        return starts
-
-    def offset(self, line: int, column: int) -> int:
-        """Return the index of a position in `units`, or their length if there is no such line."""
-        if 0 <= line < len(self._line_starts) and column >= 0:
-            return self._line_starts[line] + column
-        return len(self.units)
-
-    def position(self, offset: int) -> tuple[int, int]:
-        line = bisect_right(self._line_starts, offset) - 1
-        return line, offset - self._line_starts[line]
+        self.units = code_units(text)
+        self.lines = ScriptLines(self.units)
 
     def match_at(self, pattern: re.Pattern[str], offset: int) -> re.Match[str] | None:
         return pattern.match(self.units, offset, offset + _MAX_HEAD_LENGTH)
@@ -142,11 +122,11 @@ class SourceMap:
     def original(self, function: ScriptFunction) -> ScriptFunction:
         """Return a function of the script as its source has it, or unchanged if that is unknown."""
         line, column = function.line - 1, function.column - 1
-        if (line, column) == (0, 0) and not function.name:
+        if (line, column) == (0, 0):
             # The script's top level, which in a bundle is made of many sources.
             is_bundle = len(self._paths) != 1 or not self._paths[0]
-            return function if is_bundle else ScriptFunction("", self._paths[0], 1)
-        start = self._script.offset(line, column)
+            return function if is_bundle else ScriptFunction(function.name, self._paths[0], 1)
+        start = self._script.lines.offset(line, column)
         if not self._script.match_at(_FUNCTION_START, start):
             return function  # The file is not the one that the process has loaded.
         segment = self._segment(start, is_exact=False)
@@ -196,11 +176,11 @@ class SourceMap:
 
     def _source_at(self, segment: _Segment) -> tuple[_Text, int]:
         text = self._contents.get(self._paths[segment.source]) or _Text("")
-        return text, text.offset(segment.line, segment.column)
+        return text, text.lines.offset(segment.line, segment.column)
 
     def _segment(self, offset: int, is_exact: bool = True) -> _Segment | None:
         """Return the segment that starts at an offset of the script, or else before it."""
-        line, column = self._script.position(offset)
+        line, column = self._script.lines.position(offset)
         line_start = line << _COLUMN_BITS
         index = bisect_right(self._positions, line_start + column) - 1
         if index < 0 or self._positions[index] < line_start + (column if is_exact else 0):

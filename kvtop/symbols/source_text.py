@@ -14,6 +14,7 @@ from io import FileIO
 from typing import NamedTuple
 
 from kvtop.linux import gateway
+from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
 from kvtop.util.sanitize import safe_text
 
 MAX_BYTES = 4 << 20
@@ -84,8 +85,12 @@ class SourceText:
 def read_source(pid: int, path: str) -> SourceText:
     """Read a source file that process ``pid`` has named, with that process's permissions.
 
-    This blocks for a few seconds at most. Raises SourceError.
+    A copy in one of the process's source maps is preferred: it is the text that was compiled, and
+    the file is often not deployed. This blocks for a few seconds at most. Raises SourceError.
     """
+    content = MAPPED_SCRIPTS.content(pid, path)
+    if content is not None and len(content) <= MAX_BYTES:
+        return SourceText(content)
     shown = safe_text(path, 120)
     if not path.startswith("/"):
         raise SourceError(f"{shown or 'The file name'} is not an absolute path.")

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
+
+from kvtop.symbols.source_maps import ScriptFunction
 
 needs_esbuild = pytest.mark.skipif(
     not (shutil.which("esbuild") and shutil.which("node")), reason="needs esbuild and Node.js"
@@ -23,6 +26,15 @@ MAP = {
 }
 """It has segments at ``function``, ``w`` and ``{``."""
 COLUMN_OF_PARAMETERS = 11
+
+
+def deploy(directory: Path, url: str = "shop.js.map", **changes: object) -> ScriptFunction:
+    """Write a script and its map, and return the script's function as V8 describes it."""
+    script = directory / "dist/shop.js"
+    script.parent.mkdir(parents=True, exist_ok=True)
+    script.write_text(f"{SCRIPT}//# sourceMappingURL={url}\n")
+    Path(f"{script}.map").write_text(json.dumps(MAP | changes))
+    return ScriptFunction("w", str(script), 1, COLUMN_OF_PARAMETERS)
 
 
 def bundle(directory: Path, sources: dict[str, str], *options: str) -> Path:

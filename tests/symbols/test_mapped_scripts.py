@@ -10,21 +10,17 @@ from pathlib import Path
 import pytest
 
 from kvtop.symbols import mapped_scripts
-from kvtop.symbols.mapped_scripts import MappedScripts
+from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS, MappedScripts
 from kvtop.symbols.source_maps import ScriptFunction
-from kvtop.symbols.source_text import SourceError
-from tests.symbols.bundles import COLUMN_OF_PARAMETERS, MAP, SCRIPT
+from kvtop.symbols.source_text import SourceError, read_source
+from tests.symbols.bundles import MAP, deploy
 
 PID = os.getpid()
 
 
-def deploy(directory: Path, url: str = "shop.js.map", **changes: object) -> ScriptFunction:
-    """Write a script and its map, and return the script's function as V8 describes it."""
-    script = directory / "dist/shop.js"
-    script.parent.mkdir(parents=True, exist_ok=True)
-    script.write_text(f"{SCRIPT}//# sourceMappingURL={url}\n")
-    Path(f"{script}.map").write_text(json.dumps(MAP | changes))
-    return ScriptFunction("w", str(script), 1, COLUMN_OF_PARAMETERS)
+def restore(scripts: MappedScripts, function: ScriptFunction) -> ScriptFunction:
+    scripts.load((PID, function.file))
+    return scripts.original(PID, function)
 
 
 @pytest.mark.parametrize(
@@ -41,7 +37,7 @@ def deploy(directory: Path, url: str = "shop.js.map", **changes: object) -> Scri
 def test_a_local_map_is_used(url: str, tmp_path: Path) -> None:
     function = deploy(tmp_path, url.format(directory=tmp_path))
 
-    original = MappedScripts().original(PID, function)
+    original = restore(MappedScripts(), function)
 
     assert original == ScriptFunction("priceBasket", f"{tmp_path}/src/shop.ts", 2)
 
@@ -53,13 +49,13 @@ def test_a_local_map_is_used(url: str, tmp_path: Path) -> None:
 def test_any_other_url_leaves_the_function_alone(url: str, tmp_path: Path) -> None:
     function = deploy(tmp_path, url)
 
-    assert MappedScripts().original(PID, function) == function
+    assert restore(MappedScripts(), function) == function
 
 
 def test_a_source_with_a_bundlers_url_is_put_inside_the_script(tmp_path: Path) -> None:
     function = deploy(tmp_path, sources=["webpack://shop/../../node_modules/tax/index.js"])
 
-    original = MappedScripts().original(PID, function)
+    original = restore(MappedScripts(), function)
 
     assert original.file == f"{function.file}/node_modules/tax/index.js"
 
@@ -67,23 +63,23 @@ def test_a_source_with_a_bundlers_url_is_put_inside_the_script(tmp_path: Path) -
 def test_the_sources_of_a_package_stay_in_it(tmp_path: Path) -> None:
     function = deploy(tmp_path / "node_modules/tax", sources=["/home/author/tax.ts"])
 
-    assert MappedScripts().original(PID, function).file == f"{function.file}/home/author/tax.ts"
+    assert restore(MappedScripts(), function).file == f"{function.file}/home/author/tax.ts"
 
 
 def test_a_map_that_appears_later_does_not_rename_a_function(tmp_path: Path) -> None:
     scripts = MappedScripts()
-    scripts.original(PID, deploy(tmp_path, "missing.map"))
+    restore(scripts, deploy(tmp_path, "missing.map"))
     function = deploy(tmp_path)
 
-    assert scripts.original(PID, function) == function
+    assert restore(scripts, function) == function
 
 
 def test_a_map_that_is_deleted_later_is_still_used(tmp_path: Path) -> None:
     scripts, function = MappedScripts(), deploy(tmp_path)
-    scripts.original(PID, function)
+    restore(scripts, function)
     Path(f"{function.file}.map").unlink()
 
-    assert scripts.original(PID, function).name == "priceBasket"
+    assert restore(scripts, function).name == "priceBasket"
 
 
 @pytest.mark.parametrize("limit", ["_MAX_TOTAL_BYTES", "_MAX_SCRIPTS", "_BURST_SECONDS"])
@@ -91,25 +87,23 @@ def test_beyond_a_limit_no_more_maps_are_loaded(
     limit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scripts, first, second = MappedScripts(), deploy(tmp_path / "a"), deploy(tmp_path / "b")
-    scripts.original(PID, first)
+    restore(scripts, first)
     monkeypatch.setattr(mapped_scripts, limit, 0)
 
-    assert scripts.original(PID, second) == second
-    assert scripts.original(PID, first).name == "priceBasket"
+    assert restore(scripts, second) == second
+    assert restore(scripts, first).name == "priceBasket"
 
 
 def test_a_source_that_was_not_deployed_is_read_from_the_map(tmp_path: Path) -> None:
-    scripts = MappedScripts()
-    original = scripts.original(PID, deploy(tmp_path))
+    original = restore(MAPPED_SCRIPTS, deploy(tmp_path))
 
-    source = scripts.read_source(PID, original.file)
+    source = read_source(PID, original.file)
 
     assert source.line(original.line) == "function priceBasket(): void {}"
 
 
 def test_one_process_does_not_get_the_sources_in_anothers_map(tmp_path: Path) -> None:
-    scripts = MappedScripts()
-    original = scripts.original(PID, deploy(tmp_path))
+    original = restore(MAPPED_SCRIPTS, deploy(tmp_path))
 
     with pytest.raises(SourceError):
-        scripts.read_source(os.getppid(), original.file)
+        read_source(os.getppid(), original.file)

@@ -41,7 +41,7 @@ class Location(NamedTuple):
     file: str
     line: int
     column: int = 0
-    """From 1; only for languages with source maps."""
+    """From 1; only in a script that names a source map."""
 
 
 Stack = tuple[Location, ...]

@@ -9,13 +9,14 @@ import socket
 import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from io import FileIO
 from itertools import compress
 
 from kvtop.collectors.perf.errors import ptrace_permission_hint
 from kvtop.collectors.runtimes.driver.frames import frame_at, frame_outside_of
 from kvtop.collectors.runtimes.driver.intervals import SampledIntervals
+from kvtop.collectors.runtimes.driver.map_queue import MapQueue
 from kvtop.collectors.runtimes.driver.protocol import (
     CPU_SHARE,
     MAX_REPORT_BYTES,
@@ -102,6 +103,7 @@ class RuntimeDriver:
         self._has_perf_map: dict[int, bool] = {}
         self._has_failed = False
         self._control: socket.socket | None = None
+        self._map_queue: MapQueue | None = None
         self._has_new_targets = asyncio.Event()
         self._has_reported = asyncio.Event()
         self._has_exited = asyncio.Event()
@@ -152,6 +154,8 @@ class RuntimeDriver:
         if self._child is not None:
             self._send(Command.FINISH)
             await set_within(self._has_exited, within)
+        if self._map_queue is not None:
+            self._map_queue.flush()
 
     async def run(self, emit: Emit) -> None:
         """Sample until cancelled or finished. Raises SamplerError and OSError."""
@@ -182,6 +186,7 @@ class RuntimeDriver:
     async def _run_sampler(self, emit: Emit) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         reader, writer = big_pipe()
+        queue = self._map_queue = MapQueue(partial(self._emit_samples, emit))
         with ours, FileIO(reader):
             with theirs, FileIO(writer, "w"):
                 child = self._child = await Child.spawn(
@@ -191,14 +196,15 @@ class RuntimeDriver:
                     environment=gateway.isolated_python_environment(),
                     is_punctual=True,
                 )
-            async with child, self._start_helper() as to_helper:
+            async with queue, child, self._start_helper() as to_helper:
                 ours.setblocking(False)
                 self._control = ours
                 self._send(Command.START, *self._credentials(), descriptors=[to_helper.fileno()])
                 self._send(Command.AWAIT_EXEC if self._awaits_exec else Command.FOLLOW, *self._pids)
                 self.limit_cpu(self._cpu_share)
                 async for line in _lines(reader):
-                    self._handle_report(Report.decode(line), emit)
+                    self._handle_report(Report.decode(line), emit, queue)
+                await queue.join()
                 code = await child.wait()
         if not self._is_finishing:
             reason = child.stderr.strip().rpartition("\n")[2] or f"exit code {code}"
@@ -250,7 +256,7 @@ class RuntimeDriver:
                 message = json.dumps([command, *arguments]).encode()
                 socket.send_fds(self._control, [message], list(descriptors))
 
-    def _handle_report(self, report: Report, emit: Emit) -> None:
+    def _handle_report(self, report: Report, emit: Emit, queue: MapQueue) -> None:
         self._has_reported.set()
         self.sampled_pids = frozenset(pid for pid, _ in report.processes)
         if len(self._interpreter_locks) > _MAX_REMEMBERED:
@@ -263,7 +269,7 @@ class RuntimeDriver:
         report = self._without_perfs_processes(report)
         self._report_statuses(report, emit)
         if report.samples:
-            emit(RuntimeSampleBatch(tuple(self._samples(report))))
+            queue.put(report)
             intervals = SampledIntervals()
             for sampled_at, pid, tid, seconds, *_, wait in report.samples:
                 if wait is not None:
@@ -317,7 +323,7 @@ class RuntimeDriver:
         for descriptor in descriptors:
             os.close(descriptor)
 
-    def _samples(self, report: Report) -> list[StackSample]:
+    def _emit_samples(self, emit: Emit, report: Report) -> None:
         table = self._table
         frames = [frame_at(_RUNTIME_BY_NAME[at.runtime], at) for at in report.locations]
         frame_ids = [table.intern(frame) for frame in frames]
@@ -332,7 +338,7 @@ class RuntimeDriver:
             events = compress((WALL_CLOCK, ON_CPU), (is_wall_clock, is_on_cpu))
             stack_id = stack_ids[stack]
             samples += (StackSample(at, pid, tid, name, e, weight, stack_id) for e in events)
-        return samples
+        emit(RuntimeSampleBatch(tuple(samples)))
 
     def _caveats(self, report: Report, runtime: Runtime) -> str:
         caveats = [text for name, text in report.caveats if name == runtime.name]
@@ -369,10 +375,10 @@ def problem_message(runtime: Runtime, reason: str) -> str:
 
 async def _lines(descriptor: int) -> AsyncIterator[bytes]:
     """Yield the lines from a pipe until it is closed. Raises SamplerError for an endless one."""
-    partial = b""
+    rest = b""
     while await wait_readable(descriptor) and (data := os.read(descriptor, PIPE_SIZE)):
-        *lines, partial = (partial + data).split(b"\n")
-        if len(partial) > MAX_REPORT_BYTES:
+        *lines, rest = (rest + data).split(b"\n")
+        if len(rest) > MAX_REPORT_BYTES:
             raise SamplerError("its report is too large")
         for line in lines:
             yield line

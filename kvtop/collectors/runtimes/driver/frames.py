@@ -1,4 +1,4 @@
-"""Turns the sampler's locations into frames. This runs in kvtop, so it may open files."""
+"""Turns the sampler's locations into frames."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from kvtop.profile.frames import (
     managed_frame,
     v8_builtin_frame,
 )
+from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
+from kvtop.symbols.source_maps import ScriptFunction
 
 
 @lru_cache(maxsize=20_000)
@@ -33,4 +35,7 @@ def _javascript_frame(location: LocationRow) -> Frame:
     """Return a frame without samples per line: its line is where the function starts."""
     if not location.line:
         return v8_builtin_frame(location.function)
-    return javascript_frame(location.function, location.file, location.line)
+    function = ScriptFunction(location.function, location.file, location.line, location.column)
+    if location.column:
+        function = MAPPED_SCRIPTS.original(location.pid, function)
+    return javascript_frame(function.name, function.file, function.line)

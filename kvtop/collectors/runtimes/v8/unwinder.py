@@ -14,10 +14,12 @@ Pointers to heap objects are tagged: their lowest bit is set. Any other word is 
 
 from __future__ import annotations
 
+import codecs
 import os
 import struct
 import time
 from itertools import pairwise
+from typing import NamedTuple
 
 from kvtop.collectors.runtimes.interface import (
     LoadedProgram,
@@ -29,6 +31,7 @@ from kvtop.collectors.runtimes.interface import (
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.procfs import Memory
 from kvtop.linux.stack_sampler import STACK_BYTES, StackCopy
+from kvtop.symbols.script_lines import MAX_LINES, URL_COMMENT, ScriptLines, code_units
 
 _WORD_BYTES = 8
 _HEAP_OBJECT_TAG = 1
@@ -45,11 +48,13 @@ _SCOPE_INFO_TAIL = struct.Struct("9Q")
 _MAX_NAMES_IN_TAIL = 3
 _START_POSITION_WORD = 4
 """Since V8 13, the positions are in the ScopeInfo's header, which is longer for that reason."""
-_MAX_STRING_BYTES = 4 << 20
+_UNCACHED_EXTERNAL_STRING = 1 << 4
+"""A bit of the instance type. Without it, an external string's second field points to its text."""
+_MAX_SOURCE_LENGTH = 64 << 20  # as for the file, when its source map is loaded
 _MAX_STRING_DEPTH = 4
 _FUNCTION_CACHE_SECONDS = 10.0  # The garbage collector moves functions, and reuses their addresses.
 _MAX_CACHED_CLOSURES = 10_000
-_MAX_CACHED_SOURCES = 8
+_MAX_CACHED_SOURCES = 2000
 _MAX_CACHED_FUNCTIONS = 20_000
 _MAX_NAME_LENGTH = 200
 _MAX_FILE_LENGTH = 512
@@ -62,7 +67,13 @@ _LIBUV_MAX_EVENTS = 1024
 
 _CONSTANTS = frozenset(
     (
-        *("ConsStringTag", "OneByteStringTag", "SeqStringTag", "ThinStringTag"),
+        *(
+            "ConsStringTag",
+            "ExternalStringTag",
+            "OneByteStringTag",
+            "SeqStringTag",
+            "ThinStringTag",
+        ),
         *("FirstNonstringType", "StringEncodingMask", "StringRepresentationMask"),
         *("class_ConsString__first", "class_ConsString__second", "class_ThinString__actual"),
         *("class_SeqOneByteString__chars", "class_String__length", "class_Map__instance_type"),
@@ -75,6 +86,13 @@ _CONSTANTS = frozenset(
     )
 )
 """The debugger metadata that is needed, as `_constant_name` calls it."""
+
+
+class _Source(NamedTuple):
+    """What is kept of a script's text."""
+
+    lines: ScriptLines
+    names_map: bool
 
 
 class V8Unwinder:
@@ -95,8 +113,9 @@ class V8Unwinder:
         """By the address of their SharedFunctionInfo."""
         self._closures: dict[int, Location | None] = {}
         """By the address of their JSFunction. They name the samples that are read after an exit."""
-        self._sources: dict[int, str] = {}
-        """By the address of their Script."""
+        self._sources: dict[int, _Source] = {}
+        """By the address of their text."""
+        self._cached_lines = 0
         self._cache_expires_at = 0.0
 
     def running_stack(self, tid: int, copy: StackCopy) -> Stack:
@@ -124,7 +143,7 @@ class V8Unwinder:
         is_full = len(self._functions) > _MAX_CACHED_FUNCTIONS
         if is_full or time.monotonic() > self._cache_expires_at:
             self._functions.clear()
-            self._sources.clear()
+            self._forget_sources()
             self._cache_expires_at = time.monotonic() + _FUNCTION_CACHE_SECONDS
         whole_words = data[: len(data) - len(data) % _WORD_BYTES]
         return tuple(reversed(self._unwind(start, frame_pointer, whole_words)))
@@ -200,16 +219,23 @@ class V8Unwinder:
             return Location(name[:_MAX_NAME_LENGTH], "", 0)
         file = self._string(self._field(script, "Script__name")).removeprefix("file://")
         source = self._source(script)
-        line = source.count("\n", 0, position) + 1
-        column = position - source.rfind("\n", 0, position) if position <= len(source) else 0
-        return Location(name[:_MAX_NAME_LENGTH], file[:_MAX_FILE_LENGTH], line, column)
+        line, column = source.lines.position(max(0, position))
+        mapped_column = column + 1 if source.names_map else 0
+        return Location(name[:_MAX_NAME_LENGTH], file[:_MAX_FILE_LENGTH], line + 1, mapped_column)
 
-    def _source(self, script: int) -> str:
-        if script not in self._sources:
-            if len(self._sources) >= _MAX_CACHED_SOURCES:
-                del self._sources[next(iter(self._sources))]
-            self._sources[script] = self._string(self._field(script, "Script__source"))
-        return self._sources[script]
+    def _source(self, script: int) -> _Source:
+        pointer = self._field(script, "Script__source")
+        if pointer not in self._sources:
+            if len(self._sources) >= _MAX_CACHED_SOURCES or self._cached_lines > MAX_LINES:
+                self._forget_sources()
+            text = code_units(self._string(pointer, _MAX_SOURCE_LENGTH))
+            source = self._sources[pointer] = _Source(ScriptLines(text), URL_COMMENT in text)
+            self._cached_lines += len(source.lines)
+        return self._sources[pointer]
+
+    def _forget_sources(self) -> None:
+        self._sources.clear()
+        self._cached_lines = 0
 
     def _read_scope_info(self, scope_info: int) -> tuple[str, int]:
         """Return a function's name, and the position of its parameter list in the source."""
@@ -233,27 +259,31 @@ class V8Unwinder:
         names = (self._string(word) for word in tail[:_MAX_NAMES_IN_TAIL])
         return next(filter(None, names), ""), position >> _SMI_SHIFT
 
-    def _string(self, pointer: int, depth: int = 0) -> str:
-        """Return the content of a JavaScript string, or '' for any other object."""
+    def _string(self, pointer: int, max_length: int = _MAX_FILE_LENGTH, depth: int = 0) -> str:
+        """Return the start of a JavaScript string, or '' for any other object."""
         constants, instance_type = self._constants, self._instance_type(pointer)
         if not 0 <= instance_type < constants["FirstNonstringType"] or depth > _MAX_STRING_DEPTH:
             return ""
         representation = instance_type & constants["StringRepresentationMask"]
         if representation == constants["ConsStringTag"]:
-            first = self._string(self._field(pointer, "ConsString__first"), depth + 1)
-            return first + self._string(self._field(pointer, "ConsString__second"), depth + 1)
+            first = self._string(self._field(pointer, "ConsString__first"), max_length, depth + 1)
+            second = self._field(pointer, "ConsString__second")
+            return first + self._string(second, max_length - len(first), depth + 1)
         if representation == constants["ThinStringTag"]:
-            return self._string(self._field(pointer, "ThinString__actual"), depth + 1)
-        if representation != constants["SeqStringTag"]:
+            return self._string(self._field(pointer, "ThinString__actual"), max_length, depth + 1)
+        start = pointer - _HEAP_OBJECT_TAG + constants["class_SeqOneByteString__chars"]
+        if representation == constants["ExternalStringTag"]:
+            if instance_type & _UNCACHED_EXTERNAL_STRING:
+                return ""
+            start = self._word(start + _WORD_BYTES)
+        elif representation != constants["SeqStringTag"]:
             return ""
         length = self._field(pointer, "String__length") & 0xFFFFFFFF  # a 32-bit field
+        length = min(length, max_length)
         if instance_type & constants["StringEncodingMask"] == constants["OneByteStringTag"]:
-            size, encoding = length, "latin-1"
-        else:
-            size, encoding = 2 * length, "utf-16-le"
-        start = pointer - _HEAP_OBJECT_TAG + constants["class_SeqOneByteString__chars"]
-        data = os.pread(self._descriptor, min(size, _MAX_STRING_BYTES), start)
-        return data.decode(encoding, "replace")
+            return os.pread(self._descriptor, length, start).decode("latin-1")
+        # `bytes.decode` would import this codec, which the confined sampler may be unable to read.
+        return codecs.utf_16_le_decode(os.pread(self._descriptor, 2 * length, start), "replace")[0]
 
     def _has_type(self, pointer: int, name: str) -> bool:
         return self._instance_type(pointer) == self._constants[f"type_{name}"]

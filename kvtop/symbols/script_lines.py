@@ -1,0 +1,46 @@
+"""Converts between offsets in JavaScript text and lines and columns.
+
+V8 and source maps both count UTF-16 code units. Lines and columns start at 0 here.
+"""
+
+from __future__ import annotations
+
+import re
+from array import array
+from bisect import bisect_right
+from itertools import islice
+
+MAX_LINES = 1_000_000
+"""Five times as many as the TypeScript compiler has. Later ones count as part of the last."""
+URL_COMMENT = "//# sourceMappingURL="
+_TWO_CODE_UNITS = re.compile("[\U00010000-\U0010ffff]")
+
+
+def code_units(text: str) -> str:
+    """Return the text with two placeholders for each character that takes two code units."""
+    return text if text.isascii() else _TWO_CODE_UNITS.sub("??", text)
+
+
+class ScriptLines:
+    """Where the lines of a text start."""
+
+    def __init__(self, units: str) -> None:
+        """Index a text that `code_units` has returned."""
+        self._length = len(units)
+        self._starts = array("I", [0])
+        self._starts.extend(match.end() for match in islice(re.finditer("\n", units), MAX_LINES))
+
+    def __len__(self) -> int:
+        """Return the number of lines."""
+        return len(self._starts)
+
+    def offset(self, line: int, column: int) -> int:
+        """Return the offset of a position, or the end of the text if it has no such line."""
+        if 0 <= line < len(self._starts) and column >= 0:
+            return self._starts[line] + column
+        return self._length
+
+    def position(self, offset: int) -> tuple[int, int]:
+        """Return the line and column of an offset."""
+        line = bisect_right(self._starts, offset) - 1
+        return line, offset - self._starts[line]
