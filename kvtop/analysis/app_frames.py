@@ -17,8 +17,9 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_dispatcher, representative_frames
-from kvtop.profile.frames import V8_BUILTINS_FILE, Frame, FrameKind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.labels import object_name
+from kvtop.profile.languages.javascript import V8_BUILTINS_FILE
 from kvtop.profile.stacks import StackTable, pack
 
 MIN_DOMINANT_SHARE = 0.3
@@ -297,7 +298,7 @@ class AppStacks:
         if frame.kind is FrameKind.MANAGED or not frame.object:
             return frame_id
         name = f"[{object_name(frame.object).strip('[]')}]"
-        return self._table.intern(replace(frame, symbol=name, file="", line=0))
+        return self._table.intern(replace(frame, symbol=name, file="", line=0, language=""))
 
     def _stack_id(self, frame_ids: Sequence[int]) -> int:
         return self._table.packed_id(pack(frame_ids))

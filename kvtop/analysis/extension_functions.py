@@ -20,6 +20,7 @@ from kvtop.profile.code_origin import (
     library_name,
 )
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.runtime_frames import is_bytecode_loop
 from kvtop.profile.stacks import StackTable
 
 _C_LIBRARIES = "libc.so", "libc-", "libm.so", "libm-", "libpthread", "libstdc++", "ld-", "[vdso]"
@@ -48,7 +49,7 @@ def _innermost_function(table: StackTable, stack: int) -> Frame | None:
     innermost = None
     is_in_extension = False
     for frame in map(table.frame, reversed(table.frames(stack))):
-        if frame.kind is FrameKind.MANAGED or "PyEval_EvalFrame" in frame.symbol:
+        if frame.kind is FrameKind.MANAGED or is_bytecode_loop(frame):
             break  # An extension further out has only called back, as an event loop does.
         if is_compiled_python(frame):
             return None  # It is on the hot path itself.

@@ -39,6 +39,8 @@ from kvtop.profile.code_origin import (
 )
 from kvtop.profile.frames import Frame
 from kvtop.profile.labels import strip_arguments
+from kvtop.profile.languages.javascript import MODULE_LOADER
+from kvtop.profile.languages.python import IMPORT_MACHINERY
 from kvtop.profile.neighbors import usual_callers
 from kvtop.profile.stacks import StackTable
 
@@ -365,8 +367,8 @@ def _module_role(frames: Sequence[Frame], depth: int) -> _Role | None:
     if caller is None:
         return None
     if frame.symbol == _MODULE_BODY:
-        return _Role.IMPORT if caller.file.startswith("<frozen importlib") else None
-    if not caller.file.startswith("node:internal/modules/"):
+        return _Role.IMPORT if caller in IMPORT_MACHINERY else None
+    if caller not in MODULE_LOADER:
         return None
     # Node.js loads the main script in the same way as the modules that it requires.
     is_required = any(_inspect(outer).role is not None for outer in callers)

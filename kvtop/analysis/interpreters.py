@@ -1,10 +1,11 @@
-"""Recognizes a profile of an interpreter whose functions kvtop cannot name."""
+"""Recognizes a profile of an interpreter, and whether the functions that it runs have names."""
 
 from __future__ import annotations
 
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import count_by_tags
 from kvtop.profile.interpreters import INTERPRETERS, Interpreter, interpreters_in
+from kvtop.profile.languages import LANGUAGES
 from kvtop.profile.model import Profile
 
 MIN_INTERPRETER_SHARE = 0.3
@@ -19,6 +20,12 @@ def find_interpreter(profile: Profile) -> Interpreter | None:
         if samples > MIN_INTERPRETER_SHARE * stacks.total():
             return interpreter
     return None
+
+
+def has_named_functions(interpreter: Interpreter, profile: Profile) -> bool:
+    """Return whether the run has frames of the interpreter's language."""
+    languages = profile.table.managed_languages()
+    return any(LANGUAGES[name].title == interpreter.language for name in languages)
 
 
 def _interpreters_of(frame: Frame) -> frozenset[Interpreter]:

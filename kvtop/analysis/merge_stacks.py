@@ -4,8 +4,8 @@ Without ``-X perf``, perf sees only the interpreter: ``_PyEval_EvalFrameDefault`
 sampler sees the Python functions of the same threads, but not their CPU time. Each thread's perf
 weight is therefore distributed in the proportions of its runtime samples: 90 perf samples, and
 runtime samples in ``parse`` and ``load`` at two to one, become 60 in ``parse`` and 30 in ``load``.
-Java and Node.js are treated in the same way, except for the JVM's own threads: they run no Java
-code, so each gets a single frame such as ``[JIT compiler]``.
+All languages are treated in the same way. A runtime's own threads run no code of its language,
+so each gets a single frame such as ``[JIT compiler]``.
 
 The two samplers fire at different moments, so a Python stack is not joined with a native one.
 `kvtop.analysis.compiled_python` describes the one exception. Page faults do not follow CPU time, so
@@ -22,14 +22,16 @@ from dataclasses import replace
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
-from kvtop.analysis import jvm_threads
 from kvtop.analysis.compiled_python import with_compiled_functions
 from kvtop.analysis.runtime_coverage import uncovered_samples
+from kvtop.analysis.runtime_threads import OWN_THREADS, own_thread_frames
 from kvtop.events import ON_CPU, WALL_CLOCK
-from kvtop.profile.frames import NO_PYTHON_FRAME, Frame
+from kvtop.profile.frames import Frame, is_without_language
 from kvtop.profile.inlined import with_inlined
+from kvtop.profile.languages import LANGUAGES, language_run_by
 from kvtop.profile.model import CountsByThread, RuntimeNaming, total_weight
 from kvtop.profile.ring import Origin, SampleFilter, SampleRing, Weight
+from kvtop.profile.runtime_frames import is_bytecode_loop
 from kvtop.profile.stacks import StackTable, merge_counts
 from kvtop.state.run_state import RunState
 
@@ -37,7 +39,15 @@ _MAX_UNNAMED_SHARE = 0.1
 """Even with -X perf, a few stacks lack Python frames. Up to this share, perf's stacks are kept."""
 _MIN_SAMPLES_OF_WAITING_THREAD = 3
 """A thread with this many runtime samples, and none from perf, is long-lived and mostly waits."""
-_INTERPRETER_OBJECT = re.compile(r"python|libjvm|^perf-\d+\.map")
+_INTERPRETER_OBJECT = re.compile(
+    r"perf-\d+\.map.*"
+    + "".join(
+        f"|{language.native.objects}|{language.native.extension_modules}"
+        for language in LANGUAGES.values()
+        if language.native.interprets
+    )
+)
+"""Where perf sees a thread that runs code which it cannot name."""
 
 ThreadId = tuple[int, int]
 """A PID and a TID."""
@@ -109,9 +119,9 @@ def _name_stacks(
                 nanoseconds[thread] = other_nanoseconds[thread]
                 counts[thread] = other_counts[thread]
     sample_counts = {thread: stacks.total() for thread, stacks in counts.items()}
-    jvm_frames = _find_jvm_threads(table, candidates)
-    _label_jvm_threads(merged, table, jvm_frames, nanoseconds)
-    candidates = {origin: candidates[origin] for origin in candidates if origin not in jvm_frames}
+    own_frames = _find_own_threads(table, candidates)
+    _label_own_threads(merged, table, own_frames, nanoseconds)
+    candidates = {origin: candidates[origin] for origin in candidates if origin not in own_frames}
     replaced, total_sample_count, variance = 0, 0, 0.0
     for native, sources in _find_replacements(table, candidates, sample_counts):
         named = sum((nanoseconds[thread] for thread in sources), Counter[int]())
@@ -129,54 +139,49 @@ def _name_stacks(
     return RuntimeNaming(replaced / total_weight(merged), total_sample_count, effective_samples)
 
 
-def _find_jvm_threads(table: StackTable, threads: CountsByThread) -> dict[Origin, Frame]:
-    """Return the frame that stands for each of a JVM's own threads."""
+def _find_own_threads(table: StackTable, threads: CountsByThread) -> dict[Origin, Frame]:
+    """Return the frame that stands for each of a runtime's own threads."""
     frames = {}
     for origin, counts in threads.items():
-        frame = jvm_threads.jvm_thread_frame(origin.comm)
-        if frame is None:
-            continue
-        # Any program can give its threads such names.
-        if any(_is_in_jvm(table, stack) for stack in counts):
-            frames[origin] = frame
+        for frame in own_thread_frames(origin.comm):
+            # Any program can give its threads such names.
+            if any(frame.language in _runtimes_on(table, stack) for stack in counts):
+                frames[origin] = frame
     return frames
 
 
-def _label_jvm_threads(
+def _label_own_threads(
     merged: CountsByThread,
     table: StackTable,
     frames: Mapping[Origin, Frame],
     runtime_stacks: StacksByThread,
 ) -> None:
-    """Replace the stacks of a JVM's own threads by one frame each.
+    """Replace the stacks of a runtime's own threads by one frame each.
 
-    If the application calls ``System.gc()``, the collector's frame is put below those calls.
+    If the application asks for their work, as with ``System.gc()``, it is put below those calls.
     """
-    pids = {origin.pid for origin in frames}
-    gc_calls = {pid: _explicit_collections(table, runtime_stacks, pid) for pid in pids}
+    kinds = {(origin.pid, frame) for origin, frame in frames.items()}
+    requests = {kind: _requests_for(table, runtime_stacks, *kind) for kind in kinds}
     for origin, frame in frames.items():
         label = table.intern(frame)
         stacks = {table.stack_id([label]): 1}
-        if frame is jvm_threads.GARBAGE_COLLECTOR and gc_calls[origin.pid]:
-            calls = gc_calls[origin.pid].items()
+        if calls := requests[origin.pid, frame].items():
             stacks = {table.stack_id([*table.frames(call), label]): time for call, time in calls}
         native = merged[origin]
         [merged[origin]] = _distribute(table, stacks, [sum(native.values())])
 
 
-def _explicit_collections(table: StackTable, threads: StacksByThread, pid: int) -> dict[int, int]:
-    """Return the weights of a process's stacks that end in ``System.gc()``."""
+def _requests_for(
+    table: StackTable, threads: StacksByThread, pid: int, own_threads: Frame
+) -> dict[int, int]:
+    """Return the weights of a process's stacks that end in a request to those threads."""
+    calls = OWN_THREADS[own_threads].requested_by
     stacks = merge_counts(counts for (owner, _), counts in threads.items() if owner == pid)
     return {
         stack: weight
         for stack, weight in stacks.items()
-        if _leaf_symbol(table, stack) == jvm_threads.EXPLICIT_COLLECTION
+        if any(table.frame(leaf) in calls for leaf in table.frames(stack)[-1:])
     }
-
-
-def _leaf_symbol(table: StackTable, stack: int) -> str:
-    frames = table.frames(stack)
-    return table.frame(frames[-1]).symbol if frames else ""
 
 
 def _replace_stacks(
@@ -192,9 +197,9 @@ def _replace_stacks(
 def _fill_in_native_stacks(
     table: StackTable, named: Counter[int], native: CountsByThread
 ) -> Counter[int]:
-    """Describe the time without a Python frame by perf's stacks outside of the bytecode loop."""
-    placeholder = table.stack_id([table.intern(NO_PYTHON_FRAME)])
-    if placeholder not in named:
+    """Describe the time without a runtime's frame by perf's stacks outside of the bytecode loop."""
+    placeholder = next(filter(table.cached(_is_without_language), named), None)
+    if placeholder is None:
         return named
     is_in_loop = table.cached(_is_in_bytecode_loop)
     outside_loop = _filter_stacks(native, lambda stack: not is_in_loop(stack))
@@ -274,17 +279,20 @@ def _short_lived_threads(
 
 def _is_interpreted(table: StackTable, stack: int) -> bool:
     frames = map(table.frame, table.frames(stack))
-    return any(_INTERPRETER_OBJECT.search(frame.object) for frame in frames)
+    return any(_INTERPRETER_OBJECT.fullmatch(frame.object) for frame in frames)
 
 
-def _is_in_jvm(table: StackTable, stack: int) -> bool:
-    frames = map(table.frame, table.frames(stack))
-    return any(frame.object == jvm_threads.JVM_LIBRARY for frame in frames)
+def _is_without_language(table: StackTable, stack: int) -> bool:
+    frames = table.frames(stack)
+    return len(frames) == 1 and is_without_language(table.frame(frames[0]))
+
+
+def _runtimes_on(table: StackTable, stack: int) -> set[str]:
+    return {language_run_by(table.frame(frame).object).name for frame in table.frames(stack)}
 
 
 def _is_in_bytecode_loop(table: StackTable, stack: int) -> bool:
-    frames = map(table.frame, table.frames(stack))
-    return any("PyEval_EvalFrame" in frame.symbol for frame in frames)
+    return any(map(is_bytecode_loop, map(table.frame, table.frames(stack))))
 
 
 def _distribute(

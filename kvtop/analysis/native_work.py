@@ -3,6 +3,7 @@
 A stack that contains ``filesort`` is sorting rows, whichever InnoDB function is at its top.
 Distributions strip their builds, so every activity lists exported functions or whole libraries.
 Stacks are often truncated, so it lists the functions that do the work as well as the entry points.
+The names in the runtimes of languages come from `kvtop.profile.languages`.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from functools import cached_property, lru_cache
 
 from kvtop.profile.frames import Frame, FrameKind, strip_clone_suffix
 from kvtop.profile.hotspots import StackTags, count_by_tags
+from kvtop.profile.languages import LANGUAGES, php
+from kvtop.profile.languages.language import Compiler, Work
 from kvtop.profile.model import Profile
 
 MIN_SHARE = 0.2
@@ -60,6 +63,21 @@ class Activity:
         return re.compile("|".join(self.functions))
 
 
+def _in_runtimes(work: Work) -> tuple[str, ...]:
+    runtimes = (language.native for language in LANGUAGES.values())
+    return tuple(runtime.work[work] for runtime in runtimes if work in runtime.work)
+
+
+def _compiling(compiler: Compiler) -> Activity:
+    return Activity(compiler.activity, compiler.advice, functions=(compiler.functions,))
+
+
+_COMPILING = {
+    compiler: _compiling(compiler)
+    for language in LANGUAGES.values()
+    if (compiler := language.native.compiler)
+}
+
 # The activities that diagnosis rules measure have names.
 
 SORTING_ROWS = Activity(
@@ -82,37 +100,17 @@ TABLE_SCAN = Activity(
         r"ExecSeqScan|SeqNext|heap_getnextslot|heapgettup(_pagemode)?",  # PostgreSQL
     ),
 )
-COMPILING_PHP = Activity(
-    "compiling PHP files",
-    "enable OPcache (opcache.enable=1), and make it large enough for all files",
-    functions=(r"(dtrace_|phar_)?compile_file|zend_compile(_\w+)?|zendparse|lex_scan|pass_two",),
-)
+COMPILING_PHP = _COMPILING[php.COMPILER]
 REGEX_MATCHING = Activity(
     "matching regular expressions",
     "check the pattern for catastrophic backtracking",
-    functions=(
-        r"pcre2?_.*|php_pcre_(match|replace|split|grep)\w*",
-        r"onig_(search|match)\w*|rb_reg_search\w*",  # Ruby
-        r"sre_ucs.*",  # CPython
-        r"v8::.*RegExp.*",
-        r"regexp\.\(\*(Regexp|machine)\)\..*",  # Go
-    ),
+    functions=(r"pcre2?_.*", r"onig_(search|match)\w*", *_in_runtimes(Work.MATCHING_REGEXES)),
     libraries=(r"libpcre[\w-]*|libonig|libre2",),
 )
 GARBAGE_COLLECTION = Activity(
     "collecting garbage",
     "allocate or retain fewer objects, or collect less often",
-    functions=(
-        r"gc_\w+",  # the static functions of CPython, Ruby and PHP
-        r"_?PyGC_Collect\w*|visit_(decref|reachable|move)|deduce_unreachable|\w+_traverse",
-        r"zend_gc_collect_cycles",
-        r"rb_gc(_start|_mark\w*)?|garbage_collect\w*",
-        r"(v8::internal::)?(Scaveng|MarkCompact|MarkingVisitor|Sweeper|Heap::CollectGarbage).*",
-        r"runtime\.(gcBgMark|gcDrain|gcAssistAlloc|scanobj|bgsweep).*",  # Go
-        # HotSpot
-        r"(G1(?!BarrierSet|Alloc|CollectedHeap)\w+|PS(Scavenge|Promotion|ParallelCompact)\w*)::.*",
-        r"(ConcurrentGCThread|GenMarkSweep|DefNewGeneration|VM_G1\w+|VM_\w*(GC|Collect)\w*)::.*",
-    ),
+    functions=_in_runtimes(Work.COLLECTING_GARBAGE),
 )
 
 ACTIVITIES = (
@@ -147,10 +145,10 @@ ACTIVITIES = (
         "hashing passwords",
         "verify a password once per session or connection, not for every request",
         functions=(
-            r"x?crypt(_r[an]?)?|php_crypt\w*|_?crypt_blowfish\w*|BF_crypt|apr_password_validate",
+            r"x?crypt(_r[an]?)?|_?crypt_blowfish\w*|BF_crypt|apr_password_validate",
             r"PKCS5_PBKDF2_HMAC\w*|EVP_PBE_scrypt|argon2\w*_(hash\w*|verify|ctx)",
             r"scram_SaltedPassword",  # PostgreSQL
-            r"golang\.org/x/crypto/(bcrypt|blowfish|scrypt|argon2|pbkdf2)\..*",
+            *_in_runtimes(Work.HASHING_PASSWORDS),
         ),
         libraries=(r"libcrypt|libargon2|_?bcrypt.*",),
     ),
@@ -159,7 +157,7 @@ ACTIVITIES = (
         "keep connections open, enable session resumption, or use an ECDSA certificate",
         functions=(
             r"SSL_(do_handshake|accept|connect)|ossl_statem_\w+",
-            r"crypto/tls\.\(\*Conn\)\.(server|client)Handshake",
+            *_in_runtimes(Work.TLS_HANDSHAKES),
         ),
     ),
     # Databases. PostgreSQL compiles an expression when a scan or a sort first evaluates it.
@@ -188,24 +186,11 @@ ACTIVITIES = (
         functions=(r"MYSQLparse|raw_parser|base_yyparse|standard_planner|sqlite3RunParser",),
     ),
     # Compilers
-    COMPILING_PHP,
-    Activity(
-        "compiling Ruby code",
-        "load code and templates once: turn off reloading, and cache templates",
-        functions=(r"rb_parser_compile_\w+|ruby_yyparse|rb_iseq_(compile_node|new_with_opt)",),
-    ),
-    Activity(
-        "compiling Python code",
-        "compile code and templates once, and let Python write its .pyc files",
-        functions=(r"Py_CompileString\w*|_PyAST_Compile|_PyPegen_\w+",),
-    ),
+    *_COMPILING.values(),
     Activity(
         "JIT-compiling code",
         "let the process warm up before it gets its full load",
-        functions=(
-            r"(CompileBroker|C2Compiler|Compile|Compilation|PhaseChaitin|PhaseIdealLoop)::.*",
-            r"v8::internal::(compiler|maglev)::.*",
-        ),
+        functions=_in_runtimes(Work.JIT_COMPILING),
     ),
     # Data formats. Where a library does two things, the one with function names comes first.
     Activity("generating YAML", "cache the output, or use JSON", functions=(r"yaml_emitter_\w+",)),
@@ -218,18 +203,14 @@ ACTIVITIES = (
     Activity(
         "generating JSON",
         "send less data, or cache the encoded result",
-        functions=(
-            r"php_json_encode\w*|generate_json\w*|encoder_listencode_\w+",
-            r"v8::internal::JsonStringif.*|encoding/json\.(Marshal|\(\*encodeState\)\..*)",
-        ),
+        functions=_in_runtimes(Work.GENERATING_JSON),
     ),
     Activity(
         "parsing JSON",
         "parse less data, or keep the parsed result",
         functions=(
-            r"php_json_(decode_ex|parse|yyparse|scan)|JSON_parse_\w+|scan_once_unicode",
             r"pg_parse_json|cJSON_Parse\w*|json_tokener_parse\w*|yajl_parse",
-            r"v8::internal::JsonParser.*|encoding/json\.(Unmarshal|\(\*decodeState\)\..*)",
+            *_in_runtimes(Work.PARSING_JSON),
         ),
     ),
     Activity(
@@ -243,7 +224,8 @@ ACTIVITIES = (
         "keep the decompressed data, or use a faster format such as LZ4",
         functions=(
             r"inflate(_fast)?|BrotliDecoder\w+|BZ2_bzDecompress",
-            r"(ZSTD|LZ4F?|pglz|lzf)_decompress\w*|compress/flate\.\(\*decompressor\)\..*",
+            r"(ZSTD|LZ4F?|pglz|lzf)_decompress\w*",
+            *_in_runtimes(Work.DECOMPRESSING),
         ),
         libraries=(r"libbrotlidec",),
     ),
@@ -252,7 +234,8 @@ ACTIVITIES = (
         "lower the compression level, or compress once and cache the result",
         functions=(
             r"deflate(_slow|_fast)?|longest_match|BrotliEncoder\w+|BZ2_bzCompress",
-            r"(ZSTD|LZ4F?|pglz|lzf)_compress\w*|compress/flate\.\(\*compressor\)\..*",
+            r"(ZSTD|LZ4F?|pglz|lzf)_compress\w*",
+            *_in_runtimes(Work.COMPRESSING),
         ),
         libraries=(r"libbrotlienc",),
     ),

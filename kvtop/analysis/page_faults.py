@@ -49,6 +49,8 @@ class FaultStacks(NamedTuple):
     """How many of the samples have the stack of a runtime's sampler instead of perf's."""
     unmatched: int = 0
     """How many are in a runtime, but could not be matched to one of its functions."""
+    language: str = ""
+    """The language of that runtime."""
 
 
 def is_page_fault_event(event: str) -> bool:
@@ -59,7 +61,7 @@ def is_page_fault_event(event: str) -> bool:
 def fault_stacks(state: RunState, samples: SampleFilter) -> FaultStacks:
     """Count the stacks of the page faults that match a filter, whichever event was sampled.
 
-    perf sees only the interpreter of a Python, Java or Node.js program. A fault there gets the
+    perf sees only the interpreter of a program in a language like Python. A fault there gets the
     stack that the runtime's sampler read from the same thread at nearly the same time, but only
     if that match is reliable. Otherwise it keeps perf's stack.
     """
@@ -80,6 +82,7 @@ def fault_stacks(state: RunState, samples: SampleFilter) -> FaultStacks:
 
     function_of = cache(lambda stack: _innermost_function(table, stack))
     matched_by_time = unmatched = 0
+    language = ""
     for origin, faults in to_match.items():
         timeline = sorted(timelines[origin.pid, origin.tid], key=lambda sample: sample.time)
         matches = _reliable_matches(faults, timeline, function_of)
@@ -87,7 +90,9 @@ def fault_stacks(state: RunState, samples: SampleFilter) -> FaultStacks:
             by_origin[origin][matches.get(index, fault).stack] += 1
         matched_by_time += len(matches)
         unmatched += len(faults) - len(matches)
-    return FaultStacks(dict(by_origin), matched_by_time, unmatched)
+        frames = (table.frame(frame) for each in timeline for frame in table.frames(each.stack))
+        language = language or next((frame.language for frame in frames if frame.language), "")
+    return FaultStacks(dict(by_origin), matched_by_time, unmatched, language)
 
 
 def _innermost_function(table: StackTable, stack: int) -> _Function:

@@ -19,7 +19,6 @@ from kvtop.analysis.runtime_coverage import gap_seconds
 from kvtop.analysis.stack_cache import StackCache
 from kvtop.analysis.wall_time.accounts import account_for, divide
 from kvtop.analysis.wall_time.breakdown import Breakdown, correct_thread_counts
-from kvtop.analysis.wall_time.frame_files import SourceLine
 from kvtop.analysis.wall_time.hidden_waits import reveal_hidden_waits
 from kvtop.analysis.wall_time.ledger import Ledger, spans_of
 from kvtop.analysis.wall_time.library_calls import name_calls_below
@@ -34,7 +33,7 @@ from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.sightings import NOT_BLOCKED
 from kvtop.analysis.wall_time.slices import Slice, total_seconds
 from kvtop.analysis.wall_time.sqlite_backoff import reveal_sqlite_backoff
-from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
+from kvtop.analysis.wall_time.stack_traits import SourceLine, StackTraits, inspect_stack
 from kvtop.analysis.wall_time.task_waits import TaskStack, attribute_to_tasks
 from kvtop.analysis.wall_time.wakers import WakerSearch
 from kvtop.analysis.wall_time.wrappers import WrapperMarker

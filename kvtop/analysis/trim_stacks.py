@@ -18,7 +18,8 @@ from typing import NamedTuple
 
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_dispatcher
 from kvtop.profile.frames import CPYTHON_OBJECT, Frame, FrameKind, make_frame
-from kvtop.profile.runtime_frames import is_call_adapter, is_runtime_frame
+from kvtop.profile.languages.python import IMPORT_MACHINERY
+from kvtop.profile.runtime_frames import is_bytecode_loop, is_call_adapter, is_runtime_frame
 from kvtop.profile.stacks import StackTable, pack
 
 _KERNEL_ENTRY = re.compile(
@@ -93,7 +94,7 @@ class StackTrimmer:
         frame = self._table.frame(frame_id)
         frame_owner = code_origin(frame)
         dispatches = is_dispatcher(frame)
-        is_python_runtime = frame.kind is FrameKind.MANAGED and frame_owner is CodeOrigin.RUNTIME
+        is_managed_runtime = frame.kind is FrameKind.MANAGED and frame_owner is CodeOrigin.RUNTIME
         is_in_cpython = frame.kind is not FrameKind.MANAGED and bool(
             CPYTHON_OBJECT.fullmatch(frame.object)
         )
@@ -102,12 +103,12 @@ class StackTrimmer:
             kind=frame.kind,
             owner=frame_owner,
             is_dispatcher=dispatches,
-            is_startup=dispatches or is_python_runtime or is_runtime_frame(frame),
+            is_startup=dispatches or is_managed_runtime or is_runtime_frame(frame),
             is_interpreter_call=_is_interpreter_call(frame),
-            is_eval_loop=frame.symbol.startswith("_PyEval_EvalFrame"),
+            is_eval_loop=is_bytecode_loop(frame),
             is_in_cpython=is_in_cpython,
             is_object_protocol=is_in_cpython and bool(_OBJECT_PROTOCOL.fullmatch(frame.symbol)),
-            is_import_machinery=frame.file.startswith("<frozen importlib"),
+            is_import_machinery=frame in IMPORT_MACHINERY,
             is_call_adapter=is_call_adapter(frame),
             is_kernel_entry=frame.kind is FrameKind.KERNEL
             and bool(_KERNEL_ENTRY.fullmatch(frame.symbol)),
@@ -183,27 +184,27 @@ def _without_plumbing(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
     """Keep the first frame, the leaf, and those in between that do more than pass a call on."""
     frames = [frame for frame in frames if frame.kind is not FrameKind.INTERPRETER]
     frames = _without_call_adapters(frames)
-    last_python = max(
+    last_managed = max(
         (i for i, frame in enumerate(frames) if frame.kind is FrameKind.MANAGED), default=0
     )
     if (
-        _is_bytecode_work(frames[last_python + 1 :])
-        and frames[last_python].kind is FrameKind.MANAGED
+        _is_bytecode_work(frames[last_managed + 1 :])
+        and frames[last_managed].kind is FrameKind.MANAGED
     ):
-        frames = frames[: last_python + 1]
+        frames = frames[: last_managed + 1]
     last_owned = max(
         (i for i, frame in enumerate(frames) if frame.owner >= CodeOrigin.ENTRY_POINT), default=0
     )
 
     def is_kept(index: int, frame: _FrameInfo) -> bool:
         # Keeping the leaf keeps the self time of native functions the same as in perf report.
-        if index in (0, last_python, len(frames) - 1):
+        if index in (0, last_managed, len(frames) - 1):
             return True
         if frame.is_kernel_entry or frame.is_interpreter_call or frame.is_import_machinery:
             return False
         if frame.kind is FrameKind.MANAGED or frame.owner >= CodeOrigin.LIBRARY:
             return True
-        if index < last_python:
+        if index < last_managed:
             return False  # CPython's C functions between two Python functions
         if index < last_owned:
             return not (frame.is_startup or frame.owner is CodeOrigin.RUNTIME)

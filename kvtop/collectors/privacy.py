@@ -29,8 +29,8 @@ from kvtop.events import (
     WaitObject,
 )
 from kvtop.linux.procfs import Owner, owner_of
-from kvtop.profile.code_origin import REGEX_PREFIX
 from kvtop.profile.frames import Frame
+from kvtop.profile.languages.javascript import REGEX_PREFIX
 from kvtop.profile.runtime_frames import COLLECTOR_THREADS
 from kvtop.profile.stacks import StackTable
 

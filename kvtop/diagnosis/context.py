@@ -22,10 +22,11 @@ from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import ProgramMetrics, command_name
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import ratio
-from kvtop.diagnosis.unnamed_code import busiest_jvm_threads, identify_unnamed_code
+from kvtop.diagnosis.unnamed_code import busiest_own_threads, identify_unnamed_code
 from kvtop.events import KernelState, OnSocket, ThreadState
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import FrameKind
+from kvtop.profile.languages import language_of
 
 LOCK_STATES = (ThreadState.LOCK, ThreadState.CONNECTION, ThreadState.GIL)
 
@@ -248,8 +249,9 @@ def _describe_unnamed_code(snapshot: Snapshot, bottleneck: Bottleneck) -> Contex
         piece for piece in snapshot.whole_breakdown.active if piece.state is ThreadState.ON_CPU
     )
     cpu_share = total_seconds(bottleneck.slices) / total_seconds(on_cpu)
-    if busiest_jvm_threads(snapshot, bottleneck.slices) is not None:
-        return Context(Wait(ThreadState.ON_CPU), code="The JVM itself", code_cpu_share=cpu_share)
+    if (threads := busiest_own_threads(snapshot, bottleneck.slices)) is not None:
+        runtime = f"The {language_of(threads).native.name} itself"
+        return Context(Wait(ThreadState.ON_CPU), code=runtime, code_cpu_share=cpu_share)
     unnamed = identify_unnamed_code(snapshot)
     code = unnamed.name or _generic_name(bottleneck.slices)
     call = majority(bottleneck.slices, lambda piece: "".join(piece.traits.calls))

@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from kvtop.analysis import jvm_threads
-from kvtop.analysis.interpreters import find_interpreter
+from kvtop.analysis.interpreters import find_interpreter, has_named_functions
 from kvtop.analysis.native_work import recognize
+from kvtop.analysis.runtime_threads import OWN_THREADS
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.events import pid_on_host
@@ -16,10 +16,11 @@ from kvtop.profile.code_origin import library_name
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.hotspots import leaves_of, share_with
 from kvtop.profile.interpreters import Interpreter, interpreters_in
+from kvtop.profile.languages.javascript import V8_FUNCTION
 from kvtop.profile.model import Profile
 from kvtop.symbols.runtimes import RUNTIMES, Runtime
 
-JIT_FRAMES = r"\[unknown.*|Builtins_.*|v8::internal::.*|Interpreter"
+JIT_FRAMES = rf"\[unknown.*|{V8_FUNCTION}|Interpreter"
 """The frames of a runtime that executes application code, as opposed to its own libraries."""
 MIN_JIT_SHARE = 0.5
 """Below this, the runtime's libraries take most of the time, and they have symbols."""
@@ -39,6 +40,8 @@ class UnnamedCode:
     """Whether `name` is a file without symbols."""
     interpreter: Interpreter | None = None
     """Set if the code is an interpreter that runs the application."""
+    has_named_functions: bool = False
+    """Whether that interpreter's functions have names, so that this is its work between them."""
 
     @property
     def is_language(self) -> bool:
@@ -61,13 +64,16 @@ def identify_unnamed_code(snapshot: Snapshot) -> UnnamedCode:
     is_stripped_library = code.is_stripped and not interpreters_in(code.name)
     if is_stripped_library and recognize(profile) is None:
         return code  # Only its symbols can say what it does.
+    if has_named_functions(interpreter, profile):
+        name = f"{interpreter.language} itself"
+        return UnnamedCode(name, pid, interpreter=interpreter, has_named_functions=True)
     return UnnamedCode(interpreter.language, pid, interpreter=interpreter)
 
 
-def busiest_jvm_threads(snapshot: Snapshot, slices: Iterable[Slice]) -> Frame | None:
-    """Return the busiest kind of the JVM's own threads, if those take most of these slices."""
+def busiest_own_threads(snapshot: Snapshot, slices: Iterable[Slice]) -> Frame | None:
+    """Return the busiest kind of a runtime's own threads, if those take most of these slices."""
     functions = snapshot.stacks.functions(slices)
-    own = [function for function in functions if function.frame in jvm_threads.FRAMES]
+    own = [function for function in functions if function.frame in OWN_THREADS]
     if sum(function.self_share for function in own) <= 1 / 2:
         return None
     return own[0].frame

@@ -58,7 +58,7 @@ class ThreadState(StrEnum):
     ON_CPU = "on CPU"
     RUNNABLE = "waits for a CPU"
     LOCK = "waits for a lock"
-    GIL = "waits for Python's GIL"
+    GIL = "waits for the GIL"
     CONNECTION = "waits for a free pool connection"
     FILE_LOCK = "waits for a file lock"
     TRANSACTION = "waits for another transaction's lock"

@@ -16,12 +16,13 @@ from math import isfinite
 from kvtop.formats.detect import AUSTIN_FULL_METRICS, FOLDED_WEIGHT
 from kvtop.profile.frames import (
     NO_STACK,
-    PYTHON_FILE,
     Frame,
     FrameKind,
     managed_frame,
     strip_clone_suffix,
 )
+from kvtop.profile.languages import language_of_file
+from kvtop.profile.languages.python import PYTHON, PYTHON_FILE
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import Groups
 from kvtop.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
@@ -29,7 +30,7 @@ from kvtop.util.sanitize import safe_text
 
 _KERNEL_SUFFIX = "_[k]"
 _WEIGHT = re.compile(FOLDED_WEIGHT)
-_PY_SPY_FRAME = re.compile(rf"(?P<name>.+) \((?P<file>{PYTHON_FILE})(:(?P<line>\d+))?\)")
+_PY_SPY_FRAME = re.compile(r"(?P<name>.+) \((?P<file>[^()]+?)(:(?P<line>\d+))?\)")
 # Python's built-in sampling profiler uses austin's notation too.
 _AUSTIN_FRAME = re.compile(rf"(?P<file>{PYTHON_FILE}):(?P<name>[^:]+):(?P<line>\d+)")
 _AUSTIN_FULL_SUFFIX = re.compile(f"{AUSTIN_FULL_METRICS}$")
@@ -108,7 +109,10 @@ def _format_frame(frame: Frame) -> str:
     if frame.kind is FrameKind.MANAGED:
         if frame.line:
             return _escape(f"{frame.symbol} ({frame.file}:{frame.line})")
-        return _escape(f"py::{frame.symbol}:{frame.file}")
+        if frame.language == PYTHON.name:
+            return _escape(f"py::{frame.symbol}:{frame.file}")
+        if frame.file:
+            return _escape(f"{frame.symbol} ({frame.file})")
     if frame.kind is FrameKind.KERNEL:
         return _escape(frame.symbol) + _KERNEL_SUFFIX
     return _escape(frame.symbol)
@@ -168,10 +172,10 @@ def _split_frames(path: str) -> list[str]:
 
 def parse_frame(name: str, table: StackTable) -> int:
     """Return the frame ID for one name in a folded stack."""
-    python = _PY_SPY_FRAME.fullmatch(name) or _AUSTIN_FRAME.fullmatch(name)
-    if python is None:
+    source = _PY_SPY_FRAME.fullmatch(name) or _AUSTIN_FRAME.fullmatch(name)
+    if source is None or not language_of_file(source["file"]).is_managed:
         return table.frame_id(strip_clone_suffix(name), "")
-    return table.intern(managed_frame(python["name"], python["file"], int(python["line"] or 0)))
+    return table.intern(managed_frame(source["name"], source["file"], int(source["line"] or 0)))
 
 
 def split_difference(lines: list[str]) -> tuple[list[str], list[str]] | None:

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 from kvtop.formats.detect import MALFORMED_DATA_ERRORS, UNSUPPORTED_JSON_MESSAGE
 from kvtop.profile.frames import (
     Frame,
-    is_python_file,
     make_frame,
     managed_frame,
     strip_clone_suffix,
 )
+from kvtop.profile.languages import language_of_file
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import Groups
 from kvtop.profile.units import (
@@ -151,7 +151,7 @@ def _merge_profiles(
 
 def _frame_from_json(fields: dict[str, Any]) -> Frame:
     name, file = str(fields["name"]), str(fields.get("file") or "")
-    if is_python_file(file):
+    if language_of_file(file).is_managed:
         return managed_frame(name, file, int(fields.get("line") or 0))
     return make_frame(strip_clone_suffix(name), file)
 

@@ -3,6 +3,8 @@
 `code_origin` classifies one frame. `representative_frames` picks the frames that stand for a whole
 stack: in ``_start;main;handle;json.loads;memmove`` that is ``handle``. The remaining functions name
 the library or runtime work that the application caused.
+
+The names here are those of C, C++ and Rust. `kvtop.profile.languages` has the others.
 """
 
 from __future__ import annotations
@@ -14,10 +16,11 @@ from functools import lru_cache
 
 from kvtop.profile.frames import Frame, FrameKind, make_frame, strip_clone_suffix
 from kvtop.profile.labels import shorten, strip_arguments
+from kvtop.profile.languages import LANGUAGES, NO_LANGUAGE, language_of, language_run_by
+from kvtop.profile.languages.javascript import REGEX_PREFIX, V8_BRIDGE, V8_TRANSITION
+from kvtop.profile.languages.python import COMPILED_NAME, EXTENSION_MODULE
 from kvtop.profile.runtime_frames import is_runtime_frame
 
-REGEX_PREFIX = "RegExp:"
-"""V8 names a compiled regular expression with this prefix, followed by its source."""
 MAX_NAME_LENGTH = 40
 
 
@@ -38,28 +41,14 @@ class CodeOrigin(IntEnum):
 OriginInfo = tuple[CodeOrigin, bool]
 """The results of `code_origin` and `is_dispatcher` for one frame."""
 
-_LIBRARY_FILE = re.compile(
-    r"/(site|dist)-packages/|/lib(64)?/python3?[\d.]*/|python\d+\.zip/|/node_modules/"
-    r"|^<(?!stdin|console|\w+-input)|^java/|^node:|^(file://)?/usr/(share|lib)/node"
-)
+_TRUNCATED = "[truncated]"
 _RAFT_STORE_DIRECTORY = "/kvtop/workload/"
 """The Raft store is the application even when kvtop is installed in site-packages."""
-_CONSOLE_SCRIPT = re.compile(r"/bin/[^/.]+$")
-"""A launcher that pip generates. The application's code is elsewhere."""
-_ENTRY_POINT = re.compile(
-    r"(.*[.:])?(main|_M_run|\(anonymous\)|<(module|lambda|genexpr|listcomp|setcomp|dictcomp|locals)>)"
-)
-_ANONYMOUS_FUNCTION = re.compile(
-    r"\(anonymous\)|(.*\.)?<(lambda\d*|genexpr|listcomp|setcomp|dictcomp)>( \[.*\])?"
-)
-_PACKAGE_FILE = re.compile(
-    r"/(site|dist)-packages/|/node_modules/|^(file://)?/usr/(share|lib)/node"
-)
-_EXTENSION_MODULE = re.compile(r".*\.(cpython-[\w-]+|abi3)\.so")
-# C names have no dots, so these come from `kvtop.profile.cython` and `kvtop.profile.mypyc`.
-_COMPILED_PYTHON_NAME = re.compile(r"\w+(\.[\w<>]+)+( \[.*\])?|[\w<>]+ \[mypyc.*\]")
-_RUNTIME_OBJECT = re.compile(
-    r"(lib)?(python|node|ruby|perl|php|lua|jvm|java|mono|coreclr|beam|deno|bun|bash|dash|zsh)[\w.+-]*"
+_ENTRY_POINT = re.compile(r"(.*[.:#])?(main|_M_run)")
+_EXTENSION_MODULE = re.compile(EXTENSION_MODULE)
+_COMPILED_PYTHON_NAME = re.compile(COMPILED_NAME)
+_OTHER_RUNTIME_OBJECT = re.compile(
+    r"(lib)?(perl|lua|mono|coreclr|beam|deno|bun|bash|dash|zsh)[\w.+-]*"
 )
 # Installed libraries have a version, or a hash if a Python wheel bundles them. Extension modules do
 # not start with "lib". An unversioned lib*.so is taken to be part of the application.
@@ -74,77 +63,66 @@ _LIBRARY_FUNCTION = re.compile(
     r"|<[&*]*(mut |const )?\[?\w+\]?( as (std|core|alloc)::.*)?>::.*"
     # Statically linked allocators.
     r"|operator (new|delete).*|(je|mi|tc)_\w+|tcmalloc::.*|__rust_\w+|__rdl_\w+"
-    # The standard libraries of Go and Java.
-    r"|(archive|bufio|bytes|cmp|compress|container|context|crypto|database|debug|encoding|errors"
-    r"|expvar|fmt|go|hash|html|image|internal|io|iter|log|maps|math|mime|net|os|path|reflect|regexp"
-    r"|slices|sort|strconv|strings|sync|syscall|text|time|unicode|unique|vendor|weak"
-    r"|golang\.org/x|google\.golang\.org)(/[\w./-]+)?\.[A-Z(\[a-z].*"
-    r"|L?(java|javax|jdk|sun|com/sun)[/.].*"
-)
-# The runtime's assembly routines have no package in their names.
-_GO_RUNTIME_FUNCTION = re.compile(
-    r"runtime[./].*|(memeq|cmp|index|indexbyte|count|aeshash)body|gcWriteBarrier\w*|gogo"
 )
 
 
 @lru_cache(maxsize=16384)
 def code_origin(frame: Frame) -> CodeOrigin:
-    """Classify a frame by its source file if it has one, and otherwise by its object and name."""
+    """Classify a frame by what its language says about it, or else by its object and name."""
     if frame.is_wrapper:
         return CodeOrigin.LIBRARY
     if frame.kind is FrameKind.INTERPRETER:
         return CodeOrigin.RUNTIME
     if frame.kind is FrameKind.MANAGED:
-        if is_runtime_frame(frame) or is_dispatcher(frame):
+        if is_runtime_frame(frame) or is_dispatcher(frame) or frame.symbol == _TRUNCATED:
             return CodeOrigin.RUNTIME
     elif frame.kind is not FrameKind.NATIVE:
         return CodeOrigin.SYSTEM
-    return _origin_by_file(frame) if frame.file else _origin_by_symbol(frame)
+    elif not frame.file and (origin := _origin_of_binary(frame)) is not None:
+        return origin
+    return _origin_in_program(frame)
 
 
-def _origin_by_file(frame: Frame) -> CodeOrigin:
-    if _LIBRARY_FILE.search(frame.file) and _RAFT_STORE_DIRECTORY not in frame.file:
-        return CodeOrigin.LIBRARY
-    if frame.symbol == "<module>" and _CONSOLE_SCRIPT.search(frame.file):
-        return CodeOrigin.RUNTIME
-    return _application_origin(frame.symbol)
-
-
-def _origin_by_symbol(frame: Frame) -> CodeOrigin:
+def _origin_of_binary(frame: Frame) -> CodeOrigin | None:
+    """Classify native code that is outside of the program's own objects, or only starts it."""
     if is_compiled_python(frame):
         return CodeOrigin.LIBRARY
     if _SYSTEM_OBJECT.fullmatch(frame.object) or frame.symbol.endswith("@plt"):
         return CodeOrigin.SYSTEM
-    if _RUNTIME_OBJECT.fullmatch(frame.object) or frame.symbol.startswith(REGEX_PREFIX):
+    if is_in_runtime(frame) or frame.symbol.startswith(REGEX_PREFIX):
         return CodeOrigin.RUNTIME
     if frame.symbol != "main" and is_runtime_frame(frame):
         return CodeOrigin.SYSTEM
-    name = strip_arguments(strip_clone_suffix(frame.symbol))
-    if _GO_RUNTIME_FUNCTION.fullmatch(name):
+    return None
+
+
+def _origin_in_program(frame: Frame) -> CodeOrigin:
+    language = language_of(frame)
+    name = frame.symbol if frame.file else strip_arguments(strip_clone_suffix(frame.symbol))
+    if frame in language.runtime:
         return CodeOrigin.RUNTIME
-    if _is_go_dependency(frame) or _LIBRARY_FUNCTION.fullmatch(name):
+    if frame in language.library and _RAFT_STORE_DIRECTORY not in frame.file:
+        return CodeOrigin.LIBRARY
+    if language is NO_LANGUAGE and _LIBRARY_FUNCTION.fullmatch(name):
         return CodeOrigin.LIBRARY
     if is_dispatcher(frame):
         return CodeOrigin.RUNTIME
-    return _application_origin(name)
+    if _ENTRY_POINT.fullmatch(name) or frame in language.entry_points or is_anonymous(frame):
+        return CodeOrigin.ENTRY_POINT
+    return CodeOrigin.APPLICATION
 
 
-def _application_origin(name: str) -> CodeOrigin:
-    return CodeOrigin.ENTRY_POINT if _ENTRY_POINT.fullmatch(name) else CodeOrigin.APPLICATION
-
-
-def _is_go_dependency(frame: Frame) -> bool:
-    """Return whether a frame's object is a module path, such as ``[github.com/lib/pq]``."""
-    return not frame.file and "/" in frame.object
+def is_in_runtime(frame: Frame) -> bool:
+    """Return whether a frame is in the executable or library of an interpreter or a JIT."""
+    is_known = language_run_by(frame.object) is not NO_LANGUAGE
+    return is_known or _OTHER_RUNTIME_OBJECT.fullmatch(frame.object) is not None
 
 
 def is_package_code(frame: Frame) -> bool:
     """Return whether a frame is in an installed package, as opposed to the standard library."""
     if code_origin(frame) is not CodeOrigin.LIBRARY:
         return False
-    if frame.file:
-        return _PACKAGE_FILE.search(frame.file) is not None
-    return is_compiled_python(frame) or _is_go_dependency(frame)
+    return frame in language_of(frame).packages or is_compiled_python(frame)
 
 
 @lru_cache(maxsize=16384)
@@ -156,9 +134,11 @@ def is_compiled_python(frame: Frame) -> bool:
     return has_python_name and not is_runtime_frame(frame)
 
 
+@lru_cache(maxsize=16384)
 def is_in_extension_module(frame: Frame) -> bool:
-    """Return whether a frame is in a native module of Python, or in an addon of Node.js."""
-    return frame.object.endswith(".node") or _EXTENSION_MODULE.fullmatch(frame.object) is not None
+    """Return whether a frame is in a runtime's native module, such as an addon of Node.js."""
+    runtimes = (language.native for language in LANGUAGES.values())
+    return any(re.fullmatch(runtime.extension_modules, frame.object) for runtime in runtimes)
 
 
 def is_placeholder(frame: Frame) -> bool:
@@ -170,8 +150,8 @@ def is_placeholder(frame: Frame) -> bool:
 
 
 def is_anonymous(frame: Frame) -> bool:
-    """Return whether a frame is a lambda, a comprehension or an unnamed JavaScript function."""
-    return _ANONYMOUS_FUNCTION.fullmatch(frame.symbol) is not None
+    """Return whether a frame is a lambda, a comprehension or another unnamed function."""
+    return frame in language_of(frame).anonymous
 
 
 def representative_frames(frames: Sequence[OriginInfo]) -> tuple[CodeOrigin, list[int]]:
@@ -189,54 +169,39 @@ def representative_frames(frames: Sequence[OriginInfo]) -> tuple[CodeOrigin, lis
     return best, indexes[-1:]
 
 
-_PYTHON_DISPATCHER = re.compile(
-    r"(.*\.)?(run_forever|run_until_complete|_run_once|serve_forever"
-    r"|process_request_thread|_bootstrap(_inner)?|_worker)"
-    r"|Runner\.run"
-)
-_NATIVE_DISPATCHER = re.compile(
-    r"start_thread|uv_run|aeMain|aeProcessEvents|ev_run|event_base_(loop|dispatch)|g_main_loop_run"
+_NATIVE_EVENT_LOOP = re.compile(
+    r"uv_run|aeMain|aeProcessEvents|ev_run|event_base_(loop|dispatch)|g_main_loop_run"
     r"|ngx_(worker_process_cycle|process_events_and_timers)|ServerLoop"
-    r"|runtime\.(mcall|schedule|stopm|sysmon)"
 )
-_THREAD_DISPATCHER = re.compile(
-    r"(.*\.)?(_bootstrap(_inner)?|_worker|serve_forever|process_request_thread)|start_thread"
-)
-_GREENLET_FILE = re.compile(r"/(gevent/(baseserver|pywsgi)|eventlet/greenthread)\.py$")
 
 
 @lru_cache(maxsize=16384)
 def is_dispatcher(frame: Frame) -> bool:
     """Return whether a function runs callbacks: an event loop, or the entry point of a thread."""
-    if frame.kind is FrameKind.MANAGED:
-        in_library = _LIBRARY_FILE.search(frame.file) is not None
-        return in_library and _PYTHON_DISPATCHER.fullmatch(frame.symbol) is not None
-    return frame.kind is FrameKind.NATIVE and _NATIVE_DISPATCHER.fullmatch(frame.symbol) is not None
+    if frame.kind is FrameKind.NATIVE and frame.symbol == "start_thread":
+        return True
+    return _is_native_event_loop(frame) or frame in language_of(frame).dispatchers
 
 
 @lru_cache(maxsize=16384)
 def is_event_loop(frame: Frame) -> bool:
     """Return whether a function runs all callbacks on one thread, where each delays the others."""
-    if _GREENLET_FILE.search(frame.file):
-        return True
-    return is_dispatcher(frame) and _THREAD_DISPATCHER.fullmatch(frame.symbol) is None
+    return _is_native_event_loop(frame) or frame in language_of(frame).event_loops
+
+
+def _is_native_event_loop(frame: Frame) -> bool:
+    return frame.kind is FrameKind.NATIVE and _NATIVE_EVENT_LOOP.fullmatch(frame.symbol) is not None
 
 
 def is_application_event_loop(frame: Frame) -> bool:
     """Return whether a frame is an event loop in the program's executable, like Redis's aeMain."""
-    if frame.kind is not FrameKind.NATIVE or not is_dispatcher(frame):
+    if not _is_native_event_loop(frame) or _SYSTEM_OBJECT.fullmatch(frame.object):
         return False
-    if _SYSTEM_OBJECT.fullmatch(frame.object) or _RUNTIME_OBJECT.fullmatch(frame.object):
-        return False
-    return not is_runtime_frame(frame) and not _GO_RUNTIME_FUNCTION.fullmatch(frame.symbol)
+    return not is_in_runtime(frame) and not is_runtime_frame(frame)
 
 
 # Functions that only bridge from one language to another, or to the library that does the work.
-_BRIDGE_FUNCTION = re.compile(
-    r"main|worker|(non-virtual thunk to )?node::.*"
-    r"|Builtins_(\w*(Trampoline|Entry|IC|Handler)\w*|(Call|Construct)\w*)"
-    r"|v8::internal::Builtin_(?!\w*Prototype)\w+"
-)
+_BRIDGE_FUNCTION = re.compile(f"main|worker|{V8_BRIDGE}")
 
 
 def library_calls_at_leaf(frames: Iterable[Frame]) -> list[Frame]:
@@ -272,11 +237,7 @@ def _is_managed_or_interpreter(frame: Frame) -> bool:
     return make_frame(frame.symbol, frame.object).kind is FrameKind.INTERPRETER
 
 
-# V8 functions that only enter compiled code or look up a property.
-_V8_TRANSITION = re.compile(
-    r"\w*(Entry|Trampoline|Handler|Callback|Stub|(Load|Store)\w*IC)\w*"
-    r"|v8::internal::.*(HandleApiCall|FunctionCallback).*|(non-virtual thunk to )?node::.*"
-)
+_V8_TRANSITION = re.compile(V8_TRANSITION)
 _V8_BUILTIN_PREFIX = re.compile(r"^(Builtin|Runtime)_")
 
 
@@ -311,8 +272,7 @@ def _callee_of_jit_code(frames: Iterable[Frame]) -> str:
 
 
 def _is_runtime_work(frame: Frame) -> bool:
-    in_runtime = _RUNTIME_OBJECT.fullmatch(frame.object) is not None
-    return in_runtime and _V8_TRANSITION.fullmatch(frame.symbol) is None
+    return is_in_runtime(frame) and _V8_TRANSITION.fullmatch(frame.symbol) is None
 
 
 _IMPLEMENTATION_AFFIX = re.compile(

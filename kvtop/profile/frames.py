@@ -9,11 +9,13 @@ from functools import lru_cache
 
 from kvtop.profile.cython import source_name
 from kvtop.profile.demangle import CLONE_SUFFIX, MANGLED_PREFIXES, demangle
+from kvtop.profile.languages import LANGUAGES, language_of_file, language_of_symbol
+from kvtop.profile.languages.javascript import JAVASCRIPT, V8_BUILTINS_FILE
+from kvtop.profile.languages.python import PYTHON
 from kvtop.profile.mypyc import python_name
 from kvtop.util.sanitize import safe_text
 
 UNKNOWN_SYMBOL = "[unknown]"
-V8_BUILTINS_FILE = "node:v8"
 NO_STACK = "[no stack]"
 """What exported files call a stack without frames, such as idle time."""
 KERNEL_OBJECT = "[kernel.kallsyms]"
@@ -23,7 +25,7 @@ class FrameKind(IntEnum):
     """The kind of code in a frame. SVG files store these numbers."""
 
     MANAGED = 0
-    """A Python or Java function, identified by its source file instead of a binary."""
+    """A function of an interpreter or a virtual machine, identified by its source file."""
     NATIVE = 1
     KERNEL = 2
     INTERPRETER = 3
@@ -62,7 +64,20 @@ class Frame:
     is_wrapper: bool = False
     """Whether it only passes a blocking call on. The analysis sets this; it is never recorded."""
     language: str = ""
-    """The name of a module in `kvtop.profile.languages`; empty for C, C++, Rust and the like."""
+    """The name of a module in `kvtop.profile.languages`; empty for C, C++, Rust and the like.
+
+    Unless a known one is given, it is inferred from the other fields. So a function is the same
+    frame whether it comes from a sampler, an old recording or another profiler's file.
+    """
+
+    def __post_init__(self) -> None:
+        if self.language not in LANGUAGES:
+            object.__setattr__(self, "language", _infer_language(self))
+
+    @property
+    def language_to_store(self) -> tuple[str, ...]:
+        """The last field of a stored frame. There is none if a reader will infer the language."""
+        return () if self.language == _infer_language(self) else (self.language,)
 
     @property
     def name_bytes(self) -> int:
@@ -78,21 +93,33 @@ class Frame:
         return self
 
 
+def _infer_language(frame: Frame) -> str:
+    if frame.kind is FrameKind.MANAGED:
+        # Python's files can have any name, and before frames had a language, only Python's did.
+        return language_of_file(frame.file).name or PYTHON.name
+    if frame.kind is not FrameKind.NATIVE:
+        return ""
+    if not frame.file:
+        return language_of_symbol(strip_clone_suffix(frame.symbol), frame.object).name
+    if name := language_of_file(frame.file).name:
+        return name
+    if frame.object == short_file_name(frame.file):
+        return JAVASCRIPT.name  # A script has no binary.
+    return language_of_symbol(strip_clone_suffix(frame.symbol), frame.object).name
+
+
 @lru_cache(maxsize=16384)
 def _without_line(frame: Frame) -> Frame:
     return replace(frame, line=0)
 
 
-NO_PYTHON_FRAME = Frame("[no Python frame]", "python", FrameKind.NATIVE)
-"""The whole stack of a thread that was running only C code when the Python sampler read it."""
-PYTHON_FILE = r"(?:[^()<>]*\.pyx?|<(?:frozen [\w. ]+|string|stdin|ipython-input[^<>]*|__\w+__)>)"
-"""A regex for ``co_filename``: a path, or a placeholder such as ``<string>``."""
 DEMANGLED_CLONE = r" (?:\[clone [^\]\n]*\]|\(\.[\w.]+\))"
 """A regex for the suffix of a compiler-generated clone, as GCC's and LLVM's demanglers print it."""
 
 _PYTHON_PREFIX = "py::"
 """``python -X perf`` names its trampolines ``py::name:/path``."""
 _UNSYMBOLIZED = re.compile(r"\[unknown(?: 0x([0-9a-f]+)(?: near .+)?)?\]")
+_NO_FRAME = re.compile(r"\[no \S+ frame\]")
 _OFFSET = re.compile(r"\+0x[0-9a-f]+$")
 _KERNEL_OBJECT = re.compile(
     r"\[(kernel|guest\.kernel|bpf)|(^|[/\[])(vmlinu[xz][^/]*|kcore)$|\.ko(\.(gz|xz|zst))?$|^bpf_prog_"
@@ -157,16 +184,14 @@ def make_frame(raw_symbol: str, raw_dso: str) -> Frame:
     dso = raw_dso.strip()
     if symbol.startswith(_PYTHON_PREFIX):
         name, _, file = symbol.removeprefix(_PYTHON_PREFIX).partition(":")
-        return managed_frame(name, file)
+        return managed_frame(name, file, language=PYTHON.name)
     if _KERNEL_SUFFIX.search(symbol):
         symbol, dso = _KERNEL_SUFFIX.sub("", symbol), KERNEL_OBJECT
     symbol = _V8_PREFIX.sub(r"\1:", _TIER_SUFFIX.sub("", symbol))
     symbol = _JAVA_CLASS.sub(r"\1", _RUST_HASH.sub("", demangle(symbol)))
     javascript = _JAVASCRIPT.fullmatch(symbol)
     if javascript is not None:
-        file = safe_text(javascript["file"])
-        name = safe_text(javascript["name"]) or "(anonymous)"
-        return Frame(name, short_file_name(file), FrameKind.NATIVE, file, int(javascript["line"]))
+        return javascript_frame(javascript["name"], javascript["file"], int(javascript["line"]))
     object_name = safe_text(dso if dso.startswith("[") else dso.rpartition("/")[2])
     if not symbol or _UNSYMBOLIZED.fullmatch(symbol):
         if CPYTHON_OBJECT.fullmatch(object_name):
@@ -177,7 +202,7 @@ def make_frame(raw_symbol: str, raw_dso: str) -> Frame:
 
 
 def managed_frame(name: str, file: str, line: int = 0, language: str = "") -> Frame:
-    """Build the frame of a Python or Java function.
+    """Build the frame of a function that a runtime names.
 
     Its object is the source file, so the frame is the same in every process.
     """
@@ -190,7 +215,9 @@ def javascript_frame(name: str, file: str, line: int) -> Frame:
     """Build the frame of a JavaScript function that V8 describes. Its name may be empty."""
     file = safe_text(file)
     symbol = safe_text(name) or "(anonymous)"
-    return Frame(symbol, short_file_name(file), FrameKind.NATIVE, file, line)
+    return Frame(
+        symbol, short_file_name(file), FrameKind.NATIVE, file, line, language=JAVASCRIPT.name
+    )
 
 
 def v8_builtin_frame(name: str) -> Frame:
@@ -198,20 +225,26 @@ def v8_builtin_frame(name: str) -> Frame:
     return Frame(safe_text(name), "node", FrameKind.NATIVE, V8_BUILTINS_FILE)
 
 
+def frame_without_language(title: str, runtime: str) -> Frame:
+    """Build the whole stack of a thread that ran only native code when a sampler read it."""
+    return Frame(f"[no {title} frame]", runtime, FrameKind.NATIVE)
+
+
+def is_without_language(frame: Frame) -> bool:
+    """Return whether a frame comes from `frame_without_language`."""
+    return frame.kind is FrameKind.NATIVE and _NO_FRAME.fullmatch(frame.symbol) is not None
+
+
 def frame_from_source(file: str, line: int, name: str, object_name: str = "") -> Frame:
     """Build the frame of a function whose source file is known.
 
-    The file name tells whether it is Python. For native code the line is dropped, because each line
-    would otherwise count as a separate function.
+    The file name tells whether it is managed. For native code the line is dropped, because each
+    line would otherwise count as a separate function.
     """
-    if is_python_file(file):
+    if language_of_file(file).is_managed:
         return managed_frame(name, file, line)
-    return replace(make_frame(strip_clone_suffix(name), object_name), file=safe_text(file))
-
-
-def is_python_file(file: str) -> bool:
-    """Return whether a file name belongs to Python or Cython code."""
-    return re.fullmatch(PYTHON_FILE, file) is not None
+    frame = make_frame(strip_clone_suffix(name), object_name)
+    return replace(frame, file=safe_text(file), language="")
 
 
 def short_file_name(file: str) -> str:

@@ -1,4 +1,4 @@
-"""The interpreters whose functions kvtop cannot name."""
+"""The interpreters whose functions kvtop cannot name, in some versions or in any."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import re
 from dataclasses import dataclass
 from functools import lru_cache
 
+from kvtop.profile.languages import LANGUAGES
+
 
 @dataclass(frozen=True)
 class Interpreter:
-    """An interpreter whose functions kvtop cannot name. Debug symbols would name only its own."""
+    """An interpreter. Debug symbols would name only its own functions, and not the program's."""
 
     language: str
     objects: str
@@ -18,11 +20,15 @@ class Interpreter:
     """A tool that can name the functions."""
 
 
-PHP = Interpreter("PHP", r"(lib)?php(-fpm|-cgi)?[\d.]*(\.so[\d.]*)?", "phpspy or Excimer")
-RUBY = Interpreter("Ruby", r"(lib)?ruby[\d.-]*(\.so[\d.]*)?", "rbspy")
-PERL = Interpreter("Perl", r"(lib)?perl[\d.]*(\.so[\d.]*)?", "Devel::NYTProf")
-R = Interpreter("R", r"libR\.so", "Rprof")
-INTERPRETERS = PHP, RUBY, PERL, R
+INTERPRETERS = (
+    *(
+        Interpreter(language.title, language.native.objects, language.advice.other_profiler)
+        for language in LANGUAGES.values()
+        if language.advice.other_profiler
+    ),
+    Interpreter("Perl", r"(lib)?perl[\d.]*(\.so[\d.]*)?", "Devel::NYTProf"),
+    Interpreter("R", r"libR\.so", "Rprof"),
+)
 
 
 @lru_cache(maxsize=1000)

@@ -6,16 +6,16 @@ import re
 
 from kvtop.profile.frames import Frame
 from kvtop.profile.labels import strip_arguments
+from kvtop.profile.languages import language_of
 
 _PYTHON_ROOT = re.compile(r".*/(?:(?:site|dist)-packages|python3[\d.]*)/")
-_PYTHON_PACKAGE = re.compile(r".*/(?:site|dist)-packages/([^/.]+)")
-_NODEJS_PACKAGE = re.compile(r".*/node_modules/((?:@[^/]+/)?[^/]+)")
 
 
 def installed_package(frame: Frame) -> str:
-    """Return the Python or npm package that a frame's file belongs to, or "" if there is none."""
-    match = _NODEJS_PACKAGE.match(frame.file) or _PYTHON_PACKAGE.match(frame.file)
-    return match[1] if match else ""
+    """Return the package that a frame's file belongs to, or "" if there is none."""
+    language = language_of(frame)
+    match = re.match(language.package_name, frame.file)
+    return match[1] if match and frame in language.packages else ""
 
 
 def module_name(frame: Frame) -> str:

@@ -247,8 +247,12 @@ class StackTable:
         return not frames or self._frames[frames[-1]].kind is FrameKind.UNKNOWN
 
     def has_managed_frames(self, stack_id: int) -> bool:
-        """Return whether a stack contains a Python or Java function."""
+        """Return whether a stack contains a function that a runtime has named."""
         return not self._managed_frames.isdisjoint(self.frames(stack_id))
+
+    def managed_languages(self) -> set[str]:
+        """Return the languages in which a runtime has named functions."""
+        return {self._frames[frame].language for frame in self._managed_frames}
 
     def _as_native(self, frame_id: int) -> int:
         twin = self._native_twins.get(frame_id)

@@ -46,8 +46,9 @@ RETIRED_EVENTS = frozenset(["WaitStats"])
 FORMER_VALUES = {
     **{name: kind for kind, name in (*STEP_NAMES.items(), *STALL_NAMES.items())},
     "not being worked on": ThreadState.IDLE,
+    "waits for Python's GIL": ThreadState.GIL,
 }
-"""Before format 2.2, steps and stalls were stored under their names instead of thread states."""
+"""Former names of thread states. Before format 2.2, steps and stalls had names of their own."""
 
 _FORMAT_1 = Aliases(
     classes={

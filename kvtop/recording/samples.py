@@ -150,7 +150,8 @@ class SampleEncoder:
         self._frame_count += 1
         self._frame_ids[frame] = self._frame_count
         kind = frame.kind.name.lower()
-        new.frames.append([frame.symbol, frame.object, kind, frame.file, frame.line])
+        fields = frame.symbol, frame.object, kind, frame.file, frame.line
+        new.frames.append([*fields, *frame.language_to_store])
         return self._frame_count
 
 
@@ -276,12 +277,13 @@ def decode_columns(columns: list[Any], count: int) -> list[list[int]]:
 
 def _decode_frame(raw: object) -> Frame:
     match raw:
-        case [symbol, object_name, str() as kind, file, line, *_] if kind in FRAME_KINDS_BY_NAME:
+        case [symbol, object_name, str() as kind, file, line, *rest] if kind in FRAME_KINDS_BY_NAME:
             return Frame(
                 decode_str(symbol),
                 decode_str(object_name),
                 FRAME_KINDS_BY_NAME[kind],
                 decode_str(file),
                 decode_int(line),
+                language=decode_str(rest[0]) if rest else "",
             )
     raise DecodeError("expected a frame")

@@ -101,6 +101,22 @@ def test_samples_before_the_time_range_are_left_out() -> None:
     assert not profile_of(profile.state, later).counts
 
 
+@pytest.mark.parametrize(
+    ("native", "file"),
+    [
+        ("execute_ex php-fpm8.2", "/srv/shop.php"),
+        ("[unknown] libruby-3.1.so.3.1.2", "/srv/shop.rb"),
+        ("add_loop _umath.cpython-311-x86_64-linux-gnu.so", "/srv/shop.py"),
+    ],
+)
+def test_time_in_any_interpreter_gets_its_functions(native: str, file: str) -> None:
+    profile = Profile()
+    profile.add_perf(9, native)
+    profile.add_runtime(3, managed_frame("sell", file))
+
+    assert profile.shares == {"sell": (100, 100)}
+
+
 JAVA_CODE = "[unknown] perf-1.map"
 JVM_THREAD = "Thread::call_run libjvm.so"
 SELL = managed_frame("Shop.sell", "Shop.java")

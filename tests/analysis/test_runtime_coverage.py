@@ -7,7 +7,7 @@ import pytest
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.runtime_coverage import gap_seconds
 from kvtop.events import ON_CPU, WALL_CLOCK, Role, StackSample
-from kvtop.profile.frames import NO_PYTHON_FRAME, Frame, make_frame, managed_frame
+from kvtop.profile.frames import Frame, frame_without_language, make_frame, managed_frame
 from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
 from tests.profiles import empty_state
@@ -113,7 +113,7 @@ def test_the_time_without_a_python_frame_is_described_by_perf() -> None:
     run.perf_samples(BYTECODE_LOOP, 0, 3)
     run.perf_samples(FINALIZE, 3, 4)
     run.running(PARSE, 0, 3)
-    run.running(NO_PYTHON_FRAME, 3, 4)
+    run.running(frame_without_language("Python", "python"), 3, 4)
 
     assert run.counts() == {"parse": 30, FINALIZE.symbol: 10}
 

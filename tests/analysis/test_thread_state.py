@@ -6,17 +6,17 @@ from typing import Any
 
 import pytest
 
-from kvtop.analysis.wall_time.blocking_calls import CONDITION_WAITS, LOCK_WAITS, SOCKET_WAITS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import classify_wait
 from kvtop.events import KernelState, OnFutex, ThreadState, WaitObject
 from kvtop.profile.code_origin import CodeOrigin
+from kvtop.profile.languages.language import CONDITION_WAITS, LOCK_WAITS, SOCKET_WAITS
 from tests.analysis.profiles import python
 from tests.factories.activity import process_activity
 
 IN_PYTHON = StackTraits(
-    function=python("checkout"), origin=CodeOrigin.APPLICATION, is_managed=True, has_gil=True
+    function=python("checkout"), origin=CodeOrigin.APPLICATION, is_managed=True, hides_builtins=True
 )
 AT_SLEEP = IN_PYTHON._replace(blocks_in=(KernelState.SLEEP,))
 

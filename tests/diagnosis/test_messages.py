@@ -24,7 +24,6 @@ from kvtop.analysis.cluster_health import (
 from kvtop.analysis.command.parts import InChildren, RunAccount
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
 from kvtop.analysis.hot_path import HotPath
-from kvtop.analysis.jvm_threads import JIT_COMPILER
 from kvtop.analysis.native_work import NativeWork
 from kvtop.analysis.requests.evidence import (
     Affected,
@@ -33,6 +32,7 @@ from kvtop.analysis.requests.evidence import (
 from kvtop.analysis.requests.slow_route import Latency, SlowRoute, Statistic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, RouteTable, Row, Times
+from kvtop.analysis.runtime_threads import own_thread_frames
 from kvtop.analysis.spinning import CpuUse
 from kvtop.diagnosis import units
 from kvtop.diagnosis.calls import CallCount
@@ -159,7 +159,7 @@ from kvtop.events import (
     ThreadState,
 )
 from kvtop.profile.frames import Frame, FrameKind, make_frame
-from kvtop.profile.interpreters import RUBY
+from kvtop.profile.interpreters import interpreters_in
 from kvtop.profile.model import Profile
 from kvtop.profile.stacks import StackTable
 from kvtop.state.leadership import Election
@@ -291,7 +291,7 @@ EXAMPLES: list[Rule] = [
     MemoryGrowth(390_000_000, 15e6),
     MemoryGrowth(390_000_000, 15e6, 430, allocators=Allocators((SELL,), 140, True)),
     MemoryGrowth(390_000_000, 15e6, allocators=Allocators((SELL,), 140, True, 0.4)),
-    MemoryGrowth(390_000_000, 15e6, allocators=Allocators((), 140, False, 1.0)),
+    MemoryGrowth(390_000_000, 15e6, allocators=Allocators((), 140, False, 1.0, "python")),
     MemoryGrowth(390_000_000, 15e6, 42, MemoryLimit.CGROUP),
     MemoryGrowth(390_000_000, 1.2e6, 9000, MemoryLimit.ADDRESS_SPACE),
     HostCpuSaturated(0.83, "mysqld", 0.45),
@@ -376,6 +376,8 @@ def slow_endpoint(statistic: Statistic, largest: Row, **fields: Any) -> Detectio
 TO_DATABASE = Hop("php-fpm", 41, "GET /orders"), Hop("mariadbd", 88, "SELECT * FROM t ORDER BY x")
 SORTING = NativeWork("sorting rows", 0.8, "create an index in that order")
 STRIPPED = Context(ON_CPU, code="liblzma.so.5", code_is_part=True, code_cpu_share=0.9)
+[JIT_COMPILER] = own_thread_frames("C2 CompilerThre")
+[RUBY] = interpreters_in("ruby")
 IN_RUBY = Context(ON_CPU, code="Ruby", code_cpu_share=1.0)
 TO_POSTGRES = (Hop("postgres", 880, QUERY),)
 IN_WORKER = {"function": SELL, "thread_name": "worker"}

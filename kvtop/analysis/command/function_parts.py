@@ -20,8 +20,8 @@ from kvtop.analysis.wall_time.slices import (
 from kvtop.events import ThreadState
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_placeholder
 from kvtop.profile.frames import Frame
+from kvtop.profile.languages.python import IMPORT_MACHINERY
 
-_PYTHON_IMPORT_FILE = "<frozen importlib"
 _WITHOUT_FUNCTION = {
     ThreadState.RUNNABLE: Remainder.RUN_QUEUE,
     ThreadState.UNOBSERVED: Remainder.UNOBSERVED,
@@ -80,7 +80,7 @@ class FunctionParts:
     def _is_import(self, stack: int) -> bool:
         table = self.app_stacks.table
         frames = map(table.frame, table.frames(stack))
-        return any(frame.file.startswith(_PYTHON_IMPORT_FILE) for frame in frames)
+        return any(frame in IMPORT_MACHINERY for frame in frames)
 
     def _by_innermost_function(
         self, state: ThreadState, slices: Sequence[Slice]

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from kvtop.analysis.app_frames import AppFunction, app_stacks, dominant_function
 from kvtop.analysis.hot_path import hot_paths_for
-from kvtop.analysis.interpreters import find_interpreter
+from kvtop.analysis.interpreters import find_interpreter, has_named_functions
 from kvtop.analysis.native_work import recognize
 from kvtop.analysis.requests.goroutines import go_processes, may_have_run, mutex_waits
 from kvtop.analysis.requests.handlers import (
@@ -458,8 +458,9 @@ class FunctionFinder:
         if native is not None and native.share < MIN_SHARE_OF_NATIVE_WORK:
             native = None
         interpreter = find_interpreter(profile)
-        language = interpreter.language if interpreter else ""
-        return replace(reason, native=native, unnamed_runtime=language)
+        if interpreter is None or has_named_functions(interpreter, profile):
+            return replace(reason, native=native, unnamed_runtime="")
+        return replace(reason, native=native, unnamed_runtime=interpreter.language)
 
     # Compiled code and Java have too few samples of their waits, so these come from the timeline.
 

@@ -19,6 +19,7 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.native_work import NativeWork
 from kvtop.analysis.requests.stages import Call, Phase, Request, Stage, Work, total_duration
 from kvtop.events import Hop, ThreadState
+from kvtop.profile.languages.java import SAFEPOINT_THREAD
 from kvtop.profile.runtime_frames import COLLECTOR_THREADS
 from kvtop.util.histogram import Histogram
 
@@ -31,7 +32,6 @@ MIN_CALLS_OF_CHATTY_ROW = 10
 """Ordinary request handlers make a handful of calls."""
 MIN_WRITES_OF_STREAM = 10
 """With fewer writes, what a thread does between them is ordinary work."""
-_JVM_SAFEPOINT_THREAD = "VM Thread"
 
 
 class Times(NamedTuple):
@@ -387,9 +387,9 @@ def _names(hops: Iterable[Hop]) -> tuple[tuple[str, str], ...]:
 
 
 def _is_collector(work: Work) -> bool:
-    # The JVM's main service thread also takes thread dumps, so its name alone proves nothing.
+    # The JVM's main service thread has other work too, so its name alone proves nothing.
     name = work.thread_name
-    return name != _JVM_SAFEPOINT_THREAD and COLLECTOR_THREADS.match(name) is not None
+    return name != SAFEPOINT_THREAD and COLLECTOR_THREADS.match(name) is not None
 
 
 class _Sum:

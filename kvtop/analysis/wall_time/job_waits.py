@@ -9,42 +9,23 @@ import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
-from kvtop.analysis.wall_time.frame_files import stdlib_file_name
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame
+from kvtop.profile.languages import language_of
 
-_STDLIB_JOB_WAITS = {
-    "queue.py": ("get",),
-    "queues.py": ("get",),
-    "threading.py": ("join", "_shutdown", "_wait_for_tstate_lock"),
-    "connection.py": ("wait", "accept"),
-    "socket.py": ("accept",),
-    "process.py": ("join",),
-    "pool.py": ("get", "next", "wait"),
-    "_base.py": ("result", "wait", "as_completed"),
-}
-"""The functions in Python's standard library that wait for work or for a worker, by file."""
-_MAX_FRAMES_OF_STDLIB_WAIT = 3
-"""Those functions block within two further calls, as ``Queue.get`` does in ``Condition.wait``."""
+_MAX_FRAMES_OF_FINAL_WAIT = 3
+"""Such a wait blocks within two further calls, as ``Queue.get`` does in ``Condition.wait``."""
 
 _BLOCKING_REDIS_READ = re.compile(r"(.*\.)?(b[lrz]\w*(pop|move)|xread)\w*")
 _TAKES_JOB = re.compile(
     rf"{_BLOCKING_REDIS_READ.pattern}"
     # Message brokers and listening sockets
-    r"|(.*\.)?(listen|get_message|notifies|drain_events|Accept"
-    r"|\w*(consum|dequeue|subscri)\w*|receive(_?messages?)?|take|awaitTermination)"
-    r"|ServerSocket\w*\.accept|StandardServer\.await"
-    # java.util.concurrent, and Go's idle scheduler
-    r"|\w+(Queue|Deque)\.poll\w*|Thread\.join|CountDownLatch\.await|runtime\.futex.*"
+    r"|(.*\.)?(listen|get_message|notifies|drain_events"
+    r"|\w*(consum|dequeue|subscri)\w*|receive(_?messages?)?|take)"
 )
+"""What libraries call such functions in any language."""
 _READS_FROM_PARENT = re.compile(r"BaseProcess\.run>[^>]+>_ConnectionBase\.recv")
 """Matches the call path of a multiprocessing worker that reads its next job from a pipe."""
-_SCHEDULER_FILE = re.compile(r"/(ap)?sched\w*[/.]|/beat\.py")
-"""Matches sched, APScheduler and Celery beat, which sleep until the next job is due."""
-_WORKER_FILE = re.compile(r"-packages/.*(worker|consumer)s?[/.]")
-_DELEGATES_TO_POOL = re.compile(
-    r"to_thread|run_in_(threadpool|executor)|run_sync|SyncToAsync|^Future(\.result|Task\.get)"
-)
 
 
 def join_symbols(frames: Iterable[Frame]) -> str:
@@ -52,10 +33,13 @@ def join_symbols(frames: Iterable[Frame]) -> str:
     return ">".join(frame.symbol for frame in frames)
 
 
-def is_idle_in_stdlib(managed_frames: Sequence[Frame]) -> bool:
-    """Return whether a stack ends in a function of Python's standard library that awaits work."""
-    if any(map(_is_stdlib_job_wait, managed_frames[-_MAX_FRAMES_OF_STDLIB_WAIT:])):
-        return True
+def ends_in_job_wait(managed_frames: Sequence[Frame]) -> bool:
+    """Return whether a stack ends in a library function that waits for work or for a worker."""
+    for frame in reversed(managed_frames[-_MAX_FRAMES_OF_FINAL_WAIT:]):
+        if code_origin(frame) >= CodeOrigin.ENTRY_POINT:
+            break
+        if _is_final_job_wait(frame):
+            return True
     return _READS_FROM_PARENT.search(join_symbols(managed_frames)) is not None
 
 
@@ -66,29 +50,25 @@ def is_idle_in_library(libraries: Iterable[Frame]) -> bool:
 
 def is_idle_library_thread(managed_frames: Iterable[Frame]) -> bool:
     """Return whether a stack without application code is that of a worker between two jobs."""
-    return any(
-        _TAKES_JOB.fullmatch(frame.symbol) or frame.file.startswith("java/") or is_worker(frame)
-        for frame in managed_frames
-    )
+    return any(map(_is_of_idle_thread, managed_frames))
 
 
+@lru_cache(maxsize=16384)
 def is_worker(frame: Frame) -> bool:
     """Return whether a frame belongs to the worker of a job queue, such as Celery or RQ."""
-    return _WORKER_FILE.search(frame.file) is not None
+    return frame in language_of(frame).waits.workers
 
 
-def delegates_to_pool(call_path: str) -> bool:
-    """Return whether a call path waits for work that it gave to a thread pool."""
-    return _DELEGATES_TO_POOL.search(call_path) is not None
+@lru_cache(maxsize=16384)
+def _is_of_idle_thread(frame: Frame) -> bool:
+    return _awaits_job(frame) or frame in language_of(frame).waits.idle_threads
 
 
 @lru_cache(maxsize=16384)
 def _awaits_job(frame: Frame) -> bool:
-    return bool(_TAKES_JOB.fullmatch(frame.symbol) or _SCHEDULER_FILE.search(frame.file))
+    return bool(_TAKES_JOB.fullmatch(frame.symbol)) or frame in language_of(frame).waits.job_waits
 
 
-def _is_stdlib_job_wait(frame: Frame) -> bool:
-    name = frame.symbol.rpartition(".")[2]
-    if name not in _STDLIB_JOB_WAITS.get(stdlib_file_name(frame), ()):
-        return False
-    return code_origin(frame) < CodeOrigin.ENTRY_POINT
+@lru_cache(maxsize=16384)
+def _is_final_job_wait(frame: Frame) -> bool:
+    return frame in language_of(frame).waits.final_job_waits

@@ -9,23 +9,15 @@ import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
-from kvtop.analysis.wall_time.frame_files import package_name
 from kvtop.profile.code_origin import CodeOrigin, code_origin, library_calls_at_leaf, library_name
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.languages import language_of
+from kvtop.profile.languages.javascript import V8_PLUMBING
 from kvtop.profile.runtime_frames import is_runtime_frame
-
-CLIENT_LIBRARY = re.compile(
-    r"client|connect"
-    r"|:(curl_|PQ|mysql_|redis)"  # symbols of C libraries
-    r"|/(asyncpg|psycopg\w*|redis|httpx|httpcore|requests|urllib3)/",  # Python packages
-    re.IGNORECASE,
-)
-"""Matches ``FILE:SYMBOL``, or just the file, of code that sends requests to a server."""
 
 _POOL_CHECKOUT = re.compile(
     # QueuePool._do_get and HikariPool.getConnection, but not ThreadPoolExecutor.getTask
-    r"(?!.*thread).*pool\w*\.(_?(do_)?get\w*|borrow\w*|lease\w*|acquire\w*|connection)"
-    r"|database/sql\.\(\*DB\)\.conn",
+    r"(?!.*thread).*pool\w*\.(_?(do_)?get\w*|borrow\w*|lease\w*|acquire\w*|connection)",
     re.IGNORECASE,
 )
 _DOTTED_CALL = re.compile(r"([A-Za-z_][\w.]*\.[A-Za-z_]\w*)\(")
@@ -33,14 +25,10 @@ _DOTTED_CALL = re.compile(r"([A-Za-z_][\w.]*\.[A-Za-z_]\w*)\(")
 # These four patterns match calls that add nothing to "the function waits".
 _WAIT_CALL = re.compile(r".*\b(sleep|acquire|wait|join|get_\w+_loop)")
 _NATIVE_WAIT_PRIMITIVE = re.compile(
-    # Go
-    r"time\.Sleep|runtime\.(gopark|netpoll|sema|chan(send|recv)$).*"
-    r"|internal/poll\..*|.*\.runtime_\w+"
     # glibc
-    r"|_*(GI_)?_*(syscall|lll_\w+|(clock_)?nanosleep|u?sleep|epoll_\w+|p?poll|p?select|futex\w*"
+    r"_*(GI_)?_*(syscall|lll_\w+|(clock_)?nanosleep|u?sleep|epoll_\w+|p?poll|p?select|futex\w*"
     r"|pthread_(mutex|cond|rwlock|join|clockjoin)\w*)(@.*)?"
-    # V8, except for the methods of JavaScript's built-in types
-    r"|(v8::|Builtins_)(?!\S*Prototype).*"
+    f"|{V8_PLUMBING}"
 )
 _DECORATOR = re.compile(
     r".*<locals>\.(_.*|\w*wrap\w*|inner|helper|decorat\w*|manager_method)|.*__aenter__"
@@ -60,13 +48,13 @@ def find_library_frames(frames: Sequence[Frame], function_index: int) -> list[Fr
         if frame.kind is FrameKind.NATIVE and code_origin(frame) is CodeOrigin.LIBRARY
     ]
     libraries += library_calls_at_leaf(reversed(frames))
-    return [frame for frame in libraries if not _NATIVE_WAIT_PRIMITIVE.fullmatch(frame.symbol)]
+    return [frame for frame in libraries if not _is_wait_primitive(frame)]
 
 
 def name_calls_below(frames: Sequence[Frame], function_index: int, line: str) -> tuple[str, ...]:
     """Return the library calls of the function at an index of a stack, which executes ``line``."""
     is_leaf = function_index == len(frames) - 1
-    if is_leaf and frames[function_index].kind is FrameKind.MANAGED:
+    if is_leaf and _may_be_in_builtin(frames[function_index]):
         return name_call_in_line(line)
     return name_calls(find_library_frames(frames, function_index))
 
@@ -105,13 +93,28 @@ def checks_out_connection(libraries: Iterable[Frame]) -> bool:
 
 
 @lru_cache(maxsize=16384)
+def is_pause(frame: Frame) -> bool:
+    """Return whether a frame is one of its language's own ways to sleep or to wait."""
+    return frame in language_of(frame).waits.pauses
+
+
+def _is_wait_primitive(frame: Frame) -> bool:
+    return is_pause(frame) or _NATIVE_WAIT_PRIMITIVE.fullmatch(frame.symbol) is not None
+
+
+def _may_be_in_builtin(frame: Frame) -> bool:
+    return frame.kind is FrameKind.MANAGED and language_of(frame).hides_builtins
+
+
+@lru_cache(maxsize=16384)
 def _is_client(frame: Frame) -> bool:
-    return CLIENT_LIBRARY.search(f"{frame.file}:{frame.symbol}") is not None
+    return frame in language_of(frame).waits.clients
 
 
 @lru_cache(maxsize=16384)
 def _is_pool_checkout(frame: Frame) -> bool:
-    return _POOL_CHECKOUT.fullmatch(frame.symbol) is not None
+    is_listed = frame in language_of(frame).waits.pool_checkouts
+    return is_listed or _POOL_CHECKOUT.fullmatch(frame.symbol) is not None
 
 
 @lru_cache(maxsize=16384)
@@ -129,4 +132,5 @@ def _qualified_name(frame: Frame) -> str:
     if frame.kind is not FrameKind.MANAGED:
         return library_name(frame)
     function = frame.symbol.partition(".<locals>")[0]
-    return ".".join(part for part in (package_name(frame), function) if part)
+    qualifier = re.search(language_of(frame).qualifier, frame.file)
+    return f"{qualifier[1]}.{function}" if qualifier else function

@@ -99,8 +99,8 @@ class ProcessTime:
                 assert channel is not None
                 traits = sources.traits(stack)
                 state = classify_wait(channel, traits, process, thread, waits_on)
-                if channel is KernelState.MUTEX and _is_idle_java_worker(traits):
-                    # The mutex is the JVM's, as at a safepoint. The Java stack has no part in it.
+                if channel is KernelState.MUTEX and _is_idle_in_runtime(traits):
+                    # The mutex is the runtime's, as at a safepoint. The stack has no part in it.
                     stack, traits = None, sources.traits(None)
                 where = stack, traits, channel
                 slices.append(
@@ -140,8 +140,8 @@ class ProcessTime:
         yield from StackFinder(entries, account.native_sightings, sources.traits).waits()
 
 
-def _is_idle_java_worker(traits: StackTraits) -> bool:
-    return traits.awaits_work and traits.is_managed and not traits.has_gil
+def _is_idle_in_runtime(traits: StackTraits) -> bool:
+    return traits.awaits_work and traits.is_managed and not traits.hides_builtins
 
 
 def _spread(

@@ -3,24 +3,22 @@
 Take the stack ``checkout (shop.py)``, ``requests.post``, ``socket.readinto``. Its application
 function is ``checkout``, which calls a client library and can be blocked on a socket there.
 
-"Managed" frames are those of a runtime that reports functions and lines itself: Python or Java.
+"Managed" frames are those of a runtime that reports functions and lines itself, such as Python.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
 from kvtop.analysis.wall_time import job_waits, library_calls
 from kvtop.analysis.wall_time.blocking_calls import (
-    KernelStates,
     is_in_queue_put,
     states_of_blocking_call,
 )
-from kvtop.analysis.wall_time.frame_files import SourceLine, stdlib_file_name
 from kvtop.events import KernelState
 from kvtop.profile.code_origin import (
     CodeOrigin,
@@ -31,13 +29,16 @@ from kvtop.profile.code_origin import (
     runtime_callee,
 )
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.languages import NO_LANGUAGE, language_of
+from kvtop.profile.languages.language import KernelStates, Waits
 
-_THREAD_START_FILES = "threading.py", "thread.py", "Thread.java"
+SourceLine = Callable[[Frame], str | None]
+"""Returns the source line that a frame was executing, or None if it was not recorded."""
+
 _CELERY_RESULT_WAITS = "AsyncResult.", "ResultSet."
 _CPP_THREAD_CALL = re.compile(
     r"std::(_\w+::)?(this_thread|j?thread|condition_variable\w*|\w*future\w*|__atomic_futex\w*)[:<]"
 )
-_JAVA_SLEEP = re.compile(r"(Thread|TimeUnit)\.sleep")
 _OPENS_CONNECTION = re.compile(r"(?!.*(Engine|Pool|Signal)).*\.(connect|(create|open)_connection)")
 
 
@@ -61,13 +62,15 @@ class StackTraits(NamedTuple):
     """Whether an application function is calling a library that sends requests to a server."""
 
     is_managed: bool = False
-    """Whether the stack has Python or Java frames."""
+    """Whether the stack has frames that a runtime has named."""
     has_gil: bool = False
-    """Whether the stack has Python frames."""
+    """Whether it has frames of a language that runs only one thread at a time."""
+    hides_builtins: bool = False
+    """Whether it has frames of a language whose functions in C have none, as in Python."""
     in_event_loop: bool = False
     """Whether an event loop called the function, so that all other tasks wait while it blocks."""
     is_callback: bool = False
-    """Whether a library called the application, as a server does for each request."""
+    """Whether a library or a server called the application, as for each request."""
     in_worker: bool = False
     """Whether the worker of a job queue called the application, and so has a job already."""
 
@@ -81,6 +84,11 @@ class StackTraits(NamedTuple):
     """Whether it is taking a connection from a pool."""
     awaits_thread: bool = False
     """Whether it waits for work that it has handed to a pool of threads or processes."""
+
+    @property
+    def waits(self) -> Waits:
+        """What the language of `function` knows about waits."""
+        return (language_of(self.function) if self.function else NO_LANGUAGE).waits
 
     @property
     def sleeps(self) -> bool:
@@ -131,6 +139,7 @@ class _FunctionStack:
 
     def traits(self) -> StackTraits:
         is_application = self.origin is CodeOrigin.APPLICATION
+        languages = set(map(language_of, self.managed_frames))
         return StackTraits(
             function=self.function,
             outermost_function=self.frames[self.outermost_index].function,
@@ -140,7 +149,8 @@ class _FunctionStack:
             in_library=self._is_in_library(),
             is_client=is_application and library_calls.calls_server(self.libraries),
             is_managed=bool(self.managed_frames),
-            has_gil=any(frame.file.endswith((".py", ">")) for frame in self.managed_frames),
+            has_gil=any(language.has_gil for language in languages),
+            hides_builtins=any(language.hides_builtins for language in languages),
             in_event_loop=any(map(is_event_loop, self.frames)),
             is_callback=self._is_callback(),
             in_worker=not self.is_library and any(map(job_waits.is_worker, self.managed_frames)),
@@ -181,13 +191,13 @@ class _FunctionStack:
 
     @cached_property
     def awaits_thread(self) -> bool:
-        return job_waits.delegates_to_pool(self.callee_path)
+        return re.search(language_of(self.function).waits.delegation, self.callee_path) is not None
 
     def _is_in_library(self) -> bool:
         """Return whether it calls a library, other than the language's own sleeps and joins."""
         if self.libraries and _CPP_THREAD_CALL.match(self.libraries[0].symbol):
             return False
-        return any(not _JAVA_SLEEP.match(frame.symbol) for frame in self.libraries)
+        return not all(map(library_calls.is_pause, self.libraries))
 
     def _calls(self) -> tuple[str, ...]:
         is_leaf = self.innermost_index == len(self.frames) - 1
@@ -195,12 +205,15 @@ class _FunctionStack:
         return library_calls.name_calls_below(self.frames, self.innermost_index, line)
 
     def _is_callback(self) -> bool:
-        caller = self.frames[max(0, self.outermost_index - 1)]
-        is_goroutine = self.frames[0].symbol == "runtime.goexit"
-        if caller.kind is not FrameKind.MANAGED and not is_goroutine:
-            return False  # In C, libc calls main and every thread's start function.
-        if stdlib_file_name(caller) in _THREAD_START_FILES:
+        language = language_of(self.function)
+        if language.runs_per_request and not self.is_library:
+            return True
+        callers = reversed(self.frames[: max(1, self.outermost_index)])
+        caller = next((each for each in callers if each not in language.call_adapters), None)
+        if caller is None or caller in language.thread_starts:
             return False
+        if caller.kind is not FrameKind.MANAGED and self.frames[0] not in language.thread_starts:
+            return False  # In C, libc calls main and every thread's start function.
         return code_origin(caller) is CodeOrigin.LIBRARY
 
     def _awaits_work(self) -> bool:
@@ -209,7 +222,7 @@ class _FunctionStack:
         # Connection pools and Celery's results are built on the same queues as jobs are.
         if self.awaits_connection or self.callee_path.startswith(_CELERY_RESULT_WAITS):
             return False
-        if job_waits.is_idle_in_stdlib(self.managed_frames):
+        if job_waits.ends_in_job_wait(self.managed_frames):
             return True
         if job_waits.is_idle_in_library(self.libraries):
             return True

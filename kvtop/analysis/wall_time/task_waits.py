@@ -37,18 +37,7 @@ MAX_CORES_OF_IDLE_PROCESS = 0.005
 MAX_UPSTREAM_SHARE_OF_SUBSCRIBER = 0.1
 """A task that reads from a server that hardly ever owes it a response is waiting for a push."""
 
-_STATE_BY_CALLEE_PATH = {
-    # SQLAlchemy runs its pool in a greenlet, whose frames are not visible.
-    re.compile(
-        r"wait_for_\w*connection|greenlet_spawn>wait_for|sql\.\(\*DB\)\.conn>\w+\.sel"
-    ): ThreadState.CONNECTION,
-    re.compile(r"(Lock|Semaphore|Limiter)\.acquire|sync\.\(\*(RW)?Mutex"): ThreadState.LOCK,
-    re.compile(r"Queue\.put|runtime\.chansend"): ThreadState.QUEUE,
-    re.compile(r"drain(_helper)?$|poll\.\(\*FD\)\.Write"): ThreadState.OUTPUT,
-    re.compile(r"Process\.(wait|communicate)|exec\.\(\*Cmd\)"): ThreadState.CHILD,
-}
 _BACKOFF = re.compile(r"retry|backoff|limit", re.IGNORECASE)
-_STREAM_READ = re.compile(r"StreamReader|netFD\)\.Read")
 _WAITS_INSIDE_POOL = "Queue.get", "wait_for", "Condition.wait"
 _STREAMING_STATES = ThreadState.SLEEP, ThreadState.OUTPUT, ThreadState.QUEUE, ThreadState.CHILD
 """If no client waits, a request handler in one of these states is streaming events."""
@@ -160,8 +149,8 @@ def _classify_task(stack: StackTraits, process: ProcessTotals) -> ThreadState:
     """Return a task's state. TASK means a bare future, event or channel: work or idleness."""
     if stack.awaits_thread:
         return ThreadState.IDLE  # That thread has slices of its own.
-    for pattern, state in _STATE_BY_CALLEE_PATH.items():
-        if pattern.search(stack.callee_path):
+    for pattern, state in stack.waits.task_states.items():
+        if re.search(pattern, stack.callee_path):
             return state
     if stack.sleeps:
         return ThreadState.SLEEP if _sleep_delays_work(stack, process) else ThreadState.IDLE
@@ -172,7 +161,7 @@ def _classify_task(stack: StackTraits, process: ProcessTotals) -> ThreadState:
     if stack.is_client:
         return ThreadState.UPSTREAM
     # In a server, the same read may be waiting for the next request.
-    if not process.is_server and _STREAM_READ.search(stack.callee_path):
+    if not process.is_server and re.search(stack.waits.stream_reads, stack.callee_path):
         return ThreadState.UPSTREAM
     return ThreadState.TASK
 

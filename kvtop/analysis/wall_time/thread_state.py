@@ -7,12 +7,12 @@ process's counters decide between the two.
 
 from __future__ import annotations
 
-from kvtop.analysis.wall_time.blocking_calls import LOCK_WAITS, SERVER_CALL_WAITS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.events import KernelState, OnSocket, WaitObject
 from kvtop.events import ThreadState as ThreadState
 from kvtop.profile.code_origin import CodeOrigin
+from kvtop.profile.languages.language import LOCK_WAITS, SERVER_CALL_WAITS
 
 MIN_BUSY_SHARE = 0.3
 """A thread that works for less of its time is a daemon with periodic tasks."""
@@ -23,7 +23,7 @@ MIN_CORES_OF_WORKING_CHILDREN = 0.05
 MIN_SHARE_OF_SECONDS_WITH_SPAWN = 0.3
 """A program that starts a process this regularly runs commands, even if they use no CPU."""
 
-
+_POLLS = KernelState.POLL, KernelState.EVENTS
 _UNAMBIGUOUS_STATES = {
     KernelState.FILE_LOCK: ThreadState.FILE_LOCK,
     KernelState.TRANSACTION: ThreadState.TRANSACTION,
@@ -47,6 +47,8 @@ def classify_wait(
     """Return the state of a thread that was seen in a kernel state with a given stack."""
     if channel in _UNAMBIGUOUS_STATES:
         return _UNAMBIGUOUS_STATES[channel]
+    if channel in _POLLS and {channel, KernelState.FUTEX} <= set(stack.blocks_in):
+        channel = KernelState.FUTEX  # It waits for a thread or a time, and watches for signals.
     match channel:
         case KernelState.PIPE:
             return ThreadState.QUEUE if "Queue.put" in stack.callee_path else ThreadState.OUTPUT
@@ -58,7 +60,7 @@ def classify_wait(
             return _classify_child_wait(stack, process)
         case KernelState.SLEEP:
             return _classify_sleep(stack, process, thread)
-        case KernelState.FUTEX_TIMED if stack.sleeps:  # As Java's Thread.sleep does.
+        case KernelState.FUTEX | KernelState.FUTEX_TIMED if stack.sleeps:  # As in Java and Ruby.
             return _classify_sleep(stack, process, thread)
         case KernelState.FUTEX | KernelState.FUTEX_TIMED:
             return _classify_futex(channel, stack, process, waits_on)
@@ -144,7 +146,7 @@ def _classify_futex(
         return ThreadState.CONNECTION
     if stack.is_client and (process.upstream_wait_share or process.sends_requests):
         return ThreadState.UPSTREAM  # The library's I/O thread reads the response.
-    if stack.has_gil and not stack.blocks_in:
+    if stack.hides_builtins and not stack.blocks_in:
         # Python's conditions, events and queues wait in ``Condition.wait``; a lock has no frame.
         may_be_gil = channel is KernelState.FUTEX_TIMED and waits_on is None
         is_lock = stack.origin >= CodeOrigin.ENTRY_POINT and not may_be_gil
@@ -166,7 +168,9 @@ def _classify_poll(
     if not (managed_code_reads or client_library_reads):
         # If Python code polls by itself, only the file could tell a response from new work.
         polls_itself = (
-            stack.has_gil and stack.origin is CodeOrigin.APPLICATION and not stack.callee_path
+            stack.hides_builtins
+            and stack.origin is CodeOrigin.APPLICATION
+            and not stack.callee_path
         )
         return ThreadState.UNOBSERVED if is_poll and polls_itself else ThreadState.IDLE
     # A read is a wait for a response only if the thread has sent a request before.

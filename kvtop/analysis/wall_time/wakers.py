@@ -6,12 +6,12 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from kvtop.analysis.wall_time.blocking_calls import CONDITION_WAITS
 from kvtop.analysis.wall_time.measured_time import traced_intervals
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.events import OTHER_THREADS, KernelState, ThreadInterval, ThreadState
 from kvtop.profile.code_origin import CodeOrigin
+from kvtop.profile.languages.language import CONDITION_WAITS
 from kvtop.state.threads import ThreadHistory
 
 MAX_EXAMINED_WAITS = 100

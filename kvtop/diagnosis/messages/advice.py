@@ -5,38 +5,23 @@ If nothing specific is known, there is no recommendation: the finding names the 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from pathlib import PurePosixPath
-
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import HotPath
 from kvtop.diagnosis.messages.phrases import function_location
 from kvtop.diagnosis.rules import busy_loop, cpu
 from kvtop.diagnosis.rules.base import Rule
 from kvtop.profile.code_origin import CodeOrigin, code_origin
+from kvtop.profile.languages import language_of
 from kvtop.profile.modules import installed_package
 
-_C = ".c", ".h"
-_CPP = ".cc", ".cpp", ".cxx", ".hpp"
-_GO = (".go",)
-_JAVASCRIPT = ".js", ".mjs", ".cjs", ".ts"
-_PYTHON = (".py",)
-_RUST = (".rs",)
-
-_BY_FILE_SUFFIX: Mapping[type[Rule], Mapping[tuple[str, ...], str]] = {
-    cpu.MemoryCopying: {
-        _C: "reuse buffers, and pass pointers instead of copying the data",
-        _CPP: "pass references instead of copies, call reserve(), and reuse buffers",
-        _GO: "give slices their capacity in advance, and reuse buffers",
-        _PYTHON: "avoid copies in loops: use join() for +, memoryview for slices, deque for pop(0)",
-        _RUST: "borrow instead of cloning, use with_capacity(), and reuse buffers",
-    },
-    busy_loop.BusyPolling: {
-        _GO: "block on a channel or a timer",
-        _JAVASCRIPT: "await the event, or use a timer instead of setImmediate",
-        _PYTHON: "wait on an Event or a Queue, or use a timeout above zero",
-    },
+_COPYING_BY_FILE_SUFFIX = {
+    (".c", ".h"): "reuse buffers, and pass pointers instead of copying the data",
+    (".cc", ".cpp", ".cxx", ".hpp"): (
+        "pass references instead of copies, call reserve(), and reuse buffers"
+    ),
+    (".rs",): "borrow instead of cloning, use with_capacity(), and reuse buffers",
 }
+"""The frames of these languages do not say which one they are in."""
 
 
 def advice_for(evidence: Rule, function: AppFunction | None, path: HotPath | None) -> str:
@@ -46,9 +31,15 @@ def advice_for(evidence: Rule, function: AppFunction | None, path: HotPath | Non
     if code_origin(function.frame) < CodeOrigin.ENTRY_POINT:
         is_own_cost = isinstance(evidence, cpu.CpuHotspot | cpu.MemoryCopying)
         return _package_advice(function, path) if is_own_cost else ""
-    suffix = PurePosixPath(function.file).suffix
-    choices = _BY_FILE_SUFFIX.get(type(evidence), {})
-    return next((advice for suffixes, advice in choices.items() if suffix in suffixes), "")
+    advice = language_of(function.frame).advice
+    if isinstance(evidence, cpu.MemoryCopying):
+        return _copying_advice_for_file(function.file) or advice.copying
+    return advice.busy_polling if isinstance(evidence, busy_loop.BusyPolling) else ""
+
+
+def _copying_advice_for_file(file: str) -> str:
+    choices = _COPYING_BY_FILE_SUFFIX.items()
+    return next((advice for suffixes, advice in choices if file.endswith(suffixes)), "")
 
 
 def _package_advice(function: AppFunction, path: HotPath | None) -> str:

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from kvtop.analysis import jvm_threads
 from kvtop.analysis.native_work import COMPILING_PHP
+from kvtop.analysis.runtime_threads import OWN_THREADS
 from kvtop.analysis.spinning import CpuUse
 from kvtop.diagnosis.messages import cluster as cluster_messages
 from kvtop.diagnosis.messages import endpoints
@@ -39,6 +39,7 @@ from kvtop.diagnosis.rules import (
 from kvtop.diagnosis.rules.base import Rule
 from kvtop.diagnosis.units import percent
 from kvtop.events import MemoryLimit
+from kvtop.profile.languages import LANGUAGES, NO_LANGUAGE
 from kvtop.util.formatting import (
     duration_text,
     listing,
@@ -221,15 +222,9 @@ def _uneven_load(evidence: cpu.UnevenLoad) -> Message:
     )
 
 
-_JVM_RECOMMENDATIONS = {
-    jvm_threads.JIT_COMPILER: "let the JVM warm up, then measure again",
-    jvm_threads.GARBAGE_COLLECTOR: "allocate or retain fewer objects, or enlarge the heap",
-}
-
-
 @template(cpu.JvmOverhead)
 def _jvm_overhead(evidence: cpu.JvmOverhead) -> Message:
-    fix = _JVM_RECOMMENDATIONS.get(evidence.busiest, "log what it does with -Xlog:safepoint")
+    fix = OWN_THREADS[evidence.busiest].advice
     return Message(detail=f"The largest part is {evidence.busiest.symbol}.", recommendation=fix)
 
 
@@ -309,7 +304,7 @@ fixed(
 @template(locks.GilContention)
 def _gil_contention(evidence: locks.GilContention) -> Message:
     return Message(
-        f"GIL contention: {evidence.threads} threads wait for Python's GIL",
+        f"GIL contention: {evidence.threads} threads wait for the GIL",
         f"Each waiting thread loses {duration_text(evidence.wait_share)} per second.",
         _AVOID_GIL,
     )
@@ -728,7 +723,8 @@ def _memory_growth(evidence: memory.MemoryGrowth) -> Message:
         detail += f" {_allocator_sentences(allocators)}"
     if allocators.unmatched_share >= _MIN_UNNAMED_SHARE_TO_MENTION:
         detail += f" {_unmatched_faults_sentence(allocators)}"
-        advice += "; in Python, tracemalloc or python -X perf (3.12+) shows what allocates"
+        language = LANGUAGES.get(allocators.language, NO_LANGUAGE)
+        advice += _optional("; ", language.advice.finding_allocations)
     elif not allocators.functions:
         advice += "; -e page-faults shows what touches new memory"
     return Message(headline, detail, advice)

@@ -23,8 +23,9 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, ProcessRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, AtMost, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.diagnosis.unnamed_code import busiest_jvm_threads, identify_unnamed_code
+from kvtop.diagnosis.unnamed_code import busiest_own_threads, identify_unnamed_code
 from kvtop.events import ThreadState
+from kvtop.profile.code_origin import is_in_extension_module, is_in_runtime
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import leaves_of, share_with, system_calls
 from kvtop.profile.interpreters import Interpreter
@@ -191,7 +192,7 @@ class SyscallOverhead(BottleneckRule):
 
 @dataclass(frozen=True)
 class UnoptimizedBuild(BottleneckRule):
-    """A C++ or Rust program was compiled without optimization."""
+    """A C++ or Rust program or extension module was compiled without optimization."""
 
     id = "unoptimized-build"
     kind = Kind.CPU
@@ -206,14 +207,29 @@ class UnoptimizedBuild(BottleneckRule):
     MIN_TRIVIAL_FUNCTIONS = AtLeast(
         3, Unit.COUNT, "An optimizer may leave one or two such functions out of line."
     )
+    MIN_SHARE_OF_EXTENSION = AtLeast(
+        0.2, Unit.SHARE, "Below this, rebuilding an extension module would save too little."
+    )
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Count the sampled standard library functions that any optimizer would inline."""
         leaves = leaves_of(snapshot.profile)
-        trivial = [frame for frame in leaves if cls.ALWAYS_INLINED.fullmatch(frame.symbol)]
+        # A runtime such as V8 is so large that some of these are left even in a release build.
+        has_runtime = bottleneck.function is not None and bool(bottleneck.function.frame.language)
+        trivial = [
+            frame
+            for frame in leaves
+            if cls.ALWAYS_INLINED.fullmatch(frame.symbol)
+            and (is_in_extension_module(frame) if has_runtime else not is_in_runtime(frame))
+        ]
         if not checks.passes(cls.MIN_TRIVIAL_FUNCTIONS, len(trivial)):
             return None
+        if has_runtime:
+            modules = {frame.object for frame in trivial}
+            samples = sum(count for frame, count in leaves.items() if frame.object in modules)
+            if not checks.passes(cls.MIN_SHARE_OF_EXTENSION, samples / leaves.total()):
+                return None
         names = (frame.symbol.lstrip("<") for frame in trivial)
         return cls(len(trivial), any(name.startswith(("core::", "alloc::")) for name in names))
 
@@ -326,7 +342,7 @@ class JvmOverhead(BottleneckRule):
         """Check whether the time outside of the application is that of the JVM's threads."""
         if not checks.holds("the time has no function names", bottleneck.is_outside_application):
             return None
-        busiest = busiest_jvm_threads(snapshot, bottleneck.slices)
+        busiest = busiest_own_threads(snapshot, bottleneck.slices)
         if not checks.exists(busiest, "most of it is in the JVM's own threads"):
             return None
         return cls(busiest)
@@ -357,7 +373,7 @@ class JitSymbolsMissing(BottleneckRule):
 
 @dataclass(frozen=True)
 class InterpretedCode(BottleneckRule):
-    """The hot code is PHP, Ruby, Perl or R, whose functions kvtop cannot name."""
+    """The hot code is Perl, R, or a version of PHP or Ruby whose functions kvtop cannot name."""
 
     id = "interpreted-code"
     kind = Kind.CPU
@@ -372,10 +388,12 @@ class InterpretedCode(BottleneckRule):
         """Check whether the samples are in a known interpreter."""
         if not checks.holds("no function stands out", bottleneck.function is None):
             return None
-        interpreter = identify_unnamed_code(snapshot).interpreter
-        if not checks.exists(interpreter, "the code is PHP, Ruby, Perl or R"):
+        code = identify_unnamed_code(snapshot)
+        if not checks.exists(code.interpreter, "the code is an interpreter"):
             return None
-        return cls(interpreter, recognize(snapshot.profile))
+        if not checks.holds("its functions have no names", not code.has_named_functions):
+            return None
+        return cls(code.interpreter, recognize(snapshot.profile))
 
 
 @dataclass(frozen=True)

@@ -60,7 +60,7 @@ class ThreadWait(FallbackRule):
 
 @dataclass(frozen=True)
 class GilWait(FallbackRule):
-    """A function waits for Python's global interpreter lock."""
+    """A function waits for the global interpreter lock of Python or Ruby."""
 
     id = "gil-wait"
     kind = Kind.GIL
@@ -68,7 +68,7 @@ class GilWait(FallbackRule):
 
 @dataclass(frozen=True)
 class GilContention(BottleneckRule):
-    """A CPU-bound function holds Python's global interpreter lock while other threads need it."""
+    """A CPU-bound function holds the global interpreter lock while other threads need it."""
 
     id = "gil-contention"
     kind = Kind.GIL
@@ -78,9 +78,7 @@ class GilContention(BottleneckRule):
     """The share of the waiting threads' wall time."""
 
     MIN_THREADS = AtLeast(2, Unit.COUNT, "A single waiter is often just a timer or logging thread.")
-    MIN_WAIT_SHARE = AtLeast(
-        0.1, Unit.SHARE, "Every threaded Python program waits briefly for the GIL."
-    )
+    MIN_WAIT_SHARE = AtLeast(0.1, Unit.SHARE, "With a GIL, every threaded program waits briefly.")
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:

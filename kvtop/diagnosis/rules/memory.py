@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Self
 
 from kvtop.analysis.app_frames import AppFunction, with_application_names
-from kvtop.analysis.jvm_threads import JVM_LIBRARY
 from kvtop.analysis.memory_trend import MemoryTrend, memory_trend
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.model import Kind, View
@@ -15,6 +14,7 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 from kvtop.events import MemoryLimit
+from kvtop.profile.languages import language_run_by
 from kvtop.profile.stacks import merge_counts
 
 MIN_FAULT_SAMPLES = 20
@@ -40,6 +40,8 @@ class Allocators(NamedTuple):
     """Whether names come from a runtime's sampler, which fires at other moments than perf."""
     unmatched_share: float = 0.0
     """The share of the samples that are in a runtime, in none of its functions that is known."""
+    language: str = ""
+    """The language of that runtime."""
 
 
 @dataclass(frozen=True)
@@ -87,9 +89,9 @@ class MemoryGrowth(ProcessRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
         """Measure the sustained growth of the resident set size."""
-        # The JVM grows up to its maximum heap size before it collects in earnest.
         profile = snapshot.other_event.native if snapshot.other_event else snapshot.profile
-        if not checks.holds("the program is not a JVM", JVM_LIBRARY not in profile.objects):
+        fills_heap = any(language_run_by(name).native.fills_heap for name in profile.objects)
+        if not checks.holds("it has no heap that fills up first, as a JVM has", not fills_heap):
             return None
         trend, rss = memory_trend(process.intervals), process.intervals[-1].memory.rss
         growth = trend.bytes_per_second
@@ -152,7 +154,9 @@ def _find_allocators(snapshot: Snapshot, pid: int) -> Allocators:
     # perf names some unmatched faults by itself, as it does in extension modules.
     unmatched_share = min(faults.unmatched, samples - named_samples) / samples
     if named_samples < MIN_FAULT_SAMPLES:
-        return Allocators(samples=samples, unmatched_share=unmatched_share)
+        return Allocators(
+            samples=samples, unmatched_share=unmatched_share, language=faults.language
+        )
     min_samples = max(MIN_SAMPLES_OF_ALLOCATOR, MIN_SHARE_OF_ALLOCATOR * named_samples)
     functions = [
         function._replace(self_share=function.samples / samples)
@@ -160,4 +164,5 @@ def _find_allocators(snapshot: Snapshot, pid: int) -> Allocators:
         if function.samples >= min_samples
     ]
     located = snapshot.stacks.locator.locate(functions[:MAX_ALLOCATORS], counts)
-    return Allocators(tuple(located), samples, faults.matched_by_time > 0, unmatched_share)
+    is_matched_by_time = faults.matched_by_time > 0
+    return Allocators(tuple(located), samples, is_matched_by_time, unmatched_share, faults.language)

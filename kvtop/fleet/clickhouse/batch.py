@@ -33,18 +33,18 @@ _MAX_UNPACKED_BYTES = 256 << 20
 
 
 def frame_text(frame: Frame) -> str:
-    """Return a frame as it is stored: its symbol, object, kind, file and line.
+    """Return a frame as it is stored: its symbol, object, kind, file, line and maybe language.
 
     The target chooses these. If `parse_frame` refused one, nobody could read the whole service.
     """
     line = frame.line if 0 <= frame.line <= _MAX_LINE else 0
     parts = frame.symbol, frame.object, frame.kind.name.lower(), frame.file, str(line)
-    return _SEPARATOR.join(map(safe_text, parts))
+    return _SEPARATOR.join(map(safe_text, parts + frame.language_to_store))
 
 
 def parse_frame(text: str) -> Frame:
     """Invert `frame_text` for an untrusted text. Raises ValueError."""
-    symbol, object_name, kind, file, line = text.split(_SEPARATOR)
+    symbol, object_name, kind, file, line, *language = text.split(_SEPARATOR)
     if kind not in FRAME_KINDS_BY_NAME:
         raise ValueError("a frame is of an unknown kind")
     return Frame(
@@ -53,6 +53,7 @@ def parse_frame(text: str) -> Frame:
         FRAME_KINDS_BY_NAME[kind],
         safe_text(file),
         to_counter(line, _MAX_LINE),
+        language=language[0] if language else "",
     )
 
 

@@ -143,13 +143,14 @@ def _sanitize_frame(frame: Frame) -> Frame:
     symbol, object_name, file = map(safe_text, strings)
     if (symbol, object_name, file) == strings:
         return frame
-    return Frame(symbol, object_name, frame.kind, file, frame.line)
+    return replace(frame, symbol=symbol, object=object_name, file=file)
 
 
 def _frame_to_row(frame: Frame) -> list[object]:
-    """Return a frame's fields, followed by the derived ones that only the script needs."""
+    """Return a frame's fields, the derived ones that only the script needs, and its language."""
     own_fields = frame.symbol, frame.object, int(frame.kind), frame.file, frame.line
-    return [*own_fields, shade(frame), int(is_runtime_frame(frame)), int(category(frame))]
+    derived = shade(frame), int(is_runtime_frame(frame)), int(category(frame))
+    return [*own_fields, *derived, *frame.language_to_store]
 
 
 def _markup_safe_json(data: Mapping[str, object]) -> str:
@@ -207,10 +208,16 @@ def _self_weight_deltas(profile: dict[str, Any]) -> list[int]:
 
 
 def _frame_from_row(row: list[object]) -> Frame:
-    symbol, object_name, kind, file, line, *_ = row
+    symbol, object_name, kind, file, line, *rest = row
     if not isinstance(kind, int) or not isinstance(line, int):
         raise TypeError("a frame's kind and line must be integers")
-    return _sanitize_frame(Frame(str(symbol), str(object_name), FrameKind(kind), str(file), line))
+    match rest:
+        case [_shade, _is_runtime, _category, str() as language, *_]:
+            pass
+        case _:
+            language = ""
+    names = str(symbol), str(object_name)
+    return _sanitize_frame(Frame(*names, FrameKind(kind), str(file), line, language=language))
 
 
 def _weighted_paths(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.jvm_threads import JIT_COMPILER
+from kvtop.analysis.runtime_threads import own_thread_frames
 from kvtop.diagnosis.context import Calls
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
@@ -28,7 +28,8 @@ from kvtop.events import (
     StackIssue,
     StackIssueKind,
 )
-from kvtop.profile.interpreters import PERL, PHP, RUBY, Interpreter, R
+from kvtop.profile.frames import javascript_frame, managed_frame
+from kvtop.profile.interpreters import interpreters_in
 from kvtop.symbols.runtimes import RUNTIMES
 from tests.diagnosis.scenario import (
     IN_EPOLL,
@@ -135,6 +136,29 @@ def test_an_unoptimized_build_has_several_trivial_library_functions(
     for name in ("<shop::Price as core::ops::arith::Add>::add", *trivial[:count]):
         scenario.cpu_samples(300, "shop::total shop", f"{name} shop")
     assert (scenario.first.rule_id == UnoptimizedBuild.id) is expected
+
+
+def javascript_with_trivial_functions(file: str, samples_each: int) -> Scenario:
+    """Return a script of which three trivial C++ functions in a file have some of 1,000 samples."""
+    scenario = cpu_bound().cpu_samples(
+        1000 - 3 * samples_each, javascript_frame("lint", "/a.js", 3)
+    )
+    for name in ("begin", "size", "operator[]"):
+        scenario.cpu_samples(samples_each, f"std::vector<int>::{name} {file}")
+    return scenario
+
+
+@pytest.mark.parametrize("file", ["node", "libnode.so.108", "renamed-runtime"])
+def test_the_trivial_functions_of_a_runtime_are_no_debug_build(file: str) -> None:
+    assert not javascript_with_trivial_functions(file, 70).matches(UnoptimizedBuild)
+
+
+@pytest.mark.parametrize(("samples_each", "expected"), [(70, True), (60, False)])
+def test_an_unoptimized_addon_must_have_a_fifth_of_the_samples(
+    samples_each: int, expected: bool
+) -> None:
+    scenario = javascript_with_trivial_functions("resolver.node", samples_each)
+    assert scenario.matches(UnoptimizedBuild) is expected
 
 
 @pytest.mark.parametrize(("share", "expected"), [(0.51, True), (0.49, False)])
@@ -252,22 +276,21 @@ RUBY_VM = "rb_vm_exec libruby-3.1.so.3.1.2"
 
 
 @pytest.mark.parametrize(
-    ("file", "interpreter"),
+    ("file", "language"),
     [
-        ("libruby-3.1.so.3.1.2", RUBY),
-        ("ruby", RUBY),
-        ("php-fpm8.2", PHP),
-        ("libphp8.2.so", PHP),
-        ("perl", PERL),
-        ("libR.so", R),
+        ("libruby-3.1.so.3.1.2", "Ruby"),
+        ("ruby", "Ruby"),
+        ("php-fpm8.2", "PHP"),
+        ("libphp8.2.so", "PHP"),
+        ("perl", "Perl"),
+        ("libR.so", "R"),
     ],
 )
-def test_an_interpreter_is_named_instead_of_its_missing_symbols(
-    file: str, interpreter: Interpreter
-) -> None:
+def test_an_interpreter_is_named_instead_of_its_missing_symbols(file: str, language: str) -> None:
+    [interpreter] = interpreters_in(file)
     scenario = cpu_bound().cpu_samples(900, f"[unknown 0x15ae0] {file}")
     assert scenario.first.evidence == InterpretedCode(interpreter, None)
-    assert scenario.first.headline.startswith(interpreter.language)
+    assert scenario.first.headline.startswith(language)
 
 
 def test_what_an_interpreter_does_is_named() -> None:
@@ -285,8 +308,21 @@ def test_the_summary_of_a_healthy_server_says_that_its_functions_have_no_names()
     assert "cannot name PHP functions" in php_server(0.0, 0.3).summary.detail
 
 
+def test_an_interpreter_whose_functions_have_names_is_not_said_to_lack_them() -> None:
+    scenario = php_server(0.0, 0.3)
+    scenario.wall_samples(1, managed_frame("render", "/srv/index.php", 3), pid=PID + 1, tid=PID + 1)
+    assert "cannot name" not in scenario.summary.detail
+
+
+def test_an_interpreters_work_between_named_functions_is_its_own() -> None:
+    scenario = cpu_bound().cpu_samples(900, "[unknown 0x15ae0] php8.2")
+    scenario.wall_samples(30, managed_frame("render", "/srv/index.php", 3), tid=PID + 1)
+    assert scenario.first.evidence == CpuHotspot()
+    assert scenario.context.code == "PHP itself"
+
+
 def test_a_busy_jit_compiler_is_not_mistaken_for_code_without_symbols() -> None:
     scenario = cpu_bound().wall_samples(30, app("sell"), tid=PID + 1)
     scenario.cpu_samples(900, "[unknown 0x15ae0] libjvm.so", comm="C2 CompilerThre")
-    assert scenario.first.evidence == JvmOverhead(JIT_COMPILER)
+    assert scenario.first.evidence == JvmOverhead(*own_thread_frames("C2 CompilerThre"))
     assert scenario.context.code == "The JVM itself"

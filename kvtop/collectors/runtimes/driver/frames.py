@@ -9,6 +9,7 @@ from kvtop.collectors.runtimes.interface import Runtime
 from kvtop.profile.frames import (
     Frame,
     FrameKind,
+    frame_without_language,
     javascript_frame,
     managed_frame,
     v8_builtin_frame,
@@ -27,8 +28,9 @@ def frame_at(runtime: Runtime, location: LocationRow) -> Frame:
 
 def frame_outside_of(runtime: Runtime) -> Frame:
     """Return the whole stack of a thread that runs no code of the language."""
-    symbol = runtime.event_loop or f"[no {runtime.title} frame]"
-    return Frame(symbol, runtime.name, FrameKind.NATIVE)
+    if runtime.event_loop:
+        return Frame(runtime.event_loop, runtime.name, FrameKind.NATIVE)
+    return frame_without_language(runtime.title, runtime.name)
 
 
 def _javascript_frame(location: LocationRow) -> Frame:

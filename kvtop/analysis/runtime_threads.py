@@ -1,0 +1,20 @@
+"""Recognizes a runtime's own threads, such as its compilers, which run no code of its language."""
+
+from __future__ import annotations
+
+import re
+
+from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.languages import LANGUAGES
+
+OWN_THREADS = {
+    Frame(threads.label, "", FrameKind.UNKNOWN, language=language.name): threads
+    for language in LANGUAGES.values()
+    for threads in language.native.own_threads
+}
+"""By the frame that stands for them."""
+
+
+def own_thread_frames(thread_name: str) -> list[Frame]:
+    """Return the frame that stands for a thread of this name, in each runtime that has one."""
+    return [frame for frame, threads in OWN_THREADS.items() if re.match(threads.names, thread_name)]
