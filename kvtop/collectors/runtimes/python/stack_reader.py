@@ -19,6 +19,7 @@ from kvtop.collectors.runtimes.interface import (
     Stack,
     UnsupportedRuntimeError,
 )
+from kvtop.collectors.runtimes.pthreads import possible_tids
 from kvtop.collectors.runtimes.python.code_objects import CodeObjects
 from kvtop.collectors.runtimes.python.interpreter import Interpreter
 from kvtop.linux.procfs import Memory
@@ -37,8 +38,6 @@ POINTER_TAG_BITS = 3  # Python 3.14 and newer keep flags in the low bits of refe
 _FIRST_OWNER_WITHOUT_CODE = 3
 """Frames of this and higher owners only mark the place where C code called Python."""
 _MAX_REREADS_OF_CALLER = 8
-_TID_OFFSETS_IN_PTHREAD = 0x2D0, 0xD0, 0x30, 0x20
-"""Where ``struct pthread`` has the thread ID: glibc on x86-64 and arm64, then musl on both."""
 
 
 class StackReader:
@@ -168,8 +167,7 @@ class StackReader:
             yield self._memory.number(state + self._layout.thread_native_id)
         # Older versions have no such member, and early 3.11 releases do not update it after a fork.
         pthread = self._memory.number(state + self._layout.thread_pthread)
-        for offset in _TID_OFFSETS_IN_PTHREAD:
-            yield self._memory.number(pthread + offset, 4)
+        yield from possible_tids(self._memory, pthread)
 
 
 def _struct_of(*members: tuple[int, str]) -> tuple[struct.Struct, itemgetter[tuple[int, ...]]]:

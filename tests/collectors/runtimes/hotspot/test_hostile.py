@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import signal
 from collections.abc import Iterator
 from contextlib import suppress
@@ -25,34 +24,10 @@ from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.linux.stack_sampler import StackCopy
 from tests.collectors.helpers import needs_perf, processes
+from tests.collectors.runtimes.forged_memory import ForgedMemory, corrupted
 from tests.collectors.runtimes.hotspot.jvms import JDKS, command, started
 
 pytestmark = [pytest.mark.e2e, needs_perf]
-
-EXTREME_WORDS = bytes(8), b"\xff" * 8, b"\xff\xff\xff\x7f" * 2
-
-
-def corrupted(data: bytes, address: int, chance: random.Random) -> bytes:
-    """Replace a word by an extreme one, a pointer to itself or noise, or cut the data off there."""
-    at = 8 * chance.randrange(len(data) // 8 + 1)
-    itself = (address % 2**64).to_bytes(8, "little")
-    word = chance.choice([*EXTREME_WORDS, itself, chance.randbytes(8), None])
-    return data[:at] if word is None else (data[:at] + word + data[at + 8 :])[: len(data)]
-
-
-class ForgedMemory(Memory):
-    """A real process's memory, in which some of the reads go wrong."""
-
-    def __init__(self, pid: int, seed: int = 0) -> None:
-        super().__init__(pid)
-        self.chance = random.Random(seed)
-        self.share = 0.0
-        self.replaced: dict[int, bytes] = {}
-
-    def at(self, address: int, size: int) -> bytes:
-        assert size <= 2 << 20
-        data = self.replaced.get(address) or super().at(address, size)
-        return corrupted(data, address, self.chance) if self.chance.random() < self.share else data
 
 
 class Sampled(NamedTuple):
