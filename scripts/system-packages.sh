@@ -59,6 +59,8 @@ if [ "$mode" != run ]; then
     want javac default-jdk-headless java-latest-openjdk-devel jdk-openjdk
     want node nodejs nodejs nodejs
     want_if_packaged esbuild esbuild
+    want php php-cli php-cli php
+    want ruby ruby ruby ruby
     may_install_servers && want_if_packaged clickhouse-server clickhouse-server
 fi
 if [ "$mode" = test-arm ]; then
@@ -80,10 +82,13 @@ if [ "$mode" = test-all ]; then
     want zsh zsh zsh zsh
     want fish fish fish fish
     want tcsh tcsh tcsh tcsh
+    want_if_packaged puma puma
     if may_install_servers; then
         want sshd openssh-server openssh-server openssh
         want redis-server redis-server redis redis
         want_if_packaged prometheus prometheus
+        want nginx nginx nginx nginx
+        ls /usr/sbin/php-fpm* >/dev/null 2>&1 || want php-fpm php-fpm php-fpm php-fpm
     fi
 fi
 # Fresh images have no package lists yet, so the optional packages are looked up again below.

@@ -71,12 +71,26 @@ def java_command(directory: Path) -> Command:
     return ["java", "-XX:+PerfDisableSharedMem", "-cp", directory, "Spin"]
 
 
+def php_command(directory: Path) -> Command:
+    if shutil.which("php") is None:
+        pytest.skip("needs php")
+    return ["php", "-n", "-r", 'echo "ready\\n"; while (true);']
+
+
+def ruby_command(directory: Path) -> Command:
+    if shutil.which("ruby") is None:
+        pytest.skip("needs ruby")
+    return ["ruby", "-e", 'puts "ready"; $stdout.flush; loop { }']
+
+
 TARGETS: dict[str, Callable[[Path], Command]] = {
     "C, C++, Rust": c_command,
     "Go": go_command,
     "Python": python_command,
     "Node.js": nodejs_command,
     "Java": java_command,
+    "PHP": php_command,
+    "Ruby": ruby_command,
 }
 
 

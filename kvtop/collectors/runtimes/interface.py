@@ -144,3 +144,10 @@ class Runtime(NamedTuple):
     """The native function in which the main thread is whenever it runs no code of the language."""
     prefers_perf_map: bool = False
     """Whether a process that writes a perf map is left to perf."""
+    is_single_threaded: bool = False
+    """Whether only the main thread runs the language. A `FrameReader` is not asked about others."""
+    shares_lock_futex: bool = False
+    """Whether a thread uses one futex both for the interpreter lock and for other waits.
+
+    Then an answer of `FrameReader.is_interpreter_lock` holds only for the current wait.
+    """

@@ -74,7 +74,8 @@ class PolledProcess(SampledProcess[_Thread]):
         if not thread.blocked_in or not self._is_in_same_place(thread):
             return
         if wait.kind == "OnFutex" and self._call(self.reader.is_interpreter_lock, int(wait.value)):
-            if len(self.interpreter_locks) < _MAX_INTERPRETER_LOCKS:
+            has_room = len(self.interpreter_locks) < _MAX_INTERPRETER_LOCKS
+            if has_room and not self.runtime.shares_lock_futex:
                 self.interpreter_locks.add(int(wait.value))
             wait = wait._replace(state=_GIL)
         last_state = self._state_by_stack.get(thread.blocked_in)
@@ -127,7 +128,8 @@ class PolledProcess(SampledProcess[_Thread]):
 
     def _read(self, thread: _Thread, counters: bytes, tick: Tick) -> tuple[SchedulerState, Stack]:
         tid = thread.probe.inner_tid
-        thread.frames = self._call(self.reader.capture, tid)
+        has_frames = thread.tid == self.pid or not self.runtime.is_single_threaded
+        thread.frames = self._call(self.reader.capture, tid) if has_frames else ()
         state = thread.probe.state_since(counters, tick.wakeup)
         if state is None:
             raise InconsistentReadError

@@ -1,0 +1,1 @@
+"""Reads the stacks of PHP from its memory."""

@@ -1,0 +1,1 @@
+"""Reads the stacks of Ruby (CRuby) from its memory."""

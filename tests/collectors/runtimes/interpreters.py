@@ -1,0 +1,79 @@
+"""Runs programs in real interpreters, and reads them with a runtime's `FrameReader`."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Any
+
+import pytest
+
+from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
+from kvtop.collectors.runtimes.interface import (
+    FrameReader,
+    InconsistentReadError,
+    LoadedProgram,
+    Runtime,
+    Stack,
+    UnsupportedRuntimeError,
+)
+from kvtop.linux.procfs import Memory, proc_bytes, threads_of
+from tests.collectors.helpers import processes, running
+from tests.collectors.runtimes.forged_memory import ForgedMemory
+from tests.collectors.runtimes.samples import RuntimeSamples
+
+
+def installed(program: str, variable: str) -> list[Any]:
+    """Return as parameters the program on the PATH, and those in an environment variable."""
+    is_missing = pytest.mark.skipif(not shutil.which(program), reason=f"needs {program}")
+    others = filter(None, os.environ.get(variable, "").split(os.pathsep))
+    return [pytest.param(program, marks=is_missing), *others]
+
+
+def loaded(pid: int, memory: Memory) -> LoadedProgram:
+    return LoadedProgram(memory, proc_bytes(f"{pid}/maps"))
+
+
+@contextmanager
+def reader_of(runtime: Runtime, pid: int) -> Iterator[FrameReader]:
+    """Attach to an interpreter that has started."""
+    with Memory(pid) as memory:
+        reader = runtime.attach(loaded(pid, memory))
+        assert isinstance(reader, FrameReader)
+        yield reader
+
+
+def stack_of(reader: FrameReader, tid: int) -> Stack:
+    """Return a thread's stack, which is empty if it changed meanwhile."""
+    try:
+        return reader.symbolize(tid, reader.capture(tid))
+    except InconsistentReadError:
+        return ()
+
+
+def forged_stacks(runtime: Runtime, pid: int, seed: int, share: float) -> list[Stack]:
+    """Attach and read all threads, while a share of the reads is corrupted."""
+    with ForgedMemory(pid, seed) as memory:
+        memory.share = share if seed % 2 else 0.0
+        with suppress(InconsistentReadError, UnsupportedRuntimeError):
+            reader = runtime.attach(loaded(pid, memory))
+            if isinstance(reader, FrameReader):
+                memory.share = share
+                stacks = [stack_of(reader, tid) for tid in 10 * threads_of(pid)]
+                reader.is_interpreter_lock(memory.chance.getrandbits(64))
+                return stacks
+    return []
+
+
+@asynccontextmanager
+async def sampling(
+    command: Sequence[str],
+) -> AsyncIterator[tuple[subprocess.Popen[bytes], RuntimeSamples]]:
+    """Start a program, and attach the driver to it."""
+    samples = RuntimeSamples()
+    with processes(command) as (process,):
+        async with running(RuntimeDriver(samples.table, [process.pid]), samples.emit):
+            yield process, samples
