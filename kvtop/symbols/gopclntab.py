@@ -26,6 +26,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.languages.go import GO
 from kvtop.symbols.elf import ElfError, ElfFile, ElfSection, read_object, string_at
 from kvtop.util.sanitize import safe_text
 
@@ -391,7 +392,7 @@ def _find_text_start(elf: ElfFile, table: ElfSection) -> int | None:
 def go_frame(pid: int, path: str, name: str, object_name: str) -> Frame:
     """Return the frame of a function in the table of the program at ``path``."""
     shown_object = dependency_module(pid, path, name) or object_name.rpartition("/")[2]
-    return Frame(safe_text(name), safe_text(shown_object), FrameKind.NATIVE, language="go")
+    return Frame(safe_text(name), safe_text(shown_object), FrameKind.NATIVE, language=GO.name)
 
 
 def dependency_module(pid: int, path: str, symbol: str) -> str:

@@ -20,6 +20,7 @@ from kvtop.events import WaitSite
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.labels import strip_arguments
+from kvtop.profile.languages.go import GO
 from kvtop.symbols.elf import ElfFile, read_object
 from kvtop.symbols.objects import CodeAddress, debug_file, linked_address
 from kvtop.util.sanitize import safe_text
@@ -90,7 +91,7 @@ class WaitSiteFinder:
             lines = [functions[probe][-1].line for probe in addresses.body if functions.get(probe)]
             span = max(lines) - min(lines) + 1 if lines else 0
             at_call = functions[addresses.call]
-            if call.function.language == "go" and at_call:
+            if call.function.language == GO.name and at_call:
                 # Inlined functions have frames, and so calls, of their own.
                 span = span if at_call[-1].symbol == call.function.symbol else 0
                 at_call = [each for each in at_call if each.symbol == call.function.symbol][:1]
