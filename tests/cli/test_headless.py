@@ -158,6 +158,12 @@ def test_a_table_says_which_collector_does_not_work() -> None:
     assert reason in report_text(session(state=state))
 
 
+def test_a_table_has_the_caveat_of_a_runtime_sampler() -> None:
+    state = filled()
+    state.apply(CollectorStatus(1061.0, "java", Health.OK, "Lines may be off."))
+    assert "java: Lines may be off." in report_text(session(state=state))
+
+
 def unsampled_command(seconds: float, cpu_seconds: float) -> RunState:
     """Return a run of 4 s without samples, in which perf stat counted 1 ms of CPU time."""
     state = make_state()

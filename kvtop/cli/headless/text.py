@@ -13,10 +13,19 @@ from kvtop.cli.headless.model import (
     RunOutcome,
     RunReport,
 )
+from kvtop.collectors.runtimes.registry import STATUS_NAMES
 from kvtop.diagnosis.messages.command import part_headline
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding, Kind
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
-from kvtop.events import CommandExit, Health, HostStatus, NodeStatus, StressStats, ThreadState
+from kvtop.events import (
+    CommandExit,
+    Health,
+    HostStatus,
+    NodeStatus,
+    StackIssue,
+    StressStats,
+    ThreadState,
+)
 from kvtop.formats.routes import NOT_MEASURABLE, RouteRow, errors_text, method_text, shares_text
 from kvtop.profile.labels import shorten
 from kvtop.report.blocks import (
@@ -289,13 +298,22 @@ def _sample_count(profile: ProfileSummary) -> str:
 
 
 def _collector_problems(report: RunReport) -> Iterator[str]:
-    """Yield each distinct reason for which a collector does not work."""
-    printed = {report.profile.no_samples}
+    """Yield each distinct reason for which a collector does not work, or a sampler is imprecise."""
+    printed = {report.profile.no_samples, ""}
     for name, status in report.collectors.items():
         has_problem = status.health in (Health.DEGRADED, Health.UNAVAILABLE)
-        if has_problem and status.reason not in printed:
+        has_caveat = status.health is Health.OK and name in STATUS_NAMES
+        is_moot = any(issue.cause in status.reason for issue in _moot_issues(report.profile))
+        if (has_problem or has_caveat) and not is_moot and status.reason not in printed:
             printed.add(status.reason)
             yield f"{name}: {status.reason}"
+
+
+def _moot_issues(profile: ProfileSummary) -> list[StackIssue]:
+    """Return perf's problems with generated code, if the runtime's sampler has named that."""
+    if profile.stream is None or not profile.runtime_sampled_percent:
+        return []
+    return [issue for issue in profile.stream.stack_issues if issue.runtime]
 
 
 def _stack_issues(report: RunReport) -> Iterator[str]:
@@ -311,7 +329,8 @@ def _stack_issues(report: RunReport) -> Iterator[str]:
     ]
     for issue in stream.stack_issues:
         is_common = issue.samples > _MIN_STACK_ISSUE_SHARE * stream.samples
-        if is_common and not any(issue.cause in text for text in printed):
+        is_moot = issue in _moot_issues(report.profile)
+        if is_common and not is_moot and not any(issue.cause in text for text in printed):
             kind = issue.kind.name.lower().replace("_", " ")
             yield f"{kind} ({plural(issue.samples, 'sample')}): {issue.cause}; {issue.hint}"
 

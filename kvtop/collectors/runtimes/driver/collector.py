@@ -100,6 +100,8 @@ class RuntimeDriver:
         self._helper: Child | None = None
         self._interpreter_locks: set[tuple[int, int]] = set()
         self._statuses: dict[str, tuple[Health, str]] = {}
+        self._caveat_by_runtime: dict[str, str] = {}
+        """What readers have said. It stays true of their samples after their processes end."""
         self._has_perf_map: dict[int, bool] = {}
         self._has_failed = False
         self._control: socket.socket | None = None
@@ -264,6 +266,7 @@ class RuntimeDriver:
         self._interpreter_locks.update((pid, address) for pid, address in report.interpreter_locks)
         for pid, name in report.open_requests:
             self._open_for_sampler(pid, name)
+        self._caveat_by_runtime.update(report.caveats)
         self._reads += report.reads
         self._discarded += report.discarded
         report = self._without_perfs_processes(report)
@@ -341,7 +344,7 @@ class RuntimeDriver:
         emit(RuntimeSampleBatch(tuple(samples)))
 
     def _caveats(self, report: Report, runtime: Runtime) -> str:
-        caveats = [text for name, text in report.caveats if name == runtime.name]
+        caveats = [text for name, text in self._caveat_by_runtime.items() if name == runtime.name]
         if report.skipped_processes:
             caveats.append(f"Only {MAX_SAMPLED_PROCESSES} processes are sampled at a time.")
         if report.interval > _NOTABLY_SLOW_INTERVAL_SECONDS:
