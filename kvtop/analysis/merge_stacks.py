@@ -48,6 +48,7 @@ _INTERPRETER_OBJECT = re.compile(
     )
 )
 """Where perf sees a thread that runs code which it cannot name."""
+_FROM_FIRST_DIGIT = re.compile(r"\d.*")
 
 ThreadId = tuple[int, int]
 """A PID and a TID."""
@@ -119,8 +120,10 @@ def _name_stacks(
                 nanoseconds[thread] = other_nanoseconds[thread]
                 counts[thread] = other_counts[thread]
     sample_counts = {thread: stacks.total() for thread, stacks in counts.items()}
-    own_frames = _find_own_threads(table, candidates)
-    _label_own_threads(merged, table, own_frames, nanoseconds)
+    if own_frames := _find_own_threads(table, candidates):
+        # A thread that has asked for their work is blocked meanwhile.
+        waiting = runtime_threads(runtime_samples, samples, WALL_CLOCK)
+        _label_own_threads(merged, table, own_frames, waiting)
     candidates = {origin: candidates[origin] for origin in candidates if origin not in own_frames}
     replaced, total_sample_count, variance = 0, 0, 0.0
     for native, sources in _find_replacements(table, candidates, sample_counts):
@@ -216,7 +219,8 @@ def _find_replacements(
 
     ``sample_counts`` has the number of runtime samples of each thread. The runtime sampler misses
     most short-lived threads, such as those of a thread-per-request server. Their stacks are
-    replaced together, by those of the short-lived threads that it did sample.
+    replaced together, by those of the short-lived threads that it did sample, except for threads
+    that are named differently. A thread that is the only one of its name keeps its native stacks.
     """
     sampled_pids = {pid for pid, _ in sample_counts}
     threads = defaultdict[ThreadId, CountsByThread](dict)
@@ -224,20 +228,31 @@ def _find_replacements(
         if origin.pid in sampled_pids:
             threads[origin.pid, origin.tid][origin] = counts
     weights = {thread: total_weight(stacks) for thread, stacks in threads.items()}
+    pools = {thread: _pool_name(stacks) for thread, stacks in threads.items()}
 
     has_names = table.cached(StackTable.has_managed_frames)
-    missed = defaultdict[int, CountsByThread](dict)
+    missed = defaultdict[tuple[int, str], CountsByThread](dict)
     for (pid, tid), stacks in threads.items():
         unnamed = _filter_stacks(stacks, lambda stack: not has_names(stack))
         if (pid, tid) not in sample_counts:
             if interpreted := _filter_stacks(unnamed, table.cached(_is_interpreted)):
-                missed[pid] |= interpreted
+                missed[pid, pools[pid, tid]] |= interpreted
         elif total_weight(unnamed) > _MAX_UNNAMED_SHARE * weights[pid, tid]:
             # Stacks that have names are replaced too, because the runtime sampled both kinds.
             yield _Replacement(_without_wrapper_scripts(table, stacks), [(pid, tid)])
 
-    for pid, stacks in missed.items():
-        yield _Replacement(stacks, _short_lived_threads(pid, weights, sample_counts))
+    for (pid, pool), stacks in missed.items():
+        members = {each: weights[each] for each in weights if (each[0], pools[each]) == (pid, pool)}
+        if len(members) > 1:
+            # The names of the threads that perf did not see are unknown.
+            counts = {each: n for each, n in sample_counts.items() if pools.get(each, pool) == pool}
+            yield _Replacement(stacks, _short_lived_threads(pid, members, counts))
+
+
+def _pool_name(thread: CountsByThread) -> str:
+    """Return the name under which a thread ran the most, up to its first digit."""
+    origin = max(thread, key=lambda origin: sum(thread[origin].values()))
+    return _FROM_FIRST_DIGIT.sub("", origin.comm)
 
 
 def _filter_stacks(threads: CountsByThread, keep: Callable[[int], bool]) -> CountsByThread:

@@ -44,9 +44,9 @@ class Profile:
         ]
         self._add(self.perf, count, frames, tid, event, comm)
 
-    def add_runtime(self, count: int, *stack: Frame, tid: int = 1) -> None:
-        """Add the runtime's samples of a running thread."""
-        self._add(self.runtime, count, stack, tid, ON_CPU)
+    def add_runtime(self, count: int, *stack: Frame, tid: int = 1, event: str = ON_CPU) -> None:
+        """Add the runtime's samples, by default of a running thread."""
+        self._add(self.runtime, count, stack, tid, event)
 
     @property
     def merged(self) -> model.Profile:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.profiles import profile_of
+from kvtop.events import WALL_CLOCK
 from kvtop.profile.frames import managed_frame
 from kvtop.profile.ring import SampleFilter
 from tests.analysis.profiles import SAMPLE_TIME, Profile, python
@@ -147,14 +148,26 @@ def test_the_jvms_own_threads_are_not_credited_to_java_methods(thread: str, labe
     assert profile.merged.runtime.share == 0.4
 
 
-def test_a_java_thread_that_the_dumps_missed_gets_the_stacks_of_another() -> None:
-    assert java_profile("worker-7").shares == {"Shop.sell": (100, 100)}
+def test_a_missed_thread_does_not_borrow_from_one_with_another_name() -> None:
+    assert java_profile("JFR Recorder Th").shares["Shop.sell"] == (40, 40)
+
+
+def test_a_missed_thread_of_a_pool_borrows_only_from_that_pool() -> None:
+    profile = java_profile("worker-7")
+    profile.add_perf(50, JAVA_CODE, tid=3, comm="worker-12")
+    profile.add_runtime(1, managed_frame("Shop.pack", "Shop.java"), tid=3)
+    profile.add_perf(50, JAVA_CODE, tid=4, comm="timer")
+    profile.add_runtime(1, managed_frame("Shop.tick", "Shop.java"), tid=4)
+
+    assert profile.shares == {"Shop.pack": (55, 55), "Shop.tick": (25, 25), "Shop.sell": (20, 20)}
 
 
 def test_the_collectors_time_counts_for_the_caller_of_system_gc() -> None:
     profile = java_profile("GC Thread#0")
     collect = managed_frame("Runtime.gc", "java/java.base/Native Method")
-    profile.add_runtime(1, managed_frame("Shop.tidy", "Shop.java"), collect, tid=3)
+    profile.add_runtime(
+        1, managed_frame("Shop.tidy", "Shop.java"), collect, tid=3, event=WALL_CLOCK
+    )
 
     assert profile.shares == {"Shop.tidy": (60, 60), "Shop.sell": (40, 40)}
 

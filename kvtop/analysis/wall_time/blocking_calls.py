@@ -1,6 +1,6 @@
 """Finds the call in which a stack blocks, and in which kernel states it does.
 
-A thread dump, a suspended task and a stack from perf come without the system call, but their
+An old thread dump, a suspended task and a stack from perf come without the system call, but their
 innermost frames name it. The application's own functions and source text say nothing here.
 """
 

@@ -27,7 +27,7 @@ from kvtop.profile.languages.language import (
 )
 
 SAFEPOINT_THREAD = "VM Thread"
-"""It does the work at safepoints: thread dumps, deoptimization, and all of the serial collector."""
+"""It does the work at safepoints: deoptimization, and all of the serial collector."""
 
 # In these regexes, a dot stands for the dot or the slash between the parts of a package.
 _STANDARD = "java|javax|jakarta|jdk|sun|com.sun|kotlinx?|scala|groovy|clojure"
