@@ -18,7 +18,7 @@ from kvtop.symbols.dynamic_symbols import DynamicSymbols
 _MAX_DEPTH = 128
 _MAX_CACHED_RULES = 20_000
 _MAX_LIBRARIES = 1024
-_READS_PER_RULE = 1000
+_READS_PER_RULE = 200
 """Forged unwind tables can take as long to decode as this many reads."""
 _MAX_SEARCHED_BYTES = 16 << 20
 _ELF_MAGIC = b"\x7fELF"
