@@ -35,22 +35,27 @@ def work(tmp_path: Path) -> Path:
 
 
 def start(name: str, command: str) -> str:
-    """Return shell code that starts a program, and sets $NAME_pid and $NAME, its first line.
-
-    It is nice, because whatever it does while kvtop starts has to be emulated too.
-    """
+    """Return shell code that starts a program, and sets $NAME_pid and $NAME, its first line."""
     return f"""
         mkfifo /tmp/{name}
-        nice -n 19 {command} >/tmp/{name} &
+        {command} >/tmp/{name} &
         {name}_pid=$!
         read -r {name} </tmp/{name}
     """
 
 
-def profile(work: Path, script: str, cpu: str = PLAIN_CPU) -> Report:
+def profile(work: Path, script: str, cpu: str = PLAIN_CPU, requests: bool = False) -> Report:
     """Run a script, and profile the program that it has started as "target"."""
     options = f"--once --json --full --duration {SECONDS} -o out/run.kvtop"
-    run_emulated(work, f"{script}\nkvtop {options} --attach $target_pid >out/report.json", cpu)
+    if not requests:
+        options += " --no-requests"  # The kernel takes long to verify that part of the program.
+    script += f"""
+        # Whatever the target did while kvtop starts would have to be emulated too.
+        kill -STOP $target_pid
+        (until [ -e out/run.kvtop ]; do sleep 0.2; done; kill -CONT $target_pid) &
+        kvtop {options} --attach $target_pid >out/report.json
+    """
+    run_emulated(work, script, cpu)
     return parse_valid(REPORT, (work / "out/report.json").read_text())
 
 
@@ -145,7 +150,7 @@ def test_go_has_whole_stacks(work: Path) -> None:
 
 
 def test_requests_have_their_calls_counted(work: Path) -> None:
-    report = profile(work, serving("python3 callers.py threads", "/calls/3"))
+    report = profile(work, serving("python3 callers.py threads", "/calls/3"), requests=True)
 
     assert list(calls_by_route(report).values()) == pytest.approx([3])
 
@@ -153,6 +158,6 @@ def test_requests_have_their_calls_counted(work: Path) -> None:
 def test_requests_in_go_have_the_calls_of_their_goroutines(work: Path) -> None:
     build_go(work, CALLERS.with_suffix(".go"))
 
-    report = profile(work, serving("./callers", "/calls/2/few", "/calls/5/many"))
+    report = profile(work, serving("./callers", "/calls/2/few", "/calls/5/many"), requests=True)
 
     assert sorted(calls_by_route(report).values()) == pytest.approx([2, 5])
