@@ -125,8 +125,10 @@ def test_python_has_functions_and_lines(work: Path) -> None:
 
 def test_java_has_methods_and_lines(work: Path) -> None:
     subprocess.run(["javac", "Program.java"], cwd=work, check=True)
+    # With one CPU, the JVM leaves out the loop's safepoint, and with it the line.
+    exact = "-XX:+UnlockDiagnosticVMOptions -XX:+DebugNonSafepoints"
 
-    report = profile(work, start("target", "java Program"))
+    report = profile(work, start("target", f"java {exact} Program"))
 
     assert ";Program.main;Program.work;Program.compute;" in stacks(work, RuntimeSampleBatch)
     assert ("Program.compute", line_with("Program.java", "computes")) in places(report["wall_time"])
