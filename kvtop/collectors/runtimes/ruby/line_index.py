@@ -26,6 +26,5 @@ def rank(memory: Memory, index: int, position: int) -> int:
         return (ranks >> field * _DIRECT_RANK_BITS) % (1 << _DIRECT_RANK_BITS)
     block, bit = divmod(position - _DIRECT_POSITIONS, _POSITIONS_PER_BLOCK)
     data = read_exactly(memory, index + _DIRECT_BYTES + block * _BLOCK.size, _BLOCK.size)
-    before: int
     before, bits = _BLOCK.unpack(data)
-    return before + (int.from_bytes(bits, "little") % (2 << bit)).bit_count()
+    return int(before) + (int.from_bytes(bits, "little") % (2 << bit)).bit_count()
