@@ -80,6 +80,7 @@ def test_a_function_is_the_same_whether_its_language_is_stated_or_inferred() -> 
         ("ruby", "Set#add", "/usr/lib/ruby/3.1.0/set.rb", CodeOrigin.LIBRARY, ""),
         ("ruby", "Kernel#tap", "<internal:kernel>", CodeOrigin.LIBRARY, ""),
         ("ruby", "Array#each", "", CodeOrigin.LIBRARY, ""),
+        ("ruby", "Sinatra::Base.static?", "(eval)", CodeOrigin.LIBRARY, ""),
     ],
 )
 def test_whose_code_a_function_is(

@@ -21,6 +21,8 @@ from kvtop.profile.languages.language import (
 )
 
 _CORE = "^$|^<internal:"
+_GENERATED = functions(in_file=r"^\(eval\)$")
+"""Sinatra, Psych and others define methods from strings, which have no file before 3.3."""
 _GEMS = functions(in_file=r"/gems/[^/]+-[\da-f][^/]*/|/(vendor|site)_ruby/")
 _STANDARD_LIBRARY = functions(in_file=r"/lib(64)?/([\w-]+/)?ruby/\d|^/usr/share/ruby/")
 
@@ -43,7 +45,7 @@ RUBY = Language(
     is_managed=True,
     has_gil=True,
     source_files=r"\.(rb|ru|rake|erb)$|^<internal:",
-    library=_GEMS | _STANDARD_LIBRARY | functions(in_file=_CORE),
+    library=_GEMS | _STANDARD_LIBRARY | _GENERATED | functions(in_file=_CORE),
     packages=_GEMS,
     package_name=r".*/gems/([^/]+?)-[\da-f][\w.]*(?:-[\w-]*linux[\w-]*)?/",
     # The launchers that RubyGems and Bundler generate.
