@@ -245,8 +245,8 @@ def _find_replacements(
         members = {each: weights[each] for each in weights if (each[0], pools[each]) == (pid, pool)}
         if len(members) > 1:
             # The names of the threads that perf did not see are unknown.
-            counts = {each: n for each, n in sample_counts.items() if pools.get(each, pool) == pool}
-            yield _Replacement(stacks, _short_lived_threads(pid, members, counts))
+            own = {each: n for each, n in sample_counts.items() if pools.get(each, pool) == pool}
+            yield _Replacement(stacks, _short_lived_threads(pid, members, own))
 
 
 def _pool_name(thread: CountsByThread) -> str:

@@ -89,7 +89,7 @@ class CodeCache:
         self._identities: dict[int, bytes] = {}
         """By block; only those that were read for the current stack."""
 
-    def __contains__(self, address: int) -> bool:
+    def __contains__(self, address: object) -> bool:
         return any(address in heap.addresses for heap in self._heaps)
 
     def expire(self) -> None:
