@@ -33,7 +33,7 @@ _Json = dict[str, Any]
 _PROCESSED_VERSION = 47
 _GECKO_VERSION = 28
 _CATEGORIES = {
-    FrameKind.MANAGED: ("Python", "green"),
+    FrameKind.MANAGED: ("managed", "green"),
     FrameKind.NATIVE: ("native", "yellow"),
     FrameKind.KERNEL: ("kernel", "red"),
     FrameKind.INTERPRETER: ("interpreter", "blue"),

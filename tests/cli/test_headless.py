@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -198,6 +199,18 @@ def test_common_stack_issues_are_explained() -> None:
     state.apply(stats)
     text = report_text(session(state=state))
     assert "truncated (60 samples): x is odd; fix x" in text and "y is odd" not in text
+
+
+@pytest.mark.parametrize(("named_percent", "is_shown"), [(0, True), (100, False)])
+def test_an_interpreters_missing_symbols_matter_only_without_its_functions(
+    named_percent: int, is_shown: bool
+) -> None:
+    state = make_state()
+    issue = StackIssue(StackIssueKind.UNSYMBOLIZED_LEAF, "php8.2", 60, "php is stripped", "fix it")
+    state.apply(PipelineStats(state.info.started, 100, 0, 0, 60, 0.0, "cycles", 99, "fp", (issue,)))
+    report = make_report(session(state=state), 10)
+    report = replace(report, profile=replace(report.profile, runtime_sampled_percent=named_percent))
+    assert ("php is stripped" in format_report(report, 100)) is is_shown
 
 
 def test_hostile_names_are_harmless_in_tables() -> None:

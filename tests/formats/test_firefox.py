@@ -82,7 +82,7 @@ def test_kinds_are_categories_and_objects_are_resources() -> None:
     names = [
         data["meta"]["categories"][index]["name"] for index in thread["stackTable"]["category"]
     ]
-    assert names == ["Python", "native"]
+    assert names == ["managed", "native"]
     strings = thread["stringArray"]
     assert [strings[index] for index in thread["resourceTable"]["name"]] == ["core.py", "libc.so.6"]
     assert strings[thread["funcTable"]["fileName"][0]] == "/srv/core.py"

@@ -27,6 +27,7 @@ from kvtop.events import (
     ThreadState,
 )
 from kvtop.formats.routes import NOT_MEASURABLE, RouteRow, errors_text, method_text, shares_text
+from kvtop.profile.interpreters import interpreters_in
 from kvtop.profile.labels import shorten
 from kvtop.report.blocks import (
     Block,
@@ -310,10 +311,11 @@ def _collector_problems(report: RunReport) -> Iterator[str]:
 
 
 def _moot_issues(profile: ProfileSummary) -> list[StackIssue]:
-    """Return perf's problems with generated code, if the runtime's sampler has named that."""
+    """Return perf's problems with generated or interpreted code that a sampler has named."""
     if profile.stream is None or not profile.runtime_sampled_percent:
         return []
-    return [issue for issue in profile.stream.stack_issues if issue.runtime]
+    issues = profile.stream.stack_issues
+    return [issue for issue in issues if issue.runtime or interpreters_in(issue.object)]
 
 
 def _stack_issues(report: RunReport) -> Iterator[str]:

@@ -19,6 +19,7 @@ from kvtop.events import StackIssue, StackIssueKind
 from kvtop.linux.procfs import proc_text
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
 from kvtop.profile.interpreters import interpreters_in
+from kvtop.profile.languages import language_run_by
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.perf_map import has_perf_map
 from kvtop.symbols.runtimes import runtime_of
@@ -187,6 +188,8 @@ def _explain_unsymbolized(culprit: str, frame_pointers: bool, jit_dumps: bool) -
         cause = (
             f"{culprit} has no symbols, and they would not name {interpreter.language} functions"
         )
+        if language_run_by(culprit).is_managed:
+            return cause, f"for a version that kvtop cannot read, use {interpreter.profiler}"
         return cause, f"profile it with {interpreter.profiler}"
     hint = "install its debug symbols (see kvtop doctor); if you build it, do not strip it"
     if os.environ.get("DEBUGINFOD_URLS"):
