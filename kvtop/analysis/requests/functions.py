@@ -26,6 +26,7 @@ from kvtop.analysis.requests.stages import Phase, Request, Stage, total_duration
 from kvtop.analysis.requests.table import FunctionTimes, Reason, RouteTable, Row, Times
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.blocking_calls import states_of_blocking_call
 from kvtop.analysis.wall_time.slices import (
     Slice,
     main_state,
@@ -34,7 +35,7 @@ from kvtop.analysis.wall_time.slices import (
     total_seconds,
 )
 from kvtop.analysis.wall_time.stack_traits import inspect_stack
-from kvtop.events import ON_CPU, WALL_CLOCK, Hop, OnSocket, ThreadState, is_cpu_time
+from kvtop.events import ON_CPU, WALL_CLOCK, Hop, KernelState, OnSocket, ThreadState, is_cpu_time
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_event_loop, is_package_code
 from kvtop.profile.frames import Frame
 from kvtop.profile.model import Profile
@@ -206,6 +207,8 @@ class FunctionFinder:
             table = table.with_rows_as(ThreadState.CHILD, idle)
         elif may_have_run(self._state, self._stages_in_go(idle)):
             table = table.with_rows_unknown(idle)
+        elif sleeping := [row for row in idle if self._sleeps(_own_periods(row.stages))]:
+            table = table.with_rows_as(ThreadState.SLEEP, sleeping)
         rows = []
         for row in table.rows:
             if in_mutex and row.phase is Phase.WORKING and row.state is ThreadState.LOCK:
@@ -339,6 +342,16 @@ class FunctionFinder:
         traits = inspect_stack(list(map(table.frame, table.frames(stack))), lambda _: None)
         return traits.in_event_loop and traits.awaits_work
 
+    def _sleeps(self, periods: Sequence[_Period]) -> bool:
+        """Return whether most samples end in a sleep. To the kernel, Ruby's is a timed wait."""
+        table, counts = self._state.table, self._wall_clock.during(periods, counts_rounds=True)
+        asleep = 0
+        for stack, count in counts.items():
+            frames = [table.frame(frame) for frame in table.frames(stack)]
+            if KernelState.SLEEP in states_of_blocking_call(frames):
+                asleep += count
+        return counts.total() >= MIN_SAMPLES and asleep > counts.total() / 2
+
     def _runs_children(self, stages: Sequence[Stage]) -> bool:
         """Return whether processes that the requests' threads started fill most of their waits."""
         lives = defaultdict[int, list[tuple[float, float]]](list)
@@ -386,6 +399,8 @@ class FunctionFinder:
             # The timer belongs to a task, of which the thread's stack shows nothing. The stack of
             # another thread does show why it has not ended the wait yet.
             return reason
+        if reason.state is ThreadState.IDLE and self._sleeps(periods):
+            reason = replace(reason, state=ThreadState.SLEEP)
         counts = self._wall_clock.during(periods, counts_rounds=True)
         is_idle = reason.state is ThreadState.IDLE
         function = self._idle_function(counts) if is_idle else self._dominant(counts)

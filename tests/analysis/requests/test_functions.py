@@ -10,7 +10,8 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.requests.table import RouteTable
-from kvtop.events import Hop, KernelState
+from kvtop.events import Hop, KernelState, ThreadState
+from kvtop.profile.frames import managed_frame
 from kvtop.profile.ring import SampleFilter
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import serve
@@ -59,6 +60,27 @@ def test_a_wait_and_its_holders_work_have_their_own_functions() -> None:
     [row] = named_table(scenario).rows
 
     assert (place(row.function), place(row.reasons[0].function)) == (("sell", 4), ("refresh", 8))
+
+
+RUBY_SLEEP = managed_frame("nap", "/srv/shop.rb", 3), managed_frame("Kernel#sleep", "", 0, "ruby")
+
+
+def test_a_timed_wait_in_a_languages_sleep_is_a_sleep() -> None:
+    scenario = serve(Scenario(), Doing(KernelState.FUTEX_TIMED, 0.3))
+    scenario.waits(0.29, KernelState.FUTEX_TIMED, *RUBY_SLEEP)
+
+    [row] = named_table(scenario).rows
+
+    assert (row.state, place(row.function)) == (ThreadState.SLEEP, ("nap", 3))
+
+
+def test_a_holder_that_is_in_a_languages_sleep_is_not_idle() -> None:
+    scenario = serve(Scenario(), WaitingFor("worker", Doing(KernelState.FUTEX_TIMED, 0.3)))
+    scenario.waits(0.29, KernelState.FUTEX_TIMED, *RUBY_SLEEP, tid=OTHER_THREAD)
+
+    [row] = named_table(scenario).rows
+
+    assert row.reasons[0].state is ThreadState.SLEEP
 
 
 def test_cpu_time_is_divided_among_functions() -> None:
