@@ -106,6 +106,37 @@ async def test_a_task_is_a_chain_of_coroutines_with_lines(python: str) -> None:
     assert call_chain(stacks[-1]).endswith(">sleep")
 
 
+BUSY_TASKS = 200
+BUSY_PROGRAM = f"""import asyncio, random
+async def first(): await asyncio.sleep(random.uniform(0, 0.05))
+async def second(): await asyncio.sleep(random.uniform(0, 0.05))
+async def work():
+    while True:
+        await first()
+        await second()
+async def main():
+    tasks = [asyncio.create_task(work()) for _ in range({BUSY_TASKS - 1})]
+    await asyncio.sleep(0.1)
+    print(flush=True)
+    await asyncio.gather(*tasks)
+asyncio.run(main())
+"""
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("python", list(filter(has_readable_tasks, installed_pythons())))
+def test_coroutines_that_end_during_a_read_give_no_false_tasks(python: str) -> None:
+    with started(python, "-c", BUSY_PROGRAM) as pid:
+        reader = task_reader(pid)
+        assert reader is not None
+        reads = [read_task_stacks(pid, reader) for _ in range(50)]
+
+    workers = [stack for stacks in reads for stack in stacks if stack[0].symbol == "work"]
+    calls = {(stack[0].line, stack[1].symbol) for stack in workers if len(stack) > 1}
+    assert calls == {(6, "first"), (7, "second")}
+    assert max(map(len, reads)) <= BUSY_TASKS
+
+
 async def test_the_task_list_groups_equal_stacks_and_escapes_names() -> None:
     with started(sys.executable, "-c", PYTHON_PROGRAM) as pid:
         await worker_stacks(pid)

@@ -4,16 +4,22 @@ The thread of an event loop only shows ``select``, so these stacks tell what its
 A suspended coroutine has the object that it awaits on top of its value stack, which makes a task a
 chain such as ``checkout > Lock.acquire``. Coroutines are found by scanning the heap for pointers to
 their type. That needs none of asyncio's data structures, and so also works with uvloop and trio.
+
+The program keeps running, and reuses the memory of a finished coroutine at once. So all coroutines
+are copied twice, and only those count that are at the same place both times: they were all there
+at the moment in between.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import struct
 import time
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import suppress
 from itertools import islice
+from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,6 +38,12 @@ _MAX_CPU_SHARE_OF_HEAP_SCANS = 0.003
 _MAX_COROUTINES = 3000
 _MAX_DEPTH = 64
 _BLOCK_BYTES = 64 << 10
+_MAX_GAP_BYTES = 4096
+"""Coroutines that are closer together are copied with one system call."""
+_MAX_ATTEMPTS = 5
+_MAX_SECONDS_HELD_UP = 0.001
+_COPIED_BYTES = 1024
+"""Of each coroutine. That includes its value stack, unless it has more than 100 variables."""
 _MAX_BLOCKS = 1 << 15  # 2 GB
 _MAX_MAPPING_BYTES = 16 << 30  # Larger mappings are reserved address space, not heap.
 MAX_SCANNED_ADDRESS_SPACE_BYTES = 256 << 30
@@ -46,6 +58,7 @@ _RUN_OF_PRESENT_PAGES = re.compile(rb"[\x80-\xff]{1,%d}" % (_BLOCK_BYTES // _PAG
 """Matches the highest bytes of pagemap entries; bit 63 means present (proc_pid_pagemap(5))."""
 
 # Byte offsets that all supported versions share, except for their free-threaded builds.
+_REFERENCE_COUNT_BYTES = 4
 _OBJECT_TYPE = 8
 _TYPE_NAME = 24
 _TYPE_BASIC_SIZE = 32
@@ -54,7 +67,8 @@ _WRAPPED_COROUTINE = 16
 _STATE_BEFORE_FRAME = 5
 _MAX_TYPE_NAME_BYTES = 24
 # Members of _PyInterpreterFrame, as indices of words. The value stack follows its header.
-_FRAME_INSTRUCTION, _FRAME_STACK_TOP, _FRAME_HEADER_WORDS = 7, 8, 9
+_FRAME_HEADER = struct.Struct("9Q")
+_FRAME_INSTRUCTION, _FRAME_STACK_TOP = 7, 8
 
 _WRAPPER_TYPES = b"coroutine_wrapper", b"async_generator_asend", b"async_generator_athrow"
 _TYPES_WITH_FRAME = b"coroutine", b"generator", b"async_generator"
@@ -84,12 +98,22 @@ _LAYOUTS = {
 }
 
 
+class _Position(NamedTuple):
+    """What changes when a suspended coroutine has run."""
+
+    code: int
+    instruction: int
+    awaited: int
+    """The address of any kind of object."""
+
+
 class _Suspension(NamedTuple):
     """Where a coroutine is suspended."""
 
     frames: tuple[Frame, ...]
     awaited: int
     """The address of the coroutine that it awaits, or 0 for anything else, such as a future."""
+    position: _Position
 
 
 class CoroutineReader:
@@ -102,8 +126,9 @@ class CoroutineReader:
         self._variables_offset = interpreter.layout.frame_variables
         self._string_data = interpreter.layout.string_ascii_data
         self._code_objects = CodeObjects(interpreter)
-        type_pointer = interpreter.coroutine_type.to_bytes(_WORD_BYTES, "little")
-        self._type_pointer = re.compile(re.escape(type_pointer))
+        self._type_pointer = interpreter.coroutine_type.to_bytes(_WORD_BYTES, "little")
+        self._search_key = self._type_pointer.rstrip(b"\0")
+        """Memory is full of zeros, which would slow the search down."""
         self._blocks: list[int] = []
         """Where the last scan found coroutines. The allocator puts new ones in the same blocks."""
         self._scan_due_at = 0.0
@@ -130,33 +155,51 @@ class CoroutineReader:
         self._frames.clear()
         scanned_before = self._code_objects.line_table_bytes_scanned
         self._line_table_limit = scanned_before + MAX_LINE_TABLE_BYTES_PER_READ
-        suspensions: dict[int, _Suspension | None] = {}
-        chains = {
-            coroutine: self._chain(memory, coroutine, suspensions)
-            for coroutine in islice(self._candidates(memory), _MAX_COROUTINES)
-        }
-        awaited = {suspension.awaited for suspension in suspensions.values() if suspension}
+        found = (
+            address for block in self._blocks for address in self._candidates_in(memory, block)
+        )
+        copies = _copy_twice(memory, sorted(set(islice(found, _MAX_COROUTINES))))
+        suspensions: dict[int, _Suspension | None] = dict.fromkeys(copies)
+        awaited: set[int] = set()
+        for coroutine, versions in copies.items():
+            positions = {
+                self._position(memory, coroutine, copy)
+                if copy.startswith(self._type_pointer, _OBJECT_TYPE)
+                else None
+                for copy in set(versions)
+            }
+            awaited.update(position.awaited for position in positions if position)
+            if len(positions) == 1 and (position := positions.pop()):
+                suspensions[coroutine] = self._suspension(memory, coroutine, position, copies)
+        chains = {root: self._chain(memory, root, suspensions) for root in copies.keys() - awaited}
+        awaited.update(suspension.awaited for suspension in suspensions.values() if suspension)
         return [chain for root, chain in chains.items() if chain and root not in awaited]
 
-    def _candidates(self, memory: Memory) -> Iterator[int]:
+    def _candidates_in(self, memory: Memory, block: int) -> Iterator[int]:
         """Yield the addresses of everything that looks like a coroutine."""
-        for block in self._blocks:
-            for match in self._type_pointer.finditer(memory.at(block, _BLOCK_BYTES)):
-                yield block + match.start() - _OBJECT_TYPE
+        data, offset = memory.at(block, _BLOCK_BYTES), -1
+        while (offset := data.find(self._search_key, offset + 1)) >= 0:
+            if data.startswith(self._type_pointer, offset):
+                yield block + offset - _OBJECT_TYPE
 
     def _chain(
         self, memory: Memory, coroutine: int, suspensions: dict[int, _Suspension | None]
     ) -> tuple[Frame, ...]:
         """Follow what a coroutine awaits. ``suspensions`` caches all that have been read."""
         frames: list[Frame] = []
-        while coroutine and len(frames) < _MAX_DEPTH:
-            if coroutine not in suspensions:
-                suspensions[coroutine] = self._read_suspension(memory, coroutine)
-            suspension = suspensions[coroutine]
-            if suspension is None:
-                break
+        suspension = suspensions[coroutine]
+        while suspension is not None and len(frames) < _MAX_DEPTH:
             frames += suspension.frames
-            coroutine = suspension.awaited
+            awaited = suspension.awaited
+            if not awaited:
+                break
+            if awaited not in suspensions:  # It is a generator, or in a block that is new.
+                position = self._current_position(memory, awaited)
+                is_awaited = self._current_position(memory, coroutine) == suspension.position
+                suspensions[awaited] = None
+                if position and is_awaited:
+                    suspensions[awaited] = self._suspension(memory, awaited, position, ())
+            coroutine, suspension = awaited, suspensions[awaited]
         return tuple(frames)
 
     def _scan_heap(self, memory: Memory) -> None:
@@ -164,7 +207,7 @@ class CoroutineReader:
         self._blocks = [
             block
             for block in islice(self._resident_heap_blocks(), _MAX_BLOCKS)
-            if self._type_pointer.search(memory.at(block, _BLOCK_BYTES))
+            if any(self._candidates_in(memory, block))
         ]
         cpu_seconds = time.thread_time() - cpu_before
         self._scan_due_at = time.monotonic() + cpu_seconds / _MAX_CPU_SHARE_OF_HEAP_SCANS
@@ -187,31 +230,56 @@ class CoroutineReader:
                 for run in _RUN_OF_PRESENT_PAGES.finditer(highest_bytes):
                     yield start + run.start() * _PAGE_BYTES
 
-    def _read_suspension(self, memory: Memory, coroutine: int) -> _Suspension | None:
-        """Return None unless this is the address of a live, suspended coroutine."""
-        frame = coroutine + self._layout.frame_offset
-        if memory.number(frame - _STATE_BEFORE_FRAME, size=1) not in self._layout.suspended_states:
+    def _current_position(self, memory: Memory, coroutine: int) -> _Position | None:
+        return self._position(memory, coroutine, memory.at(coroutine, _COPIED_BYTES))
+
+    def _position(self, memory: Memory, coroutine: int, copy: bytes) -> _Position | None:
+        """Return None unless this is the copy of a live, suspended coroutine."""
+        frame = self._layout.frame_offset
+        if len(copy) < frame + _FRAME_HEADER.size:
             return None
-        header = memory.words(frame, _FRAME_HEADER_WORDS)
-        reference_count = memory.number(coroutine, size=4)
-        if len(header) < _FRAME_HEADER_WORDS or not reference_count:
+        is_referenced = any(copy[:_REFERENCE_COUNT_BYTES])
+        is_suspended = copy[frame - _STATE_BEFORE_FRAME] in self._layout.suspended_states
+        if not is_referenced or not is_suspended:
             return None
-        position = header[self._frame_code_index] & ~POINTER_TAG_BITS, header[_FRAME_INSTRUCTION]
-        if position not in self._frames:
+        header = _FRAME_HEADER.unpack_from(copy, frame)
+        if self._layout.has_stack_pointer:
+            stack_top = header[_FRAME_STACK_TOP] - coroutine
+        else:
+            value_count = header[_FRAME_STACK_TOP] & 0xFFFFFFFF  # a 32-bit member
+            stack_top = frame + _FRAME_HEADER.size + _WORD_BYTES * value_count
+        slot = stack_top - _WORD_BYTES * self._layout.awaited_depth
+        if 0 <= slot <= len(copy) - _WORD_BYTES:
+            awaited = int.from_bytes(copy[slot : slot + _WORD_BYTES], "little")
+        else:
+            awaited = memory.number(coroutine + slot)
+        code = header[self._frame_code_index] & ~POINTER_TAG_BITS
+        return _Position(code, header[_FRAME_INSTRUCTION], awaited & ~POINTER_TAG_BITS)
+
+    def _suspension(
+        self, memory: Memory, coroutine: int, position: _Position, copied: Container[int]
+    ) -> _Suspension | None:
+        """Name a position. ``copied`` has the coroutines that were copied together with it."""
+        place = position.code, position.instruction
+        if place not in self._frames:
             if self._code_objects.line_table_bytes_scanned >= self._line_table_limit:
                 return None
             try:
-                location = self._code_objects.location(memory, *position)
+                location = self._code_objects.location(memory, *place)
             except InconsistentReadError:
                 return None
-            self._frames[position] = managed_frame(location.function, location.file, location.line)
-        awaited = self._awaited_coroutine(memory, frame, header[_FRAME_STACK_TOP])
-        function = self._frames[position]
+            self._frames[place] = managed_frame(location.function, location.file, location.line)
+        awaited = position.awaited
+        if awaited not in copied:
+            awaited = _coroutine_in(memory, awaited)
+            if awaited and self._current_position(memory, coroutine) != position:
+                awaited = 0  # It has moved on, so this may be another object by now.
+        function, frame = self._frames[place], coroutine + self._layout.frame_offset
         if function.symbol in _REDIS_CALLS and (command := self._blocking_command(memory, frame)):
             return _Suspension(
-                (managed_frame(f"Redis.{command}", function.file), function), awaited
+                (managed_frame(f"Redis.{command}", function.file), function), awaited, position
             )
-        return _Suspension((function,), awaited)
+        return _Suspension((function,), awaited, position)
 
     def _blocking_command(self, memory: Memory, frame: int) -> str:
         """Return the command of redis-py's ``execute_command(self, *args)``, if it awaits a job.
@@ -226,16 +294,41 @@ class CoroutineReader:
         match = _BLOCKING_REDIS_COMMAND.match(memory.at(name, _MAX_REDIS_COMMAND_BYTES))
         return match[1].decode().lower() if match else ""
 
-    def _awaited_coroutine(self, memory: Memory, frame: int, stack_top: int) -> int:
-        if not self._layout.has_stack_pointer:
-            value_count = stack_top & 0xFFFFFFFF  # a 32-bit member
-            stack_top = frame + _WORD_BYTES * (_FRAME_HEADER_WORDS + value_count)
-        slot = stack_top - _WORD_BYTES * self._layout.awaited_depth
-        awaited = memory.number(slot) & ~POINTER_TAG_BITS
-        type_name = _type_name(memory, awaited)
-        if type_name in _WRAPPER_TYPES:
-            return memory.number(awaited + _WRAPPED_COROUTINE)
-        return awaited if type_name in _TYPES_WITH_FRAME else 0
+
+def _copy_twice(memory: Memory, addresses: list[int]) -> dict[int, tuple[bytes, bytes]]:
+    """Return two copies of the objects at these ascending addresses, taken in quick succession.
+
+    If this thread is held up, a loop can come back to the same place, so it tries again.
+    """
+    groups: list[list[int]] = []
+    for address in addresses:
+        if not groups or address - groups[-1][-1] > _MAX_GAP_BYTES:
+            groups.append([])
+        groups[-1].append(address)
+    spans = [(group[0], group[-1] + _COPIED_BYTES - group[0]) for group in groups]
+    best: list[bytes] = []
+    least_held_up = inf
+    for _ in range(_MAX_ATTEMPTS):
+        before = time.monotonic() - time.thread_time()
+        data = [memory.at(*span) for span in 2 * spans]
+        if (held_up := time.monotonic() - time.thread_time() - before) < least_held_up:
+            best, least_held_up = data, held_up
+        if held_up < _MAX_SECONDS_HELD_UP:
+            break
+    copies = {}
+    for group, first, second in zip(groups, best, best[len(groups) :], strict=False):
+        for address in group:
+            part = slice(address - group[0], address - group[0] + _COPIED_BYTES)
+            copies[address] = first[part], second[part]
+    return copies
+
+
+def _coroutine_in(memory: Memory, awaited: int) -> int:
+    """Return the coroutine or generator that an awaited object is or wraps, or else 0."""
+    type_name = _type_name(memory, awaited)
+    if type_name in _WRAPPER_TYPES:
+        return memory.number(awaited + _WRAPPED_COROUTINE)
+    return awaited if type_name in _TYPES_WITH_FRAME else 0
 
 
 def _type_name(memory: Memory, instance: int) -> bytes:
