@@ -6,6 +6,9 @@ from collections.abc import Collection
 
 from kvtop.linux.procfs import proc_bytes, threads_of
 
+PF_FORKNOEXEC = 0x40
+STAT_PARENT, STAT_FLAGS = 1, 6  # counted from the state (proc_pid_stat(5))
+
 
 class TaskCreationWatch:
     """Tells when it is worth looking for new processes and threads."""
@@ -33,3 +36,10 @@ def children_of(pid: int, tids: Collection[int] | None = None) -> list[int]:
     """Return the children of a process, whose threads may be given if they are known."""
     files = (f"{pid}/task/{tid}/children" for tid in (threads_of(pid) if tids is None else tids))
     return [int(child) for file in files for child in proc_bytes(file).split()]
+
+
+def forked_from(pid: int) -> int | None:
+    """Return the parent of a process that has not called execve(2) since it was forked."""
+    fields = proc_bytes(f"{pid}/stat").rpartition(b")")[2].split()
+    is_forked_copy = fields and int(fields[STAT_FLAGS]) & PF_FORKNOEXEC
+    return int(fields[STAT_PARENT]) if is_forked_copy else None

@@ -122,6 +122,14 @@ class Caveats(Protocol):
         """Sentences that say how, and what would help. Empty until that is seen to matter."""
 
 
+@runtime_checkable
+class Forkable(Protocol):
+    """Optional for a `FrameReader`, so that children which live for milliseconds are sampled."""
+
+    def for_child(self, memory: Memory) -> FrameReader:
+        """Return the reader of a forked copy of the process, without searching its memory."""
+
+
 class Runtime(NamedTuple):
     """A runtime that kvtop can read. `registry` lists them."""
 

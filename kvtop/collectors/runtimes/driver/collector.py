@@ -371,9 +371,8 @@ def problem_message(runtime: Runtime, reason: str) -> str:
     missing = f"{runtime.title} function names are missing"
     if reason:
         return f"{missing}: {safe_text(reason, 200)}."
-    return (
-        f"{missing}, because kvtop may not read the program's memory: {ptrace_permission_hint()}."
-    )
+    reason = f"kvtop may not read the program's memory: {ptrace_permission_hint()}"
+    return f"{missing}, because {reason}."
 
 
 async def _lines(descriptor: int) -> AsyncIterator[bytes]:

@@ -21,7 +21,13 @@ from kvtop.collectors.runtimes.interface import (
     LoadedProgram,
     Runtime,
 )
-from kvtop.linux.process_tree import TaskCreationWatch, children_of
+from kvtop.linux.process_tree import (
+    PF_FORKNOEXEC,
+    STAT_FLAGS,
+    STAT_PARENT,
+    TaskCreationWatch,
+    children_of,
+)
 from kvtop.linux.procfs import Memory, proc_bytes, threads_of
 
 _MAX_PROCESSES = 1024
@@ -34,9 +40,11 @@ _PAUSE_PER_SECOND_OF_STARTING = 0.2
 _MAX_SECONDS_TO_START = 10.0
 """After that, the user is told. The attempts go on."""
 
-_PF_FORKNOEXEC = 0x40
-# Counted from the state (proc_pid_stat(5)).
-_STAT_PARENT, _STAT_FLAGS, _STAT_START_TIME, _STAT_VSIZE = 1, 6, 19, 20
+_SECONDS_TO_EXPECT_FORKS = 10.0
+_MAX_FORKING_PARENTS = _MAX_FORKING_THREADS = 8
+"""Their children are listed in every round, which takes some microseconds for each thread."""
+
+_STAT_START_TIME, _STAT_VSIZE = 19, 20  # counted from the state (proc_pid_stat(5))
 
 AnyProcess = PolledProcess | UnwoundProcess
 
@@ -91,6 +99,8 @@ class ProcessTree:
         self._roots: set[int] = set()
         self._creation = TaskCreationWatch()
         self._must_scan = False
+        self._last_forks: dict[int, float] = {}
+        """When each parent's latest forked copy was found, the most recent last."""
 
     @property
     def problems(self) -> list[Problem]:
@@ -141,6 +151,21 @@ class ProcessTree:
             if is_scan_due or process.may_have_changed(now):
                 self._check(process, now)
 
+    def find_forks(self, now: float) -> None:
+        """Look for new children of the processes that have forked lately.
+
+        If this precedes every round, a child is as likely to be sampled at its start as later.
+        """
+        for pid, forked_at in list(self._last_forks.items()):
+            parent = self.sampled.get(pid)
+            if parent is None or now - forked_at > _SECONDS_TO_EXPECT_FORKS:
+                self._last_forks.pop(pid, None)
+                continue
+            for child in filter(self._add, children_of(pid, parent.tids[:_MAX_FORKING_THREADS])):
+                self._check(self._processes[child], now, forks_only=True)
+                if child in self.sampled:
+                    self.sampled[child].sampled_at = parent.sampled_at
+
     def _scan(self) -> None:
         pids = list(self._processes)
         for pid in pids:
@@ -168,13 +193,13 @@ class ProcessTree:
         process.sampled = process.problem = process.starting_since = None
         process.inspected_size, process.inspection_due_at = b"", 0.0
 
-    def _check(self, process: _Process, now: float) -> None:
+    def _check(self, process: _Process, now: float, forks_only: bool = False) -> None:
         head, _, tail = proc_bytes(f"{process.pid}/stat").rpartition(b")")
         fields = tail.split()
         if not fields or fields[0] in b"ZX":
             self._remove(process.pid)
             return
-        is_forked_copy = bool(int(fields[_STAT_FLAGS]) & _PF_FORKNOEXEC)
+        is_forked_copy = bool(int(fields[STAT_FLAGS]) & PF_FORKNOEXEC)
         program = _Program(head.partition(b"(")[2], is_forked_copy, fields[_STAT_START_TIME])
         if process.program is not None and process.program.started_at != program.started_at:
             self._remove(process.pid)
@@ -187,10 +212,36 @@ class ProcessTree:
             return
         if fields[_STAT_VSIZE] == process.inspected_size or now < process.inspection_due_at:
             return
-        if is_forked_copy and isinstance(
-            self.sampled.get(int(fields[_STAT_PARENT])), UnwoundProcess
-        ):
+        parent = self.sampled.get(int(fields[STAT_PARENT])) if is_forked_copy else None
+        if isinstance(parent, UnwoundProcess):
             return  # Such a runtime needs its threads, so the copy is about to call execve(2).
+        if not (parent and self._attach_to_fork(process, parent, now)) and not forks_only:
+            self._inspect_within_budget(process, fields[_STAT_VSIZE], now)
+
+    def _attach_to_fork(self, process: _Process, parent: PolledProcess, now: float) -> bool:
+        """Return whether a forked copy could be given a reader like its parent's."""
+        if parent.forkable is None or len(self.sampled) >= MAX_SAMPLED_PROCESSES:
+            return False
+        memory: Memory | None
+        try:
+            memory = Memory.of_thread(process.pid)
+        except PermissionError:  # kvtop is too busy to open it in time.
+            memory = self._tools.helper.memory_of_fork(parent.pid, parent.memory, process.pid)
+        except OSError:
+            return False
+        if memory is None:
+            return False
+        reader = parent.forkable.for_child(memory)
+        self._start(
+            process, PolledProcess(process.pid, parent.runtime, memory, self._tools, reader)
+        )
+        self._last_forks.pop(parent.pid, None)
+        self._last_forks[parent.pid] = now
+        if len(self._last_forks) > _MAX_FORKING_PARENTS:
+            del self._last_forks[next(iter(self._last_forks))]
+        return True
+
+    def _inspect_within_budget(self, process: _Process, size: bytes, now: float) -> None:
         cpu_before = time.thread_time()
         try:
             self._inspect(process, now)
@@ -199,7 +250,7 @@ class ProcessTree:
             return
         _close_unused_files(process)
         must_retry = process.is_skipped or process.starting_since is not None
-        process.inspected_size = b"" if must_retry else fields[_STAT_VSIZE]
+        process.inspected_size = b"" if must_retry else size
         pause = 0.0
         if process.starting_since is not None:
             pause = _PAUSE_PER_SECOND_OF_STARTING * (now - process.starting_since)
@@ -253,11 +304,15 @@ class ProcessTree:
             return
         common = process.pid, runtime, program.memory, self._tools
         if isinstance(reader, FrameReader):
-            process.sampled = PolledProcess(*common, reader)
+            self._start(process, PolledProcess(*common, reader))
         else:
-            process.sampled = UnwoundProcess(*common, reader)
-        process.sampled.add_threads(threads_of(process.pid))
-        process.problem, self.sampled[process.pid] = None, process.sampled
+            self._start(process, UnwoundProcess(*common, reader))
+
+    def _start(self, process: _Process, sampled: AnyProcess) -> None:
+        sampled.add_threads(threads_of(process.pid))
+        process.sampled = self.sampled[process.pid] = sampled
+        process.problem, process.is_skipped = None, False
+        _close_unused_files(process)
 
     def _open(self, process: _Process, name: str) -> int:
         """Return a new descriptor of a file in /proc/PID. Raises OSError or _OpenRequestedError."""

@@ -3,7 +3,8 @@
 The kernel checks the reader of /proc/PID/task/TID/syscall at every read, so an open descriptor is
 of no use to a sampler that has dropped its privileges, and kvtop itself is too busy to answer while
 a wait lasts. This process keeps kvtop's privileges. It parses none of a runtime's structures,
-and answers only about processes whose memory the sampler shows that it may read.
+and answers only about processes whose memory the sampler shows that it may read, and about their
+forked copies.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from kvtop.collectors.runtimes.driver.helper_client import (
 from kvtop.collectors.runtimes.driver.protocol import Question, WaitRow
 from kvtop.collectors.runtimes.driver.wait_rows import encode_wait
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
+from kvtop.linux.process_tree import forked_from
 from kvtop.linux.scheduling import request_prompt_wakeups
 from kvtop.linux.stack_sampler import open_event
 
@@ -48,20 +50,22 @@ def serve(connection: socket.socket) -> None:
         pid, (memory,) = int(pid), descriptors
         threads = [(int(tid), float(value)) for tid, value in asked[:MAX_THREADS_PER_REQUEST]]
         rows: Sequence[object]
-        events: list[int] = []
+        opened: list[int] = []
         if question == Question.EVENT:
             results = [_open_event(pid, tid, period, memory) for tid, period in threads]
             rows = [max(0, -result) for result in results]
-            events = [result for result in results if result >= 0]
+            opened = [result for result in results if result >= 0]
         elif not _is_memory(pid, memory):
             rows = [None] * len(threads)
+        elif question == Question.FORK:
+            rows, opened = [], _open_fork(pid, threads[0][0])
         elif question == Question.CALL:
             rows = [_read_call(classifier, pid, tid) for tid, _ in threads]
         else:
             rows = [_read_wait(classifier, pid, tid, bool(value)) for tid, value in threads]
         answer = json.dumps([time.thread_time() - cpu_before, rows]).encode()
-        socket.send_fds(connection, [answer], events)
-        for descriptor in (memory, *events):
+        socket.send_fds(connection, [answer], opened)
+        for descriptor in (memory, *opened):
             os.close(descriptor)
 
 
@@ -81,6 +85,19 @@ def _open_event(pid: int, tid: int, period: float, memory: int) -> int:
         return event
     os.close(event)
     return -errno.ESRCH
+
+
+def _open_fork(pid: int, child: int) -> list[int]:
+    """Return the descriptor of a child's memory, if that is a copy of the process's."""
+    try:
+        memory = os.open(f"/proc/{child}/mem", os.O_RDONLY)
+    except OSError:
+        return []
+    # Checked afterwards: the descriptor stays with the address space that it was opened for.
+    if forked_from(child) == pid and _is_memory(child, memory):
+        return [memory]
+    os.close(memory)
+    return []
 
 
 def _read_call(

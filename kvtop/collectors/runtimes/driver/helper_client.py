@@ -23,7 +23,7 @@ _MAX_SECONDS_TO_OPEN_EVENTS = 0.2
 
 
 class HelperClient:
-    """Each method returns one answer for each thread, or none if the helper is late."""
+    """A list has one answer for each thread, or none at all if the helper is late."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.cpu_seconds = 0.0
@@ -56,6 +56,11 @@ class HelperClient:
             _close_all(descriptors)
             return []
         return [-error if error else descriptors.pop(0) for error in errors]
+
+    def memory_of_fork(self, pid: int, memory: Memory, child: int) -> Memory | None:
+        """Open the memory of a process's child, if that has not called execve(2)."""
+        _, descriptors = self._ask(Question.FORK, pid, memory, [(child, 0)])
+        return Memory(child, descriptors[0]) if descriptors else None
 
     def _ask(
         self, question: Question, pid: int, memory: Memory, threads: Sequence[tuple[int, float]]

@@ -15,6 +15,7 @@ from kvtop.collectors.runtimes.driver.process import (
 from kvtop.collectors.runtimes.driver.protocol import WaitRow
 from kvtop.collectors.runtimes.interface import (
     BuiltinWaits,
+    Forkable,
     FrameReader,
     InconsistentReadError,
     RawFrames,
@@ -44,6 +45,7 @@ class PolledProcess(SampledProcess[_Thread]):
     ) -> None:
         super().__init__(pid, runtime, memory, tools)
         self.reader = reader
+        self.forkable = reader if isinstance(reader, Forkable) else None
         self._builtin_waits = reader if isinstance(reader, BuiltinWaits) else None
         self._has_readable_waits = False
         self._state_by_stack: dict[Stack, str] = {}
@@ -55,7 +57,7 @@ class PolledProcess(SampledProcess[_Thread]):
         for start in range(0, len(threads), MAX_THREADS_PER_REQUEST):
             batch = threads[start : start + MAX_THREADS_PER_REQUEST]
             asked = [(thread.tid, thread.probe.is_interruptible) for thread in batch]
-            waits = self._tools.helper.waits(self.pid, self._memory, asked)
+            waits = self._tools.helper.waits(self.pid, self.memory, asked)
             for thread, wait in zip(batch, waits, strict=False):
                 thread.has_unread_wait = False
                 if wait is not None:

@@ -102,17 +102,18 @@ class SampledProcess(ABC, Generic[_Thread]):
         """The futexes of its interpreter lock that threads have been seen to wait for."""
         self.excess_cpu_seconds = 0.0
         """What it has cost beyond its part of each round."""
-        self._memory = memory
+        self.memory = memory
         self._tools = tools
         self._call = tools.watchdog.call
         self._threads: dict[int, _Thread] = {}
-        self._sampled_at = monotonic()
+        self.sampled_at = monotonic()
+        """Its next samples stand for no time before this."""
 
     @property
     def is_gone(self) -> bool:
         """Whether the process has exited, or has replaced its program with execve(2)."""
         try:
-            return not os.pread(self._memory.fileno(), 1, 0)
+            return not os.pread(self.memory.fileno(), 1, 0)
         except OSError:
             return False  # There still is an address space, in which address 0 is not mapped.
 
@@ -120,6 +121,11 @@ class SampledProcess(ABC, Generic[_Thread]):
     def caveat(self) -> str:
         """What its reader says with `Caveats`."""
         return ""
+
+    @property
+    def tids(self) -> list[int]:
+        """The threads that are sampled, the oldest first."""
+        return list(self._threads)
 
     def add_threads(self, tids: Collection[int]) -> None:
         """Sample these threads too. Threads that exit are removed by `sample`."""
@@ -133,8 +139,8 @@ class SampledProcess(ABC, Generic[_Thread]):
 
         That of a blocked thread is held back until it has run again, or for half a second.
         """
-        tick = tick._replace(seconds=min(tick.seconds, tick.time - self._sampled_at))
-        self._sampled_at = tick.time
+        tick = tick._replace(seconds=min(tick.seconds, tick.time - self.sampled_at))
+        self.sampled_at = tick.time
         for thread in list(self._threads.values()):
             try:
                 counters = thread.probe.counters()
@@ -155,7 +161,7 @@ class SampledProcess(ABC, Generic[_Thread]):
         """Report the samples that are being held back, and close all files."""
         for thread in list(self._threads.values()):
             self._remove(thread)
-        self._memory.close()
+        self.memory.close()
 
     @abstractmethod
     def ask_helper(self) -> None:

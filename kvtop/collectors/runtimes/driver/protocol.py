@@ -48,6 +48,7 @@ class Question(StrEnum):
     WAIT = "wait"
     CALL = "call"
     EVENT = "event"
+    FORK = "fork"
 
 
 class WaitRow(NamedTuple):

@@ -102,6 +102,9 @@ class Sampler:
                 self._started_at = now
                 due_at, cpu_before = now + MIN_INTERVAL_SECONDS, time.thread_time()
                 continue
+            cpu_before += self._helper.cpu_seconds
+            self._tree.find_forks(now)
+            cpu_before -= self._helper.cpu_seconds  # What the helper does counts too.
             cpu_before += self._sample(wakeup)
             if now >= self._discovery_due_at:
                 cpu_before += self._discover(now)

@@ -88,7 +88,7 @@ class UnwoundProcess(SampledProcess[_Thread]):
         for thread in due[:MAX_THREADS_PER_REQUEST]:
             with suppress(OSError):
                 counters[thread.tid] = thread.probe.counters()
-        answers = self._tools.helper.calls(self.pid, self._memory, list(counters))
+        answers = self._tools.helper.calls(self.pid, self.memory, list(counters))
         for tid, answer in zip(counters, answers, strict=False):
             with suppress(OSError):
                 self._poll(self._threads[tid], counters[tid], answer)
@@ -127,7 +127,7 @@ class UnwoundProcess(SampledProcess[_Thread]):
 
     def _open_events(self, threads: list[_Thread], period: float) -> None:
         asked = [(thread.tid, first_period(period)) for thread in threads]
-        events = self._tools.helper.events(self.pid, self._memory, asked)
+        events = self._tools.helper.events(self.pid, self.memory, asked)
         for thread, event in zip(threads, events, strict=False):
             if event >= 0:
                 thread.event = ThreadEvent(event, period, partial(self._on_copy, thread))
@@ -162,13 +162,13 @@ class UnwoundProcess(SampledProcess[_Thread]):
         wait, call = answer
         if call is None:
             if thread.last_running is not None:
-                self._add_sample(self._sampled_at, thread, seconds, thread.last_running, RUNNING)
+                self._add_sample(self.sampled_at, thread, seconds, thread.last_running, RUNNING)
             return
         if (stack := self._blocked_stack(thread, counters, call)) is None:
             return
-        thread.blocked_in, thread.wait = self._to_report(thread, stack, self._sampled_at), wait
+        thread.blocked_in, thread.wait = self._to_report(thread, stack, self.sampled_at), wait
         if thread.blocked_in is not None:
-            thread.unreported_seconds, thread.last_blocked_at = seconds, self._sampled_at
+            thread.unreported_seconds, thread.last_blocked_at = seconds, self.sampled_at
         is_too_early = thread.blocked_in is None and self._has_event_loop(thread)
         thread.counters_off_cpu = b"" if is_too_early else counters
 

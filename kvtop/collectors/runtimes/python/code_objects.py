@@ -14,7 +14,7 @@ MAX_NAME_LENGTH = 200
 MAX_FILE_LENGTH = 512
 _MAX_LINE_TABLE_BYTES = 256 << 10  # about 10,000 lines in one function or module body
 _MAX_LINE = 1 << 30
-_MAX_CACHE_BYTES = 8 << 20  # for each process
+_MAX_CACHE_BYTES = 8 << 20
 _BYTES_PER_CACHE_ENTRY = 200
 _MAX_BYTECODE_COPIES = 1024  # one for each thread
 _RESUMABLE_FLAGS = 0x20 | 0x80 | 0x200  # CO_GENERATOR, CO_COROUTINE, CO_ASYNC_GENERATOR
@@ -37,7 +37,7 @@ class _Code(NamedTuple):
 
 
 class CodeObjects:
-    """The code objects of one process, cached by address."""
+    """The code objects of one process and its forked copies, cached by address."""
 
     def __init__(self, interpreter: Interpreter) -> None:
         self.line_table_bytes_scanned = 0

@@ -12,6 +12,7 @@ from kvtop.collectors.runtimes.interface import (
     Runtime,
     Stack,
 )
+from kvtop.collectors.runtimes.python.code_objects import CodeObjects
 from kvtop.collectors.runtimes.python.interpreter import Interpreter, find_interpreter
 from kvtop.collectors.runtimes.python.simple_queue import SIMPLE_QUEUE_GET, SimpleQueueCalls
 from kvtop.collectors.runtimes.python.stack_reader import MAX_THREAD_STATES, RawFrame, StackReader
@@ -37,15 +38,20 @@ class _Thread:
 class PythonReader:
     """Reads one process. Raises UnsupportedRuntimeError if its layout is absurd."""
 
-    def __init__(self, memory: Memory, interpreter: Interpreter) -> None:
+    def __init__(self, memory: Memory, interpreter: Interpreter, code: CodeObjects) -> None:
         self._memory = memory
         self._interpreter = interpreter
-        self._stacks = StackReader(memory, interpreter)
+        self._code = code
+        self._stacks = StackReader(memory, interpreter, code)
         self._queue_calls = SimpleQueueCalls(memory, interpreter)
         self._threads: dict[int, _Thread] = {}
         self._states: dict[int, list[int]] = {}
         """The addresses of each thread's PyThreadState structs."""
         self._searched_at = 0.0
+
+    def for_child(self, memory: Memory) -> PythonReader:
+        """Return the reader of a forked copy. Siblings run the same code, so they share a cache."""
+        return PythonReader(memory, self._interpreter, self._code)
 
     def capture(self, tid: int) -> RawFrames:
         """Copy a thread's frames."""
@@ -104,7 +110,9 @@ class PythonReader:
 
 def _attach(program: LoadedProgram) -> PythonReader | None:
     interpreter = find_interpreter(program)
-    return None if interpreter is None else PythonReader(program.memory, interpreter)
+    if interpreter is None:
+        return None
+    return PythonReader(program.memory, interpreter, CodeObjects(interpreter))
 
 
 PYTHON = Runtime("python", _attach, symbol="Py_Initialize", name="python", title="Python")

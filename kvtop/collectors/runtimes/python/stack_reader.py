@@ -34,6 +34,9 @@ _MAX_INTERPRETERS = 64
 _MAX_LINE_TABLE_BYTES_PER_STACK = 1 << 20  # about 0.1 s of decoding
 
 _PAGE_BYTES = 4096
+_MIN_PAGES_OF_DEEP_STACK = 4
+_MAX_PAGES_TO_READ_AHEAD = 128
+_MAX_DEEP_STACKS = 64
 POINTER_TAG_BITS = 3  # Python 3.14 and newer keep flags in the low bits of references.
 _FIRST_OWNER_WITHOUT_CODE = 3
 """Frames of this and higher owners only mark the place where C code called Python."""
@@ -43,11 +46,13 @@ _MAX_REREADS_OF_CALLER = 8
 class StackReader:
     """Reads the stacks of one process. Raises UnsupportedRuntimeError if its layout is absurd."""
 
-    def __init__(self, memory: Memory, interpreter: Interpreter) -> None:
+    def __init__(self, memory: Memory, interpreter: Interpreter, code: CodeObjects) -> None:
         self._memory = memory
         self._interpreter = interpreter
         self._layout = layout = interpreter.layout
-        self._code_objects = CodeObjects(interpreter)
+        self._code_objects = code
+        self._deep_pages: dict[int, list[int]] = {}
+        """The pages of each thread state's last deep stack, the innermost first."""
         instruction_format = "i" if layout.code_bytecode is None else "Q"
         self._frame_struct, self._frame_members = _struct_of(
             (layout.frame_previous, "Q"),
@@ -78,11 +83,29 @@ class StackReader:
         address = self._memory.number(state + self._layout.thread_frame)
         if self._layout.cframe_frame is not None:
             address = self._memory.number(address + self._layout.cframe_frame)
+        # Following 500 frames takes so long that the thread often returns meanwhile, and frees
+        # them. That would lose only deep stacks. So first copy the pages that they had last time.
+        deep_pages = self._deep_pages.get(state, [])
+        pages: dict[int, bytes] = {}
+        if (first := address - address % _PAGE_BYTES) in deep_pages:
+            ahead = deep_pages[deep_pages.index(first) :]
+            pages = {page: self._memory.at(page, _PAGE_BYTES + self._frame_size) for page in ahead}
+        frames = self._follow_frames(address, pages)
+        # A part of the known stack, such as one on the way down, does not replace it.
+        is_known = first in deep_pages and pages.keys() <= set(deep_pages)
+        if len(pages) >= _MIN_PAGES_OF_DEEP_STACK and not is_known:
+            if len(self._deep_pages) >= _MAX_DEEP_STACKS:
+                self._deep_pages.clear()
+            used = dict.fromkeys(at - at % _PAGE_BYTES for at, _, _ in frames if at)
+            self._deep_pages[state] = list(used)[:_MAX_PAGES_TO_READ_AHEAD]
+        return frames
+
+    def _follow_frames(self, address: int, pages: dict[int, bytes]) -> list[RawFrame]:
+        """Return a frame and its callers. ``pages`` caches the memory, and is added to."""
         read = self._memory.at
         unpack, members_of = self._frame_struct.unpack_from, self._frame_members
         size, owner_offset = self._frame_size, self._layout.frame_owner
         # Callers lie just below their callees, so one read of a page yields up to 40 frames.
-        pages: dict[int, bytes] = {}
         frames: list[RawFrame] = []
         visited: set[int] = set()
         for _ in range(MAX_DEPTH):
@@ -115,8 +138,9 @@ class StackReader:
         code_objects = self._code_objects
         work_limit = code_objects.line_table_bytes_scanned + _MAX_LINE_TABLE_BYTES_PER_STACK
         locations = []
+        new: dict[tuple[int, ...], Location] = {}  # A recursion has the same position many times.
         for frame in frames:
-            location = known.get(frame)
+            location = known.get(frame) or new.get(frame[1:])
             if location is None:
                 if code_objects.line_table_bytes_scanned > work_limit:
                     raise InconsistentReadError
@@ -125,6 +149,7 @@ class StackReader:
                     location = code_objects.location(self._memory, code, instruction)
                 else:
                     location = TRUNCATED
+                new[code, instruction] = location
             locations.append(location)
         known.clear()
         known.update(zip(frames, locations, strict=True))
