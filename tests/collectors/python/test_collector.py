@@ -15,11 +15,12 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver, SamplerError
-from kvtop.collectors.runtimes.interface import TRUNCATED
+from kvtop.collectors.runtimes.interface import TRUNCATED, FrameReader, LoadedProgram
+from kvtop.collectors.runtimes.python.reader import PYTHON
 from kvtop.collectors.runtimes.python.stack_reader import MAX_DEPTH
 from kvtop.collectors.targets.command import Command
 from kvtop.events import ON_CPU, WALL_CLOCK, Health, KernelState, OnFutex
-from kvtop.linux.procfs import threads_of
+from kvtop.linux.procfs import Memory, proc_bytes, threads_of
 from tests.collectors.helpers import SPIN, processes, read_line, running, send_line, until
 from tests.collectors.python.interpreters import (
     installed_pythons,
@@ -158,6 +159,54 @@ async def test_a_short_lived_child_is_sampled(start_child: str) -> None:
     samples = await sample_command(*commands[start_child])
 
     assert samples.share(ON_CPU, "child") > 0
+
+
+async def test_the_start_of_short_lived_forks_gets_its_share() -> None:
+    code = (
+        BURN
+        + """
+import os
+def first(): burn(0.015)
+def second(): burn(0.015)
+while True:
+    if not os.fork(): first(); second(); os._exit(0)
+    os.wait()
+"""
+    )
+
+    def late_samples_in(function: str) -> int:
+        """Count after the first seconds, in which new processes are looked for more often."""
+        on_cpu = samples.of(ON_CPU)
+        late = (sample for sample in on_cpu if sample.time > on_cpu[0].time + 8)
+        return sum(function in samples.functions(sample) for sample in late)
+
+    async with sampling(python_program(code)) as samples:
+        await until(lambda: late_samples_in("first") + late_samples_in("second") >= 200)
+
+    assert late_samples_in("first") > 0.6 * late_samples_in("second")
+
+
+DEEP_AND_BACK = """
+def wait(): print(flush=True); input()
+def descend(depth): descend(depth - 1) if depth else wait()
+descend(500)
+wait()
+"""
+
+
+def test_a_deep_stack_is_named_although_the_thread_has_returned_since() -> None:
+    with processes(python_program(DEEP_AND_BACK)) as (process,), Memory(process.pid) as memory:
+        assert read_line(process)
+        reader = PYTHON.attach(LoadedProgram(memory, proc_bytes(f"{process.pid}/maps")))
+        assert isinstance(reader, FrameReader)
+        reader.capture(process.pid)
+        frames = reader.capture(process.pid)
+        send_line(process, b"return")
+        assert read_line(process)
+
+        stack = reader.symbolize(process.pid, frames)
+
+    assert [location.function for location in stack] == ["<module>", *501 * ["descend"], "wait"]
 
 
 async def test_kvtops_own_launcher_is_not_sampled() -> None:

@@ -1,5 +1,6 @@
 """The privileged helper tells the sampler nothing about a process that the sampler may not read."""
 
+import errno
 import json
 import os
 import socket
@@ -7,6 +8,7 @@ import socket
 import pytest
 
 from kvtop.collectors.runtimes.driver.helper import serve
+from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import proc_text
 from tests.collectors.helpers import processes, read_line, send_line, until
 
@@ -36,12 +38,37 @@ async def test_a_descriptor_from_before_an_exec_is_refused() -> None:
         assert not answers(program.pid, descriptor)
 
 
+def test_no_perf_event_is_opened_for_a_thread_of_another_process() -> None:
+    with processes(["sleep", "600"]) as (program,):
+        descriptor = os.open(f"/proc/{program.pid}/mem", os.O_RDONLY)
+        assert ask("event", program.pid, os.getpid(), descriptor) == ([errno.ESRCH], 0)
+
+
+@pytest.mark.parametrize(("child", "is_opened"), [("(read line)", True), ("sleep 600", False)])
+async def test_the_memory_of_a_child_is_opened_only_until_it_execs(
+    child: str, is_opened: bool
+) -> None:
+    with processes(["sh", "-c", f"{child}; true"]) as (shell,):
+        (pid,) = await until(lambda: children_of(shell.pid))
+        await until(lambda: f"({'sh' if is_opened else 'sleep'}) S" in proc_text(f"{pid}/stat"))
+        descriptor = os.open(f"/proc/{shell.pid}/mem", os.O_RDONLY)
+        assert ask("fork", shell.pid, pid, descriptor) == ([], is_opened)
+
+
 def answers(pid: int, descriptor: int) -> bool:
+    (wait,), _ = ask("wait", pid, pid, descriptor)
+    return wait is not None
+
+
+def ask(question: str, pid: int, tid: int, descriptor: int) -> tuple[list[object], int]:
+    """Return the rows of the answer, and the number of its descriptors."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
-        socket.send_fds(ours, [json.dumps(["wait", pid, [[pid, True]]]).encode()], [descriptor])
+        socket.send_fds(ours, [json.dumps([question, pid, [[tid, 1]]]).encode()], [descriptor])
         os.close(descriptor)
         ours.shutdown(socket.SHUT_WR)
         serve(theirs)
-        _, (wait,) = json.loads(ours.recv(1000))
-    return wait is not None
+        message, opened, _, _ = socket.recv_fds(ours, 1000, 1)
+    for each in opened:
+        os.close(each)
+    return json.loads(message)[1], len(opened)

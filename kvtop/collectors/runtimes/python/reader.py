@@ -76,9 +76,9 @@ class PythonReader:
         """Name the frames that `capture` has just returned."""
         thread = self._threads[tid]
         stack = self._stacks.symbolize(frames, thread.known_frames)
-        if frames and not self._stacks.is_resumable(frames[-1]):
+        if stack and not self._stacks.is_resumable(frames[-1]):
             thread.starts_in_function = True
-        elif frames and thread.starts_in_function and self._capture_known_states(tid) != frames:
+        elif stack and thread.starts_in_function and self._capture_known_states(tid) != frames:
             raise InconsistentReadError  # A generator yielded, which unlinks it from its caller.
         return stack
 
@@ -90,7 +90,7 @@ class PythonReader:
         """Return ``SimpleQueue.get`` if the thread is inside of it."""
         return SIMPLE_QUEUE_GET if self._queue_calls.is_in_get(frames[0]) else None
 
-    def _capture_known_states(self, tid: int) -> list[RawFrame]:
+    def _capture_known_states(self, tid: int) -> RawFrames:
         for state in self._states.get(tid, ()):
             # Each callback from C into Python gets a new state, so addresses are reused.
             if self._stacks.belongs_to(state, tid) and (frames := self._stacks.capture(state)):

@@ -8,7 +8,9 @@ A running thread pushes and pops frames faster than they can be read. So reading
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Iterator
+from collections import UserList
+from collections.abc import Callable, Collection, Iterator
+from functools import cached_property, partial
 from operator import itemgetter
 
 from kvtop.collectors.runtimes.interface import (
@@ -41,6 +43,23 @@ POINTER_TAG_BITS = 3  # Python 3.14 and newer keep flags in the low bits of refe
 _FIRST_OWNER_WITHOUT_CODE = 3
 """Frames of this and higher owners only mark the place where C code called Python."""
 _MAX_REREADS_OF_CALLER = 8
+
+
+class _CopiedFrames(UserList[RawFrame]):
+    """Frames whose memory has been copied. They are parsed at their first use, which may raise."""
+
+    def __init__(self, parse: Callable[[], list[RawFrame]]) -> None:
+        self._parse = parse
+
+    def __bool__(self) -> bool:
+        return True
+
+    @cached_property
+    def data(self) -> list[RawFrame]:  # type: ignore[override]
+        return self._parse()
+
+    def __iter__(self) -> Iterator[RawFrame]:
+        return iter(self.data)
 
 
 class StackReader:
@@ -78,22 +97,27 @@ class StackReader:
         """Return whether a thread state is still that of this thread."""
         return tid in self._possible_tids(state)
 
-    def capture(self, state: int) -> list[RawFrame]:
+    def capture(self, state: int) -> RawFrames:
         """Return the frames of a thread, the innermost first."""
         address = self._memory.number(state + self._layout.thread_frame)
         if self._layout.cframe_frame is not None:
             address = self._memory.number(address + self._layout.cframe_frame)
-        # Following 500 frames takes so long that the thread often returns meanwhile, and frees
-        # them. That would lose only deep stacks. So first copy the pages that they had last time.
-        deep_pages = self._deep_pages.get(state, [])
-        pages: dict[int, bytes] = {}
-        if (first := address - address % _PAGE_BYTES) in deep_pages:
-            ahead = deep_pages[deep_pages.index(first) :]
-            pages = {page: self._memory.at(page, _PAGE_BYTES + self._frame_size) for page in ahead}
+        deep_pages, first = self._deep_pages.get(state, []), address - address % _PAGE_BYTES
+        if first not in deep_pages:
+            return self._follow_and_learn(state, address, {})
+        # Following 500 frames takes so long that the thread often returns and frees them, or leaves
+        # its CPU. Only deep stacks would be lost. So copy the pages that they had last time.
+        ahead = deep_pages[deep_pages.index(first) :]
+        pages = {page: self._memory.at(page, _PAGE_BYTES + self._frame_size) for page in ahead}
+        return _CopiedFrames(partial(self._follow_and_learn, state, address, pages))
+
+    def _follow_and_learn(
+        self, state: int, address: int, pages: dict[int, bytes]
+    ) -> list[RawFrame]:
+        """Return a frame and its callers, and remember their pages if they are many and new."""
+        copied = len(pages)
         frames = self._follow_frames(address, pages)
-        # A part of the known stack, such as one on the way down, does not replace it.
-        is_known = first in deep_pages and pages.keys() <= set(deep_pages)
-        if len(pages) >= _MIN_PAGES_OF_DEEP_STACK and not is_known:
+        if len(pages) >= _MIN_PAGES_OF_DEEP_STACK and len(pages) > copied:
             if len(self._deep_pages) >= _MAX_DEEP_STACKS:
                 self._deep_pages.clear()
             used = dict.fromkeys(at - at % _PAGE_BYTES for at, _, _ in frames if at)

@@ -1,0 +1,52 @@
+"""The V8 unwinder on arbitrary memory."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import struct
+from collections.abc import Iterator
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvtop.collectors.runtimes.interface import LoadedProgram, UnsupportedRuntimeError
+from kvtop.collectors.runtimes.v8.unwinder import V8Unwinder, debugger_constants
+from kvtop.linux.blocked_call import BlockedCall
+from kvtop.linux.procfs import Memory, proc_bytes
+from tests.collectors.helpers import processes, read_line
+
+WORDS = 64
+
+
+@pytest.fixture(scope="module")
+def constants() -> Iterator[dict[str, int]]:
+    with processes(["node", "-e", "console.log(); setTimeout(() => 0, 6e5)"]) as (node,):
+        assert read_line(node)
+        with Memory(node.pid) as memory:
+            yield debugger_constants(LoadedProgram(memory, proc_bytes(f"{node.pid}/maps")))
+
+
+@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+@given(data=st.data())
+def test_forged_objects_raise_no_error(constants: dict[str, int], data: st.DataObject) -> None:
+    pointers = st.integers(0, WORDS).map(lambda index: 8 * index)
+    types = st.sampled_from(sorted(constants.values())).map(lambda value: value & 0xFFFF)
+    word = st.one_of(
+        pointers,
+        pointers.map(lambda address: address + 1),
+        types.map(lambda value: value << 32 | value << 1),
+        st.integers(0, 2**64 - 1),
+    )
+    words = data.draw(st.lists(word, min_size=WORDS, max_size=WORDS))
+    with Memory(0, os.memfd_create("heap")) as memory:
+        os.write(memory.fileno(), struct.pack(f"{WORDS}Q", *words))
+        call = BlockedCall("read", (0,) * 6, data.draw(pointers), 0)
+
+        assert len(V8Unwinder(memory, constants).blocked_stack(1, call)) <= WORDS
+
+
+def test_a_build_without_debugger_metadata_is_refused() -> None:
+    with Memory(os.getpid()) as memory, pytest.raises(UnsupportedRuntimeError, match="metadata"):
+        debugger_constants(LoadedProgram(memory, proc_bytes("self/maps")))
