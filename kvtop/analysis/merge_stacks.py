@@ -37,6 +37,10 @@ from kvtop.state.run_state import RunState
 
 _MAX_UNNAMED_SHARE = 0.1
 """Even with -X perf, a few stacks lack Python frames. Up to this share, perf's stacks are kept."""
+_MIN_SAMPLED_SIBLINGS = 10
+"""Fewer short-lived processes say too little about those that the runtime sampler missed."""
+_MAX_WEIGHT_IN_SIBLINGS = 5
+"""A process with this many times their mean CPU time was not missed for being short-lived."""
 _MIN_SAMPLES_OF_WAITING_THREAD = 3
 """A thread with this many runtime samples, and none from perf, is long-lived and mostly waits."""
 _INTERPRETER_OBJECT = re.compile(
@@ -126,7 +130,11 @@ def _name_stacks(
         _label_own_threads(merged, table, own_frames, waiting)
     candidates = {origin: candidates[origin] for origin in candidates if origin not in own_frames}
     replaced, total_sample_count, variance = 0, 0, 0.0
-    for native, sources in _find_replacements(table, candidates, sample_counts):
+    replacements = [
+        *_find_replacements(table, candidates, sample_counts),
+        *_missed_processes(table, merged, candidates, sample_counts),
+    ]
+    for native, sources in replacements:
         named = sum((nanoseconds[thread] for thread in sources), Counter[int]())
         if not native or not named:
             continue
@@ -253,6 +261,41 @@ def _pool_name(thread: CountsByThread) -> str:
     """Return the name under which a thread ran the most, up to its first digit."""
     origin = max(thread, key=lambda origin: sum(thread[origin].values()))
     return _FROM_FIRST_DIGIT.sub("", origin.comm)
+
+
+def _missed_processes(
+    table: StackTable,
+    measured: CountsByThread,
+    covered: CountsByThread,
+    sample_counts: Mapping[ThreadId, int],
+) -> Iterator[_Replacement]:
+    """Yield the processes that lived between two rounds of the sampler, with those like them.
+
+    Those have the same name, are no larger, and were sampled from their start, as forks are.
+    """
+    sampled_pids = {pid for pid, _ in sample_counts}
+    missed, sampled = defaultdict[str, CountsByThread](dict), defaultdict[str, list[Origin]](list)
+    for origin, counts in covered.items():
+        if origin.pid not in sampled_pids:
+            missed[origin.comm][origin] = counts
+        elif origin.pid == origin.tid and (origin.pid, origin.tid) in sample_counts:
+            sampled[origin.comm].append(origin)
+    for name, origins in sampled.items():
+        has_names = table.cached(StackTable.has_managed_frames)
+        stacks = _filter_stacks(missed[name], table.cached(_is_interpreted))
+        if not stacks or any(has_names(stack) for counts in stacks.values() for stack in counts):
+            continue
+        weights = {origin: sum(measured[origin].values()) for origin in (*origins, *stacks)}
+        max_weight = max(weights[origin] for origin in stacks)
+        alike = [origin for origin in origins if weights[origin] <= max_weight]
+        if len(alike) < _MIN_SAMPLED_SIBLINGS:
+            continue
+        covered_weight = total_weight({origin: covered[origin] for origin in alike})
+        is_from_start = covered_weight >= (1 - _MAX_UNNAMED_SHARE) * sum(
+            map(weights.__getitem__, alike)
+        )
+        if is_from_start and max_weight <= _MAX_WEIGHT_IN_SIBLINGS * covered_weight / len(alike):
+            yield _Replacement(stacks, [(origin.pid, origin.tid) for origin in alike])
 
 
 def _filter_stacks(threads: CountsByThread, keep: Callable[[int], bool]) -> CountsByThread:

@@ -47,11 +47,13 @@ def uncovered_samples(
     inner_gaps = _gaps_between_samples(runtime_samples, nearby)
     perf_spans = perf_samples.time_spans(samples)
 
+    leads = _seconds_covered_before_first_sample(runtime_samples, nearby, perf_spans)
+
     gaps_by_pid = {}
     for pid in perf_spans.keys() & sampled.keys():
         first, last = sampled[pid]
         gaps = [
-            _Gap(-inf, first - _SECONDS_COVERED_BEFORE_FIRST_SAMPLE),
+            _Gap(-inf, first - max(_SECONDS_COVERED_BEFORE_FIRST_SAMPLE, leads.get(pid, 0.0))),
             *inner_gaps.get(pid, ()),
             _Gap(last + _SECONDS_COVERED_AFTER_LAST_SAMPLE, inf),
         ]
@@ -72,6 +74,20 @@ def gap_seconds(runtime_samples: SampleRing, samples: SampleFilter) -> dict[int,
         pid: sum(gap.end - gap.start for gap in _clipped(gaps, start, end))
         for pid, gaps in _gaps_between_samples(runtime_samples, _with_margin(samples)).items()
     }
+
+
+def _seconds_covered_before_first_sample(
+    ring: SampleRing, samples: SampleFilter, perf_spans: Mapping[int, tuple[float, float]]
+) -> dict[int, float]:
+    """Return the period of each short-lived process's first sample. A fork's includes its start."""
+    pids = frozenset(
+        pid for pid, (start, end) in perf_spans.items() if end - start < _MIN_GAP_SECONDS
+    )
+    seconds: dict[int, float] = {}
+    if pids:
+        for origin, _, period in ring.periods(replace(samples, pids=pids)):
+            seconds.setdefault(origin.pid, period / _NS_PER_SECOND)
+    return seconds
 
 
 def _with_margin(samples: SampleFilter) -> SampleFilter:

@@ -147,7 +147,7 @@ class ProfileQuality:
             cores = info.cpus or os.cpu_count() or 1
             lines.append(
                 f"kvtop itself uses {own.cpu_percent:.0f}% of a core, of {cores} (perf "
-                f"{own.perf_cpu_percent:.0f}%, Python sampler {own.sampler_cpu_percent:.0f}%)"
+                f"{own.perf_cpu_percent:.0f}%, runtime sampler {own.sampler_cpu_percent:.0f}%)"
             )
         if len(self._recent) > 1:
             seconds = self._recent[-1].time - self._recent[0].time

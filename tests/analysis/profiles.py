@@ -48,6 +48,13 @@ class Profile:
         """Add the runtime's samples, by default of a running thread."""
         self._add(self.runtime, count, stack, tid, event)
 
+    def add_process(self, pid: int, count: int, native: str, function: Frame | None) -> None:
+        """Add perf's samples of another process, and one of the runtime unless it missed it."""
+        frame = make_frame(*native.rsplit(" ", 1))
+        self._add(self.perf, count, [frame], pid, "cpu-clock", pid=pid)
+        if function is not None:
+            self._add(self.runtime, 1, [function], pid, ON_CPU, pid=pid)
+
     @property
     def merged(self) -> model.Profile:
         return profile_of(self.state)
@@ -72,7 +79,10 @@ class Profile:
         tid: int,
         event: str,
         comm: str = "app",
+        pid: int = 1,
     ) -> None:
         stack = self.table.stack_id([self.table.intern(frame) for frame in frames])
         for _ in range(count):
-            ring.append(StackSample(SAMPLE_TIME, 1, tid, comm, event, 1, stack), "app", Role.OTHER)
+            ring.append(
+                StackSample(SAMPLE_TIME, pid, tid, comm, event, 1, stack), "app", Role.OTHER
+            )

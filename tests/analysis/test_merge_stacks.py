@@ -62,6 +62,18 @@ def test_a_thread_that_the_runtime_missed_gets_the_stacks_of_another() -> None:
     assert profile.shares == {"handle": (75, 75), "[libopenblas]": (25, 25)}
 
 
+@pytest.mark.parametrize(("missed_weight", "is_named"), [(3, True), (30, False)])
+def test_a_missed_process_gets_the_stacks_of_its_siblings_if_it_is_as_short_lived(
+    missed_weight: int, is_named: bool
+) -> None:
+    profile = Profile()
+    for pid in range(100, 110):
+        profile.add_process(pid, 3, EVAL_LOOP, python("load_job"))
+    profile.add_process(200, missed_weight, EVAL_LOOP, None)
+
+    assert (profile.shares["load_job"] == (100, 100)) is is_named
+
+
 def test_long_lived_threads_do_not_stand_in_for_short_lived_ones() -> None:
     profile = Profile()
     profile.add_perf(5, EVAL_LOOP, tid=11)

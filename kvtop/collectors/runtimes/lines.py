@@ -1,4 +1,4 @@
-"""Shows the source of a Python function with its samples per line, which perf cannot provide."""
+"""Shows the source of an interpreted function with its samples per line, which perf lacks."""
 
 from __future__ import annotations
 
@@ -62,10 +62,11 @@ def with_line_samples(source: Listing, samples: LineSamples) -> Listing:
     """Add samples to a listing that has one file."""
     (file,) = source.files
     own = {line: count for line, count in samples.own.items() if line}
+    first = file.first or min(samples.totals, default=0)
     return replace(
         source,
         samples=samples.own.total(),
-        files=(replace(file, samples=own, totals=samples.totals),),
+        files=(replace(file, samples=own, totals=samples.totals, first=first),),
         sampler=SAMPLER if samples.total else "",
         total=samples.total,
     )
@@ -82,11 +83,10 @@ async def function_source(frame: Frame, pids: Iterable[int] | None, remark: str 
         source = await asyncio.to_thread(read_source, pid, frame.file)
     except SourceError as error:
         raise AnnotateError(str(error)) from None
-    first = (
-        source.python_function(frame.symbol).first
-        if frame.kind is FrameKind.MANAGED
-        else frame.line
-    )
+    is_managed = frame.kind is FrameKind.MANAGED
+    if is_managed and frame.language != "python":  # Its samples will show where it is.
+        return Listing(0, (SourceFile(frame.file, source.lines, frame.line),), (), remark)
+    first = source.python_function(frame.symbol).first if is_managed else frame.line
     if not first:
         remark = f"{safe_text(frame.symbol, 80)} is not in the file as it is now. {remark}".rstrip()
     return Listing(0, (SourceFile(frame.file, source.lines, first),), (), remark)

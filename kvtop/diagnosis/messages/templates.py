@@ -18,7 +18,7 @@ from kvtop.diagnosis.messages import endpoints
 from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.diagnosis.messages.command import cores_sentence, run_headline
-from kvtop.diagnosis.messages.phrases import function_location
+from kvtop.diagnosis.messages.phrases import function_location, function_name
 from kvtop.diagnosis.rules import (
     busy_loop,
     cluster,
@@ -547,6 +547,8 @@ def _slow_child(evidence: subprocess.SlowChild) -> Message:
     if evidence.starts_per_second:
         sentences.append(f"A new one is started {_per_minute(evidence.starts_per_second)}.")
     headline = f"Slow child process: {', '.join(evidence.commands)}"
+    if evidence.function is not None:
+        headline += f" runs {function_name(evidence.function)}"
     return Message(headline, " ".join(sentences), _SPEED_UP_CHILD)
 
 

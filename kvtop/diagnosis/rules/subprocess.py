@@ -132,6 +132,9 @@ class ProcessChurn(BottleneckRule):
         estimated_share = ratio(rate * cls.CPU_SECONDS_PER_START, program.cpu_cores)
         if not checks.passes(cls.MIN_ESTIMATED_CPU_SHARE, estimated_share):
             return None
+        has_no_hot_function = snapshot.children.function is None
+        if not checks.holds("no application function dominates the children", has_no_hot_function):
+            return None
         return cls(rate, snapshot.children.most_started)
 
 

@@ -148,7 +148,7 @@ def _describe_overhead(state: RunState) -> str:
     sampler = median_of_known(reading.sampler_cpu_percent for reading in history)
     parts = f"{number(perf)}% for perf"
     if sampler:
-        parts += f" and {number(sampler)}% for the Python sampler"
+        parts += f" and {number(sampler)}% for the runtime sampler"
     return f"The median overhead was {number(total)}% of one core, including {parts}."
 
 

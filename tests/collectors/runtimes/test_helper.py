@@ -44,13 +44,13 @@ def test_no_perf_event_is_opened_for_a_thread_of_another_process() -> None:
         assert ask("event", program.pid, os.getpid(), descriptor) == ([errno.ESRCH], 0)
 
 
-@pytest.mark.parametrize(("child", "is_opened"), [("(read line)", True), ("sleep 600", False)])
+@pytest.mark.parametrize(("child", "is_opened"), [("(read line)", True), ("cat", False)])
 async def test_the_memory_of_a_child_is_opened_only_until_it_execs(
     child: str, is_opened: bool
 ) -> None:
     with processes(["sh", "-c", f"{child}; true"]) as (shell,):
         (pid,) = await until(lambda: children_of(shell.pid))
-        await until(lambda: f"({'sh' if is_opened else 'sleep'}) S" in proc_text(f"{pid}/stat"))
+        await until(lambda: f"({'sh' if is_opened else 'cat'}) S" in proc_text(f"{pid}/stat"))
         descriptor = os.open(f"/proc/{shell.pid}/mem", os.O_RDONLY)
         assert ask("fork", shell.pid, pid, descriptor) == ([], is_opened)
 
