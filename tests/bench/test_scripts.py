@@ -50,6 +50,7 @@ INVOCATIONS = [
     Invocation("recording", "--seconds 3 --containers", ("zstd",)),
     Invocation("request_tracing", "accuracy --seconds 3", traces_requests=True),
     Invocation("request_tracing", "cost --rounds 2", REDIS, traces_requests=True),
+    Invocation("runtime_sampling", "--warm-up 1 --seconds 1 python"),
     Invocation("sampling_cost", "--rounds 2 --settled 0 stat", PERF),
     Invocation("screen_cost", "--seconds 1", PERF),
     Invocation("screen_latency", "--presses 1 --settle 1", PERF),
