@@ -34,7 +34,7 @@ class OverheadMeter:
         """Create a meter.
 
         ``child_pids`` returns the running helper processes. Those that have exited are
-        counted through times(2). ``sampler_cpu`` returns the CPU seconds of the Python sampler.
+        counted through times(2). ``sampler_cpu`` returns the CPU seconds of the runtime sampler.
         """
         self._child_pids = child_pids
         self._sampler_cpu = sampler_cpu
