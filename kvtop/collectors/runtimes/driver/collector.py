@@ -266,7 +266,8 @@ class RuntimeDriver:
         self._interpreter_locks.update((pid, address) for pid, address in report.interpreter_locks)
         for pid, name in report.open_requests:
             self._open_for_sampler(pid, name)
-        self._caveat_by_runtime.update(report.caveats)
+        for name, caveat in report.caveats:
+            self._caveat_by_runtime[_RUNTIME_BY_NAME[name].name] = safe_text(caveat)
         self._reads += report.reads
         self._discarded += report.discarded
         report = self._without_perfs_processes(report)
@@ -318,7 +319,8 @@ class RuntimeDriver:
 
     def _open_for_sampler(self, pid: int, name: str) -> None:
         descriptors = []
-        is_followed = not {pid, *ancestors(pid)}.isdisjoint(self._pids)
+        # A sampler that a target has taken over may send a path, such as "../tmp/x", as the PID.
+        is_followed = type(pid) is int and not {pid, *ancestors(pid)}.isdisjoint(self._pids)
         if is_followed and name in TARGET_FILES:
             with suppress(OSError):
                 descriptors.append(os.open(f"/proc/{pid}/{name}", os.O_RDONLY | os.O_CLOEXEC))
