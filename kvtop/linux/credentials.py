@@ -82,7 +82,7 @@ def without_gains_from_exec(credentials: Credentials, auxv: bytes) -> Credential
     """
     if not auxv:
         return NOBODY  # The process is exiting, and has given up its memory already.
-    entries = _parse_auxv(auxv)
+    entries = parse_auxv(auxv)
     if entries.get(_AT_SECURE) == 0 or entries.get(_AT_UID) == 0:
         return credentials
     if not entries:
@@ -96,7 +96,7 @@ def without_gains_from_exec(credentials: Credentials, auxv: bytes) -> Credential
     return credentials._replace(capabilities=0)
 
 
-def _parse_auxv(auxv: bytes) -> dict[int, int]:
+def parse_auxv(auxv: bytes) -> dict[int, int]:
     """Return the entries by type, for a 64-bit or a 32-bit process; none during execve(2)."""
     for entry in struct.Struct("=QQ"), struct.Struct("=II"):
         entries = dict(entry.iter_unpack(auxv[: len(auxv) - len(auxv) % entry.size]))

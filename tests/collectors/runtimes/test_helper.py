@@ -4,6 +4,8 @@ import errno
 import json
 import os
 import socket
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -38,6 +40,14 @@ async def test_a_descriptor_from_before_an_exec_is_refused() -> None:
         assert not answers(program.pid, descriptor)
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_a_perf_event_is_opened_for_a_process_that_may_be_read() -> None:
+    with processes(["sh", "-c", "echo; read line"]) as (program,):
+        read_line(program)
+        descriptor = os.open(f"/proc/{program.pid}/mem", os.O_RDONLY)
+        assert ask("event", program.pid, program.pid, descriptor) == ([0], 1)
+
+
 def test_no_perf_event_is_opened_for_a_thread_of_another_process() -> None:
     with processes(["sleep", "600"]) as (program,):
         descriptor = os.open(f"/proc/{program.pid}/mem", os.O_RDONLY)
@@ -53,6 +63,41 @@ async def test_the_memory_of_a_child_is_opened_only_until_it_execs(
         await until(lambda: f"({'sh' if is_opened else 'cat'}) S" in proc_text(f"{pid}/stat"))
         descriptor = os.open(f"/proc/{shell.pid}/mem", os.O_RDONLY)
         assert ask("fork", shell.pid, pid, descriptor) == ([], is_opened)
+
+
+SPAWNS_CAT = """
+import os, sys
+reads_fifo = os.POSIX_SPAWN_OPEN, 0, sys.argv[1], os.O_RDONLY, 0
+os.posix_spawnp("cat", ["cat"], os.environ, file_actions=[reads_fifo])
+input()
+"""
+
+
+async def test_no_perf_event_is_opened_with_memory_that_outlived_an_exec(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "fifo")
+    with processes([sys.executable, "-c", SPAWNS_CAT, str(tmp_path / "fifo")]) as (parent,):
+        (pid,) = await until(lambda: children_of(parent.pid))
+        shared_with_parent = os.open(f"/proc/{pid}/mem", os.O_RDONLY)
+        with (tmp_path / "fifo").open("w"):
+            await until(lambda: "(cat) S" in proc_text(f"{pid}/stat"))
+            assert ask("event", pid, pid, shared_with_parent) == ([errno.ESRCH], 0)
+
+
+ADOPTS_A_SHELL = """
+import ctypes, os
+ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER
+os.system("exec 3<&0; (read line <&3) &")
+print(flush=True)
+input()
+"""
+
+
+def test_the_memory_of_an_adopted_fork_of_another_program_is_not_opened() -> None:
+    with processes([sys.executable, "-c", ADOPTS_A_SHELL]) as (parent,):
+        read_line(parent)
+        (orphan,) = children_of(parent.pid)
+        descriptor = os.open(f"/proc/{parent.pid}/mem", os.O_RDONLY)
+        assert ask("fork", parent.pid, orphan, descriptor) == ([], 0)
 
 
 def answers(pid: int, descriptor: int) -> bool:

@@ -27,9 +27,13 @@ from kvtop.collectors.runtimes.driver.helper_client import (
 from kvtop.collectors.runtimes.driver.protocol import Question, WaitRow
 from kvtop.collectors.runtimes.driver.wait_rows import encode_wait
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
+from kvtop.linux.credentials import parse_auxv
 from kvtop.linux.process_tree import forked_from
+from kvtop.linux.procfs import Memory, live_task, proc_bytes
 from kvtop.linux.scheduling import request_prompt_wakeups
 from kvtop.linux.stack_sampler import open_event
+
+_AT_RANDOM, _RANDOM_BYTES = 25, 16  # getauxval(3)
 
 
 def main() -> None:
@@ -58,7 +62,7 @@ def serve(connection: socket.socket) -> None:
         elif not _is_memory(pid, memory):
             rows = [None] * len(threads)
         elif question == Question.FORK:
-            rows, opened = [], _open_fork(pid, threads[0][0])
+            rows, opened = [], _open_fork(pid, threads[0][0], memory)
         elif question == Question.CALL:
             rows = [_read_call(classifier, pid, tid) for tid, _ in threads]
         else:
@@ -73,7 +77,7 @@ def _open_event(pid: int, tid: int, period: float, memory: int) -> int:
     """Return a descriptor, or minus errno. The kernel ends the event if a setuid program starts."""
 
     def is_permitted() -> bool:
-        return os.access(f"/proc/{pid}/task/{tid}", os.F_OK) and _is_memory(pid, memory)
+        return os.access(f"/proc/{pid}/task/{tid}", os.F_OK) and _is_current_memory(pid, memory)
 
     if not is_permitted():
         return -errno.ESRCH
@@ -87,14 +91,16 @@ def _open_event(pid: int, tid: int, period: float, memory: int) -> int:
     return -errno.ESRCH
 
 
-def _open_fork(pid: int, child: int) -> list[int]:
+def _open_fork(pid: int, child: int, parent_memory: int) -> list[int]:
     """Return the descriptor of a child's memory, if that is a copy of the process's."""
     try:
         memory = os.open(f"/proc/{child}/mem", os.O_RDONLY)
     except OSError:
         return []
     # Checked afterwards: the descriptor stays with the address space that it was opened for.
-    if forked_from(child) == pid and _is_memory(child, memory):
+    # A process can also adopt the fork of a setuid program, which has another auxiliary vector.
+    is_copy = forked_from(child) == pid and _auxv(child) == _auxv(pid)
+    if is_copy and _is_memory(child, memory) and _is_current_memory(pid, parent_memory):
         return [memory]
     os.close(memory)
     return []
@@ -137,3 +143,25 @@ def _is_memory(pid: int, descriptor: int) -> bool:
             except OSError as error:
                 return error.errno == errno.EIO
     return False
+
+
+def _is_current_memory(pid: int, descriptor: int) -> bool:
+    """Like `_is_memory`, but also refuse memory that has outlived an exec, as after vfork(2).
+
+    Each execve(2) puts new random bytes into the memory, so these are compared.
+    """
+    if not _is_memory(pid, descriptor):
+        return False
+    address = parse_auxv(_auxv(pid)).get(_AT_RANDOM, 0)
+    try:
+        with Memory(pid) as current:
+            expected = current.at(address, _RANDOM_BYTES)
+        return os.pread(descriptor, _RANDOM_BYTES, address) == expected != b""
+    except PermissionError:
+        return True  # This process is unprivileged, and Yama lets only ancestors read.
+    except (OSError, OverflowError):
+        return False
+
+
+def _auxv(pid: int) -> bytes:
+    return proc_bytes(f"{live_task(pid)}/auxv")
