@@ -53,6 +53,8 @@ class MappedScripts:
         self._by_script: dict[Script, SourceMap | None] = {}
         self._by_content: WeakValueDictionary[tuple[object, ...], SourceMap] = WeakValueDictionary()
         """The workers of a server share one map, although each of them must be able to read it."""
+        self._readers: dict[Script, gateway.TargetContext] = {}
+        """Who each process was when its map was read. Its PID may be another user's later."""
         self._repaid_at = 0.0
         """When the time that was spent on loading will be within `_SHARE_OF_TIME`."""
         self._loading = threading.Lock()
@@ -77,8 +79,11 @@ class MappedScripts:
 
     def content(self, pid: int, path: str) -> str | None:
         """Return the text of a source, if one of the process's maps includes it."""
-        maps = (each for script, each in self._by_script.copy().items() if script[0] == pid)
-        return next(filter(None, (each.content(path) for each in maps if each)), None)
+        for script, source_map in self._by_script.copy().items():
+            content = source_map.content(path) if source_map and script[0] == pid else None
+            if content and self._readers.get(script) == gateway.context_of(pid):
+                return content
+        return None
 
     def _decide(self, script: Script, source_map: SourceMap | None) -> SourceMap | None:
         if len(self._by_script) >= _MAX_SCRIPTS:
@@ -93,7 +98,11 @@ class MappedScripts:
         try:
             if self._is_full():
                 self._forget_ended_processes()
-            return self._load(*script)
+            reader = gateway.context_of(script[0])
+            source_map = self._load(*script)
+            if source_map is not None and len(self._readers) < _MAX_SCRIPTS:
+                self._readers[script] = reader
+            return source_map
         except (OSError, ValueError, SourceMapError):
             return None
         finally:
@@ -109,6 +118,7 @@ class MappedScripts:
         for script in scripts:
             if script[0] not in running:
                 del self._by_script[script]
+                self._readers.pop(script, None)
 
     def _load(self, pid: int, path: str) -> SourceMap | None:
         if not path.startswith("/"):
