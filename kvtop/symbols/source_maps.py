@@ -40,6 +40,7 @@ _BASE64 = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
 _NUMBER = re.compile(r"[g-z0-9+/]{0,6}[A-Za-f]")  # The upper half of the digits means "continued".
 _SEGMENT = re.compile(rf"{_NUMBER.pattern}(?:(?:{_NUMBER.pattern}){{3,4}})?")
 _COLUMN_BITS = 32
+_BYTES_PER_LINE = 4  # in `ScriptLines`
 _ABSENT = -1
 
 _NAME = r"(?<![\w$])(?!(?:async|function|class|constructor)(?![\w$]))(?P<name>[\w$]++)"
@@ -86,6 +87,8 @@ class _Text:
         self.text = text
         self.units = code_units(text)
         self.lines = ScriptLines(self.units)
+        copy_size = 0 if self.units is text else getsizeof(self.units)
+        self.size = getsizeof(text) + copy_size + _BYTES_PER_LINE * len(self.lines)
 
     def match_at(self, pattern: re.Pattern[str], offset: int) -> re.Match[str] | None:
         return pattern.match(self.units, offset, offset + _MAX_HEAD_LENGTH)
@@ -116,7 +119,8 @@ class SourceMap:
         except (ValueError, OverflowError) as error:
             raise SourceMapError(str(error)) from None
         tables = self._positions, self._segments, *self._paths, *self._names
-        self.size = len(script) + len(data) + sum(getsizeof(each) for each in tables)
+        texts = self._script, *self._contents.values()
+        self.size = sum(text.size for text in texts) + sum(getsizeof(each) for each in tables)
         """About how many bytes of memory it takes."""
 
     def original(self, function: ScriptFunction) -> ScriptFunction:

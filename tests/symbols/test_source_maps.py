@@ -23,6 +23,12 @@ def parse(document: object, script: str = SCRIPT) -> SourceMap:
     return SourceMap(script, json.dumps(document).encode(), str)
 
 
+def test_the_size_counts_text_that_one_wide_character_has_inflated() -> None:
+    text = "😀" + "a" * 100_000
+
+    assert parse(MAP | {"sourcesContent": [text]}).size > 4 * len(text)
+
+
 EVERY_KIND = """\
 export const sign = "😀😀😀";
 export function declared(basket: number): number { return basket; }
