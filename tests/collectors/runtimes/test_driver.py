@@ -37,6 +37,16 @@ def test_a_runtime_in_a_descendant_is_found() -> None:
         assert RuntimeSearch().find([shell.pid]) is PYTHON
 
 
+def test_a_search_that_runs_out_of_time_is_continued_by_the_next(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("kvtop.collectors.runtimes.driver.search._MAX_CPU_SECONDS", 0.0)
+    with processes(["sh", "-c", '"$0" -c "$1"; true', sys.executable, WAITS]) as (shell,):
+        assert read_line(shell)
+        search = RuntimeSearch()
+        assert [search.find([shell.pid]) for _ in range(2)] == [None, PYTHON]
+
+
 def test_the_memory_of_a_process_with_known_files_is_not_opened() -> None:
     def refuse() -> Memory:
         raise PermissionError

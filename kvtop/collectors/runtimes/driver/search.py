@@ -18,6 +18,8 @@ _MIN_PAUSE_SECONDS = 0.1
 _PAUSE_PER_SECOND_OF_AGE = 0.1
 _STEADY_PAUSE_SECONDS = 1.0
 _MAX_CPU_SHARE = 0.005  # of one core
+_MAX_CPU_SECONDS = 2.0
+"""For one search, which kvtop waits for when it exits. Forged symbol tables could take an hour."""
 
 
 class RuntimeSearch:
@@ -37,8 +39,11 @@ class RuntimeSearch:
         family = list(pids)
         for pid in family:
             sizes[pid] = proc_bytes(f"{pid}/statm").partition(b" ")[0]
-            if sizes[pid] != self._sizes.get(pid) and (runtime := self._runtime_of(pid)):
-                return runtime
+            if sizes[pid] != self._sizes.get(pid):
+                if runtime := self._runtime_of(pid):
+                    return runtime
+                if time.thread_time() - cpu_before > _MAX_CPU_SECONDS:
+                    break
             if len(family) < _MAX_PROCESSES:
                 # A shell that kvtop is attached to may be the one that started kvtop.
                 family += set(children_of(pid)).difference(family, [os.getpid()])
