@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import mmap
 import random
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import lru_cache
@@ -38,6 +39,8 @@ _MAX_ALLGS_CAPACITY = 1 << 24
 _MAX_BSS_WORDS = 1 << 20
 _MAX_DEPTH = 64
 _MAX_CACHED_FRAMES = 20_000
+_MAX_CPU_SECONDS_PER_READ = 2.0
+"""A forged table of lines takes 50 ms to decode, and each return address can have its own."""
 
 
 class GoroutineReader:
@@ -53,6 +56,7 @@ class GoroutineReader:
         self._load_bias = load_bias
         self._bss = bss
         self._allgs_address = 0
+        self._cpu_deadline = 0.0
         self._frames_at = lru_cache(maxsize=_MAX_CACHED_FRAMES)(self._symbolize)
 
     @classmethod
@@ -74,9 +78,13 @@ class GoroutineReader:
         return read_object(pid, path, from_elf)
 
     def waiting_stacks(self, memory: Memory) -> list[tuple[Frame, ...]]:
-        """Return the stacks of blocked goroutines, root first; of very many, a random sample."""
+        """Return the stacks of blocked goroutines, root first; of very many, a random sample.
+
+        Raises TimeoutError. The next call does not name the same addresses again.
+        """
         if not self._allgs_address:
             self._allgs_address = self._find_allgs(memory)
+        self._cpu_deadline = time.thread_time() + _MAX_CPU_SECONDS_PER_READ
         array = memory.number(self._allgs_address)
         length = memory.number(self._allgs_address + _WORD_BYTES)
         goroutines = memory.words(array, min(length, _MAX_LISTED_GOROUTINES))
@@ -104,6 +112,8 @@ class GoroutineReader:
 
     def _symbolize(self, return_address: int) -> list[Frame]:
         """Return the frames of a call, innermost first. Only application code gets a line."""
+        if time.thread_time() > self._cpu_deadline:
+            raise TimeoutError
         frames = []
         for name, file, line in self._table.locations(return_address - self._load_bias - 1):
             frame = go_frame(self._pid, self._path, name, self._path)
