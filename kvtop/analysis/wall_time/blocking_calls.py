@@ -58,6 +58,8 @@ def states_of_blocking_call(frames: Sequence[Frame]) -> KernelStates:
     if not frames:
         return ()
     if frames[-1].kind is FrameKind.MANAGED:
+        if _parks_itself(frames):
+            return KernelState.SLEEP, KernelState.FUTEX_TIMED
         return _states_in_language(frames[-1])
     innermost = frames[-_MAX_FRAMES_OF_NATIVE_WAIT:]
     native = (frame for frame in innermost if frame.kind is FrameKind.NATIVE)
@@ -67,6 +69,14 @@ def states_of_blocking_call(frames: Sequence[Frame]) -> KernelStates:
         or _look_up(_BY_LIBC_SYMBOL, innermost)
         or _look_up(_BY_KERNEL_SYMBOL, in_kernel)
     )
+
+
+def _parks_itself(frames: Sequence[Frame]) -> bool:
+    """Return whether a stack ends in the application, a timed park, and its blocking call."""
+    match frames:
+        case [*_, caller, park, _] if park in language_of(park).waits.timed_parks:
+            return code_origin(caller) >= CodeOrigin.ENTRY_POINT
+    return False
 
 
 @lru_cache(maxsize=16384)

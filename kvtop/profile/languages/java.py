@@ -101,6 +101,7 @@ JAVA = Language(
             functions(r"ProcessHandleImpl\.waitForProcessExit0"): (KernelState.CHILD,),
         },
         pauses=functions(r"(Thread|TimeUnit)\.sleep.*"),
+        timed_parks=functions(r"LockSupport\.park(Nanos|Until)"),
         job_waits=functions(
             r"ServerSocket\w*\.accept|StandardServer\.await|.*\.awaitTermination"
             r"|\w+(Queue|Deque)\.poll\w*|Thread\.join|CountDownLatch\.await"

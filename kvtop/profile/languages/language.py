@@ -90,6 +90,8 @@ class Waits:
     """The innermost functions that block, and in which kernel states. The first match wins."""
     pauses: Functions = NOTHING
     """The language's own sleeps and conditions. A function that calls one waits by itself."""
+    timed_parks: Functions = NOTHING
+    """Libraries build locks from these. If the application calls one itself, it is a sleep."""
     job_waits: Functions = NOTHING
     """They take the next job or wait until one is due, in whatever they call."""
     final_job_waits: Functions = NOTHING
