@@ -445,6 +445,7 @@ class PerfRecord(StatusReporter):
             return
         now = time.monotonic()
         rate = self.forwarded / max(now - self._sampling_since, _STATS_INTERVAL)
+        rate = max(rate, self.options.frequency)  # So early, the measured rate is too low.
         # A restart would lose the last samples of targets that have exited.
         is_running = any(map(process_exists, self.options.pids))
         if is_running and self._unwinding.should_copy_more(counts[True] / counts.total(), rate):

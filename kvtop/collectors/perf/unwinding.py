@@ -43,6 +43,8 @@ _MAX_MODES = 3
 _MAX_CPUS_FOR_DWARF = 10
 _MAX_DWARF_SAMPLES_PER_SECOND = 1000.0
 """That is 32 MB/s of stack copies, and a whole core for perf script."""
+_MAX_LARGEST_COPIES_PER_SECOND = 250.0
+"""With 500 a second of very deep stacks, unwinding falls behind and samples are lost."""
 _MIN_DWARF_BUFFER_BYTES = 128 << 10
 """With a smaller ring buffer, all samples with DWARF stacks are lost."""
 _MIN_BUFFER_BYTES_FOR_LARGEST_COPY = 256 << 10
@@ -160,7 +162,7 @@ class Unwinding:
         """
         if not self._may_change or self.mode != "dwarf":
             return False
-        if cut_off_share <= _ACCEPTABLE_TRUNCATED_SHARE or rate > _MAX_DWARF_SAMPLES_PER_SECOND:
+        if cut_off_share <= _ACCEPTABLE_TRUNCATED_SHARE or rate > _MAX_LARGEST_COPIES_PER_SECOND:
             return False
         if buffer_size() < _MIN_BUFFER_BYTES_FOR_LARGEST_COPY or self._needs_frame_pointers():
             return False

@@ -118,7 +118,7 @@ async def notes_until_main_is_seen(program: Path) -> list[str]:
     """Sample a program from DWARF on, and return the switches that it took to get its callers."""
     output = CollectedEvents()
     with processes([str(program)]) as (process,):
-        record = PerfRecord(output.table, [process.pid], frequency=499, first_graph="dwarf")
+        record = PerfRecord(output.table, [process.pid], frequency=199, first_graph="dwarf")
         async with running(record, output.events.append):
             await until(lambda: sum("main" in output.symbols(s) for s in output.samples) >= 200)
     return [marker.text for marker in of_kind(output.events, Marker)]
