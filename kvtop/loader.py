@@ -22,7 +22,7 @@ from kvtop.recording.reader import Recording
 from kvtop.util.sanitize import safe_text
 
 
-class Location(NamedTuple):
+class LocatedInput(NamedTuple):
     """Where the data of an input is."""
 
     name: str
@@ -46,7 +46,7 @@ def load_profile(
     return open_fleet(name, options).profile()
 
 
-def open_recording(location: Location, purpose: str) -> Recording:
+def open_recording(location: LocatedInput, purpose: str) -> Recording:
     """Open an input whose events are needed, such as for "a replay". Raises UsageError."""
     if location.name == STDIN or is_url(location.name):
         raise ProfileError(f"{purpose} needs a kvtop recording; pass its FILE.")
@@ -58,22 +58,22 @@ def is_directory(name: str) -> bool:
     return name != STDIN and not is_url(name) and os.path.isdir(name)  # noqa: PTH112 (never raises)
 
 
-def locate(name: str, at: TimeOfDay | None = None) -> Location:
+def locate(name: str, at: TimeOfDay | None = None) -> LocatedInput:
     """Replace a directory with its recording of a time, or else its newest. Reads only headers.
 
     A time of day such as 03:12 means its last occurrence before the newest recording ends.
     """
     if not is_directory(name):
-        return Location(name, at)
+        return LocatedInput(name, at)
     files = recordings_in(Path(name))
     if not files:
         raise ProfileError(f"{safe_text(name)} contains no recordings from kvtop watch.")
     if at is None:
-        return Location(str(files[-1]))
+        return LocatedInput(str(files[-1]))
     unix_time = at(files[-1].stat().st_mtime)
     chosen = next((file for file in reversed(files) if _started_at(file) <= unix_time), files[0])
     later = files[files.index(chosen) + 1 :]
-    return Location(str(chosen), lambda recording_end: unix_time, later[0] if later else None)
+    return LocatedInput(str(chosen), lambda recording_end: unix_time, later[0] if later else None)
 
 
 def _started_at(path: Path) -> float:

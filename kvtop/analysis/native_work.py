@@ -17,7 +17,7 @@ from functools import cached_property, lru_cache
 from kvtop.profile.frames import Frame, FrameKind, strip_clone_suffix
 from kvtop.profile.hotspots import StackTags, count_by_tags
 from kvtop.profile.languages import LANGUAGES, php
-from kvtop.profile.languages.language import Compiler, Work
+from kvtop.profile.languages.language import Compiler, RuntimeWork
 from kvtop.profile.model import Profile
 
 MIN_SHARE = 0.2
@@ -63,7 +63,7 @@ class Activity:
         return re.compile("|".join(self.functions))
 
 
-def _in_runtimes(work: Work) -> tuple[str, ...]:
+def _in_runtimes(work: RuntimeWork) -> tuple[str, ...]:
     runtimes = (language.native for language in LANGUAGES.values())
     return tuple(runtime.work[work] for runtime in runtimes if work in runtime.work)
 
@@ -104,13 +104,17 @@ COMPILING_PHP = _COMPILING[php.COMPILER]
 REGEX_MATCHING = Activity(
     "matching regular expressions",
     "check the pattern for catastrophic backtracking",
-    functions=(r"pcre2?_.*", r"onig_(search|match)\w*", *_in_runtimes(Work.MATCHING_REGEXES)),
+    functions=(
+        r"pcre2?_.*",
+        r"onig_(search|match)\w*",
+        *_in_runtimes(RuntimeWork.MATCHING_REGEXES),
+    ),
     libraries=(r"libpcre[\w-]*|libonig|libre2",),
 )
 GARBAGE_COLLECTION = Activity(
     "collecting garbage",
     "allocate or retain fewer objects, or collect less often",
-    functions=_in_runtimes(Work.COLLECTING_GARBAGE),
+    functions=_in_runtimes(RuntimeWork.COLLECTING_GARBAGE),
 )
 
 ACTIVITIES = (
@@ -148,7 +152,7 @@ ACTIVITIES = (
             r"x?crypt(_r[an]?)?|_?crypt_blowfish\w*|BF_crypt|apr_password_validate",
             r"PKCS5_PBKDF2_HMAC\w*|EVP_PBE_scrypt|argon2\w*_(hash\w*|verify|ctx)",
             r"scram_SaltedPassword",  # PostgreSQL
-            *_in_runtimes(Work.HASHING_PASSWORDS),
+            *_in_runtimes(RuntimeWork.HASHING_PASSWORDS),
         ),
         libraries=(r"libcrypt|libargon2|_?bcrypt.*",),
     ),
@@ -157,7 +161,7 @@ ACTIVITIES = (
         "keep connections open, enable session resumption, or use an ECDSA certificate",
         functions=(
             r"SSL_(do_handshake|accept|connect)|ossl_statem_\w+",
-            *_in_runtimes(Work.TLS_HANDSHAKES),
+            *_in_runtimes(RuntimeWork.TLS_HANDSHAKES),
         ),
     ),
     # Databases. PostgreSQL compiles an expression when a scan or a sort first evaluates it.
@@ -190,7 +194,7 @@ ACTIVITIES = (
     Activity(
         "JIT-compiling code",
         "let the process warm up before it gets its full load",
-        functions=_in_runtimes(Work.JIT_COMPILING),
+        functions=_in_runtimes(RuntimeWork.JIT_COMPILING),
     ),
     # Data formats. Where a library does two things, the one with function names comes first.
     Activity("generating YAML", "cache the output, or use JSON", functions=(r"yaml_emitter_\w+",)),
@@ -203,14 +207,14 @@ ACTIVITIES = (
     Activity(
         "generating JSON",
         "send less data, or cache the encoded result",
-        functions=_in_runtimes(Work.GENERATING_JSON),
+        functions=_in_runtimes(RuntimeWork.GENERATING_JSON),
     ),
     Activity(
         "parsing JSON",
         "parse less data, or keep the parsed result",
         functions=(
             r"pg_parse_json|cJSON_Parse\w*|json_tokener_parse\w*|yajl_parse",
-            *_in_runtimes(Work.PARSING_JSON),
+            *_in_runtimes(RuntimeWork.PARSING_JSON),
         ),
     ),
     Activity(
@@ -225,7 +229,7 @@ ACTIVITIES = (
         functions=(
             r"inflate(_fast)?|BrotliDecoder\w+|BZ2_bzDecompress",
             r"(ZSTD|LZ4F?|pglz|lzf)_decompress\w*",
-            *_in_runtimes(Work.DECOMPRESSING),
+            *_in_runtimes(RuntimeWork.DECOMPRESSING),
         ),
         libraries=(r"libbrotlidec",),
     ),
@@ -235,7 +239,7 @@ ACTIVITIES = (
         functions=(
             r"deflate(_slow|_fast)?|longest_match|BrotliEncoder\w+|BZ2_bzCompress",
             r"(ZSTD|LZ4F?|pglz|lzf)_compress\w*",
-            *_in_runtimes(Work.COMPRESSING),
+            *_in_runtimes(RuntimeWork.COMPRESSING),
         ),
         libraries=(r"libbrotlienc",),
     ),

@@ -18,7 +18,7 @@ from kvtop.profile.hotspots import leaves_of, share_with
 from kvtop.profile.interpreters import Interpreter, interpreters_in
 from kvtop.profile.languages.javascript import V8_FUNCTION
 from kvtop.profile.model import Profile
-from kvtop.symbols.runtimes import RUNTIMES, Runtime
+from kvtop.symbols.runtimes import JIT_RUNTIMES, JitRuntime
 
 JIT_FRAMES = rf"\[unknown.*|{V8_FUNCTION}|Interpreter"
 """The frames of a runtime that executes application code, as opposed to its own libraries."""
@@ -34,7 +34,7 @@ class UnnamedCode:
     """A runtime, a file or a library function; empty if nothing stands out."""
     pid: int
     """The process that uses the most CPU time."""
-    runtime: Runtime | None = None
+    runtime: JitRuntime | None = None
     """Set if the code was compiled by a JIT that wrote no perf map."""
     is_stripped: bool = False
     """Whether `name` is a file without symbols."""
@@ -94,9 +94,9 @@ def _hottest_native_code(profile: Profile, pid: int) -> UnnamedCode:
     return UnnamedCode(file, pid, is_stripped=True)
 
 
-def _find_runtime(snapshot: Snapshot, pid: int) -> Runtime | None:
+def _find_runtime(snapshot: Snapshot, pid: int) -> JitRuntime | None:
     objects = snapshot.profile.objects
-    for file, runtime in RUNTIMES.items():
+    for file, runtime in JIT_RUNTIMES.items():
         if file in objects:
             return runtime
     # Truncated stacks never reach the runtime's own code, but the collector knows whose they are.
@@ -104,4 +104,4 @@ def _find_runtime(snapshot: Snapshot, pid: int) -> Runtime | None:
     if perf_map not in objects:
         return None
     names = {issue.runtime for issue in snapshot.stack_issues if issue.object == perf_map}
-    return next((runtime for runtime in RUNTIMES.values() if runtime.name in names), None)
+    return next((runtime for runtime in JIT_RUNTIMES.values() if runtime.name in names), None)

@@ -288,7 +288,7 @@ def _compile(pattern: str) -> UserPattern:
     return UserPattern(pattern)
 
 
-class _Location(NamedTuple):
+class _LocationFrames(NamedTuple):
     """The frames at one address: a function, followed by the functions inlined into it."""
 
     frames: list[int]
@@ -298,11 +298,11 @@ class _Location(NamedTuple):
 
 def _read_locations(
     message: pprof_pb2.Profile, strings: list[str], table: StackTable, frame_filter: _FrameFilter
-) -> dict[int, _Location]:
+) -> dict[int, _LocationFrames]:
     """Return the profile's locations by ID."""
     functions = {function.id: function for function in message.function}
     object_names = {mapping.id: strings[mapping.filename] for mapping in message.mapping}
-    locations: dict[int, _Location] = {}
+    locations: dict[int, _LocationFrames] = {}
     for location in message.location:
         object_name = object_names.get(location.mapping_id, "")
         frames: list[int] = []
@@ -316,7 +316,7 @@ def _read_locations(
             frames.append(table.intern(frame_from_source(file, line.line, name, object_name)))
         if not frames:
             frames = [table.intern(_unsymbolized_frame(object_name))]
-        locations[location.id] = _Location(frames, first_dropped)
+        locations[location.id] = _LocationFrames(frames, first_dropped)
     return locations
 
 
@@ -330,7 +330,7 @@ def _read_samples(
     message: pprof_pb2.Profile,
     strings: list[str],
     table: StackTable,
-    locations: Mapping[int, _Location],
+    locations: Mapping[int, _LocationFrames],
     value_index: int,
 ) -> CountsByThread:
     """Return the stack counts of one sample type, by the thread that the samples' labels name."""
@@ -361,7 +361,7 @@ def _labelled_thread(sample: pprof_pb2.Sample, strings: list[str]) -> Origin:
     return Origin(first_id(_PID_LABELS), first_id(_TID_LABELS), name)
 
 
-def _kept_frames(locations: list[_Location]) -> list[int]:
+def _kept_frames(locations: list[_LocationFrames]) -> list[int]:
     """Return a stack's frames from the root up to the first one that is dropped.
 
     Frames at the very start of the stack are never dropped, or nothing would be left.

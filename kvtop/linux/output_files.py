@@ -274,7 +274,7 @@ def _shared_directory_error(path: Path, shared: Path) -> UnsafePathError:
 
 
 @dataclass(frozen=True)
-class _Location:
+class _PathEnd:
     """The last component of a path, in the open directory that the others lead to."""
 
     path: Path
@@ -319,7 +319,7 @@ class _Resolver:
         """The invoking user, once a symlink of theirs has been followed."""
 
     @contextmanager
-    def locate(self, follow_last: bool = True) -> Iterator[_Location]:
+    def locate(self, follow_last: bool = True) -> Iterator[_PathEnd]:
         """Yield the location of the path's last component."""
         # An absolute path must work where the working directory is closed to this user.
         self._directory = os.open(self._path.anchor or ".", os.O_PATH | os.O_DIRECTORY)
@@ -334,7 +334,7 @@ class _Resolver:
         with self.locate() as location:
             return os.dup(location.directory)
 
-    def _walk(self, follow_last: bool) -> _Location:
+    def _walk(self, follow_last: bool) -> _PathEnd:
         while self._remaining:
             name = self._remaining.pop()
             if self._remaining:
@@ -366,22 +366,22 @@ class _Resolver:
             _make_directory(self._directory, name, hand_over=self._hand_over)
         return os.open(name, _OPEN_WITHOUT_FOLLOWING, dir_fd=self._directory)
 
-    def _inspect_last(self, name: str, follow: bool) -> _Location | None:
+    def _inspect_last(self, name: str, follow: bool) -> _PathEnd | None:
         """Return the location, or None after following a symlink."""
         try:
             descriptor = os.open(name, _OPEN_WITHOUT_FOLLOWING, dir_fd=self._directory)
         except FileNotFoundError:
             self._check_link_owner_may_write(None)
-            return _Location(self._path, self._directory, name, None)
+            return _PathEnd(self._path, self._directory, name, None)
         with _closing(descriptor):
             entry = os.fstat(descriptor)
             if follow and stat.S_ISLNK(entry.st_mode):
                 if _is_same_file(self._directory, "/proc/self/fd"):
-                    return _Location(self._path, self._directory, name, entry, int(name))
+                    return _PathEnd(self._path, self._directory, name, entry, int(name))
                 self._follow(descriptor, name)
                 return None
         self._check_link_owner_may_write(entry)
-        return _Location(self._path, self._directory, name, entry)
+        return _PathEnd(self._path, self._directory, name, entry)
 
     def _follow(self, link: int, name: str) -> None:
         """Put the target of an open symlink in front of the remaining components."""
@@ -425,7 +425,7 @@ class _Resolver:
 @contextmanager
 def _resolve(
     path: Path, *, make_parents: bool = False, follow_last: bool = True
-) -> Iterator[_Location]:
+) -> Iterator[_PathEnd]:
     """Yield the location of a path. Errors name the whole path, not one of its components."""
     try:
         with _Resolver(path, make_parents=make_parents).locate(follow_last) as location:
@@ -564,7 +564,7 @@ def _home_of_root() -> Path:
     return Path("/root")
 
 
-def _replaces_file_of_root(location: _Location) -> bool:
+def _replaces_file_of_root(location: _PathEnd) -> bool:
     """Return whether handing the new file over would give away a name that root owns."""
     if location.entry is None:
         return False
@@ -587,7 +587,7 @@ def _create(directory: int, name: str, flags: int = 0) -> int:
     return os.open(name, flags, _FILE_MODE, dir_fd=directory)
 
 
-def _create_for_user(location: _Location) -> int:
+def _create_for_user(location: _PathEnd) -> int:
     descriptor = _create(location.directory, location.name, os.O_APPEND)
     _hand_over(descriptor, location.directory, location.name)
     return descriptor
@@ -614,7 +614,7 @@ def _make_directory(parent: int, name: str, hand_over: bool = True) -> None:
 
 
 @contextmanager
-def _replacement(location: _Location) -> Iterator[BinaryIO]:
+def _replacement(location: _PathEnd) -> Iterator[BinaryIO]:
     """Yield a temporary file that takes the place of the location when the block ends."""
     if location.entry is not None:
         _check_regular(location.entry, location.path)
@@ -633,7 +633,7 @@ def _replacement(location: _Location) -> Iterator[BinaryIO]:
         raise
 
 
-def _open_stream(location: _Location) -> int:
+def _open_stream(location: _PathEnd) -> int:
     if location.inherited is not None:
         # Not opened again: that fails for a socket, and would ignore the position in a file.
         return os.dup(location.inherited)
@@ -644,7 +644,7 @@ def _open_stream(location: _Location) -> int:
     return _open_unchanged(location, os.O_WRONLY)
 
 
-def _open_own_file(location: _Location, flags: int) -> int:
+def _open_own_file(location: _PathEnd, flags: int) -> int:
     entry = location.entry
     if entry is None:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(location.path))
@@ -659,7 +659,7 @@ def _open_own_file(location: _Location, flags: int) -> int:
     return descriptor
 
 
-def _open_unchanged(location: _Location, flags: int) -> int:
+def _open_unchanged(location: _PathEnd, flags: int) -> int:
     """Open the entry that was checked, and refuse whatever has taken its name since."""
     assert location.entry is not None
     flags |= os.O_NOFOLLOW | os.O_NOCTTY

@@ -10,7 +10,7 @@ from kvtop.linux.procfs import live_task, proc_text
 
 
 @dataclass(frozen=True, slots=True)
-class Runtime:
+class JitRuntime:
     """A JIT runtime, with hints for the user. ``{pid}`` in a hint stands for the process."""
 
     name: str
@@ -24,24 +24,24 @@ class Runtime:
 
 # By the name of a file that only this runtime maps. Sources: jcmd(1) and java(1) of JDK 17, node
 # --v8-options, .NET's "Runtime configuration options for debugging and profiling", erts' "BeamAsm".
-RUNTIMES = {
-    "libjvm.so": Runtime(
+JIT_RUNTIMES = {
+    "libjvm.so": JitRuntime(
         "Java",
         enable_map_hint="run jcmd {pid} Compiler.perfmap (JDK 17 and newer)",
         refresh_map_hint="run jcmd {pid} Compiler.perfmap again",
         frame_pointer_hint="use java -XX:+PreserveFramePointer",
     ),
-    "node": Runtime("Node.js", "restart it with node --perf-basic-prof"),
-    "libcoreclr.so": Runtime(".NET", "restart it with DOTNET_PerfMapEnabled=1"),
-    "beam.smp": Runtime("Erlang", "restart it with erl +JPperf true"),
+    "node": JitRuntime("Node.js", "restart it with node --perf-basic-prof"),
+    "libcoreclr.so": JitRuntime(".NET", "restart it with DOTNET_PerfMapEnabled=1"),
+    "beam.smp": JitRuntime("Erlang", "restart it with erl +JPperf true"),
 }
 _EXECUTABLES = frozenset(("beam.smp", "dotnet", "java", "node"))
 _RUNTIME_MAPPING = re.compile(
-    rf"/({'|'.join(map(re.escape, RUNTIMES))})(?: \(deleted\))?$", re.MULTILINE
+    rf"/({'|'.join(map(re.escape, JIT_RUNTIMES))})(?: \(deleted\))?$", re.MULTILINE
 )
 _MAX_REMEMBERED_PROCESSES = 1000
 
-_last_seen: dict[int, Runtime] = {}
+_last_seen: dict[int, JitRuntime] = {}
 """By PID. A hint is often needed only after the process has exited."""
 
 
@@ -50,7 +50,7 @@ def is_runtime(program: Path) -> bool:
     return program.resolve().name in _EXECUTABLES
 
 
-def runtime_of(pid: int) -> Runtime | None:
+def runtime_of(pid: int) -> JitRuntime | None:
     """Return the JIT runtime that a process uses, or used before it exited."""
     maps = proc_text(f"{live_task(pid)}/maps")
     if not maps:
@@ -61,5 +61,5 @@ def runtime_of(pid: int) -> Runtime | None:
         return None
     if len(_last_seen) >= _MAX_REMEMBERED_PROCESSES:
         _last_seen.clear()
-    runtime = _last_seen[pid] = RUNTIMES[mapping[1]]
+    runtime = _last_seen[pid] = JIT_RUNTIMES[mapping[1]]
     return runtime

@@ -163,7 +163,7 @@ from kvtop.profile.interpreters import interpreters_in
 from kvtop.profile.model import Profile
 from kvtop.profile.stacks import StackTable
 from kvtop.state.leadership import Election
-from kvtop.symbols.runtimes import RUNTIMES
+from kvtop.symbols.runtimes import JIT_RUNTIMES
 from kvtop.util.formatting import rounded_number, size_text
 from tests.diagnosis.scenario import (
     PEER,
@@ -420,7 +420,7 @@ DETECTIONS = [
     ),
     about(MemoryCopying(0.55), Context(ON_CPU, REFRESH._replace(file="/srv/shop.cpp"))),
     about(
-        JitSymbolsMissing(RUNTIMES["libjvm.so"], "7"),
+        JitSymbolsMissing(JIT_RUNTIMES["libjvm.so"], "7"),
         Context(ON_CPU, code="Java", code_cpu_share=1.0),
     ),
     about(JvmOverhead(JIT_COMPILER), Context(ON_CPU, code="The JVM itself", code_cpu_share=0.6)),

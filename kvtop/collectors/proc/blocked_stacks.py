@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
 
-from kvtop.collectors.proc.unwinder import StackCopy, Unwinder
+from kvtop.collectors.proc.unwinder import NativeUnwinder, StackCopy
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.local_memory import LocalMemory
 from kvtop.linux.procfs import Memory, proc_bytes
@@ -34,7 +34,7 @@ class Callchain(NamedTuple):
 
 @dataclass(slots=True)
 class _Process:
-    unwinder: Unwinder
+    unwinder: NativeUnwinder
     may_reread_at: float
     places: dict[tuple[str, int, int], tuple[int, Callchain | None]] = field(default_factory=dict)
     """The bytes to copy and the latest result, by call, stack pointer and program counter."""
@@ -71,7 +71,7 @@ class BlockedStacks:
         elif len(self._processes) >= _MAX_PROCESSES:
             del self._processes[next(iter(self._processes))]
         cpu_before = time.thread_time()
-        unwinder = Unwinder(tid)
+        unwinder = NativeUnwinder(tid)
         pause = (time.thread_time() - cpu_before) / _MAX_CPU_SHARE_OF_REREADING_MAPS
         self._processes[pid] = _Process(unwinder, now if process is None else now + pause)
         return self._processes[pid]

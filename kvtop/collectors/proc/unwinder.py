@@ -88,7 +88,7 @@ class _Registers(NamedTuple):
     """Otherwise it is a lower bound: AArch64 may save the frame pointer anywhere in a frame."""
 
 
-class Unwinder:
+class NativeUnwinder:
     """Unwinds through the code that a process has mapped when this is created."""
 
     def __init__(self, tid: int) -> None:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from kvtop.collectors.requests.protocols import http2
 from kvtop.collectors.requests.protocols.base import CpuBudget, Outcome, RequestLabel
-from kvtop.collectors.requests.protocols.http2 import Frame, FrameReader, GapError
+from kvtop.collectors.requests.protocols.http2 import Frame, GapError, Http2Reader
 from kvtop.collectors.requests.records import CERTAIN, NS, OPEN, SAMPLED, Exchange, endpoint_name
 from kvtop.collectors.requests.responses import MAX_SECONDS_OF_UNKNOWN_RESPONSE, MIN_PAUSE_SECONDS
 
@@ -127,7 +127,7 @@ class _Connection:
         self.endpoint = endpoint_name(raw.family, raw.port, raw.address if self.is_call else None)
         self.open: dict[int, _Stream] = {}
         self._over: list[_Stream] = []
-        self._client, self._server = FrameReader(), FrameReader()
+        self._client, self._server = Http2Reader(), Http2Reader()
         self._last_number = 0
         self._arrived = self._last_data = self._window_opened = 0.0
         self._is_confirmed = self.is_call

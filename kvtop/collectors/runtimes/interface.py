@@ -74,7 +74,7 @@ class LoadedProgram:
 
 
 @runtime_checkable
-class FrameReader(Protocol):
+class FrameListReader(Protocol):
     """Reads an interpreter that keeps its own list of frames: Python, PHP, Ruby.
 
     A running thread changes its frames faster than they can be named, so there are two steps.
@@ -107,7 +107,7 @@ class Unwinder(Protocol):
 
 @runtime_checkable
 class BuiltinWaits(Protocol):
-    """Optional for a `FrameReader` whose builtin functions have no frames."""
+    """Optional for a `FrameListReader` whose builtin functions have no frames."""
 
     def builtin_in_futex(self, frames: RawFrames) -> Location | None:
         """Return the builtin in which a thread waits for a futex, unless that is a plain lock."""
@@ -124,9 +124,9 @@ class Caveats(Protocol):
 
 @runtime_checkable
 class Forkable(Protocol):
-    """Optional for a `FrameReader`, so that children which live for milliseconds are sampled."""
+    """Optional for a `FrameListReader`, so that children of a few milliseconds are sampled."""
 
-    def for_child(self, memory: Memory) -> FrameReader:
+    def for_child(self, memory: Memory) -> FrameListReader:
         """Return the reader of a forked copy of the process, without searching its memory."""
 
 
@@ -135,7 +135,7 @@ class Runtime(NamedTuple):
 
     language: str
     """The `Frame.language` of its functions."""
-    attach: Callable[[LoadedProgram], FrameReader | Unwinder | None]
+    attach: Callable[[LoadedProgram], FrameListReader | Unwinder | None]
     """Returns None for another program. Raises `InconsistentReadError` while the runtime is still
     starting, so that it is tried again, and `UnsupportedRuntimeError`."""
     symbol: str
@@ -153,9 +153,9 @@ class Runtime(NamedTuple):
     prefers_perf_map: bool = False
     """Whether a process that writes a perf map is left to perf."""
     is_single_threaded: bool = False
-    """Whether only the main thread runs the language. A `FrameReader` is not asked about others."""
+    """Whether only the main thread runs the language. Its reader is not asked about others."""
     shares_lock_futex: bool = False
     """Whether a thread uses one futex both for the interpreter lock and for other waits.
 
-    Then an answer of `FrameReader.is_interpreter_lock` holds only for the current wait.
+    Then an answer of `FrameListReader.is_interpreter_lock` holds only for the current wait.
     """

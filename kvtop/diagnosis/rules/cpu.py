@@ -31,7 +31,7 @@ from kvtop.profile.hotspots import leaves_of, share_with, system_calls
 from kvtop.profile.interpreters import Interpreter
 from kvtop.profile.model import Profile
 from kvtop.profile.modules import module_name
-from kvtop.symbols.runtimes import Runtime
+from kvtop.symbols.runtimes import JitRuntime
 
 
 @dataclass(frozen=True)
@@ -356,7 +356,7 @@ class JitSymbolsMissing(BottleneckRule):
     kind = Kind.CPU
     has_own_headline = False
 
-    runtime: Runtime
+    runtime: JitRuntime
     pid: str
     """Not a number, because hysteresis lets numbers differ a little."""
 

@@ -6,7 +6,14 @@ The object of a function in another module than the program's is that module: ``
 from __future__ import annotations
 
 from kvtop.events import KernelState, ThreadState
-from kvtop.profile.languages.language import Advice, Language, NativeSide, Waits, Work, functions
+from kvtop.profile.languages.language import (
+    Advice,
+    Language,
+    NativeSide,
+    RuntimeWork,
+    Waits,
+    functions,
+)
 
 # The runtime's assembly routines have no package in their names.
 _RUNTIME = functions(
@@ -53,15 +60,16 @@ GO = Language(
     native=NativeSide(
         name="Go runtime",
         work={
-            Work.COLLECTING_GARBAGE: r"runtime\.(gcBgMark|gcDrain|gcAssistAlloc|scanobj|bgsweep).*",
-            Work.COMPRESSING: r"compress/flate\.\(\*compressor\)\..*",
-            Work.DECOMPRESSING: r"compress/flate\.\(\*decompressor\)\..*",
-            Work.GENERATING_JSON: r"encoding/json\.(Marshal|\(\*encodeState\)\..*)",
-            Work.HASHING_PASSWORDS: r"golang\.org/x/crypto/"
+            RuntimeWork.COLLECTING_GARBAGE: r"runtime\."
+            r"(gcBgMark|gcDrain|gcAssistAlloc|scanobj|bgsweep).*",
+            RuntimeWork.COMPRESSING: r"compress/flate\.\(\*compressor\)\..*",
+            RuntimeWork.DECOMPRESSING: r"compress/flate\.\(\*decompressor\)\..*",
+            RuntimeWork.GENERATING_JSON: r"encoding/json\.(Marshal|\(\*encodeState\)\..*)",
+            RuntimeWork.HASHING_PASSWORDS: r"golang\.org/x/crypto/"
             r"(bcrypt|blowfish|scrypt|argon2|pbkdf2)\..*",
-            Work.MATCHING_REGEXES: r"regexp\.\(\*(Regexp|machine)\)\..*",
-            Work.PARSING_JSON: r"encoding/json\.(Unmarshal|\(\*decodeState\)\..*)",
-            Work.TLS_HANDSHAKES: r"crypto/tls\.\(\*Conn\)\.(server|client)Handshake",
+            RuntimeWork.MATCHING_REGEXES: r"regexp\.\(\*(Regexp|machine)\)\..*",
+            RuntimeWork.PARSING_JSON: r"encoding/json\.(Unmarshal|\(\*decodeState\)\..*)",
+            RuntimeWork.TLS_HANDSHAKES: r"crypto/tls\.\(\*Conn\)\.(server|client)Handshake",
         },
     ),
     advice=Advice(

@@ -21,8 +21,8 @@ from kvtop.profile.languages.language import (
     Language,
     NativeSide,
     OwnThreads,
+    RuntimeWork,
     Waits,
-    Work,
     functions,
 )
 
@@ -141,10 +141,10 @@ JAVA = Language(
         collector_threads=rf"GC |G1 |{SAFEPOINT_THREAD}|ZGC|ZWorker|Shenandoah",
         fills_heap=True,
         work={
-            Work.COLLECTING_GARBAGE: r"(G1(?!BarrierSet|Alloc|CollectedHeap)\w+"
+            RuntimeWork.COLLECTING_GARBAGE: r"(G1(?!BarrierSet|Alloc|CollectedHeap)\w+"
             r"|PS(Scavenge|Promotion|ParallelCompact)\w*|ConcurrentGCThread|GenMarkSweep"
             r"|DefNewGeneration|VM_G1\w+|VM_\w*(GC|Collect)\w*)::.*",
-            Work.JIT_COMPILING: r"(CompileBroker|C2Compiler|Compile|Compilation|PhaseChaitin"
+            RuntimeWork.JIT_COMPILING: r"(CompileBroker|C2Compiler|Compile|Compilation|PhaseChaitin"
             r"|PhaseIdealLoop)::.*",
         },
     ),

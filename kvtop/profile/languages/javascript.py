@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtop.profile.languages.language import Advice, Language, NativeSide, Work, functions
+from kvtop.profile.languages.language import Advice, Language, NativeSide, RuntimeWork, functions
 
 V8_BUILTINS_FILE = "node:v8"
 REGEX_PREFIX = "RegExp:"
@@ -47,12 +47,12 @@ JAVASCRIPT = Language(
         r"|v8::Function::Call|v8::internal::(Execution::Call|\(anonymous namespace\)::Invoke)"
         r"|Builtins_JSEntry",
         work={
-            Work.COLLECTING_GARBAGE: r"(v8::internal::)?"
+            RuntimeWork.COLLECTING_GARBAGE: r"(v8::internal::)?"
             r"(Scaveng|MarkCompact|MarkingVisitor|Sweeper|Heap::CollectGarbage).*",
-            Work.GENERATING_JSON: r"v8::internal::JsonStringif.*",
-            Work.JIT_COMPILING: r"v8::internal::(compiler|maglev)::.*",
-            Work.MATCHING_REGEXES: r"v8::.*RegExp.*",
-            Work.PARSING_JSON: r"v8::internal::JsonParser.*",
+            RuntimeWork.GENERATING_JSON: r"v8::internal::JsonStringif.*",
+            RuntimeWork.JIT_COMPILING: r"v8::internal::(compiler|maglev)::.*",
+            RuntimeWork.MATCHING_REGEXES: r"v8::.*RegExp.*",
+            RuntimeWork.PARSING_JSON: r"v8::internal::JsonParser.*",
         },
     ),
     advice=Advice(busy_polling="await the event, or use a timer instead of setImmediate"),

@@ -114,7 +114,7 @@ class Waits:
     """A regex for the call paths of tasks that read from a connection."""
 
 
-class Work(Enum):
+class RuntimeWork(Enum):
     """An activity that the native functions of a runtime can reveal."""
 
     COLLECTING_GARBAGE = auto()
@@ -168,7 +168,7 @@ class NativeSide:
     fills_heap: bool = False
     """Whether it grows up to a maximum heap size before it collects in earnest."""
     compiler: Compiler | None = None
-    work: Mapping[Work, str] = field(default_factory=dict)
+    work: Mapping[RuntimeWork, str] = field(default_factory=dict)
 
 
 class Advice(NamedTuple):

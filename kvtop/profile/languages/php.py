@@ -14,8 +14,8 @@ from kvtop.profile.languages.language import (
     Compiler,
     Language,
     NativeSide,
+    RuntimeWork,
     Waits,
-    Work,
     functions,
 )
 
@@ -83,11 +83,11 @@ PHP = Language(
         bytecode_loop="execute_ex",
         compiler=COMPILER,
         work={
-            Work.COLLECTING_GARBAGE: r"gc_\w+|zend_gc_collect_cycles",
-            Work.GENERATING_JSON: r"php_json_encode\w*",
-            Work.HASHING_PASSWORDS: r"php_crypt\w*",
-            Work.MATCHING_REGEXES: r"php_pcre_(match|replace|split|grep)\w*",
-            Work.PARSING_JSON: r"php_json_(decode_ex|parse|yyparse|scan)",
+            RuntimeWork.COLLECTING_GARBAGE: r"gc_\w+|zend_gc_collect_cycles",
+            RuntimeWork.GENERATING_JSON: r"php_json_encode\w*",
+            RuntimeWork.HASHING_PASSWORDS: r"php_crypt\w*",
+            RuntimeWork.MATCHING_REGEXES: r"php_pcre_(match|replace|split|grep)\w*",
+            RuntimeWork.PARSING_JSON: r"php_json_(decode_ex|parse|yyparse|scan)",
         },
     ),
     advice=Advice(

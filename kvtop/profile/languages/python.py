@@ -14,8 +14,8 @@ from kvtop.profile.languages.language import (
     Functions,
     Language,
     NativeSide,
+    RuntimeWork,
     Waits,
-    Work,
     functions,
 )
 
@@ -125,11 +125,12 @@ PYTHON = Language(
             r"Py_CompileString\w*|_PyAST_Compile|_PyPegen_\w+",
         ),
         work={
-            Work.COLLECTING_GARBAGE: r"gc_\w+|_?PyGC_Collect\w*|visit_(decref|reachable|move)"
+            RuntimeWork.COLLECTING_GARBAGE: r"gc_\w+|_?PyGC_Collect\w*"
+            r"|visit_(decref|reachable|move)"
             r"|deduce_unreachable|\w+_traverse",
-            Work.GENERATING_JSON: r"encoder_listencode_\w+",
-            Work.MATCHING_REGEXES: r"sre_ucs.*",
-            Work.PARSING_JSON: r"scan_once_unicode",
+            RuntimeWork.GENERATING_JSON: r"encoder_listencode_\w+",
+            RuntimeWork.MATCHING_REGEXES: r"sre_ucs.*",
+            RuntimeWork.PARSING_JSON: r"scan_once_unicode",
         },
     ),
     advice=Advice(

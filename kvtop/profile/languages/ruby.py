@@ -15,8 +15,8 @@ from kvtop.profile.languages.language import (
     Functions,
     Language,
     NativeSide,
+    RuntimeWork,
     Waits,
-    Work,
     functions,
 )
 
@@ -98,10 +98,10 @@ RUBY = Language(
             r"rb_parser_compile_\w+|ruby_yyparse|rb_iseq_(compile_node|new_with_opt)",
         ),
         work={
-            Work.COLLECTING_GARBAGE: r"gc_\w+|rb_gc(_start|_mark\w*)?|garbage_collect\w*",
-            Work.GENERATING_JSON: r"generate_json\w*",
-            Work.MATCHING_REGEXES: r"rb_reg_search\w*",
-            Work.PARSING_JSON: r"JSON_parse_\w+",
+            RuntimeWork.COLLECTING_GARBAGE: r"gc_\w+|rb_gc(_start|_mark\w*)?|garbage_collect\w*",
+            RuntimeWork.GENERATING_JSON: r"generate_json\w*",
+            RuntimeWork.MATCHING_REGEXES: r"rb_reg_search\w*",
+            RuntimeWork.PARSING_JSON: r"JSON_parse_\w+",
         },
     ),
     advice=Advice(

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver, SamplerError
-from kvtop.collectors.runtimes.interface import TRUNCATED, FrameReader, LoadedProgram
+from kvtop.collectors.runtimes.interface import TRUNCATED, FrameListReader, LoadedProgram
 from kvtop.collectors.runtimes.python.reader import PYTHON
 from kvtop.collectors.runtimes.python.stack_reader import MAX_DEPTH
 from kvtop.collectors.targets.command import Command
@@ -198,7 +198,7 @@ def test_a_deep_stack_is_named_although_the_thread_has_returned_since() -> None:
     with processes(python_program(DEEP_AND_BACK)) as (process,), Memory(process.pid) as memory:
         assert read_line(process)
         reader = PYTHON.attach(LoadedProgram(memory, proc_bytes(f"{process.pid}/maps")))
-        assert isinstance(reader, FrameReader)
+        assert isinstance(reader, FrameListReader)
         reader.capture(process.pid)
         frames = reader.capture(process.pid)
         send_line(process, b"return")

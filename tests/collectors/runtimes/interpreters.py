@@ -1,4 +1,4 @@
-"""Runs programs in real interpreters, and reads them with a runtime's `FrameReader`."""
+"""Runs programs in real interpreters, and reads them with a runtime's `FrameListReader`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.collectors.runtimes.interface import (
-    FrameReader,
+    FrameListReader,
     InconsistentReadError,
     LoadedProgram,
     Runtime,
@@ -38,15 +38,15 @@ def loaded(pid: int, memory: Memory) -> LoadedProgram:
 
 
 @contextmanager
-def reader_of(runtime: Runtime, pid: int) -> Iterator[FrameReader]:
+def reader_of(runtime: Runtime, pid: int) -> Iterator[FrameListReader]:
     """Attach to an interpreter that has started."""
     with Memory(pid) as memory:
         reader = runtime.attach(loaded(pid, memory))
-        assert isinstance(reader, FrameReader)
+        assert isinstance(reader, FrameListReader)
         yield reader
 
 
-def stack_of(reader: FrameReader, tid: int) -> Stack:
+def stack_of(reader: FrameListReader, tid: int) -> Stack:
     """Return a thread's stack, which is empty if it changed meanwhile."""
     try:
         return reader.symbolize(tid, reader.capture(tid))
@@ -60,7 +60,7 @@ def forged_stacks(runtime: Runtime, pid: int, seed: int, share: float) -> list[S
         memory.share = share if seed % 2 else 0.0
         with suppress(InconsistentReadError, UnsupportedRuntimeError):
             reader = runtime.attach(loaded(pid, memory))
-            if isinstance(reader, FrameReader):
+            if isinstance(reader, FrameListReader):
                 memory.share = share
                 stacks = [stack_of(reader, tid) for tid in 10 * threads_of(pid)]
                 reader.is_interpreter_lock(memory.chance.getrandbits(64))

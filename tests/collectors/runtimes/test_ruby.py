@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.runtimes.interface import (
     TRUNCATED,
-    FrameReader,
+    FrameListReader,
     Stack,
     UnsupportedRuntimeError,
 )
@@ -52,7 +52,7 @@ def started(ruby: str, code: str) -> Iterator[tuple[subprocess.Popen[bytes], int
         yield process, int(read_line(process))
 
 
-async def callers_of_pause(reader: FrameReader, tid: int) -> Stack:
+async def callers_of_pause(reader: FrameListReader, tid: int) -> Stack:
     await until(lambda: [at for at in stack_of(reader, tid) if at.function == "IO#sysread"])
     return stack_of(reader, tid)[:-2]
 

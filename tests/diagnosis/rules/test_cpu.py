@@ -30,7 +30,7 @@ from kvtop.events import (
 )
 from kvtop.profile.frames import javascript_frame, managed_frame
 from kvtop.profile.interpreters import interpreters_in
-from kvtop.symbols.runtimes import RUNTIMES
+from kvtop.symbols.runtimes import JIT_RUNTIMES
 from tests.diagnosis.scenario import (
     IN_EPOLL,
     PARKED,
@@ -201,7 +201,7 @@ def test_uneven_load_needs_one_process_to_do_most_of_the_work(share: float, expe
 
 def test_jit_code_without_a_perf_map_names_the_runtime() -> None:
     scenario = cpu_bound().cpu_samples(900, "main node", "Builtins_CreateDataProperty node")
-    assert scenario.first.evidence == JitSymbolsMissing(RUNTIMES["node"], str(PID))
+    assert scenario.first.evidence == JitSymbolsMissing(JIT_RUNTIMES["node"], str(PID))
     assert scenario.context.code == "Node.js"
 
 
@@ -220,7 +220,7 @@ def test_a_runtime_with_truncated_stacks_is_known_from_the_stack_quality_report(
     )
     scenario = cpu_bound().cpu_samples(900, f"[unknown] perf-{PID}.map")
     scenario.event(PipelineStats(1.0, 900, 0, 0, 900, 0.0, "cpu-clock", 99, "fp", (issue,)))
-    assert scenario.first.evidence == JitSymbolsMissing(RUNTIMES["libjvm.so"], str(PID))
+    assert scenario.first.evidence == JitSymbolsMissing(JIT_RUNTIMES["libjvm.so"], str(PID))
 
 
 def test_jit_code_with_a_perf_map_is_reported_by_function() -> None:

@@ -113,7 +113,7 @@ class GapError(Exception):
     """The frames of a connection cannot be followed any further."""
 
 
-class FrameReader:
+class Http2Reader:
     """Splits what ``frames.h`` keeps of one direction of a connection."""
 
     def __init__(self) -> None:

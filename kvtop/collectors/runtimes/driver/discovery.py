@@ -16,7 +16,7 @@ from kvtop.collectors.runtimes.driver.recognition import Recognizer, suspected_r
 from kvtop.collectors.runtimes.driver.unwound import UnwoundProcess
 from kvtop.collectors.runtimes.driver.watchdog import ReaderError
 from kvtop.collectors.runtimes.interface import (
-    FrameReader,
+    FrameListReader,
     InconsistentReadError,
     LoadedProgram,
     Runtime,
@@ -303,7 +303,7 @@ class ProcessTree:
         if reader is None:
             return
         common = process.pid, runtime, program.memory, self._tools
-        if isinstance(reader, FrameReader):
+        if isinstance(reader, FrameListReader):
             self._start(process, PolledProcess(*common, reader))
         else:
             self._start(process, UnwoundProcess(*common, reader))

@@ -1,4 +1,4 @@
-"""Samples a process whose interpreter keeps its own list of frames (`FrameReader`)."""
+"""Samples a process whose interpreter keeps its own list of frames (`FrameListReader`)."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from contextlib import suppress
 from kvtop.collectors.runtimes.driver.helper_client import MAX_THREADS_PER_REQUEST
 from kvtop.collectors.runtimes.driver.process import (
     RUNNING,
+    Round,
     SampledProcess,
     SampledThread,
-    Tick,
     Tools,
 )
 from kvtop.collectors.runtimes.driver.protocol import WaitRow
 from kvtop.collectors.runtimes.interface import (
     BuiltinWaits,
     Forkable,
-    FrameReader,
+    FrameListReader,
     InconsistentReadError,
     RawFrames,
     Runtime,
@@ -41,7 +41,7 @@ class PolledProcess(SampledProcess[_Thread]):
     """Reads the frames of each thread that has run, in every round."""
 
     def __init__(
-        self, pid: int, runtime: Runtime, memory: Memory, tools: Tools, reader: FrameReader
+        self, pid: int, runtime: Runtime, memory: Memory, tools: Tools, reader: FrameListReader
     ) -> None:
         super().__init__(pid, runtime, memory, tools)
         self.reader = reader
@@ -107,14 +107,14 @@ class PolledProcess(SampledProcess[_Thread]):
             return WaitRow(self._state_by_stack[stack])
         return wait
 
-    def _look_at(self, thread: _Thread, counters: bytes, tick: Tick) -> None:
+    def _look_at(self, thread: _Thread, counters: bytes, this_round: Round) -> None:
         thread.has_unread_wait = False
         self.reads += 1
         for attempt in range(_MAX_ATTEMPTS):
             if attempt:
                 counters = thread.probe.counters()
             with suppress(InconsistentReadError):
-                state, stack = self._read(thread, counters, tick)
+                state, stack = self._read(thread, counters, this_round)
                 break
         else:
             self.discarded += 1
@@ -126,13 +126,17 @@ class PolledProcess(SampledProcess[_Thread]):
         elif state is not SchedulerState.QUEUED:
             # Unless its waits are reported too, the thread is left to the /proc poller.
             wait = RUNNING if stack and self._has_readable_waits else None
-            self._add_sample(tick.time, thread, tick.seconds, stack, wait, is_on_cpu=True)
+            self._add_sample(
+                this_round.time, thread, this_round.seconds, stack, wait, is_on_cpu=True
+            )
 
-    def _read(self, thread: _Thread, counters: bytes, tick: Tick) -> tuple[SchedulerState, Stack]:
+    def _read(
+        self, thread: _Thread, counters: bytes, this_round: Round
+    ) -> tuple[SchedulerState, Stack]:
         tid = thread.probe.inner_tid
         has_frames = thread.tid == self.pid or not self.runtime.is_single_threaded
         thread.frames = self._call(self.reader.capture, tid) if has_frames else ()
-        state = thread.probe.state_since(counters, tick.wakeup)
+        state = thread.probe.state_since(counters, this_round.wakeup)
         if state is None:
             raise InconsistentReadError
         if state is SchedulerState.QUEUED:

@@ -43,7 +43,7 @@ class Sample(NamedTuple):
     """None if the thread's system call could not be read."""
 
 
-class Tick(NamedTuple):
+class Round(NamedTuple):
     """One round of sampling."""
 
     time: float
@@ -134,23 +134,25 @@ class SampledProcess(ABC, Generic[_Thread]):
                 with suppress(OSError):
                     self._threads[tid] = self._new_thread(tid)
 
-    def sample(self, tick: Tick) -> None:
+    def sample(self, this_round: Round) -> None:
         """Take a sample of each thread that is running or blocked.
 
         That of a blocked thread is held back until it has run again, or for half a second.
         """
-        tick = tick._replace(seconds=min(tick.seconds, tick.time - self.sampled_at))
-        self.sampled_at = tick.time
+        this_round = this_round._replace(
+            seconds=min(this_round.seconds, this_round.time - self.sampled_at)
+        )
+        self.sampled_at = this_round.time
         for thread in list(self._threads.values()):
             try:
                 counters = thread.probe.counters()
                 if counters != thread.counters_off_cpu:
                     self._report_blocked_time(thread)
                     thread.counters_off_cpu, thread.blocked_in, thread.wait = b"", None, None
-                    self._look_at(thread, counters, tick)
+                    self._look_at(thread, counters, this_round)
                 if thread.blocked_in is not None:
-                    thread.unreported_seconds += tick.seconds
-                    thread.last_blocked_at = tick.time
+                    thread.unreported_seconds += this_round.seconds
+                    thread.last_blocked_at = this_round.time
                     if thread.unreported_seconds >= MAX_SECONDS_PER_IDLE_SAMPLE:
                         self._report_blocked_time(thread)
                         self._reconsider_wait(thread)
@@ -175,7 +177,7 @@ class SampledProcess(ABC, Generic[_Thread]):
         """Open a thread. Raises OSError if it has exited."""
 
     @abstractmethod
-    def _look_at(self, thread: _Thread, counters: bytes, tick: Tick) -> None:
+    def _look_at(self, thread: _Thread, counters: bytes, this_round: Round) -> None:
         """Sample a thread that may have run since the last round. Raises OSError."""
 
     @abstractmethod

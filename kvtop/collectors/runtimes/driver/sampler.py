@@ -25,7 +25,7 @@ from typing import Any
 from kvtop.collectors.runtimes.driver.discovery import AnyProcess, ProcessTree
 from kvtop.collectors.runtimes.driver.helper_client import HelperClient
 from kvtop.collectors.runtimes.driver.polled import PolledProcess
-from kvtop.collectors.runtimes.driver.process import Sample, Tick, Tools
+from kvtop.collectors.runtimes.driver.process import Round, Sample, Tools
 from kvtop.collectors.runtimes.driver.protocol import (
     CPU_SHARE,
     MAX_COMMAND_BYTES,
@@ -184,8 +184,8 @@ class Sampler:
         random.shuffle(processes)  # The last ones lose samples if the sampler is preempted.
         costs = {each: 0.0 for each in processes if each.excess_cpu_seconds < _BURST_CPU_SECONDS}
         for process in costs:
-            tick = Tick(time.monotonic(), seconds, wakeup)
-            costs[process] += self._cost_of(process, partial(process.sample, tick))
+            this_round = Round(time.monotonic(), seconds, wakeup)
+            costs[process] += self._cost_of(process, partial(process.sample, this_round))
         for process in costs:
             costs[process] += self._cost_of(process, process.ask_helper)
         charged = 0.0

@@ -16,9 +16,9 @@ from functools import partial
 from kvtop.collectors.runtimes.driver.helper_client import MAX_THREADS_PER_REQUEST
 from kvtop.collectors.runtimes.driver.process import (
     RUNNING,
+    Round,
     SampledProcess,
     SampledThread,
-    Tick,
     Tools,
 )
 from kvtop.collectors.runtimes.driver.protocol import WaitRow
@@ -105,9 +105,9 @@ class UnwoundProcess(SampledProcess[_Thread]):
         if thread.wait is not None and not thread.wait.is_certain:
             thread.counters_off_cpu = b""
 
-    def _look_at(self, thread: _Thread, counters: bytes, tick: Tick) -> None:
-        limit = max(_MAX_SECONDS_PER_POLL, tick.seconds)
-        thread.unsampled_seconds = min(thread.unsampled_seconds + tick.seconds, limit)
+    def _look_at(self, thread: _Thread, counters: bytes, this_round: Round) -> None:
+        limit = max(_MAX_SECONDS_PER_POLL, this_round.seconds)
+        thread.unsampled_seconds = min(thread.unsampled_seconds + this_round.seconds, limit)
         thread.has_run |= not thread.is_new
         self._due.append(thread)
 

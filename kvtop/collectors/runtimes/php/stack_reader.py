@@ -38,7 +38,7 @@ class _Function(NamedTuple):
 
 
 class StackReader:
-    """The `FrameReader` of one process. A build that is not thread-safe has only one stack."""
+    """The `FrameListReader` of one process. A build that is not thread-safe has only one stack."""
 
     def __init__(self, memory: Memory, interpreter: Interpreter) -> None:
         self._memory = memory

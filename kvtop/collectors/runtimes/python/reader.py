@@ -1,4 +1,4 @@
-"""The `FrameReader` of CPython: finds each thread's state, and reads the frames from there."""
+"""The `FrameListReader` of CPython: finds each thread's state, and reads the frames from there."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ _TRUNCATION_MARK = 0, 0, 0, 0
 
 
 class StackReader:
-    """The `FrameReader` of one process. A thread's stack is that of its current fiber."""
+    """The `FrameListReader` of one process. A thread's stack is that of its current fiber."""
 
     def __init__(self, memory: Memory, interpreter: Interpreter) -> None:
         self._memory = memory
