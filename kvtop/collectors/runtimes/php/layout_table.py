@@ -21,6 +21,14 @@ LAYOUT_TABLE: dict[str, dict[str, int]] = {
         "opline_line": 24, "class_name": 8, "string_type": 4, "string_length": 16,
         "string_data": 24,
     },
+    "8.3": {
+        "module_api": 20230831, "globals_frame": 488, "frame_opline": 0, "frame_function": 24,
+        "frame_call_info": 40, "frame_previous": 48, "call_top_flag": 131072, "function_type": 0,
+        "function_name": 8, "function_class": 16, "function_opline_count": 76,
+        "function_oplines": 80, "function_file": 144, "function_first_line": 152, "opline_size": 32,
+        "opline_line": 24, "class_name": 8, "string_type": 4, "string_length": 16,
+        "string_data": 24,
+    },
     "8.4": {
         "module_api": 20240924, "globals_frame": 488, "frame_opline": 0, "frame_function": 24,
         "frame_call_info": 40, "frame_previous": 48, "call_top_flag": 131072, "function_type": 0,
