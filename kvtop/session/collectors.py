@@ -251,6 +251,11 @@ class LocalCollectors(Collectors):
         if not self._state.info.has_cluster:
             self.launch(TaskStacks(self._state.table, lambda: pids_with_event_loop(self._state)))
 
+    async def wait_for_runtime_samplers(self) -> None:
+        """Wait, for a few seconds at most, until the targets' runtimes are being sampled."""
+        if (sampler := self._runtime_driver) is not None:
+            await sampler.wait_until_ready()
+
     def launch(self, collector: Collector, emit: Emit | None = None) -> asyncio.Task[None]:
         """Run a collector until `stop`. ``emit`` replaces the session's handler of events."""
         # Keep every unfinished task, even a cancelled one: `stop` awaits it so that perf is reaped.

@@ -181,10 +181,15 @@ class AttachedSession(LocalSession):
         command = self._command
         pids = tuple(target.pid for target in targets) or (EVERY_PID,)
         first_graph, is_go = ("", False) if command is None else (command.call_graph, command.is_go)
-        self.collectors.launch_perf(perf, pids, first_graph, is_go)
         samples_runtimes = config.python_frames != "off" and not config.all
-        if samples_runtimes and command is None:
-            # At once: what perf samples before their first sample stays without function names.
+        # What perf samples before the first runtime sample stays without function names. That
+        # would skew a report on the whole run, whereas a live view soon moves past it.
+        is_perf_second = samples_runtimes and command is None and config.once
+        if is_perf_second:
+            self.collectors.launch_runtime_samplers()
+            await self.collectors.wait_for_runtime_samplers()
+        self.collectors.launch_perf(perf, pids, first_graph, is_go)
+        if samples_runtimes and command is None and not is_perf_second:
             self.collectors.launch_runtime_samplers()
         await self._report_opened()
         if not config.all:

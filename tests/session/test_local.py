@@ -85,6 +85,17 @@ async def test_an_attached_process_is_sampled_counted_and_polled_until_it_exits(
 
 
 @pytest.mark.usefixtures("no_perf")
+async def test_once_launches_perf_when_the_runtime_is_being_sampled(
+    busy: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvtop.collectors.runtimes.driver.collector._SECONDS_TO_ATTACH", 60)
+    async with attached(busy.pid, options=["--once"]) as session:
+        python, perf = map(session.state.health, (PYTHON_SAMPLER, "perf_record"))
+        assert python.health is Health.OK
+        assert python.time < perf.time
+
+
+@pytest.mark.usefixtures("no_perf")
 async def test_without_perf_the_screen_opens_and_gives_the_reason(
     busy: subprocess.Popen[bytes],
 ) -> None:

@@ -60,6 +60,8 @@ from kvtop.util.sanitize import safe_text
 
 _MAX_REMEMBERED = 4096  # processes, or futexes
 _SECONDS_TO_START = 10.0
+_SECONDS_TO_ATTACH = 3.0
+"""It takes about one. Unlike a command, a running target does not wait meanwhile."""
 _MIN_READS_TO_JUDGE = 200
 _MAX_DISCARDED_SHARE = 0.1
 """Short-lived functions are discarded more often than others, so above this the shares suffer."""
@@ -107,7 +109,7 @@ class RuntimeDriver:
         self._control: socket.socket | None = None
         self._map_queue: MapQueue | None = None
         self._has_new_targets = asyncio.Event()
-        self._has_reported = asyncio.Event()
+        self._is_ready = asyncio.Event()
         self._has_exited = asyncio.Event()
         self._is_finishing = False
         self._cpu_seconds = self._cpu_seconds_of_ended = 0.0
@@ -147,8 +149,9 @@ class RuntimeDriver:
         self._send(Command.REFILL_BUDGET)
 
     async def wait_until_ready(self) -> None:
-        """Return when the sampler is watching its targets, or has failed to start."""
-        await set_within(self._has_reported, _SECONDS_TO_START)
+        """Return when the sampler reads stacks, has none to read yet, or has failed to start."""
+        seconds = _SECONDS_TO_START if self._is_command else _SECONDS_TO_ATTACH
+        await set_within(self._is_ready, seconds)
 
     async def finish(self, within: float) -> None:
         """Stop sampling, and return when the last samples have been emitted."""
@@ -169,6 +172,7 @@ class RuntimeDriver:
             if runtime := await asyncio.to_thread(search.find, self._pids):
                 self._report(emit, runtime, Health.STARTING)
                 break
+            self._is_ready.set()
             await set_within(self._has_new_targets, search.pause_seconds)
         if self._is_finishing:
             return
@@ -182,7 +186,7 @@ class RuntimeDriver:
             self._cpu_seconds_of_ended = self._cpu_seconds
             self._child = self._helper = self._control = None
             self.sampled_pids = frozenset()
-            self._has_reported.set()
+            self._is_ready.set()
             self._has_exited.set()
 
     async def _run_sampler(self, emit: Emit) -> None:
@@ -259,7 +263,9 @@ class RuntimeDriver:
                 socket.send_fds(self._control, [message], list(descriptors))
 
     def _handle_report(self, report: Report, emit: Emit, queue: MapQueue) -> None:
-        self._has_reported.set()
+        is_attaching = report.open_requests or report.processes
+        if report.reads or report.problems or not is_attaching:
+            self._is_ready.set()
         self.sampled_pids = frozenset(pid for pid, _ in report.processes)
         if len(self._interpreter_locks) > _MAX_REMEMBERED:
             self._interpreter_locks.clear()
