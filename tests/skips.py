@@ -29,6 +29,8 @@ ALLOWED_REASONS = {
     "there is no python3.11",
     "python3.11 does not run",
     "chdb-core is not installed",
+    # The corpus has no known false claim
+    "got empty parameter set for (name, claim)",
 }
 
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
