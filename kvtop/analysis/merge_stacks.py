@@ -7,6 +7,9 @@ runtime samples in ``parse`` and ``load`` at two to one, become 60 in ``parse`` 
 All languages are treated in the same way. A runtime's own threads run no code of its language,
 so each gets a single frame such as ``[JIT compiler]``.
 
+A thread that the runtime sampler missed keeps perf's stacks. Only short-lived threads or forks,
+which it cannot sample one by one, count as one population: those that it hit stand for the rest.
+
 The two samplers fire at different moments, so a Python stack is not joined with a native one.
 `kvtop.analysis.compiled_python` describes the one exception. Page faults do not follow CPU time, so
 `kvtop.analysis.page_faults` names them one by one instead.
@@ -34,15 +37,14 @@ from kvtop.profile.ring import Origin, SampleFilter, SampleRing, Weight
 from kvtop.profile.runtime_frames import is_bytecode_loop
 from kvtop.profile.stacks import StackTable, merge_counts
 from kvtop.state.run_state import RunState
+from kvtop.state.threads import ThreadHistory
 
 _MAX_UNNAMED_SHARE = 0.1
 """Even with -X perf, a few stacks lack Python frames. Up to this share, perf's stacks are kept."""
 _MIN_SAMPLED_SIBLINGS = 10
-"""Fewer short-lived processes say too little about those that the runtime sampler missed."""
+"""Fewer short-lived threads or forks say too little about those that the runtime sampler missed."""
 _MAX_WEIGHT_IN_SIBLINGS = 5
 """A process with this many times their mean CPU time was not missed for being short-lived."""
-_MIN_SAMPLES_OF_WAITING_THREAD = 3
-"""A thread with this many runtime samples, and none from perf, is long-lived and mostly waits."""
 _INTERPRETER_OBJECT = re.compile(
     r"perf-\d+\.map.*"
     + "".join(
@@ -86,7 +88,7 @@ def with_runtime_names(
     for origin in uncovered.keys() & measured.keys():
         remaining = {origin: dict(Counter(measured[origin]) - uncovered[origin])}
         covered[origin] = with_inlined(table, remaining).get(origin, {})
-    naming = _name_stacks(threads, table, covered, runtime_samples, samples, fallback)
+    naming = _name_stacks(state, threads, covered, samples, fallback)
     missed_share = total_weight(uncovered) / (total_weight(measured) or 1)
     return threads, replace(naming, missed_share=missed_share)
 
@@ -104,14 +106,14 @@ def runtime_threads(
 
 
 def _name_stacks(
+    state: RunState,
     merged: CountsByThread,
-    table: StackTable,
     candidates: CountsByThread,
-    runtime_samples: SampleRing,
     samples: SampleFilter,
     fallback: SampleFilter | None,
 ) -> RuntimeNaming:
     """Replace those of the ``candidates`` in ``merged`` that lack names."""
+    table, runtime_samples = state.table, state.runtime_samples
     nanoseconds = runtime_threads(runtime_samples, samples, ON_CPU)
     counts = runtime_threads(runtime_samples, samples, ON_CPU, "samples")
     if fallback is not None:
@@ -131,8 +133,8 @@ def _name_stacks(
     candidates = {origin: candidates[origin] for origin in candidates if origin not in own_frames}
     replaced, total_sample_count, variance = 0, 0, 0.0
     replacements = [
-        *_find_replacements(table, candidates, sample_counts),
-        *_missed_processes(table, merged, candidates, sample_counts),
+        *_find_replacements(table, state.threads, candidates, sample_counts),
+        *_missed_processes(table, state.threads, merged, candidates, sample_counts),
     ]
     for native, sources in replacements:
         named = sum((nanoseconds[thread] for thread in sources), Counter[int]())
@@ -221,14 +223,17 @@ def _fill_in_native_stacks(
 
 
 def _find_replacements(
-    table: StackTable, native: CountsByThread, sample_counts: Mapping[ThreadId, int]
+    table: StackTable,
+    history: ThreadHistory,
+    native: CountsByThread,
+    sample_counts: Mapping[ThreadId, int],
 ) -> Iterator[_Replacement]:
     """Yield the stacks of perf that lack names, together with the threads that supply them.
 
     ``sample_counts`` has the number of runtime samples of each thread. The runtime sampler misses
     most short-lived threads, such as those of a thread-per-request server. Their stacks are
-    replaced together, by those of the short-lived threads that it did sample, except for threads
-    that are named differently. A thread that is the only one of its name keeps its native stacks.
+    replaced together, by those of the short-lived threads that it did sample, if those are many,
+    have the same name, and used no more CPU time.
     """
     sampled_pids = {pid for pid, _ in sample_counts}
     threads = defaultdict[ThreadId, CountsByThread](dict)
@@ -243,18 +248,24 @@ def _find_replacements(
     for (pid, tid), stacks in threads.items():
         unnamed = _filter_stacks(stacks, lambda stack: not has_names(stack))
         if (pid, tid) not in sample_counts:
-            if interpreted := _filter_stacks(unnamed, table.cached(_is_interpreted)):
+            interpreted = _filter_stacks(unnamed, table.cached(_is_interpreted))
+            if interpreted and history.was_short_lived(tid):
                 missed[pid, pools[pid, tid]] |= interpreted
         elif total_weight(unnamed) > _MAX_UNNAMED_SHARE * weights[pid, tid]:
             # Stacks that have names are replaced too, because the runtime sampled both kinds.
             yield _Replacement(_without_wrapper_scripts(table, stacks), [(pid, tid)])
 
     for (pid, pool), stacks in missed.items():
-        members = {each: weights[each] for each in weights if (each[0], pools[each]) == (pid, pool)}
-        if len(members) > 1:
+        max_weight = max(weights[pid, origin.tid] for origin in stacks)
+        alike = [
+            thread
+            for thread in sample_counts
+            if thread[0] == pid and history.was_short_lived(thread[1])
             # The names of the threads that perf did not see are unknown.
-            own = {each: n for each, n in sample_counts.items() if pools.get(each, pool) == pool}
-            yield _Replacement(stacks, _short_lived_threads(pid, members, own))
+            if pools.get(thread, pool) == pool and weights.get(thread, 0) <= max_weight
+        ]
+        if len(alike) >= _MIN_SAMPLED_SIBLINGS:
+            yield _Replacement(stacks, alike)
 
 
 def _pool_name(thread: CountsByThread) -> str:
@@ -265,17 +276,21 @@ def _pool_name(thread: CountsByThread) -> str:
 
 def _missed_processes(
     table: StackTable,
+    history: ThreadHistory,
     measured: CountsByThread,
     covered: CountsByThread,
     sample_counts: Mapping[ThreadId, int],
 ) -> Iterator[_Replacement]:
     """Yield the processes that lived between two rounds of the sampler, with those like them.
 
-    Those have the same name, are no larger, and were sampled from their start, as forks are.
+    Those are short-lived too, have the same name, are no larger, and were sampled from their
+    start, as forks are.
     """
     sampled_pids = {pid for pid, _ in sample_counts}
     missed, sampled = defaultdict[str, CountsByThread](dict), defaultdict[str, list[Origin]](list)
     for origin, counts in covered.items():
+        if not history.was_short_lived(origin.pid):
+            continue
         if origin.pid not in sampled_pids:
             missed[origin.comm][origin] = counts
         elif origin.pid == origin.tid and (origin.pid, origin.tid) in sample_counts:
@@ -313,26 +328,6 @@ def _without_wrapper_scripts(table: StackTable, stacks: CountsByThread) -> Count
         for origin, counts in stacks.items()
         if any(map(table.cached(_is_interpreted), counts))
     }
-
-
-def _short_lived_threads(
-    pid: int, perf_weights: Mapping[ThreadId, int], sample_counts: Mapping[ThreadId, int]
-) -> list[ThreadId]:
-    """Return the threads with runtime samples that used no more CPU than those without any."""
-    max_weight = max(
-        weight
-        for (thread_pid, tid), weight in perf_weights.items()
-        if thread_pid == pid and (pid, tid) not in sample_counts
-    )
-    sampled = [(pid, tid) for thread_pid, tid in sample_counts if thread_pid == pid]
-    unseen_by_perf = [thread for thread in sampled if thread not in perf_weights]
-    short_lived = [thread for thread in sampled if 0 < perf_weights.get(thread, 0) <= max_weight]
-    short_lived += [
-        thread
-        for thread in unseen_by_perf
-        if sample_counts[thread] < _MIN_SAMPLES_OF_WAITING_THREAD
-    ]
-    return short_lived or unseen_by_perf
 
 
 def _is_interpreted(table: StackTable, stack: int) -> bool:

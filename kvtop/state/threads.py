@@ -27,6 +27,8 @@ from kvtop.events import (
 MAX_INTERVALS = 200_000
 """An interval takes about 200 bytes."""
 MAX_THREADS = 20_000
+MAX_SECONDS_OF_SHORT_THREAD = 2.0
+"""A thread that lives longer has readings of its counters, and enough samples of its own."""
 _SHARE_FORGOTTEN_AT_ONCE = 0.1
 """Forgetting visits every thread, so it is done in steps of this much of the history."""
 _MAX_REMEMBERED_CHANGES = 10_000
@@ -115,6 +117,19 @@ class ThreadHistory:
         self._interval_count = 0
         self._expired_until = -inf
         self._changes = deque[float](maxlen=_MAX_REMEMBERED_CHANGES)
+
+    def was_short_lived(self, tid: int) -> bool:
+        """Return whether a thread ended soon after its start, or lived between two polls."""
+        thread = self.by_tid.get(tid)
+        if thread is None:
+            return True
+        if thread.has_life_events:
+            return thread.end - thread.start < MAX_SECONDS_OF_SHORT_THREAD
+        if thread.last_seen - thread.start >= MAX_SECONDS_OF_SHORT_THREAD:
+            return False
+        # Polls show an exit only by going on without the thread, or without its process.
+        polled = self.processes.values() if tid == thread.pid else [self.processes[thread.pid]]
+        return any(process.end > thread.last_seen for process in polled)
 
     def add(self, observations: ThreadObservations) -> None:
         """Store a collector's report. Several collectors may report the same start or exit."""

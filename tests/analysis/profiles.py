@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks
 from kvtop.analysis.profiles import profile_of
-from kvtop.events import ON_CPU, Role, StackSample
+from kvtop.events import ON_CPU, Role, StackSample, ThreadExit, ThreadObservations, ThreadStart
 from kvtop.profile import model
 from kvtop.profile.frames import Frame, FrameKind, make_frame, short_file_name
 from kvtop.profile.ring import SampleRing
@@ -54,6 +54,12 @@ class Profile:
         self._add(self.perf, count, [frame], pid, "cpu-clock", pid=pid)
         if function is not None:
             self._add(self.runtime, 1, [function], pid, ON_CPU, pid=pid)
+
+    def add_life(self, tid: int, seconds: float | None, pid: int = 1) -> None:
+        """Add a thread's start, and its exit after some time unless that is None."""
+        start = ThreadStart(0.0, pid, tid, "app")
+        exits = () if seconds is None else (ThreadExit(seconds, pid, tid),)
+        self.state.threads.add(ThreadObservations(SAMPLE_TIME, life_events=(start, *exits)))
 
     @property
     def merged(self) -> model.Profile:

@@ -53,13 +53,47 @@ def test_uneven_sampling_of_equally_busy_threads_lowers_the_effective_size(
     assert profile.merged.runtime.effective_samples == expected
 
 
-def test_a_thread_that_the_runtime_missed_gets_the_stacks_of_another() -> None:
+def with_sampled_threads(count: int) -> Profile:
+    """Return a profile with small threads from TID 100 on, which the runtime saw in ``handle``."""
     profile = Profile()
-    profile.add_perf(3, EVAL_LOOP, tid=11)
-    profile.add_perf(1, "dgemm libopenblas.so.0", tid=12)
-    profile.add_runtime(5, python("handle"), tid=13)
+    for tid in range(100, 100 + count):
+        profile.add_perf(1, EVAL_LOOP, tid=tid)
+        profile.add_runtime(1, python("handle"), tid=tid)
+    return profile
 
-    assert profile.shares == {"handle": (75, 75), "[libopenblas]": (25, 25)}
+
+@pytest.mark.parametrize(("sampled", "percent"), [(10, 100), (9, 50)])
+def test_many_short_lived_threads_stand_for_one_that_was_missed(sampled: int, percent: int) -> None:
+    profile = with_sampled_threads(sampled)
+    profile.add_perf(sampled, EVAL_LOOP, tid=11)
+
+    assert profile.shares["handle"] == (percent, percent)
+
+
+def test_a_missed_thread_keeps_its_time_in_a_native_library() -> None:
+    profile = with_sampled_threads(10)
+    profile.add_perf(10, "dgemm libopenblas.so.0", tid=12)
+
+    assert profile.shares == {"handle": (50, 50), "[libopenblas]": (50, 50)}
+
+
+@pytest.mark.parametrize(("seconds", "percent"), [(1.9, 100), (2.1, 50), (None, 50)])
+def test_a_thread_borrows_only_if_it_has_ended_soon(seconds: float | None, percent: int) -> None:
+    profile = with_sampled_threads(10)
+    profile.add_perf(10, EVAL_LOOP, tid=11)
+    profile.add_life(11, seconds)
+
+    assert profile.shares["handle"] == (percent, percent)
+
+
+def test_a_long_lived_process_does_not_borrow_from_its_siblings() -> None:
+    profile = Profile()
+    for pid in range(100, 110):
+        profile.add_process(pid, 3, EVAL_LOOP, python("load_job"))
+    profile.add_process(200, 10, EVAL_LOOP, None)
+    profile.add_life(200, 60.0, pid=200)
+
+    assert profile.shares["load_job"] == (75, 75)
 
 
 @pytest.mark.parametrize(("missed_weight", "is_named"), [(3, True), (30, False)])
@@ -75,15 +109,13 @@ def test_a_missed_process_gets_the_stacks_of_its_siblings_if_it_is_as_short_live
 
 
 def test_long_lived_threads_do_not_stand_in_for_short_lived_ones() -> None:
-    profile = Profile()
-    profile.add_perf(5, EVAL_LOOP, tid=11)
-    profile.add_runtime(2, python("build_report"), tid=11)
-    profile.add_perf(5, EVAL_LOOP, tid=12)  # missed by the runtime
-    profile.add_runtime(9, python("accept_loop"), tid=13)  # mostly waiting
-    profile.add_perf(90, EVAL_LOOP, tid=14)
-    profile.add_runtime(50, python("clean_up"), tid=14)
+    profile = with_sampled_threads(10)
+    profile.add_perf(9, EVAL_LOOP, tid=12)  # missed by the runtime
+    profile.add_perf(1, EVAL_LOOP, tid=13)
+    profile.add_runtime(9, python("accept_loop"), tid=13)
+    profile.add_life(13, 60.0)
 
-    assert profile.shares == {"clean_up": (90, 90), "build_report": (10, 10)}
+    assert profile.shares == {"handle": (95, 95), "accept_loop": (5, 5)}
 
 
 def test_threads_that_only_the_runtime_saw_once_stand_in_for_those_it_missed() -> None:
@@ -160,18 +192,19 @@ def test_the_jvms_own_threads_are_not_credited_to_java_methods(thread: str, labe
     assert profile.merged.runtime.share == 0.4
 
 
-def test_a_missed_thread_does_not_borrow_from_one_with_another_name() -> None:
-    assert java_profile("JFR Recorder Th").shares["Shop.sell"] == (40, 40)
+def test_a_missed_thread_does_not_borrow_from_those_with_another_name() -> None:
+    profile = with_sampled_threads(10)
+    profile.add_perf(10, EVAL_LOOP, tid=11, comm="timer")
+
+    assert profile.shares["handle"] == (50, 50)
 
 
-def test_a_missed_thread_of_a_pool_borrows_only_from_that_pool() -> None:
+def test_a_missed_thread_of_a_pool_does_not_borrow_from_that_pool() -> None:
     profile = java_profile("worker-7")
-    profile.add_perf(50, JAVA_CODE, tid=3, comm="worker-12")
+    profile.add_perf(100, JAVA_CODE, tid=3, comm="worker-12")
     profile.add_runtime(1, managed_frame("Shop.pack", "Shop.java"), tid=3)
-    profile.add_perf(50, JAVA_CODE, tid=4, comm="timer")
-    profile.add_runtime(1, managed_frame("Shop.tick", "Shop.java"), tid=4)
 
-    assert profile.shares == {"Shop.pack": (55, 55), "Shop.tick": (25, 25), "Shop.sell": (20, 20)}
+    assert profile.shares["Shop.pack"] == (50, 50)
 
 
 def test_the_collectors_time_counts_for_the_caller_of_system_gc() -> None:

@@ -14,12 +14,10 @@ from kvtop.analysis.wall_time.slices import Slice
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import classify_wait
 from kvtop.events import OTHER_THREADS, KernelState
-from kvtop.state.threads import ObservedProcess
+from kvtop.state.threads import MAX_SECONDS_OF_SHORT_THREAD, ObservedProcess
 
 MAX_SEPARATE_SHORT_THREADS = 8
 """More are a pool, as in a server with a thread for each request, and count as one population."""
-MAX_SECONDS_OF_SHORT_THREAD = 2.0
-"""A thread that lives longer has readings of its counters, and enough samples of its own."""
 MIN_SHARE_OF_GAP = 0.05
 """If less of a thread's time lacks a stack, it is not worth looking for gaps in the sampling."""
 MIN_DEMAND_OF_PREEMPTED_THREAD = 0.9
