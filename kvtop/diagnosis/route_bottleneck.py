@@ -88,6 +88,8 @@ def _wanted(row: Row, is_tail: bool) -> tuple[Sequence[ThreadState], AppFunction
         return [ThreadState.UPSTREAM], None
     if reason.state in (ThreadState.RUNNABLE, ThreadState.STOPPED, ThreadState.UNOBSERVED):
         return (), None
+    if row.phase is Phase.QUEUED and reason.state is ThreadState.INPUT:
+        return [ThreadState.CHILD, ThreadState.CLIENT], None  # A call would have hops.
     if reason.state is ThreadState.IDLE and reason.function is not None:
         return (), None  # An idle thread is no bottleneck, even if requests wait for it.
     return _ON_TIMELINE.get(reason.state, [reason.state]), reason.function

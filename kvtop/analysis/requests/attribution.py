@@ -40,6 +40,7 @@ from kvtop.collectors.scheduler.recent import with_range
 from kvtop.events import (
     Hop,
     ObservedExchange,
+    OnFile,
     OnSocket,
     RequestObservations,
     ServedRequests,
@@ -133,21 +134,29 @@ class Attributor:
         worker = calls[0].first_thread if calls else request.last_thread
         if worker != request.first_thread and not self._seen.has_goroutines(request.pid):
             first_action = min(calls[0].began if calls else request.responded, ended)
-            taken = self._seen.last_job(worker, request.first_thread, read, first_action)
+            free = self._free_since(request, worker, read, first_action)
+            # Threads that share a GIL also wake each other while they work for other requests.
+            taken = self._seen.last_job(worker, request.first_thread, free, first_action)
             if taken is not None:
                 yield from self._serving(path, request.first_thread, read, taken)
             else:
-                taken = self._previous_response(request, worker, read, first_action)
+                taken = free
                 yield from self._queued(path, worker, read, taken)
             read = taken
         yield from self._with_calls(path, calls, request.last_thread, read, ended)
 
-    def _previous_response(
+    def _free_since(
         self, request: ObservedExchange, thread: int, began: float, ended: float
     ) -> float:
-        """Return when a pool's thread last answered another request in a range, or its start."""
+        """Return when a pool's thread last attended to another client in a range, or its start.
+
+        After a response, it may wait for the next request on that connection. The request at hand
+        is not what it waits for, because another thread has read that.
+        """
         others = self._seen.on_thread(thread, began, ended, is_call=False)
-        times = (other.ended for other in others if other is not request and other.ended < ended)
+        times = [other.ended for other in others if other is not request and other.ended < ended]
+        waits = self._seen.intervals(thread, began, ended)
+        times += (wait.end for wait in waits if _waits_for_client(wait))
         return max(times, default=began)
 
     def _with_calls(
@@ -436,6 +445,11 @@ class Attributor:
             path.other_hops,
         )
         return measured_stage(phase, path.hops, work, (interval.start, interval.end), path.owner)
+
+
+def _waits_for_client(wait: ThreadInterval) -> bool:
+    """Return whether a thread reads from a socket that its process did not connect."""
+    return activity_of(wait) is ThreadState.INPUT and wait.waits_on == OnFile("socket")
 
 
 def _charged_to_call(stages: list[Stage], path: _Path, hop: Hop) -> list[Stage]:

@@ -300,6 +300,7 @@ def _waiting_sentences(route: SlowRoute, row: Row, reason: Reason | None) -> Ite
     if row.phase is Phase.QUEUED:
         subject = f'The worker serves "{row.behind}" meanwhile, and' if row.behind else "The worker"
         yield f"{subject} is mostly {doing}."
+        yield from _second_reason_sentences(route, row, reason)
         if route.workers > 1 and not row.hops:
             yield f"Only {route.workers} threads work on them."
     else:
@@ -307,6 +308,14 @@ def _waiting_sentences(route: SlowRoute, row: Row, reason: Reason | None) -> Ite
         yield f"{_who_waits(row)} for another thread, which is {doing}{serves}."
     if reason.hops and _is_inside_server(reason):
         yield f"That server is {work_text(reason)}."
+
+
+def _second_reason_sentences(route: SlowRoute, row: Row, main: Reason) -> Iterator[str]:
+    """Name a function that also keeps the worker from its queue. It may be what starts that."""
+    others = (each for each in row.reasons if each.function not in (None, main.function))
+    second = max(others, key=lambda each: each.times.of(route.is_tail), default=None)
+    if second and (share := _share_of_row(route, row, second)) >= MIN_SHARE_OF_SECOND_ROW:
+        yield f"For {percent(share)} of that time, it is {reason_text(second)}."
 
 
 def _who_waits(row: Row) -> str:

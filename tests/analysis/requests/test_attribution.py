@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -13,7 +14,7 @@ from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.stages import Phase, Request, Stage, Work, total_duration
 from kvtop.collectors.requests.protocols.base import MessageKind, RequestLabel
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import Hop, KernelState, ThreadState
+from kvtop.events import Hop, KernelState, OnFile, ThreadState
 from kvtop.events.exchanges import MAX_HOPS
 from tests.collectors.requests.synthetic import (
     DATABASE,
@@ -213,6 +214,26 @@ def test_a_pools_previous_job_is_queueing_if_its_thread_answers() -> None:
 
     assert phases(stages) == [(Phase.QUEUED, 2), (Phase.WORKING, 1)]
     assert work(stages[0]).behind == "GET /report"
+
+
+def test_a_wake_up_during_a_pools_previous_job_is_no_hand_over() -> None:
+    ahead = request(0.5, 3, "GET /report", last_thread=WORKER)
+    slices = [waiting(WORKER, 0.5, 2, KernelState.FUTEX, SERVER), running(WORKER, 2, 4)]
+
+    stages = explain(request(1, 4, last_thread=WORKER), slices, [ahead])
+
+    assert total_duration(each for each in stages if each.phase is Phase.QUEUED) == pytest.approx(2)
+
+
+def test_a_workers_wait_for_another_clients_next_request_is_queueing() -> None:
+    slices = [waiting(WORKER, 0.5, 3, KernelState.PEER), running(WORKER, 3, 4)]
+    report = observations_of(request(1, 4, last_thread=WORKER), slices, [])
+    wait, *rest = report.intervals
+    keep_alive = replace(wait, state=KernelState.OTHER, waits_on=OnFile("socket"))
+
+    [result] = Attributor(replace(report, intervals=(keep_alive, *rest))).requests()
+
+    assert phases(result.stages) == [(Phase.QUEUED, 2), (Phase.WORKING, 1)]
 
 
 def test_jobs_that_follow_each_other_on_two_threads_of_a_pool_are_both_the_requests() -> None:
