@@ -80,6 +80,8 @@ def _wanted(row: Row, is_tail: bool) -> tuple[Sequence[ThreadState], AppFunction
         return [ThreadState.UPSTREAM], row.function if len(row.hops) == 1 else None
     if reason is None or reason.is_garbage_collection or row.phase is Phase.CLIENT:
         return (), None
+    if reason.is_safepoint:
+        return (), None  # It stops a thread anywhere, so no rule about locks applies.
     if row.phase is Phase.BLOCKED and row.function is not None and row.state is not None:
         return [row.state], row.function
     if row.phase in (Phase.AWAITING_TURN, Phase.BLOCKED):

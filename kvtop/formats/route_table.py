@@ -191,7 +191,7 @@ def _parts_by_function(row: Row) -> list[TableLine]:
 
 def _parts_by_reason(row: Row) -> list[TableLine]:
     """Return what the threads behind a row did, unless that only repeats the row's title."""
-    if row.phase is Phase.SPAN:
+    if row.phase in (Phase.SPAN, Phase.AWAITING_THREAD):
         return []
     if all(reason.state is ThreadState.UPSTREAM and not reason.hops for reason in row.reasons):
         return []

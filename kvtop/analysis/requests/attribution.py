@@ -49,6 +49,7 @@ from kvtop.events import (
 )
 from kvtop.events.exchanges import MAX_HOPS, MAX_WAKERS, MIN_SECONDS_TO_FOLLOW
 from kvtop.state.run_state import RunState
+from kvtop.state.threads import ObservedThread
 
 MAX_SECONDS_TO_NEAREST_CALL = 0.005
 """The time of a summed wait is known only to within its slice."""
@@ -89,8 +90,14 @@ class _Path(NamedTuple):
 class Attributor:
     """Explains the requests of one report."""
 
-    def __init__(self, report: RequestObservations, go: Mapping[int, bool] | None = None) -> None:
-        """``go`` is the result of `go_processes`."""
+    def __init__(
+        self,
+        report: RequestObservations,
+        go: Mapping[int, bool] | None = None,
+        threads: Mapping[int, ObservedThread] | None = None,
+    ) -> None:
+        """``go`` is the result of `go_processes`, and ``threads`` are by TID."""
+        self._threads = threads or {}
         self._report = report
         self._seen = Observed(report, go)
         self._calls: list[Call] = []
@@ -292,6 +299,11 @@ class Attributor:
 
     def _queued(self, path: _Path, thread: int, began: float, ended: float) -> Iterator[Stage]:
         """Explain why a thread did not take a message yet."""
+        new = self._threads.get(thread)
+        if new and new.creator and began < new.start <= ended and path.phase is Phase.WORKING:
+            work = Work(ThreadState.UNOBSERVED, self._seen.process_name(new.pid), new.pid)
+            yield measured_stage(Phase.AWAITING_THREAD, (), work, (began, new.start), NO_OWNER)
+            began = new.start
         is_wake_up = ended - began < MIN_SECONDS_TO_FOLLOW
         queued = path if is_wake_up else path.waiting(Phase.QUEUED)
         intervals = self._seen.intervals(thread, began, ended)
@@ -520,7 +532,7 @@ def measured_requests(state: RunState, start: float, end: float) -> list[Request
     new = [report for report in reports if id(report) not in known]
     go = go_processes(state) if new else {}
     for report in new:
-        known[id(report)] = report, Attributor(report, go).requests()
+        known[id(report)] = report, Attributor(report, go, state.threads.by_tid).requests()
     for key in known.keys() - set(map(id, state.observed_requests.items)):
         del known[key]
     # An unanswered request is reported every second, and once more when it ends.

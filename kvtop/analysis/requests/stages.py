@@ -32,6 +32,8 @@ class Phase(StrEnum):
 
     QUEUED = "queued"
     """No thread has taken it, or the response to its call."""
+    AWAITING_THREAD = "awaiting its thread"
+    """The thread that will take it has not been started yet."""
     WORKING = "working"
     """The thread is its own, in whatever state."""
     CALLING = "calling"
@@ -266,6 +268,8 @@ def _stage_name(phase: Phase, hops: tuple[Hop, ...], work: Work) -> str:
             return f"{doing}: {hops[-1].request}"
         case Phase.QUEUED:
             return f"queued behind {work.behind}: {doing}" if work.behind else f"queued: {doing}"
+        case Phase.AWAITING_THREAD:
+            return "waiting for its thread to start"
         case Phase.BLOCKED:
             return f"{work.thread_name or 'another'} thread {doing}"
         case Phase.AWAITING_TURN:

@@ -69,6 +69,11 @@ class Reason:
     stages: Sequence[Stage] = field(default=(), compare=False, repr=False)
     """Those of the slowest requests, if it matters mostly to them."""
 
+    @property
+    def is_safepoint(self) -> bool:
+        """Whether the JVM has stopped its threads. To the kernel, they wait for a lock."""
+        return self.thread_name == SAFEPOINT_THREAD
+
 
 class FunctionTimes(NamedTuple):
     """A function's own part of a row's CPU time."""
@@ -114,6 +119,8 @@ class Row:
     slowest_stages: Sequence[Stage] = field(default=(), compare=False, repr=False)
     span: str = ""
     """In `Phase.SPAN`: the child span whose self time it is; empty for that of the entry span."""
+    is_of_goroutines: bool = False
+    """In `Phase.UNKNOWN`: whether the requests may have run on any thread meanwhile."""
 
     def main_reason(self, is_tail: bool = False) -> Reason | None:
         """Return the reason with the most time, in the mean or in the slowest requests."""
@@ -168,10 +175,10 @@ class RouteTable:
         return replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
 
     def with_rows_unknown(self, doubtful: Sequence[Row]) -> RouteTable:
-        """Return the table with the time of some rows in the one that is not attributed."""
+        """Return the table with the time of goroutines' rows in the one that is not attributed."""
         merged = [*doubtful, *(row for row in self.rows if row.phase is Phase.UNKNOWN)]
         rows = [row for row in self.rows if not any(row is each for each in merged)]
-        rows.append(Row(Phase.UNKNOWN, _total(row.times for row in merged)))
+        rows.append(Row(Phase.UNKNOWN, _total(row.times for row in merged), is_of_goroutines=True))
         return replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
 
     def with_calls_of_slowest(self) -> RouteTable:

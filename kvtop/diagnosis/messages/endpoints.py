@@ -46,6 +46,11 @@ _RECOMMENDATIONS = {
     ThreadState.IDLE: "check the server's rate limits, queues and timers",
     ThreadState.UPSTREAM: "make fewer calls, or profile that server",
 }
+_RECOMMENDATIONS_BY_PHASE = {
+    Phase.AWAITING_THREAD: "press w to see what delays the thread that accepts connections",
+    Phase.AWAITING_TURN: "allow more calls at a time, or speed up that server",
+    Phase.CONNECTING: "keep connections open, and reuse them",
+}
 
 
 def describe(route: SlowRoute, instead_of_row: tuple[str, ...] = ()) -> Message:
@@ -229,6 +234,8 @@ def _row_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
         yield from _span_sentences(row, headline)
     elif row.phase.is_for_others:
         yield from _waiting_sentences(route, row, reason)
+    elif row.is_of_goroutines:
+        yield "Goroutines move between threads, so kvtop cannot tell whether theirs ran or waited."
     elif row.phase is Phase.UNKNOWN:
         yield "kvtop did not see what their threads did for that time."
     elif reason is None:
@@ -332,6 +339,8 @@ def _recommendation(route: SlowRoute) -> str:
         row = own  # Its own threads may be what fills the CPUs.
     reason = _main_reason(route, row)
     match row.phase:
+        case Phase.UNKNOWN if row.is_of_goroutines:
+            return "look for their handler in the flamegraph, or send spans to kvtop --otlp"
         case Phase.UNKNOWN:
             return "keep kvtop running, so that it examines more of these requests"
         case Phase.SENDING if reason is None or reason.native is None:
@@ -340,10 +349,8 @@ def _recommendation(route: SlowRoute) -> str:
             return "repeat that step less often: do all that a request needs at once"
         case Phase.SPAN if row.function is None:
             return "divide that time with more spans, or run kvtop as root without --otlp"
-        case Phase.CONNECTING:
-            return "keep connections open, and reuse them"
-        case Phase.AWAITING_TURN:
-            return "allow more calls at a time, or speed up that server"
+        case phase if phase in _RECOMMENDATIONS_BY_PHASE:
+            return _RECOMMENDATIONS_BY_PHASE[phase]
         case Phase.CALLING if row.is_chatty:
             return "make fewer calls: fetch all that a request needs at once"
         case Phase.BLOCKED if waits_for_other_session(row):
@@ -361,6 +368,8 @@ def _recommendation_for(route: SlowRoute, row: Row, reason: Reason) -> str:
         return "move the call out of the thread that serves other requests, or add workers"
     if reason.native is not None:
         return reason.native.recommendation
+    if reason.is_safepoint:
+        return "log why the JVM stops its threads with -Xlog:safepoint"
     if row.phase is Phase.QUEUED and reason.hops:
         return f"add workers, or speed up {reason.hops[-1].server}"
     if row.phase is Phase.BLOCKED and (reason.hops or reason.state is ThreadState.IDLE):

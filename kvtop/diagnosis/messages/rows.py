@@ -46,6 +46,8 @@ def row_title(row: Row, table: RouteTable) -> str:
             return f"waiting for {_AWAITED[row.state]}"
         case Phase.WORKING if row.state is not None:
             return _DOING[row.state]
+        case Phase.AWAITING_THREAD:
+            return "waiting for its thread to start"
         case Phase.QUEUED:
             return f"queued in {server}" if server else "waiting for a worker"
         case Phase.BLOCKED | Phase.AWAITING_TURN:
@@ -59,6 +61,8 @@ def _awaited(row: Row) -> str:
         return f"its turn to call {reason.process}"
     if reason is not None and reason.is_garbage_collection:
         return "garbage collection"
+    if reason is not None and reason.is_safepoint:
+        return "a JVM safepoint"
     if waits_for_other_session(row):
         return "a lock"
     return _AWAITED.get(row.state or ThreadState.THREAD, "another thread")

@@ -16,6 +16,7 @@ from kvtop.collectors.requests.protocols.base import MessageKind, RequestLabel
 from kvtop.collectors.requests.records import Exchange
 from kvtop.events import Hop, KernelState, OnFile, ThreadState
 from kvtop.events.exchanges import MAX_HOPS
+from kvtop.state.threads import ObservedThread
 from tests.collectors.requests.synthetic import (
     DATABASE,
     DATABASE_ENDPOINT,
@@ -74,6 +75,15 @@ def test_time_in_which_the_thread_was_not_seen_is_not_attributed() -> None:
     stages = explain(request(1, 4), [running(SERVER, 3, 4)])
 
     assert phases(stages) == [(Phase.UNKNOWN, 2), (Phase.WORKING, 1)]
+
+
+def test_a_request_does_not_wait_for_a_worker_that_has_not_been_started() -> None:
+    report = observations_of(request(1, 4, read=3), [running(SERVER, 3, 4)], [])
+    threads = {SERVER: ObservedThread(SERVER, SERVER, start=3, creator=WORKER)}
+
+    [result] = Attributor(report, threads=threads).requests()
+
+    assert phases(result.stages) == [(Phase.AWAITING_THREAD, 2), (Phase.WORKING, 1)]
 
 
 def test_queueing_names_the_request_in_front() -> None:

@@ -196,3 +196,4 @@ def test_only_a_goroutine_may_have_run_elsewhere_while_its_process_computed(
     [row] = FunctionFinder(state, SampleFilter()).named(traffic.routes[0].table).rows
 
     assert (row.phase, row.times.mean) == (phase, pytest.approx(0.3, rel=0.02))
+    assert row.is_of_goroutines is (phase is Phase.UNKNOWN)

@@ -125,6 +125,14 @@ def test_a_safepoint_alone_is_not_called_garbage_collection() -> None:
     assert not reason_of(serve(light_server(), waiting, fast=99)).is_garbage_collection
 
 
+def test_a_stop_at_a_safepoint_is_not_called_a_lock() -> None:
+    scenario = serve(light_server(), WaitingFor("VM Thread", COMPUTING), fast=99)
+
+    [finding] = scenario.diagnose().findings
+
+    assert "waiting for a JVM safepoint" in finding.headline
+
+
 def test_the_route_that_holds_up_others_is_named_instead_of_its_victims() -> None:
     scenario = serve(light_server(), COMPUTING, fast=99)
     queued = [
