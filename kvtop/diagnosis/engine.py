@@ -133,10 +133,12 @@ class _RuleRunner:
 
     def check_errors(self) -> Iterator[Detection]:
         traffic = self.snapshot.traffic
-        for route in traffic.routes if traffic else ():
+        if traffic is None:
+            return
+        for route in traffic.routes:
             if route.errors and not route.is_long_poll:
                 checks = self.start(FailingEndpoint.id, route.name)
-                checks.evidence = evidence = FailingEndpoint.detect(route, checks)
+                checks.evidence = evidence = FailingEndpoint.detect(route, traffic.requests, checks)
                 if evidence is not None:
                     yield standalone_detection(evidence, checks)
 

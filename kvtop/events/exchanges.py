@@ -15,6 +15,8 @@ from kvtop.events.threads import ThreadInterval
 
 MIN_SECONDS_TO_FOLLOW = 0.0005
 """What lies behind a shorter wait or call is not recorded. Threads report such waits as sums."""
+DATABASE_ERROR = "error"
+"""The status of any failed query or command. It does not say whose fault that was."""
 MAX_HOPS = 4
 """The longest chain of calls that is recorded."""
 MAX_WAKERS = 5

@@ -68,9 +68,10 @@ def describe(route: SlowRoute, instead_of_row: tuple[str, ...] = ()) -> Message:
     return Message(headline, " ".join(sentences), _recommendation(route))
 
 
-def describe_errors(route: str, share: float, responses: int) -> Message:
+def describe_errors(route: str, share: float, responses: int, status: str) -> Message:
     """Say that most responses of a route are errors."""
     fails = f"fails: {percent(share)} of its {responses:,} responses are errors"
+    fails += f" ({status})" if status else ""
     return Message(
         first_that_fits(f"{route} {fails}", f"{_shorten(route)} {fails}"),
         "Its latency includes these responses.",

@@ -857,7 +857,9 @@ def _slow_endpoint(evidence: requests.SlowEndpoint) -> Message:
 
 @template(requests.FailingEndpoint)
 def _failing_endpoint(evidence: requests.FailingEndpoint) -> Message:
-    return endpoints.describe_errors(evidence.route, evidence.error_share, evidence.responses)
+    return endpoints.describe_errors(
+        evidence.route, evidence.error_share, evidence.responses, evidence.status
+    )
 
 
 # Summaries

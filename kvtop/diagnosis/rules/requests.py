@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import re
+from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Self
 
 from kvtop.analysis.requests.routes import SLOW_SECONDS, Route
 from kvtop.analysis.requests.slow_route import SlowRoute
+from kvtop.analysis.requests.stages import Request
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import StandaloneRule
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
+from kvtop.events.exchanges import DATABASE_ERROR
 
 
 @dataclass(frozen=True)
@@ -77,8 +82,9 @@ class SlowEndpoint(StandaloneRule):
 class FailingEndpoint(StandaloneRule):
     """Most responses of a route are errors, so its latency is not that of its real work.
 
-    It needs the request tracer. HTTP's 5xx count, and the errors of gRPC, SQL and Redis. If the
-    route is also slow, this is a part of that finding.
+    It needs the request tracer. HTTP's 5xx count, and the server errors of gRPC. Those of SQL and
+    Redis do not, because any client can cause them with a bad command. If the route is also slow,
+    this is a part of that finding.
     """
 
     id = "failing-endpoint"
@@ -88,6 +94,8 @@ class FailingEndpoint(StandaloneRule):
     route: str
     error_share: float
     responses: int = field(compare=False)
+    status: str = field(default="", compare=False)
+    """The most common of HTTP's 5xx among the requests that were examined, if any."""
 
     MIN_ERROR_SHARE = AtLeast(
         0.5, Unit.SHARE, "From here on, the route's median is the latency of a failure."
@@ -95,13 +103,19 @@ class FailingEndpoint(StandaloneRule):
     MIN_ERRORS = AtLeast(5, Unit.COUNT, "Fewer may be one client's bad request, and its retries.")
 
     @classmethod
-    def detect(cls, route: Route, checks: Evaluation) -> Self | None:
+    def detect(cls, route: Route, examined: Iterable[Request], checks: Evaluation) -> Self | None:
         """Check that a route fails often, and more than a few times."""
         if not checks.passes(cls.MIN_ERROR_SHARE, route.error_share):
             return None
         if not checks.passes(cls.MIN_ERRORS, route.errors):
             return None
-        return cls(route.name, route.error_share, route.count)
+        statuses = Counter(request.status for request in examined if request.name == route.name)
+        if not checks.holds(
+            "the errors are not those of a database", DATABASE_ERROR not in statuses
+        ):
+            return None
+        codes = (status for status, _ in statuses.most_common() if re.fullmatch(r"5\d\d", status))
+        return cls(route.name, route.error_share, route.count, next(codes, ""))
 
     @property
     def cost(self) -> float:

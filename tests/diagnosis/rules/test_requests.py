@@ -471,6 +471,21 @@ def test_a_few_errors_are_no_problem(errors: int, expected: list[str]) -> None:
     assert scenario.rule_ids == expected
 
 
+def failing_with(status: str) -> Scenario:
+    scenario = serve(light_server(), QUICK, fast=99, errors_per_second=1)
+    scenario.event(observed(SLOW_ROUTE, [QUICK], scenario.seconds - 0.5, status=status))
+    return scenario
+
+
+def test_a_failing_route_has_its_status_code() -> None:
+    [finding] = failing_with("503").diagnose().findings
+    assert finding.headline.endswith("are errors (503)")
+
+
+def test_failed_commands_of_a_databases_clients_are_no_problem() -> None:
+    assert failing_with("error").rule_ids == []
+
+
 def test_the_finding_about_a_slow_route_says_that_it_fails() -> None:
     scenario = serve(light_server(), COMPUTING, errors_per_second=1)
 

@@ -10,6 +10,8 @@ from enum import Enum, auto
 from http import HTTPStatus
 from typing import ClassVar, NamedTuple
 
+from kvtop.events.exchanges import DATABASE_ERROR
+
 MAX_LABEL_LENGTH = 120
 _MAX_REMEMBERED_LABELS = 1024
 
@@ -112,7 +114,7 @@ def is_server_error(status: int) -> bool:
 
 def database_outcome(is_error: bool, is_complete: bool | None) -> Outcome:
     """Return the outcome for a protocol that has no status codes."""
-    return Outcome("error" if is_error else "OK", is_error, is_complete)
+    return Outcome(DATABASE_ERROR if is_error else "OK", is_error, is_complete)
 
 
 class CpuBudget:
