@@ -10,6 +10,7 @@ rows. Their counters are included in their parent's while it lives, because perf
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import signal
 import time
@@ -34,13 +35,13 @@ from kvtop.events import (
     ThreadStart,
 )
 from kvtop.linux.exit_events import FailedExits
+from kvtop.linux.process_tree import TaskCreationWatch
 from kvtop.linux.procfs import (
     MAX_COMM_LENGTH,
     all_pids,
     ancestors,
     arguments,
     proc_link,
-    proc_text,
     process_exists,
     read_stat,
 )
@@ -106,7 +107,6 @@ class TargetWatch:
         """Those that were alive at the start of the previous poll."""
         self._helpers: set[int] = set()
         self._sampled: set[int] = set()
-        self._last_pid = ""
         self._is_full = self._warned_full = False
 
     def add_sampled(self, samples: Iterable[StackSample]) -> None:
@@ -139,25 +139,24 @@ class TargetWatch:
 
     async def _poll(self, emit: Emit) -> None:
         polls, began = 0, time.monotonic()
+        creation = TaskCreationWatch(max_seconds_between_scans=math.inf)
+        may_have_new_matches = False
         while self._alive:
             if polls < len(_FIRST_POLL_DELAYS):
                 await asyncio.sleep(_FIRST_POLL_DELAYS[polls])
             else:
                 await asyncio.sleep(poll_delay(began, _POLL_INTERVAL, _LATER_INTERVAL))
             before = dict(self._alive)
-            # The last field is the most recently created PID or TID (proc_loadavg(5)).
-            newest_pid = proc_text("loadavg").rpartition(" ")[2]
-            if newest_pid != self._last_pid:
+            if creation.should_scan(time.monotonic()):
+                may_have_new_matches = self._selection.is_rule
                 self._add(self._tree.children(self._alive, self._not_followed))
             any_root = next((pid for pid, t in self._alive.items() if t.parent is None), None)
             self._add(dict.fromkeys(self._sampled, any_root))
             self._sampled.clear()
             polls += 1
-            if polls % _POLLS_PER_SEARCH == 0:
-                if self._selection.is_rule and newest_pid != self._last_pid:
-                    self._search(emit)
-                # Update it only here, so that the next search notices everything since this one.
-                self._last_pid = newest_pid
+            if may_have_new_matches and polls % _POLLS_PER_SEARCH == 0:
+                may_have_new_matches = False
+                self._search(emit)
             self._remove_exited()
             self._report_failed_workers(before, emit)
             self._find_helpers()
