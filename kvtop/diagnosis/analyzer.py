@@ -13,6 +13,7 @@ from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.requests.routes import Traffic, measure_traffic
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.collectors.runtimes.registry import RUNTIMES
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.engine import diagnose
@@ -24,7 +25,6 @@ from kvtop.diagnosis.rules.cluster import SlowRequests
 from kvtop.diagnosis.snapshot import StackQueries, take_snapshot
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.events import (
-    PYTHON_SAMPLER,
     WALL_CLOCK,
     Health,
     ProcessUsage,
@@ -38,7 +38,7 @@ SECONDS_FOR_SUMMARY = 3.0
 """A summary accuses nobody, so it can be shown as soon as its percentages are roughly right."""
 SECONDS_FOR_PROBLEMS = 4.0
 """Every process is busy while it starts, and sockets have been polled too rarely before this."""
-MAX_SECONDS_WITHOUT_PYTHON_STACKS = 10.0
+MAX_SECONDS_WITHOUT_RUNTIME_STACKS = 10.0
 """The sampler normally delivers within 1 s. If it has not by now, the diagnosis does without it."""
 CLUSTER_WARM_UP_SECONDS = 4.0
 """Nodes import their code and elect a leader in this time, which is left out of the diagnosis."""
@@ -193,7 +193,7 @@ class Analyzer:
     def _has_enough_data(self, seconds: float) -> bool:
         if seconds < SECONDS_FOR_SUMMARY:
             return False
-        return seconds >= MAX_SECONDS_WITHOUT_PYTHON_STACKS or not awaits_python_stacks(self.state)
+        return seconds >= MAX_SECONDS_WITHOUT_RUNTIME_STACKS or not awaited_language(self.state)
 
     def _without_replication_waits(self, problems: Sequence[Detection]) -> Sequence[Detection]:
         """Drop the network waits of cluster nodes, which their request traces explain better."""
@@ -204,12 +204,17 @@ class Analyzer:
         return [problem for problem in problems if problem.kind is not Kind.NETWORK]
 
 
-def awaits_python_stacks(state: RunState) -> bool:
-    """Return whether the Python sampler runs but has not yet delivered a sample of all threads."""
-    status = state.collectors.get(PYTHON_SAMPLER)
-    if status is None or status.health not in (Health.STARTING, Health.OK):
-        return False
-    return WALL_CLOCK not in state.runtimes.events
+def awaited_language(state: RunState) -> str:
+    """Return the title of a runtime whose sampler runs but has delivered nothing yet, or ""."""
+    if WALL_CLOCK in state.runtimes.events:
+        return ""
+    for runtime in RUNTIMES:
+        status = state.collectors.get(runtime.name)
+        is_running = status is not None and status.health in (Health.STARTING, Health.OK)
+        # A process that is left to perf never gets runtime samples, and its status does not tell.
+        if is_running and not runtime.prefers_perf_map:
+            return runtime.title
+    return ""
 
 
 def stopped_targets(state: RunState) -> dict[str, ProcessUsage]:

@@ -22,7 +22,7 @@ from kvtop.diagnosis.analyzer import (
     SECONDS_FOR_SUMMARY,
     Analysis,
     Analyzer,
-    awaits_python_stacks,
+    awaited_language,
     stopped_targets,
 )
 from kvtop.diagnosis.cluster_state import ClusterMonitor
@@ -213,7 +213,7 @@ class Diagnoser:
             return "no data"
         age = state.activity.machine[-1].time - state.info.started
         if age < EARLY_SECONDS:
-            period: object = age, awaits_python_stacks(state)
+            period: object = age, awaited_language(state)
         else:
             period = age // SECONDS_BETWEEN_ANALYSES
         return (
@@ -308,8 +308,8 @@ class Diagnoser:
         has_begun = bool(self._state.activity.machine)
         if self._analyzer.is_final or (has_begun and self._analyzer.is_complete(scope)):
             return f"Too short for a diagnosis ({self._sample_count()})"
-        if analysis.seconds >= SECONDS_FOR_SUMMARY and awaits_python_stacks(self._state):
-            return "Collecting samples (waiting for Python stacks)"
+        if analysis.seconds >= SECONDS_FOR_SUMMARY and (language := awaited_language(self._state)):
+            return f"Collecting samples (waiting for {language} stacks)"
         seconds_left = max(1, ceil(SECONDS_FOR_SUMMARY - analysis.seconds))
         return f"Collecting samples ({seconds_left} s left)"
 

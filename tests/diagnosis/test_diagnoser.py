@@ -109,6 +109,15 @@ def test_python_is_diagnosed_as_soon_as_python_sampler_delivers() -> None:
     assert diagnoser.diagnosis(SCOPE).findings
 
 
+@pytest.mark.parametrize(
+    ("runtime", "pending"),
+    [("php", "Collecting samples (waiting for PHP stacks)"), ("node", "")],
+)
+def test_any_runtime_is_awaited_unless_perf_may_name_it(runtime: str, pending: str) -> None:
+    scenario = young(6).event(CollectorStatus(1.0, runtime, Health.STARTING))
+    assert scenario.diagnose().pending == pending
+
+
 @pytest.mark.parametrize(("seconds", "expected"), [(10, True), (9, False)])
 def test_a_silent_python_sampler_is_not_awaited_forever(seconds: int, expected: bool) -> None:
     assert bool(python_program(seconds).rule_ids) is expected
