@@ -28,6 +28,7 @@ _PREFIX = re.compile(r"^(__(x64|ia32|arm64)_(?=sys_)|__GI_+|__Pyx_(?=Py)|_+)")
 # `{closure#0}` or Go's `func1` are meaningless without the name before them.
 _ANONYMOUS_PART = re.compile(r"[<{.:]|(func)?\d+(\W|$)")
 _SHARED_OBJECT_SUFFIX = re.compile(r"(\.(abi3|cpython-\w+)[\w-]*)?\.so(\.\d+)*$")
+_PERF_MAP = re.compile(r"perf-\d+\.map")
 _KERNEL_NAMES = {"[kernel.kallsyms]": "[kernel]", "[guest.kernel.kallsyms]": "[guest kernel]"}
 _CLOSING_BRACKETS = {"<": ">", "(": ")", "{": "}", "[": "]"}
 _CALL_BRACKETS = "("
@@ -44,8 +45,10 @@ def object_name(raw: str) -> str:
     """Drop the version and platform from the file name of a shared object.
 
     ``libpython3.13.so.1.0`` becomes ``libpython3.13``, and ``loop.cpython-313-x86_64-linux-gnu.so``
-    becomes ``loop``. Other names are returned unchanged.
+    becomes ``loop``. A perf map is named after what it describes. Other names are unchanged.
     """
+    if _PERF_MAP.fullmatch(raw):
+        return "JIT-compiled code"
     return _KERNEL_NAMES.get(raw) or _SHARED_OBJECT_SUFFIX.sub("", raw) or raw
 
 

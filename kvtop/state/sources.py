@@ -73,6 +73,10 @@ class SourceIndex:
         file = self._files.get(path)
         return None if file is None else file.line(number)
 
+    def excerpt(self, path: str) -> dict[int, str]:
+        """Return the text of those lines of a file that stacks refer to."""
+        return {number: text for (file, number), text in self._lines.items() if file == path}
+
     def function_lines(self, path: str, function: str) -> list[tuple[int, str]]:
         """Return the number and text of each line of a Python function; empty if it is unknown."""
         source = self.functions.get((function, path))

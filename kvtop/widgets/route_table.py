@@ -13,7 +13,7 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.estimates import estimate_routes
 from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.analysis.requests.table import RouteTable
-from kvtop.events import REQUEST_TRACER
+from kvtop.events import PORT_PREFIX, REQUEST_TRACER, UNIX_SOCKET
 from kvtop.formats.route_table import (
     PART_MARK,
     LineCells,
@@ -41,6 +41,8 @@ _MAX_LINES_PER_TITLE = 3
 """Enough for kvtop's own phrases in 80 columns. A query could fill the screen."""
 _MAX_NAME_SHARE = 0.4
 """Of the frame's width. A query can be longer than the frame, and the latencies need room too."""
+_MAX_NAME_SHARE_OF_PORT = 0.6
+"""The name of a port ends with its handler or its estimated rate, which nothing else shows."""
 _BAR_WIDTH = 16
 _MIN_WIDTH_FOR_BARS = 110
 
@@ -206,7 +208,9 @@ class RouteTablePane(LiveTable[_Line]):
 
     @override
     def title_label(self) -> Label:
-        name = clip(safe_text(self._heading), int(_MAX_NAME_SHARE * self.outer_size.width))
+        is_port = self.route.startswith((PORT_PREFIX, UNIX_SOCKET))
+        share = _MAX_NAME_SHARE_OF_PORT if is_port else _MAX_NAME_SHARE
+        name = clip(safe_text(self._heading), int(share * self.outer_size.width))
         return text_label(name, "title")
 
     @override

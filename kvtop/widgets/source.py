@@ -248,7 +248,7 @@ class SourceView(LineWidget):
         assert file is not None
         pieces: list[Piece] = [(f"{self._line_numbers[row]:>6} ", self.style("dim"))]
         if not file.lines:
-            return pieces
+            return [*pieces, (file.excerpt.get(self._line_numbers[row], ""), Style.null())]
         highlighted = self._highlighted.get(file.name)
         return pieces + (highlighted[row] if highlighted else [(file.lines[row], Style.null())])
 
@@ -352,9 +352,17 @@ def describe_listing(listing: Listing) -> list[str]:
         if listing.files and not listing.sampler and without_line > 0:
             text += f"; {share_text(without_line, listing.samples)} had no line number"
         sentences.append(f"{text}.")
-    missing = [file.name for file in listing.files if not file.lines]
-    if missing:
-        sentences.append(f"Cannot read {missing[0]}; showing line numbers only.")
+    sentences += describe_missing_text(listing)
     if listing.remark:
         sentences.append(listing.remark)
     return sentences
+
+
+def describe_missing_text(listing: Listing) -> list[str]:
+    """Return a sentence on the first file whose text is missing, if there is one."""
+    file = next((file for file in listing.files if not file.lines), None)
+    if file is None:
+        return []
+    if file.excerpt:
+        return ["Only the lines with samples were recorded."]
+    return [f"No source for {file.name.rpartition('/')[2]}; showing line numbers only."]

@@ -105,7 +105,9 @@ class SourcePreview(Pane):
             return self.message_lines("Shows the function that is selected in perf top")
         lines = [self._caller_line(function, caller) for caller in function.callers[:height]]
         if not source.lines or not source.line:
-            return lines or self.message_lines("No source code and no callers are known")
+            if not lines:
+                return self.message_lines("No source code and no callers are known")
+            return [*lines, self.line_of(("Its source code is not available", "dim"))][:height]
         del lines[_MAX_CALLERS_ABOVE_SOURCE:]
         return [*self._source_lines(function, source, height - len(lines)), *lines]
 

@@ -164,7 +164,7 @@ async def test_an_unreadable_file_is_shown_as_line_numbers() -> None:
     async with showing(
         Listing(10, (SourceFile("/gone/x.c", (), 3, {7: 9, 5: 1}),), INSTRUCTIONS)
     ) as harness:
-        assert "Cannot read /gone/x.c" in harness.text
+        assert "No source for x.c" in harness.text
         assert "▶  90.0%      9      7" in harness.text
         # The cursor stays on its line when rows are inserted above it.
         for cursor, samples in (1, {7: 9, 5: 1}), (2, {7: 9, 5: 1, 2: 3}):

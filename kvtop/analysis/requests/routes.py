@@ -148,6 +148,11 @@ class Traffic:
         return None
 
 
+def part_of_route(name: str) -> str:
+    """Return ``handler show`` for the name of one of `Route.parts`, and "" for any other name."""
+    return name.removeprefix(whole_route(name)).removeprefix(", ")
+
+
 def whole_route(name: str) -> str:
     """Return the port's name for that of one of its `Route.parts`, and any other name as it is."""
     is_of_port = name.startswith((PORT_PREFIX, UNIX_SOCKET))

@@ -19,12 +19,14 @@ from kvtop.analysis.wall_profile import WaitOptions
 from kvtop.analysis.wall_time.slices import seconds_by, slices_within
 from kvtop.app.screens.base import PaneScreen
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
-from kvtop.events import ThreadState, WaitSite
+from kvtop.collectors.runtimes.lines import SAMPLER
+from kvtop.events import WALL_CLOCK, ThreadState, WaitSite
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Listing, SourceFile
 from kvtop.profile.model import Profile
 from kvtop.profile.scope import Scope
 from kvtop.util.formatting import duration_text, plural
+from kvtop.util.sanitize import safe_text
 from kvtop.widgets.flamegraph.snapshot import Snapshot
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
@@ -37,7 +39,7 @@ from kvtop.widgets.samples import (
     share_text,
     shown_profile,
 )
-from kvtop.widgets.source import SourceView, describe_listing
+from kvtop.widgets.source import SourceView, describe_listing, describe_missing_text
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row
 from kvtop.widgets.viewer import RunViewer
@@ -46,6 +48,8 @@ _MAX_CALLER_ROWS = 6
 _BORDER_AND_HEADER_LINES = 3
 _POLL_INTERVAL_S = 1.0
 _NS_PER_MS = 1e6
+_NO_FILE = "It is built in, or its source file is unknown. Press enter to open its caller."
+_OFF_CPU = "Mostly off-CPU. Counts are milliseconds, summed over all threads."
 
 
 class Callers(LiveTable[Caller]):
@@ -70,6 +74,8 @@ class Callers(LiveTable[Caller]):
         """Seconds by thread state; empty if the function mostly runs on the CPU."""
         self.wait_sites: dict[WaitSite, int] = {}
         """The nanoseconds of a compiled function's blocking calls, the longest first."""
+        self.is_upstream = False
+        """Whether the function was seen only in a server that the target calls."""
 
     @property
     def scope(self) -> Scope:
@@ -99,6 +105,14 @@ class Callers(LiveTable[Caller]):
             with_idle = WaitOptions(includes_idle=True)
             counts = profile_of(self.state, window, Measure.WALL, waits=with_idle).counts
         self.function = function_in(self.state.table, counts, self._frame)
+        self.is_upstream = False
+        if not self.function.total:
+            wall_clock = replace(
+                self.scope.filter(self.state.newest), events=frozenset([WALL_CLOCK])
+            )
+            upstream = self.state.upstream_samples.stack_counts(wall_clock)
+            if (function := function_in(self.state.table, upstream, self._frame)).total:
+                self.function, self.is_upstream, counts = function, True, upstream
         sites = SourceLocator(self.state).wait_sites(
             self._frame, counts if self.wait_seconds else {}
         )
@@ -137,7 +151,10 @@ class Callers(LiveTable[Caller]):
         total = share_text(function.total, function.profile_total)
         self_share = share_text(self.self_time.total, function.profile_total)
         count = plural(function.total, "sample")
-        self.set_subtitle(f"total {total}, self {self_share}", count, window)
+        shares = f"total {total}, self {self_share}"
+        self.set_subtitle(
+            "in a server that it calls" if self.is_upstream else shares, count, window
+        )
 
     @override
     def identity(self, item: Caller) -> object:
@@ -223,6 +240,9 @@ class FunctionScreen(PaneScreen):
     @work(exclusive=True)
     async def action_again(self) -> None:
         """Load the source, and keep updating it while samples arrive."""
+        if self.frame.kind is FrameKind.MANAGED and not self.frame.file:
+            self.source.show(Listing(), _NO_FILE)
+            return
         self.source.show(Listing(), "Reading the samples, the line table and the source…")
         if self.callers.wait_sites and self._show_compiled_waits(Listing()):
             return  # perf annotate would take a while, and has only CPU samples.
@@ -256,7 +276,7 @@ class FunctionScreen(PaneScreen):
     def _show_waits(self, file: SourceFile, nanoseconds: Mapping[int, int]) -> None:
         lines = {line: round(ns / _NS_PER_MS) for line, ns in nanoseconds.items()}
         waits = Listing(sum(lines.values()), (replace(file, samples=lines),))
-        self.source.show(waits, "Mostly off-CPU. Counts are milliseconds, summed over all threads.")
+        self.source.show(waits, _OFF_CPU, *describe_missing_text(waits))
         self.show_hints()
 
     async def _load_listing(self) -> Listing:
@@ -273,8 +293,22 @@ class FunctionScreen(PaneScreen):
             collectors = viewer.session.collectors
             listing = await collectors.annotate(self.frame, start or 0.0, end, viewer.label)
         except (AnnotateError, OSError) as error:
-            return Listing(remark=str(error))
-        return self._with_lines_of_profile(listing)
+            if not self.frame.file or not self.callers.function.lines:
+                return Listing(remark=str(error))
+            # As for Java, whose frames have no path. Its samples still have lines.
+            listing = Listing(files=(SourceFile(self.frame.file, ()),), sampler=SAMPLER)
+            if self.frame.file.startswith("/") and not self.callers.is_upstream:
+                listing = replace(listing, remark=str(error))
+        return self._with_lines_of_profile(self._with_excerpts(listing))
+
+    def _with_excerpts(self, listing: Listing) -> Listing:
+        """Add the single lines that are known of files without text, as in a replay."""
+
+        def with_excerpt(file: SourceFile) -> SourceFile:
+            known = {} if file.lines else self.state.sources.excerpt(file.name)
+            return replace(file, excerpt={line: safe_text(text) for line, text in known.items()})
+
+        return replace(listing, files=tuple(map(with_excerpt, listing.files)))
 
     def _with_lines_of_profile(self, listing: Listing) -> Listing:
         """Count the same samples as every other view, if they have lines."""
