@@ -12,8 +12,8 @@ stacks that have nothing else.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from kvtop.analysis.app_frames import AppFunction, app_stacks
@@ -129,6 +129,23 @@ def _rows_of_all_frames(
 
 def _rank(function: AppFunction) -> tuple[int, float, str, str]:
     return -function.samples, -function.total_share, function.symbol, function.file
+
+
+def located_rows(slices: Collection[Slice], locator: SourceLocator) -> list[BreakdownRow]:
+    """Return the rows of a wall-time breakdown, with the lines of compiled functions as well."""
+    groups = defaultdict[tuple[Frame, ThreadState], list[Slice]](list)
+    for piece in slices:
+        if piece.traits.function is not None:
+            groups[piece.traits.function.function, piece.state].append(piece)
+
+    def located(row: BreakdownRow) -> BreakdownRow:
+        if (frame := row.function) is None:
+            return row
+        weights = microseconds_by_stack(groups[frame.function, row.state])
+        [found] = locator.locate([AppFunction(frame.function, frame.file, frame.line)], weights)
+        return replace(row, function=replace(frame, file=found.file, line=found.line))
+
+    return list(map(located, breakdown_rows(slices)))
 
 
 def wait_functions(slices: Iterable[Slice], locator: SourceLocator) -> tuple[WaitFunction, ...]:

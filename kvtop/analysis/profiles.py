@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import replace
 from enum import Enum, auto
 from functools import lru_cache
 
 from kvtop.analysis.cpu_profile import cpu_profile, native_profile
 from kvtop.analysis.wall_profile import WaitOptions, wall_profile
-from kvtop.events import StackSample
+from kvtop.events import WALL_CLOCK, StackSample
 from kvtop.profile.model import Profile
 from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, Weight
 from kvtop.state.run_state import RunState
@@ -45,6 +47,16 @@ def profile_of(
 def timed_samples(state: RunState, samples: SampleFilter) -> list[StackSample]:
     """Return perf's individual samples of all events, for formats that store their times."""
     return [sample for sample, _, _ in state.ring.iter_samples(samples)]
+
+
+def upstream_counts(state: RunState, samples: SampleFilter) -> Mapping[int, int]:
+    """Return the wall-clock samples of the servers that the targets call, by stack."""
+    return state.upstream_samples.stack_counts(replace(samples, events=frozenset([WALL_CLOCK])))
+
+
+def has_runtime_stacks(state: RunState) -> bool:
+    """Return whether a runtime's sampler has named any functions of the targets."""
+    return bool(len(state.runtime_samples))
 
 
 @lru_cache(maxsize=4)

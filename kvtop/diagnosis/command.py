@@ -34,6 +34,8 @@ from kvtop.util.formatting import plural
 
 MAX_SECONDS_OF_SMALL_TASK = 0.1
 """Starting a process takes a few milliseconds, which does not matter if it then runs longer."""
+MIN_CORES_FOR_CPU_FINDING = 0.05
+"""With less, no saving of CPU time would shorten the run noticeably."""
 MIN_SAMPLES_WITHOUT_CAVEAT = 100
 """With fewer, a share is uncertain by more than ten points."""
 
@@ -66,7 +68,7 @@ def command_findings(
 
     # Whoever profiles a command asks where its own time went, however busy the host was.
     for problem in sorted(others, key=lambda problem: problem.kind is Kind.CPU_WAIT):
-        is_minor = _only_says_where(problem)
+        is_minor = _only_says_where(problem) or _is_about_negligible_cpu_time(problem, account)
         if isinstance(problem.evidence, HostCpuSaturated):
             share = account.run_queue_seconds / account.seconds
             is_minor = not problem.evaluation.passes(HostCpuSaturated.MIN_RUN_QUEUE_SHARE, share)
@@ -104,6 +106,11 @@ def _only_says_where(problem: Detection) -> bool:
     if problem.kind in (Kind.LOCK, Kind.GIL):
         return False  # Contention also slows down the threads that are not on the critical path.
     return isinstance(problem.evidence, FallbackRule | SlowChild)
+
+
+def _is_about_negligible_cpu_time(problem: Detection, account: RunAccount) -> bool:
+    is_about_cpu = problem.kind is Kind.CPU and problem.route is None
+    return is_about_cpu and account.cores_used < MIN_CORES_FOR_CPU_FINDING
 
 
 def _explains(problem: Detection, part: RunPart) -> bool:

@@ -99,12 +99,15 @@ def _join(sentences: Iterable[str]) -> str:
 
 
 def _what_statement_adds(detection: Detection, statement: Statement | None) -> list[str]:
-    """Return the statement if it has a share, a peer or a waiting function to add to a headline."""
+    """Return the statement if it has a share, a peer or a waiting function to add to a headline.
+
+    It also has to precede "It waits in usleep", which would otherwise lack its subject.
+    """
     if statement is None or detection.context is None:
         return []
     wait = detection.context.wait
     adds_facts = wait.counterpart or wait.state in (ThreadState.ON_CPU, ThreadState.CHILD)
-    return [f"{statement.full}."] if adds_facts else []
+    return [f"{statement.full}."] if adds_facts or detection.context.calls.entry_points else []
 
 
 def _lead_with_route(

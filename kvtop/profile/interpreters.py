@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from functools import lru_cache
 
+from kvtop.events import StackIssue
 from kvtop.profile.languages import LANGUAGES
 
 
@@ -37,3 +38,8 @@ def interpreters_in(file: str) -> frozenset[Interpreter]:
     return frozenset(
         interpreter for interpreter in INTERPRETERS if re.fullmatch(interpreter.objects, file)
     )
+
+
+def is_about_runtime_code(issue: StackIssue) -> bool:
+    """Return whether a defect of perf's stacks is in code that a runtime's sampler can name."""
+    return bool(issue.runtime or interpreters_in(issue.object))

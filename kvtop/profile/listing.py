@@ -33,8 +33,8 @@ class SourceFile:
     """The samples taken in each line itself."""
     totals: Mapping[int, int] = field(default_factory=dict)
     """The samples in each line including its callees; empty if unknown."""
-    excerpt: Mapping[int, str] = field(default_factory=dict)
-    """Without `lines`: the sanitized text of single lines."""
+    excerpt: tuple[tuple[int, str], ...] = ()
+    """Without `lines`: the numbers and the sanitized text of single lines."""
 
     @property
     def weight(self) -> int:

@@ -33,6 +33,9 @@ if TYPE_CHECKING:
     from kvtop.symbols.objects import CodeAddress
     from kvtop.workload.supervisor.protocol import Fault
 
+_MIN_SHARE_FOR_LINE = 0.1
+"""Of the active time. Each lookup delays the final report, so small rows go without a line."""
+
 
 class Collectors:
     """The requests that screens and commands can make of a session's collectors.
@@ -193,10 +196,19 @@ class Session(ABC):
         if self.state.command_exit is not None:  # Its hot function may have run long ago.
             self.native_lines.since = self.state.command_exit.started_at
         # The first pass only finds out which compiled functions need a line.
-        self._new_diagnoser(is_final=True).diagnosis(scope)
+        self._request_lines(self._new_diagnoser(is_final=True).diagnosis(scope))
         await self.native_lines.wait_until_idle()
         await self.collectors.wait_for_sources()
         return self._new_diagnoser(is_final=True).diagnosis(scope)
+
+    def _request_lines(self, diagnosis: Diagnosis) -> None:
+        """Look up the lines of the functions that lead the table of wall time."""
+        # Imported late: --ssh ships this module to other hosts, but not that one.
+        from kvtop.analysis.wall_time.rows import breakdown_rows
+
+        for row in breakdown_rows(diagnosis.breakdown.active):
+            if row.function is not None and row.share >= _MIN_SHARE_FOR_LINE:
+                self.native_lines.request_hottest_line(row.function.function)
 
     @cached_property
     def native_lines(self) -> NativeLines:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections import deque
 
+from kvtop.analysis.profiles import has_runtime_stacks
 from kvtop.collectors.runtimes.registry import STATUS_NAMES
 from kvtop.events import (
     ENOUGH_SAMPLES,
@@ -13,6 +14,7 @@ from kvtop.events import (
     StackIssue,
     StackIssueKind,
 )
+from kvtop.profile.interpreters import is_about_runtime_code
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import count, percent_text, size_text
 from kvtop.util.sanitize import safe_text
@@ -102,6 +104,8 @@ class ProfileQuality:
             if state.health(runtime).health is Health.UNAVAILABLE:
                 return safe_text(state.health(runtime).reason, 300)
         for share, issue in self.issues():
+            if has_runtime_stacks(state) and is_about_runtime_code(issue):
+                continue  # The panes show the runtime's own stacks instead.
             lacks_name = issue.kind in (
                 StackIssueKind.UNSYMBOLIZED_LEAF,
                 StackIssueKind.UNSYMBOLIZED_CALLER,

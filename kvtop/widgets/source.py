@@ -248,7 +248,8 @@ class SourceView(LineWidget):
         assert file is not None
         pieces: list[Piece] = [(f"{self._line_numbers[row]:>6} ", self.style("dim"))]
         if not file.lines:
-            return [*pieces, (file.excerpt.get(self._line_numbers[row], ""), Style.null())]
+            text = dict(file.excerpt).get(self._line_numbers[row], "")
+            return [*pieces, (text, Style.null())]
         highlighted = self._highlighted.get(file.name)
         return pieces + (highlighted[row] if highlighted else [(file.lines[row], Style.null())])
 

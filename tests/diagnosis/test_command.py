@@ -53,8 +53,9 @@ def printed(run: CommandRun) -> list[str]:
 
 def test_sleep_and_computation_are_listed_with_the_line_of_the_longer_one() -> None:
     assert printed(suite()) == [
-        "1.5 s  60%  ████████████  sleep  backoff (shop.py:3), from test_retry",
-        "  1 s  40%  ████████      CPU    work (shop.py:5)",
+        "WALL TIME",
+        "    1.5 s  60%  ████████████  sleep  backoff (shop.py:3), from test_retry",
+        "      1 s  40%  ████████      CPU    work (shop.py:5)",
         "",
         "shop.py:3   time.sleep(delay)",
     ]
@@ -80,8 +81,9 @@ def test_time_that_nothing_observed_is_a_row() -> None:
 @with_and_without_wakers
 def test_a_build_waits_for_its_slow_file_from_that_files_start_on(knows_wakers: bool) -> None:
     assert printed(build(knows_wakers)) == [
-        "5 s  100%  ████████████████████  g++ -c parser.cpp",
-        "           ░░░░░░░░············  in parallel, 2 s: g++ -c a.cpp, and 1 more like it",
+        "WALL TIME        WHEN IT RAN",
+        "      5 s  100%  ████████████████████  g++ -c parser.cpp",
+        "                 ░░░░░░░░············  in parallel, 2 s: g++ -c a.cpp, and 1 more like it",
     ]
 
 

@@ -103,7 +103,7 @@ def in_text(text: str) -> Iterator[tuple[Key, str]]:
     """Yield the cells of the function tables of ``--once``."""
     head = ""
     for line in text.splitlines():
-        if line.split()[:3] == ["SELF", "TOTAL", "SAMPLES"]:
+        if line.split()[:5] == ["SELF", "CPU", "TOTAL", "CPU", "SAMPLES"]:
             head = "everything " if "SYMBOL" in line else ""
         elif match := re.match(r" *([\d.]+)% *([\d.]+)% +([\d,]+)  (.+?)(?:  |$)", line):
             for name, cell in zip(("self", "total", "samples"), match.groups(), strict=False):

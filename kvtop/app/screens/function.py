@@ -12,7 +12,7 @@ from textual import work
 from textual.app import ComposeResult
 from typing_extensions import override
 
-from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.analysis.profiles import Measure, profile_of, upstream_counts
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_profile import WaitOptions
@@ -20,7 +20,7 @@ from kvtop.analysis.wall_time.slices import seconds_by, slices_within
 from kvtop.app.screens.base import PaneScreen
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.collectors.runtimes.lines import SAMPLER
-from kvtop.events import WALL_CLOCK, ThreadState, WaitSite
+from kvtop.events import ThreadState, WaitSite
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Listing, SourceFile
 from kvtop.profile.model import Profile
@@ -107,10 +107,7 @@ class Callers(LiveTable[Caller]):
         self.function = function_in(self.state.table, counts, self._frame)
         self.is_upstream = False
         if not self.function.total:
-            wall_clock = replace(
-                self.scope.filter(self.state.newest), events=frozenset([WALL_CLOCK])
-            )
-            upstream = self.state.upstream_samples.stack_counts(wall_clock)
+            upstream = upstream_counts(self.state, self.scope.filter(self.state.newest))
             if (function := function_in(self.state.table, upstream, self._frame)).total:
                 self.function, self.is_upstream, counts = function, True, upstream
         sites = SourceLocator(self.state).wait_sites(
@@ -306,7 +303,8 @@ class FunctionScreen(PaneScreen):
 
         def with_excerpt(file: SourceFile) -> SourceFile:
             known = {} if file.lines else self.state.sources.excerpt(file.name)
-            return replace(file, excerpt={line: safe_text(text) for line, text in known.items()})
+            lines = ((number, safe_text(text)) for number, text in known.items())
+            return replace(file, excerpt=tuple(lines))
 
         return replace(listing, files=tuple(map(with_excerpt, listing.files)))
 

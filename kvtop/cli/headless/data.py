@@ -8,13 +8,13 @@ from dataclasses import replace
 from math import inf
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.function_tables import listed_symbols
+from kvtop.analysis.function_tables import listed_symbols, located_rows
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.estimates import estimate_routes
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.analysis.run_metrics import client_totals
-from kvtop.analysis.wall_time.rows import breakdown_rows
+from kvtop.analysis.source_locations import SourceLocator
 from kvtop.cli.headless.missing_samples import reason_for_no_samples
 from kvtop.cli.headless.model import (
     CounterTotal,
@@ -74,7 +74,7 @@ def make_report(session: Session, window: float, diagnosis: Diagnosis | None = N
         ],
         profile=_profile(session, window),
         explain=explain(diagnosis) if session.config.explain else None,
-        wall_time=breakdown_rows(diagnosis.breakdown.active),
+        wall_time=located_rows(diagnosis.breakdown.active, SourceLocator(state)),
         overhead=state.overhead,
         collectors=dict(state.collectors),
     )

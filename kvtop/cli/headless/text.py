@@ -25,10 +25,11 @@ from kvtop.events import (
     StackIssue,
     StressStats,
     ThreadState,
+    is_cpu_time,
 )
 from kvtop.formats.routes import NOT_MEASURABLE, RouteRow, errors_text, method_text, shares_text
-from kvtop.profile.interpreters import interpreters_in
-from kvtop.profile.labels import shorten
+from kvtop.profile.interpreters import is_about_runtime_code
+from kvtop.profile.labels import object_name, shorten
 from kvtop.report.blocks import (
     Block,
     Code,
@@ -67,6 +68,8 @@ _MAX_HIDDEN_WAIT_SHARE = 0.2
 _MIN_MISSED_PERCENT = 2.0
 """Less than this is the start-up of the runtime itself, in all but the shortest runs."""
 _MIN_STACK_ISSUE_SHARE = 0.05
+_MAX_DIFFERENCE_OF_SAME_DURATION = 0.1
+"""Of the run. Sampling starts and ends a moment apart from it, which needs no second number."""
 
 
 def format_report(report: RunReport, width: int = MAX_WIDTH, is_full: bool = False) -> str:
@@ -100,7 +103,7 @@ def report_blocks(report: RunReport, is_full: bool) -> Iterator[Block]:
     is_brief = account is not None and not is_full
     if is_brief:
         hint = "; --full lists the functions" if report.profile.functions else ""
-        yield Text(_sample_count(report.profile) + hint)
+        yield Text(_sample_count(report) + hint)
     else:
         yield from _profile(report)
     yield from map(Text, _collector_problems(report))
@@ -233,10 +236,10 @@ def _profile(report: RunReport) -> Iterator[Block]:
         if note := report.diagnosis.breakdown.unobserved_note:
             yield Text(note)
     else:
-        yield _function_table("Function", profile.functions[:_MAX_FUNCTION_ROWS])
+        yield _function_table("Function", profile.functions[:_MAX_FUNCTION_ROWS], profile.event)
     symbols = profile.hot_symbols[:_MAX_SYMBOL_ROWS]
-    yield _function_table("Symbol (with libraries, kernel)", symbols)
-    yield Text(_sample_count(profile))
+    yield _function_table("Symbol (with libraries, kernel)", symbols, profile.event)
+    yield Text(_sample_count(report))
 
 
 def _has_relevant_waits(wall_time: Sequence[BreakdownRow], sampled_seconds: float) -> bool:
@@ -254,22 +257,25 @@ def _wall_time_table(wall_time: Sequence[BreakdownRow]) -> Table:
         name = shorten(function.symbol if function else row.other or "(no stack)", 30)
         location = _location(function.file, function.line) if function else ""
         rows.append([f"{share:.0%}", str(row.threads), f"{name} {row.state}", location])
-    columns = number_columns("Time", "Threads")
-    return Table(columns + text_columns("Wall time (excluding idle)", "Location"), rows)
+    columns = number_columns("Wall time", "Threads")
+    return Table(columns + text_columns("Spent on (excluding idle)", "Location"), rows)
 
 
-def _function_table(heading: str, functions: Sequence[ReportedFunction]) -> Table:
+def _function_table(
+    heading: str, functions: Sequence[ReportedFunction], event: str | None
+) -> Table:
     rows = [
         [
             f"{function.self_percent:.2f}%",
             f"{function.total_percent:.2f}%",
             str(function.samples),
             shorten(function.symbol, _MAX_SYMBOL_LENGTH),
-            _location(function.object, function.line),
+            _location(object_name(function.object), function.line),
         ]
         for function in functions
     ]
-    columns = number_columns("Self", "Total", "Samples")
+    unit = " CPU" if event is None or is_cpu_time(event) else ""
+    columns = number_columns(f"Self{unit}", f"Total{unit}", "Samples")
     return Table(columns + code_columns(heading) + text_columns("Location"), rows)
 
 
@@ -278,21 +284,40 @@ def _location(path: str, line: int) -> str:
     return f"{safe_text(name, 20)}:{line}" if name and line else safe_text(name, 26)
 
 
-def _sample_count(profile: ProfileSummary) -> str:
-    samples, seconds, event = profile.samples, profile.seconds, profile.event
-    span = duration_text(seconds) if seconds < 1 else f"{seconds:.1f} s"
-    if samples:
-        text = f"{plural(samples, 'sample')} of {event} in {span}"
-    elif seconds:
-        text = f"no perf samples in {span}: {profile.no_samples}"
+def _sampled_span(report: RunReport) -> str:
+    """Return " in 2.0 s" and how that relates to the run, or "" if it is the run's own duration."""
+    seconds = report.profile.seconds
+    if not seconds:
+        return ""
+    span = f" in {duration_text(seconds)}" if seconds < 1 else f" in {seconds:.1f} s"
+    if not report.profile.samples:
+        return span
+    if report.command is not None:
+        run_seconds = report.command.wall_seconds
+    elif report.outcome is not None:
+        run_seconds = report.outcome.seconds
     else:
-        text = f"no perf samples: {profile.no_samples}"
+        return span
+    if abs(seconds - run_seconds) <= _MAX_DIFFERENCE_OF_SAME_DURATION * run_seconds:
+        return ""
+    return f"{span} of the run" if seconds < run_seconds else f"{span} (also after the run)"
+
+
+def _sample_count(report: RunReport) -> str:
+    """Say how many samples there are of each kind, and what each kind is for."""
+    profile, span = report.profile, _sampled_span(report)
+    samples, event = profile.samples, profile.event
+    if samples:
+        purpose = "CPU time is from " if event and is_cpu_time(event) else ""
+        text = f"{purpose}{plural(samples, 'sample')} of {event}{span}"
+    else:
+        text = f"no perf samples{span}: {profile.no_samples}"
     others = [f"{count:,} of {name}" for name, count in profile.events.items() if name != event]
     if others:
         text += f" (also {', '.join(others)})"
     if profile.runtime_sampled_percent:
-        source = plural(profile.runtime_samples, "runtime stack sample")
-        text = f"{text.removesuffix('.')}; function names from {source}"
+        source = plural(profile.runtime_samples, "separate look")
+        text = f"{text.removesuffix('.')}; function names are from {source} at the runtime's stacks"
         if profile.runtime_missed_percent >= _MIN_MISSED_PERCENT:
             text += f", which missed {profile.runtime_missed_percent:.0f}% of the CPU time"
     return text
@@ -314,8 +339,7 @@ def _moot_issues(profile: ProfileSummary) -> list[StackIssue]:
     """Return perf's problems with generated or interpreted code that a sampler has named."""
     if profile.stream is None or not profile.runtime_sampled_percent:
         return []
-    issues = profile.stream.stack_issues
-    return [issue for issue in issues if issue.runtime or interpreters_in(issue.object)]
+    return list(filter(is_about_runtime_code, profile.stream.stack_issues))
 
 
 def _stack_issues(report: RunReport) -> Iterator[str]:

@@ -36,25 +36,27 @@ _STATE_LABELS: dict[ThreadState | None, str] = {
 
 
 def run_time_blocks(account: RunAccount) -> Iterator[Block]:
-    """Yield the parts of the run, and the source line of the main one."""
+    """Yield the parts of the run, the headline's first, and the source line of that one."""
     rows = _rows_over_time(account) if account.is_mostly_children else _rows_by_length(account)
-    yield Table([*number_columns("", ""), *code_columns(""), *text_columns("", "")], list(rows))
+    bars = code_columns("When it ran" if account.is_mostly_children else "")
+    yield Table([*number_columns("Wall time", ""), *bars, *text_columns("", "")], list(rows))
     if account.main_function is not None and account.source_line:
         place = f"{account.main_function.file.rpartition('/')[2]}:{account.main_function.line}"
         yield Code([f"{place}   {safe_text(account.source_line.strip(), _MAX_SOURCE_LENGTH)}"])
 
 
 def _rows_by_length(account: RunAccount) -> Iterator[list[str]]:
-    for part in account.parts:
+    for part in sorted(account.parts, key=lambda part: part is not account.main_part):
         cells, half = divmod(round(2 * _BAR_CELLS * part.seconds / account.seconds), 2)
         state = _STATE_LABELS.get(part.state, "wait")
         yield [*_numbers(part, account), "█" * cells + "▌" * half, state, part_name(part)]
 
 
 def _rows_over_time(account: RunAccount) -> Iterator[list[str]]:
-    """Yield the commands in the order of their starts, each with a bar that shows when it ran."""
+    """Yield the main command and then the others as they started, with bars for when they ran."""
     commands = [part for part in account.parts if isinstance(part, InChildren)]
-    for command in sorted(commands, key=lambda part: min(part.spans)):
+    commands.sort(key=lambda part: (part is not account.main_part, min(part.spans)))
+    for command in commands:
         bar = _time_bar(command.spans, account.seconds, "█")
         yield [*_numbers(command, account), bar, "", part_name(command)]
     for part in account.parts:

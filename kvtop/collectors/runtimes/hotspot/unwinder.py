@@ -45,9 +45,8 @@ _SYMBOL = "gHotSpotVMStructs"
 _SAMPLES_TO_MENTION_SAFEPOINTS = 20
 """With fewer samples between safepoints, none of them can mislead much."""
 _SAFEPOINT_CAVEAT = (
-    "Compiled Java code is named after its next safepoint, so time may go to a neighboring line or "
-    "inlined method. To avoid that, start java with -XX:+UnlockDiagnosticVMOptions "
-    "-XX:+DebugNonSafepoints."
+    "Time may be shown on a nearby line, or in the caller of a small method. For exact lines, "
+    "start java with -XX:+UnlockDiagnosticVMOptions -XX:+DebugNonSafepoints."
 )
 _ANCHOR_FIELDS = tuple(f"JavaFrameAnchor._last_Java_{name}" for name in Registers._fields)
 
