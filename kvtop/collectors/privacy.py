@@ -48,7 +48,7 @@ _PRIVATE_OBJECTS: dict[type, WaitObject] = {
 _ENDED = attrgetter("ended")
 _REGEX_NAMES = REGEX_PREFIX, "RegExp.>", "RegExp.<"
 """Newer versions of V8 use the last two."""
-_DATA_URL = re.compile(r"data:\w+/")
+_DATA_URL = re.compile(r"data:\s*(?:[\w.+-]+/|[;,])", re.IGNORECASE)
 """A JavaScript module that is imported from such a URL has its source text as its file name."""
 
 

@@ -176,8 +176,11 @@ def _source_path(script: str, map_path: str, url: str) -> str:
     """Return the path of a source. One that has no place on this machine is put inside the script.
 
     So ``webpack://shop/./src/a.ts`` becomes ``/srv/main.js/shop/src/a.ts``. The sources of a
-    package stay in it too, or they would count as the application's.
+    package stay in it too, or they would count as the application's. A ``data:`` URL gets no path:
+    it is source text, which the name of a private server's file must not show.
     """
+    if url.lower().startswith("data:"):
+        return ""
     path = _local_path(map_path, url)
     if path is not None and (_PACKAGES in path or _PACKAGES not in script):
         return path

@@ -173,6 +173,7 @@ def test_only_a_garbage_collectors_thread_is_named(name: str, shown: str) -> Non
         make_frame("RegExp.> src: 'secret' flags: ''", "/tmp/perf-1.map"),
         make_frame("JS:*sign data:text/javascript,secret:1:2", "/tmp/perf-1.map"),
         javascript_frame("sign", "data:text/javascript,secret", 1),
+        javascript_frame("sign", "/srv/source-root/DATA:,secret", 1),
     ],
 )
 def test_samples_keep_functions_but_no_source_text_or_thread_name(leaf: Frame) -> None:
