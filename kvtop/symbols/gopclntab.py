@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import re
 import struct
+import time
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterator
@@ -56,6 +57,8 @@ _PCDATA_INL_TREE_INDEX, _FUNCDATA_INL_TREE = 2, 3
 
 _MAX_FUNCTIONS = 10_000_000
 _MAX_PC_VALUE_TABLE_BYTES = 1 << 16
+_SHORT_PC_VALUE_TABLE_BYTES = 512
+"""How much is decoded of a table while `_DecodingBudget` is used up. Most tables are shorter."""
 _MAX_DECODED_PC_VALUES = 1 << 19  # 8 MB for each program
 _MAX_INLINING_DEPTH = 32
 _MAX_LINE = 1 << 30
@@ -63,8 +66,10 @@ _MAX_FUNCTIONS_SEARCHED_FOR_TREES = 2000
 _TREES_TO_VERIFY = 16
 """Other data does not pass for this many inline trees. The runtime alone has hundreds."""
 _MAX_BUILD_INFO_BYTES = 1 << 20  # Kubernetes, with 200 modules, needs 20 kB
+_MAX_DEPENDENCIES = 4096
 _PC_VALUE = re.compile(rb"([\x80-\xff]{0,4}[\x00-\x7f])([\x80-\xff]{0,4}[\x00-\x7f])")
 _MODULE_PATH = re.compile(r"[\w-]+(\.[\w-]+)+/")
+_END_OF_MODULE = re.compile(r"[/.]")
 _DEPENDENCY = re.compile(rb"\ndep\t(\S+)\t")
 
 
@@ -102,6 +107,28 @@ class _Function(NamedTuple):
     """An offset in `GoTable.funcdata`."""
 
 
+class _DecodingBudget:
+    """Limits the time for decoding, which every sample can ask for if its tables are forged."""
+
+    BURST_SECONDS = 2.0  # of CPU time
+    SHARE = 0.05  # of one core
+
+    def __init__(self) -> None:
+        self._repaid_at = 0.0
+        """When the time that was spent so far will be within `SHARE`."""
+
+    @property
+    def is_used_up(self) -> bool:
+        return (self._repaid_at - time.monotonic()) * self.SHARE >= self.BURST_SECONDS
+
+    def charge(self, cpu_seconds: float) -> None:
+        self._repaid_at = max(self._repaid_at, time.monotonic()) + cpu_seconds / self.SHARE
+
+
+_decoding_budget = _DecodingBudget()
+"""One for all programs, because a target can run any number of them."""
+
+
 class _PcValues:
     """Looks values up in pc-value tables, and keeps the tables that it has decoded.
 
@@ -124,7 +151,9 @@ class _PcValues:
         end, value = 0, -1
         instruction_size = data[_MIN_INSTRUCTION_SIZE_OFFSET]
         start = min(table, len(data))
-        for pair in _PC_VALUE.finditer(data, start, start + _MAX_PC_VALUE_TABLE_BYTES):
+        cpu_before, may_be_long = time.thread_time(), not _decoding_budget.is_used_up
+        size = _MAX_PC_VALUE_TABLE_BYTES if may_be_long else _SHORT_PC_VALUE_TABLE_BYTES
+        for pair in _PC_VALUE.finditer(data, start, start + size):
             change = _decode_varint(pair[1])
             if not change and values:
                 break
@@ -132,6 +161,8 @@ class _PcValues:
             end += _decode_varint(pair[2]) * instruction_size
             ends.append(end)
             values.append(value)
+        if may_be_long:
+            _decoding_budget.charge(time.thread_time() - cpu_before)
         if self._size > _MAX_DECODED_PC_VALUES:
             self._tables, self._size = {}, 0
         self._size += len(values) + 1
@@ -400,20 +431,22 @@ def dependency_module(pid: int, path: str, symbol: str) -> str:
     if not _MODULE_PATH.match(symbol):
         return ""
     name = symbol.replace("%2e", ".")  # The linker escapes dots in the last path element.
-    for module in _dependencies(pid, path):
-        if name.startswith((f"{module}/", f"{module}.")):
+    modules = _dependencies(pid, path)
+    for end in _END_OF_MODULE.finditer(name):
+        if (module := name[: end.start()]) in modules:
             return f"[{module}]"
     return ""
 
 
 @lru_cache(maxsize=64)
-def _dependencies(pid: int, path: str) -> tuple[str, ...]:
+def _dependencies(pid: int, path: str) -> frozenset[str]:
     """Return the modules that a Go program was built with."""
 
-    def read(elf: ElfFile) -> tuple[str, ...]:
+    def read(elf: ElfFile) -> frozenset[str]:
         info = elf.section(".go.buildinfo")
         if info is None or info.size > _MAX_BUILD_INFO_BYTES:
-            return ()
-        return tuple(name.decode(errors="replace") for name in _DEPENDENCY.findall(elf.read(info)))
+            return frozenset()
+        names = _DEPENDENCY.findall(elf.read(info))[:_MAX_DEPENDENCIES]
+        return frozenset(name.decode(errors="replace") for name in names)
 
-    return read_object(pid, path, read) or ()
+    return read_object(pid, path, read) or frozenset()

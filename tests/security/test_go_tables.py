@@ -12,6 +12,7 @@ import pytest
 from kvtop.collectors.runtimes import goroutines
 from kvtop.collectors.runtimes.async_tasks import read_task_stacks
 from kvtop.collectors.runtimes.goroutines import GoroutineReader
+from kvtop.symbols import gopclntab
 from tests.collectors.helpers import processes, until
 
 SLEEPS = 'package main\nimport "time"\nfunc main() { time.Sleep(time.Hour) }\n'
@@ -33,6 +34,20 @@ async def test_a_read_of_goroutines_that_runs_out_of_time_is_given_up(
         monkeypatch.setattr(goroutines, "_MAX_CPU_SECONDS_PER_READ", -1.0)
 
         assert not first_read()
+
+
+def test_only_the_start_of_a_table_is_decoded_once_the_budget_is_used_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    budget = gopclntab._DecodingBudget()
+    budget.BURST_SECONDS = budget.SHARE = 1e-9
+    monkeypatch.setattr(gopclntab, "_decoding_budget", budget)
+    one_line_per_instruction = bytes([2, 1]) * 40_000
+
+    def line_at(pc: int) -> int:
+        return gopclntab._PcValues().at(one_line_per_instruction, 0, pc)
+
+    assert [line_at(60_000), line_at(60_000), line_at(100)] == [30_000, -1, 50]
 
 
 def build(directory: Path) -> None:
