@@ -17,7 +17,7 @@ from kvtop.collectors.runtimes.driver.search import RuntimeSearch
 from kvtop.collectors.runtimes.python.reader import PYTHON
 from kvtop.events import ON_CPU, Health
 from kvtop.linux import gateway
-from kvtop.linux.procfs import Memory, proc_bytes, proc_text
+from kvtop.linux.procfs import Memory, proc_bytes, proc_text, threads_of
 from tests.collectors.helpers import SPIN, processes, read_line, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
 
@@ -100,6 +100,41 @@ async def test_a_broken_reader_costs_only_its_process_the_names(
         "python",
         Health.DEGRADED,
     )
+
+
+SLOWS_THE_READER = """
+import time
+from kvtop.collectors.runtimes.python.reader import PythonReader
+capture = PythonReader.capture
+def slow_capture(self, tid):
+    until = time.thread_time() + (0.5 if tid in {tids} else 0)
+    while time.thread_time() < until: pass
+    return capture(self, tid)
+PythonReader.capture = slow_capture
+"""
+MANY_THREADS = """
+import threading
+for _ in range(500): threading.Thread(target=threading.Event().wait).start()
+print(flush=True)
+"""
+
+
+@pytest.mark.e2e
+async def test_many_slow_stacks_do_not_hold_up_other_processes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    samples, real_command = RuntimeSamples(), gateway.isolated_python_command
+
+    def slow_command(module: str) -> list[str]:
+        *python, code = real_command(module)
+        patch = SLOWS_THE_READER.format(tids=threads_of(hostile.pid))
+        return [*python, code.removesuffix("main()") + patch + "main()"]
+
+    monkeypatch.setattr(gateway, "isolated_python_command", slow_command)
+    with processes([sys.executable, "-c", MANY_THREADS], SPIN) as (hostile, other):
+        assert read_line(hostile)
+        async with running(RuntimeDriver(samples.table, [hostile.pid, other.pid]), samples.emit):
+            await until(lambda: sum(s.pid == other.pid for s in samples.of(ON_CPU)) >= 20)
 
 
 MORE_THREADS_THAN_BUFFERS = """

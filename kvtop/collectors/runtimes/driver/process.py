@@ -6,7 +6,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Collection
 from contextlib import suppress
-from time import monotonic
+from time import monotonic, thread_time
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 from kvtop.collectors.runtimes.driver.helper_client import HelperClient
@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 MAX_THREADS = 2000
 MAX_SECONDS_PER_IDLE_SAMPLE = 0.5
 """A thread that stays blocked is not read again, and gets one sample for this much time."""
+_MAX_CPU_SECONDS_PER_PROCESS = 1.0
+"""In one round; its other threads then have no sample. A forged stack can take as long by itself,
+and no other process is sampled meanwhile."""
 RUNNING = WaitRow("running")
 
 
@@ -143,13 +146,15 @@ class SampledProcess(ABC, Generic[_Thread]):
             seconds=min(this_round.seconds, this_round.time - self.sampled_at)
         )
         self.sampled_at = this_round.time
+        cpu_deadline = thread_time() + _MAX_CPU_SECONDS_PER_PROCESS
         for thread in list(self._threads.values()):
             try:
                 counters = thread.probe.counters()
                 if counters != thread.counters_off_cpu:
                     self._report_blocked_time(thread)
                     thread.counters_off_cpu, thread.blocked_in, thread.wait = b"", None, None
-                    self._look_at(thread, counters, this_round)
+                    if thread_time() < cpu_deadline:
+                        self._look_at(thread, counters, this_round)
                 if thread.blocked_in is not None:
                     thread.unreported_seconds += this_round.seconds
                     thread.last_blocked_at = this_round.time
