@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import shutil
 import struct
 from collections.abc import Iterator
@@ -13,9 +14,10 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.runtimes.interface import LoadedProgram, UnsupportedRuntimeError
 from kvtop.collectors.runtimes.v8.unwinder import V8Unwinder, debugger_constants
-from kvtop.linux.blocked_call import BlockedCall
+from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.procfs import Memory, proc_bytes
-from tests.collectors.helpers import processes, read_line
+from tests.collectors.helpers import processes, read_line, until
+from tests.collectors.runtimes.forged_memory import corrupted
 
 WORDS = 64
 
@@ -45,6 +47,33 @@ def test_forged_objects_raise_no_error(constants: dict[str, int], data: st.DataO
         call = BlockedCall("read", (0,) * 6, data.draw(pointers), 0)
 
         assert len(V8Unwinder(memory, constants).blocked_stack(1, call)) <= WORDS
+
+
+@pytest.mark.e2e
+@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
+async def test_a_real_heap_with_corrupted_reads_raises_no_error(
+    constants: dict[str, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    code = "function größe() { console.log(); fs.readSync(0, Buffer.alloc(1)); } [1].map(größe)"
+    chance, real_pread = random.Random(0), os.pread
+
+    def forged_pread(descriptor: int, size: int, address: int) -> bytes:
+        data = real_pread(descriptor, size, address)
+        return corrupted(data, address, chance) if chance.random() < 0.02 else data
+
+    with processes(["node", "-e", code]) as (node,), Memory(node.pid) as memory:
+        assert read_line(node)
+
+        def call_to_read() -> BlockedCall | None:
+            call = read_blocked_call(node.pid, node.pid)
+            return call if call and call.name == "read" else None
+
+        call = await until(call_to_read)
+        assert call is not None
+        monkeypatch.setattr(os, "pread", forged_pread)
+        stacks = [V8Unwinder(memory, constants).blocked_stack(1, call) for _ in range(200)]
+
+    assert "größe" in {at.function for stack in stacks for at in stack}
 
 
 def test_a_build_without_debugger_metadata_is_refused() -> None:

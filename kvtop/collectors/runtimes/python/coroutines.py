@@ -51,6 +51,9 @@ MAX_SCANNED_ADDRESS_SPACE_BYTES = 256 << 30
 MAX_LINE_TABLE_BYTES_PER_READ = 4 << 20
 """About 0.4 s of decoding. Lines are cached, so the next read continues where this one stopped."""
 
+_MAX_CPU_SECONDS_PER_READ = 2.0
+"""Each of the coroutines can start a forged chain of its own, and kvtop waits for a read."""
+
 _WORD_BYTES = 8
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _PAGEMAP_ENTRY_BYTES = 8
@@ -146,12 +149,17 @@ class CoroutineReader:
         if interpreter is None or interpreter.version not in _LAYOUTS:
             return None
         is_free_threaded = interpreter.layout.object_type != _OBJECT_TYPE
-        return None if is_free_threaded else cls(pid, interpreter)
+        # A process publishes this offset itself.
+        has_code_in_header = interpreter.layout.frame_code < _FRAME_HEADER.size
+        if is_free_threaded or not has_code_in_header or not interpreter.coroutine_type:
+            return None
+        return cls(pid, interpreter)
 
     def waiting_stacks(self, memory: Memory) -> list[tuple[Frame, ...]]:
         """Return the chain of coroutines of each suspended task, root first. Raises OSError."""
         if time.monotonic() >= self._scan_due_at:
             self._scan_heap(memory)
+        cpu_deadline = time.thread_time() + _MAX_CPU_SECONDS_PER_READ
         self._frames.clear()
         scanned_before = self._code_objects.line_table_bytes_scanned
         self._line_table_limit = scanned_before + MAX_LINE_TABLE_BYTES_PER_READ
@@ -171,7 +179,11 @@ class CoroutineReader:
             awaited.update(position.awaited for position in positions if position)
             if len(positions) == 1 and (position := positions.pop()):
                 suspensions[coroutine] = self._suspension(memory, coroutine, position, copies)
-        chains = {root: self._chain(memory, root, suspensions) for root in copies.keys() - awaited}
+        chains = {}
+        for root in copies.keys() - awaited:
+            if time.thread_time() > cpu_deadline:
+                return []
+            chains[root] = self._chain(memory, root, suspensions)
         awaited.update(suspension.awaited for suspension in suspensions.values() if suspension)
         return [chain for root, chain in chains.items() if chain and root not in awaited]
 
@@ -179,8 +191,10 @@ class CoroutineReader:
         """Yield the addresses of everything that looks like a coroutine."""
         data, offset = memory.at(block, _BLOCK_BYTES), -1
         while (offset := data.find(self._search_key, offset + 1)) >= 0:
-            if data.startswith(self._type_pointer, offset):
-                yield block + offset - _OBJECT_TYPE
+            # A heap that is full of the key alone must not cost a turn of this loop for each.
+            if (offset := data.find(self._type_pointer, offset)) < 0:
+                return
+            yield block + offset - _OBJECT_TYPE
 
     def _chain(
         self, memory: Memory, coroutine: int, suspensions: dict[int, _Suspension | None]

@@ -17,6 +17,7 @@ Version = tuple[int, int]
 
 _DEBUG_OFFSETS_COOKIE = b"xdebugpy"
 _FREE_THREADED_FLAG_OFFSET = 16  # in _Py_DebugOffsets, after the cookie and the version
+_ALPHA_AND_BETA = 0xA, 0xB  # release levels, in the upper half of Py_Version's lowest byte
 _MAX_STRUCT_OFFSET = 1 << 20  # The largest struct, PyInterpreterState, has about 220 KB.
 _MAX_HEADER_OFFSET = 1024  # for thread states, frames and code objects, which are read as a whole
 
@@ -127,7 +128,8 @@ def find_interpreter(program: LoadedProgram) -> Interpreter | None:
         return None
     version = _read_version(memory, address_of)
     runtime = address_of("_PyRuntime")
-    layout = _read_layout(memory, version, runtime)
+    is_preview = memory.number(address_of("Py_Version"), 1) >> 4 in _ALPHA_AND_BETA
+    layout = _read_layout(memory, version, runtime, is_preview)
     if layout.runtime_interpreters is None:
         first_interpreter = _variable_returned_by(memory, address_of("PyInterpreterState_Head"))
     else:
@@ -152,7 +154,7 @@ def _read_version(memory: Memory, address_of: Callable[[str], int]) -> Version:
     raise UnsupportedRuntimeError("Python before 2.7 is not supported")
 
 
-def _read_layout(memory: Memory, version: Version, runtime: int) -> Layout:
+def _read_layout(memory: Memory, version: Version, runtime: int, is_preview: bool) -> Layout:
     """Return the table's row for a version, updated with the offsets that the process publishes."""
     if version == (3, 0):
         raise UnsupportedRuntimeError("Python 3.0 to 3.4 is not supported")
@@ -162,6 +164,8 @@ def _read_layout(memory: Memory, version: Version, runtime: int) -> Layout:
         name += "t"
     if name not in LAYOUT_TABLE:
         raise UnsupportedRuntimeError(f"this version of kvtop does not support Python {name}")
+    if is_preview and not publishes_offsets:  # Structs change until the first release candidate.
+        raise UnsupportedRuntimeError(f"previews of Python {name} are not supported")
     row = LAYOUT_TABLE[name]
     offsets = {member: row[member] for member in Layout._fields if member in row}
     for member in offsets:
