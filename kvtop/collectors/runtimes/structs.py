@@ -6,7 +6,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter
 
-from kvtop.collectors.runtimes.interface import InconsistentReadError
+from kvtop.collectors.runtimes.interface import InconsistentReadError, UnsupportedRuntimeError
 from kvtop.linux.procfs import Memory
 
 
@@ -14,11 +14,17 @@ class Members:
     """Two or more integers in a struct. They are returned in the order in which they are given."""
 
     def __init__(self, *members: tuple[int, str], size: int = 0) -> None:
-        """Take each member's offset and `struct` format. Arrays need the struct's ``size``."""
+        """Take each member's offset and `struct` format. Arrays need the struct's ``size``.
+
+        Raises UnsupportedRuntimeError if members overlap, as offsets from a target may.
+        """
         by_offset = sorted(members)
         layout = "<"
         for offset, member_format in [*by_offset, *([(size, "")] if size else [])]:
-            layout += f"{offset - struct.calcsize(layout)}x{member_format}"
+            padding = offset - struct.calcsize(layout)
+            if padding < 0:
+                raise UnsupportedRuntimeError("this build has an unknown layout")
+            layout += f"{padding}x{member_format}"
         self._struct = struct.Struct(layout)
         self._in_order: Callable[[tuple[int, ...]], tuple[int, ...]]
         self._in_order = itemgetter(*map(by_offset.index, members))

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver, SamplerError
+from kvtop.collectors.runtimes.frame_chain import MAX_DEPTH
 from kvtop.collectors.runtimes.interface import TRUNCATED, FrameListReader, LoadedProgram
 from kvtop.collectors.runtimes.python.reader import PYTHON
-from kvtop.collectors.runtimes.python.stack_reader import MAX_DEPTH
 from kvtop.collectors.targets.command import Command
 from kvtop.events import ON_CPU, WALL_CLOCK, Health, KernelState, OnFutex
 from kvtop.linux.procfs import Memory, proc_bytes, threads_of

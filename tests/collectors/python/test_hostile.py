@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvtop.collectors.runtimes.frame_chain import MAX_DEPTH
 from kvtop.collectors.runtimes.interface import UnsupportedRuntimeError
 from kvtop.collectors.runtimes.python import coroutines
 from kvtop.collectors.runtimes.python.code_objects import MAX_FILE_LENGTH, MAX_NAME_LENGTH
 from kvtop.collectors.runtimes.python.coroutines import CoroutineReader
 from kvtop.collectors.runtimes.python.layout_table import LAYOUT_TABLE
 from kvtop.collectors.runtimes.python.reader import PYTHON
-from kvtop.collectors.runtimes.python.stack_reader import MAX_DEPTH
 from kvtop.linux.procfs import Memory
 from tests.collectors.helpers import processes, read_line
 from tests.collectors.runtimes.forged_memory import ForgedMemory

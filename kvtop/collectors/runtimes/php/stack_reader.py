@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
+from kvtop.collectors.runtimes.frame_chain import follow_frames
 from kvtop.collectors.runtimes.interface import (
     TRUNCATED,
     InconsistentReadError,
@@ -18,13 +19,11 @@ from kvtop.collectors.runtimes.php.interpreter import SYMBOL, Interpreter, find_
 from kvtop.collectors.runtimes.structs import Members
 from kvtop.linux.procfs import Memory
 
-MAX_DEPTH = 2048
 MAX_TEXT_BYTES = 512
 _MAX_LINE = 1 << 30
 _MAX_CACHE_ENTRIES = 20_000  # functions and lines of one process: usually 6 MB
 _MAX_CAPTURE_ATTEMPTS = 8
 """An attempt takes microseconds. To give up sooner would hide code that makes many short calls."""
-_PAGE_BYTES = 4096
 _TRUNCATION_MARK = 0, 0
 _INTERNAL_FUNCTION, _USER_FUNCTION, _EVAL_CODE = 1, 2, 4  # types of functions
 _TYPE_MASK, _TYPE_STRING = 0xF, 6
@@ -45,10 +44,10 @@ class StackReader:
         self._layout = layout = interpreter.layout
         self._current_frame = interpreter.executor_globals + layout.globals_frame
         self._frame = Members(
+            (layout.frame_previous, "Q"),
             (layout.frame_function, "Q"),
             (layout.frame_opline, "Q"),
             (layout.frame_call_info, "I"),
-            (layout.frame_previous, "Q"),
         )
         self._function = Members(
             (layout.function_type, "B"),
@@ -66,8 +65,8 @@ class StackReader:
     def capture(self, tid: int) -> RawFrames:
         """Return the function and the opline of each frame."""
         for _ in range(_MAX_CAPTURE_ATTEMPTS):
-            if (frames := self._copy_frames()) is not None:
-                return frames
+            with suppress(InconsistentReadError):
+                return self._copy_frames()
         raise InconsistentReadError
 
     def symbolize(self, tid: int, frames: RawFrames) -> Stack:
@@ -82,32 +81,19 @@ class StackReader:
         """Return False: PHP has no such lock."""
         return False
 
-    def _copy_frames(self) -> Sequence[tuple[int, int]] | None:
-        """Return None if the chain of frames changed while it was read."""
-        read, unpack, size = self._memory.at, self._frame.unpack, self._frame.size
-        # Callers lie just below their callees, so one read of a page yields up to 40 frames.
-        pages: dict[int, bytes] = {}
-        frames: list[tuple[int, int]] = []
-        visited: set[int] = set()
-        address = self._memory.number(self._current_frame)
-        if not address:
-            return frames
-        while len(visited) < MAX_DEPTH:
-            offset = address % _PAGE_BYTES
-            page = pages.get(address - offset, b"")
-            if len(page) < offset + size:
-                page = pages[address - offset] = read(address - offset, offset + size)
-            if len(page) < offset + size or address in visited:
-                return None
-            visited.add(address)
-            function, opline, call_info, address = unpack(page, offset)
-            if function:  # `yield from` and some calls from C leave a frame without one.
-                frames.append((function, opline))
-            if not address:
-                # A call whose arguments are still being computed has no caller yet.
-                is_root = not function or call_info & self._layout.call_top_flag
-                return frames if is_root else None
-        return [*frames, _TRUNCATION_MARK]
+    def _copy_frames(self) -> RawFrames:
+        innermost = self._memory.number(self._current_frame)
+        chain, is_truncated = follow_frames(self._memory, self._frame, innermost, {})
+        # `yield from` and some calls from C leave a frame without a function.
+        frames = [(function, opline) for _, function, opline, _ in chain.values() if function]
+        if is_truncated:
+            return [*frames, _TRUNCATION_MARK]
+        if chain:
+            _, function, _, call_info = next(reversed(chain.values()))
+            # A call whose arguments are still being computed has no caller yet.
+            if function and not call_info & self._layout.call_top_flag:
+                raise InconsistentReadError
+        return frames
 
     def _location(self, address: int, opline: int) -> Location | None:
         """Return None for the frame that marks the start of a fiber."""

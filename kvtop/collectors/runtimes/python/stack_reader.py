@@ -7,35 +7,32 @@ A running thread pushes and pops frames faster than they can be read. So reading
 
 from __future__ import annotations
 
-import struct
 from collections import UserList
 from collections.abc import Callable, Collection, Iterator
 from functools import cached_property, partial
-from operator import itemgetter
 
+from kvtop.collectors.runtimes.frame_chain import PAGE_BYTES, follow_frames
 from kvtop.collectors.runtimes.interface import (
     TRUNCATED,
     InconsistentReadError,
     Location,
     RawFrames,
     Stack,
-    UnsupportedRuntimeError,
 )
 from kvtop.collectors.runtimes.pthreads import possible_tids
 from kvtop.collectors.runtimes.python.code_objects import CodeObjects
 from kvtop.collectors.runtimes.python.interpreter import Interpreter
+from kvtop.collectors.runtimes.structs import Members
 from kvtop.linux.procfs import Memory
 
 RawFrame = tuple[int, ...]
 """A frame's address, the address of its code object, and its instruction member."""
 
-MAX_DEPTH = 2048  # twice Python's default recursion limit
 _TRUNCATION_MARK: RawFrame = (0, 0, 0)
 MAX_THREAD_STATES = 4096
 _MAX_INTERPRETERS = 64
 _MAX_LINE_TABLE_BYTES_PER_STACK = 1 << 20  # about 0.1 s of decoding
 
-_PAGE_BYTES = 4096
 _MIN_PAGES_OF_DEEP_STACK = 4
 _MAX_PAGES_TO_READ_AHEAD = 128
 _MAX_DEEP_STACKS = 64
@@ -73,12 +70,12 @@ class StackReader:
         self._deep_pages: dict[int, list[int]] = {}
         """The pages of each thread state's last deep stack, the innermost first."""
         instruction_format = "i" if layout.code_bytecode is None else "Q"
-        self._frame_struct, self._frame_members = _struct_of(
+        self._frame = Members(
             (layout.frame_previous, "Q"),
             (layout.frame_code, "Q"),
             (layout.frame_instruction, instruction_format),
+            *([] if layout.frame_owner is None else [(layout.frame_owner, "B")]),
         )
-        self._frame_size = max(self._frame_struct.size, (layout.frame_owner or 0) + 1)
 
     def thread_states(self, tids: Collection[int]) -> dict[int, list[int]]:
         """Return the addresses of each thread's states: one for each interpreter.
@@ -102,13 +99,13 @@ class StackReader:
         address = self._memory.number(state + self._layout.thread_frame)
         if self._layout.cframe_frame is not None:
             address = self._memory.number(address + self._layout.cframe_frame)
-        deep_pages, first = self._deep_pages.get(state, []), address - address % _PAGE_BYTES
+        deep_pages, first = self._deep_pages.get(state, []), address - address % PAGE_BYTES
         if first not in deep_pages:
             return self._follow_and_learn(state, address, {})
         # Following 500 frames takes so long that the thread often returns and frees them, or leaves
         # its CPU. Only deep stacks would be lost. So copy the pages that they had last time.
         ahead = deep_pages[deep_pages.index(first) :]
-        pages = {page: self._memory.at(page, _PAGE_BYTES + self._frame_size) for page in ahead}
+        pages = {page: self._memory.at(page, PAGE_BYTES + self._frame.size) for page in ahead}
         return _CopiedFrames(partial(self._follow_and_learn, state, address, pages))
 
     def _follow_and_learn(
@@ -120,38 +117,22 @@ class StackReader:
         if len(pages) >= _MIN_PAGES_OF_DEEP_STACK and len(pages) > copied:
             if len(self._deep_pages) >= _MAX_DEEP_STACKS:
                 self._deep_pages.clear()
-            used = dict.fromkeys(at - at % _PAGE_BYTES for at, _, _ in frames if at)
+            used = dict.fromkeys(at - at % PAGE_BYTES for at, _, _ in frames if at)
             self._deep_pages[state] = list(used)[:_MAX_PAGES_TO_READ_AHEAD]
         return frames
 
     def _follow_frames(self, address: int, pages: dict[int, bytes]) -> list[RawFrame]:
         """Return a frame and its callers. ``pages`` caches the memory, and is added to."""
-        read = self._memory.at
-        unpack, members_of = self._frame_struct.unpack_from, self._frame_members
-        size, owner_offset = self._frame_size, self._layout.frame_owner
-        # Callers lie just below their callees, so one read of a page yields up to 40 frames.
-        frames: list[RawFrame] = []
-        visited: set[int] = set()
-        for _ in range(MAX_DEPTH):
-            if not address:
-                return frames
-            if address in visited:
-                raise InconsistentReadError  # The chain is a loop.
-            visited.add(address)
-            offset = address % _PAGE_BYTES
-            page = pages.get(address - offset, b"")
-            if len(page) < offset + size:
-                page = pages[address - offset] = read(address - offset, offset + size)
-                if len(page) < offset + size:
-                    raise InconsistentReadError
-            caller, code, instruction = members_of(unpack(page, offset))
-            code &= ~POINTER_TAG_BITS
-            if owner_offset is None or page[offset + owner_offset] < _FIRST_OWNER_WITHOUT_CODE:
-                frames.append((address, code, instruction))
-            if not caller and self._code_objects.is_known_generator(code):
-                caller = self._reread_caller(address)
-            address = caller
-        return [*frames, _TRUNCATION_MARK]
+        chain, is_truncated = follow_frames(
+            self._memory, self._frame, address, pages, self._reread_caller
+        )
+        has_owner = self._layout.frame_owner is not None
+        frames: list[RawFrame] = [
+            (at, members[1] & ~POINTER_TAG_BITS, members[2])
+            for at, members in chain.items()
+            if not has_owner or members[3] < _FIRST_OWNER_WITHOUT_CODE
+        ]
+        return [*frames, _TRUNCATION_MARK] if is_truncated else frames
 
     def symbolize(self, frames: RawFrames, known: dict[RawFrame, Location]) -> Stack:
         """Return the stack of captured frames.
@@ -184,11 +165,13 @@ class StackReader:
         _, code, _ = frame
         return self._code_objects.is_known_generator(code)
 
-    def _reread_caller(self, frame: int) -> int:
+    def _reread_caller(self, frame: int, members: tuple[int, ...]) -> int:
         """Return the caller of a generator that has just yielded, if it is resumed right away.
 
         Giving up instead would lose most samples of generators that yield at a high rate.
         """
+        if not self._code_objects.is_known_generator(members[1] & ~POINTER_TAG_BITS):
+            return 0
         for _ in range(_MAX_REREADS_OF_CALLER):
             if caller := self._memory.number(frame + self._layout.frame_previous):
                 return caller
@@ -217,15 +200,3 @@ class StackReader:
         # Older versions have no such member, and early 3.11 releases do not update it after a fork.
         pthread = self._memory.number(state + self._layout.thread_pthread)
         yield from possible_tids(self._memory, pthread)
-
-
-def _struct_of(*members: tuple[int, str]) -> tuple[struct.Struct, itemgetter[tuple[int, ...]]]:
-    """Return a struct with members at given offsets, and a function that restores their order."""
-    by_offset = sorted(members)
-    struct_format = "<"
-    for offset, member_format in by_offset:
-        padding = offset - struct.calcsize(struct_format)
-        if padding < 0:
-            raise UnsupportedRuntimeError("this build of Python has an unknown layout")
-        struct_format += f"{padding}x{member_format}"
-    return struct.Struct(struct_format), itemgetter(*map(by_offset.index, members))
