@@ -8,10 +8,12 @@ The targets are a program that uses a whole core, one that uses a quarter, and t
 from __future__ import annotations
 
 import argparse
+import re
 import statistics
 import subprocess
 import sys
 from collections import defaultdict
+from itertools import pairwise
 
 from benchmarks.terminal_run import SAMPLES_SHOWN, TerminalRun
 
@@ -23,14 +25,21 @@ while True:
 """
 PAUSE_SECONDS = {"a whole core": 0.0, "a quarter": 0.003}
 IN_EVERY_PANE = (SAMPLES_SHOWN, r"task-clock +~?\d", "all( ›| ·|  )")
-DIAGNOSIS = r"[●▲] (Healthy|Busy|Slow|Overloaded|Host CPUs|[^│]* uses \d+% of CPU)"
+
+
+def shows_diagnosis(screen: list[str]) -> bool:
+    """Return whether the diagnosis pane begins with the symbol of a finding of any severity."""
+    for border, first_line in pairwise(screen):
+        if pane := re.search("╭[^╭]*Diagnosis", border):
+            return bool(re.match("│ [●▲✕] ", first_line[pane.start() :]))
+    return False
 
 
 def measure_dashboard(run: TerminalRun, has_cluster: bool) -> dict[str, float]:
     """Return the seconds until each milestone that only the dashboard has."""
     charts = (r"[1-9][\d,]* ops/s", r"p99 \d") if has_cluster else (r"CPU \d", r"RSS \d")
     every_pane = max(run.wait_for(pattern) for pattern in (*IN_EVERY_PANE, *charts))
-    return {"every pane": every_pane, "diagnosis": run.wait_for(DIAGNOSIS)}
+    return {"every pane": every_pane, "diagnosis": run.wait_for_screen(shows_diagnosis)}
 
 
 def compare(target: str, options: list[str], checkout: str, rounds: int) -> None:

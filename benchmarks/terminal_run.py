@@ -12,7 +12,7 @@ import struct
 import sys
 import termios
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from fcntl import ioctl
 from pathlib import Path
@@ -29,6 +29,7 @@ If the target mostly waits, the pane switches to its list of waits, which has no
 """
 _CONTROL_SEQUENCE = re.compile(rb"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*|.)|[\x00-\x1f]")
 _SECONDS_TO_EXIT = 10.0
+_SECONDS_BETWEEN_SCREENS = 0.1
 
 
 class CpuSeconds(NamedTuple):
@@ -37,7 +38,7 @@ class CpuSeconds(NamedTuple):
     kvtop: float
     perf: float
     helpers: float
-    """The Python sampler, the gateway, and every child that has exited."""
+    """The runtime sampler, the gateway, and every child that has exited."""
 
 
 class TerminalRun:
@@ -53,6 +54,9 @@ class TerminalRun:
         own_python = Path(checkout).absolute() / ".venv" / "bin" / "python"
         python = str(own_python) if own_python.exists() else sys.executable
         self._output = bytearray()
+        self._screen = pyte.Screen(COLUMNS, ROWS)
+        self._emulator = pyte.ByteStream(self._screen)
+        self._emulated_bytes = 0
         self._started = time.monotonic()
         self.pid, self._terminal = pty.fork()
         if self.pid == 0:
@@ -97,6 +101,16 @@ class TerminalRun:
             self._read_once(0.1)
         return self.age
 
+    def wait_for_screen(self, is_ready: Callable[[list[str]], bool], timeout: float = 60) -> float:
+        """Return kvtop's age when its screen is ready. It costs more CPU than `wait_for`."""
+        deadline, age = self.age + timeout, self.age
+        while not is_ready(screen := self.screen()):
+            if age > deadline:
+                raise SystemExit(f"{is_ready.__name__} stayed false:\n" + "\n".join(screen))
+            self.read(_SECONDS_BETWEEN_SCREENS)
+            age = self.age
+        return age
+
     def press(self, key: bytes, response: str) -> float:
         """Press a key, and return the seconds until the output matches ``response``."""
         pressed_at, since = self.age, len(self._output)
@@ -105,9 +119,9 @@ class TerminalRun:
 
     def screen(self) -> list[str]:
         """Return the lines that a terminal would show now."""
-        screen = pyte.Screen(COLUMNS, ROWS)
-        pyte.ByteStream(screen).feed(bytes(self._output))
-        return list(screen.display)
+        self._emulator.feed(bytes(self._output[self._emulated_bytes :]))
+        self._emulated_bytes = len(self._output)
+        return list(self._screen.display)
 
     def cpu_seconds(self) -> CpuSeconds:
         """Return the CPU time used so far."""
