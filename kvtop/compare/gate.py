@@ -222,8 +222,8 @@ class Gate:
         hidden = {name for run in self.pair.runs for name in run.hidden_managed}
         if hidden_matches := sorted(filter(pattern.search, hidden)):
             raise _CannotEvaluate(
-                f"{safe_text(hidden_matches[0], _MAX_NAME_LENGTH)} is a Python function, but "
-                "--everything compares the interpreter's functions; remove that option"
+                f"{safe_text(hidden_matches[0], _MAX_NAME_LENGTH)} runs in an interpreter or VM, "
+                "whose own functions --everything compares; remove that option"
             )
         matches = _matches(pattern, self.functions)
         if not matches:

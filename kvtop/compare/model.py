@@ -198,7 +198,7 @@ class Run:
     """The source locations of compiled functions, by symbol and object file."""
     sources: SourceIndex = field(default_factory=SourceIndex)
     hidden_managed: set[str] = field(default_factory=set)
-    """The Python functions that ``--everything`` replaces with the interpreter's."""
+    """The managed functions that ``--everything`` replaces with the interpreter's."""
     is_recording: bool = False
     counts_requests: bool = False
     """Whether its operations are the requests that a server answered."""

@@ -229,8 +229,8 @@ class Overhead:
 
     time: Timestamp
     cpu_percent: float
-    """The total, including perf and the Python sampler."""
+    """The total, including perf and the runtime sampler."""
     rss: int
     perf_cpu_percent: float
     sampler_cpu_percent: float = 0.0
-    """The Python sampler's share, averaged over the last minute."""
+    """The runtime sampler's share, averaged over the last minute."""

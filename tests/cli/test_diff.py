@@ -382,7 +382,7 @@ def test_python_and_the_interpreter_are_not_mixed_up(capsys: pytest.CaptureFixtu
     assert main([*everything, "self:_PyObject_Malloc>90pp"]) == 0
     capsys.readouterr()
     assert main([*everything, "self:build>2pp"]) == 2
-    assert "build is a Python function" in capsys.readouterr().err
+    assert "build runs in an interpreter or VM" in capsys.readouterr().err
 
 
 # Servers

@@ -59,7 +59,7 @@ MIN_SHARE_OF_SPAN = 0.7
 MAX_SECONDS_TO_START_CHILD = 0.02
 """From a fork until the parent waits. An older child was not started for that wait."""
 SECONDS_PER_ROUND = 0.01
-"""The Python sampler reports all rounds that find a thread in the same wait as one sample."""
+"""The runtime sampler reports all rounds that find a thread in the same wait as one sample."""
 _WAITS_FOR_THREAD = (
     ThreadState.THREAD,
     ThreadState.LOCK,

@@ -11,7 +11,7 @@ from kvtop.events import Overhead
 from kvtop.linux.procfs import ProcStat, read_stat
 
 _SAMPLER_AVERAGING_SECONDS = 60.0
-"""The Python sampler may use less than a clock tick per reading, so it needs a long average."""
+"""The runtime sampler may use less than a clock tick per reading, so it needs a long average."""
 
 
 class _CpuTotals(NamedTuple):

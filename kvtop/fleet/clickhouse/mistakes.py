@@ -81,7 +81,7 @@ def _known_labels(client: Client, query: Query, name: str) -> str:
 
 def _other_events(event: str, stored: Collection[str]) -> str:
     if event == OFF_CPU_EVENT and WALL_EVENT in stored:
-        return f"for the waits of Python programs, use --event {WALL_EVENT}"
+        return f"for the waits of programs in an interpreter or VM, use --event {WALL_EVENT}"
     return f"use --event {' or '.join(sorted(stored))}"
 
 
