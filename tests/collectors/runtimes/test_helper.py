@@ -73,14 +73,19 @@ input()
 """
 
 
-async def test_no_perf_event_is_opened_with_memory_that_outlived_an_exec(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("question", "refusal"), [("event", errno.ESRCH), ("wait", None), ("call", None)]
+)
+async def test_memory_that_outlived_an_exec_is_refused(
+    question: str, refusal: int | None, tmp_path: Path
+) -> None:
     os.mkfifo(tmp_path / "fifo")
     with processes([sys.executable, "-c", SPAWNS_CAT, str(tmp_path / "fifo")]) as (parent,):
         (pid,) = await until(lambda: children_of(parent.pid))
         shared_with_parent = os.open(f"/proc/{pid}/mem", os.O_RDONLY)
         with (tmp_path / "fifo").open("w"):
             await until(lambda: "(cat) S" in proc_text(f"{pid}/stat"))
-            assert ask("event", pid, pid, shared_with_parent) == ([errno.ESRCH], 0)
+            assert ask(question, pid, pid, shared_with_parent) == ([refusal], 0)
 
 
 ADOPTS_A_SHELL = """

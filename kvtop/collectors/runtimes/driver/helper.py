@@ -63,10 +63,14 @@ def serve(connection: socket.socket) -> None:
             rows = [None] * len(threads)
         elif question == Question.FORK:
             rows, opened = [], _open_fork(pid, threads[0][0], memory)
-        elif question == Question.CALL:
-            rows = [_read_call(classifier, pid, tid) for tid, _ in threads]
         else:
-            rows = [_read_wait(classifier, pid, tid, bool(value)) for tid, value in threads]
+            if question == Question.CALL:
+                rows = [_read_call(classifier, pid, tid) for tid, _ in threads]
+            else:
+                rows = [_read_wait(classifier, pid, tid, bool(value)) for tid, value in threads]
+            # Checked afterwards, so that an execve(2) in between is noticed too.
+            if any(rows) and not _is_current_memory(pid, memory):
+                rows = [None] * len(threads)
         answer = json.dumps([time.thread_time() - cpu_before, rows]).encode()
         socket.send_fds(connection, [answer], opened)
         for descriptor in (memory, *opened):
