@@ -4,12 +4,21 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
+from functools import partial
 from pathlib import Path
 
+import pytest
+
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
+from kvtop.collectors.runtimes.driver.family import Family, descends_from
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
-from kvtop.collectors.runtimes.driver.protocol import Report
+from kvtop.collectors.runtimes.driver.protocol import LocationRow, Report
+from kvtop.events import ON_CPU
+from kvtop.linux import gateway
+from tests.collectors.helpers import processes, read_line, send_line
 from tests.collectors.runtimes.samples import RuntimeSamples
+from tests.security.attacker import Sandbox
 
 PID = os.getpid()
 
@@ -17,7 +26,8 @@ PID = os.getpid()
 def handle(report: Report, samples: RuntimeSamples, control: socket.socket | None = None) -> None:
     driver = RuntimeDriver(samples.table, [PID])
     driver._control = control
-    driver._handle_report(Report.decode(report.encode()), samples.emit, MapQueue(lambda _: None))
+    queue = MapQueue(partial(driver._emit_samples, samples.emit))
+    driver._handle_report(Report.decode(report.encode()), samples.emit, queue)
 
 
 def test_a_path_in_place_of_a_pid_opens_no_file(tmp_path: Path) -> None:
@@ -40,3 +50,82 @@ def test_a_caveat_cannot_control_the_terminal() -> None:
     handle(Report(stacks=[[]], samples=[sample], caveats=[("java", "\x1b[2J")]), samples)
 
     assert samples.statuses[-1].reason == r"\x1b[2J"
+
+
+def report_about(*pids: int) -> Report:
+    samples = [(0.0, pid, pid, 0.01, "python", True, True, 0, None) for pid in pids]
+    return Report(stacks=[[]], samples=samples)
+
+
+def family_of(pid: int) -> Family:
+    family = Family()
+    family.add([pid])
+    return family
+
+
+def accepts(family: Family, pid: int) -> bool:
+    return bool(family.own_part(report_about(pid)).samples)
+
+
+def test_samples_of_a_process_that_is_not_followed_are_dropped() -> None:
+    samples = RuntimeSamples()
+
+    handle(report_about(1, PID), samples)
+
+    assert [sample.pid for sample in samples.of(ON_CPU)] == [PID]
+
+
+def test_no_source_map_is_looked_for_in_a_process_that_is_not_followed() -> None:
+    report = Report(locations=[LocationRow("node", 1, "f", "/root/a.js", 1, 5)])
+
+    (location,) = family_of(PID).own_part(report).locations
+
+    assert (location.pid, location.column) == (0, 0)
+
+
+@pytest.mark.parametrize("has_exited", [False, True])
+def test_a_new_process_of_another_user_is_refused(has_exited: bool, sandbox: Sandbox) -> None:
+    with processes(["cat"]) as (target,):
+        family, stranger = family_of(target.pid), sandbox.start("cat")
+        gateway.remember(stranger.pid)
+        if has_exited:
+            stranger.kill()
+            stranger.wait()
+
+        assert not accepts(family, stranger.pid)
+
+
+def test_a_child_that_has_exited_is_accepted() -> None:
+    with processes(["sh", "-c", "sh -c 'echo $$'; echo; read line"]) as (shell,):
+        child = int(read_line(shell))
+        read_line(shell)
+
+        assert accepts(family_of(shell.pid), child)
+
+
+def test_a_child_that_has_lost_its_parent_is_accepted() -> None:
+    code = "import os; input(); child = os.fork(); print(child) if child else input()"
+    with processes([sys.executable, "-c", code]) as (parent,):
+        family = family_of(parent.pid)
+        send_line(parent, b"go")
+        orphan = int(read_line(parent))
+        parent.wait()
+
+        assert accepts(family, orphan)
+
+
+def test_kvtop_is_no_descendant_of_the_shell_that_started_it() -> None:
+    assert not descends_from(PID, [os.getppid()])
+
+
+@pytest.mark.parametrize(
+    "report",
+    [
+        Report()._replace(samples=[(0.0, PID, "../../../tmp", 0.01, "java", True, True, 0, None)]),  # type: ignore[list-item]
+        Report(locations=[LocationRow("java", 0, "f", "F.java", "\x1b[2J", 0)]),  # type: ignore[arg-type]
+    ],
+    ids=["thread", "line"],
+)
+def test_text_in_place_of_a_number_is_refused(report: Report) -> None:
+    with pytest.raises(ValueError, match="malformed"):
+        Report.decode(report.encode())

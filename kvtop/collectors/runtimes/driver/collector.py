@@ -14,6 +14,7 @@ from io import FileIO
 from itertools import compress
 
 from kvtop.collectors.perf.errors import ptrace_permission_hint
+from kvtop.collectors.runtimes.driver.family import Family, descends_from
 from kvtop.collectors.runtimes.driver.frames import frame_at, frame_outside_of
 from kvtop.collectors.runtimes.driver.intervals import SampledIntervals
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
@@ -51,7 +52,7 @@ from kvtop.linux.credentials import (
     has_capabilities,
 )
 from kvtop.linux.permissions import read_permissions
-from kvtop.linux.procfs import ancestors, proc_bytes, read_stat
+from kvtop.linux.procfs import proc_bytes, read_stat
 from kvtop.linux.subprocesses import PIPE_SIZE, Child, big_pipe, wait_readable
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.perf_map import has_perf_map
@@ -94,6 +95,8 @@ class RuntimeDriver:
         """Why some process cannot be sampled, as a sentence."""
         self._table = table
         self._pids = tuple(pids)
+        self._family = Family()
+        self._family.add(self._pids)
         self._is_command = is_command
         self._awaits_exec = is_command
         self._cpu_share = CPU_SHARE
@@ -135,7 +138,8 @@ class RuntimeDriver:
     def follow(self, pids: Iterable[int]) -> None:
         """Sample these processes and their descendants from now on."""
         before, self._pids, self._awaits_exec = self._pids, tuple(pids), False
-        if not set(before).issuperset(self._pids):
+        if new := set(self._pids).difference(before):
+            self._family.add(new)
             self._has_new_targets.set()
         self._send(Command.FOLLOW, *self._pids)
 
@@ -263,6 +267,7 @@ class RuntimeDriver:
                 socket.send_fds(self._control, [message], list(descriptors))
 
     def _handle_report(self, report: Report, emit: Emit, queue: MapQueue) -> None:
+        report = self._family.own_part(report)
         is_attaching = report.open_requests or report.processes
         if report.reads or report.problems or not is_attaching:
             self._is_ready.set()
@@ -326,7 +331,7 @@ class RuntimeDriver:
     def _open_for_sampler(self, pid: int, name: str) -> None:
         descriptors = []
         # A sampler that a target has taken over may send a path, such as "../tmp/x", as the PID.
-        is_followed = type(pid) is int and not {pid, *ancestors(pid)}.isdisjoint(self._pids)
+        is_followed = type(pid) is int and descends_from(pid, self._pids)
         if is_followed and name in TARGET_FILES:
             with suppress(OSError):
                 descriptors.append(os.open(f"/proc/{pid}/{name}", os.O_RDONLY | os.O_CLOEXEC))

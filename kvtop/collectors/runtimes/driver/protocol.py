@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from enum import StrEnum
+from itertools import chain
 from typing import NamedTuple
 
 CPU_SHARE = 0.04
@@ -115,9 +116,19 @@ class Report(NamedTuple):
 
     @classmethod
     def decode(cls, line: bytes) -> Report:
-        """Parse a line that `encode` returned."""
+        """Parse a line that `encode` returned. Raises ValueError."""
         report = cls(*json.loads(line))
-        return report._replace(
+        report = report._replace(
             locations=[LocationRow(*row) for row in report.locations],
             problems=[Problem(*row) for row in report.problems],
         )
+        # IDs become parts of paths in /proc, and lines are shown without being sanitized.
+        integers = chain(
+            (row[0] for row in (*report.processes, *report.interpreter_locks)),
+            (problem.pid for problem in report.problems),
+            *(sample[1:3] for sample in report.samples),
+            *((at.pid, at.line, at.column) for at in report.locations),
+        )
+        if any(type(each) is not int for each in integers):
+            raise ValueError("the sampler's report is malformed")
+        return report
