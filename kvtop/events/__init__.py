@@ -78,6 +78,7 @@ from kvtop.events.samples import (
     WaitBatch,
     is_cpu_time,
 )
+from kvtop.events.services import Service
 from kvtop.events.source import (
     FunctionLocation,
     FunctionSource,
@@ -176,6 +177,7 @@ __all__ = [
     "RuntimeSampleBatch",
     "SampleBatch",
     "ServedRequests",
+    "Service",
     "SourceExcerpt",
     "StackIssue",
     "StackIssueKind",
