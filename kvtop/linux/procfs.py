@@ -40,7 +40,7 @@ MAX_COMMAND_LINE_BYTES = 128 << 10
 _NAMESPACE_PIDS = re.compile(r"^NSpid:.*\s(\d+)$", re.MULTILINE)
 _STAT_FIELDS_USED = 22
 """The fields of /proc/PID/stat after the command name, up to and including rss."""
-_PF_FORKNOEXEC = 0x40
+_PF_FORKNOEXEC, _PF_KTHREAD = 0x40, 0x200000
 _STAT_FLAGS, _STAT_EXIT_CODE = 6, 49  # counted from the state
 EVERY_PID = 0
 """Stands for all processes in a list of PIDs: perf is then started with -a instead of -p."""
@@ -65,6 +65,11 @@ class ProcStat:
     children: float = 0.0
     """CPU seconds of the children that have been reaped."""
     major_faults: int = 0
+    process_group: int = 0
+    session: int = 0
+    is_forked_copy: bool = False
+    """Whether it has not called execve(2) since it was forked."""
+    is_kernel_thread: bool = False
 
     @property
     def ended(self) -> bool:
@@ -159,6 +164,10 @@ def _parse_stat(pid: int, task: str) -> ProcStat | None:
         system=system,
         children=(int(fields[13]) + int(fields[14])) * _SECONDS_PER_TICK,
         major_faults=int(fields[9]),
+        process_group=int(fields[2]),
+        session=int(fields[3]),
+        is_forked_copy=bool(int(fields[_STAT_FLAGS]) & _PF_FORKNOEXEC),
+        is_kernel_thread=bool(int(fields[_STAT_FLAGS]) & _PF_KTHREAD),
     )
 
 

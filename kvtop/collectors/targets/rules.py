@@ -17,6 +17,7 @@ from stat import S_IWGRP
 
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, attachable
+from kvtop.collectors.targets.invocation import SHELLS
 from kvtop.linux.procfs import (
     MAX_COMM_LENGTH,
     all_pids,
@@ -31,7 +32,6 @@ from kvtop.util.timed_regex import SIMPLIFY, search
 MAX_TARGETS = 64
 """The most processes to attach to at once. perf needs a descriptor per thread and CPU."""
 _PROFILERS = frozenset(("perf", "py-spy"))
-_SHELLS = frozenset(("sh", "bash", "dash", "zsh", "ksh", "fish"))
 _TOOLS_THAT_REFER_TO_PROGRAMS = _PROFILERS | {
     *("watch", "tail", "less", "more", "grep", "pgrep", "pkill", "vi", "vim", "nano", "emacs"),
     *("man", "journalctl", "systemctl", "service", "strace", "gdb"),
@@ -165,7 +165,7 @@ def _refers_to_other_programs(command: Sequence[str]) -> bool:
     """Return whether a command's arguments refer to other programs, as with `tail` or `sh -c`."""
     program = Path(command[0]).name
     has_dash_c = any(re.fullmatch("-[a-z]*c", argument) for argument in command[1:3])
-    return program in _TOOLS_THAT_REFER_TO_PROGRAMS or (program in _SHELLS and has_dash_c)
+    return program in _TOOLS_THAT_REFER_TO_PROGRAMS or (program in SHELLS and has_dash_c)
 
 
 def _full_name(comm: str, command: Sequence[str]) -> str:
@@ -175,7 +175,7 @@ def _full_name(comm: str, command: Sequence[str]) -> str:
     """
     program = Path(command[0]).name
     is_truncated = len(comm) >= MAX_COMM_LENGTH and program.startswith(comm)
-    use_program_name = program in _SHELLS or is_truncated
+    use_program_name = program in SHELLS or is_truncated
     return program if use_program_name else comm
 
 
@@ -280,7 +280,7 @@ def _by_container(text: str) -> list[int]:
             lambda path: any(i.startswith(text) for i in _CONTAINER_ID.findall(path))
         )
     if not groups:
-        named_ids = _ids_of_name(text)
+        named_ids = [known_id for known_id, name in container_names().items() if name == text]
         groups = _trusted_members(lambda path: any(known_id in path for known_id in named_ids))
     if not groups:
         named = re.compile(rf"(lxc\.payload\.|machine-|lxc/)?{re.escape(text)}(\.scope|\.service)?")
@@ -301,20 +301,17 @@ def _parts(path: str) -> list[str]:
     return [*parts, *(f"{a}/{b}" for a, b in pairwise(parts))]
 
 
-def _ids_of_name(name: str) -> list[str]:
-    """Return the IDs of the docker and podman containers with this name, as far as we may read."""
-    ids: list[str] = []
+def container_names() -> dict[str, str]:
+    """Return the names of docker's and podman's containers by ID, as far as we may read them."""
+    names: dict[str, str] = {}
     with suppress(OSError, ValueError):
-        ids += [
-            file.parent.name
-            for file in Path("/var/lib/docker/containers").glob("*/config.v2.json")
-            if json.loads(file.read_text()).get("Name") == f"/{name}"
-        ]
+        for file in Path("/var/lib/docker/containers").glob("*/config.v2.json"):
+            names[file.parent.name] = json.loads(file.read_text()).get("Name", "").removeprefix("/")
     for listed in _PODMAN:
         with suppress(OSError, ValueError, RuntimeError):
-            entries = json.loads(listed.expanduser().read_text())
-            ids += [str(entry["id"]) for entry in entries if name in entry.get("names", ())]
-    return ids
+            for entry in json.loads(listed.expanduser().read_text()):
+                names[str(entry["id"])] = str(next(iter(entry.get("names", ())), ""))
+    return names
 
 
 def _all_members(groups: dict[str, list[int]]) -> list[int]:

@@ -1,0 +1,113 @@
+"""Reads from a command line what a process runs: its program, and that program's script."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from kvtop.linux.procfs import MAX_COMM_LENGTH
+
+SHELLS = frozenset(("sh", "ash", "bash", "dash", "zsh", "ksh", "fish", "csh", "tcsh"))
+
+
+class _Syntax(NamedTuple):
+    """The options of an interpreter that matter for finding its script."""
+
+    inline: str
+    """A regex for the options that are followed by code instead of a script."""
+    with_value: tuple[str, ...] = ()
+    """The options whose value is the next argument."""
+
+
+_NODE = _Syntax("-[ep]|--eval|--print", ("-r", "--require", "--import", "--loader"))
+_PYTHON = _Syntax("-[A-Za-z]*c", ("-X", "-W"))
+_INTERPRETERS = {
+    **dict.fromkeys(SHELLS, _Syntax("-[a-z]*c", ("-o", "-O", "--rcfile", "--init-file"))),
+    "python": _PYTHON,
+    "pypy": _PYTHON,
+    "node": _NODE,
+    "nodejs": _NODE,
+    "java": _Syntax("", ("-cp", "-classpath", "--class-path", "-p", "--module-path", "--add-opens",
+                         "--add-exports", "--add-modules")),
+    "ruby": _Syntax("-[a-z]?e", ("-I", "-r", "-C")),
+    "perl": _Syntax("-[a-z]*[eE]", ("-I",)),
+    "php": _Syntax("-r", ("-d", "-c", "-S", "-t")),
+}  # fmt: skip
+_VERSION = re.compile(r"(?<=[a-z])\d[\d.]{0,8}[dmt]?$")
+_APPLICATION = re.compile(r"\[?([A-Za-z_][\w.]*+:[A-Za-z_]\w*+)(?:\(\))?\]?")
+"""MODULE:OBJECT, which tells an application server what to load."""
+_MAX_ARGUMENTS = 256
+"""Even Java names its main class before this many options."""
+
+
+@dataclass(frozen=True, slots=True)
+class Invocation:
+    """What a process runs. The strings are as untrusted as its command line."""
+
+    program: str
+    """Without its directory: "nginx", "python3"."""
+    is_interpreter: bool = False
+    script: str = ""
+    """The interpreter's file without its directory, or its module or class."""
+    code: str = ""
+    """The code that is given in place of a script, as with ``sh -c``."""
+    name: str = ""
+    """What a user calls it: "nginx", "python3 export.py", "gunicorn shop:app"."""
+
+    @property
+    def is_shell(self) -> bool:
+        """Whether the program is a shell."""
+        return self.program in SHELLS
+
+    @property
+    def is_interactive_shell(self) -> bool:
+        """Whether it is a shell that reads its commands from the user."""
+        return self.is_shell and not (self.script or self.code)
+
+
+def parse_invocation(comm: str, command: Sequence[str]) -> Invocation:
+    """Interpret a process's name and command line, which it may have replaced with a title."""
+    words = list(command[:_MAX_ARGUMENTS])
+    if words and " " not in _file_name(words[0]) and _is_named(comm, words[0]):
+        program = _file_name(words[0])  # Unlike a title, it has spaces only in its directory.
+    else:
+        words[:1] = "".join(words[:1]).split()[:_MAX_ARGUMENTS]
+        program = _file_name(words[0]).lstrip("-").rstrip(":") if words else ""
+    program = program or comm
+    syntax = _INTERPRETERS.get(_VERSION.sub("", program))
+    if syntax is None:
+        in_title = [word for word in words[1:] if word.startswith("[")]
+        return Invocation(program, name=_join(program, _application(in_title)))
+    previous = ""
+    for index, word in enumerate(words[1:], start=1):
+        if previous and re.fullmatch(syntax.inline, previous):
+            return Invocation(program, True, code=word, name=f"{program} {previous}")
+        if not word.startswith("-") and previous not in syntax.with_value:
+            script = _file_name(word)
+            if previous == "-m":
+                name = f"{program} -m {script}"
+            else:
+                # The kernel names a process after the script if that was started through "#!".
+                name = script if _is_named(comm, script) else f"{program} {script}"
+            name = _join(name, _application(words[index + 1 :]))
+            return Invocation(program, True, script, name=name)
+        previous = word
+    return Invocation(program, True, name=program)
+
+
+def _is_named(comm: str, path: str) -> bool:
+    return _file_name(path)[:MAX_COMM_LENGTH] == comm
+
+
+def _file_name(path: str) -> str:
+    return path.rstrip("/").rpartition("/")[2]
+
+
+def _application(words: Sequence[str]) -> str:
+    return next((match[1] for word in words if (match := _APPLICATION.fullmatch(word))), "")
+
+
+def _join(name: str, application: str) -> str:
+    return f"{name} {application}" if application else name

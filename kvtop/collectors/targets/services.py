@@ -1,0 +1,343 @@
+"""Groups the processes of this machine into services.
+
+A process belongs to its parent's service if it is
+
+- a worker: a forked copy, the same program again, or one that shares the parent's port; or
+- a step: another program that the parent runs for a short while, as make runs a compiler.
+
+Any other process is the main process of a service. That is the case in another unit, container or
+session, which is how init, sshd, tmux and most supervisors start programs; for a shell's job; for a
+program with a port of its own; and for one that has run for too long to be a step.
+"""
+
+from __future__ import annotations
+
+import pwd
+import re
+import time
+from collections import defaultdict
+from dataclasses import dataclass
+from functools import lru_cache
+from math import inf
+from typing import NamedTuple
+
+from kvtop.collectors.targets.invocation import Invocation, parse_invocation
+from kvtop.collectors.targets.rules import Selection, cgroups_of, container_names
+from kvtop.events import Service
+from kvtop.linux.listeners import ListeningSocket, listening_sockets, sockets_held
+from kvtop.linux.procfs import ProcStat, all_pids, arguments, proc_link, proc_text, read_stat
+from kvtop.util import redact
+from kvtop.util.sanitize import safe_text
+
+KERNEL = "kernel"
+"""The name of the service that has all kernel threads."""
+MAX_SCRIPT_STEP_SECONDS = 2.0
+"""Scripts and wrappers also start servers, so what they run soon counts as a program of its own."""
+MAX_PROGRAM_STEP_SECONDS = 60.0
+"""Long enough for a compiler under make. What runs for longer is being supervised."""
+_START_UP_SECONDS = 5.0
+"""A process this young is read in every scan: it may still set its title, user or cgroup."""
+_REREAD_SECONDS = 30.0
+"""An older one is read this often, because a new title leaves no trace in /proc/PID/stat."""
+_PORTS_SECONDS = 5.0
+"""Listing ports makes the kernel walk its table of connections, which takes milliseconds."""
+_MAX_NAME_LENGTH, _MAX_COMMAND_LENGTH = 60, 200
+_SHORT_ID_LENGTH = 12
+_CONTAINER = re.compile(r"(?<!conmon-)\b([0-9a-f]{64})\b|/lxc(?:\.payload\.|/)([^/]+)")
+_UNIT = re.compile(r".*/[^/]+\.(?:service|scope)(?=/|$)")
+_EFFECTIVE_UID = re.compile(r"^Uid:\s+\d+\s+(\d+)", re.MULTILINE)
+
+
+class _Placement(NamedTuple):
+    """The systemd service or the container in which a process runs, if any."""
+
+    unit_path: str = ""
+    container: str = ""
+
+
+class _Description(NamedTuple):
+    """The texts of a service, which are slow to redact."""
+
+    name: str
+    command: str
+    user: str
+
+
+@dataclass(slots=True)
+class _Process:
+    """What is known about a process. Only ``stat`` is read in every scan."""
+
+    stat: ProcStat
+    reread_at: float
+    command: list[str]
+    invocation: Invocation
+    executable: str
+    """Empty if we may not see it, as is ``network``."""
+    network: str
+    placement: _Placement
+    sockets: frozenset[int] | None = None
+    """The inodes of its listening sockets; None until they have been looked for."""
+    description: _Description | None = None
+
+
+class ServiceFinder:
+    """Lists the services. Repeated scans read little more than each process's /proc/PID/stat."""
+
+    def __init__(self) -> None:
+        self._processes: dict[int, _Process] = {}
+        self._listening: dict[str, dict[int, ListeningSocket]] = {}
+        """By network namespace and inode."""
+        self._ports_read_at = -inf
+        self._container_names: dict[str, str] = {}
+
+    def scan(self) -> tuple[Service, ...]:
+        """Return all services that this user can see, in the order of their PIDs."""
+        now = time.clock_gettime(time.CLOCK_BOOTTIME)
+        self._read_processes(now)
+        self._read_ports(now)
+        self._read_container_names()
+        groups = _group(self._processes, now)
+        return tuple(self._service(groups[pid]) for pid in sorted(groups))
+
+    def sockets_of(self, pid: int) -> list[ListeningSocket]:
+        """Return the sockets on which a process listened in the last scan."""
+        process = self._processes[pid]
+        listening = self._listening.get(process.network, {})
+        return [listening[inode] for inode in process.sockets or () if inode in listening]
+
+    def invocation_of(self, pid: int) -> Invocation:
+        """Return what a process ran in the last scan."""
+        return self._processes[pid].invocation
+
+    def _read_processes(self, now: float) -> None:
+        known, self._processes = self._processes, {}
+        for pid in all_pids():
+            stat = read_stat(pid)
+            if stat is None:
+                continue
+            process = known.get(pid)
+            if process is None or now >= process.reread_at or _has_changed(process.stat, stat):
+                process = _read_process(stat, now)
+            process.stat = stat
+            self._processes[pid] = process
+
+    def _read_ports(self, now: float) -> None:
+        previous = self._listening
+        if now - self._ports_read_at >= _PORTS_SECONDS:
+            self._ports_read_at, self._listening = now, {}
+        with_new_sockets = set()
+        for pid, process in self._processes.items():
+            network = process.network
+            if not network:
+                continue
+            if network not in self._listening:
+                self._listening[network] = listening_sockets(pid)
+                if self._listening[network].keys() - previous.get(network, {}).keys():
+                    with_new_sockets.add(network)
+            if process.sockets is None or network in with_new_sockets:
+                process.sockets = sockets_held(pid, self._listening[network])
+
+    def _read_container_names(self) -> None:
+        running = {process.placement.container for process in self._processes.values()} - {""}
+        if running - self._container_names.keys():
+            names = container_names()
+            self._container_names = {
+                key: safe_text(names.get(key) or _short_id(key), _MAX_NAME_LENGTH)
+                for key in running
+            }
+
+    def _service(self, members: list[_Process]) -> Service:
+        main = members[0]
+        main.description = main.description or _describe(main)
+        pids = tuple(member.stat.pid for member in members)
+        return Service(
+            main.description.name,
+            main.stat.pid,
+            pids,
+            main.description.command,
+            main.description.user,
+            ports=tuple(sorted({socket.port for pid in pids for socket in self.sockets_of(pid)})),
+            unit=safe_text(main.placement.unit_path.rpartition("/")[2], _MAX_NAME_LENGTH),
+            container=self._container_names.get(main.placement.container, ""),
+        )
+
+
+def selection_of(service: Service) -> Selection:
+    """Return the selection that attaches to a whole service, including its future workers.
+
+    A selected process brings its descendants, so only those without a parent in the service count.
+    """
+    members = set(service.pids)
+    others = (read_stat(pid) for pid in service.pids[1:])
+    orphans = (stat.pid for stat in others if stat is not None and stat.parent not in members)
+    return Selection((service.pid, *orphans))
+
+
+@lru_cache(maxsize=256)
+def user_name(uid: int) -> str:
+    """Return the name of a user, or else the ID."""
+    try:
+        return safe_text(pwd.getpwuid(uid).pw_name, _MAX_NAME_LENGTH)
+    except KeyError:
+        return str(uid)
+
+
+# Reading
+
+
+def _has_changed(old: ProcStat, new: ProcStat) -> bool:
+    """Return whether the PID was reused, or the process has called exec or renamed itself."""
+    if new.is_kernel_thread:
+        return old.started != new.started  # Their names change with every piece of work.
+    return (old.started, old.comm, old.is_forked_copy) != (
+        new.started,
+        new.comm,
+        new.is_forked_copy,
+    )
+
+
+def _read_process(stat: ProcStat, now: float) -> _Process:
+    if stat.is_kernel_thread:
+        return _Process(stat, inf, [], Invocation(KERNEL, name=KERNEL), "", "", _Placement())
+    pid = stat.pid
+    command = arguments(pid)
+    # The PID spreads the work over the scans.
+    delay = _REREAD_SECONDS - (now + pid) % _REREAD_SECONDS
+    return _Process(
+        stat,
+        now if now - stat.started < _START_UP_SECONDS else now + delay,
+        command,
+        parse_invocation(stat.comm, command),
+        executable=proc_link(f"{pid}/exe").removesuffix(" (deleted)"),
+        network=proc_link(f"{pid}/ns/net"),
+        placement=_placement(cgroups_of(pid)),
+    )
+
+
+def _placement(cgroups: list[str]) -> _Placement:
+    for path in cgroups:
+        if container := _CONTAINER.search(path):
+            return _Placement(container=container[1] or container[2])
+    # With cgroups version 1, a controller's hierarchy may end above the unit.
+    units = (match[0] for path in cgroups if (match := _UNIT.match(path)))
+    unit = max(units, key=len, default="")
+    return _Placement(unit if unit.endswith(".service") else "")
+
+
+def _short_id(container: str) -> str:
+    return container[:_SHORT_ID_LENGTH] if _CONTAINER.fullmatch(container) else container
+
+
+def _describe(process: _Process) -> _Description:
+    stat = process.stat
+    if stat.is_kernel_thread:
+        return _Description(KERNEL, "", user_name(0))
+    command = redact.arguments(process.command)
+    name = parse_invocation(redact.text(stat.comm), command).name
+    uid = _EFFECTIVE_UID.search(proc_text(f"{stat.pid}/status"))
+    return _Description(
+        safe_text(name, _MAX_NAME_LENGTH),
+        safe_text(" ".join(command).rstrip(), _MAX_COMMAND_LENGTH),
+        user_name(int(uid[1])) if uid else "",
+    )
+
+
+# Grouping
+
+
+def _group(processes: dict[int, _Process], now: float) -> dict[int, list[_Process]]:
+    """Return the members of each service by the PID of its main process, which comes first."""
+    children = defaultdict[int, list[_Process]](list)
+    for process in processes.values():
+        children[process.stat.parent].append(process)
+    groups: dict[int, list[_Process]] = {}
+    kernel = [process for process in processes.values() if process.stat.is_kernel_thread]
+    if kernel:
+        groups[kernel[0].stat.pid] = kernel
+    # Each entry is a process, its service's members, and how long its steps may run.
+    pending: list[tuple[_Process, list[_Process], float]] = []
+
+    def add_service(main: _Process) -> None:
+        groups[main.stat.pid] = [main]
+        pending.append((main, groups[main.stat.pid], _step_seconds(main)))
+
+    for process in processes.values():
+        parent = processes.get(process.stat.parent)
+        if not process.stat.is_kernel_thread and (parent is None or parent.stat.is_kernel_thread):
+            add_service(process)
+    while pending:
+        parent, members, step_seconds = pending.pop()
+        for child in children[parent.stat.pid]:
+            if not _belongs_to(parent, child, step_seconds, now):
+                add_service(child)
+                continue
+            members.append(child)
+            # The shell that make runs for one command is as patient as make.
+            runs_one_command = child.invocation.is_shell and len(children[child.stat.pid]) == 1
+            pending.append(
+                (child, members, step_seconds if runs_one_command else _step_seconds(child))
+            )
+    _merge_units(groups, processes)
+    return groups
+
+
+def _step_seconds(process: _Process) -> float:
+    """Return for how long another program that this process starts is a part of its work."""
+    if process.invocation.is_interpreter or process.stat.pid == 1:
+        return MAX_SCRIPT_STEP_SECONDS
+    # A unit says that its processes belong together, as do postfix's many programs.
+    return inf if process.placement.unit_path else MAX_PROGRAM_STEP_SECONDS
+
+
+def _belongs_to(parent: _Process, child: _Process, step_seconds: float, now: float) -> bool:
+    if child.stat.ended:
+        return True  # A zombie has nothing left to tell it by.
+    if child.placement != parent.placement:
+        return False
+    has_own_group = child.stat.process_group != parent.stat.process_group
+    if has_own_group and parent.invocation.is_interactive_shell:
+        return False
+    if _is_worker(parent, child):
+        return True
+    if child.sockets or child.stat.session != parent.stat.session:
+        return False
+    if has_own_group or _is_wrapper(parent, child):
+        step_seconds = MAX_SCRIPT_STEP_SECONDS
+    return now - child.stat.started < step_seconds
+
+
+def _is_worker(parent: _Process, child: _Process) -> bool:
+    ours, theirs = parent.invocation, child.invocation
+    if child.stat.is_forked_copy:
+        # A daemon is a forked copy too, but of a process that has exited: init has adopted it.
+        if parent.executable and child.executable:
+            return parent.executable == child.executable
+        return child.stat.session == parent.stat.session or child.stat.comm == parent.stat.comm
+    if child.sockets and parent.sockets and child.sockets & parent.sockets:
+        return True
+    if theirs.code.startswith("from multiprocessing.") or theirs.script.startswith("kvtop."):
+        return theirs.program.startswith("python") and ours.is_interpreter
+    # Without a script, an interpreter's name does not say what it runs.
+    is_identified = not theirs.is_interpreter or bool(theirs.script)
+    return is_identified and (theirs.program, theirs.script) == (ours.program, ours.script)
+
+
+def _is_wrapper(parent: _Process, child: _Process) -> bool:
+    """Return whether the parent was told to run the child, as sudo and timeout are."""
+    names = {child.invocation.program, child.invocation.script, child.stat.comm} - {""}
+    return any(word.rpartition("/")[2] in names for word in parent.command[1:])
+
+
+def _merge_units(groups: dict[int, list[_Process]], processes: dict[int, _Process]) -> None:
+    """Join the daemons of one systemd service, unless it starts services, as sshd and cron do."""
+    mains_by_unit = defaultdict[str, list[_Process]](list)
+    for main, *_ in groups.values():
+        if main.placement.unit_path:
+            mains_by_unit[main.placement.unit_path].append(main)
+    for mains in mains_by_unit.values():
+        parents = (processes.get(main.stat.parent) for main in mains)
+        if any(parent and parent.placement == mains[0].placement for parent in parents):
+            continue
+        oldest, *others = sorted(mains, key=lambda main: (main.stat.started, main.stat.pid))
+        for main in others:
+            groups[oldest.stat.pid] += groups.pop(main.stat.pid)

@@ -1,0 +1,183 @@
+"""Groups processes into services: simulated process trees, and real processes for their ports."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from kvtop.collectors.targets.invocation import parse_invocation
+from kvtop.collectors.targets.services import ServiceFinder, selection_of
+from kvtop.events import Service
+from tests.collectors.helpers import processes, read_line
+from tests.machine import on_machine
+
+FORKED, KERNEL_THREAD = 0x40, 0x200040
+SERVER = """\
+import os, socket, sys
+listener = socket.create_server(("127.0.0.1", 0))
+if os.fork():
+    print(listener.getsockname()[1], flush=True)
+    os.wait()
+else:
+    parent = os.pidfd_open(os.getppid())
+    __import__("select").select([parent], [], [], 60)
+"""
+
+
+@dataclass
+class Machine:
+    """A simulated /proc, as another user sees it: without executables and descriptors."""
+
+    proc: Path
+
+    def add(
+        self,
+        pid: int,
+        parent: int,
+        command: str,
+        *,
+        session: int = 1,
+        group: int = 0,
+        age: float = 10,
+        flags: int = 0,
+        cgroup: str = "/",
+    ) -> None:
+        words = shlex.split(command)
+        directory = self.proc / str(pid)
+        directory.mkdir(exist_ok=True)
+        ticks = int((time.clock_gettime(time.CLOCK_BOOTTIME) - age) * os.sysconf("SC_CLK_TCK"))
+        fields = f"S {parent} {group or session} {session} 0 0 {flags}{' 0' * 12} {ticks} 0 0"
+        comm = Path(words[0]).name.lstrip("-")[:15]
+        (directory / "stat").write_text(f"{pid} ({comm}) {fields}\n")
+        (directory / "cmdline").write_text("\0".join(words) + "\0")
+        (directory / "cgroup").write_text(f"0::{cgroup}\n")
+
+    def run(self, scan: Callable[[], tuple[Service, ...]]) -> list[Service]:
+        """Return the services other than init."""
+        return [service for service in on_machine({"/proc": self.proc}, scan) if service.pid != 1]
+
+    def services(self) -> list[Service]:
+        return self.run(ServiceFinder().scan)
+
+    def groups(self) -> list[set[int]]:
+        return [set(service.pids) for service in self.services()]
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Machine:
+    machine = Machine(tmp_path)
+    machine.add(1, 0, "/sbin/init")
+    return machine
+
+
+def test_forked_workers_join_their_daemon_even_in_sessions_of_their_own(machine: Machine) -> None:
+    machine.add(10, 1, "postgres -D data", session=10, flags=FORKED)
+    machine.add(11, 10, "postgres", session=11, flags=FORKED)
+    assert machine.groups() == [{10, 11}]
+
+
+def test_make_keeps_its_compilers(machine: Machine) -> None:
+    machine.add(10, 1, "make -j2", session=10)
+    machine.add(11, 10, "sh -c 'cd src && g++ a.cc'", session=10)
+    machine.add(12, 11, "g++ a.cc", session=10)
+    machine.add(13, 12, "cc1plus a.cc", session=10)
+    assert machine.groups() == [{10, 11, 12, 13}]
+
+
+@pytest.mark.parametrize("script", ["bash start.sh", "python3 start.py"])
+def test_a_script_keeps_only_its_short_lived_children(machine: Machine, script: str) -> None:
+    machine.add(10, 1, script, session=10)
+    machine.add(11, 10, "python3 export.py", session=10)
+    machine.add(12, 10, "python3 import.py", session=10)
+    machine.add(13, 10, "gzip log", session=10, age=-60)  # It stays young on a slow machine.
+    assert machine.groups() == [{10, 13}, {11}, {12}]
+
+
+def test_sshd_a_login_shell_and_sudo_do_not_swallow_what_they_start(machine: Machine) -> None:
+    unit = "/system.slice/ssh.service"
+    machine.add(10, 1, "sshd -D", session=10, cgroup=unit)
+    machine.add(11, 10, "-bash", session=11, cgroup=unit)
+    machine.add(12, 11, "sudo ./hog", session=11, group=12, age=-60, cgroup=unit)
+    machine.add(13, 12, "./hog", session=11, group=12, cgroup=unit)
+    assert machine.groups() == [{10}, {11}, {12}, {13}]
+
+
+def test_the_programs_of_a_systemd_service_are_one(machine: Machine) -> None:
+    unit = "/system.slice/mail.service"
+    machine.add(10, 1, "master", session=10, age=900, cgroup=unit)
+    machine.add(11, 10, "qmgr", session=10, age=800, cgroup=unit)
+    machine.add(12, 1, "logger", session=12, age=700, cgroup=unit)
+    [service] = machine.services()
+    assert (service.pids, service.unit) == ((10, 11, 12), "mail.service")
+    assert on_machine({"/proc": machine.proc}, lambda: selection_of(service)).pids == (10, 12)
+
+
+def test_a_container_is_apart_from_its_shim(machine: Machine) -> None:
+    machine.add(10, 1, "shim", session=10)
+    machine.add(11, 10, "app", session=10, cgroup=f"/system.slice/docker-{'ab' * 32}.scope")
+    assert [service.container for service in machine.services()] == ["", "ab" * 6]
+
+
+def test_kernel_threads_are_one_service(machine: Machine) -> None:
+    machine.add(2, 0, "kthreadd", flags=KERNEL_THREAD)
+    machine.add(3, 2, "kworker", flags=KERNEL_THREAD)
+    assert [(service.name, service.pids) for service in machine.services()] == [("kernel", (2, 3))]
+
+
+def test_a_later_scan_notices_exec(machine: Machine) -> None:
+    machine.add(10, 1, "sh start.sh", session=10)
+
+    def scan_twice() -> tuple[Service, ...]:
+        finder = ServiceFinder()
+        finder.scan()
+        stat = machine.proc / "10/stat"
+        stat.write_text(stat.read_text().replace("(sh)", "(node)"))
+        (machine.proc / "10/cmdline").write_text("node\0server.js\0")
+        return finder.scan()
+
+    assert [service.name for service in machine.run(scan_twice)] == ["node server.js"]
+
+
+def test_texts_are_redacted_and_sanitized(machine: Machine) -> None:
+    machine.add(10, 1, "python3 \x1b.py --password root:hunter22", session=10)
+    [service] = machine.services()
+    assert (service.name, service.command) == (
+        "python3 \\x1b.py",
+        "python3 \\x1b.py --password ***",
+    )
+
+
+def test_two_real_servers_have_their_own_workers_and_ports() -> None:
+    with processes(*[[sys.executable, "-c", SERVER]] * 2) as servers:
+        ports = [int(read_line(server)) for server in servers]
+        services = {service.pid: service for service in ServiceFinder().scan()}
+    found = [services[server.pid] for server in servers]
+    assert [(len(service.pids), service.ports) for service in found] == [(2, (p,)) for p in ports]
+
+
+@pytest.mark.parametrize(
+    ("comm", "command", "name"),
+    [
+        ("python3", "/usr/bin/python3 -X dev /srv/export.py --all", "python3 export.py"),
+        ("python3.13", "python3.13 -m http.server", "python3.13 -m http.server"),
+        ("python3", "python3 -uc 'print(1)'", "python3 -uc"),
+        ("gunicorn", "/v/python3 /v/gunicorn -b localhost:80 shop:app", "gunicorn shop:app"),
+        ("gunicorn: maste", "'gunicorn: master [shop:app]'", "gunicorn shop:app"),
+        ("java", "java -Xmx1g -cp lib/a.jar Main 8", "java Main"),
+        ("java", "java -jar /srv/shop.jar", "java shop.jar"),
+        ("nginx", "'nginx: master process /usr/sbin/nginx'", "nginx"),
+        ("redis-server", "'/usr/bin/redis-server 127.0.0.1:6379'", "redis-server"),
+        ("bash", "-bash", "bash"),
+        ("app", "'/opt/My Programs/app' -v", "app"),
+        ("zombie", "", "zombie"),
+    ],
+)
+def test_a_name_tells_scripts_apart(comm: str, command: str, name: str) -> None:
+    assert parse_invocation(comm, shlex.split(command)).name == name
