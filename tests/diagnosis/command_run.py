@@ -55,10 +55,10 @@ class CommandRun:
         self.state.apply(ThreadObservations(at, life_events=events))
         return self
 
-    def thread(self, tid: int) -> Self:
+    def thread(self, tid: int, at: float = 0.0) -> Self:
         self._thread = ROOT, tid
-        self._clocks[self._thread] = 0.0
-        self.state.apply(ThreadObservations(0.0, (), (ThreadStart(0.0, ROOT, tid, "", ROOT),)))
+        self._clocks[self._thread] = at
+        self.state.apply(ThreadObservations(at, (), (ThreadStart(at, ROOT, tid, "", ROOT),)))
         return self
 
     def runs(self, seconds: float, *stack: Frame) -> Self:

@@ -273,3 +273,13 @@ def test_an_earlier_run_of_the_last_command_is_no_fork_of_the_shell() -> None:
     account = shell_that_execs("sleep 1").diagnose().account
     assert account is not None
     assert list(map(part_name, account.parts)) == ["sleep 1", "sleep 1"]
+
+
+def test_a_short_thread_without_a_sample_gets_the_functions_of_its_population() -> None:
+    run, tids = CommandRun("server"), range(20, 60)
+    for tid in tids:
+        run.waits(0.05, FUTEX, waker=tid)
+    for index, tid in enumerate(tids):
+        run.thread(tid, at=0.05 * index).runs(0.05, *([WORK] if index % 2 else []))
+
+    assert run.parts() == {WORK_ROW: 2.0}

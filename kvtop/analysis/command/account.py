@@ -14,6 +14,7 @@ from kvtop.analysis.command.path_slices import finished_command, path_slices, sc
 from kvtop.analysis.hot_path import HotPathFinder
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.process_time import MAX_SEPARATE_SHORT_THREADS
 from kvtop.analysis.wall_time.slices import Slice, majority, seconds_by, total_seconds
 from kvtop.events import ThreadState
 from kvtop.profile.code_origin import CodeOrigin
@@ -46,6 +47,7 @@ def account_for_run(
 
     own = [piece for piece in slices if piece.pid in own_pids]
     own = _without_self_contention(state, family, own, own_pids, cores)
+    own = _with_stacks_of_population(state, family, own)
     path = own + [piece for piece in slices if piece.pid not in own_pids] + in_last_command
     functions = FunctionParts(app_stacks, hot_paths, locator, min_seconds).of(own)
     children = list(_child_parts(family, slices, own_pids))
@@ -169,6 +171,25 @@ def _without_self_contention(
         for piece in path
     ]
     return kept + scaled_to(total_seconds(path) - total_seconds(kept), others)
+
+
+def _with_stacks_of_population(state: RunState, family: Family, path: list[Slice]) -> list[Slice]:
+    """Divide the CPU time of short threads that no sample hit like that of many that one did.
+
+    A server with a thread for each request spends much of its time in such threads.
+    """
+    result, populations = [], defaultdict[tuple[int, str], list[Slice]](list)
+    for piece in path:
+        thread = family.threads.get(piece.tid) if piece.state is ThreadState.ON_CPU else None
+        if thread and thread.tid != thread.pid and state.threads.was_short_lived(thread.tid):
+            populations[thread.pid, thread.name].append(piece)
+        else:
+            result.append(piece)
+    for members in populations.values():
+        sampled = [piece for piece in members if piece.stack is not None]
+        is_many = len({piece.tid for piece in sampled}) > MAX_SEPARATE_SHORT_THREADS
+        result += scaled_to(total_seconds(members), sampled) if is_many else members
+    return result
 
 
 def _cpu_off_path(everything: Sequence[Slice], path: Sequence[Slice]) -> list[Slice]:
