@@ -41,8 +41,8 @@ class Bar(NamedTuple):
     parts: tuple[tuple[float, float], ...]
     """The (start, end) of each segment, in seconds since the start of the request."""
     is_cause: bool = False
-    is_function: bool = False
-    """Whether it only says in which function the stage above it was. It has no time of its own."""
+    is_text: bool = False
+    """Whether it is only text about a neighboring row, such as the function of the stage above."""
 
 
 def bars(request: Request, functions: FunctionFinder | None = None) -> list[Bar]:
@@ -81,7 +81,7 @@ def _measured_bars(request: Request, functions: FunctionFinder | None) -> list[B
         spans = tuple((each.began - request.began, each.ended - request.began) for each in stages)
         rows.append(Bar(name, process, seconds, spans))
         if functions is not None and (place := _place_of(stages, functions)):
-            rows.append(Bar(place, "", 0.0, (), is_cause=True, is_function=True))
+            rows.append(Bar(place, "", 0.0, (), is_cause=True, is_text=True))
     if short_seconds:
         rows.append(Bar("shorter steps", "", short_seconds, (), is_cause=True))
     return rows
@@ -122,24 +122,47 @@ def _cause_bars(request: Request, stage: Stage) -> list[Bar]:
     return rows
 
 
+def wrapped(rows: Sequence[Bar], width: int) -> list[Bar]:
+    """Give each caption that does not fit beside its bar a row of its own, above that bar."""
+    result = []
+    max_name_width, max_label_width = _max_caption_widths(width)
+    for bar in rows:
+        fits = len(_indented_name(bar)) <= max_name_width and len(bar.label) <= max_label_width
+        if bar.is_text or fits:
+            result.append(bar)
+        else:
+            caption = f"{bar.name}  {bar.label}".rstrip()
+            result.append(Bar(caption, "", 0.0, (), bar.is_cause, is_text=True))
+            result.append(bar._replace(name="", label=""))
+    return result
+
+
+def _max_caption_widths(width: int) -> tuple[int, int]:
+    return max(_MIN_NAME_WIDTH, width // 3), max(_MIN_LABEL_WIDTH, width // 5)
+
+
+def _indented_name(bar: Bar) -> str:
+    return f"  {bar.name}" if bar.is_cause else bar.name
+
+
 def render_rows(rows: Sequence[Bar], seconds: float, width: int) -> list[tuple[str, str, str]]:
     """Return the caption, the bar and the duration of each row, together ``width`` cells wide.
 
-    ``seconds`` is the length of the time axis.
+    The rows must be `wrapped`. ``seconds`` is the length of the time axis.
     """
-    names = [f"  {bar.name}" if bar.is_cause else bar.name for bar in rows]
-    beside_bars = (name for name, bar in zip(names, rows, strict=True) if not bar.is_function)
+    names = list(map(_indented_name, rows))
+    beside_bars = (name for name, bar in zip(names, rows, strict=True) if not bar.is_text)
     longest_name = max(map(len, beside_bars), default=0)
     longest_label = max((len(bar.label) for bar in rows), default=0)
-    name_width = max(_MIN_NAME_WIDTH, min(width // 3, longest_name))
-    label_width = max(_MIN_LABEL_WIDTH, min(width // 5, longest_label))
+    name_width = max(_MIN_NAME_WIDTH, longest_name)
+    label_width = max(_MIN_LABEL_WIDTH, longest_label)
     bar_width = max(1, width - name_width - label_width - _DURATION_WIDTH - _COLUMN_GAPS)
     rendered = []
     for name, bar in zip(names, rows, strict=True):
-        if bar.is_function:
+        if bar.is_text:
             rendered.append((_clip(name, width), "", ""))
             continue
-        caption = f"{_clip(name, name_width):{name_width}} {bar.label[:label_width]:{label_width}} "
+        caption = f"{name:{name_width}} {bar.label:{label_width}} "
         duration = f" {duration_text(bar.seconds):>{_DURATION_WIDTH}}"
         rendered.append((caption, _draw_bar(bar, seconds, bar_width), duration))
     return rendered
@@ -167,5 +190,5 @@ def title(request: Request) -> str:
 
 def lines(request: Request, width: int = 78, functions: FunctionFinder | None = None) -> list[str]:
     """Return the waterfall as lines of plain text, starting with its title."""
-    rows = render_rows(bars(request, functions), request.seconds, width)
+    rows = render_rows(wrapped(bars(request, functions), width), request.seconds, width)
     return [title(request), *map("".join, rows)]

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import ClassVar
 
+from textual import events
 from textual.geometry import Size
 from textual.strip import Strip
 from typing_extensions import override
@@ -13,7 +14,7 @@ from typing_extensions import override
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.stages import Request
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.formats.waterfall import Bar, bars, longest_step, render_rows, title
+from kvtop.formats.waterfall import Bar, bars, longest_step, render_rows, title, wrapped
 from kvtop.profile.ring import SampleFilter
 from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
@@ -143,8 +144,20 @@ class Waterfall(Pane):
         """Show a request, or nothing."""
         self._request = request
         self._bars = [] if request is None else bars(request, function_finder(self._viewer))
-        self.set_content_size(Size(self.size.width, len(self._bars) + 1))
+        self._fit_height()
         self.refresh_data()
+
+    @override
+    def on_resize(self, event: events.Resize) -> None:
+        self._fit_height()
+
+    def _fit_height(self) -> None:
+        self.set_content_size(Size(self.size.width, len(self._wrapped_bars) + 1))
+
+    @property
+    def _wrapped_bars(self) -> list[Bar]:
+        # The rows must not depend on whether there are enough of them to need a scrollbar.
+        return wrapped(self._bars, self.size.width - 1)
 
     @override
     def data_revision(self) -> object:
@@ -161,15 +174,16 @@ class Waterfall(Pane):
             return []
         first = self.scroll_offset.y
         lines = []
-        rendered = render_rows(self._bars, request.seconds, width)
-        rows = zip(self._bars, rendered, strict=True)
+        shown = self._wrapped_bars
+        rendered = render_rows(shown, request.seconds, width)
+        rows = zip(shown, rendered, strict=True)
         for bar, (head, drawn, seconds) in islice(rows, first, first + height - 1):
             name, colour = ("dim", "second") if bar.is_cause else ("", "first")
             pieces = [(safe_text(head), self.style(name)), (drawn, self.style(colour))]
             lines.append(self.line([*pieces, (seconds, self.style(name))]))
         if not lines:
             return []
-        head, drawn, _ = rendered[0]
+        head, drawn, _ = max(rendered, key=lambda row: len(row[1]))
         middle_width = max(1, len(drawn) - 8)
         middle, end = duration_text(request.seconds / 2), duration_text(request.seconds)
         axis = f"0{middle:^{middle_width}}{end:>7}"

@@ -385,12 +385,12 @@ def test_stages_add_up_to_the_latency_and_get_no_invented_cause() -> None:
     assert sorted(len(request.stages) for request in explanation.requests) == [1] * 5 + [4] * 5
 
 
-def test_a_long_step_name_is_truncated_only_in_a_narrow_waterfall() -> None:
+def test_a_long_step_name_has_its_own_line_only_in_a_narrow_waterfall() -> None:
     name = "agreement among raft nodes before linearized reading"
     timed = TimedRequest("range", 1.0, 1.2, (Step(name, 1.0, 1.2),))
     request = from_timed_request("node0", timed)
     assert lines(request, 160)[1].startswith(f"{name} node0 ")
-    assert lines(request, 78)[1].startswith("agreement among raft node… node0 ")
+    assert lines(request, 78)[1] == f"{name}  node0"
 
 
 def functions_during_one_stall(kind: StallKind) -> list[StallFunction]:

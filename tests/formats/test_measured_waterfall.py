@@ -7,7 +7,7 @@ import pytest
 from kvtop.analysis.requests.attribution import Attributor, measured_requests
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.events import Hop, KernelState
-from kvtop.formats.waterfall import bars, longest_step
+from kvtop.formats.waterfall import bars, lines, longest_step
 from kvtop.profile.ring import SampleFilter
 from tests.factories.observed import Calling, Doing, Part, observed
 from tests.factories.shop import QUERY, Shop
@@ -49,3 +49,14 @@ def test_a_call_has_its_caller_and_cpu_time_has_its_function() -> None:
         "on CPU",
         "in render (books.py:21)",
     ]
+
+
+def test_a_long_caption_gets_a_line_of_its_own() -> None:
+    text, server = "SELECT title FROM books WHERE author = ?", "192.168.100.200:5432"
+    query = Calling(Hop(server, 0, text), seconds=0.01)
+    (request,) = Attributor(observed("GET /", [query], began=5.0)).requests()
+
+    _title, caption, bar = lines(request, 78)
+
+    assert caption == f"{text}  {server}"
+    assert len(bar) == 78 and bar.endswith("█  10 ms")
