@@ -25,8 +25,8 @@ _TOKEN = re.compile(
 )
 # Prefixes added by the kernel, glibc and Cython, and leading underscores.
 _PREFIX = re.compile(r"^(__(x64|ia32|arm64)_(?=sys_)|__GI_+|__Pyx_(?=Py)|_+)")
-# `{closure#0}` or Go's `func1` are meaningless without the name before them.
-_ANONYMOUS_PART = re.compile(r"[<{.:]|(func)?\d+(\W|$)")
+# `{closure#0}`, Go's `func1` and `abi0`, or `run` are meaningless without the name before them.
+_ANONYMOUS_PART = re.compile(r"[<{.:]|(func|abi)?\d+(\W|$)|(run|call|apply|invoke|execute)$")
 _SHARED_OBJECT_SUFFIX = re.compile(r"(\.(abi3|cpython-\w+)[\w-]*)?\.so(\.\d+)*$")
 _PERF_MAP = re.compile(r"perf-\d+\.map")
 _KERNEL_NAMES = {"[kernel.kallsyms]": "[kernel]", "[guest.kernel.kallsyms]": "[guest kernel]"}

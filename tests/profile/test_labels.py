@@ -112,3 +112,11 @@ def test_a_label_always_fits_its_width(symbol: str, width: int) -> None:
         assert label == symbol
     elif width >= 2:
         assert label
+
+
+@pytest.mark.parametrize(
+    ("symbol", "short"),
+    [("runtime.goexit.abi0", "goexit.abi0"), ("SocketProcessorBase.run", "SocketPr…ase.run")],
+)
+def test_a_name_that_says_nothing_by_itself_keeps_its_owner(symbol: str, short: str) -> None:
+    assert shorten(symbol, 16) == short

@@ -331,7 +331,7 @@
   const CXX_NOISE = /\(anonymous namespace\)::|\[abi:\w+\]/g;
   const RUST_HASH = /::h[0-9a-f]{16}$/;
   const QUALIFIERS = /(\s(const|volatile|noexcept|&&?))+$/;
-  const ANONYMOUS_PART = /^([<{.:]|(func)?\d+(\W|$))/;
+  const ANONYMOUS_PART = /^([<{.:]|(func|abi)?\d+(\W|$)|(run|call|apply|invoke|execute)$)/;
   const END_OF_IDENTIFIER = /[\p{L}\p{N}_~>\uE007]/u;
   const CLOSING_BRACKETS = { "<": ">", "(": ")", "{": "}", "[": "]" };
   const MIN_WIDTH_FOR_BOTH_ENDS = 14;
