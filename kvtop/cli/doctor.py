@@ -27,7 +27,7 @@ from kvtop.util.sanitize import safe_text
 _DESCRIPTION = """\
 Check everything that kvtop needs: perf, permissions, limits, events, BPF, stack unwinding,
 symbols, Python and the terminal. For each problem, print its impact and the command that fixes it.
-Nothing is changed. The exit code is 1 if kvtop cannot profile on this system.
+Nothing is changed. The exit code is 1 if perf does not work on this system.
 
   kvtop doctor
   kvtop doctor --json | jq '.checks[] | select(.state != "ok")'
@@ -68,7 +68,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def usable(checks: Sequence[Check]) -> bool:
-    """Return whether kvtop can profile on the host that gave these results."""
+    """Return whether perf works on the host that gave these results."""
     return bool(checks) and not any(check.is_fatal for check in checks)
 
 
@@ -152,7 +152,10 @@ def summary(checks: Sequence[Check], host: str = _LOCAL_HOST) -> str:
     location = f" on {host}" if host else ""
     for check in checks:
         if check.is_fatal:
-            return f"kvtop cannot profile{location}: {check.name}: {check.detail.rstrip('.')}."
+            return (
+                f"perf does not work{location}: {check.detail.rstrip('.')}. "
+                "Without it, kvtop names only the functions of Python, Ruby and PHP."
+            )
     warnings = [check for check in checks if check.state is not CheckState.OK]
     if warnings:
         return f"Ready{location}, with {plural(len(warnings), 'warning')}."

@@ -285,6 +285,11 @@ class RunState:
         return max((history[-1].time for history in self.activity.processes.values()), default=None)
 
     @property
+    def command_succeeded(self) -> bool:
+        """Whether the run's command has exited with status 0."""
+        return self.command_exit is not None and self.command_exit.exit_status == 0
+
+    @property
     def newest(self) -> float:
         """The time that views treat as "now". It stops when the last target has exited."""
         if self.ended is not None:

@@ -161,10 +161,18 @@ class Chart(Pane):
         axis = self._time_axis(content_width)
         markers_by_column = {}
         for marker in filter(self.shows_marker, self.state.markers.items):
+            if self._is_normal_end(marker):
+                continue
             column = axis.column(marker.time) // DOTS_PER_COLUMN
             if 0 <= column < self._plot_width(content_width):
                 markers_by_column[plot_start + column] = marker
         return time_axis_labels(markers_by_column, axis_labels, width)
+
+    def _is_normal_end(self, marker: Marker) -> bool:
+        """Return whether a marker says only what the end of the axis does, and is no alarm."""
+        command, _ = next(iter(self.state.all_targets), ("", 0))
+        is_its_exit = marker.kind is MarkerKind.EXIT and marker.label == command
+        return is_its_exit and self.state.command_succeeded
 
     def shows_marker(self, marker: Marker) -> bool:
         """Return whether an event is marked in this chart. Each is marked in one chart only."""

@@ -84,7 +84,8 @@ class Header(Pane, can_focus=False):
         if health is not None:
             return [_Item(*cluster_badge(health.condition, diagnosis))]
         if session.ended:
-            return [_Item(f" {safe_text(session.epilogue) or 'exited'} ", "loud")]
+            style = "bold" if self.state.command_succeeded else "loud"
+            return [_Item(f" {safe_text(session.epilogue) or 'exited'} ", style)]
         if any(finding.kind is Kind.CRASH for finding in diagnosis.findings):
             return [_Item(" CRASH ", "loud")]
         if any(finding.severity is not Severity.INFO for finding in diagnosis.findings):

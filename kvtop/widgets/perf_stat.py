@@ -15,7 +15,7 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis import time_series
-from kvtop.events import ProcessActivity
+from kvtop.events import Health, ProcessActivity
 from kvtop.profile.ring import host_of
 from kvtop.profile.series import Points
 from kvtop.state.history import MIN_SHARE_NOT_MULTIPLEXED
@@ -143,6 +143,13 @@ class PerfStatPane(LiveTable[Track]):
         self._start, self._end = tracks.shown_time(self._viewer)
         self._tracks_by_target = {}
         self.update_items(list(counter_tracks(self.state, self._start, self._viewer.label)))
+
+    @override
+    def collector_warning(self) -> str:
+        counting, sampling = map(self.state.health, ("perf_stat", "perf_record"))
+        if counting.health is sampling.health is Health.UNAVAILABLE:
+            return ""  # The diagnosis pane says why perf does not work.
+        return super().collector_warning()
 
     @override
     def status_labels(self) -> Sequence[Label]:

@@ -13,7 +13,7 @@ from typing_extensions import override
 from kvtop.analysis.function_tables import WaitFunction, listed_symbols
 from kvtop.analysis.function_trends import FunctionTrends
 from kvtop.analysis.profiles import Measure
-from kvtop.events import ThreadState, is_cpu_time
+from kvtop.events import Health, ThreadState, is_cpu_time
 from kvtop.profile.categories import Category, category
 from kvtop.profile.frames import Frame
 from kvtop.profile.labels import object_name
@@ -322,6 +322,11 @@ class PerfTopPane(LiveTable[TopRow]):
         if self.collector_warning():
             return []
         return ["Starting perf" if self.state.is_perf_starting else "No CPU samples"]
+
+    @override
+    def collector_warning(self) -> str:
+        is_down = self.state.health("perf_record").health is Health.UNAVAILABLE
+        return "" if is_down else super().collector_warning()  # The diagnosis pane says why.
 
     # Keys
 

@@ -23,6 +23,8 @@ from kvtop.widgets.viewer import RunViewer
 
 _MIN_TREND_TOP_CORES = 0.25
 """A minimum for the sparklines' scale, so that idle processes do not look busy."""
+_MIN_CORES_OF_RUNNING_PROCESS = 0.5
+"""From this on, a process runs more often than not."""
 _ALARMING_STATES = frozenset(("stopped", "zombie", "dead", "tracing-stop", "exited", "no host"))
 
 
@@ -159,8 +161,9 @@ class ProcessesPane(TargetTable):
         usage, target = self.usage(item), self.state.targets.get(item)
         state = self._state(item, usage)
         command = self._root_commands.get(item, "") if target is None else target.command
+        is_alarming = state in _ALARMING_STATES and not self.state.command_succeeded
         return self.usage_cells(item, "first") | {
-            "state": Cell(state, "bad" if state in _ALARMING_STATES else "dim"),
+            "state": Cell(state, "bad" if is_alarming else "dim"),
             "threads": value_cell(integer_text, None if usage is None else usage.threads),
             "command": Cell(safe_text(command), "dim"),
         }
@@ -170,4 +173,8 @@ class ProcessesPane(TargetTable):
             return "no host"
         if label not in self.state.targets:
             return "exited"
-        return "" if usage is None else usage.status
+        if usage is None:
+            return ""
+        # The kernel's state is that of the main thread, which may only wait for the others.
+        is_busy = (self.cpu_cores(label) or 0.0) >= _MIN_CORES_OF_RUNNING_PROCESS
+        return "running" if is_busy and usage.status == "sleeping" else usage.status

@@ -196,7 +196,7 @@ class SourceView(LineWidget):
     def _header_lines(self) -> list[str]:
         width = max(20, self.inner_width - 2)
         lines = [line for text in self.notes for line in wrap(text, width)[:3]]
-        return [*lines, _COLUMN_HEADINGS] if self._total else lines
+        return [*lines, _COLUMN_HEADINGS] if self._total and self.file else lines
 
     @override
     def draw(self, width: int, height: int) -> list[Strip]:
@@ -345,7 +345,7 @@ def describe_listing(listing: Listing) -> list[str]:
     """
     sentences = []
     samples = listing.total or listing.samples
-    if samples:
+    if samples and (listing.files or listing.instructions):
         text = f"Lines are from the {listing.sampler}" if listing.sampler else "Lines are from perf"
         if listing.seconds is not None:
             text += f", over {listing.seconds:.0f} s"

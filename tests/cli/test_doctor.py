@@ -38,7 +38,8 @@ def test_a_warning_shows_its_impact_and_an_unwrapped_command() -> None:
 def test_only_required_checks_make_a_host_unusable() -> None:
     assert doctor.usable([OK, DEGRADED])
     assert not doctor.usable([OK, FATAL])
-    assert "cannot profile" in doctor.summary([OK, FATAL])
+    assert "perf does not work" in doctor.summary([OK, FATAL])
+    assert "only the functions of Python" in doctor.summary([OK, FATAL])
     assert "All checks passed" in doctor.summary([OK])
 
 

@@ -15,6 +15,7 @@ from typing_extensions import override
 from kvtop.analysis.profiles import Measure, profile_of, upstream_counts
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.analysis.wall_profile import WaitOptions
 from kvtop.analysis.wall_time.slices import seconds_by, slices_within
 from kvtop.app.screens.base import PaneScreen
@@ -22,8 +23,10 @@ from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.collectors.runtimes.lines import SAMPLER
 from kvtop.events import ThreadState, WaitSite
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.labels import shorten
 from kvtop.profile.listing import Listing, SourceFile
 from kvtop.profile.model import Profile
+from kvtop.profile.neighbors import neighbors
 from kvtop.profile.scope import Scope
 from kvtop.util.formatting import duration_text, plural
 from kvtop.util.sanitize import safe_text
@@ -44,7 +47,8 @@ from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row
 from kvtop.widgets.viewer import RunViewer
 
-_MAX_CALLER_ROWS = 6
+_MAX_CALLER_ROWS = _MAX_CALLEE_ROWS = 6
+_MAX_CALLEE_LENGTH = 50
 _BORDER_AND_HEADER_LINES = 3
 _POLL_INTERVAL_S = 1.0
 _NS_PER_MS = 1e6
@@ -74,6 +78,8 @@ class Callers(LiveTable[Caller]):
         """Seconds by thread state; empty if the function mostly runs on the CPU."""
         self.wait_sites: dict[WaitSite, int] = {}
         """The nanoseconds of a compiled function's blocking calls, the longest first."""
+        self.counts: Mapping[int, int] = {}
+        """The stacks in which the function was looked for."""
         self.is_upstream = False
         """Whether the function was seen only in a server that the target calls."""
 
@@ -110,6 +116,7 @@ class Callers(LiveTable[Caller]):
             upstream = upstream_counts(self.state, self.scope.filter(self.state.newest))
             if (function := function_in(self.state.table, upstream, self._frame)).total:
                 self.function, self.is_upstream, counts = function, True, upstream
+        self.counts = counts
         sites = SourceLocator(self.state).wait_sites(
             self._frame, counts if self.wait_seconds else {}
         )
@@ -249,12 +256,26 @@ class FunctionScreen(PaneScreen):
             return
         if self.callers.wait_sites and self._show_compiled_waits(listing):
             return
-        self.source.show(listing, *describe_listing(listing))
+        self.source.show(listing, *self._notes(listing))
         self.show_hints()
         while listing.more:
             await asyncio.sleep(_POLL_INTERVAL_S)
             listing = await self._load_listing()
-            self.source.update(listing, *describe_listing(listing))
+            self.source.update(listing, *self._notes(listing))
+
+    def _notes(self, listing: Listing) -> list[str]:
+        """Describe a listing. Without lines, only the callees can say where the time goes."""
+        notes = describe_listing(listing)
+        if listing.files:
+            return notes
+        self.callers.refresh_data()
+        table, total = self.state.table, self.callers.function.total
+        counts = trimmer_for(table).trim(self.callers.counts, self.viewer.scope.all_frames)
+        callees = neighbors(table, counts, table.intern(self.frame.function)).callees
+        for callee, weight in callees.most_common(_MAX_CALLEE_ROWS):
+            name = shorten(table.display_frame(table.frame(callee)).symbol, _MAX_CALLEE_LENGTH)
+            notes.append(f"{share_text(weight, total)} of its time is in {name}")
+        return notes
 
     def _show_compiled_waits(self, listing: Listing) -> bool:
         """Show the lines of the blocking calls, and return whether their source is known."""

@@ -10,10 +10,8 @@ from typing_extensions import override
 from kvtop.analysis.compact_stacks import Compacted, compact
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.config.crash_log import report_crash
-from kvtop.events import Health
 from kvtop.profile.frames import Frame
 from kvtop.profile.tree import ROOT
-from kvtop.util.sanitize import safe_text
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from kvtop.widgets.samples import has_too_few_samples, location, shown_profile
 from kvtop.widgets.toolkit.line import width_of
@@ -59,7 +57,6 @@ class LiveFlamegraph(Flamegraph):
             viewer.label,
             state.perf.event,
             state.table.rename_count,
-            state.health("perf_record").health,
             self.visible_rows,
         )
         revision = state.sample_revision, state.newest
@@ -88,9 +85,6 @@ class LiveFlamegraph(Flamegraph):
 
     def _rebuild(self) -> None:
         state = self._viewer.state
-        status = state.health("perf_record")
-        is_unavailable = status.health is Health.UNAVAILABLE
-        self.empty_message = safe_text(status.reason, 400) if is_unavailable else ""
         trimmer = trimmer_for(state.table)
         counts = trimmer.trim(shown_profile(self._viewer).counts, self._viewer.scope.all_frames)
         self._compacted = compact(state.table, counts, self.visible_rows - 1, self._compacted)
