@@ -22,6 +22,10 @@ STEPS = (
     ("restore", b"4", "1 Raft"),
     ("open the flamegraph", b"f", "snapshot at"),
     ("close it (esc)", b"\x1b", "1 Raft"),
+    ("open the requests", b"r", "Slowest requests"),
+    ("close them (esc)", b"\x1b", "1 Raft"),
+    ("open the timeline", b"t", "newest first"),
+    ("close that (esc)", b"\x1b", "1 Raft"),
 )
 """The name, the key, and the text that shows its result."""
 

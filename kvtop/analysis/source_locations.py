@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache, partial
 from itertools import islice
 
 from kvtop.analysis.app_frames import AppFunction
@@ -20,6 +21,7 @@ from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunState
+from kvtop.state.sources import SourceIndex
 
 MIN_SHARE_OF_CALL_SITE = 0.5
 """A line with more than this share of its function's time is certainly the busiest one."""
@@ -38,7 +40,7 @@ class SourceLocator:
         """Create a locator. ``resolve`` starts a search for a compiled function's busiest line."""
         self._state = state
         self._resolve = resolve
-        self._call_sites = StackCache(state, self._index_calls, _find_call_sites)
+        self._call_sites = _call_sites_of(state)
 
     def request(self, frame: Frame) -> None:
         """Ask for the busiest line of a function, if it is compiled. It arrives later."""
@@ -99,15 +101,22 @@ class SourceLocator:
                 busiest[table.frame(frame_id)] = line
         return busiest
 
-    def _index_calls(self, frame: Frame) -> dict[str, int]:
-        """Return the line of a function that calls each name, or 0 if several lines do."""
-        lines: dict[str, int] = {}
-        for number, text in self._state.sources.function_lines(frame.file, frame.symbol):
-            if _DEFINITION.match(text):
-                continue
-            for name in set(_CALLED_NAME.findall(text)):
-                lines[name] = 0 if name in lines else number
-        return lines
+
+@lru_cache(maxsize=2)
+def _call_sites_of(state: RunState) -> StackCache[list[tuple[int, int]], dict[str, int]]:
+    """Return the cache that all locators of a run share. Filling it would delay each new screen."""
+    return StackCache(state, partial(_index_calls, state.sources), _find_call_sites)
+
+
+def _index_calls(sources: SourceIndex, frame: Frame) -> dict[str, int]:
+    """Return the line of a function that calls each name, or 0 if several lines do."""
+    lines: dict[str, int] = {}
+    for number, text in sources.function_lines(frame.file, frame.symbol):
+        if _DEFINITION.match(text):
+            continue
+        for name in set(_CALLED_NAME.findall(text)):
+            lines[name] = 0 if name in lines else number
+    return lines
 
 
 def _callees(table: StackTable, stack: int) -> dict[int, str]:

@@ -8,11 +8,10 @@ from codecs import getincrementaldecoder
 from collections.abc import Iterator
 from pathlib import Path
 from select import select
-from time import monotonic
 from typing import Any, ClassVar, TypeVar
 
 from rich.text import Text
-from textual import on
+from textual import constants, on
 from textual._xterm_parser import XTermParser
 from textual.app import App
 from textual.binding import Binding, BindingType
@@ -27,10 +26,11 @@ from kvtop.widgets.toolkit.pane import HasKeys
 from kvtop.widgets.toolkit.theme import DARK, LIGHT
 
 Result = TypeVar("Result")
-_ESCAPE_POLL_SECONDS = 0.1
-"""How often the key parser is asked whether a pending ESC byte was the Escape key."""
-_POLL_AFTER_INPUT_SECONDS = 1.0
-"""This long after the last input nothing can be pending, so polling stops."""
+_ESCAPE_DELAY_SECONDS = 0.025
+"""An ESC byte is the Escape key if nothing follows it for this long. ESCDELAY overrides it.
+
+A terminal writes an escape sequence at once, and Textual's 100 ms make the key feel slow.
+"""
 
 
 class BaseApp(App[Result]):
@@ -168,22 +168,22 @@ class _TerminalDriver(LinuxDriver):
         super().__init__(*arguments, **options)
         self._stop_fd = os.eventfd(0)
         """Becomes readable when the input thread should exit."""
+        if "ESCDELAY" not in os.environ:
+            constants.ESCAPE_DELAY = _ESCAPE_DELAY_SECONDS  # type: ignore[misc]
 
     @override
     def run_input_thread(self) -> None:
         parser = XTermParser(self._debug)
         decode = getincrementaldecoder(locale.getpreferredencoding())("replace").decode
-        typed_at = 0.0
+        may_be_pending = False
         while not self.exit_event.is_set():
-            # An ESC byte is the Escape key only if no escape sequence follows it shortly.
-            is_typing = monotonic() - typed_at < _POLL_AFTER_INPUT_SECONDS
-            timeout = _ESCAPE_POLL_SECONDS if is_typing else None
+            timeout = constants.ESCAPE_DELAY if may_be_pending else None
             readable, _, _ = select((self.fileno, self._stop_fd), (), (), timeout)
-            if self.fileno in readable:
+            may_be_pending = self.fileno in readable
+            if may_be_pending:
                 data = os.read(self.fileno, 4096)
                 if not data:
                     return
-                typed_at = monotonic()
                 if text := decode(data):
                     for event in parser.feed(text):
                         self.process_message(event)

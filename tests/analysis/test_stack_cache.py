@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest.mock import Mock
 
+import pytest
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.stack_cache import StackCache
 from kvtop.profile.frames import Frame, managed_frame
 from kvtop.symbols.source_text import SourceText
@@ -29,3 +34,15 @@ def test_new_source_recomputes_only_the_stacks_that_lacked_it() -> None:
 
     assert not cache.get(first) and cache.get(second) == "def f(): pass"
     assert computed == ["/a.py", "/b.py", "/b.py"]
+
+
+def test_a_new_locator_does_not_read_the_source_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    state, frame = make_state(), managed_frame("save", "/srv/shop.py")
+    weights = {state.table.stack_id([state.table.intern(frame)]): 1}
+    function_lines = Mock(wraps=state.sources.function_lines)
+    monkeypatch.setattr(state.sources, "function_lines", function_lines)
+
+    SourceLocator(state).locate([AppFunction(frame, frame.file, 0)], weights)
+    SourceLocator(state).locate([AppFunction(frame, frame.file, 0)], weights)
+
+    assert function_lines.call_count == 1

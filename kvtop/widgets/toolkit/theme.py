@@ -8,7 +8,7 @@ background changes.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import ClassVar
 
 from rich.style import Style
@@ -69,6 +69,8 @@ LIGHT = Theme(
 
 _DECORATIVE = frozenset(("pane--frame", "pane--faint", "pane--muted"))
 """Styles of lines and tracks. They carry no text, so they need no minimum contrast."""
+_COMPUTED_STYLES: dict[Hashable, Style] = {}
+"""They outlive their widgets, so that a screen opens faster the next time."""
 
 
 class StyledWidget(ScrollView):
@@ -178,8 +180,16 @@ class StyledWidget(ScrollView):
     def _style_of_component(self, component: str) -> Style:
         style = self._style_cache.get(component)
         if style is None:
-            style = self._style_cache[component] = self._compute_style(component)
+            key = type(self), component, self._style_inputs
+            if key not in _COMPUTED_STYLES:
+                _COMPUTED_STYLES[key] = self._compute_style(component)
+            style = self._style_cache[component] = _COMPUTED_STYLES[key]
         return style
+
+    @property
+    def _style_inputs(self) -> Hashable:
+        """Everything besides its class that the styles of a widget depend on."""
+        return self.app.theme, frozenset(self.pseudo_classes), self.classes, self.background_colors
 
     def _compute_style(self, component: str) -> Style:
         """Blend translucent colours with their background; Textual's partial styles do not."""
@@ -216,7 +226,7 @@ class StyledWidget(ScrollView):
     def notify_style_update(self) -> None:
         """Restyle only on a change: Textual calls this whenever a screen is resumed."""
         super().notify_style_update()
-        cache_key = self.app.theme, self.pseudo_classes, self.classes, self.background_colors
+        cache_key = self._style_inputs
         if cache_key != self._cache_key:
             self._cache_key = cache_key
             self.restyle()
