@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, cached_property, partial
 from math import inf
@@ -373,6 +373,10 @@ class FunctionFinder:
         waits = [each for each in self._slices if each.tid in threads and each.state in states]
         if row.hops:  # The same threads may wait for other servers, on behalf of other routes.
             waits = [each for each in waits if _may_wait_for(each, row.hops[0])]
+        if own_stacks := {each.stack for each in waits} - {None}:
+            # A stack is read a moment after its time, when the thread may be in its next wait.
+            strays = self._stacks_of_other_waits(threads, states) - own_stacks
+            stacks = Counter({stack: n for stack, n in stacks.items() if stack not in strays})
         function = self._dominant(stacks) or self._unless_refuted(
             self._main_function(waits), stacks
         )
@@ -381,6 +385,16 @@ class FunctionFinder:
         state = main_state(waits) if waits else row.state
         waiters = () if function or stacks else self._main_functions(waits, MAX_WAITERS)
         return replace(row, function=function, waiters=waiters, state=state, stacks=stacks)
+
+    def _stacks_of_other_waits(
+        self, threads: Collection[int], states: Collection[ThreadState]
+    ) -> set[int | None]:
+        excluded = {*states, ThreadState.ON_CPU, ThreadState.RUNNABLE, ThreadState.GIL}
+        return {
+            each.stack
+            for each in self._slices
+            if each.tid in threads and each.state.is_active and each.state not in excluded
+        }
 
     def _unless_refuted(self, function: AppFunction | None, counts: _Counts) -> AppFunction | None:
         """Return a function, unless there are samples of a row and none of them has it."""

@@ -113,7 +113,7 @@ class SlowRoute:
     def workers(self) -> int:
         """The number of threads that work on the requests; 0 if too few were observed to tell."""
         own = self.own_row
-        threads = {stage.thread for stage in own.stages if stage.thread} if own else set()
+        threads = own.threads if own else ()
         is_known = self.table.observed_requests >= MIN_REQUESTS_PER_WORKER * len(threads)
         return len(threads) if is_known else 0
 

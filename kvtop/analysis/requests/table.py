@@ -121,6 +121,8 @@ class Row:
     """In `Phase.SPAN`: the child span whose self time it is; empty for that of the entry span."""
     is_of_goroutines: bool = False
     """In `Phase.UNKNOWN`: whether the requests may have run on any thread meanwhile."""
+    threads: frozenset[int] = field(default=frozenset(), compare=False, repr=False)
+    """Those that had a request's longest stage. A thread that only hands requests on has none."""
 
     def main_reason(self, is_tail: bool = False) -> Reason | None:
         """Return the reason with the most time, in the mean or in the slowest requests."""
@@ -228,6 +230,7 @@ class _ReasonKey(NamedTuple):
 class _Part(NamedTuple):
     seconds: float
     stages: list[Stage]
+    main_thread: int
 
 
 _Parts = dict[tuple[_RowKey, _ReasonKey], _Part]
@@ -355,7 +358,10 @@ def _parts_of(request: Request) -> _Parts:
             if stage.phase is not Phase.CLIENT or not request.client_seconds:
                 work = stage.work or Work(ThreadState.UNOBSERVED, stage.process)
                 grouped[_row_key(request, stage, work), _reason_key(stage, work)].append(stage)
-        _PARTS[id(request)] = {key: _Part(total_duration(own), own) for key, own in grouped.items()}
+        _PARTS[id(request)] = {
+            key: _Part(total_duration(own), own, max(own, key=lambda stage: stage.seconds).thread)
+            for key, own in grouped.items()
+        }
         finalize(request, _PARTS.pop, id(request))
     return _PARTS[id(request)]
 
@@ -406,11 +412,13 @@ class _Sum:
         self.times = Times()
         self.stages: list[Stage] = []
         self.slowest_stages: list[Stage] = []
+        self.threads: set[int] = set()
 
     def add(self, part: _Part, weights: Times) -> None:
         added = Times(part.seconds * weights.mean, part.seconds * weights.slowest)
         self.times = _total([self.times, added])
         self.stages += part.stages
+        self.threads.add(part.main_thread)
         if weights.slowest:
             self.slowest_stages += part.stages
 
@@ -465,6 +473,7 @@ def _row(
         stages=stages,
         slowest_stages=slowest_stages,
         span=key.span,
+        threads=frozenset(thread for each in sums.values() for thread in each.threads if thread),
     )
 
 
@@ -507,6 +516,7 @@ def _one_row_for(calls: Sequence[Row]) -> Row:
         reasons=tuple(sorted(reasons, key=lambda reason: reason.times, reverse=True)),
         stages=[stage for row in calls for stage in row.stages],
         slowest_stages=[stage for row in calls for stage in row.slowest_stages],
+        threads=frozenset(thread for row in calls for thread in row.threads),
     )
 
 
