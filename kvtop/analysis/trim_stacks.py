@@ -27,6 +27,8 @@ _KERNEL_ENTRY = re.compile(
     r"|el0t?_(64_sync(_handler)?|svc(_common.*)?)|do_el0_svc|invoke_syscall.*"
 )
 """The frames that every system call, fault or interrupt passes through on x86-64 and arm64."""
+_V8_ENTRY = re.compile(r"Builtins_\w*Entry(Trampoline)?")
+"""What perf sees of every call of an interpreted JavaScript function."""
 _OBJECT_PROTOCOL = re.compile(r"_?Py\w+|slot_\w+|\w+_(dealloc|getattro)|initialize_locals")
 
 
@@ -109,7 +111,7 @@ class StackTrimmer:
             is_in_cpython=is_in_cpython,
             is_object_protocol=is_in_cpython and bool(_OBJECT_PROTOCOL.fullmatch(frame.symbol)),
             is_import_machinery=frame in IMPORT_MACHINERY,
-            is_call_adapter=is_call_adapter(frame),
+            is_call_adapter=is_call_adapter(frame) or bool(_V8_ENTRY.fullmatch(frame.symbol)),
             is_kernel_entry=frame.kind is FrameKind.KERNEL
             and bool(_KERNEL_ENTRY.fullmatch(frame.symbol)),
         )
@@ -180,10 +182,19 @@ def _without_call_adapters(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
     return [*(frame for frame in frames[:-1] if not frame.is_call_adapter), *frames[-1:]]
 
 
+def _without_repeated_unknowns(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
+    """Make one frame of a run of ``[unknown]``, as JIT-compiled code has."""
+    return [
+        frame
+        for index, frame in enumerate(frames)
+        if not (index and frame.kind is FrameKind.UNKNOWN and frame == frames[index - 1])
+    ]
+
+
 def _without_plumbing(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
     """Keep the first frame, the leaf, and those in between that do more than pass a call on."""
     frames = [frame for frame in frames if frame.kind is not FrameKind.INTERPRETER]
-    frames = _without_call_adapters(frames)
+    frames = _without_repeated_unknowns(_without_call_adapters(frames))
     last_managed = max(
         (i for i, frame in enumerate(frames) if frame.kind is FrameKind.MANAGED), default=0
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from kvtop.analysis.app_frames import AppFunction, dominant_function
+from kvtop.analysis.app_frames import MAX_SELF_SHARE_OF_DISPATCHER, AppFunction, dominant_function
 from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.wall_time.slices import main_state, majority
 from kvtop.diagnosis.bottleneck import Bottleneck
@@ -86,7 +86,7 @@ def _summarize_time(
     total = None if snapshot.traffic is None else snapshot.traffic.total
     if total is not None and total.p50 is not None and total.p99 is not None:
         serving = Serving(total.rate, total.p50, total.p99, busy_share, snapshot.main_route)
-        if notable is None:
+        if notable is None or _only_hands_out_work(notable):
             return detection(serving, View.SLOW_REQUESTS, None, None)
         return detection(serving, View.FLAMEGRAPH, notable.blamed, describe(snapshot, notable))
 
@@ -104,7 +104,12 @@ def _idle_or_busy(snapshot: Snapshot, busy_share: float, notable: Bottleneck | N
     if busy_share < MAX_IDLE_SHARE:
         return Detection(Idle(), Kind.SUMMARY, View.FLAMEGRAPH, busy_share, None)
 
-    busy = Busy(busy_share, main_state(snapshot.breakdown.active) is ThreadState.RUNNABLE)
+    active = snapshot.breakdown.active
+    busy = Busy(busy_share, main_state(active) is ThreadState.RUNNABLE)
+    if not busy.is_mostly_runnable and (notable is None or notable.state is ThreadState.ON_CPU):
+        # Nothing else would explain why the CPU usage is so much lower.
+        waits = majority(active, lambda piece: piece.state is not ThreadState.ON_CPU)
+        busy = replace(busy, is_mostly_waiting=bool(waits))
     if notable is None:
         if busy_share >= MAX_MOSTLY_IDLE_SHARE and snapshot.profile.objects:
             busy = replace(busy, is_spread_out=True)
@@ -170,6 +175,15 @@ def _notable_function(hot_functions: Sequence[Bottleneck], busy_share: float) ->
             continue
         return bottleneck if bottleneck.share >= MIN_SHARE_OF_HOT_FUNCTION else None
     return None
+
+
+def _only_hands_out_work(bottleneck: Bottleneck) -> bool:
+    """Return whether a hot path ends in a server's own code that does little itself."""
+    path = bottleneck.hot_path
+    if path is None or path.application_caller is not None:
+        return False
+    is_library = code_origin(path.end.frame) < CodeOrigin.ENTRY_POINT
+    return is_library and path.end.self_share < MAX_SELF_SHARE_OF_DISPATCHER
 
 
 def _find_sleep(snapshot: Snapshot) -> tuple[AppFunction | None, float]:

@@ -15,6 +15,8 @@ OBJECTS = {
     "c": "libc.so.6",
     "cpython": "libpython3.13.so.1.0",
     "redis": "redis-server",
+    "node": "node",
+    "jit": "perf-7.map",
     "k": KERNEL_OBJECT,
 }
 FILES = {
@@ -123,3 +125,9 @@ def test_no_weight_is_lost(stacks: Stacks) -> None:
 )
 def test_the_category_follows_ownership_not_language(text: str, expected: Category) -> None:
     assert category(frame(text)) is expected
+
+
+def test_the_entries_and_unnamed_frames_of_javascript_become_one_frame() -> None:
+    entry, unknown = "node:Builtins_InterpreterEntryTrampoline", "jit:[unknown]"
+
+    assert trimmed(f"{entry} {entry} {unknown} {unknown} c:memmove") == "[unknown] memmove"

@@ -10,8 +10,12 @@ import pytest
 from kvtop.cli.headless.data import make_report
 from kvtop.cli.headless.text import format_report
 from kvtop.config.settings import Config
+from kvtop.profile.model import Split
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.recording.reader import Recording
+from kvtop.report.blocks import Flamegraph
+from kvtop.report.sections import flamegraphs
+from kvtop.report.source import open_input
 from kvtop.session.replay import ReplaySession
 from tests.corpus.test_one_number import RECORDINGS, dashboard
 
@@ -37,11 +41,44 @@ async def screen(case: str, directory: Path, *keys: str) -> str:
         ("shell-script", "WALL TIME WHEN IT RAN 2.5 s 86%"),
         ("shell-script", "CPU time is from 42 samples of cpu-clock;"),
         ("java-serial", "SELF CPU TOTAL CPU SAMPLES FUNCTION"),
-        ("java-serial", "[unknown] JIT-compiled code"),
+        ("hikari-pool", "10.213.7.2:80: GET /v1/tax Invoices.java:15"),
+        ("tail-route", "Only 5 threads work on them"),
+        ("go-memmove", "637 main.dropOldest events.go:17"),
+        ("go-memmove", "634 runtime.memmove"),
     ],
 )
 async def test_the_report_says(case: str, text: str) -> None:
     assert text in await once(case)
+
+
+@pytest.mark.parametrize(
+    ("case", "text"),
+    [
+        ("java-serial", "SYMBOL"),
+        ("go-memmove", "finish_task_switch"),
+        ("ok-tomcat", "Hot path"),
+    ],
+)
+async def test_the_report_leaves_out_what_says_nothing(case: str, text: str) -> None:
+    assert text not in await once(case)
+
+
+@pytest.mark.parametrize(("keys", "is_shown"), [("f", False), ("fa", True)])
+async def test_a_native_graph_of_unnamed_code_needs_all_frames(
+    tmp_path: Path, keys: str, is_shown: bool
+) -> None:
+    assert ("Native and kernel" in await screen("java-serial", tmp_path, *keys)) is is_shown
+
+
+def test_the_flamegraphs_of_a_report_merge_the_workers() -> None:
+    source = open_input(str(RECORDINGS / "ok-django.kvtop"), ())
+    workers = source.native.groups(Split.COMMAND)
+
+    blocks = [*flamegraphs.application(source), *flamegraphs.others(source)]
+
+    graphs = [block.svg for block in blocks if isinstance(block, Flamegraph)]
+    assert (len(graphs), len(workers)) == (3, 2)
+    assert not any(f'"{label}"' in svg for label in workers for svg in graphs)
 
 
 async def test_java_that_is_named_needs_no_perf_map(tmp_path: Path) -> None:

@@ -157,3 +157,13 @@ def test_a_line_that_computes_and_is_rarely_found_blocked_does_not_sleep() -> No
 
 def test_a_program_whose_waits_were_not_observed_is_not_called_idle() -> None:
     assert Scenario().process({}).summary.rule_id == "unobserved"
+
+
+def test_busy_time_that_is_mostly_waiting_is_told_apart_from_work() -> None:
+    scenario = (
+        Scenario()
+        .process({})
+        .waits(0.9, KernelState.EVENTS, *EVENT_LOOP)
+        .waits(0.1, KernelState.DISK)
+    )
+    assert scenario.summary.headline == "Busy 10%, mostly in waits"

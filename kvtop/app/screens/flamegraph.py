@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import StrEnum
-from functools import partial
+from functools import cached_property, partial
 from typing import ClassVar
 
 from typing_extensions import override
@@ -21,9 +21,10 @@ from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.graph import GraphScreen
 from kvtop.config.layer_rules import load_rules
 from kvtop.events import Health
+from kvtop.profile.code_origin import is_placeholder
 from kvtop.profile.frames import Frame
 from kvtop.profile.layers import Layers
-from kvtop.profile.model import Split
+from kvtop.profile.model import Profile, Split
 from kvtop.profile.scope import to_milliseconds
 from kvtop.profile.stacks import merge_counts
 from kvtop.profile.tree import ROOT, Groups
@@ -68,6 +69,8 @@ _GROUPING_NAMES = {
 }
 _MIN_NEW_SHARE_OF_WINDOW = 1 / 200
 """Less new data would not move a frame by one cell, and ten minutes of waits take 0.1 s to sum."""
+_MIN_NAMED_SHARE_OF_NATIVE_GRAPH = 0.2
+"""With less, its named frames are too narrow to read. It is then shown only with all frames."""
 
 
 class NativeGraph(Flamegraph):
@@ -116,7 +119,6 @@ class FlamegraphScreen(GraphScreen):
         self.comparison: Comparison | None = None
         self.difference: Difference | None = None
         """The samples of both sides while `comparison` is set."""
-        self._layers = Layers(self.state.table, load_rules(viewer.session.config.layers))
         self._includes_idle = False
         self._shows_wakers = False
         self._seen_revision: object = None
@@ -239,7 +241,9 @@ class FlamegraphScreen(GraphScreen):
         if self.clock is Clock.CPU:
             cpu, native = self.snapshot.cpu, self.snapshot.profile(Measure.NATIVE)
             groups: Groups = cpu.groups(grouping)
-            native_groups: Groups = native.groups(grouping) if cpu.runtime.share else {}
+            native_groups: Groups = {}
+            if cpu.runtime.share and (self.viewer.scope.all_frames or _has_named_code(native)):
+                native_groups = native.groups(grouping)
         else:
             groups = self._wait_groups(grouping, native=False)
             native_groups = self._native_wait_groups(groups, grouping)
@@ -270,6 +274,10 @@ class FlamegraphScreen(GraphScreen):
             }
             for name, counts in self._wait_groups(grouping, native=True).items()
         }
+
+    @cached_property
+    def _layers(self) -> Layers:
+        return Layers(self.state.table, load_rules(self.viewer.session.config.layers))
 
     def _by_layer(self, groups: Groups) -> Groups:
         layers: dict[str, dict[int, int]] = {}
@@ -457,6 +465,18 @@ class FlamegraphScreen(GraphScreen):
         else:
             self._end_comparison()
             self.rebuild()
+
+
+def _has_named_code(native: Profile) -> bool:
+    """Return whether perf saw enough besides an interpreter's or a JIT compiler's unnamed code."""
+    table = native.table
+    named = sum(
+        weight
+        for stack, weight in native.counts.items()
+        for leaf in table.frames(stack)[-1:]
+        if not is_placeholder(table.frame(leaf))
+    )
+    return named >= _MIN_NAMED_SHARE_OF_NATIVE_GRAPH * native.total
 
 
 def show(viewer: RunViewer, name: str) -> None:

@@ -196,8 +196,10 @@ def _top(by_self_time: Sequence[AppFunction]) -> list[AppFunction]:
 
 def _function_row(state: RunState, function: AppFunction) -> ReportedFunction:
     frame = state.table.display_frame(function.frame)
-    if frame.file:  # Compiled functions are listed by their object file, as in kvtop diff.
+    if frame.file:
         frame = replace(frame, line=function.line)
+    elif function.line:  # A compiled function's frame has no source, which is looked up later.
+        frame = replace(frame, file=function.file, line=function.line)
     return ReportedFunction(
         symbol=frame.symbol,
         object=frame.object,

@@ -28,6 +28,7 @@ from kvtop.events import (
     is_cpu_time,
 )
 from kvtop.formats.routes import NOT_MEASURABLE, RouteRow, errors_text, method_text, shares_text
+from kvtop.profile.frames import FrameKind
 from kvtop.profile.interpreters import is_about_runtime_code
 from kvtop.profile.labels import object_name, shorten
 from kvtop.report.blocks import (
@@ -57,6 +58,8 @@ from kvtop.util.sanitize import safe_text
 
 _MAX_FUNCTION_ROWS = 20
 _MAX_SYMBOL_ROWS = 8
+_MIN_SAMPLES_OF_SYMBOL = 2
+"""A single sample can hit any symbol that ran at all."""
 _MAX_ROUTE_ROWS = 10
 _MAX_ROUTE_LENGTH = 64
 _MAX_SHARES_PER_ROUTE = 2
@@ -237,9 +240,20 @@ def _profile(report: RunReport) -> Iterator[Block]:
             yield Text(note)
     else:
         yield _function_table("Function", profile.functions[:_MAX_FUNCTION_ROWS], profile.event)
-    symbols = profile.hot_symbols[:_MAX_SYMBOL_ROWS]
+    symbols = _telling_symbols(profile)[:_MAX_SYMBOL_ROWS]
     yield _function_table("Symbol (with libraries, kernel)", symbols, profile.event)
     yield Text(_sample_count(report))
+
+
+def _telling_symbols(profile: ProfileSummary) -> list[ReportedFunction]:
+    """Leave out stray samples, and the unnamed code that a runtime's sampler has named."""
+    unknown = FrameKind.UNKNOWN.name.lower()
+    return [
+        symbol
+        for symbol in profile.hot_symbols
+        if symbol.samples >= _MIN_SAMPLES_OF_SYMBOL
+        if not (symbol.kind == unknown and profile.runtime_sampled_percent)
+    ]
 
 
 def _has_relevant_waits(wall_time: Sequence[BreakdownRow], sampled_seconds: float) -> bool:
@@ -270,7 +284,7 @@ def _function_table(
             f"{function.total_percent:.2f}%",
             str(function.samples),
             shorten(function.symbol, _MAX_SYMBOL_LENGTH),
-            _location(object_name(function.object), function.line),
+            _location(function.file or object_name(function.object), function.line),
         ]
         for function in functions
     ]

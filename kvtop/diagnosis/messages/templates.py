@@ -935,6 +935,8 @@ def _brief_children(evidence: summary.BriefChildren) -> Message:
 @template(summary.Busy)
 def _busy(evidence: summary.Busy) -> Message:
     headline = f"Busy {percent(evidence.busy_share)}"
+    if evidence.is_mostly_waiting:
+        headline += ", mostly in waits"
     if evidence.is_spread_out:
         headline += ". No single function stands out"
     detail = "Most of the busy time is run-queue delay." if evidence.is_mostly_runnable else ""

@@ -145,6 +145,8 @@ class Busy(Summary):
     is_mostly_runnable: bool = False
     is_spread_out: bool = False
     """Whether there are enough samples to say that no function stands out."""
+    is_mostly_waiting: bool = False
+    """Whether most of the busy time is other waits, of which no function is named."""
 
 
 @dataclass(frozen=True)
