@@ -10,8 +10,6 @@ import gc
 import importlib
 import os
 import re
-import shlex
-import shutil
 import signal
 import sys
 from collections.abc import Iterable, Sequence
@@ -22,7 +20,7 @@ from types import ModuleType
 from typing import NamedTuple, NoReturn
 
 from kvtop import __version__
-from kvtop.cli import streams
+from kvtop.cli import streams, targets
 from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.streams import OutputError
 from kvtop.config.settings import UsageError, add_options, load
@@ -33,7 +31,8 @@ class Command(NamedTuple):
     """A subcommand.
 
     Its module defines ``add_arguments(parser)`` and ``run(arguments) -> exit code``. If it also
-    defines ``TAKES_COMMAND``, everything after ``--`` is passed as ``arguments.command``.
+    defines ``TAKES_COMMAND``, everything after ``--`` is passed as ``arguments.command``. With
+    ``TAKES_TARGET``, it takes the same targets as ``kvtop`` itself.
     """
 
     module: str
@@ -66,17 +65,48 @@ COMMANDS = {
     "man": Command("manpage", "print the man page"),
 }
 SUMMARY = "Show why a program is slow: a live perf profile of any Linux process."
+SHORT_HELP = f"""\
+{SUMMARY}
+
+  kvtop 4211 | nginx | :6379   a running service, by PID, name or port
+  kvtop ./app ARGS             start a program (or: kvtop -- python3 app.py)
+  kvtop -a                     the machine screen: what uses this machine
+  kvtop run.kvtop              open a recording, perf.data or another profile
+  kvtop                        the demo: a Raft key-value store under load
+
+options (before a program to start; otherwise anywhere):
+  --once, --json               print a report instead of starting the UI
+  --duration SECONDS           quit after this time
+  -o FILE.kvtop                record the run
+  -F HZ                        sampling frequency (default: 99)
+  --unit NAME, --container ID  profile a systemd unit or a container
+  --ssh [USER@]HOST            profile on another machine
+
+commands:
+  record       run, watch           (as in perf: record, stat, top)
+  analyze      view, replay, report, flame, diff
+  Raft store   server, kv, stress, simple-stress, bench
+  set up       doctor, serve, schema, completion, man
+
+More: kvtop help COMMAND, kvtop help all (every option), man kvtop.
+"""
+"""It fits on a screen of 80x24, together with the next prompt."""
+_USAGE = """\
+kvtop [options] [PID | NAME | [HOST]:PORT | FILE]
+       kvtop [options] (./PROGRAM | -- PROGRAM) [ARG ...]
+       kvtop COMMAND ..."""
+TARGETS_HELP = f"""\
+A name or port means the whole service, with its workers. Only a path or -- starts a program, and
+everything after the program is passed to it. A FILE is a recording or a profile.
+The first word is a command if there is one of that name; then it is a running program; then a
+file. Write -p server for a process called server, and ./report for a file called report.
+As in perf, kvtop record PROGRAM writes {targets.DEFAULT_RECORDING}, kvtop stat PROGRAM prints
+a report, and kvtop top shows the machine.
+"""
 _DESCRIPTION = """\
 {summary}
 
-examples:
-  kvtop 4211                  profile a running process
-  kvtop -- python3 app.py     start a program and profile it from its first instruction
-  kvtop --once -- make test   run a command to its end, like time, and then print a report
-  kvtop --pick                choose processes from a list
-  kvtop --once 4211           print one report instead of starting the UI
-  kvtop                       profile the demo: a Raft key-value store under load
-
+{targets}
 commands (see kvtop help COMMAND):
 {commands}
 """
@@ -116,6 +146,13 @@ class _Parser(argparse.ArgumentParser):
         return "must be a number"
 
 
+class _MainParser(_Parser):
+    """Answers ``--help`` with one screen. ``kvtop help all`` prints `format_help`."""
+
+    def print_help(self, file: object = None) -> None:
+        sys.stdout.write(SHORT_HELP)
+
+
 def _did_you_mean(word: str, candidates: Iterable[str]) -> str:
     """Return a suggestion to append to an error message, or '' if nothing is similar."""
     from difflib import get_close_matches  # needed only after a typo
@@ -127,10 +164,10 @@ def _did_you_mean(word: str, candidates: Iterable[str]) -> str:
 def build_parser() -> argparse.ArgumentParser:
     """Return the parser for ``kvtop`` without a subcommand."""
     listing = "\n".join(f"  kvtop {name:<15}{entry.summary}" for name, entry in COMMANDS.items())
-    parser = _Parser(
+    parser = _MainParser(
         prog="kvtop",
-        usage="kvtop [options] [PID ... | -- COMMAND ARGS]\n       kvtop COMMAND ...",
-        description=_DESCRIPTION.format(summary=SUMMARY, commands=listing),
+        usage=_USAGE,
+        description=_DESCRIPTION.format(summary=SUMMARY, targets=TARGETS_HELP, commands=listing),
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -208,27 +245,29 @@ def _report_unexpected(error: Exception) -> int:
 def _dispatch(argv: Sequence[str]) -> int:
     if not sys.platform.startswith("linux"):
         raise UsageError("kvtop runs on Linux only, because it depends on Linux perf.")
+    if argv[:2] == ["help", "all"]:
+        sys.stdout.write(build_parser().format_help())
+        return 0
     if argv[:1] == ["help"]:
         argv = [*argv[1:], "--help"]
-    if argv and _is_command_name(argv[0]):
-        return _run_command(argv[0], argv[1:])
-    return _profile(argv)
+    if argv and argv[0] in targets.PERF_COMMANDS:
+        argv = targets.from_perf_command(build_parser(), argv[0], argv[1:])
+    if not argv or argv[0] not in COMMANDS:
+        parser = build_parser()
+        file_command = targets.as_file_command(parser, argv)
+        if file_command is None:
+            return _profile(targets.parse_with_target(parser, argv))
+        argv = file_command
+    return _run_command(argv[0], argv[1:])
 
 
-def _is_command_name(argument: str) -> bool:
-    """Return whether the first argument is neither an option nor a PID."""
-    return not argument.startswith("-") and not argument[:1].isdigit()
-
-
-def _profile(argv: Sequence[str]) -> int:
-    options, command = split_command(argv)
-    arguments = build_parser().parse_args(options)
-    arguments.command = command
+def _profile(arguments: argparse.Namespace) -> int:
     config = load(arguments)
     apply_global_options(config)
     from kvtop.config.layer_rules import user_rules
 
     user_rules(config.layers)  # Report an invalid file before anything starts.
+    config = targets.require_services(config, arguments, (*COMMANDS, *targets.PERF_COMMANDS))
     if not config.headless:
         _require_terminal()
     with _yielding_cpu():
@@ -237,26 +276,13 @@ def _profile(argv: Sequence[str]) -> int:
         return start.run(config)
 
 
-def split_command(argv: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
-    """Split the command line into kvtop's own options and the command after ``--``."""
-    if "--" not in argv:
-        return argv, ()
-    separator = argv.index("--")
-    if separator + 1 == len(argv):
-        raise UsageError("expected a command after --: kvtop -- COMMAND ARGS.")
-    return argv[:separator], argv[separator + 1 :]
-
-
 def _run_command(name: str, argv: Sequence[str]) -> int:
-    if name not in COMMANDS:
-        hint = _did_you_mean(name, COMMANDS)
-        if not hint and shutil.which(name):
-            hint = f"; to profile a program, run: kvtop -- {shlex.join((name, *argv))}"
-        raise UsageError(f"unknown command {name!r}{hint or '; see kvtop --help.'}")
     with _yielding_cpu() if COMMANDS[name].profiles else nullcontext():
         module = COMMANDS[name].load()
-        if hasattr(module, "TAKES_COMMAND"):
-            options, command = split_command(argv)
+        if hasattr(module, "TAKES_TARGET"):
+            arguments = targets.parse_with_target(command_parser(name), argv)
+        elif hasattr(module, "TAKES_COMMAND"):
+            options, command = targets.split_command(argv)
             arguments = command_parser(name).parse_args(options)
             arguments.command = command
         else:

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from argparse_manpage.manpage import Manpage  # type: ignore[import-untyped]
 
 from kvtop import __version__
-from kvtop.cli.main import SUMMARY, build_parser_with_commands
+from kvtop.cli.main import SUMMARY, TARGETS_HELP, build_parser_with_commands
 from kvtop.widgets.keys import KEYS
 
 _DESCRIPTION = """\
@@ -16,16 +16,20 @@ Print the man page as roff source. make install puts it where man finds it.
 
   kvtop man | man -l -
 """
-_OVERVIEW = """\
+_OVERVIEW = f"""\
 kvtop samples a program with perf(1) and shows live where its time goes, with Python, C and kernel
-frames in one stack, and diagnoses why it is slow. Give it the PID of a running process, or a
-command to start after --. Without a target, it starts a three-node Raft key-value cluster with
+frames in one stack, and diagnoses why it is slow. Give it the PID, name or port of a running
+program, or a program to start. Without a target, it starts a three-node Raft key-value cluster with
 stress clients and profiles that.
 
+{TARGETS_HELP}
 Every value is measured. Anything that could not be measured is shown as missing, with the reason.
 """
 _SYNOPSIS = r""".B kvtop
-[\fIOPTION\fR]... [\fIPID\fR... | \fB\-\-\fR \fIPROGRAM\fR [\fIARG\fR]...]
+[\fIOPTION\fR]... [\fIPID\fR | \fINAME\fR | [\fIHOST\fR]:\fIPORT\fR | \fIFILE\fR]
+.br
+.B kvtop
+[\fIOPTION\fR]... (\fI./PROGRAM\fR | \fB\-\-\fR \fIPROGRAM\fR) [\fIARG\fR]...
 .br
 .B kvtop
 \fICOMMAND\fR [\fIOPTION\fR]..."""

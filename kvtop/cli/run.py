@@ -8,9 +8,10 @@ from math import inf
 
 from kvtop.cli import start
 from kvtop.cli.global_options import apply_global_options
+from kvtop.cli.targets import require_services
 from kvtop.config.settings import UsageError, add_options, load
 
-TAKES_COMMAND = True  # The command line may end in -- COMMAND.
+TAKES_TARGET = True
 _UNSUPPORTED_OPTIONS = (
     "pick", "theme", "no_mouse", "layers", "output_dir", "batch", "once", "count",
 )  # fmt: skip
@@ -30,7 +31,7 @@ the command's status.
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     parser.description = _DESCRIPTION
-    parser.usage = "kvtop run [options] [-- COMMAND ARGS]"
+    parser.usage = "kvtop run [options] [PID | NAME | :PORT | ./PROGRAM ARGS | -- COMMAND ARGS]"
     add_options(parser, without=_UNSUPPORTED_OPTIONS)
 
 
@@ -40,4 +41,5 @@ def run(arguments: argparse.Namespace) -> int:
     apply_global_options(config)
     if config.pick:
         raise UsageError("kvtop run does not support --pick; use --attach PID.")
+    config = require_services(config, arguments)
     return start.run(replace(config, duration=config.duration or inf))

@@ -30,11 +30,13 @@ from kvtop.cli.incident_report import write_report
 from kvtop.cli.metrics import serving_metrics
 from kvtop.cli.push import add_push_arguments, pushing
 from kvtop.cli.streams import lossy_output
+from kvtop.cli.targets import choices_error, with_services_found
 from kvtop.collectors.base import ALL_EXITED
 from kvtop.collectors.bpf.tracer import why_unavailable
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.targets.attach import AttachError
-from kvtop.collectors.targets.rules import Selection, find
+from kvtop.collectors.targets.lookup import UnclearService
+from kvtop.collectors.targets.rules import find
 from kvtop.config.safeguard import Safeguard, describe_failure
 from kvtop.config.settings import (
     DEFAULT_WATCH_FREQUENCY,
@@ -74,7 +76,7 @@ if TYPE_CHECKING:
     from kvtop.fleet.clickhouse.pusher import Pusher
     from kvtop.fleet.prometheus.exporter import Exporter
 
-TAKES_COMMAND = True  # The command line may end in -- COMMAND.
+TAKES_TARGET = True
 _UNSUPPORTED_OPTIONS = (
     "pick", "theme", "no_mouse", "layers", "output_dir", "window", "refresh",
     "batch", "json", "full", "once", "explain", "count", "record", "report",
@@ -84,15 +86,15 @@ _DESCRIPTION = f"""\
 Record a service continuously, without the UI. The oldest recordings make room for new ones. When a
 condition is met, save the minute around it with a report, and print its cause on one line.
 
-  kvtop watch --attach-name redis --on 'cpu-wait>30%' --on 'memory>2GB'
-  kvtop watch --attach-name nginx --on 'p99>200ms'
-  kvtop watch --attach-name nginx --metrics 9464
-  kvtop watch --attach-name nginx --push 'clickhouse://db1/kvtop?service=shop&env=prod'
+  kvtop watch redis-server --on 'cpu-wait>30%' --on 'memory>2GB'
+  kvtop watch nginx --on 'p99>200ms'
+  kvtop watch nginx --metrics 9464
+  kvtop watch nginx --push 'clickhouse://db1/kvtop?service=shop&env=prod'
   kvtop watch --list                             list the incidents so far
   kvtop replay DIR --at 03:12                    replay any time in the UI
 
 Metrics: {", ".join(METRICS)}. Events: {", ".join(EVENTS)}.
-A service that is selected by name, cgroup, container or unit is watched again after it restarts.
+A service selected by name, port, cgroup, container or unit is watched again after a restart.
 """
 _USE_SPANS = "send the server's OpenTelemetry spans to --otlp"
 INDEX = "incidents.txt"
@@ -112,7 +114,7 @@ _MAX_BACKOFF_SECONDS = 60.0
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     parser.description = _DESCRIPTION
-    parser.usage = "kvtop watch [options] [PID ... | -- COMMAND ARGS]"
+    parser.usage = "kvtop watch [options] [PID | NAME | :PORT | ./PROGRAM ARGS | -- COMMAND ARGS]"
     add = parser.add_argument
     default_conditions = ", ".join(DEFAULT_CONDITIONS).replace("%", "%%")
     add(
@@ -164,6 +166,7 @@ def run(arguments: argparse.Namespace) -> int:
     apply_global_options(config)
     if arguments.on:
         _reject_unmeasurable(conditions, config)
+    _reject_ambiguous_services(config, arguments)
     try:
         files = RecordingFiles(directory, arguments.max_size, arguments.keep, _say)
         _lock(directory)
@@ -180,6 +183,15 @@ def run(arguments: argparse.Namespace) -> int:
         serving_metrics(config, _say, pusher) as exporter,
     ):
         return _watch_service(config, Watch(files, conditions, pusher=pusher), exporter)
+
+
+def _reject_ambiguous_services(config: Config, arguments: argparse.Namespace) -> None:
+    """Raise UsageError if a name or port stands for several services. A missing one is awaited."""
+    try:
+        with_services_found(config)
+    except AttachError as error:
+        if isinstance(error, UnclearService) and error.is_ambiguous:
+            raise choices_error(error, arguments) from None
 
 
 def _reject_unmeasurable(conditions: Iterable[Condition], config: Config) -> None:
@@ -265,30 +277,29 @@ def _watch_service(config: Config, watch: Watch, exporter: Exporter | None) -> i
     from kvtop.cli.start import run_session
     from kvtop.session.local import selection
 
-    targets = selection(config)
+    can_return = selection(config).is_rule or bool(config.services)
     backoff, exit_code, last_error = 0.0, None, ""
     while True:
         time.sleep(backoff)
-        if targets.is_rule and not config.ssh:
-            _wait_for_targets(targets)
+        found = _wait_for_targets(config) if can_return and not config.ssh else config
         started_at = time.monotonic()
         try:
-            exit_code = run_session(config, watch.run, exporter, reconnect=True)
+            exit_code = run_session(found, watch.run, exporter, reconnect=True)
         except UsageError as error:
             is_bad_usage = exit_code is None and not isinstance(error, NoTargetError)
-            if is_bad_usage or not targets.is_rule:
+            if is_bad_usage or not can_return:
                 raise
             # The service exited before perf attached, or is not running yet on the remote host.
             if str(error) != last_error:
                 last_error = str(error)
                 _say(f"{last_error} Waiting for it.")
         except Exception as error:
-            if not targets.is_rule:
+            if not can_return:
                 raise
             _say(f"The session failed, and starts again: {describe_failure(error)}")
         else:
             last_error = ""
-        if exit_code or watch.is_finished or not targets.is_rule:
+        if exit_code or watch.is_finished or not can_return:
             return exit_code or 0
         _restore_signal_handlers()
         # Attaching costs a second of CPU time, so back off from a service in a crash loop.
@@ -303,12 +314,16 @@ def _restore_signal_handlers() -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def _wait_for_targets(targets: Selection) -> None:
+def _wait_for_targets(config: Config) -> Config:
+    """Wait until the targets run, and return the settings with the PIDs of their services."""
+    from kvtop.session.local import selection
+
     last_error = ""
     while True:
         try:
-            find(targets)
-            return
+            found = with_services_found(config)
+            find(selection(found))
+            return found
         except AttachError as error:
             if str(error) != last_error:
                 last_error = str(error)

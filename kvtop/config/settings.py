@@ -55,16 +55,19 @@ def default_rate() -> int:
 # fmt: off
 @dataclass(frozen=True, slots=True)
 class Config:
-    """All settings of a run, in the order in which ``--help`` lists them."""
+    """All settings of a run, in the order in which ``kvtop help all`` lists them."""
 
     command: tuple[str, ...] = ()
-    """The command after ``--``. It is the only setting that is not an option."""
+    """The command after ``--``. It is not an option."""
+    services: tuple[str, ...] = ()
+    """The names and ports among the values of ``--attach``, until they are replaced by PIDs."""
 
     attach: Annotated[tuple[int, ...], Option(
-        Group.TARGET, "profile running processes", "PID[,PID]", values.pids, short="-p",
+        Group.TARGET, "profile running processes by PID, or whole services by name or [HOST]:PORT",
+        "TARGET,...", values.processes, short="-p",
     )] = ()
     attach_name: Annotated[str, Option(
-        Group.TARGET, "profile processes whose name (or else command line) matches",
+        Group.TARGET, "profile all processes whose name (or else command line) matches",
         "REGEX", values.regex,
     )] = ""
     cgroup: Annotated[str, Option(
@@ -264,7 +267,7 @@ class Config:
     def attaches(self) -> bool:
         """Whether the targets are the user's programs rather than a cluster."""
         selectors = self.attach, self.attach_name, self.cgroup, self.container, self.unit
-        return any((*selectors, self.all, self.command))
+        return any((*selectors, self.services, self.all, self.command))
 # fmt: on
 
 
@@ -286,7 +289,7 @@ def add_options(
         for option in options:
             if option.name == "attach":
                 group.add_argument(
-                    "attach", nargs="*", action=JoinWithCommas, metavar="PID", help="same as -p PID"
+                    "attach", nargs="*", action=JoinWithCommas, metavar="TARGET", help="same as -p"
                 )
             option.add_to(group)
             if option.name == "call_graph":
@@ -311,7 +314,10 @@ def load(flags: Namespace, environ: Mapping[str, str] = os.environ) -> Config:
     if needs_report and not (settings.get("batch") or settings.get("json")):
         settings["once"] = True
 
-    config = Config(**settings, command=command)
+    targets = settings.get("attach", ())
+    settings["attach"] = tuple(target for target in targets if isinstance(target, int))
+    services = tuple(target for target in targets if isinstance(target, str))
+    config = Config(**settings, command=command, services=services)
     _check_targets(config)
     for option in given:
         _check_applies(option, config, has_target)
@@ -419,7 +425,7 @@ def _read_config_file(path: Path) -> dict[str, str]:
     table = {renamed.get(key, key): value for key, value in table.items()}
     for key in table:
         if key not in _FLAGS:
-            raise UsageError(f"{path}: unknown option {key!r}; see kvtop --help.")
+            raise UsageError(f"{path}: unknown option {key!r}; see kvtop help all.")
     return {
         key: ",".join(map(str, value)) if isinstance(value, list) else str(value)
         for key, value in table.items()
@@ -439,6 +445,8 @@ def _check_targets(config: Config) -> None:
     if config.command:
         exclusive.insert(0, "-- COMMAND")
     targets = exclusive + _flags_set(config, _COMBINABLE_TARGETS)
+    if config.services:
+        targets.append(_FLAGS["attach"])
     if exclusive and len(targets) > 1:
         raise _conflict(targets[0], targets[1])
     if config.command_log is not None and not config.command:
@@ -455,17 +463,17 @@ def _check_remote_targets(config: Config) -> None:
     hosts = " or ".join(map(str, config.ssh))
     if config.command:
         raise UsageError(
-            f"--ssh cannot start a -- COMMAND; start it on {hosts}, then use --attach-name."
+            f"--ssh cannot start a -- COMMAND; start it on {hosts}, then use --attach NAME."
         )
     if local_only := _flags_set(config, ("pick", "endpoints", "otlp")):
         raise _conflict("--ssh", local_only[0])
     if len(config.ssh) > 1 and config.attach:
         raise UsageError(
-            "--attach PID works with one host, because PIDs differ: use --attach-name REGEX."
+            "--attach PID works with one host, because PIDs differ: use --attach NAME."
         )
     if not config.attaches:
         raise UsageError(
-            f"--ssh needs a target on {hosts}, for example --attach PID, --attach-name REGEX or "
+            f"--ssh needs a target on {hosts}, for example a PID, a name, :PORT or "
             "-a; the built-in cluster only runs locally."
         )
 

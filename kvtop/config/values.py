@@ -128,15 +128,26 @@ def mix(text: str) -> tuple[int, int]:
     return reads, writes
 
 
-def pids(text: str) -> tuple[int, ...]:
-    """Parse comma-separated PIDs, dropping duplicates."""
-    try:
-        unique = tuple(dict.fromkeys(int(part) for part in text.split(",") if part.strip()))
-    except ValueError:
-        raise InvalidValue("must be PIDs, such as 4211; put a command to start after --") from None
-    if not unique or min(unique) < 1:
-        raise InvalidValue("must be PIDs of 1 or more, such as 4211 or 4211,4212")
-    return unique
+def processes(text: str) -> tuple[int | str, ...]:
+    """Parse comma-separated PIDs, names and [HOST]:PORTs, dropping duplicates."""
+    parts = [part.strip() for part in text.split(",") if part.strip()]
+    if not parts:
+        raise InvalidValue("must be PIDs, names or ports, such as 4211, nginx or :6379")
+    return tuple(dict.fromkeys(map(_process, parts)))
+
+
+def _process(text: str) -> int | str:
+    if re.fullmatch("[-+]?[0-9]+", text):
+        if int(text) < 1:
+            raise InvalidValue("must be PIDs of 1 or more, such as 4211 or 4211,4212")
+        return int(text)
+    if "/" in text:
+        raise InvalidValue("must be PIDs, names or ports; put a command to start after --")
+    _, colon, port = text.rpartition(":")
+    is_port = colon and (text.startswith(":") or port.isdigit())
+    if is_port and not (_PORT.fullmatch(port) and 1 <= int(port) <= MAX_PORT):
+        raise InvalidValue(f"must have a port from 1 to {MAX_PORT}, such as :6379")
+    return text
 
 
 def recording_path(text: str) -> Path:

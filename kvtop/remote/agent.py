@@ -18,6 +18,8 @@ from typing import Any
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
 from kvtop.collectors.runtimes.async_tasks import TaskListError
+from kvtop.collectors.targets.attach import AttachError
+from kvtop.collectors.targets.lookup import UnclearService, pids_of_services
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.doctor.check import Check
 from kvtop.doctor.environment import all_checks
@@ -51,7 +53,7 @@ _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _LOCAL_CHECK_AREAS = ("terminal", "python")
 """The checks of ``kvtop doctor`` that concern only the machine with the screen."""
 _FORWARDED_OPTIONS = (
-    *("attach", "attach_name", "cgroup", "container", "unit", "all"),
+    *("attach", "services", "attach_name", "cgroup", "container", "unit", "all"),
     *("frequency", "event", "period", "delay", "call_graph", "python_frames", "refresh"),
     *("cluster", "readonly", "no_redact", "no_bpf"),
 )
@@ -68,7 +70,18 @@ def pack_options(config: Config) -> dict[str, Any]:
 def _unpack_options(raw: dict[str, Any]) -> Config:
     options = {name: raw[name] for name in _FORWARDED_OPTIONS}
     options["attach"] = tuple(options["attach"])
+    options["services"] = tuple(options["services"])
     return Config(**options)
+
+
+def _with_services_found(config: Config) -> Config:
+    """Replace names and ports by PIDs. Raises UsageError."""
+    try:
+        pids = pids_of_services(config.services)
+    except AttachError as error:
+        is_ambiguous = isinstance(error, UnclearService) and error.is_ambiguous
+        raise (UsageError if is_ambiguous else NoTargetError)(f"{error}.") from None
+    return replace(config, attach=(*config.attach, *pids), services=())
 
 
 class AgentSession(AttachedSession, SendingSession):
@@ -151,6 +164,7 @@ class Agent:
             config = replace(config, attach=_surviving_pids(identities))
         elif config.attach:
             identities = _identify(config.attach)
+        config = _with_services_found(config)
         self._session = _nodes_session(config, nodes) if nodes else AgentSession(config)
         self._session.outbox = self._outbox
         await self._session.start()

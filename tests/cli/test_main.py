@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -13,7 +14,8 @@ from typing import NoReturn
 
 import pytest
 
-from kvtop.cli.main import COMMANDS, build_parser, main
+from kvtop.cli.main import COMMANDS, SHORT_HELP, build_parser, main
+from kvtop.config.settings import OPTIONS
 from tests.collectors.helpers import KVTOP, kvtop
 
 
@@ -25,10 +27,22 @@ def test_help_and_version_go_to_stdout(argv: list[str]) -> None:
     assert result.stderr == ""
 
 
-def test_help_begins_with_examples_then_commands() -> None:
+def test_help_fits_on_one_screen_and_names_every_command() -> None:
     text = kvtop("--help").stdout
-    places = [text.index(part) for part in ("examples:", "commands (", "target:")]
-    assert places == sorted(places)
+    assert len(text.splitlines()) < 24
+    assert max(map(len, text.splitlines())) <= 80
+    assert set(COMMANDS) <= set(text.partition("commands:")[2].replace(",", " ").split())
+
+
+def test_the_short_help_has_only_options_that_exist() -> None:
+    flags = set(re.findall(r"(?<![\w-])--?[A-Za-z][a-z-]*", SHORT_HELP))
+    assert flags <= set(build_parser()._option_string_actions)
+
+
+def test_help_all_has_every_option(capfd: pytest.CaptureFixture[str]) -> None:
+    assert main(["help", "all"]) == 0
+    text = capfd.readouterr().out
+    assert [option.flag for option in OPTIONS if option.flag not in text] == []
 
 
 def test_without_a_terminal_it_suggests_batch_mode() -> None:
@@ -45,7 +59,7 @@ def test_without_a_terminal_it_suggests_batch_mode() -> None:
         (["--colour"], "unrecognized arguments: --colour"),
         (["--onec"], "did you mean --once?"),
         (["run", "--recrod", "x.kvtop"], "did you mean --record?"),
-        (["frobnicate"], "unknown command 'frobnicate'"),
+        (["frobnicate"], "no running program is called frobnicate"),
         (["report", "x.kvtop", "-o", "x.pdf"], "must end in .html, .md, .svg"),
         (["diff", "a.kvtop", "b.kvtop", "-o", "x.sgv"], "must end in .json, .md, .svg, .txt"),
         (["flame", "x.kvtop", "-o", "x.sgv"], ".trace.json, or add --to"),

@@ -119,7 +119,7 @@ async def test_a_recording_that_fails_is_exit_code_1(capsys: pytest.CaptureFixtu
         (["--duration", "x"], "must be a number"),
         (["--"], "expected a command after --"),
         (["--theme", "dark"], "unrecognized arguments"),
-        (["word"], "must be PIDs"),
+        (["word"], "no running program is called word"),
     ],
 )
 def test_bad_usage_exits_with_2(

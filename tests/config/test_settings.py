@@ -87,7 +87,9 @@ def test_a_config_file_in_an_inaccessible_home_is_ignored(tmp_path: Path) -> Non
         (["--clients", "many"], "must be a number"),
         (["--clients", "0"], "must be from 1 to 1,024"),
         (["-F", "0"], "must be from 1 to 10,000"),
-        (["--attach", "x"], "must be PIDs"),
+        (["--attach", "./x"], "must be PIDs, names or ports"),
+        (["--attach", ":http"], "must have a port from 1 to 65535"),
+        (["--attach", "nginx", "-a"], "mutually exclusive"),
         (["--attach", "0"], "must be PIDs"),
         (["--call-graph", "magic"], "must be one of auto, fp, dwarf"),
         (["--refresh", "0.01"], "must be from 0.1 to 10"),
@@ -162,7 +164,7 @@ def test_completion_choices_match_the_parser() -> None:
 
 def test_every_option_is_a_field_and_every_field_an_option() -> None:
     # The command comes after `--`, from nowhere else.
-    assert {option.name for option in OPTIONS} == set(Config.__slots__) - {"command"}
+    assert {option.name for option in OPTIONS} == set(Config.__slots__) - {"command", "services"}
 
 
 def test_the_documented_config_file_loads_and_all_themes_are_documented(

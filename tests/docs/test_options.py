@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.cli.main import COMMANDS, build_parser, command_parser, split_command
+from kvtop.cli.main import COMMANDS, build_parser, command_parser
+from kvtop.cli.targets import PERF_COMMANDS, split_command
 from kvtop.config.settings import OPTIONS, load
 from tests.cli.test_completion import every_parser
 from tests.docs.pages import (
@@ -27,6 +28,8 @@ from tests.docs.pages import (
 BLOCKS = [block for page in english_pages() for block in blocks(page)]
 SHELL_BLOCKS = [block for block in BLOCKS if block.is_shell]
 TOML_BLOCKS = [block for block in BLOCKS if block.language == "toml"]
+EXAMPLE_TARGETS = ("nginx", "redis-server", "gunicorn", "postgres", ":6379")
+"""Any other first word must be a subcommand, so that a misspelled one is noticed."""
 SUBCOMMAND_BY_PROGRAM = {
     "raft_server": "server",
     "kv_stress_test": "stress",
@@ -49,7 +52,7 @@ def parse_command_line(words: list[str]) -> None:
         parse_subcommand(SUBCOMMAND_BY_PROGRAM[program], arguments)
     elif program != "kvtop":
         return
-    elif not arguments or arguments[0].startswith("-") or arguments[0].isdigit():
+    elif not arguments or re.match("-|[0-9]+$", arguments[0]) or arguments[0] in EXAMPLE_TARGETS:
         parse_dashboard_options(arguments)
     else:
         parse_subcommand(arguments[0], arguments[1:])
@@ -111,7 +114,7 @@ def test_inline_commands_use_existing_subcommands_and_options(page: Path) -> Non
     for command in inline_commands(page):
         arguments = before_double_dash(shlex.split(command.replace("…", ""), comments=True))[1:]
         if arguments and re.fullmatch("[a-z][a-z-]*", arguments[0]):
-            assert arguments[0] in COMMANDS, command
+            assert arguments[0] in (*COMMANDS, *PERF_COMMANDS, *EXAMPLE_TARGETS, "help"), command
         flags = {word.partition("=")[0] for word in arguments if re.match("-.", word)}
         assert flags <= known_flags, command
 

@@ -57,6 +57,14 @@ class Invocation:
     """What a user calls it: "nginx", "python3 export.py", "gunicorn shop:app"."""
 
     @property
+    def aliases(self) -> set[str]:
+        """The words by which a user may ask for it: "python", "export.py", "export", "shop:app"."""
+        programs = self.program, _VERSION.sub("", self.program), self.program.partition(".")[0]
+        scripts = self.script, self.script.rpartition(".")[0]
+        words = (word for word in self.name.split() if not word.startswith("-"))
+        return {self.name, *programs, *scripts, *words} - {""}
+
+    @property
     def is_shell(self) -> bool:
         """Whether the program is a shell."""
         return self.program in SHELLS

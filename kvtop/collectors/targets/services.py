@@ -109,6 +109,10 @@ class ServiceFinder:
         """Return what a process ran in the last scan."""
         return self._processes[pid].invocation
 
+    def service_of_step(self, pid: int) -> Service:
+        """Describe one process of the last scan as if it were a service of its own."""
+        return self._service([self._processes[pid]])
+
     def _read_processes(self, now: float) -> None:
         known, self._processes = self._processes, {}
         for pid in all_pids():

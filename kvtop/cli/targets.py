@@ -1,0 +1,293 @@
+"""Decides what the X in ``kvtop X`` is: processes, a program to start, or a file to open.
+
+Only a path or ``--`` starts a program. Where the answer would be a guess, the error lists the
+choices, each with a command that keeps the user's options.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+from argparse import ArgumentParser, Namespace
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from kvtop.config.settings import Config, NoTargetError, UsageError, load
+from kvtop.util import redact
+
+if TYPE_CHECKING:
+    from kvtop.collectors.targets.lookup import UnclearService
+    from kvtop.events import Service
+
+PERF_COMMANDS = ("record", "stat", "top")
+DEFAULT_RECORDING = "perf.kvtop"
+_RUNNERS = {
+    ".py": ("python3",),
+    ".js": ("node",),
+    ".mjs": ("node",),
+    ".rb": ("ruby",),
+    ".php": ("php",),
+    ".pl": ("perl",),
+    ".sh": ("sh",),
+    ".jar": ("java", "-jar"),
+}
+"""What to suggest for a script that is not executable."""
+_PIDS_OR_PORTS = re.compile(r"[0-9,]+|[^/\s]*:[0-9]+")
+_MAX_CHOICES = 12
+"""They fit on a small screen."""
+_MAX_DESCRIPTION_LENGTH = 100
+_MIN_TYPO_SIMILARITY = 0.8
+"""Two swapped letters in six are a typo, but "redis-server" is none of "server"."""
+
+
+class _Choice(NamedTuple):
+    command: Sequence[str]
+    description: str
+
+
+def split_command(argv: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
+    """Split the command line into kvtop's own options and the command after ``--``."""
+    if "--" not in argv:
+        return argv, ()
+    separator = argv.index("--")
+    if separator + 1 == len(argv):
+        raise UsageError("expected a command after --: kvtop -- COMMAND ARGS.")
+    return argv[:separator], argv[separator + 1 :]
+
+
+def parse_with_target(parser: ArgumentParser, argv: Sequence[str]) -> Namespace:
+    """Parse a command line that may have a target. Everything after a program is that program's.
+
+    The result also has ``command``, and for messages ``prog`` and the ``options`` as typed.
+    """
+    options, command = split_command(argv)
+    index = next(_operands(parser, argv), None)
+    if index is not None and not _is_remote(argv):
+        before, word, after = argv[:index], argv[index], argv[index + 1 :]
+        if "/" in word:
+            _check_program([*parser.prog.split(), *before], word, after)
+            options, command = before, argv[index:]
+        elif after and not _PIDS_OR_PORTS.fullmatch(word):
+            _reject_program_arguments(parser, before, word, after)
+    arguments = parser.parse_args(options)
+    arguments.command, arguments.prog, arguments.options = command, parser.prog, options
+    return arguments
+
+
+def as_file_command(parser: ArgumentParser, argv: Sequence[str]) -> list[str] | None:
+    """Return the subcommand that opens the target, if that is a recording or a profile."""
+    index = next(_operands(parser, argv), None)
+    if index is None or _is_remote(argv) or not _is_profile(argv[index]):
+        return None
+    if "--once" in argv:
+        others = [word for word in argv if word != "--once"]
+        return ["report", "--format", "markdown", "-o", "-", *others]
+    is_recording = argv[index].endswith(".kvtop") or Path(argv[index]).is_dir()
+    return ["replay" if is_recording else "view", *argv]
+
+
+def from_perf_command(parser: ArgumentParser, name: str, argv: Sequence[str]) -> list[str]:
+    """Return kvtop's command line for one of `PERF_COMMANDS`.
+
+    As in perf, the first operand of record and stat is a program, and no target is the machine.
+    """
+    index = next(_operands(parser, argv), None)
+    options, command = split_command(argv)
+    if index is not None and name != "top":
+        options, command = argv[:index], argv[index:]
+    given, _ = parser.parse_known_args(options)
+    selects = any((given.attach, given.attach_name, given.cgroup, given.container, given.unit))
+    if (selects or given.all) and len(command) == 2 and command[0] == "sleep":
+        options, command = [*options, "--duration", command[1]], ()
+    if not (selects or command):
+        options = ["-a", *options]
+    if name == "record" and given.record is None:
+        options = ["-o", DEFAULT_RECORDING, *options]
+    subcommand = [] if name == "top" else ["run"]
+    return [*subcommand, *options, *(("--", *command) if command else ())]
+
+
+def with_services_found(config: Config) -> Config:
+    """Replace names and ports by PIDs, unless a remote host does that. Raises AttachError."""
+    if config.ssh or not config.services:
+        return config
+    from kvtop.collectors.targets.lookup import pids_of_services  # --help must not wait for it
+
+    pids = dict.fromkeys((*config.attach, *pids_of_services(config.services)))
+    return replace(config, attach=tuple(pids), services=())
+
+
+def require_services(config: Config, arguments: Namespace, commands: Iterable[str] = ()) -> Config:
+    """Like `with_services_found`, but raises UsageError, which may suggest one of ``commands``."""
+    if not config.services:
+        return config
+    from kvtop.collectors.targets.attach import AttachError
+    from kvtop.collectors.targets.lookup import UnclearService
+
+    try:
+        return with_services_found(config)
+    except UnclearService as error:
+        raise choices_error(error, arguments, commands) from None
+    except AttachError as error:
+        raise NoTargetError(f"{error}.") from None
+
+
+def choices_error(
+    error: UnclearService, arguments: Namespace, commands: Iterable[str] = ()
+) -> UsageError:
+    """Return the error that lists what the user may have meant by a name or port."""
+    from kvtop.collectors.targets.lookup import pid_list
+
+    prog, options, word = arguments.prog.split(), arguments.options, error.word
+    choices = [
+        _Choice([*prog, *_replace_target(options, word, pid_list(service))], _describe(service))
+        for service in error.choices
+    ]
+    if not error.is_ambiguous and word in options and (program := _program_command(word)):
+        index = options.index(word)
+        is_flagged = index > 0 and options[index - 1] in ("-p", "--attach")
+        others = [*options[: index - is_flagged], *options[index + 1 :]]
+        choices.insert(0, _Choice([*prog, *others, "--", *program], "start it"))
+    if choices:
+        return _listing(error.problem, choices)
+    hint = _typo_hint(word, commands) or "; kvtop -a shows what is running."
+    return NoTargetError(f"{error.problem}{hint}")
+
+
+def _operands(parser: ArgumentParser, argv: Sequence[str]) -> Iterator[int]:
+    """Yield the positions before ``--`` that are neither options nor their values."""
+    for index, word in enumerate(argv):
+        if word == "--":
+            return
+        if word.startswith("-") and word != "-":
+            continue
+        option = parser._option_string_actions.get(argv[index - 1]) if index else None
+        # An optional value is never a program: --debug ./app must not write its log into ./app.
+        if option is None or option.nargs == 0 or (option.nargs == "?" and _is_program_path(word)):
+            yield index
+
+
+def _is_remote(argv: Sequence[str]) -> bool:
+    return any(word.partition("=")[0] == "--ssh" for word in split_command(argv)[0])
+
+
+def _is_program_path(word: str) -> bool:
+    # On some file systems, such as FAT, every file is executable.
+    return "/" in word and not word.endswith(".kvtop") and shutil.which(word) is not None
+
+
+def _is_profile(word: str) -> bool:
+    if word == "-" or "://" in word or word.endswith(".kvtop"):
+        return True
+    path = Path(word)
+    if not word or _PIDS_OR_PORTS.fullmatch(word) or not os.access(path, os.F_OK):
+        return False
+    if path.is_dir():
+        is_readable_as_profile = any(path.glob("*.kvtop"))
+    else:
+        is_readable_as_profile = path.suffix not in _RUNNERS and not os.access(path, os.X_OK)
+    return is_readable_as_profile and ("/" in word or not _running(word))
+
+
+def _running(name: str) -> list[Service]:
+    from kvtop.collectors.targets.lookup import services_called
+
+    return services_called(name)
+
+
+def _program_command(word: str) -> list[str]:
+    """Return the command that would start a program or script of this name, if there is one."""
+    if shutil.which(word):
+        return [word]
+    if shutil.which(f"./{word}"):
+        return [f"./{word}"]
+    runner = _RUNNERS.get(Path(word).suffix)
+    return [*runner, word] if runner and os.access(word, os.F_OK) else []
+
+
+def _check_program(start: Sequence[str], path: str, after: Sequence[str]) -> None:
+    """Raise UsageError unless a path is a program that can be started."""
+    if _is_program_path(path):
+        return
+    if program := _program_command(path):
+        command = _shell_text([*start, "--", *program, *after])
+        raise UsageError(f"{path} is not executable; to start it, run: {command}")
+    if not os.access(path, os.F_OK):
+        raise UsageError(f"there is no file {path}.")
+    if Path(path).is_dir():
+        raise UsageError(f"{path} is a directory; name a program or a recording in it.")
+    raise UsageError(f"{path} is not executable; if it is a profile, run: kvtop view {path}")
+
+
+def _reject_program_arguments(
+    parser: ArgumentParser, before: Sequence[str], name: str, after: Sequence[str]
+) -> None:
+    """Raise UsageError if what follows a name is meant for that program rather than for kvtop."""
+    program = _program_command(name)
+    if not program:
+        return
+    kvtop = [*parser.prog.split(), *before]
+    choices = [_Choice([*kvtop, "--", *program, *after], "start it")]
+    problem = "a name alone does not start a program"
+    if next(_operands(parser, after), None) is not None:
+        # The words may also be the name of one service, or the names of several.
+        for target in " ".join((name, *after)), ",".join((name, *after)):
+            if all(map(_running, target.split(","))):
+                choices.append(_Choice([*kvtop, "-p", target], "attach to what is running"))
+                break
+        raise _listing(problem, choices)
+    try:
+        load(parser.parse_args([*before, name, *after]))
+    except UsageError as error:
+        if not _running(name):
+            raise _listing(problem, choices) from None
+        start = _shell_text(choices[0].command)
+        raise UsageError(f"{error}\nTo start another {name}, run: {start}") from None
+
+
+def _replace_target(options: Sequence[str], old: str, new: str) -> list[str]:
+    """Replace a name or port by PIDs. One from the environment or the config file is added."""
+    pattern = re.compile(rf"(^|,|^--attach=|^-p){re.escape(old)}(?=,|$)")
+    for index, option in enumerate(options):
+        if pattern.search(option):
+            replaced = pattern.sub(rf"\g<1>{new}", option, count=1)
+            return [*options[:index], replaced, *options[index + 1 :]]
+    return [*options, "-p", new]
+
+
+def _describe(service: Service) -> str:
+    ports = " ".join(f":{port}" for port in service.ports)
+    facts = (service.name, ports, service.container or service.unit, service.user)
+    text = ", ".join(filter(None, facts))
+    if service.command != service.name:
+        text += f" ({service.command})"
+    return text if len(text) <= _MAX_DESCRIPTION_LENGTH else f"{text[:_MAX_DESCRIPTION_LENGTH]}…"
+
+
+def _listing(problem: str, choices: Sequence[_Choice]) -> UsageError:
+    commands = [_shell_text(choice.command) for choice in choices[:_MAX_CHOICES]]
+    if len(choices) == 1 and "--" in choices[0].command:
+        return UsageError(f"{problem}; to start it, run: {commands[0]}")
+    width = max(map(len, commands))
+    lines = [
+        f"  {command:<{width}}  # {choice.description}"
+        for command, choice in zip(commands, choices, strict=False)
+    ]
+    if len(choices) > _MAX_CHOICES:
+        lines.append(f"  kvtop -a shows the other {len(choices) - _MAX_CHOICES}.")
+    return UsageError("\n".join((f"{problem}. Choose:", *lines)))
+
+
+def _shell_text(command: Sequence[str]) -> str:
+    return shlex.join(redact.arguments(command))
+
+
+def _typo_hint(word: str, commands: Iterable[str]) -> str:
+    from difflib import get_close_matches  # needed only after a typo
+
+    matches = get_close_matches(word, commands, n=1, cutoff=_MIN_TYPO_SIMILARITY)
+    return f"; did you mean {matches[0]}?" if matches else ""

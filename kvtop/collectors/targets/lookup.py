@@ -1,0 +1,140 @@
+"""Finds the service that a user means by a name, by :PORT or by HOST:PORT."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from collections.abc import Iterable, Iterator, Sequence
+from ipaddress import IPv4Address, IPv6Address, ip_address
+
+from kvtop.collectors.perf.errors import permission_hint
+from kvtop.collectors.targets.attach import AttachError
+from kvtop.collectors.targets.services import ServiceFinder, selection_of, user_name
+from kvtop.events import Service
+from kvtop.linux.listeners import ListeningSocket, listening_sockets
+from kvtop.linux.procfs import proc_link, read_stat
+from kvtop.util.sanitize import safe_text
+
+_PORT = re.compile(r"\[?(?P<host>[^\[\]\s]*)\]?:(?P<port>[0-9]{1,5})")
+_MAX_CHOICES_IN_LINE = 4
+_MAX_WORD_LENGTH = 60
+
+
+class UnclearService(AttachError):
+    """A name or port stands for no service, or for several. The choices are the user's to make."""
+
+    def __init__(
+        self, word: str, problem: str, choices: Sequence[Service] = (), is_ambiguous: bool = False
+    ) -> None:
+        listed = (f"-p {pid_list(s)} for {s.name}" for s in choices[:_MAX_CHOICES_IN_LINE])
+        super().__init__(f"{problem}; use {', or '.join(listed)}" if choices else problem)
+        self.word = word
+        self.problem = problem
+        self.choices = choices
+        self.is_ambiguous = is_ambiguous
+
+
+def pids_of_services(words: Sequence[str]) -> tuple[int, ...]:
+    """Return the PIDs that attach to the service of each name or port. Raises AttachError."""
+    if not words:
+        return ()
+    finder = ServiceFinder()
+    services = [service for service in finder.scan() if service.pid != os.getpid()]
+    found = (_service_of(word, finder, services) for word in words)
+    return tuple(pid for service in found for pid in selection_of(service).pids)
+
+
+def services_called(name: str) -> list[Service]:
+    """Return the running services that have this name."""
+    finder = ServiceFinder()
+    return list(_called(name, finder, finder.scan()))
+
+
+def pid_list(service: Service) -> str:
+    """Return the value of ``--attach`` that selects a service and no other."""
+    return ",".join(map(str, selection_of(service).pids))
+
+
+def _service_of(word: str, finder: ServiceFinder, services: Sequence[Service]) -> Service:
+    shown = safe_text(word, _MAX_WORD_LENGTH)
+    if address := _PORT.fullmatch(word):
+        matches = _listening_on(address["host"], int(address["port"]), finder, services)
+        if not matches:
+            choices = [service for service in services if service.ports]
+            raise UnclearService(word, f"nothing listens on {shown}", choices)
+        problem = f"{len(matches)} services listen on {shown}"
+    else:
+        matches = list(_called(word, finder, services))
+        if not matches:
+            choices = [service for service in services if word.lower() in service.name.lower()]
+            raise UnclearService(word, f"no running program is called {shown}", choices)
+        problem = f"{len(matches)} running programs are called {shown}"
+    if len(matches) > 1:
+        raise UnclearService(word, problem, matches, is_ambiguous=True)
+    return matches[0]
+
+
+def _called(name: str, finder: ServiceFinder, services: Iterable[Service]) -> Iterator[Service]:
+    for service in services:
+        stats = (read_stat(pid) for pid in service.pids if pid != os.getpid())
+        named = {
+            stat.pid: stat
+            for stat in stats
+            if stat is not None
+            and not (stat.ended or stat.is_kernel_thread)
+            and name in (stat.comm, *finder.invocation_of(stat.pid).aliases)
+        }
+        if service.pid in named:
+            yield service
+            continue
+        # A program that a script has just started still counts as the script's, which is not meant.
+        for pid, stat in named.items():
+            if stat.parent not in named:
+                yield finder.service_of_step(pid)
+
+
+def _listening_on(
+    host: str, port: int, finder: ServiceFinder, services: Iterable[Service]
+) -> list[Service]:
+    """Return the services on a port of ours, or else on that port in containers."""
+    addresses = _local_addresses(host) if host not in ("", "*") else None
+
+    def accepts(listening: ListeningSocket) -> bool:
+        return listening.port == port and (
+            addresses is None or listening.address.is_unspecified or listening.address in addresses
+        )
+
+    network = proc_link("self/ns/net")
+    ours, in_containers = [], []
+    for service in services:
+        holders = [pid for pid in service.pids if any(map(accepts, finder.sockets_of(pid)))]
+        if any(proc_link(f"{pid}/ns/net") == network for pid in holders):
+            ours.append(service)
+        elif holders and addresses is None:
+            in_containers.append(service)
+    if not ours and (hidden := list(filter(accepts, listening_sockets(os.getpid()).values()))):
+        fix = permission_hint() if os.geteuid() else "it may be outside this container"
+        owner = user_name(hidden[0].uid)
+        raise AttachError(f"cannot see which process of user {owner} listens on port {port}: {fix}")
+    return ours or in_containers
+
+
+def _local_addresses(host: str) -> set[IPv4Address | IPv6Address]:
+    """Return a host's addresses on this machine. Raises AttachError if it has none."""
+    shown = safe_text(host, _MAX_WORD_LENGTH)
+    try:
+        results = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        raise AttachError(f"there is no host {shown}; for this machine, use :PORT") from None
+    addresses = set()
+    for family, kind, _, _, address in results:
+        try:
+            with socket.socket(family, kind) as probe:
+                probe.bind(address)
+        except OSError:
+            continue
+        addresses.add(ip_address(str(address[0]).partition("%")[0]))
+    if not addresses:
+        raise AttachError(f"{shown} is not this machine: use --ssh {shown} with :PORT")
+    return addresses

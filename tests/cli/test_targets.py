@@ -1,0 +1,158 @@
+"""What the X in ``kvtop X`` means, with real processes."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from kvtop.cli import targets
+from kvtop.cli.main import build_parser, main
+from kvtop.config.settings import Config, UsageError, load
+from kvtop.remote.agent import _unpack_options, _with_services_found, pack_options
+from tests.collectors.helpers import processes, read_line
+from tests.collectors.targets.test_services import SERVER
+from tests.machine import NOBODY, on_machine
+
+
+class Server(NamedTuple):
+    """A running script with one forked worker."""
+
+    name: str
+    pid: int
+    port: int
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("prog").touch(mode=0o755)
+    for name in ("a.folded", "run.kvtop", "idle.py"):
+        Path(name).write_text("main;work 3\n")
+
+
+@pytest.fixture
+def server() -> Iterator[Server]:
+    name = f"s{uuid.uuid4().hex}.py"
+    Path(name).write_text(SERVER)
+    with processes([sys.executable, name]) as (process,):
+        yield Server(name, process.pid, int(read_line(process)))
+
+
+def config_of(line: str) -> Config:
+    arguments = targets.parse_with_target(build_parser(), shlex.split(line))
+    return targets.require_services(load(arguments, {}), arguments)
+
+
+def refusal(line: str) -> str:
+    with pytest.raises(UsageError) as refused:
+        config_of(line)
+    return str(refused.value)
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["{name}", "--once {name}", "{name} -F 49", "-p {name}", ":{port}", "localhost:{port} --once"],
+)
+def test_a_name_or_port_selects_the_main_process(server: Server, line: str) -> None:
+    assert config_of(line.format(**server._asdict())).attach == (server.pid,)
+
+
+def test_a_remote_host_looks_up_the_name(server: Server) -> None:
+    config = config_of(f"--ssh db1,db2 {server.name}")
+    assert config.attach == ()
+    assert _with_services_found(_unpack_options(pack_options(config))).attach == (server.pid,)
+
+
+@pytest.mark.parametrize("start", ["--once", "run", "watch"])
+def test_an_ambiguous_name_lists_a_command_for_each_service(
+    server: Server, start: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with processes([sys.executable, server.name]) as (second,):
+        read_line(second)
+        assert main([start, server.name]) == 2
+    lines = capsys.readouterr().err.splitlines()[1:]
+    commands = {line.partition("#")[0].strip() for line in lines}
+    assert commands == {f"kvtop {start} {pid}" for pid in (server.pid, second.pid)}
+
+
+def test_a_part_of_a_name_is_only_suggested(server: Server) -> None:
+    assert f"kvtop {server.pid}  # " in refusal(server.name[:20])
+
+
+def test_the_port_of_another_user_needs_root(server: Server) -> None:
+    Path().chmod(0o755)
+    refusal(":1")  # The other user may be unable to import modules.
+    message = on_machine({}, lambda: refusal(f":{server.port}"), user=NOBODY)
+    assert f"which process of user root listens on port {server.port}" in message
+
+
+def test_a_port_on_another_machine_needs_ssh() -> None:
+    assert "use --ssh 203.0.113.9" in refusal("203.0.113.9:80")
+
+
+@pytest.mark.parametrize(
+    ("line", "command"),
+    [
+        ("./prog", ("./prog",)),
+        ("--once ./prog -l --json", ("./prog", "-l", "--json")),
+        ("-F 49 ./prog -- x", ("./prog", "--", "x")),
+        ("--debug ./prog", ("./prog",)),
+    ],
+)
+def test_a_path_starts_a_program_with_all_that_follows(line: str, command: tuple[str, ...]) -> None:
+    assert config_of(line).command == command
+
+
+@pytest.mark.parametrize(
+    ("line", "command"),
+    [
+        ("--once ls -l", "kvtop --once -- ls -l"),
+        ("ls -a", "kvtop -- ls -a"),
+        ("sleep 5", "kvtop -- sleep 5"),
+        ("prog --once", "kvtop --once -- ./prog"),
+        ("-p prog", "kvtop -- ./prog"),
+        ("idle.py", "kvtop -- python3 idle.py"),
+        ("./idle.py x", "kvtop -- python3 ./idle.py x"),
+    ],
+)
+def test_a_guess_is_offered_as_a_command_instead_of_being_run(line: str, command: str) -> None:
+    assert command in refusal(line)
+
+
+@pytest.mark.parametrize(
+    ("line", "command"),
+    [
+        ("run.kvtop --start 5", ["replay", "run.kvtop", "--start", "5"]),
+        ("--theme light a.folded", ["view", "--theme", "light", "a.folded"]),
+        ("-o run.kvtop ./prog a.folded", None),
+        ("idle.py", None),
+    ],
+)
+def test_a_recording_or_profile_is_opened(line: str, command: list[str] | None) -> None:
+    assert targets.as_file_command(build_parser(), line.split()) == command
+
+
+def test_once_prints_the_report_of_a_file(capfd: pytest.CaptureFixture[str]) -> None:
+    assert main(["--once", "a.folded"]) == 0
+    assert "work" in capfd.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("perf", "kvtop"),
+    [
+        ("record -g ls -l", "run -o perf.kvtop -g -- ls -l"),
+        ("record -o a.kvtop -p 7 -- sleep 30", "run -o a.kvtop -p 7 --duration 30"),
+        ("stat ./prog", "run -- ./prog"),
+        ("top", "-a"),
+        ("top -p 7", "-p 7"),
+    ],
+)
+def test_the_commands_of_perf_are_translated(perf: str, kvtop: str) -> None:
+    name, *argv = perf.split()
+    assert targets.from_perf_command(build_parser(), name, argv) == kvtop.split()
