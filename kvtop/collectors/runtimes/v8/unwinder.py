@@ -4,12 +4,10 @@ The Node.js binary describes the layout of V8's objects in ``v8dbg_*`` symbols, 
 post-mortem debuggers. Relative to its frame pointer, a frame has these words:
 
     +3   the called function, in the exit frame of a C++ builtin such as JSON.parse
+    +1   the return address, in the caller's code
      0   the caller's frame pointer, which is a higher address
     -1   the function's context, or else a marker with the frame's type
     -2   the function, if the word above is a context
-
-Pointers to heap objects are tagged: their lowest bit is set. Any other word is a small integer
-("Smi") with its value in the upper 32 bits.
 """
 
 from __future__ import annotations
@@ -18,6 +16,7 @@ import codecs
 import os
 import struct
 import time
+from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -28,19 +27,17 @@ from kvtop.collectors.runtimes.interface import (
     Stack,
     UnsupportedRuntimeError,
 )
+from kvtop.collectors.runtimes.v8.heap import HEAP_OBJECT_TAG, SMI_SHIFT, WORD_BYTES, Heap
+from kvtop.collectors.runtimes.v8.inlining import INLINING_CONSTANTS, VARYING_CONSTANTS, Inlining
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.procfs import Memory
 from kvtop.linux.stack_sampler import STACK_BYTES, StackCopy
 from kvtop.symbols.script_lines import MAX_LINES, URL_COMMENT, ScriptLines, code_units
 
-_WORD_BYTES = 8
-_HEAP_OBJECT_TAG = 1
 _STRONG_POINTER_MASK = 3  # A weak reference has both of these bits set.
-_SMI_SHIFT = 32
-_NOT_AN_OBJECT = -1
 
 # Words relative to a frame pointer; see the module's docstring.
-_BUILTIN_SLOT, _MARKER_SLOT, _FUNCTION_SLOT = 3, -1, -2
+_BUILTIN_SLOT, _RETURN_SLOT, _MARKER_SLOT, _FUNCTION_SLOT = 3, 1, -1, -2
 
 _MAX_INLINED_LOCAL_NAMES = 75  # With more, a ScopeInfo has their names in a hash table.
 _SCOPE_INFO_TAIL = struct.Struct("9Q")
@@ -53,9 +50,13 @@ _UNCACHED_EXTERNAL_STRING = 1 << 4
 _MAX_SOURCE_LENGTH = 64 << 20  # as for the file, when its source map is loaded
 _MAX_STRING_DEPTH = 4
 _FUNCTION_CACHE_SECONDS = 10.0  # The garbage collector moves functions, and reuses their addresses.
+_INLINED_CACHE_SECONDS = 60.0
+"""Longer: an entry is wrong only once the same function is compiled again at the same address."""
 _MAX_CACHED_CLOSURES = 10_000
 _MAX_CACHED_SOURCES = 2000
 _MAX_CACHED_FUNCTIONS = 20_000
+_MAX_CACHED_ADDRESSES = 20_000
+_MAX_FRAMES = 2048
 _MAX_NAME_LENGTH = 200
 _MAX_FILE_LENGTH = 512
 
@@ -103,7 +104,9 @@ class V8Unwinder:
 
     def __init__(self, memory: Memory, constants: dict[str, int]) -> None:
         self._memory = memory
-        self._descriptor = memory.fileno()
+        self._heap = Heap(memory, constants)
+        has_inlining_data = constants.keys() >= INLINING_CONSTANTS
+        self._inlining = Inlining(self._heap, constants) if has_inlining_data else None
         self._constants = constants
         self._exit_markers = self._frame_markers("Exit", "BuiltinExit")
         """They mark calls from JavaScript to C++."""
@@ -113,10 +116,12 @@ class V8Unwinder:
         """By the address of their SharedFunctionInfo."""
         self._closures: dict[int, Location | None] = {}
         """By the address of their JSFunction. They name the samples that are read after an exit."""
+        self._inlined: dict[tuple[int, Location], tuple[Location, ...] | None] = {}
+        """The functions at an address, innermost first. None if it is not in this one's code."""
         self._sources: dict[int, _Source] = {}
         """By the address of their text."""
         self._cached_lines = 0
-        self._cache_expires_at = 0.0
+        self._cache_expires_at = self._inlined_expires_at = 0.0
 
     def running_stack(self, tid: int, copy: StackCopy) -> Stack:
         """Return the JavaScript functions in a copy of a running thread's stack."""
@@ -124,7 +129,10 @@ class V8Unwinder:
         points_into_stack = 0 <= copy.second_argument - copy.stack_pointer < len(copy.stack)
         if points_into_stack and copy.third_argument == _LIBUV_MAX_EVENTS:
             frame_pointer = _end_of_events(copy.second_argument, copy.third_argument)
-        return self._stack(copy.stack_pointer, frame_pointer, copy.stack)
+        # A builtin without a frame has its return address in a register, or on top of the stack.
+        return_address = copy.link_register or int.from_bytes(copy.stack[:WORD_BYTES], "little")
+        addresses = copy.program_counter, return_address
+        return self._stack(copy.stack_pointer, frame_pointer, copy.stack, addresses)
 
     def blocked_stack(self, tid: int, call: BlockedCall) -> Stack:
         """Return the JavaScript functions of a thread that is blocked in this call."""
@@ -133,32 +141,43 @@ class V8Unwinder:
         start, frame_pointer = call.stack_pointer, 0
         if call.name in _EPOLL_SYSCALLS:
             frame_pointer = _end_of_events(call.arguments[1], call.arguments[2])
-        return self._stack(start, frame_pointer, self._memory.at(start, STACK_BYTES))
+        return self._stack(start, frame_pointer, self._memory.at(start, STACK_BYTES), ())
 
     def _frame_markers(self, *frame_types: str) -> set[int]:
         # A marker is shifted by one bit, so that it does not look like a pointer.
         return {self._constants[f"frametype_{name}Frame"] << 1 for name in frame_types}
 
-    def _stack(self, start: int, frame_pointer: int, data: bytes) -> Stack:
+    def _stack(
+        self, start: int, frame_pointer: int, data: bytes, addresses: tuple[int, ...]
+    ) -> Stack:
         is_full = len(self._functions) > _MAX_CACHED_FUNCTIONS
         if is_full or time.monotonic() > self._cache_expires_at:
             self._functions.clear()
             self._forget_sources()
+            if self._inlining is not None:
+                self._inlining.forget_pages()
             self._cache_expires_at = time.monotonic() + _FUNCTION_CACHE_SECONDS
-        whole_words = data[: len(data) - len(data) % _WORD_BYTES]
-        return tuple(reversed(self._unwind(start, frame_pointer, whole_words)))
+        if time.monotonic() > self._inlined_expires_at:
+            self._inlined.clear()
+            self._inlined_expires_at = time.monotonic() + _INLINED_CACHE_SECONDS
+        whole_words = data[: len(data) - len(data) % WORD_BYTES]
+        functions = self._unwind(start, frame_pointer, whole_words, addresses)
+        return tuple(reversed(functions[:_MAX_FRAMES]))
 
-    def _unwind(self, start: int, frame_pointer: int, data: bytes) -> list[Location]:
+    def _unwind(
+        self, start: int, frame_pointer: int, data: bytes, addresses: tuple[int, ...]
+    ) -> list[Location]:
         """Return the functions in a copy of the stack from address ``start``, innermost first.
 
         ``frame_pointer`` is used if it points into the copy. C++ code may omit frame pointers, so
         wherever the chain breaks, this scans for the next word that looks like a frame. That can
         find leftovers of calls that have returned; the next exit frame or the end exposes them.
+        ``addresses`` are where in its code the innermost frame may be.
         """
         words, end = memoryview(data).cast("Q"), start + len(data)
         next_frame = -_FUNCTION_SLOT
         if start <= frame_pointer < end:
-            next_frame = max(next_frame, (frame_pointer - start) // _WORD_BYTES)
+            next_frame = max(next_frame, (frame_pointer - start) // WORD_BYTES)
         indexed_words = enumerate(words[next_frame:-_BUILTIN_SLOT], next_frame)
         candidates = [index for index, word in indexed_words if start < word < end]
         functions: list[Location] = []
@@ -171,10 +190,15 @@ class V8Unwinder:
                 continue
             function = self._function_of_frame(words, index, is_exit)
             if function is not None:
+                if index == next_frame and not is_exit:
+                    functions += self._inlined_in(
+                        function, words[index + _FUNCTION_SLOT], addresses
+                    )
                 functions.append(function)
             elif not is_exit and index != next_frame:
                 continue
-            next_frame = max(index + 1, (words[index] - start) // _WORD_BYTES)
+            next_frame = max(index + 1, (words[index] - start) // WORD_BYTES)
+            addresses = (words[index + _RETURN_SLOT],)
             is_called_from_cpp = words[next_frame + _MARKER_SLOT] in self._entry_markers
             if is_exit or is_called_from_cpp:
                 confirmed = len(functions)
@@ -184,47 +208,73 @@ class V8Unwinder:
         return functions
 
     def _function_of_frame(self, words: memoryview, index: int, is_exit: bool) -> Location | None:
-        has_context = words[index + _MARKER_SLOT] & _HEAP_OBJECT_TAG
+        has_context = words[index + _MARKER_SLOT] & HEAP_OBJECT_TAG
         if has_context:
             return self._function(words[index + _FUNCTION_SLOT])
         return self._function(words[index + _BUILTIN_SLOT]) if is_exit else None
 
     def _function(self, pointer: int) -> Location | None:
         """Return the location of a JSFunction, or None if the word is anything else."""
-        if pointer & _STRONG_POINTER_MASK != _HEAP_OBJECT_TAG:
+        if pointer & _STRONG_POINTER_MASK != HEAP_OBJECT_TAG:
             return None
         try:
-            shared_info = self._field(pointer, "JSFunction__shared")
-            if shared_info not in self._functions:
-                self._functions[shared_info] = self._read_function(shared_info)
+            function = self._location(self._heap.field(pointer, "JSFunction__shared"))
         except struct.error:  # The read was empty, so the address space is gone.
             return self._closures.get(pointer)
         except (OSError, OverflowError):
             return None
         if len(self._closures) >= _MAX_CACHED_CLOSURES:
             self._closures.clear()
-        function = self._closures[pointer] = self._functions[shared_info]
+        self._closures[pointer] = function
         return function
 
-    def _read_function(self, shared_info: int) -> Location | None:
-        if not self._has_type(shared_info, "SharedFunctionInfo"):
+    def _inlined_in(
+        self, function: Location, closure: int, addresses: tuple[int, ...]
+    ) -> tuple[Location, ...]:
+        """Return what is inlined at the first of the addresses that is in the function's code."""
+        for address in addresses:
+            if (address, function) not in self._inlined:
+                if len(self._inlined) >= _MAX_CACHED_ADDRESSES:
+                    self._inlined.clear()
+                self._inlined[address, function] = self._read_inlined(address, closure)
+            if (inlined := self._inlined[address, function]) is not None:
+                return inlined
+        return ()
+
+    def _read_inlined(self, address: int, closure: int) -> tuple[Location, ...] | None:
+        if self._inlining is None:
             return None
-        name_or_scope = self._field(shared_info, "SharedFunctionInfo__name_or_scope_info")
-        if self._has_type(name_or_scope, "ScopeInfo"):
+        with suppress(OSError, OverflowError, struct.error):
+            shared_info = self._heap.field(closure, "JSFunction__shared")
+            if (inlined := self._inlining.inlined_before(address, shared_info)) is not None:
+                functions = tuple(filter(None, map(self._location, inlined)))
+                return functions if len(functions) == len(inlined) else ()
+        return None
+
+    def _location(self, shared_info: int) -> Location | None:
+        if shared_info not in self._functions:
+            self._functions[shared_info] = self._read_function(shared_info)
+        return self._functions[shared_info]
+
+    def _read_function(self, shared_info: int) -> Location | None:
+        if not self._heap.has_type(shared_info, "SharedFunctionInfo"):
+            return None
+        name_or_scope = self._heap.field(shared_info, "SharedFunctionInfo__name_or_scope_info")
+        if self._heap.has_type(name_or_scope, "ScopeInfo"):
             name, position = self._read_scope_info(name_or_scope)
         else:
             name, position = self._string(name_or_scope), 0
-        script = self._field(shared_info, "SharedFunctionInfo__script")
-        if not self._has_type(script, "Script"):
+        script = self._heap.field(shared_info, "SharedFunctionInfo__script")
+        if not self._heap.has_type(script, "Script"):
             return Location(name[:_MAX_NAME_LENGTH], "", 0)
-        file = self._string(self._field(script, "Script__name")).removeprefix("file://")
+        file = self._string(self._heap.field(script, "Script__name")).removeprefix("file://")
         source = self._source(script)
         line, column = source.lines.position(max(0, position))
         mapped_column = column + 1 if source.names_map else 0
         return Location(name[:_MAX_NAME_LENGTH], file[:_MAX_FILE_LENGTH], line + 1, mapped_column)
 
     def _source(self, script: int) -> _Source:
-        pointer = self._field(script, "Script__source")
+        pointer = self._heap.field(script, "Script__source")
         if pointer not in self._sources:
             if len(self._sources) >= _MAX_CACHED_SOURCES or self._cached_lines > MAX_LINES:
                 self._forget_sources()
@@ -241,71 +291,57 @@ class V8Unwinder:
         """Return a function's name, and the position of its parameter list in the source."""
 
         def address_of(word: int) -> int:
-            return scope_info - _HEAP_OBJECT_TAG + _WORD_BYTES * word
+            return scope_info - HEAP_OBJECT_TAG + WORD_BYTES * word
 
         # V8's indices do not count the first word, which points to the object's map.
         header_words = 1 + self._constants["scopeinfo_idx_first_vars"]
         count_word = 1 + self._constants["scopeinfo_idx_ncontextlocals"]
-        local_count = self._word(address_of(count_word)) >> _SMI_SHIFT
+        local_count = self._heap.word(address_of(count_word)) >> SMI_SHIFT
         name_words = local_count if local_count < _MAX_INLINED_LOCAL_NAMES else 1
         tail_address = address_of(header_words + name_words + local_count)
-        tail = _SCOPE_INFO_TAIL.unpack(
-            os.pread(self._descriptor, _SCOPE_INFO_TAIL.size, tail_address)
-        )
+        tail = _SCOPE_INFO_TAIL.unpack(self._heap.read(tail_address, _SCOPE_INFO_TAIL.size))
         if header_words > _START_POSITION_WORD:
-            position = self._word(address_of(_START_POSITION_WORD))
+            position = self._heap.word(address_of(_START_POSITION_WORD))
         else:
             position = _first_smi_range_start(tail)
         names = (self._string(word) for word in tail[:_MAX_NAMES_IN_TAIL])
-        return next(filter(None, names), ""), position >> _SMI_SHIFT
+        return next(filter(None, names), ""), position >> SMI_SHIFT
 
     def _string(self, pointer: int, max_length: int = _MAX_FILE_LENGTH, depth: int = 0) -> str:
         """Return the start of a JavaScript string, or '' for any other object."""
-        constants, instance_type = self._constants, self._instance_type(pointer)
+        constants, instance_type = self._constants, self._heap.instance_type(pointer)
         if not 0 <= instance_type < constants["FirstNonstringType"] or depth > _MAX_STRING_DEPTH:
             return ""
         representation = instance_type & constants["StringRepresentationMask"]
         if representation == constants["ConsStringTag"]:
-            first = self._string(self._field(pointer, "ConsString__first"), max_length, depth + 1)
-            second = self._field(pointer, "ConsString__second")
+            first = self._string(
+                self._heap.field(pointer, "ConsString__first"), max_length, depth + 1
+            )
+            second = self._heap.field(pointer, "ConsString__second")
             return first + self._string(second, max_length - len(first), depth + 1)
         if representation == constants["ThinStringTag"]:
-            return self._string(self._field(pointer, "ThinString__actual"), max_length, depth + 1)
-        start = pointer - _HEAP_OBJECT_TAG + constants["class_SeqOneByteString__chars"]
+            return self._string(
+                self._heap.field(pointer, "ThinString__actual"), max_length, depth + 1
+            )
+        start = pointer - HEAP_OBJECT_TAG + constants["class_SeqOneByteString__chars"]
         if representation == constants["ExternalStringTag"]:
             if instance_type & _UNCACHED_EXTERNAL_STRING:
                 return ""
-            start = self._word(start + _WORD_BYTES)
+            start = self._heap.word(start + WORD_BYTES)
         elif representation != constants["SeqStringTag"]:
             return ""
-        length = self._field(pointer, "String__length") & 0xFFFFFFFF  # a 32-bit field
+        length = self._heap.field(pointer, "String__length") & 0xFFFFFFFF  # a 32-bit field
         length = min(length, max_length)
         if instance_type & constants["StringEncodingMask"] == constants["OneByteStringTag"]:
-            return os.pread(self._descriptor, length, start).decode("latin-1")
+            return self._heap.read(start, length).decode("latin-1")
         # `bytes.decode` would import this codec, which the confined sampler may be unable to read.
-        return codecs.utf_16_le_decode(os.pread(self._descriptor, 2 * length, start), "replace")[0]
-
-    def _has_type(self, pointer: int, name: str) -> bool:
-        return self._instance_type(pointer) == self._constants[f"type_{name}"]
-
-    def _instance_type(self, pointer: int) -> int:
-        if not pointer & _HEAP_OBJECT_TAG:
-            return _NOT_AN_OBJECT
-        object_map = self._word(pointer - _HEAP_OBJECT_TAG)
-        return self._field(object_map, "Map__instance_type") & 0xFFFF  # a 16-bit field
-
-    def _field(self, pointer: int, name: str) -> int:
-        return self._word(pointer - _HEAP_OBJECT_TAG + self._constants[f"class_{name}"])
-
-    def _word(self, address: int) -> int:
-        """Read a word. Raises OSError, OverflowError or struct.error if it is not mapped."""
-        return int(struct.unpack("Q", os.pread(self._descriptor, _WORD_BYTES, address))[0])
+        return codecs.utf_16_le_decode(self._heap.read(start, 2 * length), "replace")[0]
 
 
 def _first_smi_range_start(words: tuple[int, ...]) -> int:
     """Return the first of two adjacent Smis in ascending order, or 0."""
     for start, end in pairwise(words):
-        are_smis = not (start | end) & _HEAP_OBJECT_TAG
+        are_smis = not (start | end) & HEAP_OBJECT_TAG
         if are_smis and start <= end:
             return start
     return 0
@@ -319,13 +355,14 @@ def _end_of_events(address: int, count: int) -> int:
 def debugger_constants(program: LoadedProgram) -> dict[str, int]:
     """Return the ``v8dbg_*`` constants, from node or libnode. Raises UnsupportedRuntimeError."""
     constants = {"class_Script__source": 8}  # Node.js 16 lacks this symbol.
+    wanted = _CONSTANTS | INLINING_CONSTANTS | VARYING_CONSTANTS
     if (symbols := program.exporter_of("v8dbg_frametype_ExitFrame")) is not None:
         for symbol in symbols.names_with_prefix("v8dbg_"):
             name = _constant_name(symbol)
-            if name in _CONSTANTS and (address := symbols.address_of(symbol)):
+            if name in wanted and (address := symbols.address_of(symbol)):
                 value = program.memory.at(address, 4)
                 constants[name] = int.from_bytes(value, "little", signed=True)
-    if constants.keys() != _CONSTANTS:
+    if not constants.keys() >= _CONSTANTS:
         raise UnsupportedRuntimeError("this build of Node.js has no debugger metadata")
     return constants
 
@@ -333,6 +370,7 @@ def debugger_constants(program: LoadedProgram) -> dict[str, int]:
 def _constant_name(symbol: str) -> str:
     """Drop the prefix, and the varying type suffix of ``v8dbg_class_Script__name__Object``."""
     symbol = symbol.replace("__script_or_debug_info", "__script")  # its name in older versions
+    symbol = symbol.replace("DataWrappedShared", "DataShared")  # its name in newer versions
     parts = symbol.removeprefix("v8dbg_").split("__")
     return "__".join(parts[:2]) if parts[0].startswith("class_") else parts[0]
 
