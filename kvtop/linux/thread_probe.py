@@ -143,6 +143,11 @@ class ThreadProbe:
         return os.pread(self._status.fileno(), _STATUS_BYTES, 0)
 
 
+def cpu_seconds_in(counters: bytes) -> float:
+    """Return a thread's CPU time, from the result of `ThreadProbe.counters`."""
+    return int(counters.partition(b" ")[0]) / 1e9
+
+
 def _run_queue_ns(schedstat: FileIO) -> int:
     return int(os.pread(schedstat.fileno(), _SCHEDSTAT_BYTES, 0).split()[1])
 

@@ -8,6 +8,8 @@ STEADY_INTERVAL_SECONDS = 0.01
 JITTER = 0.3
 """Intervals vary by this fraction, so that samples are never in step with the program's timers."""
 _YOUNG_SECONDS = 1.0
+_MIN_PART_OF_QUIET_THREADS = 0.25
+"""Of the budget. Their waits matter too, and one of them may have become busy."""
 
 
 def interval_at(age_seconds: float, steady_interval: float) -> float:
@@ -46,3 +48,33 @@ class CpuBudget:
         """The shortest time between two rounds, in seconds, that the budget allows now."""
         share = self.MAX_SHARE_IN_BURST if self._balance > 0 else self.share
         return self._mean_cost / share
+
+
+class FullRounds:
+    """Decides which rounds sample all threads if the budget is short. The others take busy ones.
+
+    The budget is divided between the busy and the quiet threads as the CPU time is.
+    """
+
+    def __init__(self) -> None:
+        self.spacing = 1
+        """Of the last two full rounds, in rounds."""
+        self._rounds = 0
+        self._cpu_seconds_until_next = 0.0
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the busy threads have had their part since the last full round."""
+        return self._cpu_seconds_until_next <= 0
+
+    def start(self, quiet_cpu_seconds: float, busy_cores: float, quiet_cores: float) -> None:
+        """Note a full round, with what its quiet threads cost. Then `charge` it like any other."""
+        quiet_part = quiet_cores / (busy_cores + quiet_cores) if busy_cores else 1.0
+        quiet_part = max(quiet_part, _MIN_PART_OF_QUIET_THREADS)
+        self._cpu_seconds_until_next = quiet_cpu_seconds / quiet_part
+        self.spacing, self._rounds = max(1, self._rounds), 0
+
+    def charge(self, cpu_seconds: float) -> None:
+        """Account for one round of sampling."""
+        self._cpu_seconds_until_next -= cpu_seconds
+        self._rounds += 1

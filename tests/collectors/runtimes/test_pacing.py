@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.collectors.runtimes.pacing import CpuBudget, interval_at
+from kvtop.collectors.runtimes.pacing import CpuBudget, FullRounds, interval_at
 
 STEADY_INTERVAL = 0.01
 SHARE, BURST_SECONDS = 0.04, 0.5
@@ -37,3 +37,22 @@ def test_a_refill_allows_another_burst() -> None:
     budget.refill()
 
     assert budget.min_interval < exhausted_interval
+
+
+@pytest.mark.parametrize(
+    ("busy_cores", "quiet_cores", "quiet_part"), [(1.0, 0.0, 0.25), (0.4, 0.6, 0.6), (0, 0, 1.0)]
+)
+def test_quiet_threads_get_their_part_of_the_budget(
+    busy_cores: float, quiet_cores: float, quiet_part: float
+) -> None:
+    busy_cost, quiet_cost = 0.0001, 0.01
+    rounds, quiet_seconds, count = FullRounds(), 0.0, 100_000
+
+    for _ in range(count):
+        cost = quiet_cost if rounds.is_due else 0.0
+        if cost:
+            rounds.start(cost, busy_cores, quiet_cores)
+        rounds.charge(busy_cost + cost)
+        quiet_seconds += cost
+
+    assert quiet_seconds / (quiet_seconds + count * busy_cost) == pytest.approx(quiet_part, 0.02)

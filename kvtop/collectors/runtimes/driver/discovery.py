@@ -163,8 +163,9 @@ class ProcessTree:
                 continue
             for child in filter(self._add, children_of(pid, parent.tids[:_MAX_FORKING_THREADS])):
                 self._check(self._processes[child], now, forks_only=True)
-                if child in self.sampled:
-                    self.sampled[child].sampled_at = parent.sampled_at
+                if (fork := self.sampled.get(child)) is not None:
+                    fork.sampled_at = parent.sampled_at
+                    fork.seconds_since_full_round = parent.seconds_since_full_round
 
     def _scan(self) -> None:
         pids = list(self._processes)

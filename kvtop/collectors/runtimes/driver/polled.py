@@ -40,6 +40,8 @@ class _Thread(SampledThread):
 class PolledProcess(SampledProcess[_Thread]):
     """Reads the frames of each thread that has run, in every round."""
 
+    _has_polled_cpu_samples = True
+
     def __init__(
         self, pid: int, runtime: Runtime, memory: Memory, tools: Tools, reader: FrameListReader
     ) -> None:

@@ -6,6 +6,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Collection
 from contextlib import suppress
+from math import inf
 from time import monotonic, thread_time
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
@@ -14,7 +15,7 @@ from kvtop.collectors.runtimes.driver.protocol import WaitRow
 from kvtop.collectors.runtimes.driver.watchdog import Watchdog
 from kvtop.collectors.runtimes.interface import Runtime, Stack
 from kvtop.linux.procfs import Memory
-from kvtop.linux.thread_probe import ThreadProbe, Wakeup
+from kvtop.linux.thread_probe import ThreadProbe, Wakeup, cpu_seconds_in
 
 if TYPE_CHECKING:
     from kvtop.collectors.runtimes.driver.stack_copies import StackCopies
@@ -25,6 +26,10 @@ MAX_SECONDS_PER_IDLE_SAMPLE = 0.5
 _MAX_CPU_SECONDS_PER_PROCESS = 1.0
 """In one round; its other threads then have no sample. A forged stack can take as long by itself,
 and no other process is sampled meanwhile."""
+_MIN_CPU_SHARE_OF_BUSY_THREAD = 0.1
+"""Of one core. So few threads can be busy, but several that share an interpreter lock are."""
+_MIN_SECONDS_TO_JUDGE_BUSY = 0.25
+"""Many ticks of the scheduler, which adds up a running thread's CPU time only at those."""
 RUNNING = WaitRow("running")
 
 
@@ -53,6 +58,8 @@ class Round(NamedTuple):
     seconds: float
     """How much time its samples stand for, at most."""
     wakeup: Wakeup | None
+    is_full: bool
+    """Otherwise only busy threads are sampled."""
 
 
 class Tools(NamedTuple):
@@ -80,6 +87,10 @@ class SampledThread:
         """The wait that it is in, while it is blocked."""
         self.unreported_seconds = 0.0
         self.last_blocked_at = 0.0
+        self.counters = b""
+        """The scheduler's counters when it was last sampled."""
+        self.cpu_seconds = inf
+        """What it had used when the busy threads were last chosen."""
 
     def close(self) -> None:
         """Close the thread's files."""
@@ -91,6 +102,9 @@ _Thread = TypeVar("_Thread", bound=SampledThread)
 
 class SampledProcess(ABC, Generic[_Thread]):
     """One process with a runtime. Always `close` it. What calls its reader raises ReaderError."""
+
+    _has_polled_cpu_samples = False
+    """Otherwise more rounds would give no more ``on-cpu`` samples, so no thread counts as busy."""
 
     def __init__(self, pid: int, runtime: Runtime, memory: Memory, tools: Tools) -> None:
         """Take over ``memory``."""
@@ -111,6 +125,14 @@ class SampledProcess(ABC, Generic[_Thread]):
         self._threads: dict[int, _Thread] = {}
         self.sampled_at = monotonic()
         """Its next samples stand for no time before this."""
+        self.seconds_since_full_round = 0.0
+        """What the next samples of the threads that are not busy stand for."""
+        self.cpu_seconds_of_quiet_threads = 0.0
+        """What those threads cost in the last call of `sample`."""
+        self.busy_tids: set[int] = set()
+        self.busy_cores = self.quiet_cores = 0.0
+        """What the busy threads and the others have used lately."""
+        self._busy_chosen_at = 0.0
 
     @property
     def is_gone(self) -> bool:
@@ -138,31 +160,24 @@ class SampledProcess(ABC, Generic[_Thread]):
                     self._threads[tid] = self._new_thread(tid)
 
     def sample(self, this_round: Round) -> None:
-        """Take a sample of each thread that is running or blocked.
+        """Take a sample of each thread that is running or blocked, or only of the busy ones.
 
         That of a blocked thread is held back until it has run again, or for half a second.
         """
-        this_round = this_round._replace(
-            seconds=min(this_round.seconds, this_round.time - self.sampled_at)
-        )
+        seconds = min(this_round.seconds, this_round.time - self.sampled_at)
         self.sampled_at = this_round.time
+        self.seconds_since_full_round += seconds
         cpu_deadline = thread_time() + _MAX_CPU_SECONDS_PER_PROCESS
-        for thread in list(self._threads.values()):
-            try:
-                counters = thread.probe.counters()
-                if counters != thread.counters_off_cpu:
-                    self._report_blocked_time(thread)
-                    thread.counters_off_cpu, thread.blocked_in, thread.wait = b"", None, None
-                    if thread_time() < cpu_deadline:
-                        self._look_at(thread, counters, this_round)
-                if thread.blocked_in is not None:
-                    thread.unreported_seconds += this_round.seconds
-                    thread.last_blocked_at = this_round.time
-                    if thread.unreported_seconds >= MAX_SECONDS_PER_IDLE_SAMPLE:
-                        self._report_blocked_time(thread)
-                        self._reconsider_wait(thread)
-            except OSError:
-                self._remove(thread)
+        busy = [self._threads[tid] for tid in self.busy_tids]
+        self._sample_threads(busy, this_round._replace(seconds=seconds), cpu_deadline)
+        self.cpu_seconds_of_quiet_threads = 0.0
+        if this_round.is_full:
+            cpu_before = thread_time()
+            seconds, self.seconds_since_full_round = self.seconds_since_full_round, 0.0
+            quiet = [each for tid, each in self._threads.items() if tid not in self.busy_tids]
+            self._sample_threads(quiet, this_round._replace(seconds=seconds), cpu_deadline)
+            self._choose_busy_threads(this_round.time)
+            self.cpu_seconds_of_quiet_threads = thread_time() - cpu_before
 
     def close(self) -> None:
         """Report the samples that are being held back, and close all files."""
@@ -189,11 +204,48 @@ class SampledProcess(ABC, Generic[_Thread]):
     def _reconsider_wait(self, thread: _Thread) -> None:
         """Have the wait of an idle thread read again, if it is not certain."""
 
+    def _sample_threads(
+        self, threads: list[_Thread], this_round: Round, cpu_deadline: float
+    ) -> None:
+        for thread in threads:
+            try:
+                counters = thread.counters = thread.probe.counters()
+                if counters != thread.counters_off_cpu:
+                    self._report_blocked_time(thread)
+                    thread.counters_off_cpu, thread.blocked_in, thread.wait = b"", None, None
+                    if thread_time() < cpu_deadline:
+                        self._look_at(thread, counters, this_round)
+                if thread.blocked_in is not None:
+                    thread.unreported_seconds += this_round.seconds
+                    thread.last_blocked_at = this_round.time
+                    if thread.unreported_seconds >= MAX_SECONDS_PER_IDLE_SAMPLE:
+                        self._report_blocked_time(thread)
+                        self._reconsider_wait(thread)
+            except OSError:
+                self._remove(thread)
+
+    def _choose_busy_threads(self, now: float) -> None:
+        """Call this only after a full round, or a thread's time is lost or counted twice."""
+        elapsed = now - self._busy_chosen_at
+        if not self._has_polled_cpu_samples or elapsed < _MIN_SECONDS_TO_JUDGE_BUSY:
+            return
+        self._busy_chosen_at, self.busy_tids = now, set()
+        self.busy_cores = self.quiet_cores = 0.0
+        for tid, thread in self._threads.items():
+            before, thread.cpu_seconds = thread.cpu_seconds, cpu_seconds_in(thread.counters)
+            cores = max(0.0, thread.cpu_seconds - before) / elapsed
+            if cores >= _MIN_CPU_SHARE_OF_BUSY_THREAD:
+                self.busy_tids.add(tid)
+                self.busy_cores += cores
+            else:
+                self.quiet_cores += cores
+
     def _wait_of(self, thread: _Thread) -> WaitRow | None:
         return thread.wait
 
     def _remove(self, thread: _Thread) -> None:
         self._report_blocked_time(thread)
+        self.busy_tids.discard(thread.tid)
         self._threads.pop(thread.tid).close()
 
     def _report_blocked_time(self, thread: _Thread) -> None:

@@ -42,6 +42,7 @@ from kvtop.collectors.runtimes.pacing import (
     MIN_INTERVAL_SECONDS,
     STEADY_INTERVAL_SECONDS,
     CpuBudget,
+    FullRounds,
     interval_at,
 )
 from kvtop.linux.credentials import Credentials, drop_privileges
@@ -86,6 +87,8 @@ class Sampler:
         self._runtime_found_at: float | None = None
         self._interval = interval_at(0.0, STEADY_INTERVAL_SECONDS)
         self._discovery_due_at = self._report_due_at = now
+        self._is_short_of_budget = False
+        self._full_rounds = FullRounds()
         self._reads = self._discarded = 0
         self._last_report: Report | None = None
         self._launcher: tuple[int, bytes] | None = None
@@ -113,6 +116,7 @@ class Sampler:
                 self._report_due_at = now + _REPORT_INTERVAL_SECONDS
             cpu_now = time.thread_time()
             self._budget.charge(cpu_now - cpu_before, now)
+            self._full_rounds.charge(cpu_now - cpu_before)
             cpu_before = cpu_now
             due_at = self._next_round(now)
         self._tree.follow(())
@@ -183,11 +187,20 @@ class Sampler:
         processes = list(self._tree.sampled.values())
         random.shuffle(processes)  # The last ones lose samples if the sampler is preempted.
         costs = {each: 0.0 for each in processes if each.excess_cpu_seconds < _BURST_CPU_SECONDS}
+        is_full = self._is_full_round_due
         for process in costs:
-            this_round = Round(time.monotonic(), seconds, wakeup)
+            this_round = Round(time.monotonic(), seconds, wakeup, is_full)
             costs[process] += self._cost_of(process, partial(process.sample, this_round))
+        quiet_cost = 0.0
         for process in costs:
-            costs[process] += self._cost_of(process, process.ask_helper)
+            cost = self._cost_of(process, process.ask_helper)
+            costs[process] += cost
+            cost += process.cpu_seconds_of_quiet_threads
+            quiet_cost += min(cost, _MAX_CPU_SECONDS_PER_ROUND)
+        if is_full:
+            busy_cores = sum(process.busy_cores for process in costs)
+            quiet_cores = sum(process.quiet_cores for process in costs)
+            self._full_rounds.start(quiet_cost, busy_cores, quiet_cores)
         charged = 0.0
         for process in processes:
             owed = process.excess_cpu_seconds + costs.get(process, 0.0)
@@ -210,6 +223,12 @@ class Sampler:
         return time.thread_time() + self._helper.cpu_seconds - cpu_before
 
     @property
+    def _is_full_round_due(self) -> bool:
+        if not self._is_short_of_budget or self._full_rounds.is_due:
+            return True
+        return not any(each.busy_tids for each in self._tree.sampled.values())
+
+    @property
     def _has_polled_process(self) -> bool:
         return any(isinstance(each, PolledProcess) for each in self._tree.sampled.values())
 
@@ -225,17 +244,19 @@ class Sampler:
         else:
             wanted = interval_at(age, _STEADY_UNWOUND_INTERVAL_SECONDS)
             wanted = max(wanted, _MIN_UNWOUND_INTERVAL_SECONDS)
+        self._is_short_of_budget = self._budget.min_interval > wanted
         self._interval = max(wanted, self._budget.min_interval)
         return now + self._interval * random.uniform(1 - JITTER, 1 + JITTER)
 
     def _report(self) -> None:
         tree, processes = self._tree, self._tree.sampled.values()
         period = self._copies.affordable_period(STEADY_INTERVAL_SECONDS)
+        full_interval = self._interval * self._full_rounds.spacing
         state = Report(
             processes=[(process.pid, process.runtime.name) for process in processes],
             problems=tree.problems,
             skipped_processes=tree.skipped,
-            interval=self._interval if self._has_polled_process else period,
+            interval=full_interval if self._has_polled_process else period,
             caveats=sorted({(each.runtime.name, each.caveat) for each in processes if each.caveat}),
             interpreter_locks=[
                 (process.pid, address)

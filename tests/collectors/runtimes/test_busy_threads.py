@@ -1,0 +1,77 @@
+"""Rounds that sample only the busy threads of a real process."""
+
+from __future__ import annotations
+
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from kvtop.collectors.runtimes.driver.helper_client import HelperClient
+from kvtop.collectors.runtimes.driver.polled import PolledProcess
+from kvtop.collectors.runtimes.driver.process import (
+    MAX_SECONDS_PER_IDLE_SAMPLE,
+    Round,
+    Sample,
+    Tools,
+)
+from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
+from kvtop.collectors.runtimes.driver.stack_copies import StackCopies
+from kvtop.collectors.runtimes.driver.watchdog import Watchdog
+from kvtop.collectors.runtimes.python.reader import PYTHON
+from kvtop.linux.procfs import Memory, threads_of
+from tests.collectors.helpers import processes, read_line, until
+from tests.collectors.runtimes.interpreters import reader_of
+
+PROGRAM = """
+import threading
+threading.Thread(target=threading.Event().wait).start()
+print(flush=True)
+while True: pass
+"""
+
+
+@pytest.fixture
+def sampled() -> Iterator[tuple[PolledProcess, list[Sample]]]:
+    with processes([sys.executable, "-c", PROGRAM]) as (target,), socket.socket() as unused:
+        assert read_line(target)
+        tools = Tools([], Watchdog(), HelperClient(unused), StackCopies(CPU_SHARE, unused.fileno()))
+        with (
+            reader_of(PYTHON, target.pid) as reader,
+            closing(
+                PolledProcess(target.pid, PYTHON, Memory(target.pid), tools, reader)
+            ) as process,
+        ):
+            process.add_threads(threads_of(target.pid))
+            yield process, tools.samples
+
+
+async def test_an_idle_thread_is_skipped_and_keeps_its_time(
+    sampled: tuple[PolledProcess, list[Sample]],
+) -> None:
+    process, samples = sampled
+
+    def has_found_busy_thread() -> bool:
+        process.sample(Round(time.monotonic(), 0.01, None, is_full=True))
+        return process.busy_tids == {process.pid}
+
+    await until(has_found_busy_thread)
+    samples.clear()
+    start = process.sampled_at
+
+    def has_sampled_busy_thread() -> bool:
+        process.sample(Round(process.sampled_at + 1, 1.0, None, is_full=False))
+        return bool(samples)
+
+    await until(has_sampled_busy_thread)
+    tids_in_busy_rounds = {sample.tid for sample in samples}
+    process.sample(Round(process.sampled_at + 1, 1.0, None, is_full=True))
+
+    assert tids_in_busy_rounds == {process.pid}
+    idle_seconds = sum(sample.seconds for sample in samples if sample.tid != process.pid)
+    assert idle_seconds == pytest.approx(
+        process.sampled_at - start, abs=MAX_SECONDS_PER_IDLE_SAMPLE
+    )
