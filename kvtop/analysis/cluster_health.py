@@ -378,7 +378,9 @@ def _measure_lag(cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus) 
     history = cluster.commits[leader.name].since(node.time - LAG_HISTORY_SECONDS)
     ahead_at = (time for time, commit in history if commit is not None and commit > node.commit)
     entries = leader.commit - node.commit
-    if node.commit == node_earlier:
+    if cluster.role_history[node.name][-1].time > earlier:
+        trend = LagTrend.SHRINKING  # It has just rejoined. Its pace before that says nothing.
+    elif node.commit == node_earlier:
         trend = LagTrend.STUCK
     elif entries < leader_earlier - node_earlier:
         trend = LagTrend.SHRINKING

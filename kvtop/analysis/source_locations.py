@@ -3,7 +3,8 @@
 There are three sources. Runtime samples have lines. Compiled functions are resolved in the
 background, as `FunctionLocation` and `WaitSite` events. Python functions that perf names
 (``-X perf``) have no lines at all, but their callee often identifies one: time in ``fdatasync``
-belongs to the only line of the function that calls ``fdatasync``.
+belongs to the only line of the function that calls ``fdatasync``. Failing that, they get the line
+in which the runtime's sampler has found them most often.
 """
 
 from __future__ import annotations
@@ -13,12 +14,14 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache, partial
 from itertools import islice
+from math import inf, nextafter
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.stack_cache import StackCache
-from kvtop.events import WaitSite
+from kvtop.events import ON_CPU, WaitSite
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.ring import SampleFilter
 from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunState
 from kvtop.state.sources import SourceIndex
@@ -27,6 +30,8 @@ MIN_SHARE_OF_CALL_SITE = 0.5
 """A line with more than this share of its function's time is certainly the busiest one."""
 MAX_NATIVE_CALLEES = 3
 """A Python call to C passes through a wrapper or two: ``os_fdatasync``, then ``fdatasync``."""
+_MAX_FUNCTIONS_WITH_LINES = 20_000
+"""A program that generates code has ever new ones. The counts then start again."""
 _CALLED_NAME = re.compile(r"(\w+)\(")
 _DEFINITION = re.compile(r"\s*(async\s+)?def\s")
 
@@ -41,6 +46,7 @@ class SourceLocator:
         self._state = state
         self._resolve = resolve
         self._call_sites = _call_sites_of(state)
+        self._sampled_lines = _sampled_lines_of(state)
 
     def request(self, frame: Frame) -> None:
         """Ask for the busiest line of a function, if it is compiled. It arrives later."""
@@ -79,7 +85,8 @@ class SourceLocator:
     def _locate(self, function: AppFunction, call_sites: Mapping[Frame, int]) -> AppFunction:
         frame = function.frame
         if function.file:
-            return function._replace(line=function.line or call_sites.get(frame, 0))
+            line = function.line or call_sites.get(frame) or self._sampled_lines.busiest(frame)
+            return function._replace(line=line)
         location = self._state.locations.get((frame.symbol, frame.object))
         if location is None:
             return function
@@ -117,6 +124,46 @@ def _index_calls(sources: SourceIndex, frame: Frame) -> dict[str, int]:
         for name in set(_CALLED_NAME.findall(text)):
             lines[name] = 0 if name in lines else number
     return lines
+
+
+class _SampledLines:
+    """Counts the lines of each function in the runtime's samples, reading each sample once."""
+
+    def __init__(self, state: RunState) -> None:
+        self._ring = state.runtime_samples
+        self._read_until: float | None = None
+        self._lines = defaultdict[Frame, Counter[int]](Counter)
+
+    def busiest(self, function: Frame) -> int:
+        """Return the line in which a function was on a CPU most often, or 0."""
+        if function.kind is not FrameKind.MANAGED:
+            return 0
+        if self._ring.last_time != self._read_until:
+            self._read_new_samples()
+        lines = self._lines.get(function)
+        return lines.most_common(1)[0][0] if lines else 0
+
+    def _read_new_samples(self) -> None:
+        if len(self._lines) > _MAX_FUNCTIONS_WITH_LINES:
+            self._lines.clear()
+        table = self._ring.table
+        start = None if self._read_until is None else nextafter(self._read_until, inf)
+        new_samples = SampleFilter(start, events=frozenset([ON_CPU]))
+        self._read_until = self._ring.last_time
+        by_frame = Counter[int]()
+        for stack, count in self._ring.stack_counts(new_samples).items():
+            for frame_id in set(table.frames(stack)):
+                by_frame[frame_id] += count
+        for frame_id, count in by_frame.items():
+            frame = table.frame(frame_id)
+            if frame.line:
+                self._lines[frame.function][frame.line] += count
+
+
+@lru_cache(maxsize=2)
+def _sampled_lines_of(state: RunState) -> _SampledLines:
+    """Return the counts that all locators of a run share."""
+    return _SampledLines(state)
 
 
 def _callees(table: StackTable, stack: int) -> dict[int, str]:

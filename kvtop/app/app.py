@@ -24,7 +24,7 @@ from kvtop.widgets.dialogs import YES_OR_NO, AskScreen, TextScreen
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS, Key
 from kvtop.widgets.toolkit.line import shorten
 from kvtop.widgets.toolkit.pane import LineWidget
-from kvtop.workload.supervisor.protocol import Fault
+from kvtop.workload.supervisor.protocol import Fault, PlantHotspot
 
 if TYPE_CHECKING:
     # Loaded at run time only when needed, because they take long to load.
@@ -76,7 +76,7 @@ class KvtopApp(SessionApp):
     def _show_cluster_changes(self) -> None:
         """Refresh the cluster's panes at once if a node has changed its role or state."""
         state = [
-            (node.state, node.role, node.partitioned, node.disk_delay)
+            (node.state, node.role, node.partitioned, node.disk_delay, node.hotspot)
             for node in self.state.cluster.nodes.values()
         ]
         if state != self._cluster_state and not self.paused:
@@ -106,6 +106,8 @@ class KvtopApp(SessionApp):
             latest = (each[-1] for each in self.state.activity.processes.values() if each)
             listens = any(interval.inbound.ports for interval in latest)
             return has_requests or listens or self.session.load is not None
+        if action == "toggle_hotspot":
+            return PlantHotspot in self.session.supported_faults
         if action == "toggle_processes":
             return self.state.serves_requests
         if action == "next_event":

@@ -11,24 +11,24 @@ From the top down::
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from enum import IntEnum
+from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 from typing import NamedTuple
 
 from textual.geometry import Region
 
 
-class Slot(IntEnum):
-    """A place on the dashboard. The value is the key that maximizes the pane in it."""
+class Slot(Enum):
+    """A place on the dashboard."""
 
-    DIAGNOSIS = 0
-    TARGETS = 1
-    LEFT_CHART = 2
-    RIGHT_CHART = 3
-    PERF_TOP = 4
-    PERF_STAT = 5
-    FLAMEGRAPH = 6
-    SOURCE = 7
+    DIAGNOSIS = auto()
+    TARGETS = auto()
+    LEFT_CHART = auto()
+    RIGHT_CHART = auto()
+    PERF_TOP = auto()
+    PERF_STAT = auto()
+    FLAMEGRAPH = auto()
+    SOURCE = auto()
 
 
 MIN_WIDTH_FOR_TWO_COLUMNS = 60
@@ -66,6 +66,12 @@ def dashboard_layout(width: int, height: int, target_rows: int) -> dict[Slot, Re
             x += cells
         y += band_height
     return regions
+
+
+def numbered_slots(layout: Mapping[Slot, Region]) -> list[Slot]:
+    """Return all slots by their number: those on the screen in reading order, then the others."""
+    shown = sorted(layout, key=lambda slot: (layout[slot].y, layout[slot].x))
+    return [*shown, *(slot for slot in Slot if slot not in layout)]
 
 
 def _bands_that_fit(width: int, height: int, target_rows: int) -> list[_Band]:

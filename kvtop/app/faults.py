@@ -7,7 +7,15 @@ from kvtop.config.settings import Config
 from kvtop.session.errors import FaultError
 from kvtop.util.formatting import as_sentence
 from kvtop.widgets.dialogs import YES_OR_NO, AskScreen
-from kvtop.workload.supervisor.protocol import Fault, Kill, Partition, Pause, Restart, SlowDisk
+from kvtop.workload.supervisor.protocol import (
+    Fault,
+    Kill,
+    Partition,
+    Pause,
+    PlantHotspot,
+    Restart,
+    SlowDisk,
+)
 
 _QUESTIONS: dict[type, str] = {
     Kill: "Kill {name} with SIGKILL?",
@@ -15,6 +23,7 @@ _QUESTIONS: dict[type, str] = {
     Restart: "Restart {name}?",
     Partition: "Cut {name} off from its peers?",
     SlowDisk: "Slow down the disk of {name}?",
+    PlantHotspot: "Plant a CPU hotspot in {name}?",
 }
 """Faults that disrupt the cluster. Undoing one never needs a confirmation."""
 

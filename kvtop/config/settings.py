@@ -122,6 +122,9 @@ class Config:
     no_stress: Annotated[bool, Option(
         Group.CLUSTER, "do not start stress clients",
     )] = False
+    hotspot: Annotated[bool, Option(
+        Group.CLUSTER, "plant a CPU hotspot in the first leader, as the key h does",
+    )] = False
 
     clients: Annotated[int, Option(
         Group.STRESS, "concurrent stress clients (default: {default})",
@@ -321,6 +324,7 @@ def load(flags: Namespace, environ: Mapping[str, str] = os.environ) -> Config:
     _check_targets(config)
     for option in given:
         _check_applies(option, config, has_target)
+    _check_hotspot(config)
     _check_data_directory(config.dir)
     _check_report_path(config)
     if not config.output_dir.is_dir():
@@ -486,6 +490,13 @@ def _check_applies(option: Option, config: Config, has_target: bool) -> None:
         raise UsageError("--full only applies to JSON and to --once -- COMMAND; add --json.")
     if config.cluster.endswith(".toml") and option.name in _BUILT_IN_STORE_OPTIONS:
         raise UsageError(f"{option.flag} has no effect on your own store: use {config.cluster}.")
+
+
+def _check_hotspot(config: Config) -> None:
+    if config.hotspot and config.readonly:
+        raise _conflict("--hotspot", "--readonly")
+    if config.hotspot and config.cluster != "raft":
+        raise UsageError("--hotspot needs kvtop's own store; remove --cluster.")
 
 
 def _check_data_directory(path: Path | None) -> None:

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from enum import Enum
 from math import inf
 
-from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.client_load import (
     LoadSummary,
     client_intervals,
@@ -17,6 +16,7 @@ from kvtop.analysis.cluster_health import (
     ClusterHealth,
     assess_cluster,
 )
+from kvtop.analysis.node_functions import NodeFunction
 from kvtop.events import MarkerKind
 from kvtop.state.run_state import RunState
 
@@ -47,8 +47,8 @@ class ClusterState:
     """None without kvtop's stress clients, and just after a fault."""
     has_new_load: bool = False
     """Whether `load` is missing because the user has just changed it."""
-    hottest: AppFunction | None = None
-    """The function with the most self time, once there are enough samples."""
+    hottest: NodeFunction | None = None
+    """The function with the most self time in one node; in a live run, of the last seconds."""
 
 
 class ClusterMonitor:
@@ -59,7 +59,7 @@ class ClusterMonitor:
         self._load: LoadSummary | None = None
         self._had_latency_problem = False
 
-    def current_state(self, hottest: AppFunction | None = None) -> ClusterState | None:
+    def current_state(self, hottest: NodeFunction | None = None) -> ClusterState | None:
         """Return the state now; None without a cluster. This is cheap enough for every redraw."""
         health = assess_cluster(self._state)
         if health is None:
@@ -67,7 +67,8 @@ class ClusterMonitor:
         start = max(self.settled_at(), health.time - LOAD_WINDOW_SECONDS)
         load = summarize_load(client_intervals(self._state, start, inf), self._load)
         self._load = load or self._load
-        return ClusterState(health, load, load is None and self._load_changed_last(), hottest)
+        has_new_load = load is None and self._load_changed_last()
+        return ClusterState(health, load, has_new_load, hottest)
 
     def _load_changed_last(self) -> bool:
         kinds = (marker.kind for marker in reversed(self._state.markers.items))

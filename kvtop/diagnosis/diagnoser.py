@@ -7,17 +7,18 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 from math import ceil, inf
 
-from kvtop.analysis.app_frames import AppFunction, AppStacks, with_application_names
+from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.command.account import account_for_run
 from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.crashes import as_at_exit
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
+from kvtop.analysis.node_functions import NodeFunction, hottest_node_function
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
-from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.config.crash_log import report_crash
 from kvtop.diagnosis.analyzer import (
+    CLUSTER_WARM_UP_SECONDS,
     SECONDS_FOR_PROBLEMS,
     SECONDS_FOR_SUMMARY,
     Analysis,
@@ -25,11 +26,11 @@ from kvtop.diagnosis.analyzer import (
     awaited_language,
     stopped_targets,
 )
-from kvtop.diagnosis.cluster_state import ClusterMonitor
+from kvtop.diagnosis.cluster_state import ClusterMonitor, ClusterState
 from kvtop.diagnosis.command import command_findings, command_summary
 from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.engine import diagnose_cluster
-from kvtop.diagnosis.model import Diagnosis, Finding
+from kvtop.diagnosis.model import Diagnosis, Finding, Kind
 from kvtop.diagnosis.ranking import pair_with_cpu_saturation
 from kvtop.diagnosis.render import render
 from kvtop.diagnosis.rules.resources import ProcessStopped
@@ -40,7 +41,7 @@ from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.events import ThreadState, pid_on_host
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import host_of
-from kvtop.profile.scope import Scope
+from kvtop.profile.scope import Scope, shown_event_other_than_time
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import duration_text, plural
 
@@ -48,8 +49,8 @@ EARLY_SECONDS = 15.0
 """While a run is this young, every new measurement can change the diagnosis."""
 SECONDS_BETWEEN_ANALYSES = 5.0
 """After that, the rules run only this often: they take tens of milliseconds."""
-MIN_CPU_SECONDS_FOR_HOTTEST = 1.0
-"""That is about 100 samples, which give a share to within 10 points."""
+RECENT_SECONDS = 5.0
+"""A hot function in a node is noticed, and forgotten, within this time."""
 MAX_CACHED_SCOPES = 4
 """Enough for switching back and forth between a few time windows."""
 
@@ -61,8 +62,8 @@ class _ScopeCache:
     analysis: Analysis = field(default_factory=Analysis)
     analysis_revision: object = None
     cluster_settled_at: float = -inf
-    hottest: AppFunction | None = None
-    """Of a cluster, at the time of the analysis."""
+    hottest: NodeFunction | None = None
+    hottest_revision: object = None
     diagnosis: Diagnosis = field(default_factory=Diagnosis)
     cpu_tables: dict[str | None, CpuFunctions] = field(default_factory=dict)
     """By label."""
@@ -168,7 +169,6 @@ class Diagnoser:
         if is_new_analysis:
             cache.analysis = self._analyzer.analyze(scope, cache.analysis)
             cache.analysis_revision, cache.wait_tables = revision, {}
-            cache.hottest = self._hottest_of_cluster(cache.analysis)
         settled_at = self._cluster.settled_at() if scope.range is None else -inf
         if settled_at != cache.cluster_settled_at and not is_new_analysis:
             # They describe the time before a fault. A new analysis now would delay showing it.
@@ -179,16 +179,21 @@ class Diagnoser:
             cache.diagnosis = diagnosis
         return cache.diagnosis
 
-    def _hottest_of_cluster(self, analysis: Analysis) -> AppFunction | None:
-        """Return the nodes' hottest function. Their start-up does not count."""
+    def _cluster_state(self, scope: Scope, cache: _ScopeCache) -> ClusterState | None:
+        """Return the state of the cluster now. A fixed range is history, and has none."""
         state = self._state
-        if not state.info.has_cluster or analysis.seconds < SECONDS_FOR_PROBLEMS:
+        if scope.range is not None or not state.cluster.nodes:
             return None
-        on_cpu = [piece for piece in analysis.breakdown.slices if piece.state is ThreadState.ON_CPU]
-        if total_seconds(on_cpu) < MIN_CPU_SECONDS_FOR_HOTTEST:
-            return None
-        functions = with_application_names(self._stacks.functions(on_cpu))
-        return self._stacks.locate(functions[0], on_cpu) if functions else None
+        end = state.sampled_until
+        revision = int(end)
+        if revision != cache.hottest_revision:
+            seconds = scope.window if self._analyzer.is_final else min(scope.window, RECENT_SECONDS)
+            start = max(end - seconds, state.info.started + CLUSTER_WARM_UP_SECONDS)
+            hottest = None
+            if start < end and not shown_event_other_than_time(state.perf):
+                hottest = hottest_node_function(state, self._stacks.locator, start, end)
+            cache.hottest, cache.hottest_revision = hottest, revision
+        return self._cluster.current_state(cache.hottest)
 
     def _crash(self, scope: Scope) -> list[Detection]:
         """Return the detection of the latest crash in a scope, if there is one."""
@@ -241,8 +246,7 @@ class Diagnoser:
         problems = pair_with_cpu_saturation(analysis.problems)
         findings = [render(problem, tables, caveat) for problem in problems[:1]]
         findings += [render(problem, tables) for problem in problems[1:]]
-        # The current state outranks the time window, but a fixed range is history.
-        cluster = self._cluster.current_state(cache.hottest) if scope.range is None else None
+        cluster = self._cluster_state(scope, cache)  # It outranks the time window.
         if scope.range is None and cluster is None:  # A cluster has a rule for paused nodes.
             findings += [render(problem, tables) for problem in self._stopped_process()]
         findings[:0] = [render(crash, tables) for crash in self._crash(scope)]
@@ -332,8 +336,9 @@ class Diagnoser:
 
 
 def _without_repetitions(findings: Sequence[Finding]) -> list[Finding]:
-    """Keep the first of equal headlines: an election is both current state and a cause of delay."""
-    by_headline: dict[str, Finding] = {}
+    """Keep the first on each subject: an election or a hot function is also in the time window."""
+    by_subject: dict[str | Frame, Finding] = {}
     for finding in findings:
-        by_headline.setdefault(finding.headline, finding)
-    return list(by_headline.values())
+        function = finding.function if finding.kind is Kind.CPU else None
+        by_subject.setdefault(function.frame if function else finding.headline, finding)
+    return list(by_subject.values())

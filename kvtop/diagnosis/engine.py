@@ -6,13 +6,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
 
-from kvtop.analysis.app_frames import MIN_DOMINANT_SHARE, AppFunction
 from kvtop.analysis.cluster_health import ClusterCondition
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.wall_time.slices import majority, seconds_by
 from kvtop.diagnosis.bottleneck import Bottleneck, find_hot_functions, select_bottlenecks
 from kvtop.diagnosis.cluster_state import ClusterState
-from kvtop.diagnosis.context import Context, Wait, describe
+from kvtop.diagnosis.context import describe
 from kvtop.diagnosis.detection import Detection, SlowClients, standalone_detection
 from kvtop.diagnosis.impact import Impact, assess_impact, is_long_polling
 from kvtop.diagnosis.model import Kind, View
@@ -228,8 +227,8 @@ def diagnose_cluster(cluster: ClusterState) -> Result:
         for evidence in rule.detect(cluster, checks):
             checks.evidence = evidence
             problem = standalone_detection(evidence, checks)
-            if isinstance(evidence, Overloaded | ClusterHotspot):
-                problem = _about_cpu_time_of(cluster.hottest, problem)
+            if isinstance(evidence, Overloaded | ClusterHotspot) and evidence.hottest is not None:
+                problem = replace(problem, function=evidence.hottest.function)
             problems.append(problem)
 
     summary = None
@@ -238,8 +237,6 @@ def diagnose_cluster(cluster: ClusterState) -> Result:
         view = View.TIMELINE if cluster.load is None else View.SLOW_REQUESTS
         healthy = ClusterHealthy(cluster.health, cluster.load, cluster.has_new_load)
         summary = Detection(healthy, Kind.SUMMARY, view, 0.0)
-        if cluster.hottest is not None and cluster.hottest.self_share >= MIN_DOMINANT_SHARE:
-            summary = _about_cpu_time_of(cluster.hottest, summary)
     return Result(tuple(problems), summary, tuple(evaluations))
 
 
@@ -258,14 +255,6 @@ def _may_cause(problem: Detection, route: SlowRoute) -> bool:
     reason = route.reason
     is_own_cpu_time = reason is not None and reason.state is ThreadState.ON_CPU
     return isinstance(problem.evidence, PhpRecompiling) and is_own_cpu_time
-
-
-def _about_cpu_time_of(function: AppFunction | None, detection: Detection) -> Detection:
-    if function is None:
-        return detection
-    return replace(
-        detection, function=function, context=Context(Wait(ThreadState.ON_CPU), function)
-    )
 
 
 def _without_busy_loops(

@@ -20,7 +20,6 @@ from kvtop.diagnosis.messages.phrases import (
 from kvtop.diagnosis.messages.templates import message_for
 from kvtop.diagnosis.model import Finding, Kind
 from kvtop.diagnosis.rules.base import FallbackRule
-from kvtop.diagnosis.rules.cluster import Overloaded
 from kvtop.diagnosis.rules.cpu import InterpretedCode, SlowImport
 from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.rules.summary import Summary
@@ -150,7 +149,7 @@ def _lead_with_own_headline(
     sentences = [f"{statement.full}."] if statement else []
     if not _fits(headline):
         return headline, [f"{headline}.", *sentences]
-    if isinstance(detection.evidence, Summary | Overloaded):
+    if isinstance(detection.evidence, Summary):
         return headline, sentences  # The hottest function need not be the cause.
     if isinstance(detection.evidence, SlowImport) and not detection.evidence.has_hot_function:
         return headline, sentences

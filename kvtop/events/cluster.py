@@ -53,11 +53,16 @@ class NodeStatus:
     """The cumulative duration of the ``fdatasyncs``."""
     leader_seconds: float | None = None
     """For how long the node has been the leader, if it is and reports that."""
+    hotspot: bool = False
+    """Whether kvtop has planted a hotspot in the node. The diagnosis does not read this."""
 
 
 @dataclass(frozen=True, slots=True)
 class StressStats:
-    """The totals of all stress clients in one interval. Latencies are of successful operations."""
+    """The totals of all stress clients in one interval. Latencies are of successful operations.
+
+    With no ``clients``, the load is somebody else's, and it was measured at the server.
+    """
 
     time: Timestamp
     interval: float

@@ -25,6 +25,8 @@ class MarkerKind(StrEnum):
     SLOW_DISK = "slow disk"
     DISK_RESTORED = "disk restored"
     LOAD = "load"
+    HOTSPOT = "hotspot"
+    HOTSPOT_REMOVED = "hotspot removed"
 
 
 @dataclass(frozen=True, slots=True)

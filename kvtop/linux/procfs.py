@@ -369,6 +369,16 @@ def has_socket(pid: int, inodes: Iterable[int]) -> bool:
     return any(proc_link(f"{pid}/fd/{fd}") in links for fd in fds)
 
 
+def socket_inodes(pid: int) -> set[int]:
+    """Return all sockets that a process has open. `has_socket` is faster for a single one."""
+    try:
+        fds = os.listdir(f"/proc/{pid}/fd")  # noqa: PTH208
+    except OSError:
+        return set()
+    links = (proc_link(f"{pid}/fd/{fd}") for fd in fds)
+    return {int(link[len("socket:[") : -1]) for link in links if link.startswith("socket:[")}
+
+
 def process_title(pid: int) -> bytes:
     """Return the first argument, which servers overwrite with what they are doing."""
     return proc_bytes(f"{pid}/cmdline", MAX_COMMAND_LINE_BYTES).partition(b"\0")[0]

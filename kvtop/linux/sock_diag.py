@@ -412,6 +412,24 @@ def all_connections(netlink: socket.socket) -> list[Connection]:
     ]
 
 
+def tcp_listeners() -> list[Connection]:
+    """Return the listening TCP sockets in kvtop's own network namespace, if they can be listed."""
+    with (
+        suppress(OSError),
+        socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink,
+    ):
+        return [
+            Connection(message)
+            for family in (socket.AF_INET, socket.AF_INET6)
+            for message in _query(
+                netlink,
+                _inet_request(family, socket.IPPROTO_TCP, states=1 << _TCP_LISTEN),
+                dump=True,
+            )
+        ]
+    return []
+
+
 def unix_path(netlink: socket.socket, inode: int) -> str | None:
     """Return the path of a Unix socket, "" if it is unbound, or None for another kind of socket."""
     name = _unix_attribute(netlink, inode, _UNIX_DIAG_NAME)
@@ -443,10 +461,15 @@ def _unix_attribute(netlink: socket.socket, inode: int, attribute: int) -> bytes
     return attributes[_ATTRIBUTE_HEADER.size : length] if kind == attribute else b""
 
 
-def _inet_request(family: int, protocol: int, socket_id: bytes = bytes(48)) -> bytes:
+def _inet_request(
+    family: int,
+    protocol: int,
+    socket_id: bytes = bytes(48),
+    states: int = _ALL_STATES_BUT_TIME_WAIT,
+) -> bytes:
     """Return a ``struct inet_diag_req_v2`` for all sockets of a kind, or for the given one."""
     extensions = (1 << (_INET_DIAG_INFO - 1)) | (1 << (_INET_DIAG_SKMEMINFO - 1))
-    header = struct.pack("=BBBxI", family, protocol, extensions, _ALL_STATES_BUT_TIME_WAIT)
+    header = struct.pack("=BBBxI", family, protocol, extensions, states)
     return header + socket_id
 
 

@@ -10,6 +10,7 @@ shorten the time to the first sample.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -21,9 +22,7 @@ if TYPE_CHECKING:
 def make_session(config: Config) -> LocalSession:
     """Return the kind of local session that the options ask for. It has not been started yet."""
     if config.attaches and not config.endpoints:
-        from kvtop.session.local import AttachedSession
-
-        return AttachedSession(config)
+        return _attach(config)
 
     from kvtop.session.cluster import ClusterSession, WatchedSession
 
@@ -32,6 +31,24 @@ def make_session(config: Config) -> LocalSession:
     if is_running_already:
         return WatchedSession(config, store)
     return ClusterSession(config, store)
+
+
+def _attach(config: Config) -> LocalSession:
+    """Return the session for the user's processes, which may be those of kvtop's own store."""
+    from kvtop.collectors.cluster.store_processes import store_of
+    from kvtop.collectors.targets.attach import AttachError
+    from kvtop.collectors.targets.rules import find
+    from kvtop.session.local import AttachedSession, selection
+
+    criteria, store = selection(config), None
+    if not criteria.is_group and config.otlp is None:
+        with suppress(AttachError):  # The session will report it.
+            store = store_of(find(criteria).pids)
+    if store is None:
+        return AttachedSession(config)
+    from kvtop.session.cluster import AttachedStoreSession
+
+    return AttachedStoreSession(config, store)
 
 
 def load_external_store(config: Config) -> ExternalStore | None:

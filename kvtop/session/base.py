@@ -128,6 +128,8 @@ class Session(ABC):
     """When the command began to run, which is after perf began to sample; -inf without one."""
     nodes_share_launcher = False
     """Whether one program starts all nodes, so that none can be restarted alone."""
+    is_example = False
+    """Whether the targets are the store that plain ``kvtop`` starts, and not the user's."""
     failed = False
     """Whether the run cannot continue for any other reason. `epilogue` then explains it."""
 

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, get_args
 
 from kvtop.collectors.cluster.status import ClusterCollector, LogStatusCollector
-from kvtop.collectors.perf.errors import PerfSupport, probe
+from kvtop.collectors.perf.errors import PerfSupport, permission_hint, probe
 from kvtop.collectors.targets.attach import AttachError
-from kvtop.config.settings import Config, UsageError, prepare_store_directory
+from kvtop.config.settings import Config, NoTargetError, UsageError, prepare_store_directory
 from kvtop.events import (
     PYTHON_SAMPLER,
     CollectorStatus,
@@ -20,6 +20,7 @@ from kvtop.events import (
     NodeState,
     SampleBatch,
     Target,
+    TargetsChanged,
 )
 from kvtop.linux.procfs import process_exists
 from kvtop.session.cluster_kinds import choose_kind
@@ -35,6 +36,8 @@ from kvtop.workload.supervisor.protocol import (
     Kill,
     Partition,
     Pause,
+    PlantHotspot,
+    RemoveHotspot,
     RestoreDisk,
     SetLoad,
     SignalFault,
@@ -44,6 +47,7 @@ from kvtop.workload.supervisor.protocol import (
 if TYPE_CHECKING:
     from kvtop.collectors.cluster.endpoints import EndpointsCollector
     from kvtop.collectors.cluster.external import ExternalClusterCollector
+    from kvtop.collectors.cluster.store_processes import Store
     from kvtop.workload.external.monitor import ExternalStore
 
 MAX_SECONDS_TO_SERVE = 20.0
@@ -82,6 +86,7 @@ class ClusterSession(LocalSession):
         super().__init__(config)
         self._external_store = external_store
         self.nodes_share_launcher = external_store is not None and external_store.has_launcher
+        self.is_example = config.cluster == "raft"
         self._cluster: SupervisorProcess | None = None
         self._status: ClusterCollector | None = None
         self._supervisor_pid = 0
@@ -119,10 +124,11 @@ class ClusterSession(LocalSession):
             self.emit(
                 LogLine(time.monotonic(), PYTHON_SAMPLER, "info", _PYTHON_IS_SAMPLED_SEPARATELY)
             )
-        if kind.python_frames == "sampled" or (
-            external is not None and config.python_frames != "off"
-        ):
+        # Even where perf names Python functions, only the sampler knows their lines.
+        if config.cluster != "etcd" and config.python_frames != "off":
             self.collectors.launch_runtime_samplers()
+        if config.hotspot:
+            self.inject(PlantHotspot(cluster.leader))
 
     async def _wait_until_ready(self, cluster: SupervisorProcess) -> None:
         """Wait for a leader, or raise StartError.
@@ -174,6 +180,7 @@ class ClusterSession(LocalSession):
                 status_port=member.status_port,
                 partitioned=member.partitioned,
                 disk_delay=member.disk_delay,
+                hotspot=member.hotspot,
             )
 
     @property
@@ -241,7 +248,7 @@ def _why_not_applicable(fault: Fault, member: Member) -> str:
     match fault:
         case Kill() if is_down:
             return "is down already"
-        case Pause() | Partition() | SlowDisk() if is_down:
+        case Pause() | Partition() | SlowDisk() | PlantHotspot() if is_down:
             return "is down; restart it first"
         case Partition() if member.partitioned:
             return "is partitioned already"
@@ -251,6 +258,10 @@ def _why_not_applicable(fault: Fault, member: Member) -> str:
             return "has a slow disk already"
         case RestoreDisk() if not member.disk_delay:
             return "has no injected disk delay"
+        case PlantHotspot() if member.hotspot:
+            return "has a hotspot already"
+        case RemoveHotspot() if not member.hotspot:
+            return "has no planted hotspot"
         case _:
             return ""
 
@@ -305,6 +316,40 @@ class WatchedSession(LocalSession):
     def _retarget(self, targets: tuple[Target, ...]) -> None:
         """Follow the members that run now. The run continues without any, as they may return."""
         self.collectors.retarget(targets, targets)
+
+
+class AttachedStoreSession(WatchedSession):
+    """The user has attached to ``raft_server`` or a node: shows that whole cluster."""
+
+    def __init__(self, config: Config, store: Store) -> None:
+        super().__init__(config)
+        self._store = store
+
+    async def start(self) -> None:
+        """Find the nodes, and launch the collectors."""
+        from kvtop.collectors.cluster.attached import AttachedStoreCollector
+
+        await check_options(self.config)
+        nodes = AttachedStoreCollector(self._store, self._on_members_changed)
+        self._perf, targets = await asyncio.gather(probe(), nodes.discover_targets())
+        if not targets:
+            raise NoTargetError(f"no node of this cluster may be profiled: {permission_hint()}.")
+        frames = "off" if self.config.python_frames == "off" else "sampled"
+        self._create_state(nodes.title, self._perf, frames, has_cluster=True, watched=True)
+        self.emit(TargetsChanged(time.monotonic(), targets))
+        self.collectors.launch(nodes)
+        if frames == "sampled":
+            self.collectors.launch_runtime_samplers()
+            if self.config.once:  # Earlier samples of perf would stay without function names.
+                await self.collectors.wait_for_runtime_samplers()
+        self._on_members_changed(targets)
+        self.collectors.launch_tracer(requests=False)
+        self.collectors.launch_process_monitors()
+
+    def _retarget(self, targets: tuple[Target, ...]) -> None:
+        """End with the last node, like any other run that is attached to processes."""
+        self.ended = not targets
+        super()._retarget(targets)
 
 
 def _why_no_stress(config: Config, external: ExternalStore | None) -> str:

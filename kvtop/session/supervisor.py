@@ -69,6 +69,7 @@ class Member:
     partitioned: bool = False
     disk_delay: float = 0.0
     """The injected delay of each fdatasync, in seconds."""
+    hotspot: bool = False
 
 
 def _sanitize(output: str, limit: int = DEFAULT_LIMIT) -> str:
@@ -78,7 +79,7 @@ def _sanitize(output: str, limit: int = DEFAULT_LIMIT) -> str:
 
 def _as_exited(member: Member) -> Member:
     """Return a member whose process has ended, and with it the faults injected into it."""
-    return replace(member, state=NodeState.DOWN, partitioned=False, disk_delay=0.0)
+    return replace(member, state=NodeState.DOWN, partitioned=False, disk_delay=0.0, hotspot=False)
 
 
 def _describe_signal(number: int) -> str:
@@ -105,6 +106,8 @@ class SupervisorProcess:
         """Set once the first member has been started."""
         self.serving = asyncio.Event()
         """Set once the cluster has had a leader."""
+        self.leader = ""
+        """The node that last began to serve."""
         self.exited = asyncio.Event()
         """Set when the supervisor has ended."""
         self.all_nodes_down = asyncio.Event()
@@ -268,12 +271,15 @@ class SupervisorProcess:
                 self._on_partition_changed(event)
             case protocol.DiskDelayChanged():
                 self._on_disk_delay_changed(event)
+            case protocol.HotspotChanged():
+                self._on_hotspot_changed(event)
             case protocol.Serving():
                 self._on_serving(event)
             case protocol.Status() if event.name in self.members:
                 self._update(replace(self.members[event.name], status=event))
 
     def _on_serving(self, event: protocol.Serving) -> None:
+        self.leader = event.leader
         self.serving.set()
         if (leader := self.members.get(event.leader)) is not None:
             self._on_change(leader)  # Show the new leader now instead of at the next poll.
@@ -293,6 +299,14 @@ class SupervisorProcess:
             self._mark(event.time, MarkerKind.SLOW_DISK, f"{name} disk slowed", name)
         else:
             self._mark(event.time, MarkerKind.DISK_RESTORED, f"{name} disk restored", name)
+
+    def _on_hotspot_changed(self, event: protocol.HotspotChanged) -> None:
+        name = event.name
+        self._update(replace(self.members[name], hotspot=event.planted))
+        if event.planted:
+            self._mark(event.time, MarkerKind.HOTSPOT, f"{name} hotspot planted", name)
+        else:
+            self._mark(event.time, MarkerKind.HOTSPOT_REMOVED, f"{name} hotspot removed", name)
 
     def _on_started(self, event: protocol.Started) -> None:
         self.started.set()

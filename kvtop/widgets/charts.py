@@ -20,6 +20,7 @@ from kvtop.widgets.toolkit.plot import (
     MARKER_STYLES,
     TimeSpan,
     Track,
+    fitting_span,
     marker_texts,
     time_span,
     values,
@@ -27,8 +28,6 @@ from kvtop.widgets.toolkit.plot import (
 from kvtop.widgets.toolkit.scale import Scale, linear_scale, log_scale
 from kvtop.widgets.viewer import RunViewer
 
-SPANS = (30.0, 60.0, 120.0, 300.0, 600.0)
-"""Seconds that a chart can show. It starts with the shortest, so that it fills quickly."""
 _DEFAULT_SPAN = 120.0
 _MARK = "▲"
 _PLOT_OFFSET = 2
@@ -43,7 +42,7 @@ def shown_seconds(viewer: RunViewer) -> float:
     needed = min(state.newest - state.info.started, max(_DEFAULT_SPAN, scope.window))
     if scope.range is not None:
         needed = max(needed, state.newest - scope.range.start)
-    return next((seconds for seconds in SPANS if seconds >= needed), SPANS[-1])
+    return fitting_span(needed)
 
 
 class Chart(Pane):
@@ -58,7 +57,7 @@ class Chart(Pane):
         super().__init__(viewer.state)
         self.viewer = viewer
         self._tracks: list[Track] = []
-        self._seconds = SPANS[0]
+        self._seconds = fitting_span(0.0)
         self._now = viewer.state.newest
 
     def read_tracks(self, start: float) -> list[Track]:

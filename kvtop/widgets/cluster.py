@@ -7,6 +7,7 @@ from functools import partial
 from itertools import groupby
 from typing import ClassVar, NamedTuple
 
+from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis.cluster_health import ClusterCondition, ClusterHealth, assess_cluster
@@ -15,6 +16,7 @@ from kvtop.state.history import RoleChange
 from kvtop.util.formatting import MISSING, duration_text, integer_text, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.charts import shown_seconds
+from kvtop.widgets.cluster_detail import detail_lines
 from kvtop.widgets.keys import Key
 from kvtop.widgets.processes import TargetTable
 from kvtop.widgets.toolkit.border import Label, key_label, text_label, value_label
@@ -29,6 +31,8 @@ from kvtop.workload.supervisor.protocol import (
     Kill,
     Partition,
     Pause,
+    PlantHotspot,
+    RemoveHotspot,
     Restart,
     RestoreDisk,
     Resume,
@@ -37,6 +41,8 @@ from kvtop.workload.supervisor.protocol import (
 
 _MIN_LAG_TO_WARN = 1000
 """In log entries. Nodes are polled in turn, so a smaller lag may be a polling artifact."""
+_MIN_LINES_FOR_DETAIL = 8
+"""Only a maximized pane has this many below its rows."""
 
 
 class _Appearance(NamedTuple):
@@ -104,7 +110,12 @@ def fault_keys(node: NodeStatus) -> dict[str, FaultKey]:
     name = node.name
     if node.state is NodeState.DOWN:
         return {"x": FaultKey("restart", Restart(name)), "X": FaultKey("", Restart(name))}
-    keys = {"x": FaultKey("kill", Kill(name))}
+    # The footer offers the hotspot. The frame has room only for the way to remove it.
+    if node.hotspot:
+        keys = {"h": FaultKey("remove hotspot", RemoveHotspot(name))}
+    else:
+        keys = {"h": FaultKey("", PlantHotspot(name))}
+    keys["x"] = FaultKey("kill", Kill(name))
     if node.state is NodeState.PAUSED:
         keys["p"] = FaultKey("resume", Resume(name))
     else:
@@ -122,7 +133,8 @@ def fault_keys(node: NodeStatus) -> dict[str, FaultKey]:
 
 
 def _is_faulty(node: NodeStatus) -> bool:
-    return node.state is not NodeState.UP or node.partitioned or bool(node.disk_delay)
+    has_internal_fault = node.partitioned or bool(node.disk_delay) or node.hotspot
+    return node.state is not NodeState.UP or has_internal_fault
 
 
 class ClusterPane(TargetTable):
@@ -180,6 +192,13 @@ class ClusterPane(TargetTable):
     def move_cursor_to(self, index: int) -> None:
         self._user_moved_cursor = True
         super().move_cursor_to(index)
+
+    @override
+    def draw(self, width: int, height: int) -> list[Strip]:
+        lines = super().draw(width, height)
+        if (room := height - len(lines)) >= _MIN_LINES_FOR_DETAIL:
+            lines += map(self.line, detail_lines(self.state, width, room, self.style))
+        return lines
 
     # The frame
 

@@ -26,6 +26,7 @@ from kvtop.widgets.viewer import RunViewer
 
 _MAX_TEXT_LENGTH = 600
 _INDENT = "  "
+_OWN_PROGRAM_HINT = text_label("your own program: kvtop PID, or kvtop -- COMMAND")
 _SYMBOL_AND_STYLE = {
     Severity.INFO: ("●", "bold"),
     Severity.WARNING: ("▲", "warn bold"),
@@ -102,7 +103,7 @@ class DiagnosisPane(Pane):
     @override
     def footer_labels(self) -> Sequence[Label]:
         if not self.has_focus or not self.findings:
-            return []
+            return [_OWN_PROGRAM_HINT] if self._viewer.session.is_example else []
         has_function = self.findings[self._cursor].function is not None
         return [key_label("enter", "source" if has_function else "evidence", "app.open_selection")]
 

@@ -15,6 +15,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+NODE_MODULE = "kvtop.workload.node.main"
+"""The module that a node of the store runs. Its command line has this name."""
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 _PR_SET_CHILD_SUBREAPER = 36
 _COMMAND_NOT_FOUND = 127  # the exit code that a shell uses

@@ -5,13 +5,16 @@ Times are in seconds and sizes in bytes. A metric that has no value yet is None.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, is_dataclass
 from functools import cache
 from http import HTTPStatus
 from types import UnionType
-from typing import Any, get_args, get_origin, get_type_hints
+from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
 from kvtop.util.http_client import HttpConnection, HttpError
+
+_T = TypeVar("_T")
 
 
 def node_name(node: int) -> str:
@@ -107,6 +110,34 @@ class NodeReport:
         return report
 
 
+@dataclass(frozen=True, slots=True)
+class RequestTotals:
+    """The reads and writes that a node has answered since its process started."""
+
+    reads: int
+    latencies: tuple[tuple[int, int], ...]
+    """The buckets of a `Histogram` of both, from their arrival in the node to their response."""
+    longest: float
+
+    @classmethod
+    def from_json(cls, data: Any) -> RequestTotals:
+        """Build the totals from untrusted JSON, checking types and ranges. Raises ValueError."""
+        try:
+            totals: RequestTotals = _checked(cls, data)
+            if any(
+                bucket > _MAX_LATENCY_BUCKET or count > _MAX_REQUESTS
+                for bucket, count in totals.latencies
+            ):
+                raise TypeError("a histogram bucket is out of range")
+        except (KeyError, TypeError) as error:
+            raise ValueError(f"invalid request totals: {error!r}") from None
+        return totals
+
+
+_MAX_LATENCY_BUCKET = 1100
+"""More than a day."""
+_MAX_REQUESTS = 1 << 44
+"""Decades of work for a node, and few enough that a recording can hold their sum."""
 _MAX_BUCKET_EXPONENT = 64
 _MAX_NUMBER = 1 << 64
 """Cluster IDs use all 64 bits."""
@@ -137,13 +168,22 @@ def _checked(expected: Any, value: Any) -> Any:
 
 async def fetch_status(host: str, port: int, timeout: float = 1.0) -> NodeReport:
     """Fetch the report of a node. Raises HttpError."""
+    return await _fetch(host, port, "/status", NodeReport.from_json, timeout)
+
+
+async def fetch_request_totals(host: str, port: int, timeout: float) -> RequestTotals:
+    """Fetch what a node has answered so far. Raises HttpError."""
+    return await _fetch(host, port, "/requests", RequestTotals.from_json, timeout)
+
+
+async def _fetch(host: str, port: int, path: str, parse: Callable[[Any], _T], timeout: float) -> _T:
     # A node refuses Host names that it does not know, and ours may be a DNS alias.
     connection = HttpConnection(host, port, host_header="localhost")
     try:
-        response = await connection.get("/status", timeout)
+        response = await connection.get(path, timeout)
         if response.status != HTTPStatus.OK:
             raise ValueError(f"HTTP status {response.status}")
-        return NodeReport.from_json(response.json())
+        return parse(response.json())
     except ValueError as error:
         raise HttpError(f"no report from {connection}: {error}") from None
     finally:

@@ -328,6 +328,19 @@ def test_a_lagging_follower_is_reported_with_its_trend(pace: int, trend: LagTren
     assert problem.lag.entries == cluster.commit - cluster.overrides["node1"]["commit"]
 
 
+def test_a_follower_whose_partition_was_just_healed_is_catching_up() -> None:
+    cluster = FakeCluster()
+    cluster.partition("node1")
+    cluster.run(20)
+    commit = cluster.overrides["node1"]["commit"]
+
+    cluster.overrides["node1"] = {"commit": commit}
+    follow_at(cluster, 2 * ENTRIES_PER_POLL, seconds=1)
+
+    (problem,) = cluster.health.problems
+    assert problem.lag is not None and problem.lag.trend is LagTrend.SHRINKING
+
+
 def test_a_follower_that_is_always_a_moment_late_is_not_lagging() -> None:
     cluster = FakeCluster()
     follow_at(cluster, 0, seconds=MIN_LAG_SECONDS - 1)

@@ -223,7 +223,14 @@ async def test_a_lost_quorum_is_shown_without_waiting_for_the_next_refresh(tmp_p
 
 @pytest.mark.parametrize(
     ("key", "fault"),
-    [("x", "kill"), ("p", "pause"), ("n", "partition"), ("d", "slowdisk"), ("X", "restart")],
+    [
+        ("x", "kill"),
+        ("p", "pause"),
+        ("n", "partition"),
+        ("d", "slowdisk"),
+        ("h", "planthotspot"),
+        ("X", "restart"),
+    ],
 )
 async def test_one_key_injects_a_fault_into_the_leader(cluster: Run, key: str, fault: str) -> None:
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
@@ -239,6 +246,7 @@ async def test_one_key_injects_a_fault_into_the_leader(cluster: Run, key: str, f
         ("p", {"state": NodeState.PAUSED}, "p resume", "resume"),
         ("n", {"partitioned": True}, "n heal network", "heal"),
         ("d", {"disk_delay": 0.1}, "d restore disk", "restoredisk"),
+        ("h", {"hotspot": True}, "h remove hotspot", "removehotspot"),
     ],
 )
 async def test_the_same_key_undoes_a_fault_after_another_node_was_elected(
@@ -253,6 +261,44 @@ async def test_the_same_key_undoes_a_fault_after_another_node_was_elected(
         await cluster.press(key)
 
     assert cluster.session.faults[1:] == [f"{undo} node1"]
+
+
+async def test_the_hotspot_key_works_in_every_pane(cluster: Run) -> None:
+    async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
+        text = await cluster.press("4", "h")
+
+    assert cluster.session.faults == ["planthotspot node1"]
+    assert "h hotspot" in text.splitlines()[-1]
+
+
+async def test_readonly_does_not_plant_a_hotspot(tmp_path: Path) -> None:
+    run = Run(tmp_path, "--readonly")
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        assert "h hotspot" not in await run.press("h")
+
+    assert not run.session.faults
+
+
+@pytest.mark.parametrize("size", [(50, 16), *SIZES], ids=size_id)
+async def test_panes_are_numbered_in_reading_order_as_the_footer_says(
+    cluster: Run, size: tuple[int, int]
+) -> None:
+    async with cluster.app.run_test(size=size) as cluster.pilot:
+        text = await cluster.text()
+
+    numbers = [int(number) for number in re.findall(r"╭ (\d) ", text)]
+    assert numbers == list(range(len(numbers)))
+    assert f"0-{numbers[-1]} maximize" in text
+
+
+async def test_the_maximized_raft_pane_has_a_chart_for_each_node_and_the_events(
+    cluster: Run,
+) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        text = await cluster.press("1")
+
+    assert text.count("│ fsync p99 ") == text.count(" committed ") == 3
+    assert "Events, newest first" in text
 
 
 async def test_the_cursor_follows_the_leader(cluster: Run) -> None:

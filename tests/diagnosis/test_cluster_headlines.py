@@ -11,11 +11,11 @@ from kvtop.analysis.client_load import MIN_STALL_SECONDS, SPIKE_SECONDS
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
-from kvtop.diagnosis.model import Diagnosis
+from kvtop.diagnosis.model import Diagnosis, Severity
 from kvtop.diagnosis.rules.cluster import NewLeader
-from kvtop.events import MarkerKind, NodeState
+from kvtop.events import MarkerKind, NodeState, SampleBatch, StackSample
 from kvtop.profile.scope import WHOLE_RUN, Scope
-from tests.diagnosis.scenario import IN_EPOLL, SERVER, Scenario
+from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.stacks import app
 from tests.factories.cluster import POLL_SECONDS, RATE, FakeCluster
 from tests.factories.run import START
@@ -264,35 +264,67 @@ def test_a_growing_queue_ends_healthy_within_seconds() -> None:
     assert headline(cluster).startswith("Slow")
 
 
-def with_hottest_function(share: float, target_rate: float) -> Diagnosis:
-    """Diagnose nodes that serve `RATE`, are far from busy, and spend a share in ``audit``."""
+def cluster_with_hot_function(share: float, target_rate: float) -> tuple[Scenario, FakeCluster]:
+    """Return nodes that serve `RATE`. node1 has spent a share of its CPU time in ``audit``."""
     scenario = Scenario(seconds=round(START) + 14, has_cluster=True)
-    scenario.process(IN_EPOLL, cpu=0.2, since=round(START), **SERVER)
-    for name in "abcdefgh":
-        scenario.cpu_samples(round(125 * (1 - share)), app(name))
-    scenario.cpu_samples(round(1000 * share), app("audit", 7))
     cluster = FakeCluster(state=scenario.state)
     cluster.target_rate = target_rate
     cluster.run(4)
+    sample_nodes(scenario, cluster, share, since=START + 4)
+    return scenario, cluster
+
+
+def sample_nodes(scenario: Scenario, cluster: FakeCluster, share: float, since: float) -> None:
+    """Give each node 100 samples per second until now. Only node1 runs ``audit``."""
+    table, samples = scenario.state.table, []
+    for tick in range(round(100 * (cluster.now - since))):
+        for pid in (100, 101, 102):
+            is_hot = pid == 101 and tick % 20 < 20 * share
+            frame = app("audit", 7) if is_hot else app("abcdefghijk"[tick % 11])
+            stack = table.stack_id([table.intern(frame)])
+            samples.append(
+                StackSample(since + tick / 100, pid, pid, "node", "cpu-clock", 10**7, stack)
+            )
+    scenario.event(SampleBatch(tuple(samples)))
+
+
+def with_hottest_function(share: float, target_rate: float) -> Diagnosis:
+    scenario, _ = cluster_with_hot_function(share, target_rate)
     return scenario.diagnose(WHOLE_RUN)
 
 
 def test_a_hot_function_at_full_load_is_in_the_headline_and_the_recommendation() -> None:
     [finding] = with_hottest_function(0.35, target_rate=0).findings
 
-    assert finding.headline.startswith("audit (shop.py:7) uses ")
+    assert finding.headline == "audit (shop.py:7) uses 35% of node1's CPU time"
+    assert finding.severity is Severity.WARNING
     assert "audit (shop.py:7)" in finding.recommendation
 
 
-def test_a_cluster_without_a_hot_function_accuses_nothing() -> None:
-    assert not with_hottest_function(0.25, target_rate=0).findings
+@pytest.mark.parametrize(("share", "target_rate"), [(0.25, 0), (0.45, RATE)])
+def test_a_cluster_without_a_hot_function_accuses_nothing(share: float, target_rate: int) -> None:
+    assert not with_hottest_function(share, target_rate).findings
 
 
-def test_a_cluster_that_keeps_up_only_mentions_its_hot_function() -> None:
-    diagnosis = with_hottest_function(0.5, target_rate=RATE)
+def test_a_cluster_that_keeps_up_names_its_hot_function_without_a_warning() -> None:
+    [finding] = with_hottest_function(0.55, target_rate=RATE).findings
 
-    assert not diagnosis.findings
-    assert diagnosis.summary and "audit (shop.py:7)" in diagnosis.summary.detail
+    assert finding.headline.startswith("audit (shop.py:7) uses ")
+    assert finding.severity is Severity.INFO
+
+
+@pytest.mark.parametrize(("before", "after", "is_named"), [(0.0, 0.8, True), (0.8, 0.0, False)])
+def test_a_live_diagnosis_follows_a_hot_function_within_seconds(
+    before: float, after: float, is_named: bool
+) -> None:
+    scenario, cluster = cluster_with_hot_function(before, RATE)
+    diagnoser = Diagnoser(scenario.state)
+    assert bool(diagnoser.diagnosis(WINDOW).findings) is not is_named
+
+    cluster.run(4)
+    sample_nodes(scenario, cluster, after, since=cluster.now - 4)
+
+    assert bool(diagnoser.diagnosis(WINDOW).findings) is is_named
 
 
 def test_an_overloaded_cluster_names_its_hottest_function() -> None:

@@ -25,6 +25,7 @@ from kvtop.analysis.command.parts import InChildren, RunAccount
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
 from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.native_work import NativeWork
+from kvtop.analysis.node_functions import NodeFunction
 from kvtop.analysis.requests.evidence import (
     Affected,
     CommonStall,
@@ -415,8 +416,11 @@ DETECTIONS = [
     *map(in_usual_context, EXAMPLES),
     about(FailingEndpoint("GET /orders", 0.96, 1200), None),
     about(
-        ClusterHotspot(ClusterHealth(9.0, ClusterCondition.HEALTHY, 3, 3, "node2", 2, 1000), SELL),
-        Context(ON_CPU, SELL),
+        ClusterHotspot(
+            ClusterHealth(9.0, ClusterCondition.HEALTHY, 3, 3, "node2", 2, 1000),
+            NodeFunction("node2", SELL._replace(self_share=0.62), 5.0),
+        ),
+        None,
     ),
     about(MemoryCopying(0.55), Context(ON_CPU, REFRESH._replace(file="/srv/shop.cpp"))),
     about(

@@ -132,13 +132,14 @@ def diagnose_the_stress_test(shell: Shell) -> None:
 
 def gate_a_regression(shell: Shell) -> None:
     """Part 5, and the analysis report of part 1."""
-    # With values this large, the planted checksum multiplies the cost, far beyond any noise.
-    record = "kvtop run --duration 15 --rate 100 --value-size 32768 --record"
+    # The planted checksum multiplies the leader's cost, far beyond any noise.
+    record = "kvtop run --duration 15 --rate 200 --mix 0:100 --record"
     shell.run(f"{record} clean.kvtop")
-    shell.run(f"PYTHONPATH='{ROOT / 'examples/planted'}' {record} planted.kvtop")
+    shell.run(f"{record} planted.kvtop --hotspot")
     shell.run("kvtop diff clean.kvtop planted.kvtop --fail-on 'cpu/op>5%'", expected_exit_code=1)
 
     shell.run("kvtop report planted.kvtop -o analysis.md")
+    assert "speed up audit_checksum" in shell.read("analysis.md").replace("\\", "")
     last_section = shell.read("analysis.md").rpartition("\n## ")[2]
     assert last_section.startswith("Recommendations")
 

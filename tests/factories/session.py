@@ -82,6 +82,7 @@ class FakeSession(Session):
         self.state = state or filled(has_cluster=has_cluster, readonly=config.readonly)
         self.collectors: FakeCollectors = FakeCollectors(config, self.state)
         self.recorder = Recorder(self.state, config)
+        self.is_example = has_cluster
         self.faults: list[str] = []
         self._load = 1000 if has_cluster and not config.readonly else None
 

@@ -17,6 +17,7 @@ from kvtop.collectors.otlp import MAX_CONNECTIONS
 from kvtop.collectors.otlp_request import MAX_BODY_BYTES, MAX_SPAN_BYTES
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.status_server import MAX_HEADER_BYTES, StatusServer
+from kvtop.workload.status import RequestTotals
 from tests.collectors.test_otlp import ME, listening
 from tests.security.hostile_files import MB, proto_field
 from tests.workload.conftest import start_node
@@ -60,7 +61,7 @@ async def test_status_port_refuses_other_sites(node: Node, headers: str) -> None
 
 @pytest.mark.parametrize("host", ["db1.example:9000", "10.0.0.7:9000", "localhost"])
 async def test_status_port_serves_the_nodes_own_names(node: Node, host: str) -> None:
-    server = StatusServer(node.report, ["db1.example"])
+    server = StatusServer(node.report, lambda: RequestTotals(0, (), 0.0), ["db1.example"])
 
     response = server.respond(h11.Request(method="GET", target="/status", headers=[("Host", host)]))
 

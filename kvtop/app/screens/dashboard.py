@@ -10,7 +10,7 @@ from textual.app import ComposeResult
 from textual.geometry import Region
 from typing_extensions import override
 
-from kvtop.app.dashboard_layout import Slot, dashboard_layout
+from kvtop.app.dashboard_layout import Slot, dashboard_layout, numbered_slots
 from kvtop.app.screens.base import ProfileScreen
 from kvtop.widgets.charts import CpuChart, LatencyChart, MemoryChart, ThroughputChart
 from kvtop.widgets.cluster import ClusterPane
@@ -18,7 +18,7 @@ from kvtop.widgets.diagnosis import DiagnosisPane
 from kvtop.widgets.dialogs import PromptScreen
 from kvtop.widgets.flamegraph.live import LiveFlamegraph
 from kvtop.widgets.header import Header
-from kvtop.widgets.key_bar import KeyBar
+from kvtop.widgets.key_bar import KeyBar, KeyHint
 from kvtop.widgets.keys import Key
 from kvtop.widgets.output import OutputPane
 from kvtop.widgets.perf_stat import PerfStatPane
@@ -33,6 +33,7 @@ from kvtop.widgets.viewer import RunViewer
 
 DashboardPane = Pane | LiveFlamegraph
 _HEADER_LINES = _FOOTER_LINES = 1
+_ALL_NUMBERS = f"0-{len(Slot) - 1}"
 
 
 class FlamegraphPane(LiveFlamegraph):
@@ -67,11 +68,17 @@ class DashboardScreen(ProfileScreen):
     FOOTER_LABELS: ClassVar[dict[str, str]] = {"enter": "", "esc": ""}
     KEYS: ClassVar[tuple[Key, ...]] = (
         Key(
-            " ".join(str(slot.value) for slot in Slot),
-            " ".join(f"maximize_pane({slot.value})" for slot in Slot),
+            " ".join(str(number) for number in range(len(Slot))),
+            " ".join(f"maximize_pane({number})" for number in range(len(Slot))),
             "Maximize the pane with this number, or restore it",
             "maximize",
-            shown="0-7",
+            shown=_ALL_NUMBERS,
+        ),
+        Key(
+            "h",
+            "toggle_hotspot",
+            "Plant a CPU hotspot in the selected node, or remove it",
+            "hotspot",
         ),
         Key("P", "toggle_processes", "Switch between a server's requests and its processes"),
     )
@@ -92,6 +99,8 @@ class DashboardScreen(ProfileScreen):
         self.perf_stat = PerfStatPane(viewer)
         self.flamegraph = FlamegraphPane(viewer)
         self.maximized_slot: Slot | None = None
+        self._layout: dict[Slot, Region] = {}
+        """Where the panes are while none is maximized. Their numbers follow from it."""
         self._regions: dict[DashboardPane, Region] = {}
         self._prefers_processes = False
         """Whether the user chose to see a server's processes in place of its requests."""
@@ -155,19 +164,20 @@ class DashboardScreen(ProfileScreen):
     def _slot_regions(self) -> dict[Slot, Region]:
         width, height = self.app.size
         height = max(0, height - _HEADER_LINES - _FOOTER_LINES)
-        if self.maximized_slot is not None:
-            return {self.maximized_slot: Region(0, 0, width, height)}
         rows = len(self.output.lines) or self.targets.rows_needed()
         if self.state.serves_requests:
             rows = max(rows, self.routes.rows_needed())
         self._target_rows = max(self._target_rows, rows)
-        return dashboard_layout(width, height, self._target_rows)
+        self._layout = dashboard_layout(width, height, self._target_rows)
+        if self.maximized_slot is not None:
+            return {self.maximized_slot: Region(0, 0, width, height)}
+        return self._layout
 
     def _place_panes(self) -> None:
         regions = {}
         for slot, region in self._slot_regions().items():
             pane = self.pane_in(slot)
-            pane.number = slot.value
+            pane.number = numbered_slots(self._layout).index(slot)
             regions[pane] = region
         if regions == self._regions:
             return
@@ -202,9 +212,15 @@ class DashboardScreen(ProfileScreen):
 
     def action_maximize_pane(self, number: int) -> None:
         """Give the whole screen to one pane; the same key again restores the dashboard."""
-        slot = Slot(number)
+        slot = numbered_slots(self._layout)[number]
         self._set_maximized(None if slot is self.maximized_slot else slot)
         self.set_focus(self.pane_in(slot))  # At once, because the next key may be waiting.
+
+    def action_toggle_hotspot(self) -> None:
+        """Plant a hotspot in the node that the Raft pane has selected, or remove it."""
+        if isinstance(self.targets, ClusterPane):
+            self.targets.refresh_data()  # It is hidden while another pane is maximized.
+            self.targets.action_fault("h")
 
     def action_toggle_processes(self) -> None:
         """Show a server's processes in place of its requests, or the requests again."""
@@ -219,6 +235,17 @@ class DashboardScreen(ProfileScreen):
         self._place_panes()
         self.call_after_refresh(self.refresh_data)  # The key must not wait for new data.
         self.show_hints()
+
+    @override
+    def hints(self) -> list[KeyHint]:
+        """Offer only the numbers of the panes that fit the terminal."""
+        count = len(self._layout)
+        return [
+            hint._replace(key=f"0-{count - 1}", runs=hint.runs[:count])
+            if hint.key == _ALL_NUMBERS
+            else hint
+            for hint in super().hints()
+        ]
 
     @override
     def footer_label(self, key: Key) -> str:

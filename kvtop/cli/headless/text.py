@@ -15,7 +15,7 @@ from kvtop.cli.headless.model import (
 )
 from kvtop.collectors.runtimes.registry import STATUS_NAMES
 from kvtop.diagnosis.messages.command import part_headline
-from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding, Kind
+from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding, Kind, View
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
 from kvtop.events import (
     CommandExit,
@@ -169,6 +169,8 @@ def _node_table(nodes: Sequence[NodeStatus]) -> Table:
             states.append("partitioned")
         if node.disk_delay:
             states.append("slow disk")
+        if node.hotspot:
+            states.append("planted hotspot")
         numbers = map(integer_text, (node.term, node.commit, node.lag))
         rows.append([node.name, str(node.pid or MISSING), node.role, *numbers, ", ".join(states)])
     columns = [
@@ -184,6 +186,8 @@ def _node_table(nodes: Sequence[NodeStatus]) -> Table:
 def _stress(stress: StressStats) -> Text:
     p50, p99, p999 = map(duration_text, (stress.p50, stress.p99, stress.p999))
     latencies = f"p50 {p50}  p99 {p99}  p99.9 {p999}"
+    if stress.p50 is not None and not stress.clients:  # No client is kvtop's, so no error is known.
+        return Text(f"served: {stress.rate:,.0f} ops/s  {latencies}  (timed in the nodes)")
     return Text(f"stress: {stress.rate:,.0f} ops/s  {latencies}  errors {stress.total_errors:,}")
 
 
@@ -234,7 +238,9 @@ def _profile(report: RunReport) -> Iterator[Block]:
     profile = report.profile
     # As in the UI, run-queue delay is not attributed to functions.
     wall_time = [row for row in report.wall_time if row.state is not ThreadState.RUNNABLE]
-    if _has_relevant_waits(wall_time, profile.seconds):
+    # A cluster's nodes always wait for their disks, which is news only if a finding says so.
+    blames_waits = any(finding.view is View.WALL_CLOCK for finding in report.diagnosis.findings)
+    if (blames_waits or not report.nodes) and _has_relevant_waits(wall_time, profile.seconds):
         yield _wall_time_table(report.wall_time)
         if note := report.diagnosis.breakdown.unobserved_note:
             yield Text(note)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from kvtop.linux.output_files import invoking_user
 from kvtop.linux.procfs import all_pids, arguments
+from kvtop.workload.process import NODE_MODULE
 
-NODE_MODULE = "kvtop.workload.node.main"
 CONFIG_OPTION = "--server-config"
 """``kvtop server`` passes the path of its config file to each node with this option."""
 

@@ -47,6 +47,7 @@ class _Node:
     known_since: float
     partitioned: bool
     disk_delay: float
+    hotspot: bool
 
 
 TargetsCallback = Callable[[tuple[Target, ...]], None]
@@ -98,13 +99,14 @@ class ClusterCollector(StatusReporter):
         *,
         partitioned: bool = False,
         disk_delay: float = 0.0,
+        hotspot: bool = False,
     ) -> None:
         """Register a node's process and its injected faults, and poll all nodes at once."""
         before = self._nodes.get(name)
         is_same = before is not None and before.pid == pid
         since = before.known_since if before is not None and is_same else time.monotonic()
         self._nodes[name] = _Node(
-            name, pid, state, host, status_port, since, partitioned, disk_delay
+            name, pid, state, host, status_port, since, partitioned, disk_delay, hotspot
         )
         self._changed.set()
 
@@ -133,7 +135,9 @@ class ClusterCollector(StatusReporter):
         if status.error and time.monotonic() - polled_at > TIMEOUT + _MAX_TIMER_DELAY:
             # The timeout itself came late, so kvtop was stalled, and the node may be fine.
             status = await self._poll(node)
-        return replace(status, partitioned=node.partitioned, disk_delay=node.disk_delay)
+        return replace(
+            status, partitioned=node.partitioned, disk_delay=node.disk_delay, hotspot=node.hotspot
+        )
 
     async def _poll(self, node: _Node) -> NodeStatus:
         now = time.monotonic()

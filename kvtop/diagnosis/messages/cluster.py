@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import assert_never
 
-from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.client_load import LoadSummary
 from kvtop.analysis.cluster_health import (
     ClusterCondition,
@@ -18,10 +17,12 @@ from kvtop.analysis.cluster_health import (
     ProblemKind,
 )
 from kvtop.analysis.hot_path import MIN_SELF_SHARE
+from kvtop.analysis.node_functions import NodeFunction
 from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.diagnosis.messages.phrases import function_location, function_name
+from kvtop.diagnosis.units import percent
 from kvtop.state.leadership import Election, describe_election
-from kvtop.util.formatting import duration_text, significant
+from kvtop.util.formatting import duration_text, significant, span_text
 
 _STATES = {
     ProblemKind.DOWN: "is down",
@@ -99,25 +100,46 @@ def new_leader(election: Election, health: ClusterHealth) -> Message:
     )
 
 
-def overloaded(load: LoadSummary, hottest: AppFunction | None) -> Message:
+def overloaded(load: LoadSummary, hottest: NodeFunction | None) -> Message:
     """Describe a cluster that misses the target rate of its stress clients.
 
     The rate that it reaches is left to the chart. An average would contradict that.
     """
-    advice = "lower the load"
-    if hottest is not None and hottest.self_share >= MIN_SELF_SHARE:
-        advice += f", or save CPU time, first in {function_name(hottest)}"
+    advice, detail = "lower the load", ""
+    if hottest is not None:
+        detail = (
+            f"{function_location(hottest.function)} {_uses(hottest)}, "
+            f"the most self time in {_period(hottest)}."
+        )
+        if hottest.function.self_share >= MIN_SELF_SHARE:
+            advice += f", or save CPU time, first in {function_name(hottest.function)}"
     return Message(
         f"Overloaded: the cluster cannot keep up with {load.target_rate:,.0f} ops/s",
-        "" if hottest is None else "No function of the nodes has more self time.",
+        detail,
         f"{advice}; if the CPUs are not busy, add clients with --clients",
     )
 
 
-def hotspot(function: AppFunction) -> Message:
-    """Describe a function that takes much of a cluster's CPU time."""
-    name = function_location(function)
-    return Message(recommendation=f"speed up {name}, or move its work out of the nodes")
+def hotspot(hottest: NodeFunction, is_harmless: bool) -> Message:
+    """Describe a function that takes much of one node's CPU time."""
+    function = hottest.function
+    location = function_location(function)
+    uses = _uses(hottest)
+    headline = first_that_fits(f"{location} {uses}", f"{function_name(function)} {uses}")
+    period = f"That is its self time in {_period(hottest)}."
+    return Message(
+        headline,
+        _join(period, "The cluster still keeps up." if is_harmless else ""),
+        f"speed up {location}, or move its work out of the nodes",
+    )
+
+
+def _uses(hottest: NodeFunction) -> str:
+    return f"uses {percent(hottest.function.self_share)} of {hottest.node}'s CPU time"
+
+
+def _period(hottest: NodeFunction) -> str:
+    return f"the last {span_text(round(hottest.seconds))}"
 
 
 def measuring(health: ClusterHealth) -> Message:
@@ -239,6 +261,8 @@ def _recommend(problem: NodeProblem) -> str:
         case ProblemKind.SLOW_DISK:
             return f"find out what else writes to the disk of {node}, or use a faster one"
         case ProblemKind.LAGGING:
-            return f"check the log, disk and CPU of {node}"
+            is_catching_up = problem.lag is not None and problem.lag.trend is LagTrend.SHRINKING
+            check = f"check the log, disk and CPU of {node}"
+            return f"wait for {node} to catch up" if is_catching_up else check
         case _:
             assert_never(problem.kind)

@@ -842,7 +842,7 @@ def _overloaded(evidence: cluster.Overloaded) -> Message:
 
 @template(cluster.ClusterHotspot)
 def _cluster_hotspot(evidence: cluster.ClusterHotspot) -> Message:
-    return cluster_messages.hotspot(evidence.function)
+    return cluster_messages.hotspot(evidence.hottest, evidence.is_harmless)
 
 
 @template(cluster.SlowRequests)

@@ -149,11 +149,11 @@ CLUSTER_RULES: tuple[type[cluster.ClusterRule], ...] = (
     cluster.NodeFailed,
     cluster.NodeRestarting,
     cluster.NodeSlowDisk,
+    cluster.ClusterHotspot,
     cluster.NodeLagging,
     cluster.NewLeader,
     cluster.NodeRestarted,
     cluster.Overloaded,
-    cluster.ClusterHotspot,
 )
 """All that match are reported, in this order and before any other finding."""
 

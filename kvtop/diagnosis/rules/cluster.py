@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, Self
 
-from kvtop.analysis.app_frames import MIN_DOMINANT_SHARE, AppFunction
+from kvtop.analysis.app_frames import MIN_DOMINANT_SHARE
 from kvtop.analysis.client_load import LoadSummary
 from kvtop.analysis.cluster_health import (
     RECENT_RESTART_SECONDS,
@@ -20,6 +20,7 @@ from kvtop.analysis.cluster_health import (
     NodeProblem,
     ProblemKind,
 )
+from kvtop.analysis.node_functions import NodeFunction
 from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.requests.evidence import Evidence
 from kvtop.diagnosis.cluster_state import ClusterState
@@ -245,7 +246,7 @@ class Overloaded(ClusterRule):
     id = "overloaded"
 
     load: LoadSummary
-    hottest: AppFunction | None = None
+    hottest: NodeFunction | None = None
 
     @classmethod
     def detect(cls, cluster: ClusterState, checks: Evaluation) -> Sequence[Self]:
@@ -262,16 +263,18 @@ class Overloaded(ClusterRule):
 
 @dataclass(frozen=True)
 class ClusterHotspot(ClusterRule):
-    """One function uses much of the CPU time of a cluster whose clients want more speed."""
+    """One function uses much of a node's CPU time. A live run is judged by its last seconds."""
 
     id = "cluster-hotspot"
     kind = Kind.CPU
     view = View.FLAMEGRAPH
-    has_own_headline = False
 
-    function: AppFunction
+    hottest: NodeFunction
+    is_harmless: bool = False
+    """Whether the stress clients get their rate and a low latency all the same."""
 
-    MIN_SELF_SHARE = AtLeast(
+    MIN_SELF_SHARE = AtLeast(0.5, Unit.SHARE, "It then costs more than the node's other work.")
+    MIN_SELF_SHARE_AT_FULL_LOAD = AtLeast(
         MIN_DOMINANT_SHARE,
         Unit.SHARE,
         "A store spreads its time over network, log and state machine.",
@@ -279,18 +282,21 @@ class ClusterHotspot(ClusterRule):
 
     @classmethod
     def detect(cls, cluster: ClusterState, checks: Evaluation) -> Sequence[Self]:
-        """Judge by the clients, because nodes that wait for each other never look saturated."""
+        """Judge by the share, because nodes that wait for each other never look saturated."""
         load, hottest = cluster.load, cluster.hottest
-        if not checks.exists(load, "kvtop generates the load"):
-            return []
-        wants_more = not load.target_rate or (load.is_slow and not load.is_overloaded)
-        if not checks.holds("the load is unlimited, or is served slowly", wants_more):
-            return []
         if not checks.exists(hottest, "there are enough samples"):
             return []
-        if not checks.passes(cls.MIN_SELF_SHARE, hottest.self_share):
+        is_full_load = load is not None and not load.target_rate
+        threshold = cls.MIN_SELF_SHARE_AT_FULL_LOAD if is_full_load else cls.MIN_SELF_SHARE
+        if not checks.passes(threshold, hottest.function.self_share):
             return []
-        return [cls(cluster.health, hottest)]
+        may_suffer = load is None or is_full_load or load.is_slow or load.is_overloaded
+        return [cls(cluster.health, hottest, is_harmless=not may_suffer)]
+
+    @property
+    def severity(self) -> Severity:
+        """A warning, unless the clients are known to be served well."""
+        return Severity.INFO if self.is_harmless else Severity.WARNING
 
 
 def _is_electing(health: ClusterHealth) -> bool:

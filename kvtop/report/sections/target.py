@@ -29,6 +29,7 @@ _DISRUPTIVE_EVENTS = (
     MarkerKind.RESTART,
     MarkerKind.PARTITION,
     MarkerKind.SLOW_DISK,
+    MarkerKind.HOTSPOT,
 )
 LETTERS = {
     MarkerKind.ELECTION: "E",
@@ -44,6 +45,8 @@ LETTERS = {
     MarkerKind.SLOW_DISK: "S",
     MarkerKind.DISK_RESTORED: "D",
     MarkerKind.LOAD: "L",
+    MarkerKind.HOTSPOT: "B",  # burns CPU time
+    MarkerKind.HOTSPOT_REMOVED: "U",  # undone
 }
 
 

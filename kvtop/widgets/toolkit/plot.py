@@ -26,7 +26,8 @@ StyleOf = Callable[[str], Style]
 _MAX_READING_DELAY = 2.5  # seconds
 _GAP_SECONDS = 5.0
 _MAX_MARK_SHIFT = 2
-_SPANS = (60.0, 180.0, 600.0)
+_SPANS = (30.0, 60.0, 120.0, 300.0, 600.0)
+"""Seconds that a chart can show. It starts with the shortest, so that it fills quickly."""
 NAME_CELLS, VALUE_CELLS = 11, 9
 MARK = "▾"
 _SHORT_MARKER_TEXTS = {
@@ -43,6 +44,8 @@ _SHORT_MARKER_TEXTS = {
     MarkerKind.SLOW_DISK: "slow disk",
     MarkerKind.DISK_RESTORED: "disk restored",
     MarkerKind.LOAD: "load",
+    MarkerKind.HOTSPOT: "hotspot",
+    MarkerKind.HOTSPOT_REMOVED: "hotspot removed",
 }
 MARKER_STYLES = {
     MarkerKind.ELECTION: "kernel",
@@ -58,6 +61,8 @@ MARKER_STYLES = {
     MarkerKind.SLOW_DISK: "warn",
     MarkerKind.DISK_RESTORED: "good",
     MarkerKind.LOAD: "dim",
+    MarkerKind.HOTSPOT: "warn",
+    MarkerKind.HOTSPOT_REMOVED: "good",
 }
 
 
@@ -114,11 +119,14 @@ def time_span(newest: float, seconds: float, cells: int) -> TimeSpan:
     return TimeSpan(end - seconds, end, cells)
 
 
+def fitting_span(seconds: float) -> float:
+    """Return the shortest span of a chart that holds this many seconds, or else the longest."""
+    return next((span for span in _SPANS if span >= seconds), _SPANS[-1])
+
+
 def run_span(state: RunState, cells: int) -> TimeSpan:
     """Return an axis for the whole run, or for the last minutes of a long one."""
-    newest = state.newest
-    age = newest - state.info.started
-    return time_span(newest, next((axis for axis in _SPANS if axis >= age), _SPANS[-1]), cells)
+    return time_span(state.newest, fitting_span(state.newest - state.info.started), cells)
 
 
 def values(track: Track, axis: TimeSpan) -> list[float | None]:
@@ -160,7 +168,7 @@ def trend(
 def curve(
     track: Track, rows: int, axis: TimeSpan, chosen: TimeRange | None, style_of: StyleOf
 ) -> list[list[Piece]]:
-    """Draw a metric with its name and value, highlighting the selected time window."""
+    """Draw a metric with its name, value and scale, highlighting the selected time window."""
     numbers = values(track, axis)
     style, dim = style_of(track.style), style_of("dim")
     first, end = 0, axis.cells
@@ -179,6 +187,8 @@ def curve(
         ]
         for text in block_columns(numbers, rows, ceiling)
     ]
+    if rows > 1:
+        lines[0][0] = fit(f"{track.show(ceiling)} ┐", NAME_CELLS, align_right=True), dim
     lines[-1][0] = fit(track.name, NAME_CELLS), dim
     lines[-1][-1] = (
         fit(track.show(value), VALUE_CELLS, align_right=True),

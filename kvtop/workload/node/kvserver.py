@@ -26,6 +26,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from kvtop.util.histogram import Histogram
+from kvtop.workload.node.audit import audit_checksum
 from kvtop.workload.node.batch_tracer import BatchTracer
 from kvtop.workload.node.expiries import unix_ms
 from kvtop.workload.node.limits import (
@@ -139,6 +141,8 @@ class KvServer:
         """Why this node has stopped serving for good, or "". Only a restart clears it."""
         self.serving = False
         """Whether this node is the leader and has applied an entry of its own term."""
+        self.audits_entries = False
+        """Set to inject a CPU hotspot. See `audit`."""
         self._loop = asyncio.get_running_loop()
 
         self.machine = StateMachine()
@@ -177,6 +181,8 @@ class KvServer:
 
         # Statistics
         self.requests = 0
+        self.write_latencies = Histogram()
+        """From arrival to response, of all writes that this node has proposed and applied."""
         self.elections = 0
         self.leader_changes = 0
         self.elected_at: float | None = None
@@ -224,7 +230,7 @@ class KvServer:
         self.requests += len(commands)
         is_small = len(data) <= MAX_SHARED_WRITE_BYTES
         shares_entry = len(commands) > 1 or (is_small and may_share_entry(commands[0]))
-        proposal = Proposal(data, commands, shares_entry, respond)
+        proposal = Proposal(data, commands, shares_entry, respond, time.monotonic())
         if problem := self.failure or self.disk.full_reason:
             proposal.respond_to_all(error_result(kv.UNAVAILABLE, problem))
         elif self._has_too_many_writes():
@@ -249,7 +255,7 @@ class KvServer:
         elif self.raft.role is not RaftRole.LEADER:
             fail(not_leader(self.raft.leader))
         else:
-            self.reads.add(PendingRead(read, client, respond, fail))
+            self.reads.add(PendingRead(read, client, respond, fail, time.monotonic()))
             self._schedule_batch()
 
     def get_values(self, keys: Iterable[bytes], max_bytes: int) -> list[bytes | None]:
@@ -550,6 +556,8 @@ class KvServer:
 
     def _apply_commands(self, entry: Entry, proposals: Sequence[Proposal]) -> None:
         """Apply an entry, and respond to the clients that proposed it. Raises ApplyFailed."""
+        if self.audits_entries:
+            audit_checksum(entry.data)
         apply = self.machine.apply_command
         try:
             if not proposals:
@@ -561,7 +569,10 @@ class KvServer:
             raise
         except Exception as error:
             raise ApplyFailed(entry.index, entry.data, error) from error
+        now = time.monotonic()
         for proposal, proposal_results in zip(proposals, results, strict=True):
+            if proposal.received_at is not None:
+                self.write_latencies.add(now - proposal.received_at, len(proposal_results))
             try:
                 proposal.respond(*proposal_results)
             except Exception as error:

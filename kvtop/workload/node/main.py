@@ -16,6 +16,7 @@ import signal
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -23,7 +24,7 @@ import uvloop
 
 from kvtop.workload.node.kvserver import KvServer, Options
 from kvtop.workload.node.service import KvService
-from kvtop.workload.node.status_server import StatusServer, build_report
+from kvtop.workload.node.status_server import StatusServer, build_report, request_totals
 from kvtop.workload.process import die_with_parent, raise_open_file_limit
 from kvtop.workload.raft.core import Raft
 from kvtop.workload.raft.types import RaftRole
@@ -117,7 +118,11 @@ class Node:
         self.server = KvServer(options, self._report_changes)
         self.provider = Provider()
         KvService(self.server, self.report).register(self.provider)
-        self.status = StatusServer(self.report, (listen.host, options.peers[options.id].host))
+        self.status = StatusServer(
+            self.report,
+            partial(request_totals, self.server),
+            (listen.host, options.peers[options.id].host),
+        )
         password = os.environ.get(PASSWORD_VARIABLE, "").encode()
         commands = RespCommands(self.server, resp, self.report)
         self.resp_server = RespServer(commands.table(), commands.execute, password)
@@ -173,6 +178,10 @@ class Node:
                 self.server.persister.sync_delay = protocol.SLOW_DISK_DELAY
             case protocol.RestoreDisk():
                 self.server.persister.sync_delay = 0.0
+            case protocol.PlantHotspot():
+                self.server.audits_entries = True
+            case protocol.RemoveHotspot():
+                self.server.audits_entries = False
 
     def _report_changes(self) -> None:
         server = self.server

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from kvtop.util.histogram import Histogram
 from kvtop.workload.node.limits import MAX_KEYS, MAX_READ_BYTES
 from kvtop.workload.raft.types import ReadState
 from kvtop.workload.rpc import kv_pb2 as kv
@@ -56,6 +57,8 @@ class Proposal(NamedTuple):
     """Whether the commands are cheap enough to share a log entry with other proposals."""
     respond: Callable[..., None]
     """Takes one serialized ``kv.Result`` per command."""
+    received_at: float | None = None
+    """None for what the node proposes by itself."""
 
     def respond_to_all(self, result: bytes) -> None:
         """Respond with the same result for every command."""
@@ -175,6 +178,7 @@ class PendingRead(NamedTuple):
     client: FlowControlled
     respond: Respond
     fail: Respond
+    received_at: float
 
 
 class PendingReads:
@@ -201,6 +205,8 @@ class PendingReads:
         """The number of the latest confirmed round."""
         self.count = 0
         """The reads in all stages, without those that wait for a congested client."""
+        self.latencies = Histogram()
+        """From arrival to response, of all reads that were served."""
 
     def add(self, read: PendingRead) -> None:
         """Queue a read for the next round."""
@@ -263,6 +269,7 @@ class PendingReads:
             pending.fail(error_result(kv.INVALID, message))
             return 0
         pending.respond(response)
+        self.latencies.add(time.monotonic() - pending.received_at)
         return len(response)
 
     def _resume(self, read: PendingRead) -> None:

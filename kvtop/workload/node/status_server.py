@@ -1,4 +1,7 @@
-"""A node's HTTP status port. GET /status returns a `NodeReport`, and GET /health 200 or 503."""
+"""A node's HTTP status port.
+
+GET /status returns a `NodeReport`, /requests the `RequestTotals`, and /health 200 or 503.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +11,19 @@ import os
 import socket
 import time
 from collections.abc import Callable, Collection
+from dataclasses import asdict
 from http import HTTPStatus
 
 import h11
 
+from kvtop.util.histogram import Histogram
 from kvtop.util.http_guard import refusal
 from kvtop.util.http_stream import encode_response, header_value
 from kvtop.workload.node.kvserver import KvServer
 from kvtop.workload.raft.types import RaftRole
 from kvtop.workload.rpc.flow import FlowControlled
 from kvtop.workload.rpc.provider import Listener, Provider
-from kvtop.workload.status import NodeReport, PeerProgress, node_name
+from kvtop.workload.status import NodeReport, PeerProgress, RequestTotals, node_name
 
 
 def build_report(server: KvServer, provider: Provider, started: float) -> NodeReport:
@@ -70,6 +75,15 @@ def build_report(server: KvServer, provider: Provider, started: float) -> NodeRe
         fdatasync_seconds=server.disk.sync_seconds,
         leader_seconds=None if server.elected_at is None else now - server.elected_at,
     )
+
+
+def request_totals(server: KvServer) -> RequestTotals:
+    """Return what the node has answered so far."""
+    latencies = Histogram()
+    latencies.merge(server.reads.latencies)
+    latencies.merge(server.write_latencies)
+    buckets = tuple(latencies.buckets.items())
+    return RequestTotals(server.reads.latencies.count, buckets, latencies.maximum)
 
 
 def _peer_progress(server: KvServer) -> tuple[PeerProgress, ...]:
@@ -139,10 +153,16 @@ class _Request(FlowControlled):
 class StatusServer(Listener):
     """The HTTP server. It checks Host and Origin, so that web pages cannot query it."""
 
-    def __init__(self, report: Callable[[], NodeReport], names: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        report: Callable[[], NodeReport],
+        totals: Callable[[], RequestTotals],
+        names: Collection[str] = (),
+    ) -> None:
         """``names`` are DNS names by which clients may address this node."""
         super().__init__(lambda: _Request(self))
         self._report = report
+        self._totals = totals
         self._names = (*names, socket.gethostname())
 
     def respond(self, request: h11.Request) -> bytes:
@@ -154,13 +174,18 @@ class StatusServer(Listener):
             return _text_response(HTTPStatus.FORBIDDEN, reason)
         path = request.target.partition(b"?")[0]
         if path == b"/status":
-            text = json.dumps(self._report().to_json()) + "\n"
-            return encode_response(HTTPStatus.OK, "application/json", text.encode())
+            return _json_response(self._report().to_json())
+        if path == b"/requests":
+            return _json_response(asdict(self._totals()))
         if path == b"/health":
             if problem := self._report().problem:
                 return _text_response(HTTPStatus.SERVICE_UNAVAILABLE, problem)
             return _text_response(HTTPStatus.OK, "ok")
         return _text_response(HTTPStatus.NOT_FOUND, "try /status or /health")
+
+
+def _json_response(data: object) -> bytes:
+    return encode_response(HTTPStatus.OK, "application/json", f"{json.dumps(data)}\n".encode())
 
 
 def _bad_request() -> bytes:

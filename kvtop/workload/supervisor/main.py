@@ -46,6 +46,7 @@ from kvtop.workload.supervisor.protocol import (
     Exited,
     Fault,
     Heal,
+    HotspotChanged,
     InternalFault,
     Kill,
     LoadChanged,
@@ -53,6 +54,8 @@ from kvtop.workload.supervisor.protocol import (
     PartitionChanged,
     Pause,
     Paused,
+    PlantHotspot,
+    RemoveHotspot,
     Restart,
     RestoreDisk,
     Resume,
@@ -193,11 +196,15 @@ class Supervisor:
                 self._send_to_node(command)
                 delay = SLOW_DISK_DELAY if isinstance(command, SlowDisk) else 0.0
                 self._emit(DiskDelayChanged(time.monotonic(), name, delay))
+            case PlantHotspot(name) | RemoveHotspot(name):
+                self._send_to_node(command)
+                planted = isinstance(command, PlantHotspot)
+                self._emit(HotspotChanged(time.monotonic(), name, planted))
 
     def _send_to_node(self, fault: InternalFault) -> None:
         node = self._node(fault.name)
         if fault.name not in self._plan.controlled:
-            raise ValueError("only kvtop's own store supports partitions and slow disks")
+            raise ValueError("only kvtop's own store supports partitions, slow disks and hotspots")
         assert isinstance(node, SupervisedChild)
         node.send(fault)
 

@@ -102,6 +102,20 @@ class RestoreDisk:
 
 
 @dataclass(frozen=True, slots=True)
+class PlantHotspot:
+    """Make a node compute a slow and useless checksum of each log entry that it applies."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class RemoveHotspot:
+    """End the work that `PlantHotspot` added."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
 class SetLoad:
     """Set the target of all stress clients together, in operations per second; 0 is unlimited."""
 
@@ -115,7 +129,7 @@ class Stop:
 
 SignalFault = Kill | Pause | Resume | Restart
 """Faults that work on any process, with SIGKILL, SIGSTOP and SIGCONT."""
-InternalFault = Partition | Heal | SlowDisk | RestoreDisk
+InternalFault = Partition | Heal | SlowDisk | RestoreDisk | PlantHotspot | RemoveHotspot
 """Faults that a node of kvtop's own store applies to itself. They end with its process."""
 Fault = SignalFault | InternalFault
 Command = Start | Fault | SetLoad | Stop
@@ -179,6 +193,15 @@ class DiskDelayChanged:
     time: float
     name: str
     delay: float
+
+
+@dataclass(frozen=True, slots=True)
+class HotspotChanged:
+    """A `PlantHotspot` or `RemoveHotspot` command was sent to the node."""
+
+    time: float
+    name: str
+    planted: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -279,6 +302,7 @@ Event = (
     | Resumed
     | PartitionChanged
     | DiskDelayChanged
+    | HotspotChanged
     | LoadChanged
     | Serving
     | Status

@@ -1,0 +1,76 @@
+"""The planted hotspot, and attaching to ``raft_server``, with real nodes and perf."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from kvtop.linux.procfs import descendants
+from kvtop.profile.scope import Scope
+from kvtop.session import make_session
+from kvtop.session.base import Session
+from kvtop.workload.process import module_command
+from kvtop.workload.supervisor.protocol import RemoveHotspot
+from tests.collectors.helpers import needs_perf, until
+from tests.e2e.test_perf_guide import copy_test_conf
+from tests.factories.session import config
+from tests.faults.helpers import started
+from tests.workload.harness import PATIENCE
+
+pytestmark = [pytest.mark.e2e, needs_perf]
+HOTSPOT = r"audit_checksum \(audit.py:1[34]\) uses \d+% of node\d's CPU time"
+
+
+def names_the_hotspot(session: Session) -> bool:
+    findings = session.diagnosis(Scope(30)).findings
+    return any(re.fullmatch(HOTSPOT, finding.headline) for finding in findings)
+
+
+async def test_a_planted_hotspot_is_named_with_its_line_until_it_is_removed() -> None:
+    async with started(make_session(config("--hotspot"))) as session:
+        await until(lambda: names_the_hotspot(session), PATIENCE)
+
+        [node] = (node for node in session.state.cluster.nodes.values() if node.hotspot)
+        session.inject(RemoveHotspot(node.name))
+
+        await until(lambda: not names_the_hotspot(session), PATIENCE)
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[int]:
+    """The PID of a ``raft_server`` under the load of a ``kv_stress_test``."""
+    copy_test_conf(tmp_path)
+    kvtop, conf = module_command("kvtop"), f"--config={tmp_path / 'test.conf'}"
+    with ExitStack() as stack:
+
+        def start(*arguments: str) -> subprocess.Popen[bytes]:
+            process = stack.enter_context(
+                subprocess.Popen([*kvtop, *arguments], stdout=subprocess.PIPE)
+            )
+            stack.callback(process.terminate)
+            return process
+
+        nodes = start("server", conf)
+        subprocess.run([*kvtop, "kv", conf, "put", "ready", "1"], check=True)
+        start("stress", conf, "--threads=1", "--operations=1000000")
+        yield nodes.pid
+
+
+@pytest.mark.parametrize("target", ["server", pytest.param("node", marks=pytest.mark.slow)])
+async def test_attaching_to_the_store_shows_its_nodes_and_requests(
+    server: int, target: str
+) -> None:
+    pid = server if target == "server" else descendants(server)[0]
+
+    async with started(make_session(config("-p", str(pid)))) as session:
+        state = session.state
+        await until(lambda: state.throughput.last and state.throughput.last.p99, PATIENCE)
+
+        assert sorted(state.targets) == sorted(state.cluster.nodes) == ["node0", "node1", "node2"]
+        assert state.cluster.leader is not None
+        assert not session.supported_faults
