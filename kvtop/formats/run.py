@@ -57,20 +57,20 @@ def read_run(path: str, options: ReadOptions) -> RecordedProfile:
     return RecordedProfile(
         state.table,
         meta,
-        _without_default_labels(state, profile.counts_by_thread),
+        without_default_labels(state, profile.counts_by_thread),
         notes=[*_event_notes(state, event, runtime_events), *recording.notes],
         start=state.wall_time(times[0]) if times else 0.0,
         duration=seconds,
         period=profile.period,
-        samples_by_thread=_without_default_labels(state, profile.samples_by_thread),
-        nanoseconds_by_thread=_without_default_labels(state, profile.nanoseconds_by_thread),
+        samples_by_thread=without_default_labels(state, profile.samples_by_thread),
+        nanoseconds_by_thread=without_default_labels(state, profile.nanoseconds_by_thread),
         runtime=profile.runtime,
         recording=recording,
         state=state,
     )
 
 
-def _without_default_labels(state: RunState, threads: CountsByThread) -> CountsByThread:
+def without_default_labels(state: RunState, threads: CountsByThread) -> CountsByThread:
     """Let the processes that are not targets be grouped by their command, as in perf's files."""
     result: CountsByThread = {}
     for origin, counts in threads.items():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from kvtop.analysis.profiles import Measure, profile_of
@@ -11,6 +11,7 @@ from kvtop.events import WALL_CLOCK
 from kvtop.fleet.clickhouse.read import FleetDetails, FleetProfile
 from kvtop.formats.model import RecordedProfile, measures_cpu_time
 from kvtop.formats.read import public_name, short_name
+from kvtop.formats.run import without_default_labels
 from kvtop.loader import load_profile
 from kvtop.profile.layers import Rule
 from kvtop.profile.model import Profile
@@ -38,6 +39,12 @@ class RecordedRun:
     def unix_start(self) -> float:
         """The Unix time of ``start``. With buffered history, it precedes the file's creation."""
         return self.state.wall_time(self.start)
+
+    def profile(self, measure: Measure) -> Profile:
+        """Return a profile in which a server's workers are one command, as in the loaded one."""
+        profile = profile_of(self.state, measure=measure)
+        threads = without_default_labels(self.state, profile.counts_by_thread)
+        return replace(profile, counts_by_thread=threads)
 
 
 @dataclass
@@ -102,7 +109,7 @@ class ReportInput:
         """The profile with perf's own stacks. Only a recording has others."""
         if self.recorded is None:
             return self.profile
-        return profile_of(self.recorded.state, measure=Measure.NATIVE)
+        return self.recorded.profile(Measure.NATIVE)
 
 
 def open_input(path: str, rules: Sequence[Rule]) -> ReportInput:

@@ -10,7 +10,6 @@ import pytest
 from kvtop.cli.headless.data import make_report
 from kvtop.cli.headless.text import format_report
 from kvtop.config.settings import Config
-from kvtop.profile.model import Split
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.recording.reader import Recording
 from kvtop.report.blocks import Flamegraph
@@ -72,12 +71,12 @@ async def test_a_native_graph_of_unnamed_code_needs_all_frames(
 
 def test_the_flamegraphs_of_a_report_merge_the_workers() -> None:
     source = open_input(str(RECORDINGS / "ok-django.kvtop"), ())
-    workers = source.native.groups(Split.COMMAND)
+    workers = "gunicorn(46)", "gunicorn(52)"
 
     blocks = [*flamegraphs.application(source), *flamegraphs.others(source)]
 
     graphs = [block.svg for block in blocks if isinstance(block, Flamegraph)]
-    assert (len(graphs), len(workers)) == (3, 2)
+    assert len(graphs) == 3 and '"gunicorn"' in graphs[-1]
     assert not any(f'"{label}"' in svg for label in workers for svg in graphs)
 
 

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import re
-from collections import Counter, defaultdict
 from dataclasses import replace
 
 from kvtop.analysis.function_tables import shown_stacks
-from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.analysis.profiles import Measure
 from kvtop.formats.svg.write import SvgView, write_svg
 from kvtop.profile.model import ProfileMeta, Split
 from kvtop.profile.scope import to_milliseconds
@@ -18,7 +16,6 @@ from kvtop.report.source import ReportInput
 
 _VIEW = SvgView(inverted=True, show_runtime=False)
 """The root is at the top, because a page is read downwards."""
-_PID_IN_LABEL = re.compile(r"(?<=\S)\(\d+\)$")
 _ON_CPU_CAPTION = "A frame's width is its share. Click to zoom, / to search, Esc to go back."
 _OFF_CPU_CAPTION = "Where threads waited, other than while idle, weighted by time."
 
@@ -41,27 +38,18 @@ def others(source: ReportInput) -> list[Block]:
 
 
 def _on_cpu(source: ReportInput, title: str, groups: Groups) -> Flamegraph:
-    groups = _by_program(groups)
-    if len(groups) == 1:  # A single program needs no frame of its own.
+    if len(groups) == 1:  # A single process needs no frame of its own.
         groups = {"": next(iter(groups.values()))}
     svg = write_svg(groups, source.table, _meta(source, title), _VIEW)
     return Flamegraph(title, _ON_CPU_CAPTION, svg)
 
 
-def _by_program(by_process: Groups) -> Groups:
-    """Merge the processes of one program, such as a server's workers."""
-    programs = defaultdict[str, Counter[int]](Counter)
-    for label, counts in by_process.items():
-        programs[_PID_IN_LABEL.sub("", label)].update(counts)
-    return programs
-
-
 def _off_cpu(source: ReportInput) -> list[Block]:
     if source.recorded is None:
         return []
-    nanoseconds = profile_of(source.recorded.state, measure=Measure.WAIT).groups(Split.COMMAND)
+    nanoseconds = source.recorded.profile(Measure.WAIT).groups(Split.COMMAND)
     milliseconds = {name: to_milliseconds(counts) for name, counts in nanoseconds.items()}
-    groups = _by_program({name: counts for name, counts in milliseconds.items() if counts})
+    groups = {name: counts for name, counts in milliseconds.items() if counts}
     if not groups:
         return []
     title = "Off-CPU"
