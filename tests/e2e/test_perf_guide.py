@@ -139,7 +139,7 @@ def gate_a_regression(shell: Shell) -> None:
     shell.run("kvtop diff clean.kvtop planted.kvtop --fail-on 'cpu/op>5%'", expected_exit_code=1)
 
     shell.run("kvtop report planted.kvtop -o analysis.md")
-    assert "speed up audit_checksum" in shell.read("analysis.md").replace("\\", "")
+    assert "Speed up audit_checksum" in shell.read("analysis.md").replace("\\", "")
     last_section = shell.read("analysis.md").rpartition("\n## ")[2]
     assert last_section.startswith("Recommendations")
 
