@@ -54,6 +54,8 @@ class Case:
     """A shell command that writes the input."""
     start: list[Program] = field(default_factory=list)
     """Started in this order. kvtop attaches to the last one."""
+    whole_machine: bool = False
+    """kvtop runs with ``-a`` instead, and sees the processes of the case as the machine."""
     load: list[str] = field(default_factory=list)
     """Started afterwards: clients and noisy neighbors."""
     warm_up_seconds: float = 1

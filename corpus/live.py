@@ -58,8 +58,8 @@ class LiveRun:
             loads = [stack.enter_context(self._running(Program(run))) for run in self.case.load]
             time.sleep(self.case.warm_up_seconds)
             cpu_before, start = self._cpu_seconds(), time.monotonic()
-            target = f"--duration {self.case.seconds} --attach {started[-1].pid}"
-            self._kvtop(self.case.recording, target)
+            target = "--all" if self.case.whole_machine else f"--attach {started[-1].pid}"
+            self._kvtop(self.case.recording, f"--duration {self.case.seconds} {target}")
             for process in started + loads:
                 if process.poll() is not None:
                     raise RecordError(f"{process.args} ended early")

@@ -26,7 +26,9 @@ def record(case: Case, directory: Path = RECORDINGS) -> Report:
     The group's `Workspace` must be set up. Raises RecordError.
     """
     live = LiveRun(case)
-    command = [*_UNSHARE, *_ENTER, sys.executable, "-m", "corpus.live", case.name]
+    # With -a, kvtop records this command line, so it must not have the checkout's path.
+    python = os.path.relpath(sys.executable, CORPUS.parent)
+    command = [*_UNSHARE, *_ENTER, python, "-m", "corpus.live", case.name]
     environment = os.environ | {"PATH": SYSTEM_PATH}
     # After Ctrl-C, subprocess.run would kill it before it has stopped its servers.
     if subprocess.Popen(command, cwd=CORPUS.parent, env=environment).wait():

@@ -12,6 +12,7 @@ import asyncio
 import os
 import re
 from html import escape, unescape
+from math import inf
 from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
@@ -21,9 +22,13 @@ from rich.cells import cell_len
 
 from kvtop.app.app import KvtopApp
 from kvtop.config.settings import Config
+from kvtop.recording.reader import Recording
 from kvtop.session import make_session
+from kvtop.session.base import Session
+from kvtop.session.replay import ReplaySession
 
 IMAGES = Path(__file__).parents[1] / "docs" / "images"
+RECORDINGS = Path(__file__).parents[1] / "corpus" / "recordings"
 FONT = "DejaVu Sans Mono"
 
 # The geometry of a character cell in Rich's SVG export, in pixels.
@@ -48,6 +53,8 @@ class Picture(NamedTuple):
     seconds_after_keys: float = 1.0
     python_path: str = ""
     """A directory in examples/ whose sitecustomize.py plants a problem in the nodes."""
+    case: str = ""
+    """A corpus case, whose recording is shown instead of a live run and its real processes."""
 
 
 PICTURES = {
@@ -56,6 +63,7 @@ PICTURES = {
     "no-quorum": Picture(Config(), keys=("home", "x", "down", "p"), seconds_after_keys=5.0),
     "flamegraph": Picture(Config(), keys=("f",), seconds_after_keys=2.0),
     "slow-program": Picture(Config(command=("python3", "examples/slow.py"))),
+    "machine": Picture(Config(), case="machine-python-hog"),
     "slow-put": Picture(Config(), size=(100, 26), keys=("r",), python_path="examples/slow_disk"),
 }
 
@@ -118,7 +126,12 @@ def _svg_rectangle(filled: Rectangle, cell_x: float, cell_y: float, style: str) 
 
 async def take_screenshot(picture: Picture, seconds: float) -> str:
     """Run kvtop for some seconds, press the picture's keys, and return the screen as SVG."""
-    session = make_session(picture.config)
+    session: Session
+    if picture.case:
+        recording = Recording.open(RECORDINGS / f"{picture.case}.kvtop")
+        session, seconds = ReplaySession(picture.config, recording, start=inf), 1.0
+    else:
+        session = make_session(picture.config)
     try:
         await session.start()
         app = KvtopApp(session)

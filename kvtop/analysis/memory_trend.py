@@ -8,8 +8,6 @@ from itertools import accumulate, pairwise
 from statistics import median
 from typing import NamedTuple
 
-from kvtop.events import ProcessActivity
-
 PARTS = 4
 """The time range is cut into this many parts, so that growth that levels off is noticed."""
 
@@ -25,13 +23,14 @@ class MemoryTrend(NamedTuple):
     """The most memory that was given back, as a share of the range from lowest to highest."""
 
 
-def memory_trend(intervals: Sequence[ProcessActivity]) -> MemoryTrend:
+def memory_trend(points: Sequence[tuple[float, int]]) -> MemoryTrend:
     """Return the trend of the memory's floor, which is the lowest value from each time on.
 
-    Memory that is freed again never raises the floor. Intervals may differ in length.
+    ``points`` are times and sizes, at any spacing. Memory that is freed again never raises the
+    floor.
     """
-    times = [interval.time for interval in intervals]
-    sizes = [interval.memory.rss for interval in intervals]
+    times = [time for time, _ in points]
+    sizes = [size for _, size in points]
     if len(set(sizes)) <= 1:
         return MemoryTrend()
     floors = list(accumulate(reversed(sizes), min))[::-1]

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from math import inf
+from typing import TypeVar
 
-from kvtop.events import TASK_CLOCK, ProcessActivity, Role
+from kvtop.events import TASK_CLOCK, MachineActivity, ProcessActivity, Role
 from kvtop.profile.ring import host_of
 from kvtop.profile.series import Points, Series
 from kvtop.state.run_state import RunState
@@ -21,6 +22,7 @@ MAX_AGE_SECONDS = 2.5
 _SAME_ROUND_SECONDS = 0.2
 """Readings of different processes that are this close belong to one round of polling."""
 _MS_PER_SECOND = 1000
+_Activity = TypeVar("_Activity", ProcessActivity, MachineActivity)
 
 
 def sum_points(all_points: Iterable[Points]) -> Points:
@@ -86,6 +88,8 @@ def counter_rate(state: RunState, event: str, start: float, label: str | None = 
 
 def cpu_cores(state: RunState, start: float, label: str | None = None) -> Points:
     """Return the CPU usage in cores: perf's task-clock where it is counted, else from /proc."""
+    if state.info.is_machine and label is None:
+        return machine_metric(state, lambda machine: machine.busy_cores, start)
     task_clock = counter_rate(state, TASK_CLOCK, start, label)
     if any(value is not None for _, value in task_clock):
         return _scaled(task_clock, 1 / _MS_PER_SECOND)
@@ -108,6 +112,8 @@ def process_cpu_cores(state: RunState, start: float, label: str) -> Points:
 
 def resident_bytes(state: RunState, start: float, label: str | None = None) -> Points:
     """Return the sum of the resident set sizes. Shared pages count once for each process."""
+    if state.info.is_machine and label is None:
+        return machine_metric(state, lambda machine: machine.memory_used, start)
     usage = state.processes.usage_over_time
     return _sum_series((usage[name].rss for name in shown_labels(state, usage, label)), start)
 
@@ -128,6 +134,17 @@ def activity_metric(
     )
 
 
+def machine_metric(
+    state: RunState, metric: Callable[[MachineActivity], float], start: float
+) -> Points:
+    """Return the sum of a metric over all hosts."""
+    intervals = _since(state.activity.machine, start)
+    return sum_points(
+        [(interval.time, metric(interval)) for interval in intervals if interval.host == host]
+        for host in state.info.hosts or ("",)
+    )
+
+
 def fdatasync_rate(state: RunState, start: float, label: str | None = None) -> Points:
     """Return the fdatasync calls per second that the nodes of a cluster report."""
     calls = state.cluster.fdatasyncs
@@ -140,7 +157,7 @@ def fdatasync_rate(state: RunState, start: float, label: str | None = None) -> P
     return sum_points(all_points)
 
 
-def _since(intervals: Sequence[ProcessActivity], start: float) -> list[ProcessActivity]:
+def _since(intervals: Sequence[_Activity], start: float) -> list[_Activity]:
     recent = []
     for interval in reversed(intervals):
         if interval.time < start:

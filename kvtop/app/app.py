@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
+from collections.abc import Callable
+from contextlib import AsyncExitStack
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, ClassVar, TypeVar
+from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypeVar
 
 from textual.screen import Screen
 from typing_extensions import override
@@ -14,11 +17,15 @@ from kvtop.app import faults
 from kvtop.app.screens.base import SCREENS, ProfileScreen
 from kvtop.app.screens.dashboard import DashboardScreen
 from kvtop.app.session_app import SessionApp
-from kvtop.events import Health
+from kvtop.config.crash_log import report_crash
+from kvtop.config.settings import UsageError
+from kvtop.events import Health, Service
 from kvtop.events.trace import TraceView
 from kvtop.profile.frames import Frame
 from kvtop.profile.scope import Scope, TimeRange, shown_event
 from kvtop.session.base import Session
+from kvtop.session.errors import StartError
+from kvtop.util.async_tasks import first_completed
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.dialogs import YES_OR_NO, AskScreen, TextScreen
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS, Key
@@ -35,6 +42,9 @@ _FIRST_DATA_INTERVAL, _FIRST_DATA_TIMEOUT = 0.02, 10.0  # seconds
 _CLUSTER_CHECK_INTERVAL = 0.25
 """Seconds. A lost quorum must not wait for the next refresh, which may be ten seconds away."""
 _MAX_THREAD_NAME_WIDTH = 20
+_NOTICE_SECONDS = 30.0
+_NOT_FOR_MACHINE = "open('requests')", "open('threads')", "open('waits')", "show_tasks"
+"""These need all threads of a service, which only attaching to it provides."""
 _SCREEN_BY_VIEW = {
     "wall_clock": "all_time",
     "off_cpu": "waits",
@@ -42,6 +52,22 @@ _SCREEN_BY_VIEW = {
     "time_map": "time",
 }
 Opened = TypeVar("Opened", bound=Screen[None])
+
+
+class _ShownRun(NamedTuple):
+    """A session, and what the user has selected in it."""
+
+    session: Session
+    dashboard: DashboardScreen
+    scope: Scope
+    label: str | None = None
+    thread_name: str = ""
+    paused: bool = False
+    baseline: Baseline | None = None
+
+
+async def _until(event: asyncio.Event) -> None:
+    await event.wait()
 
 
 class KvtopApp(SessionApp):
@@ -53,7 +79,13 @@ class KvtopApp(SessionApp):
         super().__init__(session)
         session.on_location_resolved = self._on_location_resolved
         self.baseline: Baseline | None = None
-        self.first = self.dashboard = DashboardScreen(self)
+        self._first_session = session
+        self._covered: list[_ShownRun] = []
+        """The runs from which the shown one was opened, the first one first. They go on."""
+        self._visits: dict[asyncio.Task[None], asyncio.Event] = {}
+        """The tasks that run the later sessions, each with the event that ends it."""
+        self._is_opening = False
+        self.first = self.dashboard = self._new_dashboard()
         self._cluster_state: object = None
         self._waits_followed = False
         self._skips_refresh = False
@@ -61,16 +93,29 @@ class KvtopApp(SessionApp):
     def on_mount(self) -> None:
         """Start the refresh timers."""
         self.set_interval(self.session.config.refresh, self._refresh_data)
-        if self.state.info.has_cluster:
-            self.set_interval(_CLUSTER_CHECK_INTERVAL, self._show_cluster_changes)
+        self._cluster_timer = self.set_interval(
+            _CLUSTER_CHECK_INTERVAL,
+            self._show_cluster_changes,
+            pause=not self.state.info.has_cluster,
+        )
         self._await_data(time.monotonic() + _FIRST_DATA_TIMEOUT)
         if self.session.config.duration is not None:
             self._exit_after(self.session.config.duration)
 
+    async def on_unmount(self) -> None:
+        """Stop the sessions that were opened from the first one."""
+        for is_over in self._visits.values():
+            is_over.set()
+        await asyncio.gather(*self._visits)
+
     def _await_data(self, until: float) -> None:
         """Do not wait for the next refresh to show the first samples."""
         self.tick()
-        if self.state.perf.last_time is None and time.monotonic() < until:
+        state = self.state
+        has_data = state.perf.last_time is not None
+        if state.info.is_machine:
+            has_data = bool(state.activity.machine)
+        if not has_data and time.monotonic() < until:
             self.set_timer(_FIRST_DATA_INTERVAL, partial(self._await_data, until))
 
     def _show_cluster_changes(self) -> None:
@@ -86,7 +131,7 @@ class KvtopApp(SessionApp):
 
     def _exit_after(self, seconds: float) -> None:
         """Exit ``seconds`` after perf has started sampling."""
-        if self.state.is_perf_starting:
+        if self._first_session.state.is_perf_starting:
             self.set_timer(self.session.config.refresh, partial(self._exit_after, seconds))
         else:
             self.set_timer(seconds, partial(self.exit, 0))
@@ -101,6 +146,10 @@ class KvtopApp(SessionApp):
     def offers(self, action: str) -> bool:
         if action.startswith("change_load"):
             return self.session.load is not None
+        if action == "open_machine":
+            return not self.state.info.is_machine and not self._has_covered_machine
+        if action in _NOT_FOR_MACHINE and self.state.info.is_machine:
+            return False
         if action == "open('requests')":
             has_requests = bool(self.state.requests.items) or self.state.serves_requests
             latest = (each[-1] for each in self.state.activity.processes.values() if each)
@@ -180,6 +229,109 @@ class KvtopApp(SessionApp):
         self.scope = self.scope.of_threads(None)
         self.top.on_scope_changed()
 
+    # Runs that are opened from another
+
+    @property
+    def way_back(self) -> str:
+        """What escape on the dashboard returns to, if it was opened from another run; or ""."""
+        if not self._covered:
+            return ""
+        return "machine" if self._covered[-1].session.state.info.is_machine else "back"
+
+    @property
+    def _has_covered_machine(self) -> bool:
+        return any(run.session.state.info.is_machine for run in self._covered)
+
+    def action_open_machine(self) -> None:
+        """Show the whole machine, or return to it."""
+        from kvtop.app.visits import machine_session
+
+        if self._has_covered_machine:
+            self.go_back()
+        elif self.offers("open_machine"):
+            self._open(partial(machine_session, self.session), "Measuring the machine …")
+
+    def attach(self, service: Service, host: str) -> None:
+        """Open the dashboard of one of the machine's services, until the user goes back."""
+        from kvtop.app.visits import service_session
+
+        if self.offers("attach"):
+            notice = f"Attaching to {safe_text(service.name)} …"
+            self._open(partial(service_session, self.session, service, host), notice)
+
+    def go_back(self) -> None:
+        """End the shown run, and return to the one from which it was opened."""
+        left = self._uncovered_dashboard()
+        next(is_over for is_over in reversed(self._visits.values()) if not is_over.is_set()).set()
+        self._show(self._covered.pop())
+        left.dismiss()
+
+    def _open(self, make_session: Callable[[], Session], notice: str) -> None:
+        if self._is_opening:
+            return
+        self._is_opening = True
+        self.notify(notice, timeout=_NOTICE_SECONDS, markup=False)
+        is_over = asyncio.Event()
+        task = asyncio.create_task(self._visit(make_session, is_over))
+        self._visits[task] = is_over
+        task.add_done_callback(self._visits.pop)
+
+    async def _visit(self, make_session: Callable[[], Session], is_over: asyncio.Event) -> None:
+        """Start a session, show it until ``is_over`` is set, and then stop it."""
+        async with AsyncExitStack() as cleanup:
+            try:
+                session = make_session()
+                cleanup.push_async_callback(session.stop)
+                await first_completed(session.start(), _until(is_over))
+                if not is_over.is_set():
+                    self._cover_with(session)
+            except Exception as error:
+                is_over.set()
+                is_expected = isinstance(error, UsageError | StartError)
+                message = str(error) if is_expected else report_crash(error)
+                self.clear_notifications()
+                self.notify(message, title="Not attached", severity="warning", markup=False)
+            finally:
+                self._is_opening = False
+            await is_over.wait()
+
+    def _cover_with(self, session: Session) -> None:
+        self._uncovered_dashboard()
+        self.clear_notifications()
+        self._covered.append(
+            _ShownRun(
+                *(self.session, self.dashboard, self.scope, self.label),
+                *(self.thread_name, self.paused, self.baseline),
+            )
+        )
+        session.on_location_resolved = self._on_location_resolved
+        self._show(_ShownRun(session, self.dashboard, Scope(self.scope.window)))
+        self.dashboard = self._new_dashboard()
+        self.push_screen(self.dashboard, self._refresh_after_repaint)
+        self.call_after_refresh(self._await_data, time.monotonic() + _FIRST_DATA_TIMEOUT)
+
+    def _uncovered_dashboard(self) -> DashboardScreen:
+        """Close the screens above the dashboard: they would go on reading the next run."""
+        while self.screen is not self.dashboard:
+            self.pop_screen()
+        return self.dashboard
+
+    def _show(self, run: _ShownRun) -> None:
+        self.follow_waits(False)
+        self.session, self.dashboard, self.scope, self.label = run[:4]
+        self.thread_name, self.paused, self.baseline = run[4:]
+        if self.state.info.has_cluster:
+            self._cluster_timer.resume()
+        else:
+            self._cluster_timer.pause()
+
+    def _new_dashboard(self) -> DashboardScreen:
+        if not self.state.info.is_machine:
+            return DashboardScreen(self)
+        from kvtop.app.screens.machine import MachineScreen
+
+        return MachineScreen(self)
+
     # Global keys
 
     def action_open(self, name: str) -> None:
@@ -212,8 +364,8 @@ class KvtopApp(SessionApp):
     @override
     async def action_quit(self) -> None:
         """Quit; ask first if that ends a program that kvtop started."""
-        command = self.session.config.command
-        if not command or self.session.ended:
+        command = self._first_session.config.command
+        if not command or self._first_session.ended:
             self.exit(0)
             return
 

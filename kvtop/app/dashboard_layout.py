@@ -29,10 +29,15 @@ class Slot(Enum):
     PERF_STAT = auto()
     FLAMEGRAPH = auto()
     SOURCE = auto()
+    DISK_CHART = auto()
+    """Like the next, only the machine screen has it."""
+    NETWORK_CHART = auto()
 
 
 MIN_WIDTH_FOR_TWO_COLUMNS = 60
 MIN_WIDTH_FOR_SOURCE = 160
+_MIN_WIDTH_OF_RESOURCE_CHART = 19
+_MIN_SERVICE_ROWS = 5
 _FRAME_LINES = 2
 
 
@@ -53,7 +58,40 @@ def dashboard_layout(width: int, height: int, target_rows: int) -> dict[Slot, Re
         height: Lines between the header and the footer.
         target_rows: Lines that the targets pane would need inside its frame.
     """
-    bands = _bands_that_fit(width, height, target_rows)
+    return _regions(_bands_that_fit(width, height, target_rows), width, height)
+
+
+def machine_layout(width: int, height: int, service_rows: int) -> dict[Slot, Region]:
+    """Like `dashboard_layout`, for the machine screen. Its services come below its four charts."""
+    chart_slots = [Slot.LEFT_CHART, Slot.RIGHT_CHART, Slot.DISK_CHART, Slot.NETWORK_CHART]
+    fitting = chart_slots[: max(1, width // _MIN_WIDTH_OF_RESOURCE_CHART)]
+    diagnosis = _Band({Slot.DIAGNOSIS: 1}, _FRAME_LINES + _diagnosis_lines(height))
+    charts = _Band(dict.fromkeys(fitting, 1), min_height=5, growth=2)
+    services = _Band({Slot.TARGETS: 1}, min_height=7, growth=4)
+    perf = _Band(_perf_slots(width), min_height=6, growth=2)
+    flamegraph = _Band({Slot.FLAMEGRAPH: 1}, min_height=7, growth=2)
+    choices = [
+        [
+            diagnosis,
+            charts._replace(min_height=7),
+            services,
+            perf._replace(min_height=7),
+            flamegraph,
+        ],
+        [diagnosis, charts, services, perf],
+        [diagnosis, services._replace(min_height=4), perf._replace(min_height=4)],
+    ]
+    enough = (bands for bands in choices if sum(band.min_height for band in bands) <= height)
+    bands = next(enough, [diagnosis, perf._replace(min_height=0)])
+    regions = _regions(bands, width, height)
+    needed = _FRAME_LINES + max(service_rows, _MIN_SERVICE_ROWS)
+    if Slot.TARGETS not in regions or regions[Slot.TARGETS].height <= needed:
+        return regions
+    all_rows = _Band(services.slots, needed)
+    return _regions([all_rows if Slot.TARGETS in b.slots else b for b in bands], width, height)
+
+
+def _regions(bands: Sequence[_Band], width: int, height: int) -> dict[Slot, Region]:
     spare_lines = height - sum(band.min_height for band in bands)
     extra_lines = _split(spare_lines, [band.growth for band in bands])
     regions = {}

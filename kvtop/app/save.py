@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Coroutine
 from math import inf
 from pathlib import Path
 
+from kvtop.analysis.services import default_split, grouped
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.app.base import ScreenApp
 from kvtop.app.saved_files import (
@@ -106,8 +107,10 @@ def _request(app: SessionApp) -> SaveRequest:
         subject, event = f"one request to {screen.route}", WALL_CLOCK
     else:
         scope, unit = app.scope, "samples"
-        counts = shown_profile(screen.viewer).counts
-        shown = ViewOptions({"": trimmer.trim(counts, scope.all_frames)}, TreeOptions())
+        profile = shown_profile(screen.viewer)
+        counts, groups = profile.counts, grouped(state, profile, default_split(state))
+        trimmed = {name: trimmer.trim(stacks, scope.all_frames) for name, stacks in groups.items()}
+        shown = ViewOptions(trimmed, TreeOptions())
     start, end = scope.bounds(state.newest)
     window = scope.window
     if start is not None and end is not None:

@@ -9,11 +9,11 @@ from math import inf
 from kvtop.cli import start
 from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.targets import require_services
-from kvtop.config.settings import UsageError, add_options, load
+from kvtop.config.settings import add_options, load
 
 TAKES_TARGET = True
 _UNSUPPORTED_OPTIONS = (
-    "pick", "theme", "no_mouse", "layers", "output_dir", "batch", "once", "count",
+    "theme", "no_mouse", "layers", "output_dir", "batch", "once", "count",
 )  # fmt: skip
 _DESCRIPTION = """\
 The same as kvtop --once, but without a default time limit.
@@ -39,7 +39,5 @@ def run(arguments: argparse.Namespace) -> int:
     """Run the session. Returns 1 if it or its recording failed."""
     config = replace(load(arguments), once=True)
     apply_global_options(config)
-    if config.pick:
-        raise UsageError("kvtop run does not support --pick; use --attach PID.")
     config = require_services(config, arguments)
     return start.run(replace(config, duration=config.duration or inf))

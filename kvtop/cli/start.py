@@ -15,7 +15,6 @@ import logging
 import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, redirect_stdout
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from kvtop.cli.metrics import serving_metrics
@@ -95,11 +94,6 @@ async def _run(
     config: Config, reporter: Reporter | None, exporter: Exporter | None, reconnect: bool
 ) -> int:
     shutdown = Shutdown()
-    if config.pick:
-        pids = await _pick(config, shutdown)
-        if not pids:
-            return shutdown.exit_code
-        config = replace(config, pick=False, attach=pids)
     if reporter is None and config.headless:
         from kvtop.cli.headless.loop import print_reports  # The UI does not need it.
 
@@ -201,14 +195,6 @@ def _make_session(config: Config, reconnect: bool) -> Session:
 
     # By default, a script gets an error if a connection breaks, rather than data with a gap.
     return RemoteSession(config, reconnect=reconnect, own=external)
-
-
-async def _pick(config: Config, shutdown: Shutdown) -> tuple[int, ...]:
-    from kvtop.app.picker import PickerApp, pick
-
-    app = PickerApp(config.theme)
-    shutdown.on_signal(lambda code: app.exit(()))
-    return await pick(app, config)
 
 
 async def _run_ui(

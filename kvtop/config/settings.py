@@ -33,7 +33,7 @@ _DEFAULT_LOG = "auto"
 """The value of ``--debug`` that stands for `log_path`."""
 _PYTHON_FRAME_MODES = ("auto", "jit", "off")
 _COMBINABLE_TARGETS = ("attach", "attach_name", "cgroup", "container", "unit")
-_TARGET_OPTIONS = (*_COMBINABLE_TARGETS, "endpoints", "all", "pick")
+_TARGET_OPTIONS = (*_COMBINABLE_TARGETS, "endpoints", "all")
 _BUILT_IN_STORE_OPTIONS = ("nodes", "clients", "mix", "value_size", "keys", "rate")
 _STORE_FILE_PATTERNS = ("node[0-9]*", "cluster-id", "etcd-cluster.json")
 """Glob patterns for everything that the built-in stores open in their data directory."""
@@ -80,10 +80,8 @@ class Config:
         Group.TARGET, "profile the processes of a systemd unit", "NAME", values.non_empty,
     )] = ""
     all: Annotated[bool, Option(
-        Group.TARGET, "profile the whole system", short="-a",
-    )] = False
-    pick: Annotated[bool, Option(
-        Group.TARGET, "choose processes from a list",
+        Group.TARGET, "show the whole machine by service, and attach from there", short="-a",
+        former_name="pick",
     )] = False
     command_log: Annotated[Path | None, Option(
         Group.TARGET, "append the output of -- COMMAND to this file", "FILE", Path,
@@ -445,7 +443,7 @@ def _conflict(first: str, second: str) -> UsageError:
 
 
 def _check_targets(config: Config) -> None:
-    exclusive = _flags_set(config, ("all", "pick", "endpoints"))
+    exclusive = _flags_set(config, ("all", "endpoints"))
     if config.command:
         exclusive.insert(0, "-- COMMAND")
     targets = exclusive + _flags_set(config, _COMBINABLE_TARGETS)
@@ -459,8 +457,6 @@ def _check_targets(config: Config) -> None:
         raise UsageError("--otlp needs a program: kvtop --otlp -- COMMAND, or --attach PID.")
     if config.ssh:
         _check_remote_targets(config)
-    if config.pick and config.headless:
-        raise UsageError("--pick needs the interactive UI; use --attach PID instead.")
 
 
 def _check_remote_targets(config: Config) -> None:
@@ -469,7 +465,7 @@ def _check_remote_targets(config: Config) -> None:
         raise UsageError(
             f"--ssh cannot start a -- COMMAND; start it on {hosts}, then use --attach NAME."
         )
-    if local_only := _flags_set(config, ("pick", "endpoints", "otlp")):
+    if local_only := _flags_set(config, ("endpoints", "otlp")):
         raise _conflict("--ssh", local_only[0])
     if len(config.ssh) > 1 and config.attach:
         raise UsageError(

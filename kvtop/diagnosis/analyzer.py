@@ -7,17 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from math import inf
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.requests.routes import Traffic, measure_traffic
+from kvtop.analysis.services import intervals_between
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.collectors.runtimes.registry import RUNTIMES
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.detection import Detection, standalone_detection
-from kvtop.diagnosis.engine import diagnose
+from kvtop.diagnosis.engine import diagnose, diagnose_machine
 from kvtop.diagnosis.hysteresis import stabilize
+from kvtop.diagnosis.machine_snapshot import MachineSnapshot
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.ranking import rank
 from kvtop.diagnosis.rules.base import BottleneckRule, HostRule, Rule
@@ -46,6 +49,8 @@ CLUSTER_MIN_WARM_UP_SECONDS = 1.5
 """The first summary leaves out only this much, so that it comes within 6 s."""
 SECONDS_FOR_CLUSTER_PROBLEMS = 10.0
 """Until then, the slowest requests are still those that waited for the nodes to start."""
+SECONDS_OF_MACHINE_MEANS = 12.0
+"""A live diagnosis of a machine is about the present. A longer mean would hide a new cause."""
 _HARMLESS_RULES: dict[ClientImpact, tuple[type[Rule], ...]] = {
     ClientImpact.NONE: (BottleneckRule, HostRule, SlowRequests),
     ClientImpact.SPIKES: (BottleneckRule,),
@@ -92,13 +97,16 @@ class Analyzer:
 
     def is_complete(self, scope: Scope) -> bool:
         """Return whether no more data will arrive for this scope."""
-        return self.is_final or scope.range is not None or not self.state.targets
+        has_ended = not self.state.targets and not self.state.info.is_machine
+        return self.is_final or scope.range is not None or has_ended
 
     def analyze(self, scope: Scope, previous: Analysis) -> Analysis:
         """Run the rules. The result stays close to ``previous`` unless the evidence has changed."""
         state, analysis = self.state, Analysis()
         if not state.activity.machine:
             return analysis
+        if state.info.is_machine:
+            return self._analyze_machines(scope, previous)
         start, end = self._time_range(scope)
         analysis.traffic = measure_traffic(state, start, self._requests_end(scope, end))
         summaries: list[tuple[float, Detection]] = []
@@ -125,6 +133,33 @@ class Analyzer:
         if not self.is_final and state.info.has_cluster:
             _drop_during_cluster_start(analysis, scope)
         analysis.problems = stabilize(previous.problems, rank(analysis.problems))
+        return analysis
+
+    def _analyze_machines(self, scope: Scope, previous: Analysis) -> Analysis:
+        """Apply the rules for a whole machine to each host."""
+        state, analysis, summaries = self.state, Analysis(), []
+        start, end = self._time_range(scope)
+        is_complete = self.is_complete(scope)
+        is_present = scope.range is None and scope.window < inf
+        recent = max(start, end - SECONDS_OF_MACHINE_MEANS) if is_present else start
+        for host in state.info.hosts or ("",):
+            if not (intervals := intervals_between(state, recent, end, host)):
+                continue
+            longer = intervals_between(state, start, end, host)
+            snapshot = MachineSnapshot(state, self.stacks, intervals, longer)
+            seconds = snapshot.machine.interval
+            analysis.seconds = max(analysis.seconds, seconds)
+            if seconds < SECONDS_FOR_PROBLEMS and not is_complete:
+                continue
+            result = diagnose_machine(snapshot)
+            assert result.summary is not None
+            analysis.evaluations += result.evaluations
+            analysis.problems += [replace(problem, host=host) for problem in result.problems]
+            summaries.append((snapshot.machine.busy_cores, replace(result.summary, host=host)))
+        if summaries:
+            _, analysis.summary = max(summaries, key=lambda pair: pair[0])
+        by_cost = sorted(analysis.problems, key=lambda problem: problem.cost, reverse=True)
+        analysis.problems = stabilize(previous.problems, by_cost)
         return analysis
 
     def _requests_end(self, scope: Scope, end: float) -> float:

@@ -9,6 +9,7 @@ from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.diagnosis.context import Context
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import Rule, StandaloneRule
+from kvtop.diagnosis.rules.machine import ServiceRule
 from kvtop.diagnosis.rules.requests import FailingEndpoint
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.profile.frames import Frame
@@ -61,8 +62,10 @@ class Detection:
         return None if self.route is None else self.route.name
 
     @property
-    def identity(self) -> tuple[Kind, Frame | None]:
+    def identity(self) -> tuple[Kind, Frame | int | None]:
         """What stays the same while the evidence changes."""
+        if isinstance(self.evidence, ServiceRule):
+            return self.kind, self.evidence.service.pid
         return self.kind, self.frame
 
 

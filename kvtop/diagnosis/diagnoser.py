@@ -51,6 +51,8 @@ SECONDS_BETWEEN_ANALYSES = 5.0
 """After that, the rules run only this often: they take tens of milliseconds."""
 RECENT_SECONDS = 5.0
 """A hot function in a node is noticed, and forgotten, within this time."""
+SECONDS_BETWEEN_MACHINE_ANALYSES = 2.0
+"""The rules for a whole machine are cheaper, and new causes appear at any time."""
 MAX_CACHED_SCOPES = 4
 """Enough for switching back and forth between a few time windows."""
 
@@ -134,7 +136,7 @@ class Diagnoser:
         """Return where threads are blocked, for one target or host, or for all."""
         self.diagnosis(scope)
         cache = self._cache(scope.of_threads(None))
-        if scope.tids is None:
+        if scope.tids is None and not self._state.info.is_machine:
             return self._wait_table(cache, label)
         slices = self._stacks.timeline.slices(scope.filter(self._state.newest, label))
         return wait_functions(slices, self._stacks.locator)
@@ -220,7 +222,10 @@ class Diagnoser:
         if age < EARLY_SECONDS:
             period: object = age, awaited_language(state)
         else:
-            period = age // SECONDS_BETWEEN_ANALYSES
+            is_machine = state.info.is_machine
+            period = age // (
+                SECONDS_BETWEEN_MACHINE_ANALYSES if is_machine else SECONDS_BETWEEN_ANALYSES
+            )
         return (
             period,
             state.perf.event,
@@ -243,11 +248,13 @@ class Diagnoser:
                 evaluations=tuple(analysis.evaluations),
             )
         caveat = self._caveat(scope, analysis)
-        problems = pair_with_cpu_saturation(analysis.problems)
+        is_machine = self._state.info.is_machine
+        problems = analysis.problems if is_machine else pair_with_cpu_saturation(analysis.problems)
         findings = [render(problem, tables, caveat) for problem in problems[:1]]
         findings += [render(problem, tables) for problem in problems[1:]]
         cluster = self._cluster_state(scope, cache)  # It outranks the time window.
-        if scope.range is None and cluster is None:  # A cluster has a rule for paused nodes.
+        # A cluster has a rule for paused nodes, and a machine's stopped jobs are no problem.
+        if scope.range is None and cluster is None and not is_machine:
             findings += [render(problem, tables) for problem in self._stopped_process()]
         findings[:0] = [render(crash, tables) for crash in self._crash(scope)]
         pending = self._why_pending(scope, analysis)
@@ -312,6 +319,8 @@ class Diagnoser:
         has_begun = bool(self._state.activity.machine)
         if self._analyzer.is_final or (has_begun and self._analyzer.is_complete(scope)):
             return f"Too short for a diagnosis ({self._sample_count()})"
+        if self._state.info.is_machine:
+            return f"Measuring ({max(1, ceil(SECONDS_FOR_PROBLEMS - analysis.seconds))} s left)"
         if analysis.seconds >= SECONDS_FOR_SUMMARY and (language := awaited_language(self._state)):
             return f"Collecting samples (waiting for {language} stacks)"
         seconds_left = max(1, ceil(SECONDS_FOR_SUMMARY - analysis.seconds))

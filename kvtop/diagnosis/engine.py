@@ -14,13 +14,29 @@ from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.context import describe
 from kvtop.diagnosis.detection import Detection, SlowClients, standalone_detection
 from kvtop.diagnosis.impact import Impact, assess_impact, is_long_polling
+from kvtop.diagnosis.machine_snapshot import MachineSnapshot
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.route_bottleneck import route_bottleneck
-from kvtop.diagnosis.rules import BOTTLENECK_RULES, CLUSTER_RULES, HOST_RULES, PROCESS_RULES
+from kvtop.diagnosis.rules import (
+    BOTTLENECK_RULES,
+    CLUSTER_RULES,
+    HOST_RULES,
+    MACHINE_RULES,
+    PROCESS_RULES,
+    SERVICE_RULES,
+)
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.rules.busy_loop import BusyPolling
 from kvtop.diagnosis.rules.cluster import ClusterHotspot, Overloaded
 from kvtop.diagnosis.rules.cpu import PhpRecompiling
+from kvtop.diagnosis.rules.machine import (
+    CpusSaturated,
+    MachineLoad,
+    MachineRule,
+    ProcessStorm,
+    ServiceCpuBound,
+    ServiceRule,
+)
 from kvtop.diagnosis.rules.requests import FailingEndpoint, SlowEndpoint
 from kvtop.diagnosis.rules.summary import ClusterHealthy
 from kvtop.diagnosis.snapshot import Snapshot
@@ -36,6 +52,11 @@ MIN_INTERVALS_TO_STATE_LATENCY = 10
 """The mean of fewer intervals with slow requests is too uncertain to print."""
 MIN_INTERVALS_TO_KEEP_LATENCY = 3
 """Once the latency is shown, it stays down to this many."""
+MIN_SECONDS_OF_SERVICE = 3.5
+"""Every program is busy while it starts."""
+MIN_CORES_OF_ANY_CAUSE = 0.001
+"""Touching a megabyte of new memory per second takes about this much."""
+_CPU_USERS = ServiceCpuBound, ProcessStorm
 _CAUSES_OF_RUN_QUEUE_DELAY = Kind.CPU_LIMIT, Kind.CPU_WAIT, Kind.STEAL
 
 
@@ -238,6 +259,41 @@ def diagnose_cluster(cluster: ClusterState) -> Result:
         healthy = ClusterHealthy(cluster.health, cluster.load, cluster.has_new_load)
         summary = Detection(healthy, Kind.SUMMARY, view, 0.0)
     return Result(tuple(problems), summary, tuple(evaluations))
+
+
+def diagnose_machine(snapshot: MachineSnapshot) -> Result:
+    """Find which resources of a machine are scarce, and which services use them."""
+    matches: list[tuple[ServiceRule | MachineRule, Evaluation]] = []
+    evaluations = []
+    for activity in snapshot.machine.services:
+        is_candidate = (
+            activity.cpu_cores >= MIN_CORES_OF_ANY_CAUSE or activity.throttled_share
+        ) and snapshot.seconds_of(activity) >= MIN_SECONDS_OF_SERVICE
+        explains_cpu = ""
+        for rule in SERVICE_RULES if is_candidate else ():
+            checks = Evaluation(rule.id, activity.service.name)
+            evaluations.append(checks)
+            checks.evidence = evidence = rule.detect(snapshot, activity, checks)
+            if evidence is not None and explains_cpu and evidence.kind is not Kind.MEMORY:
+                checks.reject(f"superseded by {explains_cpu}")
+            elif evidence is not None:
+                matches.append((evidence, checks))
+                explains_cpu = explains_cpu or rule.id
+    for machine_rule in MACHINE_RULES:
+        checks = Evaluation(machine_rule.id)
+        evaluations.append(checks)
+        checks.evidence = of_machine = machine_rule.detect(snapshot, checks)
+        names_cpu_user = any(type(evidence) in _CPU_USERS for evidence, _ in matches)
+        if isinstance(of_machine, CpusSaturated) and names_cpu_user:
+            checks.reject("a service that uses the CPUs is reported")
+        elif of_machine is not None:
+            matches.append((of_machine, checks))
+    problems = tuple(
+        replace(standalone_detection(evidence, checks), function=evidence.function)
+        for evidence, checks in matches
+    )
+    load = MachineLoad.of(snapshot.machine, is_within_limits=not problems)
+    return Result(problems, Detection(load, Kind.SUMMARY, View.FLAMEGRAPH, 0.0), tuple(evaluations))
 
 
 def _with_failure(problems: Sequence[Detection], failure: Detection) -> list[Detection]:

@@ -9,7 +9,13 @@ from kvtop.diagnosis.engine import IMPACT_ID
 from kvtop.diagnosis.impact import Impact
 from kvtop.diagnosis.messages.phrases import STATE_NAMES
 from kvtop.diagnosis.model import Diagnosis
-from kvtop.diagnosis.rules import ALL_RULES, BOTTLENECK_RULES, SUMMARIES
+from kvtop.diagnosis.rules import (
+    ALL_RULES,
+    BOTTLENECK_RULES,
+    MACHINE_RULES,
+    SERVICE_RULES,
+    SUMMARIES,
+)
 from kvtop.diagnosis.rules.base import BottleneckRule, Rule
 from kvtop.diagnosis.rules.cluster import ClusterRule
 from kvtop.diagnosis.thresholds import Comparison, Condition, Evaluation
@@ -29,8 +35,11 @@ def explain(diagnosis: Diagnosis) -> list[str]:
     evaluations = [evaluation for rule in rules for evaluation in by_rule[rule.id]]
     for evaluation in sorted(evaluations, key=_interest):
         lines += _describe(evaluation)
+    is_machine = any(by_rule[rule.id] for rule in MACHINE_RULES)
     lines += [
-        f"{rule.id}: not evaluated, {_why_skipped(rule)}" for rule in rules if not by_rule[rule.id]
+        f"{rule.id}: not evaluated, {_why_skipped(rule)}"
+        for rule in rules
+        if not by_rule[rule.id] and (rule in (*SERVICE_RULES, *MACHINE_RULES)) is is_machine
     ]
     return [safe_text(line) for line in lines]
 
@@ -69,6 +78,8 @@ def _why_skipped(rule: type[Rule]) -> str:
         return f"the bottleneck is not {' or '.join(states_explained_by(rule))}"
     if issubclass(rule, ClusterRule):
         return "no live cluster is monitored"
+    if rule in SERVICE_RULES:
+        return "no service was busy for long enough"
     return "too little was measured"
 
 

@@ -78,7 +78,7 @@ from kvtop.events.samples import (
     WaitBatch,
     is_cpu_time,
 )
-from kvtop.events.services import Service
+from kvtop.events.services import MACHINE_COLLECTOR, Service, ServiceActivity
 from kvtop.events.source import (
     FunctionLocation,
     FunctionSource,
@@ -87,7 +87,7 @@ from kvtop.events.source import (
     WaitSite,
 )
 from kvtop.events.status import CollectorStatus, Health, HostStatus, LogLine, Marker, MarkerKind
-from kvtop.events.targets import CommandExit, ListedProcess, Role, Target, TargetsChanged
+from kvtop.events.targets import CommandExit, Role, Target, TargetsChanged
 from kvtop.events.threads import (
     OTHER_THREADS,
     KernelState,
@@ -112,6 +112,7 @@ __all__ = [
     "BLOCKED",
     "ENOUGH_SAMPLES",
     "EVENT_MODIFIERS",
+    "MACHINE_COLLECTOR",
     "ON_CPU",
     "OTHER_ROUTES",
     "OTHER_THREADS",
@@ -147,7 +148,6 @@ __all__ = [
     "Label",
     "LeaderBatch",
     "LifeEvent",
-    "ListedProcess",
     "LogLine",
     "MachineActivity",
     "Marker",
@@ -178,6 +178,7 @@ __all__ = [
     "SampleBatch",
     "ServedRequests",
     "Service",
+    "ServiceActivity",
     "SourceExcerpt",
     "StackIssue",
     "StackIssueKind",

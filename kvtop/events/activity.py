@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from kvtop.events.field_types import HostName, Label, ProcessId, Timestamp
+from kvtop.events.services import ServiceActivity
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,7 +200,10 @@ class ProcessActivity:
 
 @dataclass(frozen=True, slots=True)
 class MachineActivity:
-    """The load on the whole machine in one interval."""
+    """The load on the whole machine in one interval. Rates are per second, and sizes in bytes.
+
+    The fields from ``memory_total`` on are measured only if the machine itself is the target.
+    """
 
     time: Timestamp
     interval: float
@@ -221,6 +225,41 @@ class MachineActivity:
     """TCP segments per second retransmitted in the targets' network namespace."""
     segment_rate: float = 0.0
     """TCP segments per second sent for the first time."""
+    system_cores: float = 0.0
+    """The part of ``busy_cores`` in the kernel, including interrupts."""
+    iowait_cores: float = 0.0
+    """CPUs that were idle while a thread waited for a disk. They are not busy."""
+    fork_rate: float = 0.0
+    """New processes and threads."""
+    context_switch_rate: float = 0.0
+
+    memory_total: int = 0
+    memory_used: int = 0
+    """What is not available to new programs, as free(1) counts it."""
+    memory_cached: int = 0
+    swap_used: int = 0
+    disk: str = ""
+    """The name of the busiest disk."""
+    disk_busy_share: float = 0.0
+    """For how much of the time that disk had a request: the %util of iostat(1)."""
+    disk_read_rate: float = 0.0
+    disk_write_rate: float = 0.0
+    """Like ``disk_read_rate``, of all disks."""
+    receive_rate: float = 0.0
+    send_rate: float = 0.0
+    link_rate: float = 0.0
+    """What the interfaces can carry in each direction; 0 if they do not tell."""
+    own_cores: float = 0.0
+    """The part of ``busy_cores`` that kvtop and its helpers use. They belong to no service."""
+    services: tuple[ServiceActivity, ...] = ()
+    """Those that were active, are new or have changed. All others were idle."""
+    ended_services: tuple[ProcessId, ...] = ()
+    lists_all_services: bool = False
+
+    @property
+    def user_cores(self) -> float:
+        """The part of ``busy_cores`` in user space."""
+        return max(0.0, self.busy_cores - self.system_cores - self.steal_cores)
 
 
 @dataclass(frozen=True, slots=True)

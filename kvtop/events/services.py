@@ -6,6 +6,9 @@ from dataclasses import dataclass
 
 from kvtop.events.field_types import ProcessId
 
+MACHINE_COLLECTOR = "machine"
+"""The collector that measures services. Its status says what this user may not see."""
+
 
 @dataclass(frozen=True, slots=True)
 class Service:
@@ -29,3 +32,45 @@ class Service:
     """Its systemd unit."""
     container: str = ""
     """The name of its container, or else the short ID."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceActivity:
+    """What a service used in one interval. Rates are per second, and sizes are in bytes."""
+
+    service: Service
+    memory: int = 0
+    """Resident now. What its processes share with each other counts only once."""
+    private_memory: int = 0
+    """The part that is neither shared nor backed by files."""
+    has_io: bool = True
+    """Whether this user may see its disk I/O and its sockets."""
+    cpu_cores: float = 0.0
+    exited_cores: float = 0.0
+    """The part of ``cpu_cores`` that was used by processes which have exited."""
+    busiest_thread_share: float = 0.0
+    """For how much of the time one thread ran or waited for a CPU. It is 0 below 0.1 cores."""
+    disk_read_rate: float = 0.0
+    disk_write_rate: float = 0.0
+    """Writes count when they reach the page cache."""
+    tcp_rate: float = 0.0
+    """Bytes to and from other hosts. Short connections are missed."""
+    start_rate: float = 0.0
+    """New processes. They are seen only if perf samples the whole machine."""
+    throttled_share: float = 0.0
+    """The time in which its cgroup had used up its quota, if it is the busiest service there."""
+    quota_cores: float = 0.0
+    brief_pids: tuple[ProcessId, ...] = ()
+    """Its processes that perf has sampled, but that have exited."""
+
+    @property
+    def disk_rate(self) -> float:
+        """Reads and writes together."""
+        return self.disk_read_rate + self.disk_write_rate
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it used nothing but memory."""
+        return not (
+            self.cpu_cores or self.disk_rate or self.tcp_rate or self.start_rate or self.brief_pids
+        )

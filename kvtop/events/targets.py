@@ -1,4 +1,4 @@
-"""The processes that kvtop profiles, or offers to profile."""
+"""The processes that kvtop profiles."""
 
 from __future__ import annotations
 
@@ -85,17 +85,3 @@ class CommandExit:
         """The CPU time per second of run time."""
         cpu_seconds = self.user_seconds + self.system_seconds
         return cpu_seconds / self.wall_seconds if self.wall_seconds > 0 else 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class ListedProcess:
-    """A row of the process picker. Strings are not sanitized; percentages are of one core."""
-
-    pid: ProcessId
-    user: str
-    cpu_percent: float
-    run_queue_percent: float
-    """The time that its threads were runnable but waited for a CPU."""
-    rss: int | None
-    name: str
-    command: str

@@ -92,6 +92,7 @@ class TcpInfo(NamedTuple):
     last_data_sent: int  # milliseconds ago
     last_data_recv: int  # milliseconds ago
     last_ack_recv: int  # milliseconds ago
+    bytes_acked: int
     bytes_received: int
     segs_out: int  # including ACKs without data
     notsent_bytes: int  # written by the application, not yet sent
@@ -105,6 +106,7 @@ _TCP_INFO_MEMBERS = {  # offset and struct format
     "last_data_sent": (44, "I"),
     "last_data_recv": (52, "I"),
     "last_ack_recv": (56, "I"),
+    "bytes_acked": (120, "Q"),
     "bytes_received": (128, "Q"),
     "segs_out": (136, "I"),
     "notsent_bytes": (144, "I"),

@@ -97,6 +97,14 @@ def _find_program(name: str) -> str:
     return path
 
 
+_running_pids: set[int] = set()
+
+
+def running_children() -> frozenset[int]:
+    """Return the PID of each `Child` that has not been stopped. Any thread may call this."""
+    return frozenset(_running_pids)
+
+
 class Child:
     """A running child process. Leaving the ``async with`` block stops and reaps it."""
 
@@ -156,6 +164,7 @@ class Child:
             )
         except subprocess.SubprocessError as error:
             raise OSError(errno.EPERM, "its privileges could not be dropped") from error
+        _running_pids.add(process.pid)
         if not is_punctual:
             scheduling.add_helper(process.pid)
         _log.info("PID %d started: %s", process.pid, shlex.join(args))
@@ -200,6 +209,7 @@ class Child:
                 with suppress(TimeoutError):
                     await result_within(self._process.wait(), _KILL_TIMEOUT_SECONDS)
             self._drain.cancel()
+            _running_pids.discard(self.pid)
             scheduling.remove_helper(self.pid)
             if not self._exit_logged:
                 self._exit_logged = True

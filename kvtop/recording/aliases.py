@@ -126,7 +126,6 @@ _FORMAT_1 = Aliases(
         "StackIssue": {"remedy": "hint"},
         "FunctionLocation": {"within": "inlined_into"},
         "FunctionSource": {"first": "first_line"},
-        "ListedProcess": {"lacks_percent": "run_queue_percent"},
         "Stall": {"loop": "on_event_loop"},
         "LeaderBatch": {"taken": "received_at", "agreed": "quorum_at", "answered": "answered_at"},
         "ClientRequest": {"sent": "sent_at", "problem": "retry_reason"},

@@ -42,6 +42,7 @@ from kvtop.remote.messages import (
 from kvtop.remote.sending import SendingSession
 from kvtop.session.errors import StartError
 from kvtop.session.local import AttachedSession
+from kvtop.session.machine import MachineSession
 from kvtop.session.recorder import cpu_model
 from kvtop.state.run_state import RunInfo
 from kvtop.util import redact
@@ -89,6 +90,10 @@ class AgentSession(AttachedSession, SendingSession):
 
     TRACES_REQUESTS = False
     """The requests of several hosts are not merged."""
+
+
+class AgentMachineSession(MachineSession, SendingSession):
+    """Measures this whole host, as ``kvtop --all`` does."""
 
 
 class Agent:
@@ -165,7 +170,8 @@ class Agent:
         elif config.attach:
             identities = _identify(config.attach)
         config = _with_services_found(config)
-        self._session = _nodes_session(config, nodes) if nodes else AgentSession(config)
+        session_type = AgentMachineSession if config.all else AgentSession
+        self._session = _nodes_session(config, nodes) if nodes else session_type(config)
         self._session.outbox = self._outbox
         await self._session.start()
         return self._session.state.info, identities

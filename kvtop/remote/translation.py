@@ -75,6 +75,7 @@ def with_unique_ids(event: Event, host_number: int, host: str) -> Event:
     converters: _Converters = {
         ProcessId: unique_optional_pid,
         ProcessId | None: unique_optional_pid,
+        tuple[ProcessId, ...]: lambda pids: tuple(map(unique_pid, pids)),
         Label: lambda label: with_host(label) if label else label,
         HostName: lambda _: host,
     }

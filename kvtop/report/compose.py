@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 
 from kvtop import __version__
+from kvtop.analysis.services import machine_means
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.profile_only import diagnose_event, diagnose_profile
@@ -24,6 +26,7 @@ from kvtop.report.sections import (
     target,
     traces,
 )
+from kvtop.report.sections.machine import machine_blocks
 from kvtop.report.source import ReportInput
 from kvtop.util.formatting import span_text
 
@@ -60,6 +63,8 @@ def _sections(
     if recorded is not None:
         endpoints = requests.endpoints(recorded, diagnosis.findings)
         yield Section("endpoints", "Endpoints", endpoints, collapsed=False)
+        machines = [*chain.from_iterable(map(machine_blocks, machine_means(recorded.state)))]
+        yield Section("services", "Services", machines, collapsed=False)
     if source.fleet is not None:
         yield Section("hosts", "Hosts", fleet.hosts(source.fleet), collapsed=False)
         yield Section("endpoints", "Endpoints", fleet.endpoints(source.fleet), collapsed=False)

@@ -21,6 +21,10 @@ if TYPE_CHECKING:
 
 def make_session(config: Config) -> LocalSession:
     """Return the kind of local session that the options ask for. It has not been started yet."""
+    if config.all:
+        from kvtop.session.machine import MachineSession
+
+        return MachineSession(config)
     if config.attaches and not config.endpoints:
         return _attach(config)
 

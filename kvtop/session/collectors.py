@@ -28,6 +28,7 @@ from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.source_code import SourceCollector
 from kvtop.config.settings import Config
 from kvtop.events import (
+    TASK_CLOCK,
     CollectorStatus,
     Emit,
     Event,
@@ -83,12 +84,16 @@ class LocalCollectors(Collectors):
         # perf
         self.record: PerfRecord | None = None  # None if perf does not work
         counted = counted_events(config.event)
+        if state.info.is_machine:  # There, this clock also runs while a CPU is idle.
+            counted = tuple(event for event in counted if event != TASK_CLOCK)
         self._stat = PerfStat(interval=max(1.0, config.refresh), events=counted, delay=config.delay)
         self._perf_tasks: list[asyncio.Task[None]] = []
         # /proc, logs and requests
         overhead_meter = OverheadMeter(self.child_pids, self._sampler_cpu_seconds)
         self._activity = ActivityCollector(
-            started=self._count_started, overhead_meter=overhead_meter
+            started=self._count_started,
+            overhead_meter=overhead_meter,
+            measures_machine=not state.info.is_machine,
         )
         self._activity.threads.is_gil = self._is_gil
         self._spans: SpanListener | None = None
@@ -248,7 +253,7 @@ class LocalCollectors(Collectors):
         from kvtop.collectors.runtimes.async_tasks import TaskStacks
 
         self._runtime_sampling().start(self._pids)
-        if not self._state.info.has_cluster:
+        if not self._state.info.has_cluster and not self._state.info.is_machine:
             self.launch(TaskStacks(self._state.table, lambda: pids_with_event_loop(self._state)))
 
     async def wait_for_runtime_samplers(self) -> None:

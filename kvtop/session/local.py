@@ -1,4 +1,4 @@
-"""Sessions that profile this machine: selected processes, a command, or everything."""
+"""Sessions that profile selected processes or a command on this machine."""
 
 from __future__ import annotations
 
@@ -7,29 +7,23 @@ import platform
 import time
 from collections.abc import Sequence
 from dataclasses import replace
-from heapq import nlargest
 from itertools import filterfalse
 from typing import TYPE_CHECKING
 
-from kvtop.collectors.perf.errors import PerfSupport, probe, system_wide_denied
+from kvtop.collectors.perf.errors import PerfSupport, probe
 from kvtop.collectors.targets.attach import AttachError, children, python_support, resolve
 from kvtop.collectors.targets.rules import MAX_TARGETS, Selection, find
 from kvtop.collectors.targets.watch import TargetWatch
-from kvtop.collectors.thread_names import safe_name
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.events import (
     CommandExit,
-    Emit,
     Event,
     LogLine,
-    Role,
     SampleBatch,
     Target,
     TargetsChanged,
     ThreadObservations,
 )
-from kvtop.linux.permissions import may_sample_machine
-from kvtop.linux.procfs import EVERY_PID, all_pids, arguments, read_stat
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import MAX_LIVE_FRAMES, MAX_LIVE_NAME_BYTES, MAX_STACK_BYTES, StackTable
 from kvtop.session.base import Session
@@ -48,7 +42,6 @@ if TYPE_CHECKING:
 
 ATTACH_SECONDS = 60.0
 """How long a new target is held back until perf is ready. perf is slow on a busy machine."""
-WHOLE_MACHINE = Target("machine", EVERY_PID, Role.OTHER, "every process")
 _SECONDS_KEPT = 600.0
 """The longest time window of the UI."""
 _SECONDS_KEPT_OF_COMMAND = 3600.0
@@ -101,6 +94,7 @@ class LocalSession(Session):
         *,
         has_cluster: bool = False,
         watched: bool = False,
+        is_machine: bool = False,
     ) -> None:
         now = time.monotonic()
         info = RunInfo(
@@ -113,6 +107,7 @@ class LocalSession(Session):
             wall_offset=time.time() - now,
             has_cluster=has_cluster,
             watched=watched,
+            is_machine=is_machine,
             readonly=self.config.readonly,
         )
         points = round(DEFAULT_POINTS * self._ring.seconds / _SECONDS_KEPT)
@@ -146,7 +141,7 @@ class LocalSession(Session):
 
 
 class AttachedSession(LocalSession):
-    """Profiles running processes, the whole machine, or a command.
+    """Profiles running processes or a command.
 
     A command is started as a child process that waits. It executes the program only once perf is
     attached, so that perf sees the program from its first instruction.
@@ -173,15 +168,14 @@ class AttachedSession(LocalSession):
             # Await it even after an error: asyncio hangs at exit if a process is being spawned.
             perf = await probing
         self._create_state(title, perf, self._python_frames(targets))
-        if not config.all:
-            self._watch = TargetWatch(targets, selection(self.config), self.collectors.attach)
+        self._watch = TargetWatch(targets, selection(self.config), self.collectors.attach)
         self.emit(TargetsChanged(time.monotonic(), targets))
         if self._selection_warning:
             self.emit(LogLine(time.monotonic(), "targets", "warning", self._selection_warning))
         command = self._command
-        pids = tuple(target.pid for target in targets) or (EVERY_PID,)
+        pids = tuple(target.pid for target in targets)
         first_graph, is_go = ("", False) if command is None else (command.call_graph, command.is_go)
-        samples_runtimes = config.python_frames != "off" and not config.all
+        samples_runtimes = config.python_frames != "off"
         # What perf samples before the first runtime sample stays without function names. That
         # would skew a report on the whole run, whereas a live view soon moves past it.
         is_perf_second = samples_runtimes and command is None and config.once
@@ -192,9 +186,8 @@ class AttachedSession(LocalSession):
         if samples_runtimes and command is None and not is_perf_second:
             self.collectors.launch_runtime_samplers()
         await self._report_opened()
-        if not config.all:
-            launcher = 0 if command is None else command.pid
-            self.collectors.launch_tracer(requests=self.TRACES_REQUESTS, launcher=launcher)
+        launcher = 0 if command is None else command.pid
+        self.collectors.launch_tracer(requests=self.TRACES_REQUESTS, launcher=launcher)
         if command is not None:
             if samples_runtimes:
                 await self.collectors.prepare_runtime_samplers(command.pid)
@@ -209,24 +202,14 @@ class AttachedSession(LocalSession):
                 raise UsageError(f"{error}.") from None
             self.command_started_at = time.monotonic()
             self.collectors.launch(command)
-        self._follow_targets()
+        self.collectors.launch(self._watch)
         if samples_runtimes and command is not None:
             self.collectors.launch_runtime_samplers()
-
-    def _follow_targets(self) -> None:
-        if self._watch is None:
-            self.collectors.launch(MachineWatch())
-            return
-        self.collectors.launch(self._watch)
 
     async def _find_targets(self) -> tuple[str, tuple[Target, ...]]:
         """Return the title of the run and its initial targets."""
         if self.config.command:
             return await self._prepare_command()
-        if self.config.all:
-            if not may_sample_machine():
-                raise AttachError(system_wide_denied())
-            return "the whole machine", ()
         return self._find_selected_processes()
 
     async def _prepare_command(self) -> tuple[str, tuple[Target, ...]]:
@@ -300,9 +283,6 @@ class AttachedSession(LocalSession):
         return self.config.runs_foreground_command and self.state.command_exit is not None
 
     def _retarget(self, targets: tuple[Target, ...]) -> None:
-        if self.config.all:
-            self.collectors.retarget(targets, (WHOLE_MACHINE,))
-            return
         if self.config.runs_foreground_command:
             self.ended = self._has_foreground_command_exited
         else:
@@ -332,55 +312,3 @@ def _title(selected: Sequence[Target]) -> str:
     if len(selected) > _MAX_LABELS_IN_TITLE:
         title += f" and {len(selected) - _MAX_LABELS_IN_TITLE} more"
     return title
-
-
-class MachineWatch:
-    """Chooses the targets of ``--all``: the processes that have recently used the most CPU."""
-
-    name = "targets"
-
-    FIRST_POLL_SECONDS = 0.3
-    """Short, so that the screen fills at once."""
-    POLL_SECONDS = 2.0
-    MAX_BUSIEST = 30
-    """Each poll adds at most this many processes."""
-    RETENTION_SECONDS = 10.0
-    """A process stays a target for this long after it was among the busiest."""
-
-    def __init__(self) -> None:
-        self._cpu_seconds: dict[int, float] = {}
-        """By PID, as of the previous poll."""
-        self._last_busy_at: dict[int, float] = {}
-
-    async def run(self, emit: Emit) -> None:
-        """Poll /proc until cancelled, and emit `TargetsChanged` whenever the selection changes."""
-        current: tuple[Target, ...] = ()
-        self._poll()  # CPU use is the difference between two polls.
-        await asyncio.sleep(self.FIRST_POLL_SECONDS)
-        while True:
-            targets = self._poll()
-            if targets and targets != current:
-                current = targets
-                emit(TargetsChanged(time.monotonic(), targets))
-            await asyncio.sleep(self.POLL_SECONDS)
-
-    def _poll(self) -> tuple[Target, ...]:
-        now = time.monotonic()
-        stats = {pid: stat for pid in all_pids() if (stat := read_stat(pid)) is not None}
-        used = {pid: stat.cpu - self._cpu_seconds.get(pid, stat.cpu) for pid, stat in stats.items()}
-        self._cpu_seconds = {pid: stat.cpu for pid, stat in stats.items()}
-        for pid in nlargest(self.MAX_BUSIEST, used, key=used.__getitem__):
-            if used[pid] > 0:
-                self._last_busy_at[pid] = now
-        self._last_busy_at = {
-            pid: busy_at
-            for pid, busy_at in self._last_busy_at.items()
-            if pid in stats and now - busy_at < self.RETENTION_SECONDS
-        }
-        return tuple(_machine_target(pid, stats[pid].comm) for pid in sorted(self._last_busy_at))
-
-
-def _machine_target(pid: int, name: str) -> Target:
-    label = f"{safe_name(name)}({pid})"
-    command = safe_text(redact.command_line(arguments(pid), limit=200), limit=200)
-    return Target(label, pid, Role.OTHER, command, parent=EVERY_PID)

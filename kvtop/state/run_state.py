@@ -68,6 +68,7 @@ from kvtop.state.history import (
     TraceReadings,
 )
 from kvtop.state.leadership import Election, describe_election
+from kvtop.state.services import ServiceDirectory
 from kvtop.state.sources import SourceIndex, WaitSites
 from kvtop.state.threads import ThreadHistory
 from kvtop.util.formatting import plural
@@ -126,6 +127,8 @@ class RunInfo:
     """The number of CPUs of the remote host, or None for a local run."""
     cpu: str = ""
     """The model of those CPUs."""
+    is_machine: bool = False
+    """Whether the whole machine is measured by service. Its busiest processes are the targets."""
 
     def name_process(self, comm: str, pid: int) -> str:
         """Return the label for a process that is not a target: "comm(pid)", after its host."""
@@ -181,6 +184,7 @@ class RunState:
         self.requests = EventList[RequestTrace](2 * points)
         """Enough for ten minutes of a cluster with two client processes."""
         self.activity = ActivityHistory(hosts=max(1, len(info.hosts)), intervals=points // 4)
+        self.services = ServiceDirectory()
         self.threads = ThreadHistory(ring.seconds)
         self.traces = TraceReadings()
         self.cluster = ClusterHistory(points)
@@ -280,7 +284,7 @@ class RunState:
     @property
     def ended(self) -> float | None:
         """When the last target was last seen alive, or None while one is running."""
-        if self.targets:
+        if self.targets or self.info.is_machine:
             return None
         return max((history[-1].time for history in self.activity.processes.values()), default=None)
 
@@ -298,6 +302,8 @@ class RunState:
         times = [self.info.started, *(event.time for event in latest_events if event is not None)]
         times += [usage.time for usage in self.processes.usage.values()]
         times += [status.time for status in self.cluster.nodes.values()]
+        if self.info.is_machine and self.activity.machine:
+            times.append(self.activity.machine[-1].time)
         return max(times)
 
     @property
@@ -408,6 +414,8 @@ class RunState:
                 self.threads.add(event)
             case MachineActivity():
                 self.activity.machine.append(event)
+                if self.info.is_machine:
+                    self.services.add(event)
             case StressStats():
                 self.throughput.add(event)
             case ServedRequests() | RequestObservations() | RequestTrace():

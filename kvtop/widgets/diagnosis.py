@@ -93,6 +93,11 @@ class DiagnosisPane(Pane):
         self.set_class(severity is Severity.WARNING, "warning")
         self.set_class(severity is Severity.CRITICAL, "critical")
 
+    @property
+    def chosen(self) -> Finding | None:
+        """The finding that enter opens."""
+        return self.findings[self._cursor] if self._cursor < len(self.findings) else None
+
     @override
     def status_labels(self) -> Sequence[Label]:
         if len(self.findings) < 2:

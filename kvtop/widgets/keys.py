@@ -50,6 +50,7 @@ KEYS = (
     Key("escape", "back", "Go back", "back"),
     Key("f", "open('flamegraph')", "Take a flamegraph snapshot of CPU time", "flamegraph"),
     Key("s", "save", "Save the flamegraph as SVG", "save SVG"),
+    Key("m", "open_machine", "Show the whole machine; escape comes back", "machine", rank=1),
     Key("H", "open('threads')", "Show each thread's states over time", "threads", rank=1),
     Key("r,W", "open('requests')", "Show the slowest requests", "requests", rank=3),
     Key("t,T", "open('time')", "Show the timeline and choose a moment", "timeline", rank=4),

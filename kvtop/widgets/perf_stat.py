@@ -15,7 +15,7 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis import time_series
-from kvtop.events import Health, ProcessActivity
+from kvtop.events import Health, MachineActivity, ProcessActivity
 from kvtop.profile.ring import host_of
 from kvtop.profile.series import Points
 from kvtop.state.history import MIN_SHARE_NOT_MULTIPLEXED
@@ -70,6 +70,15 @@ _PROC_METRICS: Mapping[
     "read/write bytes": (lambda process: _per_second(process.io.total_bytes, process), size_text),
     "disk read": (lambda process: _per_second(process.io.disk_read_bytes, process), size_text),
 }
+_MACHINE_METRICS: Mapping[
+    str, tuple[Callable[[MachineActivity], float], Callable[[float | None], str]]
+] = {
+    "context-switches": (lambda machine: machine.context_switch_rate, integer_text),
+    "forks": (lambda machine: machine.fork_rate, integer_text),
+    "disk read": (lambda machine: machine.disk_read_rate, size_text),
+    "disk written": (lambda machine: machine.disk_write_rate, size_text),
+    "swap-ins": (lambda machine: machine.swap_in_rate, integer_text),
+}
 
 
 def counter_tracks(state: RunState, start: float, label: str | None) -> Iterator[Track]:
@@ -87,7 +96,11 @@ def counter_tracks(state: RunState, start: float, label: str | None) -> Iterator
                 yield Track(name, ratio.show, _divided(points, rates[ratio.denominator]))
     if state.cluster.fdatasyncs:
         yield Track("fdatasync", integer_text, time_series.fdatasync_rate(state, start, label))
-    if state.activity.processes:
+    if state.info.is_machine:
+        for name, (of_machine, show) in _MACHINE_METRICS.items():
+            if name not in rates:
+                yield Track(name, show, time_series.machine_metric(state, of_machine, start))
+    elif state.activity.processes:
         for name, (metric, show) in _PROC_METRICS.items():
             yield Track(name, show, time_series.activity_metric(state, metric, start, label))
 

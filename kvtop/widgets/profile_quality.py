@@ -103,6 +103,8 @@ class ProfileQuality:
         for runtime in STATUS_NAMES:
             if state.health(runtime).health is Health.UNAVAILABLE:
                 return safe_text(state.health(runtime).reason, 300)
+        if state.info.is_machine:
+            return ""  # Some program on a machine always lacks symbols.
         for share, issue in self.issues():
             if has_runtime_stacks(state) and is_about_runtime_code(issue):
                 continue  # The panes show the runtime's own stacks instead.

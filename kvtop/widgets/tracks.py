@@ -40,7 +40,8 @@ def cpu(state: RunState, start: float, label: str | None) -> Track:
 def memory(state: RunState, start: float, label: str | None) -> Track:
     """Return the resident set size."""
     points = time_series.resident_bytes(state, start, label)
-    return Track("RSS", size_text, points, "third", peaks=True)
+    name = "memory" if state.info.is_machine and label is None else "RSS"
+    return Track(name, size_text, points, "third", peaks=True)
 
 
 def all_tracks(state: RunState, start: float, label: str | None) -> list[Track]:
@@ -55,6 +56,13 @@ def all_tracks(state: RunState, start: float, label: str | None) -> list[Track]:
         Track("threads", integer_text, threads, "third", peaks=True),
         Track("open files", integer_text, files, "third", peaks=True),
     ]
+    if state.info.is_machine:  # Threads and files are known only of its busiest processes.
+        disk = time_series.machine_metric(state, lambda machine: machine.disk_busy_share, start)
+        network = time_series.machine_metric(state, lambda m: m.receive_rate + m.send_rate, start)
+        tracks[-2:] = [
+            Track("disk busy", cpu_text, disk, "second"),
+            Track("network/s", size_text, network, "counter"),
+        ]
     return [track for track in tracks if track.has_values]
 
 

@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     from textual.screen import Screen
 
     from kvtop.diagnosis.model import Finding
+    from kvtop.events import Service
     from kvtop.profile.frames import Frame
     from kvtop.profile.scope import Scope
     from kvtop.session.base import Session
@@ -57,6 +58,13 @@ class RunViewer(Viewer, Protocol):
     def top(self) -> Screen[None]:
         """The topmost screen that is not a dialog."""
 
+    @property
+    def way_back(self) -> str:
+        """What escape on the dashboard returns to, if it was opened from another run; or ""."""
+
+    def go_back(self) -> None:
+        """End the shown run, and return to the one from which it was opened."""
+
     def select_threads(self, tids: frozenset[int] | None, name: str = "") -> None:
         """Show the stacks of only some threads, or of all for None."""
 
@@ -74,6 +82,9 @@ class RunViewer(Viewer, Protocol):
 
     def opened(self, kind: type[Opened]) -> Opened | None:
         """Return to the open screen of a class, or return None if there is none."""
+
+    def attach(self, service: Service, host: str) -> None:
+        """Open the dashboard of one of the machine's services, until the user goes back."""
 
     def show_route(self, name: str) -> None:
         """Open the table of where a route's time goes."""

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from textual.actions import parse
 
-import kvtop.app.picker
 import kvtop.app.replay_app
+import kvtop.app.screens.machine
 import kvtop.app.view_app
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.app.app import KvtopApp
@@ -266,7 +266,7 @@ async def test_a_key_opens_its_screen_from_any_other_screen(run: Run) -> None:
 
 def classes_with_keys() -> Iterator[type[HasKeys]]:
     """Yield every widget, screen and application class that can declare keys."""
-    assert kvtop.app.picker and kvtop.app.replay_app and kvtop.app.view_app, (
+    assert kvtop.app.screens.machine and kvtop.app.replay_app and kvtop.app.view_app, (
         "needed for their subclasses"
     )
     pending = [HasKeys]
@@ -280,8 +280,6 @@ def classes_with_keys() -> Iterator[type[HasKeys]]:
 def test_a_letter_means_the_same_everywhere() -> None:
     meanings: dict[str, set[str]] = {}
     for cls in classes_with_keys():
-        if "picker" in cls.__module__:  # There, letters are typed into the search.
-            continue
         for key in cls.KEYS:
             for names, _ in key.actions:
                 for name in filter(None, names.split(",")):
@@ -334,7 +332,8 @@ async def test_every_global_action_has_a_visible_effect(run: Run) -> None:
     run.session.collectors.refusal = "This target has no tasks."
     async with run.app.run_test(size=SIZE) as run.pilot:
         for _, action in [pair for key in run.app.KEYS for pair in key.actions]:
-            if action not in ("back", "quit", "quit_at_once"):
+            # The machine screen needs a real session; see tests/e2e/test_machine.py.
+            if action not in ("back", "quit", "quit_at_once", "open_machine"):
                 run.app.clear_notifications()
                 before = await run.text(), run.app.focused
                 assert await run.app.run_action(action), action

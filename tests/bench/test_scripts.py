@@ -42,6 +42,7 @@ INVOCATIONS = [
     Invocation("first_paint", "--stacks 100 --rounds 1"),
     Invocation("flame_command", "--rounds 1 --stacks 100 --samples 100"),
     Invocation("fleet", "--hosts 3 --minutes 2 --stacks 100 --rounds 1", CLICKHOUSE),
+    Invocation("machine_screen", "--processes 10 --presses 1 --settle 1", PERF),
     Invocation("micro", "--list"),
     Invocation("observer_effect", "--rounds 1 --seconds 5", PERF + REDIS),
     Invocation("parse_script", "--rounds 1 --samples 500"),

@@ -63,7 +63,6 @@ def test_ssh_options_are_parsed() -> None:
         ([], (), "needs a target on h"),
         (["--cluster", "etcd"], (), "needs a target on h"),
         (["--endpoints", "1.2.3.4:5"], (), "--endpoints"),
-        (["--pick"], (), "--pick"),
         (["--attach", "1", "--otlp"], (), "--otlp"),
         ([], ("true",), "-- COMMAND"),
         (["--attach", "1", "--ssh-command", "'"], (), "must be a command"),

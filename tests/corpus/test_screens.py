@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.app.replay_app import ReplayApp
 from kvtop.cli.headless.data import make_report
 from kvtop.cli.headless.text import format_report
 from kvtop.config.settings import Config
@@ -17,6 +18,7 @@ from kvtop.report.sections import flamegraphs
 from kvtop.report.source import open_input
 from kvtop.session.replay import ReplaySession
 from tests.corpus.test_one_number import RECORDINGS, dashboard
+from tests.widgets.render import screen_text
 
 
 async def once(case: str) -> str:
@@ -98,3 +100,18 @@ async def test_a_function_of_a_followed_server_has_its_callers(tmp_path: Path) -
 
 async def test_a_built_in_method_points_to_its_caller(tmp_path: Path) -> None:
     assert "It is built in" in await screen("tail-route", tmp_path, "enter")
+
+
+@pytest.mark.parametrize("size", [(80, 24), (120, 40), (200, 50)])
+async def test_the_machine_screen_has_the_cause_and_every_resource(size: tuple[int, int]) -> None:
+    recording = Recording.open(RECORDINGS / "machine-python-hog.kvtop")
+    session = ReplaySession(Config(), recording, start=inf)
+    await session.start()
+    app = ReplayApp(session)
+
+    async with app.run_test(size=size) as pilot:
+        await pilot.pause()
+        text = screen_text(app)
+
+    for expected in ("build_csv (export.py:10)", "CPU", "Memory", "Disk", "Network", "shop.py"):
+        assert expected in text

@@ -39,11 +39,12 @@ from kvtop.diagnosis import units
 from kvtop.diagnosis.calls import CallCount
 from kvtop.diagnosis.context import Blocker, Calls, Context, Relation, Wait, Waiter
 from kvtop.diagnosis.detection import Detection, SlowClients
+from kvtop.diagnosis.machine_snapshot import ServiceName
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
 from kvtop.diagnosis.messages.templates import TEMPLATES
 from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.render import render
-from kvtop.diagnosis.rules import ALL_RULES, BOTTLENECK_RULES
+from kvtop.diagnosis.rules import ALL_RULES, BOTTLENECK_RULES, machine
 from kvtop.diagnosis.rules.base import (
     Rule,
 )
@@ -412,8 +413,26 @@ ROWS_OF_TAILS = [
     row(Phase.BLOCKED, ThreadState.ON_CPU, {"is_garbage_collection": True}),
     row(Phase.WORKING, ThreadState.ON_CPU, {"unnamed_runtime": "Ruby"}),
 ]
+EXPORT = ServiceName("python3 export.py", 4211)
+MACHINE_EXAMPLES = [
+    machine.ServiceCpuBound(EXPORT, SELL, 1.0, 8, False),
+    machine.ServiceCpuBound(EXPORT, None, 1.7, 2, True),
+    machine.ServiceThrottled(EXPORT._replace(container="reports"), SELL, 0.8, 0.2),
+    machine.ProcessStorm(EXPORT, None, 0.9, 2, 432, True, ("basename",)),
+    machine.ProcessStorm(EXPORT, None, 0.9, 2, 432, False),
+    machine.ServiceMemoryGrowth(EXPORT, SELL, 700_000_000, 47e6, 540),
+    machine.DiskBusy(EXPORT, SELL, "vda", 0.82, 0, 450e6),
+    machine.DiskBusy(None, None, "vda", 0.82, 90e6, 0),
+    machine.MemoryFull(EXPORT, None, 7_800_000_000, 8_000_000_000, 6_000_000_000, 300),
+    machine.LinkSaturated(EXPORT, None, 0.95, 125e6, 110e6),
+    machine.CpusSaturated(None, None, 0.98, 0.4, 1.2),
+    machine.MachineSteal(None, None, 0.3),
+    machine.MachineLoad(0.1, 0.3, 0.02, EXPORT, 0.08),
+]
+
 DETECTIONS = [
     *map(in_usual_context, EXAMPLES),
+    *(about(evidence, None) for evidence in MACHINE_EXAMPLES),
     about(FailingEndpoint("GET /orders", 0.96, 1200), None),
     about(
         ClusterHotspot(

@@ -13,15 +13,14 @@ from pathlib import Path
 import pytest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
-from kvtop.app.picker import ProcessList
 from kvtop.collectors.otlp import TraceSpan
+from kvtop.collectors.proc.machine_collector import MachineCollector
 from kvtop.collectors.targets.attach import target_of
 from kvtop.config.crash_log import report_crash
 from kvtop.events import Event
-from kvtop.session.local import MachineWatch
 from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor import protocol
-from tests.collectors.helpers import KVTOP, kvtop, needs_perf, processes, until
+from tests.collectors.helpers import KVTOP, kvtop, needs_perf, processes, running, until
 from tests.e2e.terminal import Terminal
 from tests.remote.test_agent import fake_ssh, python_wrapper
 
@@ -179,19 +178,13 @@ def test_secret_is_hidden_before_the_command_line_is_shortened() -> None:
         assert target_of(process.pid).command.endswith("postgres://app:***…")
 
 
-def test_picker_redacts(pid: int) -> None:
-    (listed,) = (process for process in ProcessList().read() if process.pid == pid)
+async def test_the_services_of_the_whole_machine_are_redacted(pid: int) -> None:
+    events: list[Event] = []
 
-    assert listed.command.endswith(SHOWN)
+    async with running(MachineCollector(), events.append):
+        await until(lambda: bool(events))
 
-
-async def test_list_of_the_whole_machine_redacts(pid: int) -> None:
-    watch = MachineWatch()
-
-    await until(lambda: any(target.pid == pid for target in watch._poll()))
-
-    (target,) = (target for target in watch._poll() if target.pid == pid)
-    assert target.command.endswith(SHOWN)
+    assert str(pid) in repr(events) and SECRET not in repr(events)
 
 
 @pytest.mark.parametrize(

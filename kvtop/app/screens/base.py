@@ -78,6 +78,8 @@ class ProfileScreen(DismissesOnce, HasKeys, Screen[None]):
 
     def footer_label(self, key: Key) -> str:
         """Return the word for a key of all screens in this screen's footer; '' hides the key."""
+        if key.action == "open_machine":
+            return ""  # Only dashboards have room for it.
         return self.FOOTER_LABELS.get(key.label, key.footer)
 
     def _offers(self, node: object, key: Key) -> bool:

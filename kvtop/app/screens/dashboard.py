@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import ClassVar
 
 from textual import events
@@ -125,7 +125,10 @@ class DashboardScreen(ProfileScreen):
     @override
     def on_mount(self) -> None:
         self.refresh_data()
-        (self.targets if self.state.info.has_cluster else self.diagnosis).focus()
+        self._first_focus().focus()
+
+    def _first_focus(self) -> DashboardPane:
+        return self.targets if self.state.info.has_cluster else self.diagnosis
 
     def on_resize(self, event: events.Resize) -> None:
         """Lay the panes out for the new size."""
@@ -135,10 +138,13 @@ class DashboardScreen(ProfileScreen):
 
     def pane_in(self, slot: Slot) -> DashboardPane:
         """Return the pane that a slot holds now."""
+        return self._panes_by_slot()[slot]
+
+    def _panes_by_slot(self) -> Mapping[Slot, DashboardPane]:
         has_requests = self._has_requests()
         has_latencies = has_requests and self.state.throughput.has_latencies
         second_choice = self.cpu if has_requests else self.memory
-        panes: dict[Slot, DashboardPane] = {
+        return {
             Slot.DIAGNOSIS: self.diagnosis,
             Slot.TARGETS: self._targets_pane(),
             Slot.LEFT_CHART: self.throughput if has_requests else self.cpu,
@@ -148,7 +154,6 @@ class DashboardScreen(ProfileScreen):
             Slot.FLAMEGRAPH: self.flamegraph,
             Slot.SOURCE: self.source,
         }
-        return panes[slot]
 
     def _targets_pane(self) -> DashboardPane:
         if self.output.lines:
@@ -164,14 +169,17 @@ class DashboardScreen(ProfileScreen):
     def _slot_regions(self) -> dict[Slot, Region]:
         width, height = self.app.size
         height = max(0, height - _HEADER_LINES - _FOOTER_LINES)
+        self._layout = self._lay_out(width, height)
+        if self.maximized_slot is not None:
+            return {self.maximized_slot: Region(0, 0, width, height)}
+        return self._layout
+
+    def _lay_out(self, width: int, height: int) -> dict[Slot, Region]:
         rows = len(self.output.lines) or self.targets.rows_needed()
         if self.state.serves_requests:
             rows = max(rows, self.routes.rows_needed())
         self._target_rows = max(self._target_rows, rows)
-        self._layout = dashboard_layout(width, height, self._target_rows)
-        if self.maximized_slot is not None:
-            return {self.maximized_slot: Region(0, 0, width, height)}
-        return self._layout
+        return dashboard_layout(width, height, self._target_rows)
 
     def _place_panes(self) -> None:
         regions = {}
@@ -195,7 +203,8 @@ class DashboardScreen(ProfileScreen):
 
     @override
     def refresh_data(self) -> None:
-        if not self.header.is_mounted:
+        is_shown_run = self.header.state is self.state  # Another may have been opened from it.
+        if not self.header.is_mounted or not is_shown_run:
             return
         self._place_panes()
         self.header.refresh_data()
@@ -213,6 +222,8 @@ class DashboardScreen(ProfileScreen):
     def action_maximize_pane(self, number: int) -> None:
         """Give the whole screen to one pane; the same key again restores the dashboard."""
         slot = numbered_slots(self._layout)[number]
+        if slot not in self._panes_by_slot():
+            return
         self._set_maximized(None if slot is self.maximized_slot else slot)
         self.set_focus(self.pane_in(slot))  # At once, because the next key may be waiting.
 
@@ -249,9 +260,21 @@ class DashboardScreen(ProfileScreen):
 
     @override
     def footer_label(self, key: Key) -> str:
-        if self.maximized_slot is None:
-            return super().footer_label(key)
-        return {"esc": "restore", "tab": ""}.get(key.label, super().footer_label(key))
+        labels = {"enter": self._enter_label(), "esc": self.viewer.way_back, "m": "machine"}
+        if self.maximized_slot is not None:
+            labels |= {"esc": "restore", "tab": ""}
+        return labels.get(key.label, super().footer_label(key))
+
+    def _enter_label(self) -> str:
+        """Lead on whoever came from the machine screen. For others, the panes' frames suffice."""
+        return self._source_label() if self.viewer.way_back else ""
+
+    def _source_label(self) -> str:
+        if self.focused is self.diagnosis:
+            finding = self.diagnosis.chosen
+            return "" if finding is None else "source" if finding.function else "evidence"
+        row = self.perf_top.chosen if self.focused is self.perf_top else None
+        return "source" if row is not None and row.frame is not None else ""
 
     @override
     def open_selection(self) -> None:
@@ -265,7 +288,7 @@ class DashboardScreen(ProfileScreen):
 
     @override
     def back(self) -> None:
-        """Undo the newest of these: search, zoom, maximizing, threads, a target, a time."""
+        """Undo the newest of these: search, zoom, maximizing, threads, target, time, run."""
         viewer = self.viewer
         tables = self.perf_top, self.targets, self.routes
         if any(table.pattern is not None for table in tables):
@@ -283,6 +306,8 @@ class DashboardScreen(ProfileScreen):
             viewer.set_label(None)
         elif viewer.scope.range is not None and not viewer.paused:
             viewer.set_scope(viewer.scope.limited_to(None))
+        elif viewer.way_back:
+            viewer.go_back()
 
     @override
     def search(self) -> None:

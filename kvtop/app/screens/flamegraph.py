@@ -16,6 +16,7 @@ from typing_extensions import override
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import listed_symbols
 from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.analysis.services import default_split, grouped
 from kvtop.analysis.wall_profile import WaitOptions, with_pools_merged
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.graph import GraphScreen
@@ -110,7 +111,7 @@ class FlamegraphScreen(GraphScreen):
         self.clock = clock
         self.is_live = clock is not Clock.CPU
         self.snapshot = Snapshot(viewer)
-        self.grouping = Split.NONE
+        self.grouping = default_split(self.state)
         self.native = NativeGraph(self.state.table, id="native")
         self.diff = DiffGraph(self.state.table, id="difference")
         for graph in self.native, self.diff:
@@ -240,10 +241,10 @@ class FlamegraphScreen(GraphScreen):
         grouping = Split.NONE if by_layer else self.grouping
         if self.clock is Clock.CPU:
             cpu, native = self.snapshot.cpu, self.snapshot.profile(Measure.NATIVE)
-            groups: Groups = cpu.groups(grouping)
+            groups = grouped(self.state, cpu, grouping)
             native_groups: Groups = {}
             if cpu.runtime.share and (self.viewer.scope.all_frames or _has_named_code(native)):
-                native_groups = native.groups(grouping)
+                native_groups = grouped(self.state, native, grouping)
         else:
             groups = self._wait_groups(grouping, native=False)
             native_groups = self._native_wait_groups(groups, grouping)
@@ -258,7 +259,8 @@ class FlamegraphScreen(GraphScreen):
         profile = profile_of(self.state, self.snapshot.filter, measure, waits=options)
         if grouping is Split.THREAD:
             profile = with_pools_merged(profile)
-        return {name: to_milliseconds(counts) for name, counts in profile.groups(grouping).items()}
+        groups = grouped(self.state, profile, grouping)
+        return {name: to_milliseconds(counts) for name, counts in groups.items()}
 
     def _native_wait_groups(self, shown: Groups, grouping: Split) -> Groups:
         """Return perf's stacks of the waits that the main graph shows with runtime stacks."""
@@ -303,11 +305,14 @@ class FlamegraphScreen(GraphScreen):
 
     def _caption(self) -> list[str]:
         label = self.viewer.label
+        grouping = _GROUPING_NAMES[self.grouping]
+        if self.state.info.is_machine and self.grouping is Split.COMMAND:
+            grouping = "by service"
         shows_idle = self._includes_idle and self.clock is not Clock.CPU
         return [
             self.snapshot.window_text,
             "" if label is None else f"only {label}",
-            "by layer" if self.flamegraph.color_by_layer else _GROUPING_NAMES[self.grouping],
+            "by layer" if self.flamegraph.color_by_layer else grouping,
             "including idle waits" if shows_idle else "",
             "" if self.clock is Clock.CPU else self._unobserved_note(),
         ]

@@ -14,6 +14,7 @@ from kvtop.analysis.requests.estimates import estimate_routes
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.analysis.run_metrics import client_totals
+from kvtop.analysis.services import machine_means
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.cli.headless.missing_samples import reason_for_no_samples
 from kvtop.cli.headless.model import (
@@ -27,6 +28,7 @@ from kvtop.cli.headless.model import (
     RunReport,
     TableOfRoute,
 )
+from kvtop.diagnosis.analyzer import SECONDS_OF_MACHINE_MEANS
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.events import REQUEST_TRACER, Health, pid_on_host
@@ -50,6 +52,7 @@ def make_report(session: Session, window: float, diagnosis: Diagnosis | None = N
     """
     state = session.state
     diagnosis = diagnosis or session.diagnosis(Scope(window))
+    seconds_of_means = window if window == inf else min(window, SECONDS_OF_MACHINE_MEANS)
     return RunReport(
         unix_time=state.wall_time(time.monotonic()),
         target=state.title,
@@ -77,6 +80,7 @@ def make_report(session: Session, window: float, diagnosis: Diagnosis | None = N
         wall_time=located_rows(diagnosis.breakdown.active, SourceLocator(state)),
         overhead=state.overhead,
         collectors=dict(state.collectors),
+        machines=machine_means(state, state.newest - seconds_of_means),
     )
 
 

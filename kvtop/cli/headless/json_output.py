@@ -24,10 +24,26 @@ from kvtop.cli.headless.model import (
 )
 from kvtop.diagnosis.messages.command import part_name
 from kvtop.diagnosis.model import Finding
-from kvtop.events import CommandExit, PipelineStats, StressStats, ThreadState
+from kvtop.events import (
+    CommandExit,
+    MachineActivity,
+    PipelineStats,
+    ServiceActivity,
+    StressStats,
+    ThreadState,
+    pid_on_host,
+)
 from kvtop.formats.route_table import ShownTable, TableLine
 from kvtop.formats.routes import RouteRow
 from kvtop.formats.schemas import REPORT, finding_keys, source_location
+
+_MACHINE_KEYS = (
+    *("cpus", "busy_cores", "user_cores", "system_cores", "iowait_cores", "steal_cores"),
+    *("own_cores", "memory_total", "memory_used", "memory_cached", "swap_used"),
+    *("disk_busy_share", "disk_read_rate", "disk_write_rate", "receive_rate", "send_rate"),
+)
+_SERVICE_KEYS = "cpu_cores", "exited_cores", "memory", "start_rate", "throttled_share"
+_IO_KEYS = "disk_read_rate", "disk_write_rate", "tcp_rate"
 
 
 def format_json(report: RunReport, is_full: bool) -> str:
@@ -49,6 +65,8 @@ def format_json(report: RunReport, is_full: bool) -> str:
         "hosts": [asdict(host) for host in report.hosts],
         "explain": report.explain,
     }
+    if report.machines:
+        content["machines"] = [_machine(machine, is_full) for machine in report.machines]
     if report.outcome is not None:
         content["run"] = _run(report.outcome)
     if is_full:
@@ -125,6 +143,29 @@ def _finding(finding: Finding, is_full: bool) -> dict[str, Any]:
             for function in finding.hot_path
         ]
     return content
+
+
+def _machine(machine: MachineActivity, is_full: bool) -> dict[str, Any]:
+    content = {name: getattr(machine, name) for name in _MACHINE_KEYS} | {
+        "host": machine.host or None,
+        "seconds": machine.interval,
+        "disk": machine.disk or None,
+        "link_rate": machine.link_rate or None,
+    }
+    if is_full:
+        content["services"] = [_service(activity) for activity in machine.services]
+    return content
+
+
+def _service(activity: ServiceActivity) -> dict[str, Any]:
+    service = activity.service
+    return {
+        **asdict(service),
+        "pid": pid_on_host(service.pid),
+        "pids": [pid_on_host(pid) for pid in service.pids],
+        **{name: getattr(activity, name) for name in _SERVICE_KEYS},
+        **{name: getattr(activity, name) if activity.has_io else None for name in _IO_KEYS},
+    }
 
 
 def _stress(stats: StressStats) -> dict[str, Any]:

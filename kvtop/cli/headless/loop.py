@@ -144,6 +144,8 @@ async def _wait_for_first_data(session: Session) -> None:
 def _has_started(state: RunState) -> bool:
     """Return whether perf and the stress clients have each either delivered data or failed."""
     first_data: dict[str, object] = {"perf_record": state.pipeline}
+    if state.info.is_machine:  # An ordinary user may have no process for perf to sample.
+        return bool(state.activity.machine)
     if state.info.has_cluster:
         first_data["stress"] = state.throughput.last
     return all(

@@ -35,6 +35,8 @@ def report_missing_samples(session: Session) -> int:
     A command that was too fast to be sampled has not failed, so its own exit status counts.
     """
     state = session.state
+    if state.info.is_machine and state.activity.machine:
+        return 0  # Its report is useful without samples.
     # perf starts before a command and keeps running after it. Only the time between counts.
     sampled_seconds = state.sampled_seconds(session.command_started_at, state.targets_exited_at)
     exited_early = session.ended and sampled_seconds < _MIN_SECONDS_TO_BE_IDLE
@@ -75,6 +77,8 @@ def reason_for_no_samples(state: RunState) -> str:
 
 def _idle_reason(state: RunState) -> str:
     """Say how little the targets did, if perf stat confirms that no sample was due; else ''."""
+    if state.info.is_machine and not _has_perf_failed(state):
+        return "no process that this user may sample was busy"
     stats, since = state.pipeline, state.sampled_spans.first
     if stats is None or since is None:
         return ""

@@ -12,6 +12,7 @@ from kvtop.events import (
     CommandExit,
     CounterReading,
     HostStatus,
+    MachineActivity,
     NodeStatus,
     Overhead,
     PipelineStats,
@@ -147,6 +148,8 @@ class RunReport:
     overhead: Overhead | None
     collectors: Mapping[str, CollectorStatus]
     outcome: RunOutcome | None = None
+    machines: Sequence[MachineActivity] = ()
+    """With ``--all``: the means of each host, with all of its services."""
 
     @property
     def no_findings(self) -> str | None:

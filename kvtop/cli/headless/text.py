@@ -43,6 +43,7 @@ from kvtop.report.blocks import (
     text_columns,
 )
 from kvtop.report.sections.command import run_time_blocks
+from kvtop.report.sections.machine import machine_blocks
 from kvtop.report.sections.requests import route_table_block
 from kvtop.report.text import MAX_WIDTH, write_text
 from kvtop.util.formatting import (
@@ -96,6 +97,8 @@ def report_blocks(report: RunReport, is_full: bool) -> Iterator[Block]:
     if report.command is not None:
         yield _command(report.command)
     yield from map(_host, report.hosts)
+    for machine in report.machines:
+        yield from machine_blocks(machine)
     if report.stress is not None:
         yield _stress(report.stress)
     yield _node_table(report.nodes)

@@ -157,14 +157,6 @@ def kernel_profiling_denied() -> str:
     )
 
 
-def system_wide_denied() -> str:
-    """Return the message for a user who may not profile all processes at once."""
-    return (
-        f"the kernel lets only root profile the whole machine (kernel.perf_event_paranoid is "
-        f"{read_paranoid()}): {permission_hint(0)}"
-    )
-
-
 def tracefs_access_command(directory: Path = tracefs.MOUNT_POINT) -> str:
     """Return the command that lets an ordinary user read and open tracepoints.
 

@@ -33,6 +33,7 @@ from kvtop.collectors.perf.errors import (
 from kvtop.collectors.perf.go_callers import GoCallers, runs_go
 from kvtop.collectors.perf.life_events import LifeEvents
 from kvtop.collectors.perf.lost_mappings import LostMappings
+from kvtop.collectors.perf.machine_filter import MachineFilter, ProcessLog
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.rewriter import Rewriter, chain_filters
 from kvtop.collectors.perf.script import ScriptParser
@@ -114,6 +115,8 @@ class PerfRecord(StatusReporter):
         self.spawned = asyncio.Event()
         """Set once perf has been started. It needs about 0.2 s more to attach."""
         self.given_up = asyncio.Event()
+        self.process_log = ProcessLog()
+        """Filled only while the whole machine is the target."""
         self.window = RawSampleBuffer()
         self.substitutes = SubstituteFiles()
         """Shared with the other streams that record the same processes."""
@@ -303,7 +306,8 @@ class PerfRecord(StatusReporter):
         tree_filter = ProcessTreeFilter(pids) if all_cpus else None
         self.callchains.begin_stream()
         life_events = None if EVERY_PID in pids else LifeEvents(emit)
-        filters = chain_filters(tree_filter, GoCallers() if sampling.finds_go_callers else None)
+        by_process = MachineFilter(self.process_log) if EVERY_PID in pids else tree_filter
+        filters = chain_filters(by_process, GoCallers() if sampling.finds_go_callers else None)
         rewriter = Rewriter(self.substitutes, self.window, filters, self.callchains, life_events)
         self._stats.begin(rewriter)
         mappings = LostMappings(self._table, rewriter)

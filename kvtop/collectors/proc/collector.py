@@ -51,13 +51,14 @@ class ActivityCollector(StatusReporter):
         overhead_meter: OverheadMeter | None = None,
         sockets: Sockets | None = None,
         interval: float = INTERVAL,
+        measures_machine: bool = True,
     ) -> None:
         self.retarget(targets)
         self._count_started = started
         self._overhead_meter = overhead_meter or OverheadMeter()
         self._sockets = sockets or Sockets()
         self._interval = interval
-        self._machine = MachineMonitor()
+        self._machine = MachineMonitor() if measures_machine else None
         self._latest_stats: dict[int, ProcStat] = {}
         self._processes: dict[int, ProcessMonitor] = {}
         self._read_at: dict[int, float] = {}
@@ -181,6 +182,8 @@ class ActivityCollector(StatusReporter):
         self._read_at = {pid: self._read_at[pid] for pid in self._processes}
 
     def _emit_machine_activity(self, emit: Emit, now: float, interval: float) -> None:
+        if self._machine is None:
+            return
         target_pids = frozenset(target.pid for target in self._targets)
         network_pid = next(iter(self._processes), 0)
         activity = self._machine.read(now, interval, target_pids, network_pid)

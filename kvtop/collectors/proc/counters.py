@@ -66,13 +66,13 @@ def read_counts(pid: int) -> Counts | None:
         return None
     minor, children_minor, major, children_major = map(int, columns[_FAULT_COLUMNS])
     try:
-        clock = time.clock_gettime(_cpu_clock_id(pid)) * 1000
+        clock = time.clock_gettime(cpu_clock_id(pid)) * 1000
     except OSError:
         return None
     return Counts(clock, minor + major, children_minor + children_major, threads)
 
 
-def _cpu_clock_id(pid: int) -> int:
+def cpu_clock_id(pid: int) -> int:
     """Return the ID of a process's CPU-time clock, as clock_getcpuclockid(3) computes it."""
     return ~pid << 3 | _CPUCLOCK_SCHED
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from operator import sub
 from typing import NamedTuple
 
+from kvtop.collectors.proc.process_table import ProcessTable
 from kvtop.collectors.thread_names import safe_name
 from kvtop.events import MachineActivity
-from kvtop.linux.procfs import all_pids, live_task, proc_bytes, read_stat
+from kvtop.linux.procfs import live_task, proc_bytes
 
 _SATURATED_SHARE = 0.9
 """Below this CPU utilization, other programs do not slow the targets down."""
@@ -30,7 +32,7 @@ class TopProgramFinder:
     """Finds the busiest program other than the targets, by comparing scans of all processes."""
 
     def __init__(self) -> None:
-        self._cpu_seconds_by_pid: dict[int, float] = {}
+        self._table = ProcessTable(cpu_only=True)
         self._scanned_at = 0.0
         self._top = TopProgram()
 
@@ -39,27 +41,21 @@ class TopProgramFinder:
         elapsed = now - self._scanned_at
         if elapsed < _SCAN_INTERVAL:
             return self._top
-        has_recent_scan = bool(self._cpu_seconds_by_pid) and elapsed < _MAX_SCAN_AGE
         self._scanned_at = now
         usage = self._scan(target_pids)
-        self._top = _top_program(usage, elapsed) if has_recent_scan and usage else TopProgram()
+        is_current = usage and elapsed < _MAX_SCAN_AGE
+        self._top = _top_program(usage, elapsed) if is_current else TopProgram()
         return self._top
 
     def _scan(self, target_pids: frozenset[int]) -> dict[str, dict[int, float]]:
         """Return the CPU seconds used since the previous scan, by program name and PID."""
-        previous, self._cpu_seconds_by_pid = self._cpu_seconds_by_pid, {}
-        excluded = set(target_pids)
+        work, excluded = self._table.scan(), set(target_pids)
         usage: dict[str, dict[int, float]] = {}
-        for pid in all_pids():
-            stat = None if pid in excluded else read_stat(pid)
-            if stat is None:
-                continue
-            if stat.parent in excluded:  # A target's workers are part of the target.
+        for pid, process in self._table.processes.items():
+            if process.stat.parent in excluded:  # A target's workers are part of the target.
                 excluded.add(pid)
-                continue
-            self._cpu_seconds_by_pid[pid] = stat.cpu
-            used = max(0.0, stat.cpu - previous.get(pid, 0.0))
-            usage.setdefault(safe_name(stat.comm), {})[pid] = used
+            elif pid in work and pid not in excluded:
+                usage.setdefault(safe_name(process.stat.comm), {})[pid] = work[pid].cpu_seconds
         return usage
 
 
@@ -74,11 +70,15 @@ def _top_program(usage: dict[str, dict[int, float]], elapsed: float) -> TopProgr
 
 
 class _CpuTicks(NamedTuple):
-    """Clock ticks of all CPUs since boot."""
+    """Clock ticks of all CPUs since boot, and two other counters of /proc/stat."""
 
     total: int = 0
     busy: int = 0
     steal: int = 0
+    system: int = 0
+    iowait: int = 0
+    forks: int = 0
+    context_switches: int = 0
 
 
 class _TcpSegments(NamedTuple):
@@ -98,21 +98,26 @@ class MachineMonitor:
         self._top_program_finder = TopProgramFinder()
 
     def read(
-        self, now: float, interval: float, target_pids: frozenset[int], network_pid: int
+        self,
+        now: float,
+        interval: float,
+        target_pids: frozenset[int] | None = None,
+        network_pid: int = 0,
     ) -> MachineActivity | None:
         """Return the activity since the previous reading, or None if no clock tick has passed.
 
-        TCP segments are counted in the network namespace of the process ``network_pid``.
+        TCP segments are counted in the network namespace of the process ``network_pid``. The
+        top program is looked for only if there are ``target_pids`` to tell it from.
         """
         previous_ticks, self._ticks = self._ticks, _read_cpu_ticks()
         previous_swap_ins, self._swap_ins = self._swap_ins, self._read_swap_ins()
-        ticks = self._ticks.total - previous_ticks.total
-        if ticks <= 0:
+        added = _CpuTicks(*map(sub, self._ticks, previous_ticks))
+        if added.total <= 0:
             return None
         cpus = os.cpu_count() or 1
-        busy_cores = (self._ticks.busy - previous_ticks.busy) / ticks * cpus
+        busy_cores = added.busy / added.total * cpus
         top_program = TopProgram()
-        if busy_cores > _SATURATED_SHARE * cpus:
+        if target_pids is not None and busy_cores > _SATURATED_SHARE * cpus:
             top_program = self._top_program_finder.find(now, target_pids)
         segments = self._read_new_segments(network_pid)
         return MachineActivity(
@@ -122,18 +127,19 @@ class MachineMonitor:
             cpus=cpus,
             top_program=top_program.name,
             top_program_cores=top_program.cores,
-            steal_cores=(self._ticks.steal - previous_ticks.steal) / ticks * cpus,
+            steal_cores=added.steal / added.total * cpus,
             swap_in_rate=(self._swap_ins - previous_swap_ins) / interval,
             retransmit_rate=segments.retransmitted / interval,
             segment_rate=segments.sent / interval,
+            system_cores=added.system / added.total * cpus,
+            iowait_cores=max(0, added.iowait) / added.total * cpus,
+            fork_rate=added.forks / interval,
+            context_switch_rate=added.context_switches / interval,
         )
 
     def _read_swap_ins(self) -> int:
         """Return the number of pages read back from swap since boot."""
-        if not self._has_swap:
-            return 0
-        value = proc_bytes("vmstat").partition(b"pswpin ")[2].partition(b"\n")[0]
-        return int(value or 0)
+        return _counter(proc_bytes("vmstat"), b"pswpin") if self._has_swap else 0
 
     def _read_new_segments(self, pid: int) -> _TcpSegments:
         """Return the segments since the previous reading; zeros if ``pid`` changed or exited."""
@@ -152,9 +158,23 @@ class MachineMonitor:
 
 
 def _read_cpu_ticks() -> _CpuTicks:
-    values = proc_bytes("stat").partition(b"\n")[0].split()[1:]
+    stat = proc_bytes("stat")
+    values = stat.partition(b"\n")[0].split()[1:]
     if len(values) < len(_CPU_COLUMNS):
         return _CpuTicks()
     ticks = dict(zip(_CPU_COLUMNS, map(int, values), strict=False))
     total = sum(ticks.values())
-    return _CpuTicks(total, busy=total - ticks["idle"] - ticks["iowait"], steal=ticks["steal"])
+    return _CpuTicks(
+        total,
+        busy=total - ticks["idle"] - ticks["iowait"],
+        steal=ticks["steal"],
+        system=ticks["system"] + ticks["irq"] + ticks["softirq"],
+        iowait=ticks["iowait"],
+        forks=_counter(stat, b"processes"),
+        context_switches=_counter(stat, b"ctxt"),
+    )
+
+
+def _counter(file: bytes, name: bytes) -> int:
+    """Return the number in the line ``name number``, or 0 if there is no such line."""
+    return int((b"\n" + file).partition(b"\n" + name + b" ")[2].partition(b"\n")[0] or 0)

@@ -16,6 +16,7 @@ import pwd
 import re
 import time
 from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from math import inf
@@ -90,10 +91,15 @@ class ServiceFinder:
         self._ports_read_at = -inf
         self._container_names: dict[str, str] = {}
 
-    def scan(self) -> tuple[Service, ...]:
-        """Return all services that this user can see, in the order of their PIDs."""
+    def scan(self, stats: Mapping[int, ProcStat] | None = None) -> tuple[Service, ...]:
+        """Return all services that this user can see, in the order of their PIDs.
+
+        With ``stats``, only those processes are grouped, and their /proc/PID/stat is not read.
+        """
+        if stats is None:
+            stats = {pid: stat for pid in all_pids() if (stat := read_stat(pid)) is not None}
         now = time.clock_gettime(time.CLOCK_BOOTTIME)
-        self._read_processes(now)
+        self._read_processes(stats, now)
         self._read_ports(now)
         self._read_container_names()
         groups = _group(self._processes, now)
@@ -113,12 +119,9 @@ class ServiceFinder:
         """Describe one process of the last scan as if it were a service of its own."""
         return self._service([self._processes[pid]])
 
-    def _read_processes(self, now: float) -> None:
+    def _read_processes(self, stats: Mapping[int, ProcStat], now: float) -> None:
         known, self._processes = self._processes, {}
-        for pid in all_pids():
-            stat = read_stat(pid)
-            if stat is None:
-                continue
+        for pid, stat in stats.items():
             process = known.get(pid)
             if process is None or now >= process.reread_at or _has_changed(process.stat, stat):
                 process = _read_process(stat, now)

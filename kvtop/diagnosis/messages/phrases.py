@@ -13,6 +13,7 @@ from kvtop.events import ThreadState
 from kvtop.profile.code_origin import MAX_NAME_LENGTH, CodeOrigin, code_origin, is_anonymous
 from kvtop.profile.labels import shorten, strip_arguments
 from kvtop.profile.modules import installed_package
+from kvtop.util.formatting import significant
 
 _SUBJECT_OF_BLOCKER = {
     Relation.HOLDER: "The holder",
@@ -218,3 +219,11 @@ def _how_many_wait(context: Context, waiters: str) -> str:
     if at_a_time > 1:
         return f"On average, {at_a_time:,} of {waiters} are waiting."
     return f"{waiters} wait at times."
+
+
+def rough_span(seconds: float) -> str:
+    """Format an extrapolated time without false precision: 45 s, 7 min, 3 h."""
+    for unit, unit_seconds in ("h", 3600), ("min", 60):
+        if seconds >= 2 * unit_seconds:
+            return f"{significant(round(seconds / unit_seconds), 2):,.0f} {unit}"
+    return f"{significant(max(1, round(seconds)), 2):.0f} s"

@@ -15,10 +15,11 @@ from kvtop.analysis.runtime_threads import OWN_THREADS
 from kvtop.analysis.spinning import CpuUse
 from kvtop.diagnosis.messages import cluster as cluster_messages
 from kvtop.diagnosis.messages import endpoints
+from kvtop.diagnosis.messages import machine as machine_messages
 from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.diagnosis.messages.command import cores_sentence, run_headline
-from kvtop.diagnosis.messages.phrases import function_location, function_name
+from kvtop.diagnosis.messages.phrases import function_location, function_name, rough_span
 from kvtop.diagnosis.rules import (
     busy_loop,
     cluster,
@@ -28,6 +29,7 @@ from kvtop.diagnosis.rules import (
     gc,
     host,
     locks,
+    machine,
     memory,
     network,
     postgres,
@@ -716,7 +718,7 @@ _MEMORY_LIMITS = {
 def _memory_growth(evidence: memory.MemoryGrowth) -> Message:
     headline = f"Memory grows by {size_text(significant(evidence.growth_per_second, 2))}/s"
     if evidence.seconds_left is not None:
-        time_left = _rough_span(evidence.seconds_left)
+        time_left = rough_span(evidence.seconds_left)
         headline += f": {_MEMORY_LIMITS[evidence.limit]} lasts about {time_left}"
     detail = f"RSS has reached {size_text(evidence.rss)}. This may be a leak."
     advice = "release what is no longer needed, and bound caches and queues"
@@ -738,14 +740,6 @@ def _unmatched_faults_sentence(allocators: memory.Allocators) -> str:
         return f"Which function touches new memory is unknown: {reason}."
     share = percent(allocators.unmatched_share)
     return f"The function is unknown for {share} of the samples: {reason}."
-
-
-def _rough_span(seconds: float) -> str:
-    """Format an extrapolated time without false precision: 45 s, 7 min, 3 h."""
-    for unit, unit_seconds in ("h", 3600), ("min", 60):
-        if seconds >= 2 * unit_seconds:
-            return f"{significant(round(seconds / unit_seconds), 2):,.0f} {unit}"
-    return f"{significant(max(1, round(seconds)), 2):.0f} s"
 
 
 def _allocator_sentences(allocators: memory.Allocators) -> str:
@@ -777,7 +771,8 @@ def _host_cpu_saturated(evidence: host.HostCpuSaturated) -> Message:
 
 
 @template(host.CpuSteal)
-def _cpu_steal(evidence: host.CpuSteal) -> Message:
+@template(machine.MachineSteal)
+def _cpu_steal(evidence: host.CpuSteal | machine.MachineSteal) -> Message:
     return Message(
         f"CPU steal time is {percent(evidence.steal_share)}",
         "The hypervisor withholds CPU time from this virtual machine.",
@@ -802,6 +797,18 @@ def _packet_loss(evidence: host.PacketLoss) -> Message:
         "check the interfaces for errors (ip -s link) and for saturated links",
     )
 
+
+# The whole machine
+
+template(machine.ServiceThrottled)(machine_messages.throttled)
+template(machine.ProcessStorm)(machine_messages.process_storm)
+template(machine.ServiceCpuBound)(machine_messages.cpu_bound)
+template(machine.ServiceMemoryGrowth)(machine_messages.memory_growth)
+template(machine.DiskBusy)(machine_messages.disk_busy)
+template(machine.MemoryFull)(machine_messages.memory_full)
+template(machine.LinkSaturated)(machine_messages.link_saturated)
+template(machine.CpusSaturated)(machine_messages.cpus_saturated)
+template(machine.MachineLoad)(machine_messages.load)
 
 # Clusters and traced requests
 

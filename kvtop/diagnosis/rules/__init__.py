@@ -14,6 +14,7 @@ from kvtop.diagnosis.rules import (
     gc,
     host,
     locks,
+    machine,
     memory,
     network,
     postgres,
@@ -139,6 +140,22 @@ HOST_RULES: tuple[type[HostRule], ...] = (
     host.PacketLoss,
 )
 
+SERVICE_RULES: tuple[type[machine.ServiceRule], ...] = (
+    machine.ServiceThrottled,
+    machine.ProcessStorm,
+    machine.ServiceCpuBound,
+    machine.ServiceMemoryGrowth,
+)
+"""Of those about a service's CPU time, the first match wins."""
+
+MACHINE_RULES: tuple[type[machine.MachineRule], ...] = (
+    machine.MemoryFull,
+    machine.DiskBusy,
+    machine.LinkSaturated,
+    machine.MachineSteal,
+    machine.CpusSaturated,
+)
+
 CLUSTER_RULES: tuple[type[cluster.ClusterRule], ...] = (
     cluster.NoQuorum,
     cluster.NoLeader,
@@ -159,6 +176,7 @@ CLUSTER_RULES: tuple[type[cluster.ClusterRule], ...] = (
 
 SUMMARIES: tuple[type[summary.Summary], ...] = (
     summary.ClusterHealthy,
+    machine.MachineLoad,
     summary.EventHotspot,
     summary.CommandTime,
     summary.Serving,
@@ -177,6 +195,8 @@ ALL_RULES: tuple[type[Rule], ...] = (
     resources.ProcessStopped,
     *PROCESS_RULES,
     *HOST_RULES,
+    *SERVICE_RULES,
+    *MACHINE_RULES,
     requests.SlowEndpoint,
     requests.FailingEndpoint,
     cluster.SlowRequests,

@@ -7,10 +7,11 @@ from typing import NamedTuple, Self
 
 from kvtop.analysis.app_frames import AppFunction, with_application_names
 from kvtop.analysis.memory_trend import MemoryTrend, memory_trend
+from kvtop.analysis.page_faults import FaultStacks
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import ProcessRule
-from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.snapshot import Snapshot, StackQueries
 from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 from kvtop.events import MemoryLimit
@@ -93,12 +94,13 @@ class MemoryGrowth(ProcessRule):
         fills_heap = any(language_run_by(name).native.fills_heap for name in profile.objects)
         if not checks.holds("it has no heap that fills up first, as a JVM has", not fills_heap):
             return None
-        trend, rss = memory_trend(process.intervals), process.intervals[-1].memory.rss
+        points = [(interval.time, interval.memory.rss) for interval in process.intervals]
+        trend, rss = memory_trend(points), process.intervals[-1].memory.rss
         growth = trend.bytes_per_second
         has_exited = process.pid in snapshot.exited_pids
-        if not cls._is_steady(trend, checks):
+        if not cls.is_steady(trend, checks):
             return None
-        if not cls._is_significant(growth, rss, process, checks):
+        if not cls.is_significant(growth, rss, process.seconds, process.is_server, checks):
             return None
         if has_exited and not checks.passes(cls.MIN_SECONDS_IF_EXITED, process.seconds):
             return None
@@ -108,11 +110,12 @@ class MemoryGrowth(ProcessRule):
             if interval.memory.headroom is not None and not has_exited:
                 seconds_left = interval.memory.headroom / growth
                 limit = interval.memory.nearest_limit
-        allocators = _find_allocators(snapshot, process.pid)
+        allocators = find_allocators(snapshot.stacks, snapshot.page_faults(process.pid))
         return cls(rss, growth, seconds_left, limit, process.is_server, allocators)
 
     @classmethod
-    def _is_steady(cls, trend: MemoryTrend, checks: Evaluation) -> bool:
+    def is_steady(cls, trend: MemoryTrend, checks: Evaluation) -> bool:
+        """Return whether memory grows all the time, and is not given back."""
         if not checks.passes(cls.MIN_GROWTH, trend.bytes_per_second):
             return False
         slowest_share = trend.slowest_bytes_per_second / trend.bytes_per_second
@@ -121,11 +124,11 @@ class MemoryGrowth(ProcessRule):
         return checks.passes(cls.MAX_DROP_SHARE, trend.largest_drop_share)
 
     @classmethod
-    def _is_significant(
-        cls, growth: float, rss: int, process: ProcessTotals, checks: Evaluation
+    def is_significant(
+        cls, growth: float, rss: int, seconds: float, is_server: bool, checks: Evaluation
     ) -> bool:
-        seconds = process.seconds
-        fast_growth = cls.FAST_GROWTH.scaled(2) if process.is_server else cls.FAST_GROWTH
+        """Return whether steady growth is fast enough for how long it has been watched."""
+        fast_growth = cls.FAST_GROWTH.scaled(2) if is_server else cls.FAST_GROWTH
         if checks.passes(fast_growth, growth):
             return checks.passes(cls.MIN_SECONDS, seconds)
         if not checks.passes(cls.MIN_GROWTH_SHARE_OF_RSS, ratio(growth * seconds, rss)):
@@ -140,16 +143,21 @@ class MemoryGrowth(ProcessRule):
         """
         if self.is_server or self.seconds_left is None:
             return COST_OF_FUTURE_PROBLEM
-        return COST_IF_URGENT if self.seconds_left < URGENT_SECONDS else COST_OF_FUTURE_PROBLEM
+        return self.cost_with(self.seconds_left)
+
+    @staticmethod
+    def cost_with(seconds_left: float) -> float:
+        """Return the cost of a leak that uses up the memory in this time."""
+        return COST_IF_URGENT if seconds_left < URGENT_SECONDS else COST_OF_FUTURE_PROBLEM
 
 
-def _find_allocators(snapshot: Snapshot, pid: int) -> Allocators:
-    faults = snapshot.page_faults(pid)
+def find_allocators(stacks: StackQueries, faults: FaultStacks) -> Allocators:
+    """Return the functions in which page faults were sampled."""
     counts = merge_counts(faults.by_origin.values())
     samples = sum(counts.values())
     if samples < MIN_FAULT_SAMPLES:
         return Allocators()
-    named = with_application_names(snapshot.stacks.app_stacks.functions(counts))
+    named = with_application_names(stacks.app_stacks.functions(counts))
     named_samples = sum(function.samples for function in named)
     # perf names some unmatched faults by itself, as it does in extension modules.
     unmatched_share = min(faults.unmatched, samples - named_samples) / samples
@@ -163,6 +171,6 @@ def _find_allocators(snapshot: Snapshot, pid: int) -> Allocators:
         for function in named
         if function.samples >= min_samples
     ]
-    located = snapshot.stacks.locator.locate(functions[:MAX_ALLOCATORS], counts)
+    located = stacks.locator.locate(functions[:MAX_ALLOCATORS], counts)
     is_matched_by_time = faults.matched_by_time > 0
     return Allocators(tuple(located), samples, is_matched_by_time, unmatched_share, faults.language)

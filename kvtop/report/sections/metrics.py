@@ -14,6 +14,7 @@ from kvtop.analysis.run_metrics import (
     median_of_known,
     own_cpu_cores,
 )
+from kvtop.analysis.services import machine_means
 from kvtop.events import Role
 from kvtop.formats.routes import total_row
 from kvtop.profile.units import SAMPLES_UNIT
@@ -116,6 +117,8 @@ def _request_tiles(state: RunState) -> list[Tile]:
 
 def _cpu_tiles(state: RunState) -> list[Tile]:
     cores = cpu_cores(state, _server_labels(state))
+    if machines := machine_means(state):
+        cores = sum(machine.busy_cores for machine in machines)
     return [] if cores is None else [Tile("CPU", number(cores), "cores on average")]
 
 

@@ -8,6 +8,7 @@ from textual import events
 from typing_extensions import override
 
 from kvtop.analysis.compact_stacks import Compacted, compact
+from kvtop.analysis.services import default_split, grouped
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.config.crash_log import report_crash
 from kvtop.profile.frames import Frame
@@ -36,7 +37,8 @@ class LiveFlamegraph(Flamegraph):
         super().__init__(viewer.state.table, id=id)
         self._viewer = viewer
         self.locate = partial(location, viewer)
-        self._compacted = Compacted({})
+        self._compacted: dict[str, Compacted] = {}
+        """By group."""
         self._built_for: object = None
         self._built_revision: object = None
         self._built_until = 0.0
@@ -86,9 +88,13 @@ class LiveFlamegraph(Flamegraph):
     def _rebuild(self) -> None:
         state = self._viewer.state
         trimmer = trimmer_for(state.table)
-        counts = trimmer.trim(shown_profile(self._viewer).counts, self._viewer.scope.all_frames)
-        self._compacted = compact(state.table, counts, self.visible_rows - 1, self._compacted)
-        self.set_groups({"": self._compacted.counts})
+        groups = grouped(state, shown_profile(self._viewer), default_split(state)) or {"": {}}
+        previous, self._compacted = self._compacted, {}
+        for name, stacks in groups.items():
+            counts = trimmer.trim(stacks, self._viewer.scope.all_frames)
+            rows = self.visible_rows - (2 if name else 1)
+            self._compacted[name] = compact(state.table, counts, rows, previous.get(name))
+        self.set_groups({name: group.counts for name, group in self._compacted.items()})
 
     @property
     @override
@@ -111,8 +117,11 @@ class LiveFlamegraph(Flamegraph):
         """
         is_sparse = has_too_few_samples(self.state.tree.total[ROOT], self.unit)
         label = super()._root_label(width) if is_sparse else "all"
-        note = " · pass-through frames hidden" if self._compacted.skipped_calls else ""
-        names = [self._frame_name(frame) for frame in self._compacted.trunk]
+        hides_frames = any(
+            group.skipped_calls or (name and group.trunk) for name, group in self._compacted.items()
+        )
+        note = " · pass-through frames hidden" if hides_frames else ""
+        names = [self._frame_name(frame) for frame in self._compacted.get("", Compacted({})).trunk]
         for skipped in range(len(names)):
             ellipsis = ["…"] if skipped else []
             with_trunk = _TRUNK_SEPARATOR.join([label, *ellipsis, *names[skipped:]]) + note

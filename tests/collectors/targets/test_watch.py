@@ -18,6 +18,7 @@ from subprocess import PIPE
 
 import pytest
 
+from kvtop.collectors.proc.machine_collector import MachineCollector
 from kvtop.collectors.targets import watch
 from kvtop.collectors.targets.attach import target_of
 from kvtop.collectors.targets.rules import Selection
@@ -32,7 +33,6 @@ from kvtop.events import (
     ThreadExit,
     ThreadStart,
 )
-from kvtop.session.local import MachineWatch
 from tests.collectors.helpers import SPIN, of_kind, processes, read_line, running, send_line, until
 from tests.environment import IN_PID_NAMESPACE
 from tests.machine import make_process, on_machine
@@ -290,7 +290,7 @@ async def test_a_later_match_of_the_selection_is_attached_to() -> None:
 async def test_a_system_wide_run_lists_the_busiest_processes() -> None:
     events: list[Event] = []
     with processes(SPIN) as (busy,):
-        async with running(MachineWatch(), events.append):
+        async with running(MachineCollector(), events.append):
             await until(lambda: busy.pid in {target.pid for target in newest_targets(events)})
             busy.kill()
             busy.wait()

@@ -1,0 +1,78 @@
+"""Measures the machine screen beside many processes: key latency, CPU time and the cost of a scan.
+
+    python -m benchmarks.machine_screen [--processes 1000] [--presses 10]
+
+Each of the sleeping processes is a service of its own, which is the worst case for the table.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import statistics
+import subprocess
+import time
+from collections import defaultdict
+from contextlib import ExitStack
+
+from benchmarks.terminal_run import TerminalRun, cpu_usage_text
+from kvtop.collectors.proc.machine_collector import MachineCollector
+
+STEPS = (
+    ("pause", b" ", "PAUSED"),
+    ("resume", b" ", "q quit"),
+    ("maximize the services", b"5", "5 Services"),
+    ("restore", b"5", "1 CPU"),
+    ("last service", b"\x1b[F", "sleep"),
+    ("first service", b"\x1b[H", "sleep"),
+)
+"""The name, the key, and the text that shows its result."""
+SCANS = 5
+
+
+def scan_milliseconds() -> float:
+    """Return the median CPU time of one reading of the machine and all its services."""
+    collector, costs = MachineCollector(), []
+    collector.begin()
+    for _ in range(SCANS):
+        time.sleep(0.1)
+        before = time.thread_time()
+        collector.read()
+        costs.append(1000 * (time.thread_time() - before))
+    return statistics.median(costs)
+
+
+def measure(presses: int, settle: float) -> None:
+    """Run ``kvtop -a`` and print the results."""
+    latencies_ms: dict[str, list[float]] = defaultdict(list)
+    with TerminalRun(["-a"]) as run:
+        print(f"first services after {run.wait_for('kvtop itself'):.1f} s")
+        run.read(settle)
+        before = run.cpu_seconds()
+        run.read(settle)
+        print(cpu_usage_text(before, run.cpu_seconds(), settle))
+        for _ in range(presses):
+            for name, key, response in STEPS:
+                run.read(random.uniform(0.1, 0.4))
+                latencies_ms[name].append(1000 * run.press(key, response))
+    for name, values in latencies_ms.items():
+        print(f"{name:22}median {statistics.median(values):6.1f} ms  worst {max(values):6.1f} ms")
+    print(f"one scan: {scan_milliseconds():.1f} ms of CPU time")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--processes", type=int, default=1000)
+    parser.add_argument("--presses", type=int, default=10)
+    parser.add_argument("--settle", type=float, default=5.0, help="seconds before measuring")
+    options = parser.parse_args()
+    with ExitStack() as cleanup:
+        for _ in range(options.processes):
+            sleeper = subprocess.Popen(["sleep", "600"], start_new_session=True)
+            cleanup.callback(sleeper.wait)
+            cleanup.callback(sleeper.kill)
+        measure(options.presses, options.settle)
+
+
+if __name__ == "__main__":
+    main()

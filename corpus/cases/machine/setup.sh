@@ -1,0 +1,1 @@
+javac -g -d ../classes Pricing.java

@@ -1,0 +1,165 @@
+"""What a machine and its services used over a time range, and in which functions."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import takewhile
+from math import inf
+from typing import Any
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.hot_path import hot_paths_for
+from kvtop.events import MachineActivity, ServiceActivity
+from kvtop.profile.model import Profile, Split
+from kvtop.profile.ring import Origin
+from kvtop.profile.stacks import StackTable, merge_counts
+from kvtop.profile.tree import Groups
+from kvtop.state.run_state import RunState
+
+MIN_SAMPLES_FOR_FUNCTION = 20
+"""With fewer, one stray sample moves a function's share by more than five points."""
+_MACHINE_RATES = (
+    *("busy_cores", "system_cores", "steal_cores", "iowait_cores", "own_cores"),
+    *("fork_rate", "context_switch_rate", "swap_in_rate", "receive_rate", "send_rate"),
+    *("disk_busy_share", "disk_read_rate", "disk_write_rate"),
+)
+_SERVICE_RATES = (
+    *("cpu_cores", "exited_cores", "busiest_thread_share", "throttled_share"),
+    *("disk_read_rate", "disk_write_rate", "tcp_rate", "start_rate"),
+)
+
+
+def intervals_between(
+    state: RunState, start: float, end: float, host: str = ""
+) -> list[MachineActivity]:
+    """Return the intervals of one host that end after ``start`` and up to ``end``, oldest first."""
+    recent = takewhile(lambda interval: interval.time > start, reversed(state.activity.machine))
+    return [
+        interval
+        for interval in recent
+        if interval.time <= end and interval.host == host and interval.interval > 0
+    ][::-1]
+
+
+def mean_activity(state: RunState, intervals: Sequence[MachineActivity]) -> MachineActivity:
+    """Return one interval for several of one host, with all services, the busiest first.
+
+    Rates are means, and sizes are the latest. A service's mean is over the time since it started.
+    """
+    seconds = sum(interval.interval for interval in intervals)
+    weighted = [(interval, interval.interval / seconds) for interval in intervals]
+    return replace(
+        intervals[-1],
+        interval=seconds,
+        disk=max(intervals, key=lambda interval: interval.disk_busy_share).disk,
+        services=_mean_services(state, intervals, seconds),
+        **_means(weighted, _MACHINE_RATES),
+    )
+
+
+def machine_means(state: RunState, start: float = -inf) -> list[MachineActivity]:
+    """Return the `mean_activity` of each host since a time; nothing unless it is the target."""
+    hosts = (state.info.hosts or ("",)) if state.info.is_machine else ()
+    by_host = (intervals_between(state, start, inf, host) for host in hosts)
+    return [mean_activity(state, intervals) for intervals in by_host if intervals]
+
+
+def seconds_measured(state: RunState, machine: MachineActivity, pid: int) -> float:
+    """Return for how much of an interval a service existed."""
+    since_start = machine.time - state.services.first_seen.get(pid, machine.time - machine.interval)
+    return min(machine.interval, since_start)
+
+
+def _mean_services(
+    state: RunState, intervals: Sequence[MachineActivity], seconds: float
+) -> tuple[ServiceActivity, ...]:
+    last = intervals[-1]
+    readings = defaultdict[int, list[tuple[ServiceActivity, float]]](list)
+    for interval in intervals:
+        for activity in interval.services:
+            readings[activity.service.pid].append((activity, interval.interval))
+    running = state.services.latest.get(last.host, {}) | {
+        activity.service.pid: activity for activity in last.services
+    }
+    whole = replace(last, interval=seconds)
+    services = []
+    for pid, latest in running.items():
+        own = readings.get(pid, ())
+        if latest.is_idle and all(activity.is_idle for activity, _ in own):
+            services.append(latest)
+        elif (lifetime := seconds_measured(state, whole, pid)) > 0:
+            weighted = [(activity, length / lifetime) for activity, length in own]
+            quota = max((activity.quota_cores for activity, _ in own), default=0.0)
+            newest = own[-1][0] if own else latest
+            services.append(replace(newest, quota_cores=quota, **_means(weighted, _SERVICE_RATES)))
+    return tuple(sorted(services, key=_prominence, reverse=True))
+
+
+def _means(weighted: Sequence[tuple[object, float]], names: Sequence[str]) -> dict[str, Any]:
+    return {
+        name: sum((getattr(reading, name) * weight for reading, weight in weighted), 0.0)
+        for name in names
+    }
+
+
+def _prominence(activity: ServiceActivity) -> tuple[float, bool, int]:
+    """Sort by CPU time as it is shown, so that rows which are all at 0% do not trade places."""
+    return round(activity.cpu_cores, 2), bool(activity.service.ports), activity.memory
+
+
+def private_memory_over_time(
+    intervals: Sequence[MachineActivity], pid: int
+) -> list[tuple[float, int]]:
+    """Return a service's private memory in each interval since it was first listed."""
+    points: list[tuple[float, int]] = []
+    for interval in intervals:
+        sizes = [each.private_memory for each in interval.services if each.service.pid == pid]
+        if sizes or points:
+            points.append((interval.time, sizes[0] if sizes else points[-1][1]))
+    return points
+
+
+def service_name(state: RunState, thread: Origin) -> str:
+    """Return the service of a sampled thread; its own name if it exited before that was known."""
+    return state.services.name_of(thread.pid) or (thread.comm if thread.pid > 0 else "kernel")
+
+
+def grouped(state: RunState, profile: Profile, split: Split) -> Groups:
+    """Return the stack counts of each group. The commands of a whole machine are its services."""
+    if split is not Split.COMMAND or not state.info.is_machine:
+        return profile.groups(split)
+    threads = defaultdict[str, list[Mapping[int, int]]](list)
+    for thread, counts in profile.counts_by_thread.items():
+        threads[service_name(state, thread)].append(counts)
+    return {name: merge_counts(threads[name]) for name in sorted(threads)}
+
+
+def default_split(state: RunState) -> Split:
+    """Return how flamegraphs are grouped until the user chooses otherwise."""
+    return Split.COMMAND if state.info.is_machine else Split.NONE
+
+
+def stacks_by_process(profile: Profile) -> Mapping[int, list[Mapping[int, int]]]:
+    """Return the stack counts of each process's threads, by PID."""
+    threads = defaultdict[int, list[Mapping[int, int]]](list)
+    for thread, counts in profile.counts_by_thread.items():
+        threads[thread.pid].append(counts)
+    return threads
+
+
+def stacks_of(
+    activity: ServiceActivity, by_process: Mapping[int, list[Mapping[int, int]]]
+) -> Mapping[int, int]:
+    """Return the stack counts of a service's running processes."""
+    pids = activity.service.pids
+    return merge_counts(counts for pid in pids for counts in by_process.get(pid, ()))
+
+
+def hottest_function(table: StackTable, counts: Mapping[int, int]) -> AppFunction | None:
+    """Return the function that stands out in a service's stacks, if one does."""
+    if sum(counts.values()) < MIN_SAMPLES_FOR_FUNCTION:
+        return None
+    path = hot_paths_for(table).find(counts)
+    return None if path is None or path.is_flat else path.end

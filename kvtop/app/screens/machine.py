@@ -1,0 +1,81 @@
+"""The dashboard of the whole machine: its resources, and the services that use them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from textual.geometry import Region
+from typing_extensions import override
+
+from kvtop.app.dashboard_layout import Slot, machine_layout
+from kvtop.app.screens.dashboard import DashboardPane, DashboardScreen
+from kvtop.widgets.dialogs import PromptScreen
+from kvtop.widgets.resources import DiskChart, MachineCpuChart, MachineMemoryChart, NetworkChart
+from kvtop.widgets.services import ServicesPane
+from kvtop.widgets.viewer import RunViewer
+
+
+class MachineScreen(DashboardScreen):
+    """Has services in place of processes, and a chart for each of the four resources."""
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer)
+        self.services = ServicesPane(viewer)
+        self._panes: dict[Slot, DashboardPane] = {
+            Slot.DIAGNOSIS: self.diagnosis,
+            Slot.LEFT_CHART: MachineCpuChart(viewer, self.services),
+            Slot.RIGHT_CHART: MachineMemoryChart(viewer, self.services),
+            Slot.DISK_CHART: DiskChart(viewer, self.services),
+            Slot.NETWORK_CHART: NetworkChart(viewer, self.services),
+            Slot.TARGETS: self.services,
+            Slot.PERF_TOP: self.perf_top,
+            Slot.SOURCE: self.source,
+            Slot.PERF_STAT: self.perf_stat,
+            Slot.FLAMEGRAPH: self.flamegraph,
+        }
+
+    @override
+    def _all_panes(self) -> Iterator[DashboardPane]:
+        yield from self._panes.values()
+
+    @override
+    def _panes_by_slot(self) -> Mapping[Slot, DashboardPane]:
+        return self._panes
+
+    @override
+    def _first_focus(self) -> DashboardPane:
+        return self.services
+
+    @override
+    def _lay_out(self, width: int, height: int) -> dict[Slot, Region]:
+        self.services.refresh_data()
+        self._target_rows = max(self._target_rows, self.services.rows_needed())
+        return machine_layout(width, height, self._target_rows)
+
+    @override
+    def _enter_label(self) -> str:
+        if self.focused is not self.services:
+            return self._source_label()
+        return "attach" if self.services.chosen and self.viewer.offers("attach") else ""
+
+    @override
+    def back(self) -> None:
+        if self.services.pattern is None:
+            super().back()
+        else:
+            self.services.set_filter(None)
+
+    @override
+    def search(self) -> None:
+        """Search the services, unless the flamegraph or perf top has the focus."""
+        if self.focused in (self.flamegraph, self.perf_top):
+            super().search()
+            return
+        if self.maximized_slot is not None:
+            self._set_maximized(Slot.TARGETS)
+        self.services.focus()
+        self.services.select(None)
+        self.services.scroll_home(animate=False)
+        self.app.push_screen(
+            PromptScreen("Search", self.services.pattern, self.services.set_filter)
+        )

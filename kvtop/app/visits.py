@@ -1,0 +1,47 @@
+"""Makes the sessions that the user opens from another: the machine, and one of its services.
+
+The run from which one was opened goes on meanwhile, and escape returns to it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvtop.collectors.targets.services import selection_of
+from kvtop.config.settings import Config
+from kvtop.events import Service, pid_on_host
+from kvtop.session import make_session
+from kvtop.session.base import Session
+
+_INHERITED_OPTIONS = (
+    *("frequency", "call_graph", "python_frames", "no_requests", "no_bpf", "hops", "readonly"),
+    *("window", "layers", "output_dir", "refresh", "theme", "no_redact"),
+    *("ssh", "ssh_command", "ssh_sudo"),
+)
+"""Those that say how and where to look. The target, recording and load belong to one run."""
+
+
+def machine_session(origin: Session) -> Session:
+    """Return a session for the whole of the machines that another session profiles."""
+    return _session(replace(_inherited(origin.config), all=True))
+
+
+def service_session(machine: Session, service: Service, host: str) -> Session:
+    """Return a session that attaches to a service. ``host`` is empty unless there are several."""
+    config = _inherited(machine.config)
+    if not config.ssh:
+        return _session(replace(config, attach=selection_of(service).pids))
+    address = config.ssh[machine.state.info.hosts.index(host) if host else 0]
+    return _session(replace(config, ssh=(address,), attach=(pid_on_host(service.pid),)))
+
+
+def _inherited(config: Config) -> Config:
+    return Config(**{name: getattr(config, name) for name in _INHERITED_OPTIONS})
+
+
+def _session(config: Config) -> Session:
+    if not config.ssh:
+        return make_session(config)
+    from kvtop.remote.session import RemoteSession  # slow to import
+
+    return RemoteSession(config, reconnect=True)

@@ -1,0 +1,116 @@
+"""The collector of ``--all``: the machine's resources, its services, and whose stacks to read."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from heapq import nlargest
+
+from kvtop.collectors.proc.devices import DeviceMonitor
+from kvtop.collectors.proc.machine import MachineMonitor
+from kvtop.collectors.proc.services import ServiceMeter
+from kvtop.collectors.targets.attach import AttachError, target_of
+from kvtop.events import MACHINE_COLLECTOR, Emit, MachineActivity, Target, TargetsChanged
+from kvtop.linux.procfs import EVERY_PID
+
+INTERVAL = 1.0
+_FIRST_INTERVAL = 0.3
+"""Short, so that the screen fills at once."""
+_MAX_CPU_SHARE = 0.02
+"""Of one core. With many thousands of processes, the interval grows to stay within it."""
+_MAX_INTERVAL = 5.0
+_MAX_TARGETS = 8
+"""They share the runtime sampler's budget."""
+_TARGETS_PER_RESOURCE = 3
+_MIN_CORES_OF_TARGET = 0.03
+_MIN_BYTES_PER_SECOND_OF_TARGET = 1e6
+"""Of disk I/O, or of memory growth."""
+_SECONDS_AS_TARGET = 10.0
+"""A process stays a target for this long after it was among the busiest."""
+
+
+class MachineCollector:
+    """Emits `MachineActivity` with all services. The busiest processes become the targets."""
+
+    name = MACHINE_COLLECTOR
+
+    def __init__(self) -> None:
+        self.services = ServiceMeter()
+        self._machine = MachineMonitor()
+        self._devices = DeviceMonitor()
+        self._read_at = time.monotonic()
+        self._cpu_seconds = 0.0
+        """What the last reading cost."""
+        self._targets: dict[int, Target] = {}
+        self._busy_at: dict[int, float] = {}
+
+    async def run(self, emit: Emit) -> None:
+        """Measure until cancelled."""
+        await asyncio.to_thread(self.begin)
+        await asyncio.sleep(_FIRST_INTERVAL)
+        targets: tuple[Target, ...] = ()
+        pause = INTERVAL  # The first reading describes every process, and the others do not.
+        while True:
+            if (activity := await asyncio.to_thread(self.read)) is not None:
+                emit(activity)
+            if targets != (targets := tuple(self._targets.values())):
+                emit(TargetsChanged(time.monotonic(), targets))
+            await asyncio.sleep(max(_FIRST_INTERVAL, self._read_at + pause - time.monotonic()))
+            pause = min(_MAX_INTERVAL, max(INTERVAL, self._cpu_seconds / _MAX_CPU_SHARE))
+
+    def begin(self) -> None:
+        """Take the readings that the first interval starts with."""
+        self._machine, self._devices = MachineMonitor(), DeviceMonitor()
+        self._read_at = time.monotonic()
+        self.services.begin()
+
+    def read(self) -> MachineActivity | None:
+        """Return the activity since the previous reading, or None if no clock tick has passed."""
+        now, cpu_before = time.monotonic(), time.thread_time()
+        activity = self._machine.read(now, now - self._read_at)
+        if activity is None:
+            return None
+        self._read_at = now
+        activity = self.services.add_to(self._devices.add_to(activity))
+        self._choose_targets(now, activity.interval)
+        if not activity.lists_all_services:
+            self._cpu_seconds = time.thread_time() - cpu_before
+        return activity
+
+    def _choose_targets(self, now: float, interval: float) -> None:
+        work, processes = self.services.work, self.services.table.processes
+        cpu = {pid: done.cpu_seconds for pid, done in work.items()}
+        disk = {pid: done.read_bytes + done.written_bytes for pid, done in work.items()}
+        min_bytes = _MIN_BYTES_PER_SECOND_OF_TARGET * interval
+        for pid in (
+            *self._top_users(cpu, _MIN_CORES_OF_TARGET * interval),
+            *self._top_users(disk, min_bytes),
+            *self._top_users(self.services.growth, min_bytes),
+        ):
+            self._busy_at[pid] = now
+        recent = {
+            pid: busy_at
+            for pid, busy_at in self._busy_at.items()
+            if pid in processes and now - busy_at < _SECONDS_AS_TARGET
+        }
+        self._busy_at = {
+            pid: recent[pid] for pid in nlargest(_MAX_TARGETS, recent, recent.__getitem__)
+        }
+        known, self._targets = self._targets, {}
+        for pid in sorted(self._busy_at):
+            with suppress(AttachError):  # It has exited, or does not allow tracing.
+                self._targets[pid] = known.get(pid) or replace(target_of(pid), parent=EVERY_PID)
+
+    def _top_users(self, amounts: Mapping[int, float], minimum: float) -> list[int]:
+        """Return the processes with the largest amounts, of those whose stacks we may read."""
+        processes = self.services.table.processes
+        # Both need the permission of ptrace(2).
+        readable = (
+            pid
+            for pid, amount in amounts.items()
+            if amount >= minimum and processes[pid].has_io and processes[pid].stat.rss
+        )
+        return nlargest(_TARGETS_PER_RESOURCE, readable, amounts.__getitem__)

@@ -1,0 +1,150 @@
+"""Measures what each process of the machine has used since the previous scan.
+
+Most processes sleep. Their CPU clock (clock_getcpuclockid(3)) shows that in one system call, so
+their files in /proc are not read again.
+
+The kernel adds the CPU time and the I/O of a child to its parent's counters when the parent waits
+for it. That is how processes count that lived between two scans. What a longer-lived child was
+charged itself is taken off again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from kvtop.collectors.proc.counters import cpu_clock_id
+from kvtop.linux.procfs import ProcStat, all_pids, private_memory, proc_bytes, read_stat
+
+_SCANS_PER_REREAD = 30
+"""A sleeping process is still read this often, because the kernel may take its memory away."""
+_MAX_ANCESTORS = 100
+"""Reused PIDs can make the remembered parents a cycle."""
+
+
+class Work(NamedTuple):
+    """What a process has used."""
+
+    cpu_seconds: float = 0.0
+    exited_cpu_seconds: float = 0.0
+    """Of its children that have exited."""
+    read_bytes: float = 0.0
+    written_bytes: float = 0.0
+    """Like ``read_bytes``, on disks, and including the children that have exited."""
+
+    @property
+    def all_cpu_seconds(self) -> float:
+        """Its own CPU time, and that of its exited children."""
+        return self.cpu_seconds + self.exited_cpu_seconds
+
+    def plus(self, other: Work) -> Work:
+        """Return the sum of each amount."""
+        return Work(*(ours + theirs for ours, theirs in zip(self, other, strict=True)))
+
+    def minus(self, other: Work) -> Work:
+        """Return the difference of each amount, or zero where that would be negative."""
+        return Work(*(max(0.0, ours - theirs) for ours, theirs in zip(self, other, strict=True)))
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessReading:
+    """The latest counters of a process."""
+
+    stat: ProcStat
+    clock_ns: int | None
+    total: Work
+    has_io: bool = False
+    """Whether this user may see its disk I/O."""
+    private_memory: int = 0
+
+
+class ProcessTable:
+    """All processes that this user can see."""
+
+    def __init__(self, cpu_only: bool = False) -> None:
+        self.processes: dict[int, ProcessReading] = {}
+        self._cpu_only = cpu_only
+        self._scans = 0
+        self._unsettled: dict[int, Work] = {}
+        """By parent: what exited children were charged, but its counters did not include yet."""
+
+    def scan(self) -> dict[int, Work]:
+        """Return the work of each process that has run since the previous scan, by PID."""
+        previous, self.processes = self.processes, self._read_all()
+        self._scans += 1
+        if not previous:
+            return {}
+        charged = self._charged_to_exited(previous)
+        work, unsettled = {}, dict(charged)
+        for pid, process in self.processes.items():
+            before = previous.get(pid)
+            if before is process:
+                continue
+            added = process.total
+            if before is not None and before.stat.started == process.stat.started:
+                if before.clock_ns is not None and before.clock_ns == process.clock_ns:
+                    continue
+                added = added.minus(before.total)
+                if not before.has_io:  # Counters that have only become readable are no news.
+                    added = added._replace(read_bytes=0.0, written_bytes=0.0)
+            if pid in self._unsettled:
+                added = added.minus(self._unsettled[pid])
+            if pid in charged:
+                added, unsettled[pid] = added.minus(charged[pid]), charged[pid].minus(added)
+            work[pid] = added
+        self._unsettled = unsettled
+        return work
+
+    def _read_all(self) -> dict[int, ProcessReading]:
+        pids, processes = all_pids(), {}
+        exited = self.processes.keys() - pids
+        for pid in pids:
+            process, clock_ns = self.processes.get(pid), _cpu_clock_ns(pid)
+            if (
+                process is None
+                or clock_ns is None
+                or clock_ns != process.clock_ns
+                or process.stat.parent in exited
+                or (pid + self._scans) % _SCANS_PER_REREAD == 0
+            ):
+                process = self._read(pid, clock_ns)
+            if process is not None:
+                processes[pid] = process
+        return processes
+
+    def _read(self, pid: int, clock_ns: int | None) -> ProcessReading | None:
+        stat = read_stat(pid)
+        if stat is None:
+            return None
+        total = Work(stat.cpu, stat.children)
+        if self._cpu_only:
+            return ProcessReading(stat, clock_ns, total)
+        words = proc_bytes(f"{pid}/io").split()
+        io = dict(zip(words[::2], words[1::2], strict=False))
+        total = total._replace(
+            read_bytes=int(io.get(b"read_bytes:", 0)), written_bytes=int(io.get(b"write_bytes:", 0))
+        )
+        private = private_memory(pid) if stat.rss else 0
+        return ProcessReading(stat, clock_ns, total, bool(io), private)
+
+    def _charged_to_exited(self, previous: dict[int, ProcessReading]) -> dict[int, Work]:
+        """Return the totals of the processes that are gone, by their nearest living ancestor."""
+        charged = defaultdict[int, Work](Work)
+        for pid in previous.keys() - self.processes.keys():
+            heir, total = previous[pid].stat.parent, previous[pid].total
+            for _ in range(_MAX_ANCESTORS):
+                if heir in self.processes or heir not in previous:
+                    break
+                heir = previous[heir].stat.parent
+            inherited = total._replace(cpu_seconds=0.0, exited_cpu_seconds=total.all_cpu_seconds)
+            charged[heir] = charged[heir].plus(inherited)
+        return charged
+
+
+def _cpu_clock_ns(pid: int) -> int | None:
+    try:
+        return time.clock_gettime_ns(cpu_clock_id(pid))
+    except OSError:
+        return None

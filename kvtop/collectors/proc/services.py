@@ -1,0 +1,225 @@
+"""Measures what each service of the machine uses."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TypeVar
+
+from kvtop.collectors.perf.machine_filter import ProcessLog
+from kvtop.collectors.proc.process_table import ProcessTable, Work
+from kvtop.collectors.proc.tcp_bytes import TcpBytes
+from kvtop.collectors.targets.services import ServiceFinder
+from kvtop.events import MachineActivity, Service, ServiceActivity
+from kvtop.linux.cgroups import most_limited_cpu_cgroup, read_cpu_limit
+from kvtop.linux.helpers import helper_pids
+from kvtop.linux.procfs import ThreadTimes, proc_text, schedstat
+
+_SCANS_PER_FULL_LIST = 30
+"""A recording that starts in the middle of a run lacks the idle services for this long."""
+_SCANS_PER_CGROUP_SEARCH = 5
+_MIN_CORES_FOR_CGROUP = 0.01
+"""The lowest CPU quota that the kernel accepts with its default period."""
+_MIN_CORES_FOR_THREADS = 0.1
+_MAX_THREADS_READ = 500
+"""Per scan, of the busiest processes. Each takes about 15 µs."""
+_MIN_TRAFFIC_FOR_SOCKETS = 100e3
+"""Bytes per second on the machine's interfaces. Less is not worth listing all sockets for."""
+_MAX_REMEMBERED_CHILDREN = 50_000
+_UNWRITTEN_KIB = re.compile(r"^(?:Dirty|Writeback):\s+(\d+)", re.MULTILINE)
+
+_T = TypeVar("_T")
+
+
+class ServiceMeter:
+    """Adds the services to a `MachineActivity`. It blocks for milliseconds, so use a thread."""
+
+    def __init__(self) -> None:
+        self.table = ProcessTable()
+        self.work: dict[int, Work] = {}
+        """What each process other than kvtop's own did in the last interval, if it ran at all."""
+        self.growth: dict[int, int] = {}
+        """By how many bytes the private memory of these processes grew."""
+        self.log: ProcessLog | None = None
+        """Set it if perf sees every process."""
+        self._finder = ServiceFinder()
+        self._tcp = TcpBytes()
+        self._scans = 0
+        self._latest: dict[int, ServiceActivity] = {}
+        self._service_of_child: dict[int, int] = {}
+        """The main process by PID, for the processes that perf saw starting."""
+        self._thread_times: dict[int, dict[int, ThreadTimes]] = {}
+        self._cgroups: dict[int, Path | None] = {}
+        self._throttled_seconds: dict[Path, float] = {}
+        self._unwritten_bytes = 0
+
+    def begin(self) -> None:
+        """Take the reading that the first interval starts with."""
+        self.table.scan()
+
+    def add_to(self, machine: MachineActivity) -> MachineActivity:
+        """Return a copy with what the services did since the previous call."""
+        before, work = self.table.processes, self.table.scan()
+        processes, own = self.table.processes, self._own_pids()
+        self.work = {pid: done for pid, done in work.items() if pid not in own}
+        self.growth = {
+            pid: processes[pid].private_memory - before[pid].private_memory
+            for pid in self.work.keys() & before.keys()
+        }
+        stats = {pid: process.stat for pid, process in processes.items() if pid not in own}
+        services = self._finder.scan(stats)
+
+        previous = self._latest
+        self._latest = self._measure(services, machine)
+        lists_all = self._scans % _SCANS_PER_FULL_LIST == 0
+        self._scans += 1
+        own_seconds = sum(work[pid].all_cpu_seconds for pid in own & work.keys())
+        return replace(
+            machine,
+            own_cores=own_seconds / machine.interval,
+            services=tuple(
+                activity
+                for pid, activity in self._latest.items()
+                if lists_all or not activity.is_idle or activity != previous.get(pid)
+            ),
+            ended_services=tuple(previous.keys() - self._latest.keys()),
+            lists_all_services=lists_all,
+        )
+
+    def _own_pids(self) -> set[int]:
+        """Return kvtop, perf and the other helpers, but no cluster or command that it started."""
+        helpers = helper_pids()
+        processes = self.table.processes.items()
+        children = (pid for pid, process in processes if process.stat.parent in helpers)
+        return {os.getpid(), *helpers, *children}
+
+    def _measure(
+        self, services: tuple[Service, ...], machine: MachineActivity
+    ) -> dict[int, ServiceActivity]:
+        main_pids = {pid: service.pid for service in services for pid in service.pids}
+        work, interval = self.work, machine.interval
+        busiest_first = sorted(work, key=lambda pid: work[pid].all_cpu_seconds, reverse=True)
+        has_traffic = machine.receive_rate + machine.send_rate >= _MIN_TRAFFIC_FOR_SOCKETS
+        tcp_bytes = self._tcp.read(busiest_first if has_traffic else ())
+        thread_shares = self._busiest_thread_shares(busiest_first, interval)
+        limits = self._cpu_limits(busiest_first, interval)
+        started, brief_pids = self._read_log(main_pids)
+        write_share = self._real_share_of_writes(machine)
+
+        activities = {}
+        for service in services:
+            activity = self._at_rest(service)
+            ran = [pid for pid in service.pids if pid in work]
+            if ran or service.pid in started or service.pid in brief_pids:
+                total = Work(*map(sum, zip(*(work[pid] for pid in ran), strict=True)))
+                throttled_share, quota = max(
+                    (limits[pid] for pid in ran if pid in limits), default=(0.0, 0.0)
+                )
+                activity = replace(
+                    activity,
+                    cpu_cores=min(machine.cpus, total.all_cpu_seconds / interval),
+                    exited_cores=min(machine.cpus, total.exited_cpu_seconds / interval),
+                    busiest_thread_share=max(
+                        (thread_shares.get(pid, 0.0) for pid in ran), default=0
+                    ),
+                    disk_read_rate=total.read_bytes / interval,
+                    disk_write_rate=write_share * total.written_bytes / interval,
+                    tcp_rate=sum(tcp_bytes[pid] for pid in ran) / interval,
+                    start_rate=started[service.pid] / interval,
+                    throttled_share=throttled_share,
+                    quota_cores=quota,
+                    brief_pids=tuple(brief_pids.get(service.pid, ())),
+                )
+            activities[service.pid] = activity
+        return activities
+
+    def _real_share_of_writes(self, machine: MachineActivity) -> float:
+        """Return how much of what the processes were charged has reached a disk, or waits to.
+
+        The kernel charges a whole folio of up to 2 MB each time that a few bytes make it dirty.
+        """
+        before = self._unwritten_bytes
+        self._unwritten_bytes = 1024 * sum(map(int, _UNWRITTEN_KIB.findall(proc_text("meminfo"))))
+        real = machine.disk_write_rate * machine.interval + max(0, self._unwritten_bytes - before)
+        charged = sum(done.written_bytes for done in self.work.values())
+        return real / charged if machine.disk and charged > real else 1.0
+
+    def _at_rest(self, service: Service) -> ServiceActivity:
+        """Return the activity of a service that did nothing; the old object if that is equal."""
+        members = [self.table.processes[pid] for pid in service.pids]
+        private = sum(member.private_memory for member in members)
+        memory = private + max(member.stat.rss - member.private_memory for member in members)
+        has_io = any(member.has_io for member in members)
+        old = self._latest.get(service.pid)
+        if old is not None and old.is_idle and old.service == service:  # noqa: SIM102
+            if (old.memory, old.private_memory, old.has_io) == (memory, private, has_io):
+                return old
+        return ServiceActivity(service, memory, private, has_io)
+
+    def _busiest_thread_shares(self, busiest_first: list[int], interval: float) -> dict[int, float]:
+        """Return for how much of the time the busiest thread of a process was runnable."""
+        previous, self._thread_times = self._thread_times, {}
+        shares, threads_left = {}, _MAX_THREADS_READ
+        for pid in busiest_first:
+            cores = self.work[pid].cpu_seconds / interval
+            threads = self.table.processes[pid].stat.threads
+            if cores < _MIN_CORES_FOR_THREADS or threads > threads_left:
+                continue
+            threads_left -= threads
+            times = self._thread_times[pid] = schedstat(pid)
+            runnable_ns = (
+                new.ran_ns + new.queued_ns - old.ran_ns - old.queued_ns
+                for tid, new in times.items()
+                if (old := previous.get(pid, {}).get(tid)) is not None
+            )
+            measured = max(runnable_ns, default=0) / 1e9 / interval
+            shares[pid] = min(1.0, max(measured, cores / max(1, threads)))
+        return shares
+
+    def _cpu_limits(
+        self, busiest_first: list[int], interval: float
+    ) -> dict[int, tuple[float, float]]:
+        """Return the throttled share and the quota of each cgroup, by its busiest process."""
+        if self._scans % _SCANS_PER_CGROUP_SEARCH == 0:
+            self._cgroups.clear()
+        previous, self._throttled_seconds = self._throttled_seconds, {}
+        limits = {}
+        for pid in busiest_first:
+            if self.work[pid].all_cpu_seconds < _MIN_CORES_FOR_CGROUP * interval:
+                break
+            if pid not in self._cgroups:
+                self._cgroups[pid] = most_limited_cpu_cgroup(pid)
+            cgroup = self._cgroups[pid]
+            if cgroup is None or cgroup in self._throttled_seconds:
+                continue
+            if (limit := read_cpu_limit(cgroup)) is not None:
+                total = self._throttled_seconds[cgroup] = limit.throttled_seconds
+                limits[pid] = min(1.0, (total - previous.get(cgroup, total)) / interval), limit.cpus
+        return limits
+
+    def _read_log(self, main_pids: Mapping[int, int]) -> tuple[Counter[int], dict[int, list[int]]]:
+        """Return how many processes each service started, and the sampled ones that are gone."""
+        started, brief_pids = Counter[int](), defaultdict[int, list[int]](list)
+        if self.log is None:
+            return started, brief_pids
+        children = self._service_of_child
+        for fork in _drain(self.log.forks):
+            children.pop(fork.child, None)
+            if main := main_pids.get(fork.parent) or children.get(fork.parent):
+                started[main] += 1
+                children[fork.child] = main
+        for pid in set(_drain(self.log.sampled_pids)).difference(main_pids):
+            if pid in children:
+                brief_pids[children[pid]].append(pid)
+        if len(children) > _MAX_REMEMBERED_CHILDREN:
+            self._service_of_child = dict(list(children.items())[-_MAX_REMEMBERED_CHILDREN // 2 :])
+        return started, brief_pids
+
+
+def _drain(queue: deque[_T]) -> Iterator[_T]:
+    for _ in range(len(queue)):
+        yield queue.popleft()

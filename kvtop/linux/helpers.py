@@ -1,0 +1,11 @@
+"""Tells which processes work for kvtop, so that their cost is not blamed on the machine."""
+
+from __future__ import annotations
+
+from kvtop.linux import gateway
+from kvtop.linux.subprocesses import running_children
+
+
+def helper_pids() -> frozenset[int]:
+    """Return perf, the runtime sampler and the like. A profiled command or cluster is none."""
+    return running_children().union(gateway.worker_pids())

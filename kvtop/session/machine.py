@@ -1,0 +1,74 @@
+"""The session of ``--all``: the whole machine, by service."""
+
+from __future__ import annotations
+
+import os
+import time
+from dataclasses import replace
+
+from kvtop.collectors.base import ALL_EXITED
+from kvtop.collectors.perf.errors import permission_hint, probe
+from kvtop.collectors.proc.machine_collector import MachineCollector
+from kvtop.events import CollectorStatus, Event, Health, Role, Target, TargetsChanged
+from kvtop.linux.permissions import may_sample_machine
+from kvtop.linux.process_tree import children_of
+from kvtop.linux.procfs import EVERY_PID
+from kvtop.session.jobs import check_options
+from kvtop.session.local import LocalSession
+from kvtop.util.formatting import plural
+
+WHOLE_MACHINE = Target("machine", EVERY_PID, Role.OTHER, "every process")
+
+
+class MachineSession(LocalSession):
+    """Measures every service, and reads the stacks of runtimes in the few busiest processes.
+
+    Those are its targets. If perf may not sample the whole machine, it samples only them.
+    """
+
+    _samples_all = False
+
+    async def start(self) -> None:
+        """Launch the collectors."""
+        await check_options(self.config)
+        machine, perf = MachineCollector(), await probe()
+        self._samples_all = may_sample_machine()
+        samples_runtimes = self.config.python_frames != "off"
+        title = f"the whole machine, {plural(os.cpu_count() or 1, 'core')}"
+        self._create_state(title, perf, "sampled" if samples_runtimes else "off", is_machine=True)
+        self.emit(TargetsChanged(time.monotonic(), ()))
+        self._report_what_is_missing(machine.name, perf.problem)
+        self.collectors.launch(machine)
+        self.collectors.launch_perf(perf, (EVERY_PID,) if self._samples_all else ())
+        if self._samples_all and self.collectors.record is not None:
+            machine.services.log = self.collectors.record.process_log
+        await self._report_opened()
+        self.collectors.launch_process_monitors()
+        if samples_runtimes:
+            self.collectors.launch_runtime_samplers()
+
+    def _report_what_is_missing(self, collector: str, perf_problem: str) -> None:
+        status = CollectorStatus(time.monotonic(), collector, Health.OK)
+        if os.geteuid() != 0 or not (self._samples_all or perf_problem):
+            missing = "Other users' functions, disk I/O and ports are hidden"
+            status = replace(
+                status, health=Health.DEGRADED, reason=f"{missing}: {permission_hint()}."
+            )
+        self.emit(status)
+
+    def emit(self, event: Event) -> None:
+        """Apply an event. That none of the user's processes is busy is no failure of perf."""
+        if isinstance(event, CollectorStatus) and event.reason == ALL_EXITED:
+            event = replace(event, health=Health.OK, reason="")
+        super().emit(event)
+
+    def _retarget(self, targets: tuple[Target, ...]) -> None:
+        before = {target.pid for target in self.state.targets.values()}
+        pids = tuple(target.pid for target in targets)
+        counted = (WHOLE_MACHINE,) if self._samples_all else ()
+        if any(map(children_of, before.difference(pids))):
+            # Only then does the runtime sampler let go of a former target's descendants.
+            self.collectors.retarget((), counted)
+        self.collectors.retarget(targets, counted)
+        if not self._samples_all and not before.issuperset(pids):
+            self.collectors.attach(pids)

@@ -1,0 +1,276 @@
+"""The services pane: what each service of the machine uses, and its hottest function."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import ClassVar
+
+from typing_extensions import override
+
+from kvtop.analysis import services
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.diagnosis.model import Finding
+from kvtop.diagnosis.rules.machine import MachineRule, ServiceRule
+from kvtop.events import MACHINE_COLLECTOR, MachineActivity, ServiceActivity, pid_on_host
+from kvtop.util.formatting import MISSING, count, plural, size_text
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets import tracks
+from kvtop.widgets.keys import Key
+from kvtop.widgets.samples import function_name, location, shown_profile
+from kvtop.widgets.toolkit.border import Label, key_label, text_label, value_label
+from kvtop.widgets.toolkit.line import Span, clip, fit, shorten, width_of
+from kvtop.widgets.toolkit.plot import trend
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, widened
+from kvtop.widgets.viewer import RunViewer
+
+_SECONDS_OF_MEANS = 3.0
+"""Values of single seconds would make the rows trade places all the time."""
+_MIN_SHOWN_CORES = 0.005
+_MIN_SHOWN_RATE = 1e3
+_MIN_TREND_TOP_CORES = 1.0
+_SORT_VALUES: Mapping[str, Callable[[ServiceActivity], float | str]] = {
+    "name": lambda activity: activity.service.name.lower(),
+    "pid": lambda activity: activity.service.pid,
+    "processes": lambda activity: len(activity.service.pids),
+    "ports": lambda activity: min(activity.service.ports, default=1 << 16),
+    "memory": lambda activity: activity.memory,
+    "disk": lambda activity: activity.disk_rate,
+    "network": lambda activity: activity.tcp_rate,
+    "starts": lambda activity: activity.start_rate,
+    "throttled": lambda activity: activity.throttled_share,
+    "place": lambda activity: activity.service.container or activity.service.unit or "~",
+    "user": lambda activity: activity.service.user,
+    "command": lambda activity: activity.service.command,
+}
+"""Any other column sorts by CPU time."""
+_SORT_ORDER = "cpu", "memory", "disk", "network", "name"
+
+
+class ServicesPane(LiveTable[ServiceActivity]):
+    """The services that a finding names come first, and then the busiest. Enter attaches."""
+
+    NAME = "Services"
+    COLLECTORS = (MACHINE_COLLECTOR,)
+    DEFAULT_CSS = "ServicesPane { padding: 0 1; }"
+    KEYS: ClassVar[tuple[Key, ...]] = (
+        Key("u", "next_order", "Sort by CPU, memory, disk, network or name", "sort", rank=2),
+    )
+    COLUMNS: ClassVar[tuple[Column, ...]] = (
+        Column("name", "  service", 16, align_right=False, descending=False, clip_middle=True),
+        Column("pid", "PID", 7, rank=6, descending=False),
+        Column("processes", "procs", 5, rank=2),
+        Column("ports", "ports", 6, rank=1, align_right=False, descending=False),
+        Column("cpu", "CPU", 5),
+        Column("trend", "", 8, rank=8, align_right=False),
+        Column("memory", "memory", 7),
+        Column("disk", "disk", 8, rank=1),
+        Column("network", "network", 8, rank=4),
+        Column("starts", "new/s", 5, rank=3),
+        Column("throttled", "throttled", 9, rank=3),
+        Column("function", "hottest function", 28, rank=5, align_right=False, grow=2),
+        Column("place", "unit or container", 17, rank=7, align_right=False, descending=False),
+        Column("user", "user", 8, rank=9, align_right=False, descending=False),
+        Column("command", "command", 30, rank=10, align_right=False, grow=3, descending=False),
+    )
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer.state)
+        self._viewer = viewer
+        self.machine = MachineActivity(0.0, 0.0, 0.0, 0)
+        """The means of the host whose resources are shown. Its interval is 0 at first."""
+        self._machines: list[MachineActivity] = []
+        self._hosts: dict[int, str] = {}
+        self._accused: list[int] = []
+        self._seen_columns: set[str] = set()
+        """The optional columns that have had a value. They stay, so that nothing jumps."""
+        self._stacks: Mapping[int, list[Mapping[int, int]]] = {}
+        self._functions: dict[int, AppFunction | None] = {}
+        self._cpu_points: dict[int, dict[float, float]] = {}
+        self._times: dict[str, list[float]] = {}
+
+    @override
+    def data_revision(self) -> object:
+        viewer, intervals = self._viewer, self.state.activity.machine
+        self._accused = _accused_pids(viewer.session.diagnosis(viewer.scope).findings)
+        host = self._hosts.get(self.chosen.service.pid) if self.chosen else None
+        return intervals[-1].time if intervals else None, viewer.scope, self._accused, host
+
+    @override
+    def update_data(self) -> None:
+        start, end = tracks.shown_time(self._viewer)
+        self._read_intervals(start, end)
+        activities = [activity for machine in self._machines for activity in machine.services]
+        if self.state.info.hosts:
+            self._hosts = {
+                each.service.pid: machine.host
+                for machine in self._machines
+                for each in machine.services
+            }
+            activities.sort(key=lambda activity: -round(activity.cpu_cores, 2))
+        rank = {pid: index for index, pid in reversed(list(enumerate(self._accused)))}
+        activities.sort(key=lambda activity: rank.get(activity.service.pid, len(rank)))
+        self._note_columns(activities)
+        self._stacks = services.stacks_by_process(shown_profile(self._viewer))
+        self._functions = {}
+        self.update_items(activities)
+        host = self._hosts.get(self.chosen.service.pid, "") if self.chosen else ""
+        of_host = (machine for machine in self._machines if machine.host == host)
+        self.machine = next(of_host, self.machine)
+
+    def _read_intervals(self, start: float, end: float) -> None:
+        self._machines, self._cpu_points, self._times = [], {}, {}
+        for host in self.state.info.hosts or ("",):
+            intervals = services.intervals_between(self.state, start, end, host)
+            self._times[host] = [interval.time for interval in intervals]
+            for interval in intervals:
+                for activity in interval.services:
+                    if activity.cpu_cores:
+                        points = self._cpu_points.setdefault(activity.service.pid, {})
+                        points[interval.time] = activity.cpu_cores
+            if intervals and tracks.is_live(self._viewer):
+                since = intervals[-1].time - _SECONDS_OF_MEANS
+                intervals = [each for each in intervals if each.time - each.interval / 2 > since]
+            if intervals:
+                self._machines.append(services.mean_activity(self.state, intervals))
+
+    def _note_columns(self, activities: Sequence[ServiceActivity]) -> None:
+        has_value = {
+            "network": any(each.tcp_rate >= _MIN_SHOWN_RATE for each in activities),
+            "starts": any(each.start_rate >= 1 for each in activities),
+            "throttled": any(each.throttled_share for each in activities),
+            "place": any(each.service.container or each.service.unit for each in activities),
+        }
+        self._seen_columns |= {key for key in has_value if has_value[key]}
+
+    def rows_needed(self) -> int:
+        """Return the lines for all rows and the column titles."""
+        return self.header_height + max(1, len(self.items))
+
+    @override
+    def columns(self) -> Sequence[Column]:
+        name, *others = self.COLUMNS
+        hidden = {"network", "starts", "throttled", "place"} - self._seen_columns - {self.sort_key}
+        name = replace(widened(name, ["x" * (self.inner_width // 5)]), grow=1)
+        return [name, *(column for column in others if column.key not in hidden)]
+
+    @override
+    def identity(self, item: ServiceActivity) -> Hashable:
+        return item.service.pid
+
+    @override
+    def filter_text(self, item: ServiceActivity) -> str:
+        service = item.service
+        ports = " ".join(f":{port}" for port in service.ports)
+        words = service.name, service.command, service.user, service.unit, service.container, ports
+        return f"{' '.join(words)} {pid_on_host(service.pid)}"
+
+    @override
+    def sort_value(self, item: ServiceActivity, key: str) -> float | str | None:
+        return _SORT_VALUES[key](item) if key in _SORT_VALUES else item.cpu_cores
+
+    @override
+    def row(self, item: ServiceActivity) -> Row:
+        service = item.service
+        is_accused = service.pid in self._accused
+        is_busy = item.cpu_cores >= _MIN_SHOWN_CORES
+        host = f"{self._hosts[service.pid]}: " if service.pid in self._hosts else ""
+        name = f"{'▲' if is_accused else ' '} {safe_text(host + service.name)}"
+        starts, throttled = item.start_rate, item.throttled_share
+        return {
+            "name": Cell(name, "warn bold" if is_accused else "bold" if is_busy else ""),
+            "pid": Cell(str(pid_on_host(service.pid)), "dim"),
+            "processes": Cell(f"{len(service.pids):,}", "" if len(service.pids) > 1 else "dim"),
+            "ports": Cell(" ".join(map(str, service.ports)), "counter"),
+            "cpu": Cell(tracks.cpu_text(item.cpu_cores), "bold" if is_busy else "dim"),
+            "trend": Cell("", draw=partial(self._trend, service.pid)),
+            "memory": Cell(size_text(item.memory) if item.memory else ""),
+            "disk": _rate_cell(item.disk_rate, item.has_io),
+            "network": _rate_cell(item.tcp_rate, item.has_io),
+            "starts": Cell(count(round(starts)) if starts >= 1 else ""),
+            "throttled": Cell(tracks.cpu_text(throttled) if throttled else "", "bad"),
+            "function": Cell("", draw=partial(self._function_spans, item)),
+            "place": Cell(safe_text(service.container or service.unit), "dim"),
+            "user": Cell(safe_text(service.user), "dim"),
+            "command": Cell(safe_text(service.command), "dim"),
+        }
+
+    def _trend(self, pid: int, width: int) -> list[Span]:
+        cores = self._cpu_points.get(pid)
+        if cores is None:
+            return [(" " * width, "")]
+        times = self._times[self._hosts.get(pid, "")]
+        points = [(time, cores.get(time, 0.0)) for time in times]
+        return trend(points, *tracks.shown_time(self._viewer), "first", width, _MIN_TREND_TOP_CORES)
+
+    def _function_spans(self, item: ServiceActivity, width: int) -> list[Span]:
+        pid = item.service.pid
+        if pid not in self._functions:
+            stacks = services.stacks_of(item, self._stacks)
+            self._functions[pid] = services.hottest_function(self.state.table, stacks)
+        if (function := self._functions[pid]) is None:
+            return [(" " * width, "")]
+        name = shorten(function_name(self.state.table, function.frame), width)
+        room = width - width_of(name)
+        place = f" {location(self._viewer, function.frame_with_line)}"
+        return [(name, "app"), (fit(place if clip(place, room) == place else "", room), "dim")]
+
+    @override
+    def status_labels(self) -> Sequence[Label]:
+        if not self.items:
+            return []
+        processes = sum(len(activity.service.pids) for activity in self.items)
+        labels = [
+            text_label(plural(len(self.items), "service")),
+            value_label("kvtop itself", tracks.cpu_text(self.machine.own_cores), "dim"),
+        ]
+        labels.insert(1, text_label(plural(processes, "process", "processes")))
+        if self.pattern is not None:
+            labels.insert(0, text_label(safe_text(f"/{self.pattern.pattern}"), "accent"))
+        return labels
+
+    @override
+    def footer_labels(self) -> Sequence[Label]:
+        if not self.has_focus:
+            return []
+        labels = [key_label("/", "search", "app.search"), key_label("u", "sort", "next_order")]
+        if self.chosen is not None and self._viewer.offers("attach"):
+            labels.insert(0, key_label("enter", "attach", "app.open_selection"))
+        return labels
+
+    def action_next_order(self) -> None:
+        """Sort by the next resource. After the last one, return to the usual order."""
+        current = self.sort_key if self.sort_key in _SORT_ORDER else _SORT_ORDER[0]
+        following = _SORT_ORDER[(_SORT_ORDER.index(current) + 1) % len(_SORT_ORDER)]
+        if following == _SORT_ORDER[0]:
+            self.sort_key = None
+            self.update_items(self.items)
+        else:
+            self.sort_key = following
+            self.descending = following == "name"  # `sort_by` reverses it.
+            self.sort_by(following)
+        self.select(None)
+        self.scroll_home(animate=False)
+        self.redraw()
+
+    @override
+    def open_selection(self) -> None:
+        if self.chosen is not None:
+            service = self.chosen.service
+            self._viewer.attach(service, self._hosts.get(service.pid, ""))
+
+
+def _accused_pids(findings: Sequence[Finding]) -> list[int]:
+    rules = (finding.evidence for finding in findings)
+    return [
+        rule.service.pid
+        for rule in rules
+        if isinstance(rule, ServiceRule | MachineRule) and rule.service is not None
+    ]
+
+
+def _rate_cell(bytes_per_second: float, is_visible: bool) -> Cell:
+    if not is_visible:
+        return Cell(MISSING, "dim")
+    return Cell(f"{size_text(bytes_per_second)}/s" if bytes_per_second >= _MIN_SHOWN_RATE else "")

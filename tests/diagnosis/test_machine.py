@@ -1,0 +1,55 @@
+"""The rules for a whole machine, on both sides of their thresholds."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from corpus.case import read_cases
+from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.events import MachineActivity, Service, ServiceActivity
+from kvtop.profile.scope import WHOLE_RUN
+from kvtop.recording.reader import Recording
+
+Fields = dict[str, Any]
+QUIET = MachineActivity(0.0, 1.0, 0.1, 4, memory_total=1000, memory_used=300, disk="vda")
+IDLE = ServiceActivity(Service("export", 7, (7,)), 100, 100)
+STORM = {"cpu_cores": 1.0, "exited_cores": 0.9}
+
+
+@pytest.mark.parametrize(
+    ("machine", "service", "rules"),
+    [
+        ({}, {}, []),
+        ({"busy_cores": 1}, {"cpu_cores": 1, "busiest_thread_share": 1}, ["service-cpu-bound"]),
+        ({"busy_cores": 2}, {"cpu_cores": 2, "busiest_thread_share": 0.5}, []),
+        ({"busy_cores": 4}, {"cpu_cores": 2, "busiest_thread_share": 0.5}, ["service-cpu-bound"]),
+        ({"busy_cores": 4}, {"cpu_cores": 0.2}, ["cpus-saturated"]),
+        ({"busy_cores": 3.8, "own_cores": 3}, {"cpu_cores": 0.2}, []),
+        ({}, {"cpu_cores": 0.2, "throttled_share": 0.8}, ["service-throttled"]),
+        ({}, {"cpu_cores": 0.2, "throttled_share": 0.01}, []),
+        ({"busy_cores": 1}, STORM | {"start_rate": 400}, ["process-storm"]),
+        ({"busy_cores": 1, "fork_rate": 400}, STORM, ["process-storm"]),
+        ({"busy_cores": 1}, STORM | {"start_rate": 5}, []),
+        ({"disk_busy_share": 0.9}, {}, ["disk-busy"]),
+        ({"disk_busy_share": 0.3}, {}, []),
+        ({"memory_used": 970}, {}, ["memory-full"]),
+        ({"memory_used": 900}, {}, []),
+        ({"link_rate": 100, "send_rate": 90}, {}, ["link-saturated"]),
+        ({"link_rate": 100, "send_rate": 50}, {}, []),
+        ({"send_rate": 1e9}, {}, []),
+        ({"busy_cores": 2, "steal_cores": 1}, {}, ["machine-steal"]),
+    ],
+)
+def test_what_is_reported(machine: Fields, service: Fields, rules: list[str]) -> None:
+    state = Recording.open(read_cases()["machine-quiet"].recording).empty_state()
+    reading = replace(QUIET, services=(replace(IDLE, **service),), **machine)
+    for second in range(1, 11):
+        state.apply(replace(reading, time=state.info.started + second))
+
+    diagnosis = Diagnoser(state, is_final=True).diagnosis(WHOLE_RUN)
+
+    assert [finding.rule_id for finding in diagnosis.findings] == rules
+    assert rules or diagnosis.summary is not None
