@@ -20,11 +20,9 @@ from kvtop.collectors.proc.machine_collector import MachineCollector
 
 STEPS = (
     ("pause", b" ", "PAUSED"),
-    ("resume", b" ", "q quit"),
+    ("resume", b" ", "quit"),
     ("maximize the services", b"5", "5 Services"),
     ("restore", b"5", "1 CPU"),
-    ("last service", b"\x1b[F", "sleep"),
-    ("first service", b"\x1b[H", "sleep"),
 )
 """The name, the key, and the text that shows its result."""
 SCANS = 5

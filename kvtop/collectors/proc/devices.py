@@ -19,8 +19,8 @@ _DISKSTATS_COLUMNS = 13
 
 
 class _Disk(NamedTuple):
-    read_bytes: int
-    written_bytes: int
+    read_bytes: float
+    written_bytes: float
     busy_seconds: float
 
 
