@@ -13,7 +13,8 @@ from kvtop.events import Role, StackSample
 from kvtop.formats.folded import read_folded, write_folded
 from kvtop.formats.svg.write import read_svg, write_svg
 from kvtop.profile.hotspots import hotspots
-from kvtop.profile.layout import layout
+from kvtop.profile.layout import Layout, layout
+from kvtop.profile.lazy_tree import LazyTree
 from kvtop.profile.model import ProfileMeta
 from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
@@ -115,6 +116,10 @@ def _build(table: StackTable, counts: dict[int, int]) -> CallTree:
     return call_tree({"": counts}, table)
 
 
+def _lay_out(table: StackTable, counts: dict[int, int]) -> Layout:
+    return layout(LazyTree({"": counts}, table), 200)
+
+
 def _with_data(data: Callable[[], Data], action: Callable[[Data], object]) -> Callable[[], Timer]:
     """Return a ``prepare`` function that creates the data once and times only ``action``."""
 
@@ -150,7 +155,7 @@ def profile_benchmarks(scale: float = 1.0) -> tuple[Benchmark, ...]:
         return _profile(stacks)
 
     def layout_of(times: int) -> Callable[[], Timer]:
-        return _with_data(lambda: _build(*_profile(times * stacks)), lambda tree: layout(tree, 200))
+        return _with_data(lambda: _profile(times * stacks), lambda p: _lay_out(*p))
 
     def svg() -> str:
         table, counts = profile()

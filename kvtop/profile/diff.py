@@ -101,7 +101,6 @@ def aligned_trees(
     table: StackTable,
     hides: Callable[[Frame], bool] = lambda frame: False,
     reverse: bool = False,
-    raw: bool = False,
 ) -> tuple[CallTree, CallTree]:
     """Return the call trees of both sides, with identical nodes and different weights.
 
@@ -113,7 +112,7 @@ def aligned_trees(
             group = combined.setdefault(name, {})
             for stack, weight in counts.items():
                 group[stack] = group.get(stack, 0) + (weight << shift)
-    tree = call_tree(combined, table, hides, reverse, raw)
+    tree = call_tree(combined, table, hides, reverse)
     before_tree = replace(
         tree,
         self_weight=[weight >> _AFTER_BITS for weight in tree.self_weight],

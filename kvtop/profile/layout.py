@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvtop.profile.tree import ROOT, CallTree
+from kvtop.profile.lazy_tree import LazyTree
+from kvtop.profile.tree import ROOT
 
 
 class Box(NamedTuple):
@@ -32,7 +33,7 @@ class Layout:
         return next((box for box in self.rows[row] if box.x0 <= x < box.x1), None)
 
 
-def layout(tree: CallTree, width: float, zoom: int = ROOT, min_width: float = 0.125) -> Layout:
+def layout(tree: LazyTree, width: float, zoom: int = ROOT, min_width: float = 0.125) -> Layout:
     """Lay out a tree across ``width`` cells, with ``zoom`` and its ancestors at full width.
 
     Siblings are in name order, so a box keeps its position between refreshes. A node narrower than

@@ -1,4 +1,4 @@
-"""Builds the call tree from which flamegraphs are drawn and exported.
+"""Builds the call tree from which flamegraphs are exported. The terminal uses `LazyTree`.
 
 The tree is stored as parallel lists, with the nodes in depth-first order. The stacks ``main``
 (5 samples), ``main;read`` (1) and ``main;write`` (3) become::
@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate, repeat
 from operator import attrgetter
+from typing import AnyStr
 
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import FRAME_CODE, StackTable
@@ -31,8 +32,8 @@ Groups = Mapping[str, Mapping[int, int]]
 """Stack counts by group name. An ungrouped profile has a single group named ''."""
 ROOT = 0
 
-_ROOT_FRAME = Frame("all", "", FrameKind.GROUP)
-_NAME_ORDER = attrgetter("symbol", "object", "file", "line", "kind")
+ROOT_FRAME = Frame("all", "", FrameKind.GROUP)
+NAME_ORDER = attrgetter("symbol", "object", "file", "line", "kind")
 _HIDDEN = chr(0x10FFFF)
 """The character that encodes hidden frames. No profile has enough frames to need it."""
 
@@ -92,16 +93,6 @@ class CallTree:
             candidates.append(node)
         return ends
 
-    @cached_property
-    def parent(self) -> list[int]:
-        """For each node, its parent. The root's is -1."""
-        parents = []
-        parent_at_depth = [-1] * (max(self.depth) + 2)
-        for node, depth in enumerate(self.depth):
-            parents.append(parent_at_depth[depth])
-            parent_at_depth[depth + 1] = node
-        return parents
-
     def children(self, node: int) -> list[int]:
         """Return a node's children in name order."""
         ends = self.ends
@@ -116,33 +107,10 @@ class CallTree:
         """Return a node's frame."""
         return self.frames[self.frame[node]]
 
-    def path(self, node: int) -> list[int]:
-        """Return the nodes from the root to this node, including both."""
-        nodes = []
-        while node >= 0:
-            nodes.append(node)
-            node = self.parent[node]
-        return nodes[::-1]
 
-    def names(self, node: int) -> tuple[Frame, ...]:
-        """Return the frames on a node's path below the root. They identify it across rebuilds."""
-        return tuple(map(self.frame_at, self.path(node)[1:]))
-
-    def find(self, names: tuple[Frame, ...]) -> int:
-        """Return the node that best matches a path from `names`, even if the tree has changed.
-
-        A frame that is not a direct child is searched among all descendants. A frame that is not
-        found at all is skipped.
-        """
-        node = ROOT
-        for frame in names:
-            matches = [child for child in self.children(node) if self.frame_at(child) == frame]
-            if not matches and frame in self.frames:
-                index = self.frames.index(frame)
-                descendants = range(node + 1, self.ends[node])
-                matches = [other for other in descendants if self.frame[other] == index]
-            node = max(matches, key=self.total.__getitem__, default=node)
-        return node
+def group_frame(name: str) -> Frame:
+    """Return the frame that stands for a named group."""
+    return Frame(safe_text(name), "", FrameKind.GROUP)
 
 
 def call_tree(
@@ -150,23 +118,19 @@ def call_tree(
     table: StackTable,
     hides: Callable[[Frame], bool] = lambda frame: False,
     reverse: bool = False,
-    raw: bool = False,
 ) -> CallTree:
     """Build the call tree of grouped stack counts. Each named group gets a node below the root.
 
     Frames for which ``hides`` returns True are omitted, and their time counts toward their callers.
-    ``reverse`` puts the leaf functions first, with their callers below them. ``raw`` keeps the real
-    object names instead of their aliases.
+    ``reverse`` puts the leaf functions first, with their callers below them.
     """
     # Profiles have up to half a million frame occurrences, so all stacks are encoded in one pass
     # and sliced apart afterwards.
     packed_stacks = [table.packed(stack) for counts in groups.values() for stack in counts]
     frame_ids = array(FRAME_CODE, b"".join(packed_stacks))
-    frames_by_id = {frame_id: table.frame(frame_id) for frame_id in set(frame_ids)}
-    if not raw:
-        frames_by_id = {key: table.display_frame(frame) for key, frame in frames_by_id.items()}
-    group_frames = {name: Frame(safe_text(name), "", FrameKind.GROUP) for name in groups if name}
-    frames = sorted({*frames_by_id.values(), *group_frames.values()}, key=_NAME_ORDER)
+    frames_by_id = {each: table.display_frame(table.frame(each)) for each in set(frame_ids)}
+    group_frames = {name: group_frame(name) for name in groups if name}
+    frames = sorted({*frames_by_id.values(), *group_frames.values()}, key=NAME_ORDER)
     characters = {frame: chr(index) for index, frame in enumerate(frames)}
 
     # Looking frame IDs up in a list is twice as fast as in a dict.
@@ -188,7 +152,7 @@ def call_tree(
                 path = path.replace(_HIDDEN, "")
             paths.append((prefix + (path[::-1] if reverse else path), weight))
     paths.sort()
-    return _tree_from_paths([*frames, _ROOT_FRAME], paths)
+    return _tree_from_paths([*frames, ROOT_FRAME], paths)
 
 
 def _tree_from_paths(frames: list[Frame], paths: list[tuple[str, int]]) -> CallTree:
@@ -207,7 +171,7 @@ def _tree_from_paths(frames: list[Frame], paths: list[tuple[str, int]]) -> CallT
             new_nodes.append(path[-1])
             depths.append(length)
         else:
-            shared = _common_prefix_length(previous, callers)
+            shared = common_prefix_length(previous, callers)
             new_nodes.append(path[shared:])
             depths += range(shared + 1, length + 1)
             self_weights += repeat(0, length - shared - 1)
@@ -231,7 +195,7 @@ def _totals(depths: list[int], self_weights: list[int]) -> list[int]:
     return totals
 
 
-def _common_prefix_length(left: str, right: str) -> int:
+def common_prefix_length(left: AnyStr, right: AnyStr) -> int:
     """Return the length of the common prefix of two strings.
 
     Neighboring paths usually differ near their end. So this gallops backwards from the end, and

@@ -5,6 +5,7 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 from kvtop.profile.stacks import StackTable
+from kvtop.profile.tree import CallTree
 
 ANY_TEXT = st.text(st.characters(exclude_categories=()))
 Stacks = dict[tuple[str, ...], int]
@@ -49,6 +50,14 @@ def stack(table: StackTable, *symbols: str, dso: str = "/bin/x") -> int:
             for s in symbols
         ]
     )
+
+
+def paths_of(tree: CallTree) -> list[tuple[str, ...]]:
+    """Return the function names from below the root to each node."""
+    paths: list[tuple[str, ...]] = [()]
+    for node in range(1, len(tree)):
+        paths.append((*paths[-1][: tree.depth[node] - 1], tree.frame_at(node).symbol))
+    return paths
 
 
 def symbols_of(table: StackTable, stack_id: int) -> tuple[str, ...]:

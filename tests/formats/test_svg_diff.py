@@ -113,7 +113,7 @@ def test_weights_and_colors_match_the_terminal_and_read_back_as_deltas(
         f"{state.tree.frame_at(node).symbol} {change.before:,} → {change.after:,}": color_level(
             change
         )
-        for node in range(1, len(state.tree))
+        for node in list(state.tree.walk())[1:]
         if (change := state.change(node)).after
     }
     drawn = boxes(text)

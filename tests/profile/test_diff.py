@@ -11,7 +11,7 @@ from hypothesis import given
 from kvtop.profile.diff import Comparator, Noise, Side, aligned_trees
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import call_tree
-from tests.factories.stacks import STACKS, Stacks, stack_counts
+from tests.factories.stacks import STACKS, Stacks, paths_of, stack_counts
 
 # Function 0 drops from 500 samples to 100, while function 1 stays at 500.
 BEFORE = Side({0: 500, 1: 500}, seconds=10.0)
@@ -100,12 +100,12 @@ def test_aligned_trees_keep_the_weights_of_each_side(before: Stacks, after: Stac
     for aligned, side in zip(aligned_trees(*sides, table), sides, strict=True):
         separate = call_tree(side, table)
         expected = {
-            separate.names(node): (separate.total[node], separate.self_weight[node])
+            paths_of(separate)[node]: (separate.total[node], separate.self_weight[node])
             for node in range(len(separate))
         }
         for node in range(len(aligned)):
             weights = aligned.total[node], aligned.self_weight[node]
-            assert weights == expected.get(aligned.names(node), (0, 0))
+            assert weights == expected.get(paths_of(aligned)[node], (0, 0))
 
 
 def test_a_change_against_an_empty_side_is_not_significant() -> None:

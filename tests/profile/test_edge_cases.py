@@ -6,10 +6,10 @@ import pytest
 
 from kvtop.events import Role, StackSample
 from kvtop.profile.layout import layout
+from kvtop.profile.lazy_tree import LazyTree
 from kvtop.profile.model import Split
 from kvtop.profile.ring import ALL_SAMPLES, SampleRing
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import call_tree
 from tests.profiles import grouped
 
 
@@ -54,4 +54,4 @@ def test_compaction_starts_a_new_generation() -> None:
 
 
 def test_empty_tree_is_laid_out_as_one_row() -> None:
-    assert len(layout(call_tree({"": {}}, StackTable()), 10).rows) == 1
+    assert len(layout(LazyTree({"": {}}, StackTable()), 10).rows) == 1

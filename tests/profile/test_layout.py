@@ -8,14 +8,15 @@ import pytest
 from hypothesis import given
 
 from kvtop.profile.layout import layout
+from kvtop.profile.lazy_tree import LazyTree
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import ROOT, CallTree, call_tree
+from kvtop.profile.tree import ROOT
 from tests.factories.stacks import STACKS, Stacks, stack_counts
 
 
-def build_tree(stacks: Stacks) -> CallTree:
+def build_tree(stacks: Stacks) -> LazyTree:
     table = StackTable()
-    return call_tree({"": stack_counts(table, stacks)}, table)
+    return LazyTree({"": stack_counts(table, stacks)}, table)
 
 
 @given(STACKS)
@@ -23,7 +24,7 @@ def test_boxes_are_as_wide_as_their_share_and_inside_their_parents(stacks: Stack
     tree = build_tree(stacks)
     flamegraph = layout(tree, 100, min_width=0)
     boxes = {box.node: box for row in flamegraph.rows for box in row}
-    nonempty = {node for node in range(len(tree)) if tree.total[node]}
+    nonempty = {node for node in tree.walk() if tree.total[node]}
     assert set(boxes) == nonempty | {ROOT}
     for node, box in boxes.items():
         assert box.row == tree.depth[node]
@@ -50,9 +51,7 @@ def test_a_box_under_the_pointer_is_found(stacks: Stacks) -> None:
 def test_zoom_shows_the_node_and_its_ancestors_at_full_width() -> None:
     tree = build_tree({("a", "b"): 1, ("a", "c", "c"): 3, ("b",): 6})
     zoomed = next(
-        node
-        for node in range(len(tree))
-        if [frame.symbol for frame in tree.names(node)] == ["a", "c"]
+        node for node in tree.walk() if [frame.symbol for frame in tree.names(node)] == ["a", "c"]
     )
     flamegraph = layout(tree, 40, zoom=zoomed)
     rows = [

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from typing_extensions import override
 
-from kvtop.profile.diff import Change, Comparator, Side, aligned_trees
+from kvtop.profile.diff import Change, Comparator, Side
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.layout import Box, Layout, layout
+from kvtop.profile.lazy_tree import LazyTree
 from kvtop.profile.stacks import PinnedStacks, StackTable
-from kvtop.profile.tree import ROOT, Groups, TreeOptions, call_tree
+from kvtop.profile.tree import ROOT, Groups, TreeOptions
 from kvtop.util.user_regex import Pattern
 
 _MIN_FRAME_CELLS = 0.5
@@ -41,7 +42,7 @@ class FlameState:
         self.revision = 0
         """Incremented each time the tree is rebuilt."""
         self.groups: Groups = {}
-        self.tree = call_tree({}, table)
+        self.tree = LazyTree({}, table)
         self.layout = Layout((), 0)
         self.zoom = ROOT
         self.selected = ROOT
@@ -79,10 +80,7 @@ class FlameState:
         self._build()
 
     def _build(self) -> None:
-        options = self.options
-        self.tree = call_tree(
-            self.groups, self.table, options.hides, reverse=options.inverted, raw=True
-        )
+        self.tree = LazyTree(self.groups, self.table, self.options.inverted)
         self._on_tree_built()
 
     def _on_tree_built(self) -> None:
@@ -117,21 +115,26 @@ class FlameState:
         frame = self.tree.frame_at(node)
         if frame.kind is FrameKind.GROUP and self.tree.depth[node] == 1:
             return False
+        return self._matches_name(frame)
+
+    def _matches_name(self, frame: Frame) -> bool:
+        if self.pattern is None:
+            return False
         if frame not in self._match_cache:
             self._match_cache[frame] = self.pattern.search(frame.symbol) is not None
         return self._match_cache[frame]
 
+    def _matching_frames(self) -> set[int]:
+        return {each for frame, each in self.tree.frame_ids.items() if self._matches_name(frame)}
+
     def matched_weight(self) -> int:
         """Return the total weight of all matches. Nested matches count once."""
         if self._matched_weight is None:
-            weight, node = 0, ROOT
-            while node < len(self.tree):
-                if self.matches(node):
-                    weight += self.tree.total[node]
-                    node = self.tree.ends[node]
-                else:
-                    node += 1
-            self._matched_weight = weight
+            tree, frames = self.tree, self._matching_frames()
+            self._matched_weight = sum(
+                tree.total[node] if self.matches(node) else tree.weight_below(node, frames)
+                for node in tree.children(ROOT)
+            )
         return self._matched_weight
 
     def select_next_match(self, step: int) -> bool:
@@ -150,7 +153,12 @@ class FlameState:
 
     def zoom_to_match(self) -> bool:
         """Select the heaviest match and zoom to its caller. Return False if nothing matches."""
-        nodes = [node for node in range(len(self.tree)) if self.matches(node)]
+        frames = self._matching_frames()
+        candidates = (
+            node if self.matches(node) else self.tree.heaviest_below(node, frames)
+            for node in self.tree.children(ROOT)
+        )
+        nodes = [node for node in candidates if node is not None]
         if not nodes:
             return False
         node = self._heaviest(nodes)
@@ -184,16 +192,13 @@ class FlameState:
 
     def select_function(self, function: Frame) -> None:
         """Select the heaviest call of a function, zooming out until one is within the zoom."""
-        if function not in self.tree.frames:
-            return
-        frame_index = self.tree.frames.index(function)
-        calls = [node for node, index in enumerate(self.tree.frame) if index == frame_index]
-        while calls:
-            callers = self.tree.path(self.zoom)
-            callees = range(self.zoom, self.tree.ends[self.zoom])
-            in_view = [node for node in calls if node in callees or node in callers]
-            if in_view:
-                self.select(self._heaviest(in_view))
+        tree = self.tree
+        frame_id = tree.frame_ids.get(function)
+        while frame_id is not None:
+            callers = (node for node in tree.path(self.zoom) if tree.frame[node] == frame_id)
+            call = next(callers, None) or tree.heaviest_below(self.zoom, {frame_id})
+            if call is not None:
+                self.select(call)
                 return
             self.zoom_out()
 
@@ -211,12 +216,16 @@ class FlameState:
 
     def select_neighbor(self, step: int) -> None:
         """Select the next visible frame in the same row, to the left (-1) or right (1)."""
-        # Nodes are numbered depth first, so within a row their numbers ascend from left to right.
+
+        def position(node: int) -> tuple[int, int]:
+            return self.tree.left[node], self.tree.total[node]  # In a diff, a width can be 0.
+
         nodes = [box.node for box in self.boxes_in(self.selected_row)]
+        here = position(self.selected)
         if step > 0:
-            self.select(min((n for n in nodes if n > self.selected), default=self.selected))
+            self.select(next((n for n in nodes if position(n) > here), self.selected))
         else:
-            self.select(max((n for n in nodes if n < self.selected), default=self.selected))
+            self.select(next((n for n in reversed(nodes) if position(n) < here), self.selected))
 
     # Zoom
 
@@ -253,22 +262,23 @@ class DiffState(FlameState):
 
     @override
     def _build(self) -> None:
-        options, (before, after) = self.options, self._sides
-        self._before, self.tree = aligned_trees(
-            {"": before.counts},
-            {"": after.counts},
-            self.table,
-            options.hides,
-            reverse=options.inverted,
-            raw=True,
+        before, after = self._sides
+        # With the same stacks, a node's range of them is valid in both trees.
+        stacks = dict.fromkeys([*before.counts, *after.counts], 0)
+        self._before, self.tree = (
+            LazyTree({"": {**stacks, **side.counts}}, self.table, self.options.inverted)
+            for side in (before, after)
         )
         self._scale = Comparator(before, after, "share")
         self._on_tree_built()
 
     def change(self, node: int) -> Change:
         """Return how the total weight of a node changed."""
-        return self._scale.change(self._before.total[node], self.tree.total[node])
+        return self._change_of(self.tree.stacks[node])
 
     def self_change(self, node: int) -> Change:
         """Return how the self weight of a node changed."""
-        return self._scale.change(self._before.self_weight[node], self.tree.self_weight[node])
+        return self._change_of(self.tree.self_stacks(node))
+
+    def _change_of(self, stacks: range) -> Change:
+        return self._scale.change(self._before.weight_of(stacks), self.tree.weight_of(stacks))

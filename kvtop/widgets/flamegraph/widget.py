@@ -182,8 +182,7 @@ class Flamegraph(LineWidget):
         """The number of lines that shows all but the narrowest frames, without the border."""
         tree = self.state.tree
         min_weight = _MIN_SHARE_FOR_HEIGHT * tree.total[ROOT]
-        depths = zip(tree.depth, tree.total, strict=True)
-        return max(depth for depth, total in depths if total >= min_weight) + 1 + self.footer_height
+        return max(tree.depth[node] for node in tree.walk(min_weight)) + 1 + self.footer_height
 
     @property
     def visible_rows(self) -> int:
@@ -346,7 +345,7 @@ class Flamegraph(LineWidget):
             pieces.append((" samples", dim))
         else:
             pieces.append((f" ({self._amount(tree.total[node])})", dim))
-        call_paths = tree.frame.count(tree.frame[node])
+        call_paths = tree.call_count(tree.frame[node])
         if call_paths > 1:  # The table of functions shows the sum of all of them.
             pieces.append((f" on 1 of {call_paths:,} paths", dim))
         return pieces
@@ -377,7 +376,8 @@ class Flamegraph(LineWidget):
     def _legend_pieces(self) -> list[Piece]:
         if self.color_by_layer:
             return [("one color per layer ", self.style("dim"))]
-        present = set(map(category, self.state.tree.frames))
+        tree, rows = self.state.tree, self.state.layout.rows
+        present = {category(tree.frame_at(box.node)) for row in rows for box in row}
         pieces: list[Piece] = []
         for frame_category in LEGEND:
             if frame_category in present:

@@ -201,9 +201,7 @@ async def test_search_matches_waker_frames_but_not_group_headings() -> None:
         harness.graph.set_groups({"node0": {stack: 3}, "node1": {stack: 1}})
         harness.graph.search(re.compile("node0"))
         state = harness.graph.state
-        matches = [
-            state.tree.names(node) for node in range(len(state.tree.depth)) if state.matches(node)
-        ]
+        matches = [state.tree.names(node) for node in state.tree.walk() if state.matches(node)]
         assert [names[-1].symbol for names in matches] == ["woken by node0"] * 2
         assert state.matched_weight() == 4
 
