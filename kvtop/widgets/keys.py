@@ -60,8 +60,8 @@ KEYS = (
     Key("tab", "focus_next", "Go to the next pane", "next pane", rank=1),
     Key("slash", "search", "Search by name (a regular expression)", "search", rank=7),
     Key("space", "pause", "Pause or resume the display", "pause", rank=5),
-    Key("question_mark", "help", "List and search all commands", "help"),
-    Key("q", "quit", "Quit", "quit"),
+    Key("question_mark", "help", "List and search all commands", "help", rank=-1),
+    Key("q", "quit", "Quit", "quit", rank=-1),
 )  # fmt: skip
 """The keys that work on every screen, in the order of the footer."""
 SECONDARY_KEYS = (

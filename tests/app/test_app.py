@@ -358,6 +358,13 @@ async def test_screens_ignore_new_data_while_paused(run: Run) -> None:
         assert run.app.scope.range is None and "PAUSED" not in await run.text()
 
 
+async def test_a_narrow_footer_says_how_to_quit_while_recording(run: Run) -> None:
+    async with run.app.run_test(size=(80, 24)) as run.pilot:
+        footer = (await run.press("R")).splitlines()[-1]
+
+        assert "? help  q quit" in footer and "REC" in footer
+
+
 async def test_a_recording_includes_the_samples_from_before_it_started(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "REC" in await run.press("R")

@@ -76,7 +76,8 @@ class RouteScreen(PaneScreen):
     @override
     def hints(self) -> list[KeyHint]:
         """Keep the key for the route's requests even in a narrow footer."""
-        return [hint._replace(rank=0) if hint.key == "r" else hint for hint in super().hints()]
+        ranks = {"r": 0, "f": 1}
+        return [hint._replace(rank=ranks.get(hint.key, hint.rank)) for hint in super().hints()]
 
     @override
     def open_selection(self) -> None:
