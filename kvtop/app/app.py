@@ -8,8 +8,9 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypeVar, cast
 
+from textual.await_complete import AwaitComplete
 from textual.screen import Screen
 from typing_extensions import override
 
@@ -31,6 +32,7 @@ from kvtop.widgets.dialogs import YES_OR_NO, AskScreen, TextScreen
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS, Key
 from kvtop.widgets.toolkit.line import shorten
 from kvtop.widgets.toolkit.pane import LineWidget
+from kvtop.widgets.viewer import RunViewer
 from kvtop.workload.supervisor.protocol import Fault, PlantHotspot
 
 if TYPE_CHECKING:
@@ -87,6 +89,8 @@ class KvtopApp(SessionApp):
         self._is_opening = False
         self.first = self.dashboard = self._new_dashboard()
         self._cluster_state: object = None
+        self._kept: dict[object, ProfileScreen] = {}
+        """The screens that are reused, by class. Their panes belong to the shown run."""
         self._waits_followed = False
         self._skips_refresh = False
 
@@ -169,9 +173,9 @@ class KvtopApp(SessionApp):
         """Inject a fault into the cluster, after a confirmation if its data is the user's."""
         faults.inject(self, fault)
 
-    def opened(self, kind: type[Opened]) -> Opened | None:
+    def _return_to(self, kind: object) -> Screen[None] | None:
         """Return to the open screen of a class, or return None if there is none."""
-        screens = [screen for screen in self.screen_stack if isinstance(screen, kind)]
+        screens = [screen for screen in self.screen_stack if type(screen) is kind]
         while screens and self.screen_stack[-1] is not screens[-1]:
             self.pop_screen()
         return screens[-1] if screens else None
@@ -179,9 +183,36 @@ class KvtopApp(SessionApp):
     def open_screen(self, screen: Screen[None]) -> None:
         """Open a screen, or return to the one of its class that is already open."""
         assert isinstance(screen, ProfileScreen)
-        if self.opened(type(screen)) is None:
+        if self._return_to(type(screen)) is None:
             self.push_screen(screen, self._refresh_after_repaint)
             screen.set_banner(self.banner)
+
+    def open_kept(self, kind: Callable[[RunViewer], Opened]) -> Opened:
+        """Like `open_screen`, but build the screen only once: that takes longer than filling it."""
+        if (screen := self._return_to(kind)) is not None:
+            return cast(Opened, screen)
+        if kind not in self._kept:
+            self._kept[kind] = cast(ProfileScreen, kind(self))
+            self.install_screen(self._kept[kind], type(self._kept[kind]).__name__)
+        screen = self._kept[kind]
+        self.open_screen(screen)
+        if screen.is_mounted:
+            screen.reopen()
+            screen.show_hints()
+        return cast(Opened, screen)
+
+    def _discard_kept_screens(self) -> None:
+        for screen in self._kept.values():
+            self.uninstall_screen(screen)
+            screen.remove()
+        self._kept.clear()
+
+    @override
+    def pop_screen(self) -> AwaitComplete:
+        closed, popped = self.screen, super().pop_screen()
+        if isinstance(closed, ProfileScreen) and closed in self._kept.values():
+            closed.forget()
+        return popped
 
     def _refresh_after_repaint(self, _result: None) -> None:
         """Show the uncovered screen as it was, and only then spend time on its new data."""
@@ -317,6 +348,7 @@ class KvtopApp(SessionApp):
         return self.dashboard
 
     def _show(self, run: _ShownRun) -> None:
+        self._discard_kept_screens()
         self.follow_waits(False)
         self.session, self.dashboard, self.scope, self.label = run[:4]
         self.thread_name, self.paused, self.baseline = run[4:]

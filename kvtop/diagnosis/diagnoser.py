@@ -67,6 +67,8 @@ class _ScopeCache:
     hottest: NodeFunction | None = None
     hottest_revision: object = None
     diagnosis: Diagnosis = field(default_factory=Diagnosis)
+    diagnosed_at: float = -inf
+    diagnosed_event: object = None
     cpu_tables: dict[str | None, CpuFunctions] = field(default_factory=dict)
     """By label."""
     cpu_revision: object = None
@@ -113,6 +115,12 @@ class Diagnoser:
                 message = f"Internal error in the diagnosis: {report_crash(error)}"
                 self._failure = repr(error), Diagnosis(pending=message)
             return self._failure[1]
+
+    def recent_diagnosis(self, scope: Scope) -> Diagnosis | None:
+        """Return the last result of `diagnosis`, or None if it is out of date. No rule runs."""
+        state, cache = self._state, self._cache(scope.of_threads(None))
+        is_recent = 0 <= state.newest - cache.diagnosed_at < SECONDS_BETWEEN_ANALYSES
+        return cache.diagnosis if is_recent and cache.diagnosed_event == state.perf.event else None
 
     def cpu_functions(self, scope: Scope, label: str | None = None) -> CpuFunctions:
         """Return the application's functions by CPU time, for one target or host, or for all."""
@@ -179,6 +187,7 @@ class Diagnoser:
         diagnosis = self._render(scope, cache)
         if is_new_analysis or diagnosis != cache.diagnosis:
             cache.diagnosis = diagnosis
+        cache.diagnosed_at, cache.diagnosed_event = self._state.newest, self._state.perf.event
         return cache.diagnosis
 
     def _cluster_state(self, scope: Scope, cache: _ScopeCache) -> ClusterState | None:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.stages import Request, Stage, total_duration
 from kvtop.diagnosis.messages.rows import place_text
@@ -43,6 +44,8 @@ class Bar(NamedTuple):
     is_cause: bool = False
     is_text: bool = False
     """Whether it is only text about a neighboring row, such as the function of the stage above."""
+    function: AppFunction | None = None
+    """The function that the text names."""
 
 
 def bars(request: Request, functions: FunctionFinder | None = None) -> list[Bar]:
@@ -81,27 +84,32 @@ def _measured_bars(request: Request, functions: FunctionFinder | None) -> list[B
         spans = tuple((each.began - request.began, each.ended - request.began) for each in stages)
         rows.append(Bar(name, process, seconds, spans))
         if functions is not None and (place := _place_of(stages, functions)):
-            rows.append(Bar(place, "", 0.0, (), is_cause=True, is_text=True))
+            rows.append(place)
     if short_seconds:
         rows.append(Bar("shorter steps", "", short_seconds, (), is_cause=True))
     return rows
 
 
-def _place_of(stages: Sequence[Stage], functions: FunctionFinder) -> str:
+def _place_of(stages: Sequence[Stage], functions: FunctionFinder) -> Bar | None:
     """Say in which function some stages of one kind were; for a call, which function made it."""
     work = stages[0].work
     if work is None or work.state in _WITHOUT_FUNCTION:
-        return ""
+        return None
     if work.state is not ThreadState.UPSTREAM:
-        function = functions.function_during(stages)
-        return "" if function is None else f"in {place_text(function)}"
+        return _function_row("in", functions.function_during(stages))
     of_caller = [
         replace(stage, work=work._replace(pid=stage.pid, thread=stage.thread))
         for stage in stages
         if not stage.phase.is_for_others
     ]
-    function = functions.function_during(of_caller)
-    return "" if function is None else f"from {place_text(function)}"
+    return _function_row("from", functions.function_during(of_caller))
+
+
+def _function_row(preposition: str, function: AppFunction | None) -> Bar | None:
+    if function is None:
+        return None
+    text = f"{preposition} {place_text(function)}"
+    return Bar(text, "", 0.0, (), is_cause=True, is_text=True, function=function)
 
 
 def _cause_bars(request: Request, stage: Stage) -> list[Bar]:

@@ -185,6 +185,10 @@ class Session(ABC):
         """
         return self._diagnoser.diagnosis(scope)
 
+    def recent_diagnosis(self, scope: Scope) -> Diagnosis | None:
+        """Return the last `diagnosis` unless it is out of date, for a key that must not wait."""
+        return self._diagnoser.recent_diagnosis(scope)
+
     def cpu_functions(self, scope: Scope, label: str | None = None) -> CpuFunctions:
         """Return the application's functions by CPU time. Findings quote their ``total`` share."""
         return self._diagnoser.cpu_functions(scope, label)

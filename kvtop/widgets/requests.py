@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import islice
+from itertools import islice, pairwise
 from typing import ClassVar
 
 from textual import events
@@ -11,6 +11,7 @@ from textual.geometry import Size
 from textual.strip import Strip
 from typing_extensions import override
 
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.stages import Request
 from kvtop.analysis.source_locations import SourceLocator
@@ -18,6 +19,7 @@ from kvtop.formats.waterfall import Bar, bars, longest_step, render_rows, title,
 from kvtop.profile.ring import SampleFilter
 from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
+from kvtop.widgets.keys import Key
 from kvtop.widgets.time_labels import clock_text
 from kvtop.widgets.toolkit.line import wrap
 from kvtop.widgets.toolkit.pane import Pane
@@ -62,6 +64,7 @@ class RequestTable(LiveTable[Request]):
     )
 
     sort_key = "total"
+    awaits_items = True
 
     def __init__(self, viewer: RunViewer, waterfall: Waterfall) -> None:
         super().__init__(viewer.state, id="requests")
@@ -129,12 +132,20 @@ class RequestTable(LiveTable[Request]):
 
 
 class Waterfall(Pane):
-    """Shows the stages of one request as bars on a common time axis."""
+    """Shows the stages of one request as bars on a common time axis.
+
+    The cursor moves among the rows that name a function.
+    """
 
     NAME = "Waterfall"
+    KEYS: ClassVar[tuple[Key, ...]] = (
+        Key("up,k down,j", "cursor(-1) cursor(1)", footer="function", rank=1, shown="↑↓"),
+    )
 
     _request: Request | None = None
     _bars: Sequence[Bar] = ()
+    _cursor = 0
+    """An index into `_functions`."""
 
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer.state, id="waterfall")
@@ -142,10 +153,59 @@ class Waterfall(Pane):
 
     def show(self, request: Request | None) -> None:
         """Show a request, or nothing."""
+        selected = self.function
         self._request = request
         self._bars = [] if request is None else bars(request, function_finder(self._viewer))
+        self._select(selected if self.has_focus else None)
         self._fit_height()
         self.refresh_data()
+
+    def _select(self, wanted: AppFunction | None) -> None:
+        """Put the cursor on a function, or else on that of the longest stage."""
+        ranks = [
+            (wanted is not None and row.function.frame == wanted.frame, stage.seconds)
+            for stage, row in pairwise(self._bars)
+            if row.function is not None
+        ]
+        if self._cursor >= len(ranks) or not ranks[self._cursor][0]:
+            self._cursor = ranks.index(max(ranks)) if ranks else 0
+
+    @override
+    def forget(self) -> None:
+        super().forget()
+        self.show(None)
+
+    @property
+    def _functions(self) -> list[Bar]:
+        return [bar for bar in self._bars if bar.function is not None]
+
+    @property
+    def _chosen(self) -> Bar | None:
+        return self._functions[self._cursor] if self._functions else None
+
+    @property
+    def function(self) -> AppFunction | None:
+        """The function under the cursor, or None if the waterfall names none."""
+        return None if self._chosen is None else self._chosen.function
+
+    @override
+    def offers(self, action: str) -> bool:
+        return len(self._functions) > 1
+
+    @override
+    def open_selection(self) -> None:
+        if self.function is not None:
+            self._viewer.show_function(self.function.frame)
+
+    def action_cursor(self, step: int) -> None:
+        """Move to the next or the previous function. Beyond the last one, scroll."""
+        if 0 <= self._cursor + step < len(self._functions):
+            self._cursor += step
+            line = next(n for n, bar in enumerate(self._wrapped_bars) if bar is self._chosen)
+            self.scroll_into_view(line, self.size.height - 1)
+            self.redraw()
+        else:
+            self.scroll_relative(y=step, animate=False)
 
     @override
     def on_resize(self, event: events.Resize) -> None:
@@ -161,7 +221,7 @@ class Waterfall(Pane):
 
     @override
     def data_revision(self) -> object:
-        return self._request
+        return self._request, self._bars, self._cursor
 
     @override
     def update_border(self) -> None:
@@ -179,6 +239,8 @@ class Waterfall(Pane):
         rows = zip(shown, rendered, strict=True)
         for bar, (head, drawn, seconds) in islice(rows, first, first + height - 1):
             name, colour = ("dim", "second") if bar.is_cause else ("", "first")
+            if self.has_focus and bar is self._chosen:
+                name = "bold accent cursor"
             pieces = [(safe_text(head), self.style(name)), (drawn, self.style(colour))]
             lines.append(self.line([*pieces, (seconds, self.style(name))]))
         if not lines:

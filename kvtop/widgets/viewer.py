@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, ClassVar, Protocol, TypeVar
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from textual.screen import Screen
 
     from kvtop.diagnosis.model import Finding
@@ -80,8 +82,8 @@ class RunViewer(Viewer, Protocol):
     def open_screen(self, screen: Screen[None]) -> None:
         """Open a screen, or return to the one of its class that is already open."""
 
-    def opened(self, kind: type[Opened]) -> Opened | None:
-        """Return to the open screen of a class, or return None if there is none."""
+    def open_kept(self, kind: Callable[[RunViewer], Opened]) -> Opened:
+        """Like `open_screen`, but build the screen only once: that takes longer than filling it."""
 
     def attach(self, service: Service, host: str) -> None:
         """Open the dashboard of one of the machine's services, until the user goes back."""

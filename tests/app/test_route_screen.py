@@ -92,7 +92,7 @@ async def test_a_narrow_footer_keeps_its_keys_while_recording(tmp_path: Path) ->
         bar = run.app.top.query_one(KeyBar)
         bar.set_banner(" ● REC 360 kB ")
 
-        assert "r slowest  ? help" in bar.draw(bar.size.width, 1)[0].text
+        assert "r slowest  ? help  q quit" in bar.draw(bar.size.width, 1)[0].text
 
 
 async def test_control_characters_in_a_query_are_escaped(tmp_path: Path) -> None:
@@ -166,6 +166,18 @@ async def test_r_shows_a_waterfall_with_functions(tmp_path: Path) -> None:
         text = await run.press("r")
 
     assert "from describe (books.py:9)" in text and "in render (books.py:21)" in text
+
+
+@pytest.mark.parametrize(("keys", "symbol"), [((), "describe"), (("down",), "render")])
+async def test_enter_in_the_waterfall_opens_the_selected_function(
+    tmp_path: Path, keys: tuple[str, ...], symbol: str
+) -> None:
+    async with opened(tmp_path, Shop().state()) as run:
+        assert "enter source" in await run.press("r", "enter", *keys)
+        await run.press("enter")
+
+        assert isinstance(run.app.top, FunctionScreen)
+        assert run.app.top.frame.symbol == symbol
 
 
 async def test_r_leaves_out_the_requests_of_other_routes(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, ClassVar
 
+from textual import events
 from textual.app import ComposeResult
 from textual.screen import Screen
 from typing_extensions import override
@@ -42,6 +43,7 @@ class ProfileScreen(DismissesOnce, HasKeys, Screen[None]):
         super().__init__()
         self.viewer = viewer
         self._banner = ""
+        self._styled_for_theme = ""
 
     @property
     def state(self) -> RunState:
@@ -110,6 +112,21 @@ class ProfileScreen(DismissesOnce, HasKeys, Screen[None]):
                 if key.text and self.FOOTER_LABELS.get(key.label) != "" and self._offers(node, key):
                     _, action = key.actions[-1]
                     yield key.label, key.text, partial(node.run_action, action)
+
+    # Hooks for screens that are kept for their next use (`RunViewer.open_kept`)
+
+    def forget(self) -> None:
+        """Drop the data and the user's choices. Runs when the screen has been closed."""
+        for widget in self.query(LineWidget):
+            widget.forget()
+
+    def reopen(self) -> None:
+        """Show the present data and selection. Runs before the screen is painted again."""
+
+    def on_screen_resume(self, event: events.ScreenResume) -> None:
+        """Have the CSS applied again only for another theme. Textual would do so on each push."""
+        event.refresh_styles = self._styled_for_theme != self.app.theme
+        self._styled_for_theme = self.app.theme
 
     # Hooks for the global keys
 

@@ -106,10 +106,10 @@ class FlamegraphScreen(GraphScreen):
     )  # fmt: skip
     viewer: RunViewer
 
-    def __init__(self, viewer: RunViewer, clock: Clock = Clock.CPU) -> None:
+    def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer)
-        self.clock = clock
-        self.is_live = clock is not Clock.CPU
+        self.clock = Clock.CPU
+        self.is_live = False
         self.snapshot = Snapshot(viewer)
         self.grouping = default_split(self.state)
         self.native = NativeGraph(self.state.table, id="native")
@@ -134,9 +134,15 @@ class FlamegraphScreen(GraphScreen):
         self.functions.order_by("total" if self.clock is Clock.OFF_CPU else "self")
 
     @override
-    def on_unmount(self) -> None:
-        """Release the snapshot and stop what was recorded only for this screen."""
-        self.snapshot.release()
+    def forget(self) -> None:
+        """Also release the snapshot, and stop what was recorded only for this screen."""
+        self.comparison = self.difference = None
+        self.flamegraph.display, self.diff.display = True, False
+        super().forget()
+        self.grouping = default_split(self.state)
+        self._includes_idle = self._shows_wakers = False
+        self._seen_revision = None
+        self._take_snapshot()  # A new one holds no stacks until it is read.
         self.viewer.follow_waits(False)
 
     @property
@@ -153,10 +159,11 @@ class FlamegraphScreen(GraphScreen):
         """Show another clock: CPU time as a new snapshot, the others live."""
         self.clock = clock
         self.is_live = clock is not Clock.CPU
-        self._end_comparison()
-        self._set_default_order()
         self.viewer.follow_waits(clock is not Clock.CPU)
-        self.on_scope_changed()
+        if self.is_mounted:
+            self._end_comparison()
+            self._set_default_order()
+            self.on_scope_changed()
 
     @override
     def open_function(self, function: Frame) -> None:
@@ -486,10 +493,4 @@ def _has_named_code(native: Profile) -> bool:
 
 def show(viewer: RunViewer, name: str) -> None:
     """Open the flamegraph screen, or return to the open one and set its clock."""
-    clock = _CLOCK_OF_SCREEN_NAME.get(name, Clock.CPU)
-    screen = viewer.opened(FlamegraphScreen)
-    if screen is None:
-        viewer.open_screen(FlamegraphScreen(viewer, clock))
-        viewer.follow_waits(clock is not Clock.CPU)
-    else:
-        screen.set_clock(clock)
+    viewer.open_kept(FlamegraphScreen).set_clock(_CLOCK_OF_SCREEN_NAME.get(name, Clock.CPU))

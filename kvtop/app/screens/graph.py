@@ -122,6 +122,15 @@ class GraphScreen(ProfileScreen):
         """Allow the stacks of the tables to be freed."""
         self._held.release()
 
+    @override
+    def forget(self) -> None:
+        super().forget()
+        self._raw_counts.clear()
+        self._held.release()
+        self._locator = SourceLocator(self.state)
+        self.graph = self.flamegraph
+        self.set_focus(self.flamegraph)
+
     def set_visible(self, graph: Flamegraph, visible: bool) -> None:
         """Show or hide a graph. Mounting it only when it is first shown opens the screen faster."""
         graph.display = visible
@@ -169,7 +178,15 @@ class GraphScreen(ProfileScreen):
         self._held.pin(stack for counts in self._raw_counts.values() for stack in counts)
         parts = [*caption, "all frames" if all_frames else ""]
         graph.set_groups(trimmed or {"": {}}, " · ".join(filter(None, parts)))
-        if graph is self.graph:
+        if graph is not self.graph:
+            return
+        if self.functions.awaits_items:
+            self.call_after_refresh(self._fill_tables)  # The first paint must not wait for them.
+        else:
+            self._update_tables()
+
+    def _fill_tables(self) -> None:
+        if self.functions.awaits_items and self in self.app.screen_stack:
             self._update_tables()
 
     @property
@@ -205,6 +222,8 @@ class GraphScreen(ProfileScreen):
     @override
     def on_descendant_focus(self) -> None:
         focused = self.focused
+        if isinstance(focused, FunctionTable):
+            self._fill_tables()  # The next key may be waiting.
         if isinstance(focused, Flamegraph) and focused is not self.graph:
             self.activate(focused)
         self.graph.is_linked = isinstance(focused, FunctionTable)

@@ -62,24 +62,41 @@ class RequestsScreen(PaneScreen):
 
     @override
     def on_mount(self) -> None:
-        self._show()
+        self.reopen()
 
-    @property
-    def _diagnosis(self) -> Diagnosis:
-        return self.viewer.session.diagnosis(self.viewer.scope)
+    @override
+    def reopen(self) -> None:
+        diagnosis = self.viewer.session.recent_diagnosis(self.viewer.scope)
+        if diagnosis is None:
+            self._summary.update("")
+            self.call_after_refresh(self._refresh_if_open)  # The first paint must not wait for it.
+        else:
+            self._show(diagnosis)
+
+    def _refresh_if_open(self) -> None:
+        if self in self.app.screen_stack:
+            self.refresh_data()
+
+    @override
+    def forget(self) -> None:
+        super().forget()
+        self._requests, self.explanation = [], Explanation()
+        self.remove_class(_ZOOMED)
+        self.set_focus(self.table)
 
     @override
     def refresh_data(self) -> None:
-        if self._diagnosis.requests is not self.explanation:
-            self._show()
+        diagnosis = self.viewer.session.diagnosis(self.viewer.scope)
+        if self.table.awaits_items or diagnosis.requests is not self.explanation:
+            self._show(diagnosis)
 
-    def _show(self) -> None:
-        self.explanation = self._diagnosis.requests
+    def _show(self, diagnosis: Diagnosis) -> None:
+        self.explanation = diagnosis.requests
         self._requests = self._slowest()
-        self._summary.update(self._text())
+        self._summary.update(self._text(diagnosis))
         self.table.show(self._requests, time_text(self.state, self.viewer.scope))
         if self.has_class(_ZOOMED) and not self._requests:
-            self.open_selection()  # Back to the table, because the waterfall is about to go.
+            self._toggle_zoom()  # Back to the table, because the waterfall is about to go.
         self.waterfall.display = bool(self._requests)
         self.show_hints()
 
@@ -95,12 +112,14 @@ class RequestsScreen(PaneScreen):
     def footer_label(self, key: Key) -> str:
         if key.key == "enter" and not self._requests:
             return ""
+        if key.key == "enter" and self._opens_source:
+            return "source"
         return super().footer_label(key)
 
-    def _text(self) -> str:
-        findings = self._diagnosis.findings
+    def _text(self, diagnosis: Diagnosis) -> str:
+        findings = diagnosis.findings
         if not self._requests:
-            return findings[0].text if findings and not self._route else self._diagnosis.pending
+            return findings[0].text if findings and not self._route else diagnosis.pending
         if self._requests[0].is_measured:
             about = findings_about(self._route, findings)
             return about[0].headline if about else describe_slowest(self._requests[0])
@@ -120,16 +139,26 @@ class RequestsScreen(PaneScreen):
 
     @override
     def open_selection(self) -> None:
+        if self._opens_source:
+            self.waterfall.open_selection()
+        else:
+            self._toggle_zoom()
+
+    @property
+    def _opens_source(self) -> bool:
+        return self.focused is self.waterfall and self.waterfall.function is not None
+
+    def _toggle_zoom(self) -> None:
         """Show the waterfall alone, or the table again."""
         if not self.waterfall.display:
             return
         self.toggle_class(_ZOOMED)
-        (self.waterfall if self.has_class(_ZOOMED) else self.table).focus()
+        self.set_focus(self.waterfall if self.has_class(_ZOOMED) else self.table)
 
     @override
     def back(self) -> None:
         if self.has_class(_ZOOMED):
-            self.open_selection()
+            self._toggle_zoom()
         elif self.table.pattern is not None:
             self.table.set_filter(None)
         else:
@@ -143,4 +172,4 @@ def show(viewer: RunViewer, name: str) -> None:
     if estimates:
         viewer.show_route(estimates[0].name)
     else:
-        viewer.open_screen(RequestsScreen(viewer))
+        viewer.open_kept(RequestsScreen)

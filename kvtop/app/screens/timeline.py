@@ -63,9 +63,14 @@ class Timeline(Pane):
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer.state)
         self._viewer = viewer
-        chosen = viewer.scope.range
-        self.end: float | None = None if chosen is None else chosen.end
+        self.end: float | None = None
         """The end of the selected window, or None to follow the present."""
+        self.select_shown_time()
+
+    def select_shown_time(self) -> None:
+        """Move the window to the time that the other screens show."""
+        chosen = self._viewer.scope.range
+        self.end = None if chosen is None else chosen.end
 
     @property
     def chosen(self) -> TimeRange:
@@ -193,6 +198,11 @@ class TimelineScreen(PaneScreen):
         self.pane = self.timeline = Timeline(viewer)
 
     @override
+    def reopen(self) -> None:
+        self.timeline.select_shown_time()
+        self.refresh_data()
+
+    @override
     def on_scope_changed(self) -> None:
         self.timeline.redraw()
 
@@ -206,4 +216,4 @@ class TimelineScreen(PaneScreen):
 
 def show(viewer: RunViewer, name: str) -> None:
     """Open the timeline screen."""
-    viewer.open_screen(TimelineScreen(viewer))
+    viewer.open_kept(TimelineScreen)

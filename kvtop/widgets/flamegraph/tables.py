@@ -31,6 +31,8 @@ _STYLE_OF_CATEGORY = {
 class FunctionTable(LiveTable[Hotspot]):
     """Functions with their share of a profile. The screen supplies the rows."""
 
+    awaits_items = True
+
     class Chosen(Message):
         """The user pressed Enter on a row, or double-clicked it."""
 
@@ -154,6 +156,8 @@ class TopFunctions(FunctionTable):
 
     @override
     def update_border(self) -> None:
+        if self.awaits_items:
+            return
         count = plural(len(self.shown), "function")
         self.set_subtitle(count if self.pattern is None else f"{count} of {len(self.items):,}")
 
@@ -203,6 +207,11 @@ class NeighborTable(FunctionTable):
         """``relation`` is "Callers" or "Callees"."""
         super().__init__(viewer, id=relation.lower())
         self._relation = relation
+
+    @override
+    def forget(self) -> None:
+        super().forget()
+        self.set_title(self._relation)
 
     def show_calls(self, function: str, weights: Mapping[int, int], total: int, unit: str) -> None:
         """List the neighbors (frame ID -> weight) of a function as shares of ``total``."""

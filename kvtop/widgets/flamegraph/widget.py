@@ -144,6 +144,15 @@ class Flamegraph(LineWidget):
         """Release the stacks."""
         self.state.release_stacks()
 
+    @override
+    def forget(self) -> None:
+        super().forget()
+        self.state.release_stacks()
+        self.state = type(self.state)(self.state.table, TreeOptions())
+        self.root_at_bottom = self.color_by_layer = self.is_linked = False
+        self._mouse = None
+        self._row_cache.clear()
+
     def _set_caption(self, caption: str) -> None:
         self.caption = caption
         self.update_border()

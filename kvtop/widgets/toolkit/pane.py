@@ -108,6 +108,12 @@ class LineWidget(HasKeys, StyledWidget, can_focus=True):
         """Return the labels in the bottom line of the frame, which is ``width`` cells long."""
         return place_labels(None, self.footer_labels(), width)
 
+    def forget(self) -> None:
+        """Drop the data and the user's choices, because the screen is closed and will be reused."""
+        self.scroll_to(y=0, animate=False, immediate=True, force=True)
+        self._lines, self._is_stale = [], True
+        self.refresh()
+
     # Drawing
 
     def redraw(self) -> None:
@@ -338,6 +344,11 @@ class Pane(LineWidget):
     @override
     def on_mount(self) -> None:
         self.refresh_data()
+
+    @override
+    def forget(self) -> None:
+        super().forget()
+        self.pattern = self._seen_revision = None
 
     def set_filter(self, pattern: Pattern | None) -> None:
         """Show only what matches a pattern, or everything for None."""

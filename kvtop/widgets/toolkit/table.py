@@ -139,6 +139,8 @@ class LiveTable(Pane, Generic[Item]):
     )
     sort_key: str | None = None
     descending = True
+    awaits_items = False
+    """Whether it is empty only because its items are still being computed. It then says nothing."""
 
     class CursorMoved(Message):
         """The user selected another row."""
@@ -182,8 +184,18 @@ class LiveTable(Pane, Generic[Item]):
 
     def update_items(self, items: list[Item]) -> None:
         """Replace the items, keeping the cursor on the same one."""
-        self.items = items
+        self.items, self.awaits_items = items, False
         self._arrange()
+
+    @override
+    def forget(self) -> None:
+        super().forget()
+        self.sort_key, self.descending = type(self).sort_key, type(self).descending
+        self._order_was_chosen = False
+        self.update_items([])
+        self.select(None)
+        self.set_subtitle()
+        self.awaits_items = True
 
     @override
     def set_filter(self, pattern: Pattern | None) -> None:
@@ -265,7 +277,7 @@ class LiveTable(Pane, Generic[Item]):
         cursor = self._cursor if self.shows_cursor else None
         for index, item in enumerate(self.shown[first:last], first):
             lines += self.item_lines(item, index == cursor, width)
-        if not self.shown:
+        if not self.shown and not self.awaits_items:
             lines += [self.line([(text, self.style("dim"))]) for text in self.empty_text(width)]
         return lines
 
