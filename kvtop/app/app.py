@@ -86,7 +86,8 @@ class KvtopApp(SessionApp):
         """The runs from which the shown one was opened, the first one first. They go on."""
         self._visits: dict[asyncio.Task[None], asyncio.Event] = {}
         """The tasks that run the later sessions, each with the event that ends it."""
-        self._is_opening = False
+        self._opening: asyncio.Event | None = None
+        """The event that ends the session which is starting, if one is."""
         self.first = self.dashboard = self._new_dashboard()
         self._cluster_state: object = None
         self._kept: dict[object, ProfileScreen] = {}
@@ -265,6 +266,8 @@ class KvtopApp(SessionApp):
     @property
     def way_back(self) -> str:
         """What escape on the dashboard returns to, if it was opened from another run; or ""."""
+        if self._opening is not None:
+            return "cancel"
         if not self._covered:
             return ""
         return "machine" if self._covered[-1].session.state.info.is_machine else "back"
@@ -290,6 +293,14 @@ class KvtopApp(SessionApp):
             notice = f"Attaching to {safe_text(service.name)} …"
             self._open(partial(service_session, self.session, service, host), notice)
 
+    @override
+    async def action_back(self) -> None:
+        if self._opening is None:
+            await super().action_back()
+        else:
+            self._opening.set()
+            self.clear_notifications()
+
     def go_back(self) -> None:
         """End the shown run, and return to the one from which it was opened."""
         left = self._uncovered_dashboard()
@@ -298,11 +309,10 @@ class KvtopApp(SessionApp):
         left.dismiss()
 
     def _open(self, make_session: Callable[[], Session], notice: str) -> None:
-        if self._is_opening:
+        if self._opening is not None:
             return
-        self._is_opening = True
         self.notify(notice, timeout=_NOTICE_SECONDS, markup=False)
-        is_over = asyncio.Event()
+        is_over = self._opening = asyncio.Event()
         task = asyncio.create_task(self._visit(make_session, is_over))
         self._visits[task] = is_over
         task.add_done_callback(self._visits.pop)
@@ -323,7 +333,7 @@ class KvtopApp(SessionApp):
                 self.clear_notifications()
                 self.notify(message, title="Not attached", severity="warning", markup=False)
             finally:
-                self._is_opening = False
+                self._opening = None
             await is_over.wait()
 
     def _cover_with(self, session: Session) -> None:

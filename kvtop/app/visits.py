@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvtop.collectors.targets.services import selection_of
-from kvtop.config.settings import Config
+from kvtop.collectors.targets.services import as_it_is_now, selection_of
+from kvtop.config.settings import Config, NoTargetError
 from kvtop.events import Service, pid_on_host
 from kvtop.session import make_session
 from kvtop.session.base import Session
+from kvtop.util.sanitize import safe_text
 
 _INHERITED_OPTIONS = (
     *("frequency", "call_graph", "python_frames", "no_requests", "no_bpf", "hops", "readonly"),
@@ -30,7 +31,10 @@ def service_session(machine: Session, service: Service, host: str) -> Session:
     """Return a session that attaches to a service. ``host`` is empty unless there are several."""
     config = _inherited(machine.config)
     if not config.ssh:
-        return _session(replace(config, attach=selection_of(service).pids))
+        # The row may be old, for example on a paused screen.
+        if (running := as_it_is_now(service)) is None:
+            raise NoTargetError(f"{safe_text(service.name)} (PID {service.pid}) has exited.")
+        return _session(replace(config, attach=selection_of(running).pids))
     address = config.ssh[machine.state.info.hosts.index(host) if host else 0]
     return _session(replace(config, ssh=(address,), attach=(pid_on_host(service.pid),)))
 

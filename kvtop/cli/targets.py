@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from kvtop.config.settings import Config, NoTargetError, UsageError, load
 from kvtop.util import redact
+from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from kvtop.collectors.targets.lookup import UnclearService
@@ -37,6 +38,7 @@ _RUNNERS = {
 }
 """What to suggest for a script that is not executable."""
 _PIDS_OR_PORTS = re.compile(r"[0-9,]+|[^/\s]*:[0-9]+")
+_SHELL_SYNTAX = re.compile(r"""[$`;&|<>(){}!'"\\]""")
 _MAX_CHOICES = 12
 """They fit on a small screen."""
 _MAX_DESCRIPTION_LENGTH = 100
@@ -261,11 +263,11 @@ def _replace_target(options: Sequence[str], old: str, new: str) -> list[str]:
 
 def _describe(service: Service) -> str:
     ports = " ".join(f":{port}" for port in service.ports)
-    facts = (service.name, ports, service.container or service.unit, service.user)
-    text = ", ".join(filter(None, facts))
-    if service.command != service.name:
-        text += f" ({service.command})"
-    return text if len(text) <= _MAX_DESCRIPTION_LENGTH else f"{text[:_MAX_DESCRIPTION_LENGTH]}…"
+    command = "" if service.command == service.name else service.command
+    facts = (service.name, ports, service.container or service.unit, service.user, command)
+    text = safe_text(", ".join(filter(None, facts)), _MAX_DESCRIPTION_LENGTH)
+    # It follows a "#" on a line that may be pasted, and at zsh's prompt that starts no comment.
+    return _SHELL_SYNTAX.sub("?", text)
 
 
 def _listing(problem: str, choices: Sequence[_Choice]) -> UsageError:

@@ -32,6 +32,8 @@ class Service:
     """Its systemd unit."""
     container: str = ""
     """The name of its container, or else the short ID."""
+    started: float = 0.0
+    """Of the main process, in seconds since boot. It tells apart the users of one PID."""
 
 
 @dataclass(frozen=True, slots=True)

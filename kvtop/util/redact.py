@@ -57,9 +57,9 @@ def command_line(argv: Sequence[str], limit: int = MAX_LENGTH) -> str:
     return " ".join(shown)
 
 
-def arguments(argv: Sequence[str]) -> list[str]:
-    """Return a command line's arguments, with `HIDDEN` in place of each secret."""
-    return list(_redacted_arguments(argv, MAX_LENGTH))
+def arguments(argv: Sequence[str], limit: int = MAX_LENGTH) -> list[str]:
+    """Return the arguments, with `HIDDEN` in place of each secret, and each cut at ``limit``."""
+    return list(_redacted_arguments(argv, limit))
 
 
 def secret_values(argv: Sequence[str]) -> list[str]:

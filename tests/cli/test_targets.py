@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import subprocess
 import sys
 import uuid
 from collections.abc import Iterator
@@ -156,3 +157,15 @@ def test_once_prints_the_report_of_a_file(capfd: pytest.CaptureFixture[str]) -> 
 def test_the_commands_of_perf_are_translated(perf: str, kvtop: str) -> None:
     name, *argv = perf.split()
     assert targets.from_perf_command(build_parser(), name, argv) == kvtop.split()
+
+
+def test_a_pasted_choice_runs_nothing_of_a_process_even_without_comments() -> None:
+    attack = "$(touch a) `touch b`; touch c"
+    Path("x-hostile.py").write_text("print(flush=True); __import__('time').sleep(60)")
+    with processes(["setsid", "python3", "x-hostile.py", attack]) as (process,):
+        read_line(process)
+        (line,) = (line for line in refusal("x-hosti").splitlines() if "touch" in line)
+
+    subprocess.run(["sh", "-c", "true " + line.replace("#", "")], check=True)
+
+    assert not any(Path(name).exists() for name in "abc")

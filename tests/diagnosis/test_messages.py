@@ -424,6 +424,7 @@ MACHINE_EXAMPLES = [
     machine.DiskBusy(EXPORT, SELL, "vda", 0.82, 0, 450e6),
     machine.DiskBusy(None, None, "vda", 0.82, 90e6, 0),
     machine.MemoryFull(EXPORT, None, 7_800_000_000, 8_000_000_000, 6_000_000_000, 300),
+    machine.MemoryFull(EXPORT, None, 2_000_000_000, 8_000_000_000, 900_000_000, 300),
     machine.LinkSaturated(EXPORT, None, 0.95, 125e6, 110e6),
     machine.CpusSaturated(None, None, 0.98, 0.4, 1.2),
     machine.MachineSteal(None, None, 0.3),

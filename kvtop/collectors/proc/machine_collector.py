@@ -112,5 +112,6 @@ class MachineCollector:
             pid
             for pid, amount in amounts.items()
             if amount >= minimum and processes[pid].has_io and processes[pid].stat.rss
+            if pid not in self.services.finder.command_lines.stuck
         )
         return nlargest(_TARGETS_PER_RESOURCE, readable, amounts.__getitem__)

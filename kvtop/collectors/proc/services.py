@@ -46,7 +46,7 @@ class ServiceMeter:
         """By how many bytes the private memory of these processes grew."""
         self.log: ProcessLog | None = None
         """Set it if perf sees every process."""
-        self._finder = ServiceFinder()
+        self.finder = ServiceFinder()
         self._tcp = TcpBytes()
         self._scans = 0
         self._latest: dict[int, ServiceActivity] = {}
@@ -71,7 +71,7 @@ class ServiceMeter:
             for pid in self.work.keys() & before.keys()
         }
         stats = {pid: process.stat for pid, process in processes.items() if pid not in own}
-        services = self._finder.scan(stats)
+        services = self.finder.scan(stats)
 
         previous = self._latest
         self._latest = self._measure(services, machine)

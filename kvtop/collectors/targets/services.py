@@ -19,14 +19,16 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import accumulate
 from math import inf
 from typing import NamedTuple
 
 from kvtop.collectors.targets.invocation import Invocation, parse_invocation
 from kvtop.collectors.targets.rules import Selection, cgroups_of, container_names
 from kvtop.events import Service
+from kvtop.linux.command_lines import CommandLineReader
 from kvtop.linux.listeners import ListeningSocket, listening_sockets, sockets_held
-from kvtop.linux.procfs import ProcStat, all_pids, arguments, proc_link, proc_text, read_stat
+from kvtop.linux.procfs import ProcStat, all_pids, proc_link, proc_text, read_stat
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
@@ -43,6 +45,8 @@ _REREAD_SECONDS = 30.0
 _PORTS_SECONDS = 5.0
 """Listing ports makes the kernel walk its table of connections, which takes milliseconds."""
 _MAX_NAME_LENGTH, _MAX_COMMAND_LENGTH = 60, 200
+_MAX_ARGUMENT_LENGTH, _MAX_REDACTED_LENGTH = 512, 8192
+"""Enough to reach Java's main class. Redacting a whole hostile command line takes 0.2 s."""
 _SHORT_ID_LENGTH = 12
 _CONTAINER = re.compile(r"(?<!conmon-)\b([0-9a-f]{64})\b|/lxc(?:\.payload\.|/)([^/]+)")
 _UNIT = re.compile(r".*/[^/]+\.(?:service|scope)(?=/|$)")
@@ -85,6 +89,7 @@ class ServiceFinder:
     """Lists the services. Repeated scans read little more than each process's /proc/PID/stat."""
 
     def __init__(self) -> None:
+        self.command_lines = CommandLineReader()
         self._processes: dict[int, _Process] = {}
         self._listening: dict[str, dict[int, ListeningSocket]] = {}
         """By network namespace and inode."""
@@ -121,10 +126,18 @@ class ServiceFinder:
 
     def _read_processes(self, stats: Mapping[int, ProcStat], now: float) -> None:
         known, self._processes = self._processes, {}
+        stale = {
+            pid
+            for pid, stat in stats.items()
+            if (old := known.get(pid)) is None
+            or now >= old.reread_at
+            or _has_changed(old.stat, stat)
+        }
+        commands = self.command_lines.read(stale)
         for pid, stat in stats.items():
-            process = known.get(pid)
-            if process is None or now >= process.reread_at or _has_changed(process.stat, stat):
-                process = _read_process(stat, now)
+            process = (
+                _read_process(stat, commands.get(pid, []), now) if pid in stale else known[pid]
+            )
             process.stat = stat
             self._processes[pid] = process
 
@@ -166,6 +179,7 @@ class ServiceFinder:
             ports=tuple(sorted({socket.port for pid in pids for socket in self.sockets_of(pid)})),
             unit=safe_text(main.placement.unit_path.rpartition("/")[2], _MAX_NAME_LENGTH),
             container=self._container_names.get(main.placement.container, ""),
+            started=main.stat.started,
         )
 
 
@@ -178,6 +192,17 @@ def selection_of(service: Service) -> Selection:
     others = (read_stat(pid) for pid in service.pids[1:])
     orphans = (stat.pid for stat in others if stat is not None and stat.parent not in members)
     return Selection((service.pid, *orphans))
+
+
+def as_it_is_now(service: Service) -> Service | None:
+    """Return a service without the PIDs that others have taken over, or None if it has exited."""
+    stats = {pid: stat for pid in service.pids if (stat := read_stat(pid)) is not None}
+    same = (
+        found
+        for found in ServiceFinder().scan(stats)
+        if (found.pid, found.started) == (service.pid, service.started)
+    )
+    return next(same, None)
 
 
 @lru_cache(maxsize=256)
@@ -203,11 +228,10 @@ def _has_changed(old: ProcStat, new: ProcStat) -> bool:
     )
 
 
-def _read_process(stat: ProcStat, now: float) -> _Process:
+def _read_process(stat: ProcStat, command: list[str], now: float) -> _Process:
     if stat.is_kernel_thread:
         return _Process(stat, inf, [], Invocation(KERNEL, name=KERNEL), "", "", _Placement())
     pid = stat.pid
-    command = arguments(pid)
     # The PID spreads the work over the scans.
     delay = _REREAD_SECONDS - (now + pid) % _REREAD_SECONDS
     return _Process(
@@ -239,7 +263,9 @@ def _describe(process: _Process) -> _Description:
     stat = process.stat
     if stat.is_kernel_thread:
         return _Description(KERNEL, "", user_name(0))
-    command = redact.arguments(process.command)
+    lengths = accumulate(min(len(word), _MAX_ARGUMENT_LENGTH) + 1 for word in process.command)
+    count = sum(length <= _MAX_REDACTED_LENGTH for length in lengths)
+    command = redact.arguments(process.command[:count], _MAX_ARGUMENT_LENGTH)
     name = parse_invocation(redact.text(stat.comm), command).name
     uid = _EFFECTIVE_UID.search(proc_text(f"{stat.pid}/status"))
     return _Description(
@@ -322,6 +348,8 @@ def _is_worker(parent: _Process, child: _Process) -> bool:
         return child.stat.session == parent.stat.session or child.stat.comm == parent.stat.comm
     if child.sockets and parent.sockets and child.sockets & parent.sockets:
         return True
+    if parent.stat.pid == 1 and child.stat.session != parent.stat.session:
+        return False  # init adopts anybody's orphans, and they can call themselves what they like.
     if theirs.code.startswith("from multiprocessing.") or theirs.script.startswith("kvtop."):
         return theirs.program.startswith("python") and ours.is_interpreter
     # Without a script, an interpreter's name does not say what it runs.

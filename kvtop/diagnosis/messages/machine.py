@@ -18,8 +18,9 @@ def _named(service: ServiceName, name: str = "") -> str:
 
 def _headline(service: ServiceName, predicate: str, function: AppFunction | None = None) -> str:
     """Name the service and the function as fully as there is room for."""
-    # "python3 export.py" is still recognizable as "export.py".
-    subjects = _named(service), _named(service, service.name.rpartition(" ")[2])
+    # "python3 export.py" is still recognizable as "export.py", but "python3 -c" not as "-c".
+    last_word = service.name.rpartition(" ")[2]
+    subjects = _named(service), _named(service, "" if last_word.startswith("-") else last_word)
     places = [""]
     if function is not None:
         name = function_name(function)
@@ -56,7 +57,7 @@ def _attach_to(service: ServiceName) -> str:
 def cpu_bound(evidence: machine.ServiceCpuBound) -> Message:
     """Describe a service that is limited by CPU time."""
     service, function = evidence.service, evidence.function
-    limit = "The CPUs are saturated." if evidence.is_saturated else "One thread is always busy."
+    limit = "The CPUs are saturated." if evidence.is_saturated else "One thread hardly ever rests."
     advice = f"find out what it computes ({_attach_to(service)} that)"
     if function is not None:
         advice = "make that function cheaper"
@@ -73,10 +74,11 @@ def throttled(evidence: machine.ServiceThrottled) -> Message:
     """Describe a service that is limited by its CPU quota."""
     service = evidence.service
     owner = f"Its container {service.container}" if service.container else "Its cgroup"
+    cores = f"{rounded_number(evidence.quota_cores)} core{'' if evidence.quota_cores == 1 else 's'}"
     return Message(
         _headline(service, f"is throttled {percent(evidence.throttled_share)} of the time"),
         _sentences(
-            f"{owner} has used up its CPU limit of {rounded_number(evidence.quota_cores)} cores.",
+            f"{owner} has used up its CPU limit of {cores}.",
             _share_of(evidence.function, "its CPU time"),
         ),
         "raise the limit of its container or service (cgroup), or use less CPU",
@@ -107,7 +109,7 @@ def memory_growth(evidence: machine.ServiceMemoryGrowth) -> Message:
         _headline(evidence.service, growth, evidence.function),
         _sentences(
             f"Its memory has reached {size_text(evidence.memory)}, which may be a leak.",
-            f"The free memory lasts about {rough_span(evidence.seconds_left)}.",
+            f"The machine's free memory lasts about {rough_span(evidence.seconds_left)}.",
             _share_of(evidence.function, "its sampled page faults"),
         ),
         "release what is no longer needed, and bound caches and queues",
@@ -135,10 +137,12 @@ def disk_busy(evidence: machine.DiskBusy) -> Message:
 
 
 def memory_full(evidence: machine.MemoryFull) -> Message:
-    """Describe a machine that is out of memory."""
-    headline = "The machine is out of memory"
+    """Describe a machine that is out of memory, or that reads back what it has swapped out."""
+    # Pages also come back from swap long after a shortage, or because of one cgroup's limit.
+    is_full = evidence.used >= evidence.MIN_USED_SHARE.limit * evidence.total
+    headline = "The machine is out of memory" if is_full else "The machine reads from swap"
     used = f"{size_text(evidence.used)} of {size_text(evidence.total)} are in use."
-    if evidence.service is not None:
+    if is_full and evidence.service is not None:
         size = size_text(evidence.service_memory)
         headline = _headline(evidence.service, f"has {size}, and memory is full")
         used += " No service has more."
@@ -147,7 +151,9 @@ def memory_full(evidence: machine.MemoryFull) -> Message:
     return Message(
         headline,
         _sentences(used, swapping if evidence.swap_ins_per_second else ""),
-        "stop what is not needed, or give the machine more memory",
+        "stop what is not needed, or give the machine more memory"
+        if is_full
+        else "if that goes on, look for a container or service at its memory limit",
     )
 
 
@@ -167,7 +173,7 @@ def cpus_saturated(evidence: machine.CpusSaturated) -> Message:
     if evidence.unlisted_cores > evidence.service_cores:
         detail += (
             f" {evidence.unlisted_cores:.1f} cores go to interrupts, steal time, "
-            "or processes that kvtop cannot see."
+            "or processes that are hidden or have exited."
         )
     return Message(
         f"The CPUs are {percent(evidence.utilization)} busy, and no service stands out",

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.targets.invocation import parse_invocation
-from kvtop.collectors.targets.services import ServiceFinder, selection_of
+from kvtop.collectors.targets.services import ServiceFinder, as_it_is_now, selection_of
 from kvtop.events import Service
 from tests.collectors.helpers import processes, read_line
 from tests.machine import on_machine
@@ -181,3 +181,43 @@ def test_two_real_servers_have_their_own_workers_and_ports() -> None:
 )
 def test_a_name_tells_scripts_apart(comm: str, command: str, name: str) -> None:
     assert parse_invocation(comm, shlex.split(command)).name == name
+
+
+def test_an_orphan_cannot_hide_in_init_by_taking_its_name(machine: Machine) -> None:
+    machine.add(10, 1, "/sbin/init", session=10)
+    assert machine.groups() == [{10}]
+
+
+def test_a_command_line_that_never_comes_does_not_stop_the_scan(machine: Machine) -> None:
+    for pid in (10, 11, 12):
+        machine.add(pid, 1, f"python3 job{pid}.py", session=pid)
+    (machine.proc / "11/cmdline").unlink()
+    os.mkfifo(machine.proc / "11/cmdline")
+
+    names = [service.name for service in machine.services()]
+
+    assert names == ["python3 job10.py", "python3", "python3 job12.py"]
+
+
+def test_a_service_has_exited_if_another_process_has_its_pid(machine: Machine) -> None:
+    machine.add(10, 1, "nginx", session=10, age=20)
+    (listed,) = machine.services()
+    machine.add(10, 1, "nginx", session=10, age=5)
+
+    assert on_machine({"/proc": machine.proc}, lambda: as_it_is_now(listed)) is None
+
+
+def test_a_stranger_with_the_pid_of_a_former_worker_is_left_out(machine: Machine) -> None:
+    machine.add(10, 1, "nginx", session=10)
+    machine.add(11, 10, "nginx", session=10, flags=FORKED)
+    (listed,) = machine.services()
+    machine.add(11, 1, "gpg-agent", session=11)
+
+    running = on_machine({"/proc": machine.proc}, lambda: as_it_is_now(listed))
+
+    assert running is not None and running.pids == (10,)
+
+
+def test_a_name_comes_from_the_start_of_a_huge_command_line(machine: Machine) -> None:
+    machine.add(10, 1, f"java -cp {'lib.jar:' * 4000} Shop {('x' * 500 + ' ') * 99} late:app")
+    assert [service.name for service in machine.services()] == ["java Shop"]
