@@ -201,6 +201,8 @@ def _reject_unmeasurable(conditions: Iterable[Condition], config: Config) -> Non
             raise UsageError(f"--on {condition.text!r}: {reason}.")
         if condition.text == "election" and config.attaches:
             raise UsageError("--on 'election' needs --endpoints or --cluster.")
+        if condition.text == "exit" and config.all:
+            raise UsageError("--on 'exit' needs a service in place of -a: kvtop watch NAME.")
 
 
 def _why_traffic_is_unknown(config: Config) -> str:

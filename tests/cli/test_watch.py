@@ -139,6 +139,7 @@ def test_debug_starts_a_log(tmp_path: Path) -> None:
         (("--on", "p99>1s", "--all"), "choose a server"),
         (("--on", "p99>1s", "--no-stress"), "needs kvtop's stress clients"),
         (("--on", "election", "--unit", "x"), "needs --endpoints or --cluster"),
+        (("--on", "exit", "--all"), "needs a service in place of -a"),
         (("--keep", "7"), "must be a number with its unit, as in 12h or 7d"),
         (("--max-size", "5 elephants"), "as in 500MB or 5GB"),
         (("--max-size", "400KB"), "must be at least 10MB"),

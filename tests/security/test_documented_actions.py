@@ -144,6 +144,25 @@ def test_kvtop_does_exactly_what_the_table_says(kind: str, sandbox: Sandbox) -> 
     assert "SCHED_BATCH" in trace
 
 
+@pytest.mark.alone
+def test_the_machine_screen_only_reads_the_busiest_processes(sandbox: Sandbox) -> None:
+    kinds = "Java", "Node.js"
+    pids = [
+        wait_until_ready(sandbox.start(*TARGETS[kind](sandbox.directory))).pid for kind in kinds
+    ]
+    log = sandbox.root_only / "trace"
+    strace = ["strace", "--seccomp-bpf", "-fyqq", "-e", f"trace={TRACED_CALLS}", "-o", log]
+
+    command = [*strace, *KVTOP, "--once", "--duration", "6", "-a"]
+    (sandbox.root_only / "private-tmp").mkdir()
+    environment = os.environ | {"TMPDIR": str(sandbox.root_only / "private-tmp")}
+    subprocess.run(command, env=environment, capture_output=True, check=True, timeout=100)
+
+    for kind, pid in zip(kinds, pids, strict=True):
+        thread_ids = "|".join(map(str, threads_of(pid)))
+        assert traced_actions(log.read_text(), pid, thread_ids) == documented_actions()[kind]
+
+
 @pytest.mark.parametrize("nice", NICE_LEVELS)
 def test_every_priority_is_documented(nice: int) -> None:
     assert re.search(rf"nice\s{nice}\b", SECURITY_POLICY)

@@ -9,6 +9,7 @@ from kvtop.diagnosis.messages.phrases import function_location, function_name, r
 from kvtop.diagnosis.rules import machine
 from kvtop.diagnosis.units import percent
 from kvtop.events import pid_on_host
+from kvtop.profile.frames import FrameKind
 from kvtop.util.formatting import listing, plural, rounded_number, significant, size_text
 
 
@@ -47,7 +48,9 @@ def _sentences(*sentences: str) -> str:
 def _share_of(function: AppFunction | None, whole: str) -> str:
     if function is None:
         return ""
-    return f"{function_location(function)} has {percent(function.total_share)} of {whole}."
+    # A runtime's functions are read only once its process is among the busiest.
+    has = "has at least" if function.frame.kind is FrameKind.MANAGED else "has"
+    return f"{function_location(function)} {has} {percent(function.total_share)} of {whole}."
 
 
 def _attach_to(service: ServiceName) -> str:
