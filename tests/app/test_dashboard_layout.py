@@ -10,7 +10,8 @@ from textual.geometry import Region
 
 from kvtop.app.dashboard_layout import Slot, dashboard_layout
 
-ALWAYS_SHOWN = set(Slot) - {Slot.FLAMEGRAPH, Slot.SOURCE}
+DASHBOARD_SLOTS = set(Slot) - {Slot.DISK_CHART, Slot.NETWORK_CHART}  # These are the machine's.
+ALWAYS_SHOWN = DASHBOARD_SLOTS - {Slot.FLAMEGRAPH, Slot.SOURCE}
 TARGET_ROWS = st.integers(1, 100)
 
 
@@ -30,7 +31,7 @@ def test_the_flamegraph_is_shown_from_120x40(columns: int, lines: int, rows: int
 
 
 def test_a_wide_terminal_also_shows_the_source() -> None:
-    assert set(layout(200, 50, 4)) == set(Slot)
+    assert set(layout(200, 50, 4)) == DASHBOARD_SLOTS
 
 
 @given(st.integers(1, 400), st.integers(6, 120), TARGET_ROWS)

@@ -7,7 +7,13 @@ import re
 import pytest
 
 from kvtop.diagnosis.explain import explain
-from kvtop.diagnosis.rules import ALL_RULES, BOTTLENECK_RULES, SUMMARIES
+from kvtop.diagnosis.rules import (
+    ALL_RULES,
+    BOTTLENECK_RULES,
+    MACHINE_RULES,
+    SERVICE_RULES,
+    SUMMARIES,
+)
 from kvtop.diagnosis.rules.base import (
     FallbackRule,
     Rule,
@@ -50,9 +56,10 @@ def test_a_healthy_programs_rules_are_evaluated_but_not_reported() -> None:
     assert not any("REPORTED" in line for line in lines)
 
 
-def test_every_rule_is_listed() -> None:
+def test_every_rule_about_a_program_is_listed() -> None:
     listed = {re.split(r"[ :]", line)[0] for line in explanation(blocked(KernelState.SYNC))}
-    assert listed >= {rule.id for rule in ALL_RULES if rule not in SUMMARIES}
+    others = (*SUMMARIES, *SERVICE_RULES, *MACHINE_RULES)
+    assert listed >= {rule.id for rule in ALL_RULES if rule not in others}
 
 
 def test_without_enough_data_the_reason_is_given() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import Any
 
@@ -9,6 +10,8 @@ import pytest
 
 from corpus.case import read_cases
 from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.explain import explain
+from kvtop.diagnosis.rules import MACHINE_RULES, SERVICE_RULES
 from kvtop.events import MachineActivity, Service, ServiceActivity
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.recording.reader import Recording
@@ -53,3 +56,14 @@ def test_what_is_reported(machine: Fields, service: Fields, rules: list[str]) ->
 
     assert [finding.rule_id for finding in diagnosis.findings] == rules
     assert rules or diagnosis.summary is not None
+
+
+def test_every_rule_about_a_machine_is_explained() -> None:
+    state = Recording.open(read_cases()["machine-quiet"].recording).empty_state()
+    for second in range(1, 11):
+        state.apply(replace(QUIET, time=state.info.started + second, services=(IDLE,)))
+
+    diagnosis = Diagnoser(state, is_final=True, exhaustive=True).diagnosis(WHOLE_RUN)
+
+    listed = {re.split(r"[ :]", line)[0] for line in explain(diagnosis)}
+    assert listed >= {rule.id for rule in (*SERVICE_RULES, *MACHINE_RULES)}

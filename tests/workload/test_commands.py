@@ -66,9 +66,13 @@ def test_each_installed_script_runs_its_subcommand(name: str) -> None:
     installed = f"import sys, {module}; sys.argv[0] = {name!r}; {module}.{function}()"
     command = [sys.executable, "-c", installed, "--help"]
     text = subprocess.run(command, capture_output=True, check=True, text=True).stdout
-    verbs = {"raft_server": "server", "kv_stress_test": "stress"}
-    verbs |= {"simple_stress_test": "simple-stress", "kvtop": "[options]"}
-    assert text.startswith(f"usage: kvtop {verbs[name]}")
+    first_words = {
+        "kvtop": "Show why a program is slow",
+        "raft_server": "usage: kvtop server",
+        "kv_stress_test": "usage: kvtop stress",
+        "simple_stress_test": "usage: kvtop simple-stress",
+    }
+    assert text.startswith(first_words[name])
 
 
 @pytest.mark.e2e
