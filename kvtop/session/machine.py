@@ -65,6 +65,8 @@ class MachineSession(LocalSession):
     def _retarget(self, targets: tuple[Target, ...]) -> None:
         before = {target.pid for target in self.state.targets.values()}
         pids = tuple(target.pid for target in targets)
+        if self.collectors.record is not None:
+            self.collectors.record.process_log.watched = frozenset(pids)
         counted = (WHOLE_MACHINE,) if self._samples_all else ()
         if any(map(children_of, before.difference(pids))):
             # Only then does the runtime sampler let go of a former target's descendants.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections import deque
+from collections import defaultdict, deque
 from typing import NamedTuple
 
 from kvtop.collectors.perf import pipe
@@ -13,6 +13,8 @@ from kvtop.linux.procfs import INITIAL_PID_NAMESPACE, proc_link
 
 _MAX_LOGGED = 100_000
 """The log is emptied about once a second."""
+_SECONDS_OF_START_RATE = 2
+"""The burst of processes that a login or a script starts is over sooner."""
 _LIFE_RECORDS = {pipe.COMM, pipe.EXIT, pipe.FORK, pipe.MMAP2}
 
 
@@ -33,6 +35,10 @@ class ProcessLog:
     def __init__(self) -> None:
         self.forks: deque[Fork] = deque(maxlen=_MAX_LOGGED)
         self.sampled_pids: deque[int] = deque(maxlen=_MAX_LOGGED)
+        self.start_rate = 0.0
+        """The new processes per second, recently."""
+        self.watched: frozenset[int] = frozenset()
+        """Set it to the processes whose blocked stacks are read. perf may never sample those."""
 
 
 class MachineFilter:
@@ -40,6 +46,8 @@ class MachineFilter:
 
     Those are the records of processes that start and end between two samples. In a storm of short
     processes, translating their mappings would cost kvtop more CPU time than the storm uses.
+    The mappings that processes had before perf began are held back until they do something, because
+    most sleep, and a thousand of them would keep kvtop busy for seconds.
     """
 
     def __init__(self, log: ProcessLog) -> None:
@@ -48,6 +56,10 @@ class MachineFilter:
         self._attr: pipe.EventAttr | None = None
         self._held: list[Record] = []
         """The records of the current, unfinished round."""
+        self._old_mappings = defaultdict[int, list[Record]](list)
+        self._has_begun = False
+        """Whether the first round is over, which has the records that perf makes up."""
+        self._starts_since_ns = self._starts = 0
         self._is_in_container = proc_link("self/ns/pid") != f"pid:[{INITIAL_PID_NAMESPACE}]"
         """There, all processes of the rest of the host have the PID 0."""
 
@@ -83,11 +95,21 @@ class MachineFilter:
         unneeded -= {fork.parent for fork in forks}  # A child begins with its parent's mappings.
         if self._is_in_container:
             unneeded.add(0)
-        return [
-            record
-            for record, pid in zip(records, pids, strict=True)
-            if pid not in unneeded and not (record.type == pipe.SAMPLE and pid in self._own)
-        ]
+        wanted: list[Record] = []
+        active = {fork.parent for fork in forks} | self._log.watched
+        for record, pid in zip(records, pids, strict=True):
+            if pid in unneeded or (record.type == pipe.SAMPLE and pid in self._own):
+                continue
+            if pid and (self._has_begun or attr.time_of(record)):
+                active.add(pid)
+            elif pid and record.type == pipe.MMAP2:
+                self._old_mappings[pid].append(record)
+                continue
+            wanted.append(record)
+        self._has_begun = True
+
+        released = [record for pid in active for record in self._old_mappings.pop(pid, ())]
+        return _before_timed_records(released, wanted, attr)
 
     def _note(self, forks: list[Fork], sampled: set[int]) -> None:
         for fork in forks:
@@ -96,8 +118,32 @@ class MachineFilter:
             else:
                 self._own.discard(fork.child)
                 self._log.forks.append(fork)
+                self._count_start(fork.time_ns)
         self._own |= helper_pids()
         self._log.sampled_pids.extend(sampled - self._own)
+
+    def _count_start(self, time_ns: int) -> None:
+        self._starts += 1
+        seconds = (time_ns - self._starts_since_ns) / 1e9
+        if seconds >= _SECONDS_OF_START_RATE:
+            self._log.start_rate = self._starts / seconds
+            self._starts_since_ns, self._starts = time_ns, 0
+
+
+def _before_timed_records(
+    old: list[Record], records: list[Record], attr: pipe.EventAttr
+) -> list[Record]:
+    """Insert old mappings after the header and the made-up FORK records, as perf does."""
+    if not old:
+        return records
+    timed = (
+        index
+        for index, record in enumerate(records)
+        if record.type == pipe.FINISHED_ROUND
+        or (record.type < pipe.FIRST_USER_TYPE and attr.time_of(record))
+    )
+    first = next(timed)
+    return [*records[:first], *old, *records[first:]]
 
 
 def _pid_of(record: Record, attr: pipe.EventAttr) -> int | None:

@@ -42,7 +42,12 @@ from kvtop.collectors.perf.short_threads import Coverage, ProcessTreeFilter
 from kvtop.collectors.perf.stream import ENDED, Stream
 from kvtop.collectors.perf.stream_stats import StreamStats
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
-from kvtop.collectors.perf.unwinding import COPIES_MORE_NOTE, Unwinding, is_large_machine
+from kvtop.collectors.perf.unwinding import (
+    COPIES_MORE_NOTE,
+    STORM_NOTE,
+    Unwinding,
+    is_large_machine,
+)
 from kvtop.events import (
     ENOUGH_SAMPLES,
     Emit,
@@ -393,6 +398,7 @@ class PerfRecord(StatusReporter):
                 self._restart_quality_window()
             self._adjust_downsampling()
             self._check_coverage(emit)
+            self._check_process_starts(emit)
             self._emit_stats(emit)
             self._check_stacks(emit)
             await asyncio.sleep(_STATS_INTERVAL)
@@ -426,6 +432,12 @@ class PerfRecord(StatusReporter):
             self._changed.set()
         else:
             self._report_sampling(emit)
+
+    def _check_process_starts(self, emit: Emit) -> None:
+        """Stop using DWARF on a whole machine once that costs too much for each new process."""
+        if self._unwinding.should_leave_dwarf(self.process_log.start_rate):
+            emit(Marker(time.monotonic(), MarkerKind.NOTE, STORM_NOTE))
+            self._changed.set()
 
     def _emit_stats(self, emit: Emit) -> None:
         assert self._sampling_since is not None

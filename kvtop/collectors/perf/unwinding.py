@@ -38,9 +38,12 @@ _SWITCH_NOTES = {
 }
 """Keyed by the new mode and the number of modes used so far."""
 COPIES_MORE_NOTE = "switched to larger stack copies: callers were cut off"
+STORM_NOTE = "switched to frame pointers: many processes start"
 _MAX_MODES = 3
 """The first mode, the other one, and the first one again."""
 _MAX_CPUS_FOR_DWARF = 10
+_MAX_DWARF_STARTS_PER_SECOND = 100
+"""With DWARF, perf also reports mappings of data: about 40 records for each new process."""
 _MAX_DWARF_SAMPLES_PER_SECOND = 1000.0
 """That is 32 MB/s of stack copies, and a whole core for perf script."""
 _MAX_LARGEST_COPIES_PER_SECOND = 250.0
@@ -138,6 +141,7 @@ class Unwinding:
         """The share of truncated stacks in the first mode."""
         self._may_change = False
         self._copies_more = False
+        self._has_seen_storm = False
         self._pids: tuple[int, ...] = ()
 
     def begin(self, pids: Sequence[int]) -> str:
@@ -148,7 +152,7 @@ class Unwinding:
                 override = self._first_override if EVERY_PID not in pids else ""
                 self._modes = [override or choose_call_graph(pids)]
             has_room = buffer_size() >= _MIN_DWARF_BUFFER_BYTES
-            self.mode = self._modes[-1] if has_room else "fp"
+            self.mode = self._modes[-1] if has_room and not self._has_seen_storm else "fp"
             if self.mode == "dwarf" and self._copies_more:
                 self.mode = LARGEST_COPY
             # System-wide, most truncated stacks belong to programs that do not matter.
@@ -167,6 +171,17 @@ class Unwinding:
         if buffer_size() < _MIN_BUFFER_BYTES_FOR_LARGEST_COPY or self._needs_frame_pointers():
             return False
         self._copies_more, self._may_change = True, False
+        return True
+
+    def should_leave_dwarf(self, starts_per_second: float) -> bool:
+        """Return whether to restart perf with frame pointers, because so many processes start."""
+        if (
+            not self._is_auto
+            or self.mode == "fp"
+            or starts_per_second <= _MAX_DWARF_STARTS_PER_SECOND
+        ):
+            return False
+        self._has_seen_storm = True
         return True
 
     def _needs_frame_pointers(self) -> bool:
