@@ -54,7 +54,7 @@ class ServiceActivity:
     """For how much of the time one thread ran or waited for a CPU. It is 0 below 0.1 cores."""
     disk_read_rate: float = 0.0
     disk_write_rate: float = 0.0
-    """Writes count when they reach the page cache."""
+    """Writes count when they reach the page cache. Small ones are estimated."""
     tcp_rate: float = 0.0
     """Bytes to and from other hosts. Short connections are missed."""
     start_rate: float = 0.0

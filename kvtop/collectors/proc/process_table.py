@@ -33,6 +33,10 @@ class Work(NamedTuple):
     read_bytes: float = 0.0
     written_bytes: float = 0.0
     """Like ``read_bytes``, on disks, and including the children that have exited."""
+    cancelled_bytes: float = 0.0
+    """Writes that never reached a disk, because it deleted or truncated their file first."""
+    passed_bytes: float = 0.0
+    """What it gave to write(2) and the like, also for pipes and terminals."""
 
     @property
     def all_cpu_seconds(self) -> float:
@@ -88,7 +92,7 @@ class ProcessTable:
                     continue
                 added = added.minus(before.total)
                 if not before.has_io:  # Counters that have only become readable are no news.
-                    added = added._replace(read_bytes=0.0, written_bytes=0.0)
+                    added = Work(added.cpu_seconds, added.exited_cpu_seconds)
             if pid in self._unsettled:
                 added = added.minus(self._unsettled[pid])
             if pid in charged:
@@ -124,7 +128,10 @@ class ProcessTable:
         words = proc_bytes(f"{pid}/io").split()
         io = dict(zip(words[::2], words[1::2], strict=False))
         total = total._replace(
-            read_bytes=int(io.get(b"read_bytes:", 0)), written_bytes=int(io.get(b"write_bytes:", 0))
+            read_bytes=int(io.get(b"read_bytes:", 0)),
+            written_bytes=int(io.get(b"write_bytes:", 0)),
+            cancelled_bytes=int(io.get(b"cancelled_write_bytes:", 0)),
+            passed_bytes=int(io.get(b"wchar:", 0)),
         )
         private = private_memory(pid) if stat.rss else 0
         return ProcessReading(stat, clock_ns, total, bool(io), private)

@@ -7,6 +7,7 @@ import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from math import inf
 from pathlib import Path
 from typing import TypeVar
 
@@ -60,6 +61,7 @@ class ServiceMeter:
     def begin(self) -> None:
         """Take the reading that the first interval starts with."""
         self.table.scan()
+        self._unwritten_bytes = _unwritten_bytes()
 
     def add_to(self, machine: MachineActivity) -> MachineActivity:
         """Return a copy with what the services did since the previous call."""
@@ -108,7 +110,7 @@ class ServiceMeter:
         thread_shares = self._busiest_thread_shares(busiest_first, interval)
         limits = self._cpu_limits(busiest_first, interval)
         started, brief_pids = self._read_log(main_pids)
-        write_share = self._real_share_of_writes(machine)
+        written = disk_writes(work, self._bytes_for_disks(machine))
 
         activities = {}
         for service in services:
@@ -127,7 +129,7 @@ class ServiceMeter:
                         (thread_shares.get(pid, 0.0) for pid in ran), default=0
                     ),
                     disk_read_rate=total.read_bytes / interval,
-                    disk_write_rate=write_share * total.written_bytes / interval,
+                    disk_write_rate=sum(written[pid] for pid in ran) / interval,
                     tcp_rate=sum(tcp_bytes[pid] for pid in ran) / interval,
                     start_rate=started[service.pid] / interval,
                     throttled_share=throttled_share,
@@ -137,16 +139,12 @@ class ServiceMeter:
             activities[service.pid] = activity
         return activities
 
-    def _real_share_of_writes(self, machine: MachineActivity) -> float:
-        """Return how much of what the processes were charged has reached a disk, or waits to.
-
-        The kernel charges a whole folio of up to 2 MB each time that a few bytes make it dirty.
-        """
-        before = self._unwritten_bytes
-        self._unwritten_bytes = 1024 * sum(map(int, _UNWRITTEN_KIB.findall(proc_text("meminfo"))))
-        real = machine.disk_write_rate * machine.interval + max(0, self._unwritten_bytes - before)
-        charged = sum(done.written_bytes for done in self.work.values())
-        return real / charged if machine.disk and charged > real else 1.0
+    def _bytes_for_disks(self, machine: MachineActivity) -> float:
+        """Return how much has reached a disk in the interval, or has begun to wait for one."""
+        before, self._unwritten_bytes = self._unwritten_bytes, _unwritten_bytes()
+        if not machine.disk:
+            return inf
+        return machine.disk_write_rate * machine.interval + max(0, self._unwritten_bytes - before)
 
     def _at_rest(self, service: Service) -> ServiceActivity:
         """Return the activity of a service that did nothing; the old object if that is equal."""
@@ -218,6 +216,27 @@ class ServiceMeter:
         if len(children) > _MAX_REMEMBERED_CHILDREN:
             self._service_of_child = dict(list(children.items())[-_MAX_REMEMBERED_CHILDREN // 2 :])
         return started, brief_pids
+
+
+def disk_writes(work: Mapping[int, Work], machine_bytes: float) -> dict[int, float]:
+    """Return the bytes that each process wrote to disks, given those of the whole machine.
+
+    The kernel charges a whole folio of up to 2 MB each time that a few bytes make it dirty, but
+    writes only the changed blocks. So a charge counts in full as far as the process passed that
+    many bytes. The rest, which includes writes to mapped files, shares what the machine has left.
+    """
+    charged = {
+        pid: max(0.0, done.written_bytes - done.cancelled_bytes) for pid, done in work.items()
+    }
+    passed = {pid: min(charged[pid], done.passed_bytes) for pid, done in work.items()}
+    left = max(0.0, machine_bytes - sum(passed.values()))
+    rest = sum(charged.values()) - sum(passed.values())
+    share = left / rest if rest > left else 1.0
+    return {pid: passed[pid] + share * (charged[pid] - passed[pid]) for pid in work}
+
+
+def _unwritten_bytes() -> int:
+    return 1024 * sum(map(int, _UNWRITTEN_KIB.findall(proc_text("meminfo"))))
 
 
 def _drain(queue: deque[_T]) -> Iterator[_T]:
