@@ -18,6 +18,7 @@ from kvtop.events import MachineActivity, ServiceActivity, ThreadState
 from kvtop.profile.languages import language_run_by
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import shown_event_other_than_time
+from kvtop.profile.stacks import merge_counts
 from kvtop.state.run_state import RunState
 
 MIN_SECONDS_IN_DISK_WAITS = 0.3
@@ -86,6 +87,14 @@ class MachineSnapshot:
     def page_faults(self, activity: ServiceActivity) -> FaultStacks:
         """Return a service's sampled page faults. It looks at every sample, so it is slow."""
         return fault_stacks(self.state, self._span_of(activity))
+
+    def fault_share(self, activity: ServiceActivity, faults: FaultStacks) -> float:
+        """Return the share of a service's CPU time that went into these page faults."""
+        if shown_event_other_than_time(self.state.perf):
+            return 0.0
+        profile = profile_of(self.state, self._span_of(activity), Measure.NATIVE)
+        samples = sum(merge_counts(profile.counts_by_thread.values()).values())
+        return sum(merge_counts(faults.by_origin.values()).values()) / max(1, samples)
 
     def fills_heap(self, activity: ServiceActivity) -> bool:
         """Return whether a service has a runtime that grows until its heap is full."""

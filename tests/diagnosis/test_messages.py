@@ -421,6 +421,8 @@ MACHINE_EXAMPLES = [
     machine.ProcessStorm(EXPORT, None, 0.9, 2, 432, True, ("basename",)),
     machine.ProcessStorm(EXPORT, None, 0.9, 2, 432, False),
     machine.ServiceMemoryGrowth(EXPORT, SELL, 700_000_000, 47e6, 540),
+    machine.ServiceMemoryGrowth(EXPORT, SELL, 700_000_000, 47e6, 540, fault_share=0.68),
+    machine.ServiceMemoryGrowth(EXPORT, None, 700_000_000, 47e6, 540),
     machine.DiskBusy(EXPORT, SELL, "vda", 0.82, 0, 450e6),
     machine.DiskBusy(None, None, "vda", 0.82, 90e6, 0),
     machine.MemoryFull(EXPORT, None, 7_800_000_000, 8_000_000_000, 6_000_000_000, 300),

@@ -108,14 +108,22 @@ def process_storm(evidence: machine.ProcessStorm) -> Message:
 def memory_growth(evidence: machine.ServiceMemoryGrowth) -> Message:
     """Describe a service that may leak memory."""
     growth = f"grows by {_rate(evidence.growth_per_second)}"
+    origin = _share_of(evidence.function, "its sampled page faults")
+    if evidence.fault_share:
+        whole = f"its CPU time, and page faults take {percent(evidence.fault_share)}"
+        origin = _share_of(evidence.function, whole)
+    advice = "release what is no longer needed, and bound caches and queues"
+    if evidence.function is None:
+        pid = pid_on_host(evidence.service.pid)
+        advice = f"attach to it (enter, or kvtop {pid}) to look for the function that allocates"
     return Message(
         _headline(evidence.service, growth, evidence.function),
         _sentences(
             f"Its memory has reached {size_text(evidence.memory)}, which may be a leak.",
             f"The machine's free memory lasts about {rough_span(evidence.seconds_left)}.",
-            _share_of(evidence.function, "its sampled page faults"),
+            origin,
         ),
-        "release what is no longer needed, and bound caches and queues",
+        advice,
     )
 
 

@@ -190,6 +190,8 @@ class ServiceMemoryGrowth(ServiceRule):
     growth_per_second: float
     seconds_left: float
     """Until the machine has no memory available, at this rate."""
+    fault_share: float = 0.0
+    """The CPU time in page faults, if the function was found by its CPU time instead of by them."""
 
     @classmethod
     def detect(
@@ -202,11 +204,30 @@ class ServiceMemoryGrowth(ServiceRule):
         no_heap = "it has no heap that fills up first, as a JVM has"
         if not checks.holds(no_heap, not snapshot.fills_heap(activity)):
             return None
-        allocators = find_allocators(snapshot.stacks, snapshot.page_faults(activity)).functions
         machine = snapshot.machine
         seconds_left = max(0, machine.memory_total - machine.memory_used) / growth
-        function = allocators[0] if allocators else None
-        return cls(ServiceName.of(activity), function, activity.memory, growth, seconds_left)
+        function, fault_share = cls._allocator(snapshot, activity)
+        name = ServiceName.of(activity)
+        return cls(name, function, activity.memory, growth, seconds_left, fault_share)
+
+    @staticmethod
+    def _allocator(
+        snapshot: MachineSnapshot, activity: ServiceActivity
+    ) -> tuple[AppFunction | None, float]:
+        """Return the function with most page faults, and the value for ``fault_share``."""
+        faults = snapshot.page_faults(activity)
+        allocators = find_allocators(snapshot.stacks, faults)
+        if allocators.functions:
+            return allocators.functions[0], 0.0
+        # A runtime's stacks are read too rarely here to match them to single faults. But if all
+        # other functions together have less than half the time of the faults, this one has most.
+        hottest, fault_share = (
+            snapshot.hottest_function(activity),
+            snapshot.fault_share(activity, faults),
+        )
+        if hottest and allocators.samples and 1 - hottest.total_share < fault_share / 2:
+            return hottest, fault_share
+        return None, 0.0
 
     @staticmethod
     def _growth(snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation) -> float:
