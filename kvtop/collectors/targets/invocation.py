@@ -38,6 +38,8 @@ _INTERPRETERS = {
 _VERSION = re.compile(r"(?<=[a-z])\d[\d.]{0,8}[dmt]?$")
 _APPLICATION = re.compile(r"\[?([A-Za-z_][\w.]*+:[A-Za-z_]\w*+)(?:\(\))?\]?")
 """MODULE:OBJECT, which tells an application server what to load."""
+_DESCRIPTOR = re.compile(r"/dev/stdin|/(dev|proc/\w+)/fd/\d+")
+"""A script that is read from there has no name."""
 _MAX_ARGUMENTS = 256
 """Even Java names its main class before this many options."""
 
@@ -93,6 +95,8 @@ def parse_invocation(comm: str, command: Sequence[str]) -> Invocation:
         if previous and re.fullmatch(syntax.inline, previous):
             return Invocation(program, True, code=word, name=f"{program} {previous}")
         if not word.startswith("-") and previous not in syntax.with_value:
+            if _DESCRIPTOR.fullmatch(word):
+                return Invocation(program, True, code=word, name=program)
             script = _file_name(word)
             if previous == "-m":
                 name = f"{program} -m {script}"

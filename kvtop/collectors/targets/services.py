@@ -34,12 +34,15 @@ from kvtop.util.sanitize import safe_text
 
 KERNEL = "kernel"
 """The name of the service that has all kernel threads."""
+OWN_CLUSTER = "kvtop's Raft cluster"
+"""The name of the service that has the demo's nodes and clients."""
+_SUPERVISOR_MODULE = "kvtop.workload.supervisor.main"
 MAX_SCRIPT_STEP_SECONDS = 2.0
 """Scripts and wrappers also start servers, so what they run soon counts as a program of its own."""
 MAX_PROGRAM_STEP_SECONDS = 60.0
 """Long enough for a compiler under make. What runs for longer is being supervised."""
 _START_UP_SECONDS = 5.0
-"""A process this young is read in every scan: it may still set its title, user or cgroup."""
+"""A process this young is read whenever it has run: it may still set its title, user or cgroup."""
 _REREAD_SECONDS = 30.0
 """An older one is read this often, because a new title leaves no trace in /proc/PID/stat."""
 _PORTS_SECONDS = 5.0
@@ -129,9 +132,7 @@ class ServiceFinder:
         stale = {
             pid
             for pid, stat in stats.items()
-            if (old := known.get(pid)) is None
-            or now >= old.reread_at
-            or _has_changed(old.stat, stat)
+            if (old := known.get(pid)) is None or _is_outdated(old, stat, now)
         }
         commands = self.command_lines.read(stale)
         for pid, stat in stats.items():
@@ -217,6 +218,14 @@ def user_name(uid: int) -> str:
 # Reading
 
 
+def _is_outdated(process: _Process, stat: ProcStat, now: float) -> bool:
+    """Return whether to read a process again. One that has not run keeps its ``stat`` object."""
+    if now >= process.reread_at:
+        return True
+    is_starting = now - stat.started < _START_UP_SECONDS
+    return stat is not process.stat and (is_starting or _has_changed(process.stat, stat))
+
+
 def _has_changed(old: ProcStat, new: ProcStat) -> bool:
     """Return whether the PID was reused, or the process has called exec or renamed itself."""
     if new.is_kernel_thread:
@@ -234,9 +243,10 @@ def _read_process(stat: ProcStat, command: list[str], now: float) -> _Process:
     pid = stat.pid
     # The PID spreads the work over the scans.
     delay = _REREAD_SECONDS - (now + pid) % _REREAD_SECONDS
+    started_up = stat.started + _START_UP_SECONDS
     return _Process(
         stat,
-        now if now - stat.started < _START_UP_SECONDS else now + delay,
+        started_up if now < started_up else now + delay,
         command,
         parse_invocation(stat.comm, command),
         executable=proc_link(f"{pid}/exe").removesuffix(" (deleted)"),
@@ -267,6 +277,8 @@ def _describe(process: _Process) -> _Description:
     count = sum(length <= _MAX_REDACTED_LENGTH for length in lengths)
     command = redact.arguments(process.command[:count], _MAX_ARGUMENT_LENGTH)
     name = parse_invocation(redact.text(stat.comm), command).name
+    if process.invocation.script == _SUPERVISOR_MODULE:
+        name = OWN_CLUSTER
     uid = _EFFECTIVE_UID.search(proc_text(f"{stat.pid}/status"))
     return _Description(
         safe_text(name, _MAX_NAME_LENGTH),

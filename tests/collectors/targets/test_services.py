@@ -175,6 +175,7 @@ def test_two_real_servers_have_their_own_workers_and_ports() -> None:
         ("nginx", "'nginx: master process /usr/sbin/nginx'", "nginx"),
         ("redis-server", "'/usr/bin/redis-server 127.0.0.1:6379'", "redis-server"),
         ("bash", "-bash", "bash"),
+        ("bash", "bash /dev/fd/3", "bash"),
         ("app", "'/opt/My Programs/app' -v", "app"),
         ("zombie", "", "zombie"),
     ],
