@@ -25,6 +25,8 @@ Part = tuple[str, str, str]
 """A name, its value, and the style of its series."""
 
 _MIN_ROWS_FOR_PLOT = 2
+_FRAME_CELLS = 8
+"""The corners, and the gaps around the title and the status."""
 _BUSY_SHARE, _FULL_SHARE = 0.5, 0.9
 _MIN_NETWORK_TOP = 1e6
 """Bytes per second. On a smaller scale, the traffic of an ssh session would look dramatic."""
@@ -95,8 +97,12 @@ class ResourceChart(Chart):
         share, (value, rest) = self.used_share() or 0.0, self.status_texts()
         style = "bad" if share >= _FULL_SHARE else "warn" if share >= _BUSY_SHARE else "good"
         label = Label(((value, f"{style} bold"), (f" {rest}", "dim")))
-        fits = rest and self.title_label().width + label.width + 8 <= self.outer_size.width
-        return [label if fits else text_label(value, f"{style} bold")]
+        room = self.outer_size.width - self.title_label().width - _FRAME_CELLS
+        if rest and label.width <= room:
+            return [label]
+        if width_of(value) > room and self.used_share() is not None:
+            value = percent_text(share, 0)
+        return [text_label(value, f"{style} bold")]
 
     @override
     def place_footer(self, width: int) -> list[PlacedLabel]:
@@ -106,8 +112,9 @@ class ResourceChart(Chart):
     def draw(self, width: int, height: int) -> list[Strip]:
         if not self.machine.interval:
             return self.message_lines(self.empty_text())
-        texts = [self._parts_line(width), self._top_user_line(width)]
-        texts = texts[max(0, len(texts) + _MIN_ROWS_FOR_PLOT - height) :]
+        parts, user = self._parts_line(width), self._top_user_line(width)
+        rows = max(0, height - _MIN_ROWS_FOR_PLOT)
+        texts = [parts, user or self.blank()] if rows > 1 else [user or parts][:rows]
         return [*super().draw(width, height - len(texts)), *texts]
 
     def _parts_line(self, width: int) -> Strip:
@@ -118,10 +125,10 @@ class ResourceChart(Chart):
                 spans += part
         return self.line_of(*spans)
 
-    def _top_user_line(self, width: int) -> Strip:
+    def _top_user_line(self, width: int) -> Strip | None:
         user = max(self.machine.services, key=self.amount, default=None)
         if user is None or self.amount(user) < self.MIN_AMOUNT:
-            return self.blank()
+            return None
         amount, name = self.amount_text(self.amount(user)), safe_text(user.service.name)
         room = width - width_of(amount) - 1
         if width_of(name) > room:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from math import inf
 from pathlib import Path
 
@@ -115,3 +116,5 @@ async def test_the_machine_screen_has_the_cause_and_every_resource(size: tuple[i
 
     for expected in ("build_csv (export.py:10)", "CPU", "Memory", "Disk", "Network", "shop.py"):
         assert expected in text
+    assert re.search(r"Memory ─* ?\d.*Disk", text)
+    assert "in 0 B/s" in text
