@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.app.visits import service_session
+from kvtop.collectors.targets.services import ServiceFinder
 from kvtop.linux.procfs import descendants
 from kvtop.profile.scope import Scope
 from kvtop.session import make_session
@@ -50,7 +52,9 @@ def server(tmp_path: Path) -> Iterator[int]:
 
         def start(*arguments: str) -> subprocess.Popen[bytes]:
             process = stack.enter_context(
-                subprocess.Popen([*kvtop, *arguments], stdout=subprocess.PIPE)
+                subprocess.Popen(
+                    [*kvtop, *arguments], stdout=subprocess.PIPE, start_new_session=True
+                )
             )
             stack.callback(process.terminate)
             return process
@@ -74,3 +78,10 @@ async def test_attaching_to_the_store_shows_its_nodes_and_requests(
         assert sorted(state.targets) == sorted(state.cluster.nodes) == ["node0", "node1", "node2"]
         assert state.cluster.leader is not None
         assert not session.supported_faults
+
+
+async def test_the_server_on_the_machine_screen_leads_to_its_cluster(server: int) -> None:
+    service = next(each for each in ServiceFinder().scan() if server in each.pids)
+
+    async with started(service_session(make_session(config("-a")), service, "")) as session:
+        assert session.state.info.has_cluster

@@ -53,7 +53,7 @@ def test_the_demo_goes_on_below_the_machine_screen(tmp_path: Path) -> None:
         terminal.wait_for("(?s)leader.*m machine")
 
         terminal.keys("m")
-        terminal.wait_for("(?s)Services.*esc back")
+        terminal.wait_for("(?s)Services.*kvtop's Raft cluster.*esc back")
         terminal.keys("Escape")
 
         uptime = terminal.wait_for(r"(?s)(up \S+ ).*1 Raft")[1]
