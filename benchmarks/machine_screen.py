@@ -1,6 +1,6 @@
 """Measures the machine screen beside many processes: key latency, CPU time and the cost of a scan.
 
-    python -m benchmarks.machine_screen [--processes 1000] [--presses 10]
+    python -m benchmarks.machine_screen [--processes 1000] [--presses 5]
 
 Each of the sleeping processes is a service of its own, which is the worst case for the table.
 """
@@ -51,7 +51,7 @@ def measure(presses: int, settle: float) -> None:
         print(cpu_usage_text(before, run.cpu_seconds(), settle))
         for _ in range(presses):
             for name, key, response in STEPS:
-                run.read(random.uniform(0.1, 0.4))
+                run.read(random.uniform(0.1, 0.3))
                 latencies_ms[name].append(1000 * run.press(key, response))
     for name, values in latencies_ms.items():
         print(f"{name:22}median {statistics.median(values):6.1f} ms  worst {max(values):6.1f} ms")
@@ -61,8 +61,8 @@ def measure(presses: int, settle: float) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--processes", type=int, default=1000)
-    parser.add_argument("--presses", type=int, default=10)
-    parser.add_argument("--settle", type=float, default=5.0, help="seconds before measuring")
+    parser.add_argument("--presses", type=int, default=5)
+    parser.add_argument("--settle", type=float, default=3.0, help="seconds before measuring")
     options = parser.parse_args()
     with ExitStack() as cleanup:
         for _ in range(options.processes):
