@@ -27,8 +27,8 @@ _ROLES = {
     "pre-candidate": Role.CANDIDATE,
 }
 TIMEOUT = 0.8
-_MAX_TIMER_DELAY = 0.05
-"""The most that a timer fires late, in seconds, while the event loop is responsive."""
+_TURNS_TO_LISTEN, _TURN_SECONDS = 8, 0.05
+"""A timeout is the node's fault only if kvtop's event loop listened for half of `TIMEOUT`."""
 _MAX_MEMBER_IDS = 1000
 """A hostile server could claim a new ID in every response."""
 _PROCESS_SEARCH_INTERVAL = 2.0
@@ -67,6 +67,12 @@ async def follow(
                 on_change(targets)
             known = targets
         await asyncio.sleep(_PROCESS_SEARCH_INTERVAL)
+
+
+async def _listen() -> None:
+    """Return once the event loop has been responsive for long enough. A stall is only one turn."""
+    for _ in range(_TURNS_TO_LISTEN):
+        await asyncio.sleep(_TURN_SECONDS)
 
 
 class ClusterCollector(StatusReporter):
@@ -115,12 +121,14 @@ class ClusterCollector(StatusReporter):
         while True:
             self._changed.clear()
             nodes = sorted(self._nodes.values(), key=lambda node: node.name)
-            statuses = with_lag(await asyncio.gather(*map(self._read_status, nodes)))
+            results = await asyncio.gather(*map(self._read_status, nodes))
+            statuses = with_lag([status for status in results if status is not None])
             for status in statuses:
                 # Skip the result if the supervisor reported a change during the poll.
                 if self._nodes[status.name] in nodes:
                     emit(status)
-            self._report_health(statuses, emit)
+            if len(statuses) == len(nodes):
+                self._report_health(statuses, emit)
             await set_within(self._changed, aligned_delay(self.interval))
 
     async def fetch_node_status(
@@ -129,15 +137,23 @@ class ClusterCollector(StatusReporter):
         """Fetch one node's status. Raises HttpError."""
         return from_report(name, await fetch_status(host, port, TIMEOUT))
 
-    async def _read_status(self, node: _Node) -> NodeStatus:
-        polled_at = time.monotonic()
-        status = await self._poll(node)
-        if status.error and time.monotonic() - polled_at > TIMEOUT + _MAX_TIMER_DELAY:
-            # The timeout itself came late, so kvtop was stalled, and the node may be fine.
-            status = await self._poll(node)
+    async def _read_status(self, node: _Node) -> NodeStatus | None:
+        status = await self._poll_unless_stalled(node) or await self._poll_unless_stalled(node)
+        if status is None:
+            return None
         return replace(
             status, partitioned=node.partitioned, disk_delay=node.disk_delay, hotspot=node.hotspot
         )
+
+    async def _poll_unless_stalled(self, node: _Node) -> NodeStatus | None:
+        """Return None if the time ran out while kvtop was stalled, so that the node may be fine."""
+        polled_at, listening = time.monotonic(), asyncio.create_task(_listen())
+        try:
+            status = await self._poll(node)
+            has_timed_out = status.error and time.monotonic() - polled_at >= TIMEOUT
+            return None if has_timed_out and not listening.done() else status
+        finally:
+            listening.cancel()
 
     async def _poll(self, node: _Node) -> NodeStatus:
         now = time.monotonic()

@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable
 from dataclasses import MISSING, fields
 
+import pytest
+
 from kvtop.collectors.cluster.status import TIMEOUT, ClusterCollector
 from kvtop.events import CollectorStatus, Health, NodeState, NodeStatus, Role
 from kvtop.workload.status import NodeReport
@@ -88,17 +90,18 @@ async def test_a_silent_node_has_no_metrics_and_a_paused_one_is_not_polled() -> 
     server.close()
 
 
-async def test_a_node_is_not_blamed_for_a_timeout_while_kvtop_was_stalled() -> None:
+@pytest.mark.parametrize("stalls", [1, 2])
+async def test_a_node_is_not_blamed_for_a_timeout_while_kvtop_was_stalled(stalls: int) -> None:
     body = json.dumps(report("node0", "leader", 100).to_json()).encode()
-    responses = [None, body]
+    responses = [*[None] * stalls, body]
 
-    def stall_the_first_time() -> bytes | None:
+    def stall_at_first() -> bytes | None:
         if len(responses) > 1:
             time.sleep(1.5 * TIMEOUT)  # The collector shares this event loop.
         return responses.pop(0)
 
-    server, port = await serve(stall_the_first_time)
-    collector = ClusterCollector(interval=10)
+    server, port = await serve(stall_at_first)
+    collector = ClusterCollector()
     collector.set_process("node0", 7, NodeState.UP, "127.0.0.1", port)
 
     events = await collect(collector, lambda events: bool(of_kind(events, NodeStatus)))
