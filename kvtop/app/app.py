@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from kvtop.widgets.flamegraph.baseline import Baseline
 
 _FIRST_DATA_INTERVAL, _FIRST_DATA_TIMEOUT = 0.02, 10.0  # seconds
+_PAUSE_PER_EARLY_REFRESH = 2.0
+"""In multiples of its duration. On a busy machine, the collectors need that time to start."""
 _CLUSTER_CHECK_INTERVAL = 0.25
 """Seconds. A lost quorum must not wait for the next refresh, which may be ten seconds away."""
 _MAX_THREAD_NAME_WIDTH = 20
@@ -115,13 +117,15 @@ class KvtopApp(SessionApp):
 
     def _await_data(self, until: float) -> None:
         """Do not wait for the next refresh to show the first samples."""
+        began_at = time.monotonic()
         self.tick()
+        pause = _PAUSE_PER_EARLY_REFRESH * (time.monotonic() - began_at)
         state = self.state
         has_data = state.perf.last_time is not None
         if state.info.is_machine:
             has_data = bool(state.activity.machine)
         if not has_data and time.monotonic() < until:
-            self.set_timer(_FIRST_DATA_INTERVAL, partial(self._await_data, until))
+            self.set_timer(max(_FIRST_DATA_INTERVAL, pause), partial(self._await_data, until))
 
     def _show_cluster_changes(self) -> None:
         """Refresh the cluster's panes at once if a node has changed its role or state."""
@@ -321,7 +325,9 @@ class KvtopApp(SessionApp):
         """Start a session, show it until ``is_over`` is set, and then stop it."""
         async with AsyncExitStack() as cleanup:
             try:
-                session = make_session()
+                session = await asyncio.to_thread(make_session)  # It imports, and reads /proc.
+                if is_over.is_set():
+                    return
                 cleanup.push_async_callback(session.stop)
                 await first_completed(session.start(), _until(is_over))
                 if not is_over.is_set():

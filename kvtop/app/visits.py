@@ -1,11 +1,13 @@
 """Makes the sessions that the user opens from another: the machine, and one of its services.
 
-The run from which one was opened goes on meanwhile, and escape returns to it.
+The run from which one was opened goes on meanwhile, and escape returns to it. These functions
+block, so the UI calls them in a thread.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
+from importlib import import_module
 
 from kvtop.collectors.targets.services import as_it_is_now, selection_of
 from kvtop.config.settings import Config, NoTargetError
@@ -20,6 +22,14 @@ _INHERITED_OPTIONS = (
     *("ssh", "ssh_command", "ssh_sudo"),
 )
 """Those that say how and where to look. The target, recording and load belong to one run."""
+_NEEDED_AT_START = (
+    "kvtop.app.screens.machine",
+    "kvtop.collectors.bpf.collector",
+    "kvtop.collectors.runtimes.async_tasks",
+    "kvtop.collectors.runtimes.driver.collector",
+    "kvtop.session.runtime_sampling",
+)
+"""A starting session would import these on the event loop, and so freeze the screen."""
 
 
 def machine_session(origin: Session) -> Session:
@@ -44,6 +54,8 @@ def _inherited(config: Config) -> Config:
 
 
 def _session(config: Config) -> Session:
+    for module in _NEEDED_AT_START:
+        import_module(module)
     if not config.ssh:
         return make_session(config)
     from kvtop.remote.session import RemoteSession  # slow to import

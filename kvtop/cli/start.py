@@ -103,12 +103,14 @@ async def _run(
     exporting = asyncio.create_task(_export_metrics(session, start, exporter))
     try:
         shutdown.cancel_on_signal(start)
-        progress = asyncio.create_task(_print_slow_start(session))
-        start.add_done_callback(lambda _: progress.cancel())
+        progress = asyncio.create_task(_print_slow_start(session, has_ui=reporter is None))
         if reporter is None:
-            await _import_ui(session, start)
-            progress.cancel()
+            try:
+                await _import_ui(session, start)
+            finally:
+                progress.cancel()
             return await _run_ui(session, shutdown, start=start) or await stop_recording(session)
+        start.add_done_callback(lambda _: progress.cancel())
         if config.runs_foreground_command:
             # Before the start has finished, the command may already be asking for a key.
             shutdown.leave_keys_to_command(lambda: session.has_run_command and not session.ended)
@@ -180,11 +182,13 @@ async def _wait_until_opened(session: Session, start: asyncio.Task[None]) -> Non
     await first_completed(session.opened.wait(), asyncio.shield(start))
 
 
-async def _print_slow_start(session: Session) -> None:
-    while not session.waiting_for:  # noqa: ASYNC110
+async def _print_slow_start(session: Session, has_ui: bool) -> None:
+    while not session.waiting_for:
         await asyncio.sleep(1.0)
+        if has_ui:
+            break
     if sys.stderr.isatty():
-        print(f"kvtop: starting {session.waiting_for} ...", file=sys.stderr)
+        print(f"kvtop: starting {session.waiting_for or 'up'} ...", file=sys.stderr)
 
 
 def _make_session(config: Config, reconnect: bool) -> Session:
