@@ -7,6 +7,8 @@ from dataclasses import replace
 from functools import partial
 from typing import ClassVar
 
+from textual.geometry import Region
+from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis import services
@@ -16,6 +18,7 @@ from kvtop.diagnosis.rules.machine import MachineRule, ServiceRule
 from kvtop.events import MACHINE_COLLECTOR, MachineActivity, ServiceActivity, pid_on_host
 from kvtop.util.formatting import MISSING, count, plural, size_text
 from kvtop.util.sanitize import safe_text
+from kvtop.util.user_regex import Pattern
 from kvtop.widgets import tracks
 from kvtop.widgets.keys import Key
 from kvtop.widgets.samples import function_name, location, shown_profile
@@ -30,6 +33,7 @@ _SECONDS_OF_MEANS = 3.0
 _MIN_SHOWN_CORES = 0.005
 _MIN_SHOWN_RATE = 1e3
 _MIN_TREND_TOP_CORES = 1.0
+_MAX_NAME_WIDTH_IN_FRAME = 30
 _SORT_VALUES: Mapping[str, Callable[[ServiceActivity], float | str]] = {
     "name": lambda activity: activity.service.name.lower(),
     "pid": lambda activity: activity.service.pid,
@@ -89,6 +93,8 @@ class ServicesPane(LiveTable[ServiceActivity]):
         self._functions: dict[int, AppFunction | None] = {}
         self._cpu_points: dict[int, dict[float, float]] = {}
         self._times: dict[str, list[float]] = {}
+        self._painted_choice: ServiceActivity | None = None
+        """What the user saw under the cursor; None if they have chosen another row since."""
 
     @override
     def data_revision(self) -> object:
@@ -236,7 +242,8 @@ class ServicesPane(LiveTable[ServiceActivity]):
             return []
         labels = [key_label("/", "search", "app.search"), key_label("u", "sort", "next_order")]
         if self.chosen is not None and self._viewer.offers("attach"):
-            labels.insert(0, key_label("enter", "attach", "app.open_selection"))
+            name = clip(safe_text(self.chosen.service.name), _MAX_NAME_WIDTH_IN_FRAME)
+            labels.insert(0, key_label("enter", f"attach to {name}", "app.open_selection"))
         return labels
 
     def action_next_order(self) -> None:
@@ -255,9 +262,30 @@ class ServicesPane(LiveTable[ServiceActivity]):
         self.redraw()
 
     @override
+    def render_lines(self, crop: Region) -> list[Strip]:
+        self._painted_choice = self.chosen
+        return super().render_lines(crop)
+
+    @override
+    def move_cursor_to(self, index: int) -> None:
+        self._painted_choice = None
+        super().move_cursor_to(index)
+
+    @override
+    def select(self, identity: Hashable | None) -> None:
+        self._painted_choice = None
+        super().select(identity)
+
+    @override
+    def set_filter(self, pattern: Pattern | None) -> None:
+        self._painted_choice = None
+        super().set_filter(pattern)
+
+    @override
     def open_selection(self) -> None:
-        if self.chosen is not None:
-            service = self.chosen.service
+        """Attach to the row that was on the screen: new data may have reordered them since."""
+        if (choice := self._painted_choice or self.chosen) is not None:
+            service = choice.service
             self._viewer.attach(service, self._hosts.get(service.pid, ""))
 
 

@@ -18,6 +18,7 @@ from kvtop.report.blocks import Flamegraph
 from kvtop.report.sections import flamegraphs
 from kvtop.report.source import open_input
 from kvtop.session.replay import ReplaySession
+from kvtop.widgets.services import ServicesPane
 from tests.corpus.test_one_number import RECORDINGS, dashboard
 from tests.widgets.render import screen_text
 
@@ -118,3 +119,22 @@ async def test_the_machine_screen_has_the_cause_and_every_resource(size: tuple[i
         assert expected in text
     assert re.search(r"Memory ─* ?\d.*Disk", text)
     assert "in 0 B/s" in text
+
+
+async def test_enter_takes_the_service_that_was_drawn_under_the_cursor(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    recording = Recording.open(RECORDINGS / "machine-python-hog.kvtop")
+    session = ReplaySession(Config(), recording, start=inf)
+    await session.start()
+    app, attached = ReplayApp(session), []
+    monkeypatch.setattr(app, "attach", lambda service, _host: attached.append(service.name))
+
+    async with app.run_test(size=(80, 24)) as pilot:
+        await pilot.pause()
+        screen_text(app)
+        pane = app.screen.query_one(ServicesPane)
+        pane.update_items(pane.items[::-1])
+        pane.open_selection()
+
+    assert [name.split()[-1] for name in attached] == ["export.py"]
