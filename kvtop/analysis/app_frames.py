@@ -251,7 +251,7 @@ class AppStacks:
             return program | background
         # Background work, such as that of GC threads, is minor: one row per object is enough.
         for reduced, weight in background.items():
-            collapsed = self._collapse_to_objects(reduced)
+            collapsed = self.collapse_to_objects(reduced)
             program[collapsed] = program.get(collapsed, 0) + weight
         return program
 
@@ -286,7 +286,8 @@ class AppStacks:
         self._origins[frame_id] = code_origin(frame), is_dispatcher(frame)
         return self._origins[frame_id]
 
-    def _collapse_to_objects(self, reduced: int) -> int:
+    def collapse_to_objects(self, reduced: int) -> int:
+        """Return a reduced stack with object names, such as ``[libc]``, for its functions."""
         if reduced not in self._collapsed:
             objects = [self._object_frame(frame_id) for frame_id in self._table.frames(reduced)]
             self._collapsed[reduced] = self._stack_id(objects)

@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 
 from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.hot_path import HotPath, HotPathFinder
-from kvtop.profile.frames import Frame
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.modules import module_name
+from kvtop.profile.stacks import StackTable
 from tests.analysis.profiles import Profile, python
 
 STDLIB = "/usr/lib/python3.13"
@@ -189,3 +190,10 @@ def test_running_sums_do_not_depend_on_earlier_windows(windows: list[dict[int, i
     *_, last = map(finder.functions, windows)
 
     assert set(last) == set(HotPathFinder(table).functions(windows[-1]))
+
+
+def test_an_interpreter_of_which_only_the_entry_point_is_known_is_listed_by_its_file() -> None:
+    table = StackTable()
+    starts = (Frame("_start", name, FrameKind.NATIVE) for name in ("python3.13", "ruby3.1"))
+    counts = {table.stack_id([table.intern(frame)]): 50 for frame in starts}
+    assert [row.symbol for row in listed_functions(table, counts)] == ["[python3.13]", "[ruby3.1]"]
