@@ -258,6 +258,7 @@ def _dispatch(argv: Sequence[str]) -> int:
         if file_command is None:
             return _profile(targets.parse_with_target(parser, argv))
         argv = file_command
+        targets.reject_live_options(parser, command_parser(argv[0]), argv[1:])
     return _run_command(argv[0], argv[1:])
 
 

@@ -11,7 +11,7 @@ import re
 import shlex
 import shutil
 from argparse import ArgumentParser, Namespace
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -39,6 +39,8 @@ _RUNNERS = {
 """What to suggest for a script that is not executable."""
 _PIDS_OR_PORTS = re.compile(r"[0-9,]+|[^/\s]*:[0-9]+")
 _SHELL_SYNTAX = re.compile(r"""[$`;&|<>(){}!'"\\]""")
+_LOCAL_SERVER_URL = re.compile(r"https?://(?P<address>(localhost|127[0-9.]+|\[::1\]):[0-9]+)/?")
+"""With a path, a URL is that of a profile."""
 _MAX_CHOICES = 12
 """They fit on a small screen."""
 _MAX_DESCRIPTION_LENGTH = 100
@@ -66,8 +68,10 @@ def parse_with_target(parser: ArgumentParser, argv: Sequence[str]) -> Namespace:
 
     The result also has ``command``, and for messages ``prog`` and the ``options`` as typed.
     """
-    options, command = split_command(argv)
     index = next(_operands(parser, argv), None)
+    if index is not None and (url := _LOCAL_SERVER_URL.fullmatch(argv[index])):
+        argv = [*argv[:index], url["address"], *argv[index + 1 :]]
+    options, command = split_command(argv)
     if index is not None and not _is_remote(argv):
         before, word, after = argv[:index], argv[index], argv[index + 1 :]
         if "/" in word:
@@ -90,6 +94,16 @@ def as_file_command(parser: ArgumentParser, argv: Sequence[str]) -> list[str] | 
         return ["report", "--format", "markdown", "-o", "-", *others]
     is_recording = argv[index].endswith(".kvtop") or Path(argv[index]).is_dir()
     return ["replay" if is_recording else "view", *argv]
+
+
+def reject_live_options(live: ArgumentParser, of_file: ArgumentParser, argv: Sequence[str]) -> None:
+    """Raise UsageError if the command that opens a file has an option that only ``live`` takes."""
+    live_only = live._option_string_actions.keys() - of_file._option_string_actions.keys()
+    for flag in (word.partition("=")[0] for word in argv):
+        if flag in live_only:
+            raise UsageError(
+                f"{flag} does not apply to a file or URL; remove it, or see {of_file.prog} --help."
+            )
 
 
 def from_perf_command(parser: ArgumentParser, name: str, argv: Sequence[str]) -> list[str]:
@@ -142,7 +156,7 @@ def choices_error(
     error: UnclearService, arguments: Namespace, commands: Iterable[str] = ()
 ) -> UsageError:
     """Return the error that lists what the user may have meant by a name or port."""
-    from kvtop.collectors.targets.lookup import pid_list
+    from kvtop.collectors.targets.lookup import pid_list, program_names
 
     prog, options, word = arguments.prog.split(), arguments.options, error.word
     choices = [
@@ -156,8 +170,8 @@ def choices_error(
         choices.insert(0, _Choice([*prog, *others, "--", *program], "start it"))
     if choices:
         return _listing(error.problem, choices)
-    hint = _typo_hint(word, commands) or "; kvtop -a shows what is running."
-    return NoTargetError(f"{error.problem}{hint}")
+    hint = _typo_hint(word, {name: name for name in commands}) or _typo_hint(word, program_names())
+    return NoTargetError(error.problem + (hint or "; kvtop -a shows what is running."))
 
 
 def _operands(parser: ArgumentParser, argv: Sequence[str]) -> Iterator[int]:
@@ -183,6 +197,8 @@ def _is_program_path(word: str) -> bool:
 
 
 def _is_profile(word: str) -> bool:
+    if _LOCAL_SERVER_URL.fullmatch(word):
+        return False
     if word == "-" or "://" in word or word.endswith(".kvtop"):
         return True
     path = Path(word)
@@ -288,8 +304,8 @@ def _shell_text(command: Sequence[str]) -> str:
     return shlex.join(redact.arguments(command))
 
 
-def _typo_hint(word: str, commands: Iterable[str]) -> str:
+def _typo_hint(word: str, names_by_spelling: Mapping[str, str]) -> str:
     from difflib import get_close_matches  # needed only after a typo
 
-    matches = get_close_matches(word, commands, n=1, cutoff=_MIN_TYPO_SIMILARITY)
-    return f"; did you mean {matches[0]}?" if matches else ""
+    matches = get_close_matches(word, names_by_spelling, n=1, cutoff=_MIN_TYPO_SIMILARITY)
+    return f"; did you mean {shlex.quote(names_by_spelling[matches[0]])}?" if matches else ""

@@ -448,7 +448,9 @@ def _check_targets(config: Config) -> None:
         exclusive.insert(0, "-- COMMAND")
     targets = exclusive + _flags_set(config, _COMBINABLE_TARGETS)
     if config.services:
-        targets.append(_FLAGS["attach"])
+        targets.append(f"the target {config.services[0]}")
+        if targets[0] == _FLAGS["all"]:
+            targets[0] = "the whole machine (-a)"
     if exclusive and len(targets) > 1:
         raise _conflict(targets[0], targets[1])
     if config.command_log is not None and not config.command:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import subprocess
 import sys
+import time
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +15,7 @@ import pytest
 
 from kvtop.cli import targets
 from kvtop.cli.main import build_parser, main
+from kvtop.collectors.targets.lookup import services_called
 from kvtop.config.settings import Config, UsageError, load
 from kvtop.remote.agent import _unpack_options, _with_services_found, pack_options
 from tests.collectors.helpers import processes, read_line
@@ -169,3 +171,28 @@ def test_a_pasted_choice_runs_nothing_of_a_process_even_without_comments() -> No
     subprocess.run(["sh", "-c", "true " + line.replace("#", "")], check=True)
 
     assert not any(Path(name).exists() for name in "abc")
+
+
+def test_the_url_of_a_local_server_means_its_port(server: Server) -> None:
+    line = f"--once --duration 1 http://127.0.0.1:{server.port}/"
+    assert targets.as_file_command(build_parser(), line.split()) is None
+    assert config_of(line).attach == (server.pid,)
+
+
+def test_an_option_for_live_targets_is_refused_for_a_file(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert main(["--once", "--duration", "1", "run.kvtop"]) == 2
+    assert "--duration does not apply to a file" in capsys.readouterr().err
+
+
+def test_a_misspelled_name_suggests_the_running_program() -> None:
+    Path("quokka-server").symlink_to("/bin/sleep")
+    with processes(["setsid", "./quokka-server", "60"]):
+        while not services_called("quokka-server"):
+            time.sleep(0.05)
+        assert refusal("qoukka").endswith("did you mean quokka-server?")
+
+
+def test_the_machine_with_a_name_is_refused_in_the_words_that_were_typed() -> None:
+    assert refusal("-a redis").startswith("the whole machine (-a) and the target redis")

@@ -51,6 +51,13 @@ def services_called(name: str) -> list[Service]:
     return list(_called(name, finder, finder.scan()))
 
 
+def program_names() -> dict[str, str]:
+    """Return the names of running services, by themselves and by their first word ("redis")."""
+    stats = (read_stat(service.pid) for service in ServiceFinder().scan())
+    names = [stat.comm for stat in stats if stat is not None and not stat.is_kernel_thread]
+    return {name.partition("-")[0]: name for name in names} | {name: name for name in names}
+
+
 def pid_list(service: Service) -> str:
     """Return the value of ``--attach`` that selects a service and no other."""
     return ",".join(map(str, selection_of(service).pids))
