@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
+from itertools import islice
 from math import inf
 
 from kvtop.analysis.client_load import (
+    MIN_INTERVALS,
+    MIN_SHARE_OF_TARGET,
     LoadSummary,
     client_intervals,
     has_latency_problem,
@@ -24,6 +27,8 @@ SETTLE_SECONDS = 2.0
 """After a fault or its end, clients time out (1 s), find the leader and work off their backlog."""
 LOAD_WINDOW_SECONDS = 30.0
 """The summary describes the load of at most this much time."""
+_SATURATED_SHARE = 0.95
+"""Of the host's CPU time. From here on, nodes and clients wait for a CPU."""
 _UNRELATED_MARKERS = (MarkerKind.GAP, MarkerKind.NOTE)
 
 
@@ -49,6 +54,10 @@ class ClusterState:
     """Whether `load` is missing because the user has just changed it."""
     hottest: NodeFunction | None = None
     """The function with the most self time in one node; in a live run, of the last seconds."""
+    was_below_target: bool = False
+    """Whether `load` is missing, and the stress clients have missed their rate in every recent
+    report."""
+    is_host_saturated: bool = False
 
 
 class ClusterMonitor:
@@ -68,7 +77,21 @@ class ClusterMonitor:
         load = summarize_load(client_intervals(self._state, start, inf), self._load)
         self._load = load or self._load
         has_new_load = load is None and self._load_changed_last()
-        return ClusterState(health, load, has_new_load, hottest)
+        was_below_target = load is None and self._was_below_target()
+        return ClusterState(
+            health, load, has_new_load, hottest, was_below_target, self._is_host_saturated()
+        )
+
+    def _was_below_target(self) -> bool:
+        recent = list(islice(reversed(self._state.throughput.intervals), MIN_INTERVALS))
+        return len(recent) == MIN_INTERVALS and all(
+            stats.rate < MIN_SHARE_OF_TARGET * (stats.target_rate or 0.0) for stats in recent
+        )
+
+    def _is_host_saturated(self) -> bool:
+        recent = list(islice(reversed(self._state.activity.machine), MIN_INTERVALS))
+        busy_cores = sum(interval.busy_cores for interval in recent)
+        return busy_cores > _SATURATED_SHARE * sum(interval.cpus for interval in recent)
 
     def _load_changed_last(self) -> bool:
         kinds = (marker.kind for marker in reversed(self._state.markers.items))

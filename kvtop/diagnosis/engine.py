@@ -256,7 +256,9 @@ def diagnose_cluster(cluster: ClusterState) -> Result:
     is_overloaded = cluster.load is not None and cluster.load.is_overloaded
     if cluster.health.condition is ClusterCondition.HEALTHY and not is_overloaded:
         view = View.TIMELINE if cluster.load is None else View.SLOW_REQUESTS
-        healthy = ClusterHealthy(cluster.health, cluster.load, cluster.has_new_load)
+        healthy = ClusterHealthy(
+            cluster.health, cluster.load, cluster.has_new_load, cluster.was_below_target
+        )
         summary = Detection(healthy, Kind.SUMMARY, view, 0.0)
     return Result(tuple(problems), summary, tuple(evaluations))
 

@@ -35,8 +35,8 @@ _SYMBOL_AND_STYLE = {
 # If there are more lines than fit, those with the highest rank are left out.
 (
     _HEADLINE,
-    _QUALITY,
     _SOURCE,
+    _QUALITY,
     _DETAIL,
     _RECOMMENDATION,
     _REST_OF_DETAIL,
@@ -108,6 +108,9 @@ class DiagnosisPane(Pane):
     @override
     def footer_labels(self) -> Sequence[Label]:
         if not self.has_focus or not self.findings:
+            # A cluster's dashboard starts with the focus on its nodes, where enter filters.
+            if self.state.info.has_cluster and self.chosen and self.chosen.function:
+                return [key_label("0 enter", "source")]
             return [_OWN_PROGRAM_HINT] if self._viewer.session.is_example else []
         has_function = self.findings[self._cursor].function is not None
         return [key_label("enter", "source" if has_function else "evidence", "app.open_selection")]
@@ -262,7 +265,8 @@ def _fitted(lines: Sequence[_Line], height: int) -> list[_Line]:
 def _drop_least_important(lines: list[_Line]) -> None:
     """Remove one line. If it continued a sentence, the line before it gets an ellipsis."""
     index = max(range(len(lines)), key=lambda number: (lines[number].rank, number))
-    if lines.pop(index).rank == _CONTINUATION:
+    rank = lines.pop(index).rank
+    if rank == _CONTINUATION or (index > 0 and rank == lines[index - 1].rank == _QUALITY):
         pieces = lines[index - 1].pieces
         text, style = pieces[-1]
         pieces[-1] = f"{text} …", style

@@ -13,7 +13,7 @@ from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
 from kvtop.diagnosis.model import Diagnosis, Severity
 from kvtop.diagnosis.rules.cluster import NewLeader
-from kvtop.events import MarkerKind, NodeState, SampleBatch, StackSample
+from kvtop.events import MachineActivity, MarkerKind, NodeState, SampleBatch, StackSample
 from kvtop.profile.scope import WHOLE_RUN, Scope
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.stacks import app
@@ -332,3 +332,23 @@ def test_an_overloaded_cluster_names_its_hottest_function() -> None:
 
     assert finding.rule_id == "overloaded"
     assert finding.detail.startswith("audit (shop.py:7) uses ")
+
+
+def test_an_overloaded_cluster_is_not_called_healthy_just_after_a_fault() -> None:
+    cluster = FakeCluster()
+    cluster.target_rate, cluster.rate = 1000, 233
+    cluster.run(5)
+
+    cluster.mark(MarkerKind.DISK_RESTORED, "node1", "disk restored")
+
+    assert headline(cluster) == "Below the target rate: measuring again"
+
+
+def test_an_overloaded_cluster_points_out_a_saturated_host() -> None:
+    cluster = FakeCluster()
+    cluster.target_rate, cluster.rate = 1000, 233
+    cluster.run(30)
+
+    cluster.state.apply(MachineActivity(cluster.state.newest, 1.0, busy_cores=2.0, cpus=2))
+
+    assert "CPUs are saturated" in Diagnoser(cluster.state).diagnosis(WINDOW).findings[0].detail

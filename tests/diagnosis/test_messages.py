@@ -428,7 +428,7 @@ MACHINE_EXAMPLES = [
     machine.MemoryFull(EXPORT, None, 7_800_000_000, 8_000_000_000, 6_000_000_000, 300),
     machine.MemoryFull(EXPORT, None, 2_000_000_000, 8_000_000_000, 900_000_000, 300),
     machine.LinkSaturated(EXPORT, None, 0.95, 125e6, 110e6),
-    machine.CpusSaturated(None, None, 0.98, 0.4, 1.2),
+    machine.CpusSaturated(None, None, 0.98, 0.4, 1.2, EXPORT, 0.3),
     machine.MachineSteal(None, None, 0.3),
     machine.MachineLoad(0.1, 0.3, 0.02, EXPORT, 0.08),
 ]

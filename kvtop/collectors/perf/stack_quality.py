@@ -46,7 +46,7 @@ _DEFAULT_MAX_STACK = 127
 _MAX_DISTINCT_ISSUES = 64
 _THEN_RESTART = "then restart kvtop"
 _UNFLUSHED_SYMBOLS = (
-    "the program has not flushed its Python symbols yet",
+    "Python has not written all function names yet",
     "wait, or in your own program call ctypes.CDLL(None).fflush(None) once a second",
 )
 _DWARF_GRAPH = "--call-graph dwarf"

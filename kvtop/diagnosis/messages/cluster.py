@@ -100,7 +100,7 @@ def new_leader(election: Election, health: ClusterHealth) -> Message:
     )
 
 
-def overloaded(load: LoadSummary, hottest: NodeFunction | None) -> Message:
+def overloaded(load: LoadSummary, hottest: NodeFunction | None, is_host_saturated: bool) -> Message:
     """Describe a cluster that misses the target rate of its stress clients.
 
     The rate that it reaches is left to the chart. An average would contradict that.
@@ -113,6 +113,8 @@ def overloaded(load: LoadSummary, hottest: NodeFunction | None) -> Message:
         )
         if hottest.function.self_share >= MIN_SELF_SHARE:
             advice += f", or save CPU time, first in {function_name(hottest.function)}"
+    if is_host_saturated:
+        detail = _join(detail, "The host's CPUs are saturated; kvtop -a shows by what.")
     return Message(
         f"Overloaded: the cluster cannot keep up with {load.target_rate:,.0f} ops/s",
         detail,
@@ -140,6 +142,11 @@ def _uses(hottest: NodeFunction) -> str:
 
 def _period(hottest: NodeFunction) -> str:
     return f"the last {span_text(round(hottest.seconds))}"
+
+
+def catching_up(health: ClusterHealth) -> Message:
+    """Describe a cluster that missed its target rate until a fault began or ended just now."""
+    return Message("Below the target rate: measuring again", _availability(health))
 
 
 def measuring(health: ClusterHealth) -> Message:

@@ -180,14 +180,17 @@ def link_saturated(evidence: machine.LinkSaturated) -> Message:
 
 def cpus_saturated(evidence: machine.CpusSaturated) -> Message:
     """Describe saturated CPUs that no single service is to blame for."""
-    detail = f"The busiest service uses {evidence.service_cores:.1f} cores."
+    name = "" if evidence.busiest is None else f", {_named(evidence.busiest)},"
+    detail = f"The busiest{name or ' service'} uses {evidence.service_cores:.1f} cores."
     if evidence.unlisted_cores > evidence.service_cores:
         detail += (
             f" {evidence.unlisted_cores:.1f} cores go to interrupts, steal time, "
             "or processes that are hidden or have exited."
         )
+    if round(evidence.own_cores, 1):
+        detail += f" kvtop itself uses another {evidence.own_cores:.1f} cores."
     return Message(
-        f"The CPUs are {percent(evidence.utilization)} busy, and no service stands out",
+        f"The CPUs are {percent(evidence.utilization)} busy, and no one service uses most of that",
         detail,
         "stop or move some of the work, or give the machine more CPUs",
     )

@@ -844,7 +844,7 @@ def _node_restarted(evidence: cluster.NodeRestarted) -> Message:
 
 @template(cluster.Overloaded)
 def _overloaded(evidence: cluster.Overloaded) -> Message:
-    return cluster_messages.overloaded(evidence.load, evidence.hottest)
+    return cluster_messages.overloaded(evidence.load, evidence.hottest, evidence.is_host_saturated)
 
 
 @template(cluster.ClusterHotspot)
@@ -883,6 +883,8 @@ def _unobserved(evidence: summary.Unobserved) -> Message:
 def _cluster_healthy(evidence: summary.ClusterHealthy) -> Message:
     if evidence.has_new_load:
         return cluster_messages.measuring(evidence.health)
+    if evidence.was_below_target:
+        return cluster_messages.catching_up(evidence.health)
     return cluster_messages.healthy(evidence.health, evidence.load)
 
 
@@ -944,10 +946,11 @@ def _busy(evidence: summary.Busy) -> Message:
     headline = f"Busy {percent(evidence.busy_share)}"
     if evidence.is_mostly_waiting:
         headline += ", mostly in waits"
+    if evidence.is_mostly_runnable:
+        headline += ", mostly waiting for a CPU"
     if evidence.is_spread_out:
         headline += ". No single function stands out"
-    detail = "Most of the busy time is run-queue delay." if evidence.is_mostly_runnable else ""
-    return Message(headline, detail)
+    return Message(headline)
 
 
 _MIN_UNNAMED_SHARE_TO_MENTION = 0.05

@@ -20,6 +20,7 @@ from kvtop.analysis.cluster_health import (
     NodeProblem,
     ProblemKind,
 )
+from kvtop.analysis.hot_path import MIN_SELF_SHARE
 from kvtop.analysis.node_functions import NodeFunction
 from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.requests.evidence import Evidence
@@ -247,6 +248,7 @@ class Overloaded(ClusterRule):
 
     load: LoadSummary
     hottest: NodeFunction | None = None
+    is_host_saturated: bool = False
 
     @classmethod
     def detect(cls, cluster: ClusterState, checks: Evaluation) -> Sequence[Self]:
@@ -258,7 +260,10 @@ class Overloaded(ClusterRule):
             return []
         if not checks.holds("the target rate is missed", load.is_overloaded):
             return []
-        return [cls(cluster.health, load, cluster.hottest)]
+        hottest = cluster.hottest
+        if cluster.is_host_saturated and hottest and hottest.function.self_share < MIN_SELF_SHARE:
+            hottest = None  # The lack of CPUs explains more than a small function does.
+        return [cls(cluster.health, load, hottest, cluster.is_host_saturated)]
 
 
 @dataclass(frozen=True)

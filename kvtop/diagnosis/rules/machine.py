@@ -376,6 +376,9 @@ class CpusSaturated(MachineRule):
     """Of the busiest service."""
     unlisted_cores: float
     """Interrupts, steal time, and processes that cannot be seen from here."""
+    busiest: ServiceName | None = None
+    own_cores: float = 0.0
+    """Of kvtop and its helpers."""
 
     MIN_UTILIZATION = ServiceCpuBound.MIN_UTILIZATION
     MAX_SHARE_OF_CPUS = Below(
@@ -393,7 +396,9 @@ class CpusSaturated(MachineRule):
         if not checks.passes(cls.MAX_SHARE_OF_CPUS, ratio(busiest, machine.cpus)):
             return None
         unlisted = max(0.0, machine.busy_cores - machine.own_cores - sum(cores))
-        return cls(None, None, ratio(machine.busy_cores, machine.cpus), busiest, unlisted)
+        name = ServiceName.of(machine.services[cores.index(busiest)]) if cores else None
+        utilization = ratio(machine.busy_cores, machine.cpus)
+        return cls(None, None, utilization, busiest, unlisted, name, machine.own_cores)
 
     @property
     def cost(self) -> float:

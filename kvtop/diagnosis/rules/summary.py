@@ -39,6 +39,7 @@ class ClusterHealthy(Summary):
     load: LoadSummary | None
     has_new_load: bool = False
     """Whether the load has changed too recently to say that."""
+    was_below_target: bool = False
 
     @property
     def is_slow(self) -> bool:

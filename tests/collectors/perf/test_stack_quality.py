@@ -86,7 +86,7 @@ def test_the_fix_mentions_debuginfod_when_it_is_configured(
     [
         ("fp", False, "x keeps no frame pointers", "dwarf"),
         ("dwarf", False, "unwind tables", "--call-graph fp"),
-        ("dwarf", True, "not flushed", "fflush"),
+        ("dwarf", True, "not written", "fflush"),
     ],
 )
 def test_a_truncated_stack_is_explained(
@@ -125,7 +125,7 @@ def test_truncated_python_stacks_get_python_specific_fixes(
 )
 def test_a_program_with_a_jit_dump_is_not_told_to_write_a_perf_map(frames: list[str]) -> None:
     for issue in issues_of(frames, "dwarf", True):
-        assert "not flushed" in issue.cause and "fflush" in issue.hint
+        assert "not written" in issue.cause and "fflush" in issue.hint
 
 
 def test_an_empty_stack_suggests_sudo_only_to_ordinary_users() -> None:

@@ -231,7 +231,7 @@ async def test_unflushed_jit_symbols_are_reported_in_the_final_stats() -> None:
             await until(lambda: record.forwarded > 100)
             record.finish()
             await until(lambda: not record.child_pids)
-        assert "has not flushed" in of_kind(output.events, PipelineStats)[-1].stack_issues[0].cause
+        assert "has not written" in of_kind(output.events, PipelineStats)[-1].stack_issues[0].cause
 
 
 @pytest.mark.e2e
