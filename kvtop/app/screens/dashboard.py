@@ -125,7 +125,7 @@ class DashboardScreen(ProfileScreen):
     @override
     def on_mount(self) -> None:
         self.refresh_data()
-        self._first_focus().focus()
+        self.set_focus(self._first_focus())  # At once, because a key may be waiting.
 
     def _first_focus(self) -> DashboardPane:
         return self.targets if self.state.info.has_cluster else self.diagnosis
