@@ -43,7 +43,7 @@ def test_groff_renders_every_option_command_and_key_without_warnings(source: str
         if action.dest == "help" or not action.option_strings:
             continue  # The synopsis covers PIDs.
         if action.help == argparse.SUPPRESS:
-            assert action.option_strings == ["--output"]  # the former name of --output-dir
+            assert action.option_strings in (["--output"], ["--pick"])  # former names
             continue
         assert all(flag in rendered for flag in action.option_strings)
         assert (action.help or "").replace("%%", "%") in rendered

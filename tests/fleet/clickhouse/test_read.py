@@ -405,7 +405,7 @@ def test_asking_python_for_off_cpu_stacks_suggests_the_wall_clock(url: str) -> N
     state.apply(RuntimeSampleBatch((sample,)))
     push(url, state)
 
-    with pytest.raises(StoreError, match="Python programs, use --event wall"):
+    with pytest.raises(StoreError, match="an interpreter or VM, use --event wall"):
         open_fleet(url, ReadOptions(event="off-cpu"))
 
 
