@@ -12,8 +12,8 @@ from enum import StrEnum
 from itertools import chain
 from typing import NamedTuple
 
-CPU_SHARE = 0.04
-"""Of one core, for the sampler and its helper. The search for processes may add a quarter."""
+CPU_SHARE = 0.035
+"""Of one core, for the sampler and its helper. With the searches for processes, it makes 5%."""
 MAX_SAMPLED_PROCESSES = 128
 MAX_COMMAND_BYTES = 1 << 16
 MAX_REPORT_BYTES = 64 << 20
