@@ -12,6 +12,7 @@ from kvtop.app.replay_app import ReplayApp
 from kvtop.cli.headless.data import make_report
 from kvtop.cli.headless.text import format_report
 from kvtop.config.settings import Config
+from kvtop.events import MachineActivity, Service, ServiceActivity
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.recording.reader import Recording
 from kvtop.report.blocks import Flamegraph
@@ -138,3 +139,22 @@ async def test_enter_takes_the_service_that_was_drawn_under_the_cursor(
         pane.open_selection()
 
     assert [name.split()[-1] for name in attached] == ["export.py"]
+
+
+async def test_a_hostile_name_of_a_service_is_shown_as_text() -> None:
+    recording = Recording.open(RECORDINGS / "machine-quiet.kvtop")
+    session = ReplaySession(Config(), recording, start=inf)
+    await session.start()
+    service = Service("\x1b[31m[bold]evil[/]\n", 7, (7,), command="\x1b[2J")
+    hostile = ServiceActivity(service, 100, 100, cpu_cores=1.0, busiest_thread_share=1.0)
+    for _ in range(15):
+        time = session.state.newest + 1
+        session.state.apply(MachineActivity(time, 1.0, 1.0, 2, services=(hostile,)))
+    app = ReplayApp(session)
+
+    async with app.run_test(size=(200, 50)) as pilot:
+        await pilot.pause()
+        text = screen_text(app)
+
+    assert "\\x1b[31m[bold]evil[/]\\n" in text
+    assert "\x1b" not in text
