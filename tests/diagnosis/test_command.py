@@ -199,6 +199,13 @@ def test_short_sleeps_do_not_count_for_a_thread_that_still_computes_at_the_exit(
     assert napping().thread(11).runs(2, WORK).parts() == {"nap (shop.py:2)": 2}
 
 
+def test_a_thread_that_leaves_the_exit_to_another_has_finished_its_work() -> None:
+    run = CommandRun("java").waits(2, KernelState.FUTEX, waker=12)
+    run.thread(11).runs(1.999, WORK).waits(0.001, KernelState.FUTEX, waker=12)
+    run.thread(12).waits(2, KernelState.FUTEX_TIMED)
+    assert run.parts() == {WORK_ROW: 2}
+
+
 def test_a_wait_on_a_pipe_that_a_stranger_ends_does_not_count_for_a_child() -> None:
     run = CommandRun("app").waits(2, CHILD, app("ask", 2), waker=999, on=OnFile("pipe"))
     assert run.process(20, "helper").runs(1.99).parts() == {"ask (shop.py:2)": 2}

@@ -122,7 +122,7 @@ def critical_path(
         for tid in family.threads
     }
     steps = _steps(timeline, family, slices)
-    walk = _Walk(family, cpu_seconds, _abandoned(family, steps))
+    walk = _Walk(family, cpu_seconds, _abandoned(timeline, family, steps))
     for step in steps:
         _rank_threads(step)
         # A process lives on if its main thread calls pthread_exit(3).
@@ -232,7 +232,7 @@ def _may_be_polling(sleep: ThreadInterval, run_seconds: float) -> bool:
     return sleep.waits_on.seconds <= MAX_SHARE_OF_POLLING_SLEEP * run_seconds
 
 
-def _abandoned(family: Family, steps: Sequence[_Step]) -> set[int]:
+def _abandoned(timeline: Timeline, family: Family, steps: Sequence[_Step]) -> set[int]:
     """Return the threads that did not get to finish their work, so that nobody can have needed it.
 
     Their process outlived the command, was told to stop, or exited while they were computing.
@@ -246,9 +246,19 @@ def _abandoned(family: Family, steps: Sequence[_Step]) -> set[int]:
             abandoned.add(tid)
         elif thread is not main and abs(thread.end - main.end) < PROCESS_EXIT_SECONDS:
             computing = sum(doings[doing] for doing in doings if doing.state in _COMPUTING)
-            if computing >= MIN_SHARE_OF_WORKING_THREADS * sum(doings.values()):
+            was_working = computing >= MIN_SHARE_OF_WORKING_THREADS * sum(doings.values())
+            if was_working and not _awaited_the_exit(timeline, thread):
                 abandoned.add(tid)
     return abandoned
+
+
+def _awaited_the_exit(timeline: Timeline, thread: ObservedThread) -> bool:
+    """Return whether a thread had stopped to wait for another one when its process ended.
+
+    That is how Java's System.exit looks: the caller has finished, and leaves the exit to the VM.
+    """
+    last = timeline.intervals(thread.tid, thread.end - PROCESS_EXIT_SECONDS, thread.end)
+    return any(interval.state is KernelState.FUTEX and interval.waker for interval in last)
 
 
 def _is_cut_off(process: ObservedThread, run_end: float) -> bool:
