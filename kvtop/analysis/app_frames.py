@@ -299,7 +299,9 @@ class AppStacks:
         if frame.kind is FrameKind.MANAGED or not frame.object:
             return frame_id
         name = f"[{object_name(frame.object).strip('[]')}]"
-        return self._table.intern(replace(frame, symbol=name, file="", line=0, language=""))
+        # An interpreter's call machinery and its other functions are one object, and so one row.
+        kind = FrameKind.NATIVE if frame.kind is FrameKind.INTERPRETER else frame.kind
+        return self._table.intern(Frame(name, frame.object, kind))
 
     def _stack_id(self, frame_ids: Sequence[int]) -> int:
         return self._table.packed_id(pack(frame_ids))

@@ -10,7 +10,7 @@ from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.hot_path import HotPath, HotPathFinder
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.modules import module_name
-from kvtop.profile.stacks import StackTable
+from kvtop.profile.stacks import StackTable, pack
 from tests.analysis.profiles import Profile, python
 
 STDLIB = "/usr/lib/python3.13"
@@ -197,3 +197,17 @@ def test_an_interpreter_of_which_only_the_entry_point_is_known_is_listed_by_its_
     starts = (Frame("_start", name, FrameKind.NATIVE) for name in ("python3.13", "ruby3.1"))
     counts = {table.stack_id([table.intern(frame)]): 50 for frame in starts}
     assert [row.symbol for row in listed_functions(table, counts)] == ["[python3.13]", "[ruby3.1]"]
+
+
+def test_an_interpreter_without_functions_has_one_row() -> None:
+    table, library = StackTable(), "libpython3.13.so.1.0"
+    frames = (
+        Frame(f"[{library}]", library, FrameKind.INTERPRETER),
+        Frame("PyType_Ready", library, FrameKind.NATIVE),
+    )
+    counts = {table.packed_id(pack([table.intern(frame)])): 2 for frame in frames}
+    counts[table.stack_id([table.intern(python("check"))])] = 96
+
+    rows = listed_functions(table, counts)
+
+    assert [(row.symbol, row.samples) for row in rows] == [("check", 96), ("[libpython3.13]", 4)]
