@@ -121,7 +121,9 @@ def cluster_badge(condition: ClusterCondition, diagnosis: Diagnosis) -> tuple[st
     if any(finding.rule_id == Overloaded.id for finding in diagnosis.findings):
         return "▲ overloaded", "warn bold"
     evidence = diagnosis.summary.evidence if diagnosis.summary else None
-    if isinstance(evidence, ClusterHealthy) and evidence.has_new_load:
+    if isinstance(evidence, ClusterHealthy) and (
+        evidence.has_new_load or evidence.was_below_target
+    ):
         return "○ measuring", "dim"
     if isinstance(evidence, ClusterHealthy) and evidence.is_slow:
         return _SLOW_BADGE

@@ -7,6 +7,7 @@ import pytest
 from kvtop.analysis.client_load import MIN_SLOW_BOUND
 from kvtop.analysis.cluster_health import ClusterCondition
 from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.events import MarkerKind
 from kvtop.profile.scope import Scope
 from kvtop.widgets.header import cluster_badge
 from tests.factories.cluster import FakeCluster
@@ -24,3 +25,13 @@ def test_the_badge_of_a_cluster_has_the_verdict_of_its_summary(p99: float, verdi
     assert diagnosis.summary is not None
     assert diagnosis.summary.headline.lower().startswith(verdict)
     assert text.endswith(verdict)
+
+
+def test_a_cluster_that_is_measured_again_has_no_healthy_badge() -> None:
+    cluster = FakeCluster()
+    cluster.target_rate, cluster.rate = 1000, 233
+    cluster.run(5)
+    cluster.mark(MarkerKind.DISK_RESTORED, "node1", "disk restored")
+    diagnosis = Diagnoser(cluster.state).diagnosis(Scope(30))
+
+    assert cluster_badge(ClusterCondition.HEALTHY, diagnosis)[0] == "○ measuring"
