@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.collectors.runtimes.driver.family import Family, descends_from
+from kvtop.collectors.runtimes.driver.family import FollowedFamily, descends_from
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
 from kvtop.collectors.runtimes.driver.protocol import LocationRow, Report
 from kvtop.events import ON_CPU
@@ -57,13 +57,13 @@ def report_about(*pids: int) -> Report:
     return Report(stacks=[[]], samples=samples)
 
 
-def family_of(pid: int) -> Family:
-    family = Family()
+def family_of(pid: int) -> FollowedFamily:
+    family = FollowedFamily()
     family.add([pid])
     return family
 
 
-def accepts(family: Family, pid: int) -> bool:
+def accepts(family: FollowedFamily, pid: int) -> bool:
     return bool(family.own_part(report_about(pid)).samples)
 
 

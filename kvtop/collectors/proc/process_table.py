@@ -24,7 +24,7 @@ _MAX_ANCESTORS = 100
 """Reused PIDs can make the remembered parents a cycle."""
 
 
-class Work(NamedTuple):
+class ResourceUse(NamedTuple):
     """What a process has used."""
 
     cpu_seconds: float = 0.0
@@ -43,13 +43,15 @@ class Work(NamedTuple):
         """Its own CPU time, and that of its exited children."""
         return self.cpu_seconds + self.exited_cpu_seconds
 
-    def plus(self, other: Work) -> Work:
+    def plus(self, other: ResourceUse) -> ResourceUse:
         """Return the sum of each amount."""
-        return Work(*(ours + theirs for ours, theirs in zip(self, other, strict=True)))
+        return ResourceUse(*(ours + theirs for ours, theirs in zip(self, other, strict=True)))
 
-    def minus(self, other: Work) -> Work:
+    def minus(self, other: ResourceUse) -> ResourceUse:
         """Return the difference of each amount, or zero where that would be negative."""
-        return Work(*(max(0.0, ours - theirs) for ours, theirs in zip(self, other, strict=True)))
+        return ResourceUse(
+            *(max(0.0, ours - theirs) for ours, theirs in zip(self, other, strict=True))
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +60,7 @@ class ProcessReading:
 
     stat: ProcStat
     clock_ns: int | None
-    total: Work
+    total: ResourceUse
     has_io: bool = False
     """Whether this user may see its disk I/O."""
     private_memory: int = 0
@@ -71,10 +73,10 @@ class ProcessTable:
         self.processes: dict[int, ProcessReading] = {}
         self._cpu_only = cpu_only
         self._scans = 0
-        self._unsettled: dict[int, Work] = {}
+        self._unsettled: dict[int, ResourceUse] = {}
         """By parent: what exited children were charged, but its counters did not include yet."""
 
-    def scan(self) -> dict[int, Work]:
+    def scan(self) -> dict[int, ResourceUse]:
         """Return the work of each process that has run since the previous scan, by PID."""
         previous, self.processes = self.processes, self._read_all()
         self._scans += 1
@@ -92,7 +94,7 @@ class ProcessTable:
                     continue
                 added = added.minus(before.total)
                 if not before.has_io:  # Counters that have only become readable are no news.
-                    added = Work(added.cpu_seconds, added.exited_cpu_seconds)
+                    added = ResourceUse(added.cpu_seconds, added.exited_cpu_seconds)
             if pid in self._unsettled:
                 added = added.minus(self._unsettled[pid])
             if pid in charged:
@@ -122,7 +124,7 @@ class ProcessTable:
         stat = read_stat(pid)
         if stat is None:
             return None
-        total = Work(stat.cpu, stat.children)
+        total = ResourceUse(stat.cpu, stat.children)
         if self._cpu_only:
             return ProcessReading(stat, clock_ns, total)
         words = proc_bytes(f"{pid}/io").split()
@@ -136,9 +138,9 @@ class ProcessTable:
         private = private_memory(pid) if stat.rss else 0
         return ProcessReading(stat, clock_ns, total, bool(io), private)
 
-    def _charged_to_exited(self, previous: dict[int, ProcessReading]) -> dict[int, Work]:
+    def _charged_to_exited(self, previous: dict[int, ProcessReading]) -> dict[int, ResourceUse]:
         """Return the totals of the processes that are gone, by their nearest living ancestor."""
-        charged = defaultdict[int, Work](Work)
+        charged = defaultdict[int, ResourceUse](ResourceUse)
         for pid in previous.keys() - self.processes.keys():
             heir, total = previous[pid].stat.parent, previous[pid].total
             for _ in range(_MAX_ANCESTORS):

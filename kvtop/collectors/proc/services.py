@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvtop.collectors.perf.machine_filter import ProcessLog
-from kvtop.collectors.proc.process_table import ProcessTable, Work
+from kvtop.collectors.proc.process_table import ProcessTable, ResourceUse
 from kvtop.collectors.proc.tcp_bytes import TcpBytes
 from kvtop.collectors.targets.services import ServiceFinder
 from kvtop.events import MachineActivity, Service, ServiceActivity
@@ -41,7 +41,7 @@ class ServiceMeter:
 
     def __init__(self) -> None:
         self.table = ProcessTable()
-        self.work: dict[int, Work] = {}
+        self.work: dict[int, ResourceUse] = {}
         """What each process other than kvtop's own did in the last interval, if it ran at all."""
         self.growth: dict[int, int] = {}
         """By how many bytes the private memory of these processes grew."""
@@ -117,7 +117,7 @@ class ServiceMeter:
             activity = self._at_rest(service)
             ran = [pid for pid in service.pids if pid in work]
             if ran or service.pid in started or service.pid in brief_pids:
-                total = Work(*map(sum, zip(*(work[pid] for pid in ran), strict=True)))
+                total = ResourceUse(*map(sum, zip(*(work[pid] for pid in ran), strict=True)))
                 throttled_share, quota = max(
                     (limits[pid] for pid in ran if pid in limits), default=(0.0, 0.0)
                 )
@@ -218,7 +218,7 @@ class ServiceMeter:
         return started, brief_pids
 
 
-def disk_writes(work: Mapping[int, Work], machine_bytes: float) -> dict[int, float]:
+def disk_writes(work: Mapping[int, ResourceUse], machine_bytes: float) -> dict[int, float]:
     """Return the bytes that each process wrote to disks, given those of the whole machine.
 
     The kernel charges a whole folio of up to 2 MB each time that a few bytes make it dirty, but

@@ -8,20 +8,20 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.proc.process_table import ProcessTable, Work
+from kvtop.collectors.proc.process_table import ProcessTable, ResourceUse
 from kvtop.collectors.proc.services import disk_writes
 
-BULK = Work(written_bytes=50e6, passed_bytes=50e6)
+BULK = ResourceUse(written_bytes=50e6, passed_bytes=50e6)
 
 
 def test_small_synced_writes_get_what_the_bulk_writer_leaves() -> None:
-    journal = Work(written_bytes=775e6, passed_bytes=0.1e6)
+    journal = ResourceUse(written_bytes=775e6, passed_bytes=0.1e6)
 
     assert disk_writes({1: BULK, 2: journal}, 55e6) == pytest.approx({1: 50e6, 2: 5e6})
 
 
 def test_writes_to_a_mapped_file_count_if_the_disk_has_them() -> None:
-    assert disk_writes({1: BULK, 2: Work(written_bytes=20e6)}, 80e6) == {1: 50e6, 2: 20e6}
+    assert disk_writes({1: BULK, 2: ResourceUse(written_bytes=20e6)}, 80e6) == {1: 50e6, 2: 20e6}
 
 
 def test_a_file_that_is_deleted_at_once_is_not_written(tmp_path: Path) -> None:

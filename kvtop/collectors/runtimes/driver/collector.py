@@ -14,7 +14,7 @@ from io import FileIO
 from itertools import compress
 
 from kvtop.collectors.perf.errors import ptrace_permission_hint
-from kvtop.collectors.runtimes.driver.family import Family, descends_from
+from kvtop.collectors.runtimes.driver.family import FollowedFamily, descends_from
 from kvtop.collectors.runtimes.driver.frames import frame_at, frame_outside_of
 from kvtop.collectors.runtimes.driver.intervals import SampledIntervals
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
@@ -95,7 +95,7 @@ class RuntimeDriver:
         """Why some process cannot be sampled, as a sentence."""
         self._table = table
         self._pids = tuple(pids)
-        self._family = Family()
+        self._family = FollowedFamily()
         self._family.add(self._pids)
         self._is_command = is_command
         self._awaits_exec = is_command

@@ -30,7 +30,7 @@ def descends_from(pid: int, roots: Container[int]) -> bool:
     return False
 
 
-class Family:
+class FollowedFamily:
     """The processes that one sampler was told to follow, and their descendants."""
 
     def __init__(self) -> None:
