@@ -8,6 +8,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from io import FileIO
 from pathlib import Path
 
@@ -32,6 +33,7 @@ _PYTHON = re.compile(r"(?:^|/)(?:python|pypy)[\d.]*[a-z]*$")
 _JIT_DUMP = re.compile(r"/jit-\d+\.dump$", re.MULTILINE)
 _LIBPYTHON = re.compile(r"/(?:libpython[\d.]+[a-z]*\.so[\d.]*|python[\d.]*[a-z]*)$", re.MULTILINE)
 _PF_KTHREAD = 0x00200000
+_MAX_USER_NAME_LENGTH = 60
 
 
 class AttachError(Exception):
@@ -106,7 +108,7 @@ def target_of(pid: int) -> Target:
             why = "has changed its user, or does not allow tracing"
             raise AttachError(f"your process {pid} ({comm}) {why}: {permission_hint()}")
         raise AttachError(
-            f"process {pid} ({comm}) belongs to {_user_name(owner)}: "
+            f"process {pid} ({comm}) belongs to user {user_name(owner)}: "
             f"{permission_hint()}, or attach to a process of your own"
         )
     support = python_support(pid)
@@ -155,8 +157,10 @@ def comm_of(pid: int) -> str:
     return safe_name(proc_text(f"{pid}/comm")[:-1])
 
 
-def _user_name(uid: int) -> str:
+@lru_cache(maxsize=256)
+def user_name(uid: int) -> str:
+    """Return the name of a user, or else the ID."""
     try:
-        return f"user {pwd.getpwuid(uid).pw_name}"
+        return safe_text(pwd.getpwuid(uid).pw_name, _MAX_USER_NAME_LENGTH)
     except KeyError:
-        return f"user {uid}"
+        return str(uid)

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from kvtop.collectors.perf.errors import permission_hint
-from kvtop.collectors.targets.attach import AttachError
-from kvtop.collectors.targets.services import ServiceFinder, selection_of, user_name
+from kvtop.collectors.targets.attach import AttachError, user_name
+from kvtop.collectors.targets.services import ServiceFinder, selection_of
 from kvtop.events import Service
 from kvtop.linux.listeners import ListeningSocket, listening_sockets
 from kvtop.linux.procfs import proc_link, read_stat

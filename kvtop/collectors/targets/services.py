@@ -12,17 +12,16 @@ program with a port of its own; and for one that has run for too long to be a st
 
 from __future__ import annotations
 
-import pwd
 import re
 import time
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import lru_cache
 from itertools import accumulate
 from math import inf
 from typing import NamedTuple
 
+from kvtop.collectors.targets.attach import user_name
 from kvtop.collectors.targets.invocation import Invocation, parse_invocation
 from kvtop.collectors.targets.rules import Selection, cgroups_of, container_names
 from kvtop.events import Service
@@ -204,15 +203,6 @@ def as_it_is_now(service: Service) -> Service | None:
         if (found.pid, found.started) == (service.pid, service.started)
     )
     return next(same, None)
-
-
-@lru_cache(maxsize=256)
-def user_name(uid: int) -> str:
-    """Return the name of a user, or else the ID."""
-    try:
-        return safe_text(pwd.getpwuid(uid).pw_name, _MAX_NAME_LENGTH)
-    except KeyError:
-        return str(uid)
 
 
 # Reading
