@@ -7,6 +7,7 @@
 # make dist       Build the sdist and the wheel into dist/, and test the wheel.
 # make score      Print how often the diagnosis is right on the recordings in corpus/.
 # make corpus     Record them again (make corpus ARGS="ledger apps"); needs root and Debian.
+# make bench      Compare kvtop with perf, py-spy and etcd (ARGS="python store"); needs root.
 # make bpf        Compile the BPF program after a change to its C source; needs clang.
 # make distros    Follow the README on fresh Debian releases; needs root and debootstrap.
 .DEFAULT_GOAL := run
@@ -68,12 +69,15 @@ torture: .venv/run.stamp
 dist:
 	@scripts/build-dist.sh
 
-.PHONY: score corpus
+.PHONY: score corpus bench
 score: .venv/run.stamp
 	@$(BIN)/python -m corpus score $(ARGS)
 
 corpus: .venv/run.stamp
 	@$(BIN)/python -m corpus record $(ARGS)
+
+bench: .venv/test-all.stamp
+	@$(BIN)/python -m benchmarks.peers $(ARGS)
 
 bpf:
 	@scripts/build-bpf.sh

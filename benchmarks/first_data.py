@@ -1,6 +1,6 @@
-"""Compares how long two versions of kvtop take to show their first data, in alternating runs.
+"""Measures how long the dashboard takes to show its first data and its first diagnosis.
 
-    python -m benchmarks.first_data CHECKOUT [--rounds 5]
+    python -m benchmarks.first_data [--rounds 5]
 
 The targets are a program that uses a whole core, one that uses a quarter, and the cluster.
 """
@@ -10,12 +10,13 @@ from __future__ import annotations
 import argparse
 import re
 import statistics
-import subprocess
 import sys
-from collections import defaultdict
+from collections.abc import Iterator
 from itertools import pairwise
 
-from benchmarks.terminal_run import SAMPLES_SHOWN, TerminalRun
+from benchmarks.tables import Line, show
+from benchmarks.targets import running
+from benchmarks.terminal_run import KVTOP, SAMPLES_SHOWN, TerminalRun, compile_kvtop
 
 PROGRAM = """
 import sys, time
@@ -23,7 +24,7 @@ while True:
     sum(range(40_000))
     time.sleep(float(sys.argv[1]))
 """
-PAUSE_SECONDS = {"a whole core": 0.0, "a quarter": 0.003}
+PAUSE_SECONDS = {"a program that uses a whole core": 0.0, "one that uses a quarter": 0.003}
 IN_EVERY_PANE = (SAMPLES_SHOWN, r"task-clock +~?\d", "all( ›| ·|  )")
 
 
@@ -35,40 +36,41 @@ def shows_diagnosis(screen: list[str]) -> bool:
     return False
 
 
-def measure_dashboard(run: TerminalRun, has_cluster: bool) -> dict[str, float]:
-    """Return the seconds until each milestone that only the dashboard has."""
-    charts = (r"[1-9][\d,]* ops/s", r"p99 \d") if has_cluster else (r"CPU \d", r"RSS \d")
-    every_pane = max(run.wait_for(pattern) for pattern in (*IN_EVERY_PANE, *charts))
-    return {"every pane": every_pane, "diagnosis": run.wait_for_screen(shows_diagnosis)}
+def time_start(options: list[str]) -> tuple[float, float, float]:
+    """Return the seconds until the first samples, data in every pane, and the diagnosis."""
+    charts = (r"CPU \d", r"RSS \d") if options else (r"[1-9][\d,]* ops/s", r"p99 \d")
+    with TerminalRun([*KVTOP, *options]) as run:
+        first_samples = run.wait_for(SAMPLES_SHOWN)
+        every_pane = max(run.wait_for(pattern) for pattern in (*IN_EVERY_PANE, *charts))
+        return first_samples, every_pane, run.wait_for_screen(shows_diagnosis)
 
 
-def compare(target: str, options: list[str], checkout: str, rounds: int) -> None:
-    """Start each version ``rounds`` times, and print the median and range of each milestone."""
-    seconds: dict[str, list[float]] = defaultdict(list)
-    for _ in range(rounds):
-        with TerminalRun(options, checkout) as run:
-            seconds["other, first samples"].append(run.wait_for(SAMPLES_SHOWN))
-        with TerminalRun(options) as run:
-            seconds["this, first samples"].append(run.wait_for(SAMPLES_SHOWN))
-            for milestone, age in measure_dashboard(run, "--attach" not in options).items():
-                seconds[f"this, {milestone}"].append(age)
-    for milestone, ages in seconds.items():
-        median = statistics.median(ages)
-        print(f"{target:13}{milestone:21}{median:5.2f} s ({min(ages):.2f}-{max(ages):.2f})")
+def measure(target: str, options: list[str], rounds: int) -> Line:
+    """Start kvtop ``rounds`` times, and return the medians."""
+    starts = [time_start(options) for _ in range(rounds)]
+    first_samples, every_pane, diagnosis = map(statistics.median, zip(*starts, strict=True))
+    return {
+        "target": target,
+        "first_samples": f"{first_samples:.1f} s",
+        "data_in_every_pane": f"{every_pane:.1f} s",
+        "first_diagnosis": f"{diagnosis:.1f} s",
+    }
+
+
+def measure_all(rounds: int) -> Iterator[Line]:
+    """Yield a row for each target."""
+    for target, pause in PAUSE_SECONDS.items():
+        with running([sys.executable, "-c", PROGRAM, str(pause)]) as pid:
+            yield measure(target, ["--attach", str(pid)], rounds)
+    yield measure("the example cluster", [], rounds)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("checkout")
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
-    for target, pause in PAUSE_SECONDS.items():
-        with subprocess.Popen([sys.executable, "-c", PROGRAM, str(pause)]) as program:
-            try:
-                compare(target, ["--attach", str(program.pid)], options.checkout, options.rounds)
-            finally:
-                program.kill()
-    compare("the cluster", ["--rate", "1000"], options.checkout, options.rounds)
+    compile_kvtop()
+    show("From the start of kvtop", measure_all(options.rounds), as_json=False)
 
 
 if __name__ == "__main__":

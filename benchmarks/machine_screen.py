@@ -15,7 +15,7 @@ import time
 from collections import defaultdict
 from contextlib import ExitStack
 
-from benchmarks.terminal_run import TerminalRun, cpu_usage_text
+from benchmarks.terminal_run import KVTOP, TerminalRun, compile_kvtop
 from kvtop.collectors.proc.machine_collector import MachineCollector
 
 STEPS = (
@@ -43,12 +43,12 @@ def scan_milliseconds() -> float:
 def measure(presses: int, settle: float) -> None:
     """Run ``kvtop -a`` and print the results."""
     latencies_ms: dict[str, list[float]] = defaultdict(list)
-    with TerminalRun(["-a"]) as run:
+    with TerminalRun([*KVTOP, "-a"]) as run:
         print(f"first services after {run.wait_for('kvtop itself'):.1f} s")
         run.read(settle)
         before = run.cpu_seconds()
         run.read(settle)
-        print(cpu_usage_text(before, run.cpu_seconds(), settle))
+        print(f"kvtop and its helpers use {(run.cpu_seconds() - before) / settle:.1%} of a core")
         for _ in range(presses):
             for name, key, response in STEPS:
                 run.read(random.uniform(0.1, 0.3))
@@ -64,6 +64,7 @@ def main() -> None:
     parser.add_argument("--presses", type=int, default=5)
     parser.add_argument("--settle", type=float, default=3.0, help="seconds before measuring")
     options = parser.parse_args()
+    compile_kvtop()
     with ExitStack() as cleanup:
         for _ in range(options.processes):
             sleeper = subprocess.Popen(["sleep", "600"], start_new_session=True)

@@ -13,7 +13,8 @@ import random
 import statistics
 from collections import defaultdict
 
-from benchmarks.terminal_run import SAMPLES_SHOWN, TerminalRun
+from benchmarks.tables import show
+from benchmarks.terminal_run import KVTOP, SAMPLES_SHOWN, TerminalRun, compile_kvtop
 
 STEPS = (
     ("pause", b" ", "PAUSED"),
@@ -36,15 +37,19 @@ def main() -> None:
     parser.add_argument("--settle", type=float, default=10.0, help="seconds before the first press")
     options, kvtop_options = parser.parse_known_args()
     latencies_ms: dict[str, list[float]] = defaultdict(list)
-    with TerminalRun(kvtop_options) as run:
+    compile_kvtop()
+    with TerminalRun([*KVTOP, *kvtop_options]) as run:
         run.wait_for(SAMPLES_SHOWN)
         run.read(options.settle)
         for _ in range(options.presses):
             for name, key, response in STEPS:
                 run.read(random.uniform(0.2, 0.7))
                 latencies_ms[name].append(1000 * run.press(key, response))
-    for name, values in latencies_ms.items():
-        print(f"{name:22}median {statistics.median(values):6.1f} ms  worst {max(values):6.1f} ms")
+    rows = (
+        {"key": name, "median_(ms)": round(statistics.median(ms)), "worst_(ms)": round(max(ms))}
+        for name, ms in latencies_ms.items()
+    )
+    show("From a key press to the repaint", rows, as_json=False)
 
 
 if __name__ == "__main__":

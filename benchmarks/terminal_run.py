@@ -1,4 +1,4 @@
-"""Runs kvtop on a pseudo-terminal, for the benchmarks of its screen."""
+"""Runs kvtop or one of its peers on a pseudo-terminal."""
 
 from __future__ import annotations
 
@@ -16,14 +16,18 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from fcntl import ioctl
 from pathlib import Path
-from typing import NamedTuple, Self
+from typing import Self
 
 import psutil
 import pyte
 
+import kvtop
+from benchmarks.cpu_clock import cpu_seconds
+
+KVTOP = sys.executable, "-m", "kvtop"
 COLUMNS, ROWS = 120, 40
 SAMPLES_SHOWN = r"[1-9][0-9.,]*k? samples|of (active|non-idle) time"
-"""Matches perf top's footer once the pane has data, also in earlier versions of kvtop.
+"""Matches perf top's footer once the pane has data.
 
 If the target mostly waits, the pane switches to its list of waits, which has no sample count.
 """
@@ -32,27 +36,20 @@ _SECONDS_TO_EXIT = 10.0
 _SECONDS_BETWEEN_SCREENS = 0.1
 
 
-class CpuSeconds(NamedTuple):
-    """The CPU time that kvtop and its helper processes have used, without the targets'."""
+def compile_kvtop() -> None:
+    """Write kvtop's bytecode, as an installation does. Without it, each start is twice as slow."""
+    compileall.compile_dir(Path(kvtop.__file__).parent, quiet=1)
 
-    kvtop: float
-    perf: float
-    helpers: float
-    """The runtime sampler, the gateway, and every child that has exited."""
+
+class ProgramEnded(SystemExit):
+    """A program has closed its terminal."""
 
 
 class TerminalRun:
-    """A running kvtop. Its output is only stored: emulating a terminal would compete for the CPU.
+    """A running program. Its output is only stored: emulating a terminal would take CPU time."""
 
-    Args:
-        options: kvtop's command line.
-        checkout: The source tree to run, with its own ``.venv`` if it has one.
-    """
-
-    def __init__(self, options: Sequence[str], checkout: str = ".") -> None:
-        compileall.compile_dir(Path(checkout) / "kvtop", quiet=1)  # as an installation does
-        own_python = Path(checkout).absolute() / ".venv" / "bin" / "python"
-        python = str(own_python) if own_python.exists() else sys.executable
+    def __init__(self, command: Sequence[str]) -> None:
+        self._command = command
         self._output = bytearray()
         self._screen = pyte.Screen(COLUMNS, ROWS)
         self._emulator = pyte.ByteStream(self._screen)
@@ -60,49 +57,56 @@ class TerminalRun:
         self._started = time.monotonic()
         self.pid, self._terminal = pty.fork()
         if self.pid == 0:
-            os.chdir(checkout)
+            ioctl(0, termios.TIOCSWINSZ, struct.pack("HHHH", ROWS, COLUMNS, 0, 0))
             for name in ("COLUMNS", "LINES"):
                 os.environ.pop(name, None)
             os.environ |= {"TERM": "xterm-256color", "COLORTERM": "truecolor"}
-            os.execv(python, [python, "-m", "kvtop", *options])
-        ioctl(self._terminal, termios.TIOCSWINSZ, struct.pack("HHHH", ROWS, COLUMNS, 0, 0))
+            os.execvp(command[0], list(command))
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
         os.kill(self.pid, signal.SIGTERM)
-        with suppress(OSError):  # Reading fails once kvtop has closed the terminal.
+        with suppress(ProgramEnded):
             self.read(_SECONDS_TO_EXIT)
+            os.kill(self.pid, signal.SIGKILL)
         os.waitpid(self.pid, 0)
         os.close(self._terminal)
 
     @property
     def age(self) -> float:
-        """The seconds since kvtop was started."""
+        """The seconds since the program was started."""
         return time.monotonic() - self._started
 
-    def read(self, seconds: float) -> None:
-        """Read kvtop's output for a while. kvtop blocks if nobody does."""
-        deadline = time.monotonic() + seconds
-        while (remaining := deadline - time.monotonic()) > 0:
-            self._read_once(remaining)
+    def fileno(self) -> int:
+        """Return the terminal's file descriptor, for `select`."""
+        return self._terminal
 
-    def _read_once(self, timeout: float) -> None:
-        if select.select([self._terminal], [], [], timeout)[0]:
+    def read(self, seconds: float) -> None:
+        """Read the output for a while. The program blocks if nobody does."""
+        read_all([self], seconds)
+
+    def receive(self) -> None:
+        """Store the output that is ready. Raises ProgramEnded."""
+        try:
             self._output += os.read(self._terminal, 1 << 16)
+        except OSError:
+            last_words = _CONTROL_SEQUENCE.sub(b" ", self._output[-500:]).decode(errors="replace")
+            raise ProgramEnded(f"{' '.join(self._command)} has ended: {last_words}") from None
 
     def wait_for(self, pattern: str, since: int = 0, timeout: float = 60.0) -> float:
-        """Return kvtop's age when its output from byte ``since`` on matches a pattern."""
+        """Return the program's age when its output from byte ``since`` on matches a pattern."""
         deadline = time.monotonic() + timeout
         while not re.search(pattern.encode(), _CONTROL_SEQUENCE.sub(b"", self._output[since:])):
             if time.monotonic() > deadline:
                 raise SystemExit(f"{pattern!r} did not appear:\n" + "\n".join(self.screen()))
-            self._read_once(0.1)
+            if select.select([self], [], [], 0.1)[0]:
+                self.receive()
         return self.age
 
     def wait_for_screen(self, is_ready: Callable[[list[str]], bool], timeout: float = 60) -> float:
-        """Return kvtop's age when its screen is ready. It costs more CPU than `wait_for`."""
+        """Return the program's age when its screen is ready. It costs more CPU than `wait_for`."""
         deadline, age = self.age + timeout, self.age
         while not is_ready(screen := self.screen()):
             if age > deadline:
@@ -123,26 +127,40 @@ class TerminalRun:
         self._emulated_bytes = len(self._output)
         return list(self._screen.display)
 
-    def cpu_seconds(self) -> CpuSeconds:
-        """Return the CPU time used so far."""
-        process = psutil.Process(self.pid)
-        times = process.cpu_times()
-        perf, helpers = 0.0, times.children_user + times.children_system
-        for child in process.children():
+    def cluster_processes(self) -> list[psutil.Process]:
+        """Return the processes of the example cluster, if the program has started it."""
+        cluster = []
+        for child in psutil.Process(self.pid).children():
             with suppress(psutil.Error):
-                if child.name() in ("perf", "stdbuf"):
-                    perf += sum(child.cpu_times()[:2])
-                elif "kvtop.workload" not in " ".join(child.cmdline()):
-                    helpers += sum(child.cpu_times()[:4])
-        return CpuSeconds(times.user + times.system, perf, helpers)
+                if "kvtop.workload" in " ".join(child.cmdline()):
+                    cluster += [child, *child.children(recursive=True)]
+        return cluster
 
-    def resident_bytes(self) -> int:
-        """Return the RSS of kvtop's own process."""
-        return int(psutil.Process(self.pid).memory_info().rss)
+    def _own_processes(self) -> set[psutil.Process]:
+        program = psutil.Process(self.pid)
+        return {program, *program.children(recursive=True)} - set(self.cluster_processes())
+
+    def cpu_seconds(self) -> float:
+        """Return the CPU time of the program and its helpers, including those that have exited."""
+        total = 0.0
+        for process in self._own_processes():
+            with suppress(psutil.Error, OSError):
+                times = process.cpu_times()
+                total += cpu_seconds(process.pid) + times.children_user + times.children_system
+        return total
+
+    def memory_bytes(self) -> int:
+        """Return the proportional set size (PSS) of the program and its helpers."""
+        total = 0
+        for process in self._own_processes():
+            with suppress(psutil.Error):
+                total += process.memory_full_info().pss
+        return total
 
 
-def cpu_usage_text(before: CpuSeconds, after: CpuSeconds, seconds: float) -> str:
-    """Format the CPU usage between two readings, in percent of one core."""
-    shares = [(end - start) / seconds for start, end in zip(before, after, strict=True)]
-    named = zip((*CpuSeconds._fields, "total"), (*shares, sum(shares)), strict=True)
-    return "   ".join(f"{name} {share:6.2%}" for name, share in named)
+def read_all(runs: Sequence[TerminalRun], seconds: float) -> None:
+    """Read the output of several programs for a while."""
+    deadline = time.monotonic() + seconds
+    while (remaining := deadline - time.monotonic()) > 0:
+        for run in select.select(runs, [], [], remaining)[0]:
+            run.receive()

@@ -18,55 +18,44 @@ from tests.fleet.clickhouse.servers import PROGRAM as CLICKHOUSE_SERVER
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_SECONDS = 500
-LIBRARY_MODULES = {"cpu_clock", "tables", "store_etcd", "terminal_run"}
+LIBRARY_MODULES = {"cpu_clock", "tables", "targets", "terminal_run"}
 PERF = ("perf",)
 CLICKHOUSE = (CLICKHOUSE_SERVER or "clickhouse-server",)
 REDIS = ("redis-server", "redis-cli", "redis-benchmark")
+BRIEFLY = "--settle 2 --seconds 1 --turn 0.5 --rounds 1"
 
 
 class Invocation(NamedTuple):
     script: str
     arguments: str
     needs: tuple[str, ...] = ()
-    exit_codes: tuple[int, ...] = (0,)
     traces_requests: bool = False
     needs_root: bool = False
 
 
 INVOCATIONS = [
-    Invocation("busy_machine", "--loops 0 --rounds 1 --seconds 2 attach", PERF),
-    Invocation("command_overhead", "--rounds 1 --seconds 0.3 python", PERF),
     Invocation("diff_alarms", "simulate --pairs 1"),
     Invocation("diff_alarms", "drift --pairs 1"),
-    Invocation("first_data", ". --rounds 1", PERF),
+    Invocation("first_data", "--rounds 1", PERF),
     Invocation("first_paint", "--stacks 100 --rounds 1"),
-    Invocation("flame_command", "--rounds 1 --stacks 100 --samples 100"),
     Invocation("fleet", "--hosts 3 --minutes 2 --stacks 100 --rounds 1", CLICKHOUSE),
     Invocation("machine_screen", "--processes 10 --presses 1 --settle 1", PERF),
     Invocation("micro", "--list"),
-    Invocation("observer_effect", "--rounds 1 --seconds 5", PERF + REDIS),
-    Invocation("parse_script", "--rounds 1 --samples 500"),
-    Invocation("profile_memory", "--minutes 1 --record-seconds 5", PERF),
-    Invocation("profiling_cost", "--rounds 1 --seconds 2 --warm-up 2 profiled", PERF),
-    Invocation("recording", "--seconds 3 --containers", ("zstd",)),
+    Invocation("peers", f"{BRIEFLY} c python idle demo", (*PERF, "cc"), needs_root=True),
+    Invocation("peers", f"{BRIEFLY} redis", PERF + REDIS, needs_root=True),
+    Invocation("peers", f"{BRIEFLY} c-command python-command", (*PERF, "cc"), needs_root=True),
+    Invocation("peers", f"{BRIEFLY} store", ("etcd",)),
     Invocation("request_tracing", "accuracy --seconds 3", traces_requests=True),
     Invocation("request_tracing", "cost --rounds 2", REDIS, traces_requests=True),
     Invocation("runtime_sampling", "--warm-up 1 --seconds 1 python"),
-    Invocation("sampling_cost", "--rounds 2 --settled 0 stat", PERF),
-    Invocation("screen_cost", "--seconds 1", PERF),
     Invocation("screen_latency", "--presses 1 --settle 1", PERF),
-    # It exits with 1 if kvtop names the wrong cause, which can happen on a busy machine.
-    Invocation("slow_requests", "--runs 1 --rate 50 apply", exit_codes=(0, 1)),
-    Invocation("slow_requests", "--cost 1 --seconds 4"),
     Invocation("store_failover", "--kills 1"),
     Invocation(
-        "store_resp", "--seconds 0.01 --max-connections 1", ("redis-cli", "redis-benchmark")
+        "target_latency",
+        "--rounds 1 --start-seconds 4 --seconds 1",
+        PERF + REDIS,
+        traces_requests=True,
     ),
-    Invocation("store_scaling", "--quick keys memory"),
-    Invocation("store_vs_etcd", "--rounds 1 --seconds 0.1 --connections shared", ("etcd",)),
-    Invocation("switch_cost", "--rounds 1", PERF, needs_root=True),
-    Invocation("two_versions", ". --settle 0 --seconds 1", PERF),
-    Invocation("whole_stacks", "--seconds 6 --every 4 --rate 100", PERF),
 ]
 
 
@@ -91,7 +80,7 @@ def run(invocation: Invocation, *extra_arguments: str) -> str:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
     assert "Traceback" not in errors, errors
-    assert process.returncode in invocation.exit_codes, errors
+    assert process.returncode == 0, errors
     return output
 
 

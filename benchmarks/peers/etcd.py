@@ -1,6 +1,6 @@
-"""A local etcd cluster and a load generator for it, used by ``benchmarks.store_vs_etcd``.
+"""A local etcd cluster and a load generator for it.
 
-``python -m benchmarks.store_etcd JSON`` runs the load generator, with the same interface, load loop
+``python -m benchmarks.peers.etcd JSON`` runs the load generator, with the same interface, load loop
 and number of connections as our own ``stress_worker``.
 
 Clients and servers share the CPUs, so the comparison is fair only if etcd's client is as cheap as
@@ -29,6 +29,12 @@ from kvtop.workload.clerk.stress_worker import run_on_cue
 from kvtop.workload.etcd.api import fetch_status
 from kvtop.workload.etcd.cluster import load_ports, member_command
 from kvtop.workload.supervisor.protocol import Start
+
+
+def etcd_version() -> str:
+    """Return the name and version of the etcd in PATH, such as "etcd 3.5.16"."""
+    first_line = subprocess.check_output(["etcd", "--version"], text=True).splitlines()[0]
+    return f"etcd {first_line.split()[-1]}"
 
 
 class EtcdCluster:

@@ -1,0 +1,67 @@
+"""Starts the programs that the benchmarks watch, and stops them again."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+import redis
+
+from kvtop.workload.supervisor.plan import free_ports
+
+_SECONDS_TO_LISTEN = 10.0
+
+
+class RedisServer(NamedTuple):
+    """A private redis-server."""
+
+    pid: int
+    port: int
+    client: redis.Redis
+
+
+@contextmanager
+def running(command: Sequence[str]) -> Iterator[int]:
+    """Run a program within the block and yield its PID. Its children end with it."""
+    nothing = subprocess.DEVNULL
+    with subprocess.Popen(command, stdin=nothing, stdout=nothing, process_group=0) as process:
+        try:
+            yield process.pid
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@contextmanager
+def redis_server() -> Iterator[RedisServer]:
+    """Run a redis-server that saves nothing. The block begins when it answers."""
+    (port,) = free_ports(1)
+    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        running([*command, "--dir", directory]) as pid,
+        redis.Redis("127.0.0.1", port) as client,
+    ):
+        _wait_for_answer(client)
+        yield RedisServer(pid, port, client)
+
+
+def _wait_for_answer(client: redis.Redis) -> None:
+    deadline = time.monotonic() + _SECONDS_TO_LISTEN
+    while time.monotonic() < deadline:
+        with suppress(redis.ConnectionError):
+            client.ping()
+            return
+        time.sleep(0.05)
+    raise SystemExit("redis-server did not start.")
+
+
+def saturating_load(server: RedisServer) -> list[str]:
+    """Return the command of 50 clients that send SET and GET as fast as the server answers."""
+    return ["redis-benchmark", "-p", str(server.port), "-t", "set,get", "-c", "50", "-l", "-q"]
