@@ -64,6 +64,7 @@ PICTURES = {
     "flamegraph": Picture(Config(), keys=("f",), seconds_after_keys=2.0),
     "slow-program": Picture(Config(command=("python3", "examples/slow.py"))),
     "machine": Picture(Config(), case="machine-python-hog"),
+    "route": Picture(Config(), size=(120, 17), keys=("1", "enter"), case="redis-loop"),
     "slow-put": Picture(Config(), size=(100, 26), keys=("r",), python_path="examples/slow_disk"),
 }
 
