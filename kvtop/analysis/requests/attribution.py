@@ -39,8 +39,10 @@ from kvtop.collectors.requests.activities import activity_of
 from kvtop.collectors.scheduler.recent import with_range
 from kvtop.events import (
     Hop,
+    KernelState,
     ObservedExchange,
     OnFile,
+    OnFutex,
     OnSocket,
     RequestObservations,
     ServedRequests,
@@ -57,6 +59,10 @@ MIN_IDLE_SHARE_OF_PARKED = 0.2
 """An event loop with less idle time is what the request waits for."""
 MAX_SECONDS_BETWEEN_RETRIES = 0.0002
 """A thread whose timed wait expires, as for Python's GIL, waits again within this time."""
+MAX_SECONDS_OF_ATTEMPT = 0.11
+"""Interpreters retry after 5 ms (CPython) or 100 ms (Ruby). A longer timeout is the program's."""
+_FUTEX_PAIR_BYTES = 8
+"""A condition variable of glibc alternates between two adjacent futexes."""
 MIN_REPEATED_CALLS = 3
 _WAITS_FOR_THREAD = ThreadState.LOCK, ThreadState.IDLE
 
@@ -499,19 +505,36 @@ def _fold_parked(intervals: Sequence[ThreadInterval]) -> Sequence[ThreadInterval
 
 
 def _with_final_wakers(intervals: Sequence[ThreadInterval]) -> list[ThreadInterval]:
-    """Give the attempts to get a lock that timed out the waker of the attempt that succeeded."""
-    result, waker, seconds_since_wait = [], 0, 0.0
+    """Give the attempts to get a lock that timed out the waker of the attempt that succeeded.
+
+    Only the same wait again is a retry. A sleep that ends in a wait for the GIL is not one.
+    """
+    result, seconds_worked = [], 0.0
+    next_attempts: dict[object, tuple[int, float]] = {}  # the waker, and `seconds_worked` then
     for interval in reversed(intervals):
-        if activity_of(interval) is ThreadState.LOCK:
-            is_retried = not interval.waker and seconds_since_wait <= MAX_SECONDS_BETWEEN_RETRIES
-            waker = waker if is_retried else interval.waker
-            seconds_since_wait = 0.0
-            result.append(replace(interval, waker=waker) if waker != interval.waker else interval)
-            continue
-        if activity_of(interval) is not ThreadState.RUNNABLE:
-            seconds_since_wait += interval.seconds
-        result.append(interval)
+        activity, waker = activity_of(interval), interval.waker
+        if activity is ThreadState.LOCK:
+            attempt = _kind_of_attempt(interval)
+            next_waker, worked_then = next_attempts.get(attempt, (0, 0.0))
+            is_retried = seconds_worked - worked_then <= MAX_SECONDS_BETWEEN_RETRIES
+            if not waker and is_retried and not _has_long_timeout(interval):
+                waker = next_waker
+            next_attempts[attempt] = waker, seconds_worked
+        elif activity is not ThreadState.RUNNABLE:
+            seconds_worked += interval.seconds
+        result.append(interval if waker == interval.waker else replace(interval, waker=waker))
     return result[::-1]
+
+
+def _has_long_timeout(wait: ThreadInterval) -> bool:
+    return wait.state is KernelState.FUTEX_TIMED and wait.seconds > MAX_SECONDS_OF_ATTEMPT
+
+
+def _kind_of_attempt(wait: ThreadInterval) -> tuple[KernelState, int | None]:
+    """Return what all attempts to get one lock have in common."""
+    if isinstance(wait.waits_on, OnFutex):
+        return wait.state, wait.waits_on.address // _FUTEX_PAIR_BYTES
+    return wait.state, None
 
 
 def _join_equal(stages: Iterable[Stage]) -> list[Stage]:

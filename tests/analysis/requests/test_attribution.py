@@ -27,7 +27,7 @@ from tests.collectors.requests.synthetic import (
     observations_of,
     request,
 )
-from tests.collectors.scheduler.synthetic import WAITS, raw_slice, running, waiting
+from tests.collectors.scheduler.synthetic import ADDRESS, WAITS, raw_slice, running, waiting
 
 REMOTE_QUERY = Hop(DATABASE_ENDPOINT, 0, "SELECT ?")
 
@@ -149,6 +149,30 @@ def test_attempts_that_timed_out_are_charged_to_the_final_waker() -> None:
     stages = explain(request(1, 3), [*attempts, running(WORKER, 1, 3)])
 
     assert seconds_in(stages, ThreadState.ON_CPU) == pytest.approx(2)
+
+
+@pytest.mark.parametrize(
+    ("timeout", "next_wait", "futex", "is_retry"),
+    [
+        pytest.param(0.1, KernelState.FUTEX_TIMED, ADDRESS, True, id="the same wait"),
+        pytest.param(0.1, KernelState.FUTEX_TIMED, ADDRESS + 4, True, id="the same condition"),
+        pytest.param(0.1, KernelState.FUTEX_TIMED, ADDRESS + 8, False, id="another lock"),
+        pytest.param(0.1, KernelState.FUTEX, ADDRESS, False, id="no timeout"),
+        pytest.param(0.12, KernelState.FUTEX_TIMED, ADDRESS, False, id="a long sleep"),
+    ],
+)
+def test_a_sleep_is_not_charged_to_the_waker_of_the_next_wait(
+    timeout: float, next_wait: KernelState, futex: int, is_retry: bool
+) -> None:
+    slices = [
+        waiting(SERVER, 2 - timeout, 2, KernelState.FUTEX_TIMED),
+        raw_slice(SERVER, (2, 2, 2, 2.01), next_wait, WORKER, futex=futex),
+        running(WORKER, 1, 3),
+    ]
+
+    stages = explain(request(2 - timeout, 2.01), slices)
+
+    assert seconds_in(stages, ThreadState.IDLE) == pytest.approx(0 if is_retry else timeout)
 
 
 def test_a_timed_wait_that_nobody_ends_is_not_a_lock() -> None:

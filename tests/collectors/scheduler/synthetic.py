@@ -17,6 +17,7 @@ WAITS: dict[KernelState, tuple[str, int, FileKind]] = {
     KernelState.DISK: ("read", Sleep.IO, FileKind.REGULAR),
     KernelState.MUTEX: ("mmap", Sleep.UNINTERRUPTIBLE, FileKind.NONE),
     KernelState.FUTEX: ("futex", Sleep.INTERRUPTIBLE, FileKind.NONE),
+    KernelState.FUTEX_TIMED: ("futex", Sleep.INTERRUPTIBLE, FileKind.NONE),
     KernelState.FILE_LOCK: ("flock", Sleep.INTERRUPTIBLE, FileKind.REGULAR),
     KernelState.SLEEP: ("nanosleep", Sleep.INTERRUPTIBLE, FileKind.NONE),
     KernelState.PEER: ("read", Sleep.INTERRUPTIBLE, FileKind.AWAITED_CONNECTION),
@@ -27,12 +28,13 @@ WAITS: dict[KernelState, tuple[str, int, FileKind]] = {
 }
 
 
-def raw_wait(state: KernelState, waker: int = 0) -> bytes:
-    """Return a ``struct wait``. A futex is at `ADDRESS`."""
+def raw_wait(state: KernelState, waker: int = 0, futex: int = ADDRESS) -> bytes:
+    """Return a ``struct wait``."""
     call, sleep, file = WAITS[state]
     object_type = ObjectType.FUTEX if call == "futex" else ObjectType.NOTHING
-    target = object_type, 0, ADDRESS.to_bytes(8, "little")
-    return WAIT.pack(_SYSCALLS[call], sleep, file, 0, False, False, waker, *target)
+    target = object_type, 0, futex.to_bytes(8, "little")
+    has_timeout = state is KernelState.FUTEX_TIMED
+    return WAIT.pack(_SYSCALLS[call], sleep, file, 0, False, has_timeout, waker, *target)
 
 
 def raw_slice(
@@ -44,6 +46,7 @@ def raw_slice(
     short_waits: Sequence[tuple[KernelState, float]] = (),
     cpu: float | None = None,
     pid: int = 0,
+    futex: int = ADDRESS,
 ) -> bytes:
     """Return a slice. ``times`` are when it began, ran, slept and ended."""
     began, ran, slept, ended = times
@@ -52,7 +55,7 @@ def raw_slice(
     nanoseconds = (round(seconds * 1e9) for seconds in (*times, cpu, max(0, ran - began)))
     ids = RECORD_COARSE_SLICE, len(short_waits), slept == ended, pid or tid, tid, ran > began
     sums = (SUM.pack(round(seconds * 1e9), raw_wait(state)) for state, seconds in short_waits)
-    return SLICE_HEADER.pack(*ids, *nanoseconds, raw_wait(wait, waker)) + b"".join(sums)
+    return SLICE_HEADER.pack(*ids, *nanoseconds, raw_wait(wait, waker, futex)) + b"".join(sums)
 
 
 def waiting(tid: int, began: float, ended: float, wait: KernelState, waker: int = 0) -> bytes:
