@@ -172,6 +172,8 @@ def _lead_with_statement(
         return prefix + statement.full, []
     if _fits(prefix + statement.without_share):
         return prefix + statement.without_share, [f"That is {statement.wait_share}."]
+    if message.headline and isinstance(detection.evidence, Summary):
+        return _prefix(detection) + message.headline, [f"{statement.full}."]
     fitted = prefix + statement.fitted(MAX_HEADLINE_LENGTH - len(prefix))
     if _fits(fitted):
         return fitted, [f"{statement.full}."]

@@ -144,6 +144,8 @@ class Snapshot:
     """The CPU samples, with native and kernel frames."""
     profile_of: Callable[[Collection[int]], Profile]
     """Selects the part of ``profile`` that belongs to some PIDs."""
+    named_profile: Callable[[], Profile]
+    """Returns the samples with a runtime's function names. It has some even without perf."""
     children: ShortLivedChildren
     stack_issues: Sequence[StackIssue]
     stacks: StackQueries
@@ -297,6 +299,7 @@ def take_snapshot(
         span=span,
         profile=profile,
         profile_of=profile_of_pids,
+        named_profile=lambda: profile_of(state, own_samples),
         children=children,
         stack_issues=state.pipeline.stack_issues if state.pipeline else (),
         stacks=stacks,

@@ -60,6 +60,8 @@ def _summarize_time(
     busy_share = busiest_thread_share(program, active)
     if busy_share < MAX_MOSTLY_IDLE_SHARE:
         hot_functions = [replace(bottleneck, hot_path=None) for bottleneck in hot_functions]
+    if not _has_enough_cpu_samples(snapshot):
+        hot_functions = [each for each in hot_functions if each.state is not ThreadState.ON_CPU]
     hottest = hot_functions[0] if hot_functions else None
 
     def detection(
@@ -112,10 +114,17 @@ def _idle_or_busy(snapshot: Snapshot, busy_share: float, notable: Bottleneck | N
         busy = replace(busy, is_mostly_waiting=bool(waits))
     if notable is None:
         if busy_share >= MAX_MOSTLY_IDLE_SHARE and snapshot.profile.objects:
-            busy = replace(busy, is_spread_out=True)
+            busy = replace(busy, is_spread_out=_has_enough_cpu_samples(snapshot))
         return Detection(busy, Kind.SUMMARY, View.FLAMEGRAPH, busy_share, None)
     context = describe(snapshot, notable)
     return Detection(busy, Kind.SUMMARY, View.FLAMEGRAPH, busy_share, notable.blamed, context)
+
+
+def _has_enough_cpu_samples(snapshot: Snapshot) -> bool:
+    """Return whether the samples can tell which function uses the CPU, or that none stands out."""
+    if snapshot.profile.total >= MIN_SAMPLES_FOR_SHARE:
+        return True
+    return snapshot.named_profile().total >= MIN_SAMPLES_FOR_SHARE
 
 
 def _event_hotspot(snapshot: Snapshot) -> EventHotspot | None:

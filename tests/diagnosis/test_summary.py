@@ -60,6 +60,23 @@ def test_a_healthy_server_is_summarized_by_its_hottest_function() -> None:
     )
 
 
+@pytest.mark.parametrize(("samples", "expected"), [(20, "tidy"), (19, None)])
+def test_a_function_is_named_only_from_enough_samples(samples: int, expected: str | None) -> None:
+    assert function_of(light_server(0.02).cpu_samples(samples, app("tidy"))) == expected
+
+
+def test_a_few_samples_do_not_show_that_no_function_stands_out() -> None:
+    scenario = light_server(0.2).cpu_samples(2, app("tidy"))
+    assert scenario.summary.headline == "Busy 20%"
+
+
+def test_a_sentence_that_does_not_fit_the_headline_is_only_in_the_detail() -> None:
+    name = "collect_the_statistics_of_the_allocator"
+    summary = light_server(0.02, runnable=0.04).cpu_samples(30, app(name)).summary
+    assert summary.headline == "Busy 6%, mostly waiting for a CPU"
+    assert summary.detail.startswith(name)
+
+
 def test_a_healthy_program_is_summarized_by_its_longest_wait() -> None:
     scenario = (
         Scenario()
