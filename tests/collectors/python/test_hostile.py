@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sys
+import tracemalloc
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 from hypothesis import given, settings
@@ -11,15 +13,15 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.runtimes.frame_chain import MAX_DEPTH
 from kvtop.collectors.runtimes.interface import UnsupportedRuntimeError
-from kvtop.collectors.runtimes.python import coroutines
+from kvtop.collectors.runtimes.python import caches, coroutines
 from kvtop.collectors.runtimes.python.code_objects import MAX_FILE_LENGTH, MAX_NAME_LENGTH
 from kvtop.collectors.runtimes.python.coroutines import CoroutineReader
 from kvtop.collectors.runtimes.python.layout_table import LAYOUT_TABLE
 from kvtop.collectors.runtimes.python.reader import PYTHON
-from kvtop.linux.procfs import Memory
+from kvtop.linux.procfs import Memory, threads_of
 from tests.collectors.helpers import processes, read_line
 from tests.collectors.runtimes.forged_memory import ForgedMemory
-from tests.collectors.runtimes.interpreters import forged_stacks, loaded
+from tests.collectors.runtimes.interpreters import forged_stacks, loaded, reader_of, stack_of
 
 pytestmark = pytest.mark.e2e
 
@@ -103,3 +105,37 @@ def test_a_preview_that_publishes_no_offsets_is_refused(pid: int) -> None:
 
         with pytest.raises(UnsupportedRuntimeError, match="previews"):
             PYTHON.attach(loaded(pid, memory))
+
+
+DEEP_THREADS = """
+import threading
+ready = threading.Barrier(4)
+def descend(depth): descend(depth - 1) if depth else (ready.wait(), threading.Event().wait())
+for _ in range(3): threading.Thread(target=descend, args=[300]).start()
+ready.wait()
+print(flush=True)
+"""
+MANY_FUNCTIONS = """
+def f0(): print(flush=True); input()
+for n in range(1, 300): exec(compile(f"def f{n}(): f{n - 1}()", 500 * "x", "exec"))
+f299()
+"""
+
+
+@pytest.mark.parametrize("program", [DEEP_THREADS, MANY_FUNCTIONS], ids=["frames", "code"])
+def test_the_caches_of_all_processes_have_one_limit(
+    monkeypatch: pytest.MonkeyPatch, program: str
+) -> None:
+    limit = 500_000
+    monkeypatch.setattr(caches, "MAX_CACHED_BYTES", limit)
+    with processes([sys.executable, "-c", program]) as (process,), ExitStack() as stack:
+        assert read_line(process)
+        readers = [stack.enter_context(reader_of(PYTHON, process.pid)) for _ in range(15)]
+        tracemalloc.start()
+        stack.callback(tracemalloc.stop)
+
+        tids = threads_of(process.pid)
+        depths = [max(len(stack_of(reader, tid)) for tid in tids) for reader in readers]
+
+        assert min(depths) >= 300
+        assert tracemalloc.get_traced_memory()[0] < 2 * limit

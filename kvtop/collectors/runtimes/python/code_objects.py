@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import codecs
+from sys import getsizeof
 from typing import NamedTuple
 
 from kvtop.collectors.runtimes.interface import InconsistentReadError, Location
+from kvtop.collectors.runtimes.python.caches import BYTES_PER_ENTRY, CACHES, Cache
 from kvtop.collectors.runtimes.python.interpreter import Interpreter
 from kvtop.collectors.runtimes.python.line_tables import line_delta
 from kvtop.linux.procfs import Memory
@@ -14,8 +16,6 @@ MAX_NAME_LENGTH = 200
 MAX_FILE_LENGTH = 512
 _MAX_LINE_TABLE_BYTES = 256 << 10  # about 10,000 lines in one function or module body
 _MAX_LINE = 1 << 30
-_MAX_CACHE_BYTES = 8 << 20
-_BYTES_PER_CACHE_ENTRY = 200
 _MAX_BYTECODE_COPIES = 1024  # one for each thread
 _RESUMABLE_FLAGS = 0x20 | 0x80 | 0x200  # CO_GENERATOR, CO_COROUTINE, CO_ASYNC_GENERATOR
 _DECODE_BY_CHARACTER_SIZE = {
@@ -52,14 +52,11 @@ class CodeObjects:
         )
         others = layout.object_type, layout.code_first_line, layout.code_flags
         self._header_size = max(*self._identity_offsets, *others) + 8
-        self._cache: dict[int, _Code] = {}
-        self._cached_bytes = 0
+        self._cache = Cache[int, _Code]()
 
     def location(self, memory: Memory, address: int, instruction: int) -> Location:
         """Return where a frame is, given its code and instruction. Raises InconsistentReadError."""
-        if self._cached_bytes > _MAX_CACHE_BYTES:
-            self._cache.clear()
-            self._cached_bytes = 0
+        CACHES.make_room()
         code = self._code(memory, address)
         location = code.locations.get(instruction)
         if location is None:
@@ -67,7 +64,7 @@ class CodeObjects:
             line = code.start.line + line_delta(self._interpreter.version, code.line_table, offset)
             location = code.start._replace(line=line if 0 < line < _MAX_LINE else 0)
             code.locations[instruction] = location
-            self._cached_bytes += _BYTES_PER_CACHE_ENTRY
+            CACHES.used_bytes += BYTES_PER_ENTRY
             self.line_table_bytes_scanned += len(code.line_table)
         return location
 
@@ -92,7 +89,7 @@ class CodeObjects:
         is_resumable = bool(_number(header, layout.code_flags, 4) & _RESUMABLE_FLAGS)
         code = _Code(identity, Location(name, file, first_line), is_resumable, table, {})
         self._cache[address] = code
-        self._cached_bytes += _BYTES_PER_CACHE_ENTRY + len(name) + len(file) + len(table)
+        CACHES.used_bytes += BYTES_PER_ENTRY + sum(map(getsizeof, (name, file, table)))
         return code
 
     def _bytecode_offset(self, memory: Memory, code: int, instruction: int) -> int:

@@ -12,6 +12,7 @@ from kvtop.collectors.runtimes.interface import (
     Runtime,
     Stack,
 )
+from kvtop.collectors.runtimes.python.caches import Cache
 from kvtop.collectors.runtimes.python.code_objects import CodeObjects
 from kvtop.collectors.runtimes.python.interpreter import Interpreter, find_interpreter
 from kvtop.collectors.runtimes.python.simple_queue import SIMPLE_QUEUE_GET, SimpleQueueCalls
@@ -30,7 +31,7 @@ class _Thread:
     def __init__(self, now: float) -> None:
         self.last_in_python_at = now
         self.search_due_at = now
-        self.known_frames: dict[RawFrame, Location] = {}
+        self.known_frames = Cache[RawFrame, Location]()
         self.starts_in_function = False
         """Whether it was seen with a root frame that is no generator or coroutine."""
 

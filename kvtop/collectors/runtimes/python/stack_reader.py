@@ -20,6 +20,7 @@ from kvtop.collectors.runtimes.interface import (
     Stack,
 )
 from kvtop.collectors.runtimes.pthreads import possible_tids
+from kvtop.collectors.runtimes.python.caches import BYTES_PER_ENTRY, CACHES, Cache
 from kvtop.collectors.runtimes.python.code_objects import CodeObjects
 from kvtop.collectors.runtimes.python.interpreter import Interpreter
 from kvtop.collectors.runtimes.structs import Members
@@ -134,12 +135,13 @@ class StackReader:
         ]
         return [*frames, _TRUNCATION_MARK] if is_truncated else frames
 
-    def symbolize(self, frames: RawFrames, known: dict[RawFrame, Location]) -> Stack:
+    def symbolize(self, frames: RawFrames, known: Cache[RawFrame, Location]) -> Stack:
         """Return the stack of captured frames.
 
         ``known`` has the frames of the thread's previous stack, and is updated. A frame that is
         still at the same address and instruction needs no further reads.
         """
+        CACHES.make_room()
         code_objects = self._code_objects
         work_limit = code_objects.line_table_bytes_scanned + _MAX_LINE_TABLE_BYTES_PER_STACK
         locations = []
@@ -156,6 +158,7 @@ class StackReader:
                     location = TRUNCATED
                 new[code, instruction] = location
             locations.append(location)
+        CACHES.used_bytes += BYTES_PER_ENTRY * (len(locations) - len(known))
         known.clear()
         known.update(zip(frames, locations, strict=True))
         return tuple(reversed(locations))

@@ -1,0 +1,46 @@
+"""Limits the memory that the caches of all Python processes take together.
+
+A limit for each cache would not do: the target chooses how many processes and threads it has.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+from weakref import WeakValueDictionary
+
+MAX_CACHED_BYTES = 32 << 20
+"""Enough for about 100,000 frames, or for 30,000 functions of ordinary size."""
+BYTES_PER_ENTRY = 300
+"""A slot of a dict, with a small tuple of integers."""
+
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
+
+
+class Cache(dict[_Key, _Value]):
+    """A dict that `CACHES` may empty. Whoever fills it adds the size to `Caches.used_bytes`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        CACHES.members[id(self)] = self
+
+
+class Caches:
+    """All caches. They are emptied together, because one keeps the names of another alive."""
+
+    def __init__(self) -> None:
+        self.members = WeakValueDictionary[int, Cache[Any, Any]]()
+        self.used_bytes = 0
+        """An estimate, which still includes the caches of threads and processes that have ended."""
+
+    def make_room(self) -> None:
+        """Empty all caches if they are too large."""
+        if self.used_bytes <= MAX_CACHED_BYTES:
+            return
+        self.used_bytes = 0
+        for reference in self.members.valuerefs():  # a copy, since another thread may add one
+            if cache := reference():
+                cache.clear()
+
+
+CACHES = Caches()
