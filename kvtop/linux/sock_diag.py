@@ -415,7 +415,11 @@ def all_connections(netlink: socket.socket) -> list[Connection]:
 
 
 def tcp_listeners() -> list[Connection]:
-    """Return the listening TCP sockets in kvtop's own network namespace, if they can be listed."""
+    """Return the listening TCP sockets in kvtop's own network namespace, if they can be listed.
+
+    This is for polling. `kvtop.linux.listeners` sees any namespace, but /proc walks the kernel's
+    whole table of connections: that took 7 ms where this took 0.3 ms.
+    """
     with (
         suppress(OSError),
         socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink,
