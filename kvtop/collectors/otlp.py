@@ -234,7 +234,13 @@ class SpanInterval:
             latencies[route].merge(histogram)
             errors[route] += self._errors[name]
         routes = tuple(
-            RouteStats(name, tuple(sorted(each.buckets.items())), each.maximum, errors=errors[name])
+            RouteStats(
+                name,
+                latencies=tuple(sorted(each.buckets.items())),
+                min_seconds=each.minimum,
+                max_seconds=each.maximum,
+                errors=errors[name],
+            )
             for name, each in latencies.items()
         )
         seconds = now - self.began

@@ -8,6 +8,7 @@ from typing import Literal
 
 from kvtop.events.field_types import Label, ProcessId, Timestamp
 from kvtop.events.threads import ThreadState
+from kvtop.util.histogram import Histogram
 
 REQUEST_TRACER = "requests"
 """The name of the collector that measures requests in the kernel."""
@@ -220,7 +221,7 @@ class RouteStats:
 
     name: str
     latencies: tuple[tuple[int, int], ...]
-    """The buckets and counts of a `kvtop.util.histogram.Histogram`."""
+    """The buckets and counts of a `Histogram`."""
     max_seconds: float
     abandoned: int = 0
     """How many of these ended because the connection was closed."""
@@ -229,6 +230,12 @@ class RouteStats:
     is_long_poll: bool = False
     errors: int = 0
     """How many got a server error: HTTP's 5xx, or an error of SQL or Redis."""
+    min_seconds: float = 0.0
+    """0 in older recordings."""
+
+    def histogram(self) -> Histogram:
+        """Return a new histogram of the requests that ended."""
+        return Histogram.from_buckets(self.latencies, self.max_seconds, self.min_seconds)
 
     @property
     def count(self) -> int:

@@ -21,7 +21,6 @@ from kvtop.profile.ring import SampleFilter
 from kvtop.profile.series import Series
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import duration_text, number, percent_text, size_text
-from kvtop.util.histogram import Histogram
 
 SECONDS_BETWEEN_INCIDENTS = 60.0
 """A condition must be clear for this long before it counts as a new incident."""
@@ -61,7 +60,7 @@ def _latency_by_route(state: RunState, since: float, quantile: float) -> dict[st
     highest: dict[str, float] = {}
     for served in takewhile(lambda served: served.time >= since, reversed(state.served.items)):
         for route in served.routes:
-            histogram = Histogram.from_buckets(route.latencies, route.max_seconds)
+            histogram = route.histogram()
             for age in route.unanswered_seconds:
                 histogram.add(age)
             seconds = histogram.quantile(quantile)

@@ -203,7 +203,7 @@ class ThroughputHistory:
             return
         histogram = Histogram()
         for route in routes:
-            histogram.merge(Histogram.from_buckets(route.latencies, route.max_seconds))
+            histogram.merge(route.histogram())
         responses = round(histogram.count * served.scale)
         abandoned = sum(route.abandoned for route in routes)
         for route in routes:

@@ -28,11 +28,15 @@ class Histogram:
     def __init__(self) -> None:
         self.buckets = Counter[int]()
         self.count = 0
+        self.minimum = 0.0
+        """0 if it is not known."""
         self.maximum = 0.0
 
     def add(self, seconds: float, count: int = 1) -> None:
         """Count a duration, ``count`` times."""
         bucket = int(log(seconds * 1e9) / _LOG_GROWTH) if seconds > _NANOSECOND else 0
+        if seconds < self.minimum or not self.count:
+            self.minimum = seconds
         self.buckets[bucket] += count
         self.count += count
         if seconds > self.maximum:
@@ -40,6 +44,8 @@ class Histogram:
 
     def merge(self, other: Histogram) -> None:
         """Add all durations of another histogram."""
+        if other.count:
+            self.minimum = min(self.minimum, other.minimum) if self.count else other.minimum
         self.buckets.update(other.buckets)
         self.count += other.count
         self.maximum = max(self.maximum, other.maximum)
@@ -53,8 +59,12 @@ class Histogram:
         for bucket in sorted(self.buckets):
             seen += self.buckets[bucket]
             if seen >= rank:
-                return min(_bucket_seconds(bucket), self.maximum)
+                return self.clamp(_bucket_seconds(bucket))
         return self.maximum
+
+    def clamp(self, seconds: float) -> float:
+        """Limit the seconds that a bucket stands for to the range of the counted durations."""
+        return min(max(seconds, self.minimum), self.maximum)
 
     def durations(self) -> Iterator[tuple[float, int]]:
         """Yield the seconds that each bucket stands for, and its count."""
@@ -79,21 +89,23 @@ class Histogram:
 
     def to_json(self) -> dict[str, object]:
         """Return a value that `from_json` accepts after a round trip through JSON."""
-        return {"buckets": self.buckets, "maximum": self.maximum}
+        return {"buckets": self.buckets, "minimum": self.minimum, "maximum": self.maximum}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Histogram:
         """Rebuild a histogram from the output of `to_json`."""
         buckets = ((int(bucket), count) for bucket, count in data["buckets"].items())
-        return cls.from_buckets(buckets, data["maximum"])
+        return cls.from_buckets(buckets, data["maximum"], data.get("minimum", 0.0))
 
     @classmethod
-    def from_buckets(cls, buckets: Iterable[tuple[int, int]], maximum: float) -> Histogram:
-        """Rebuild a histogram from the items of its ``buckets``, and its longest duration."""
+    def from_buckets(
+        cls, buckets: Iterable[tuple[int, int]], maximum: float, minimum: float = 0.0
+    ) -> Histogram:
+        """Rebuild a histogram from the items of its ``buckets``, and its extreme durations."""
         result = cls()
         result.buckets.update(dict(buckets))
         result.count = result.buckets.total()
-        result.maximum = maximum
+        result.minimum, result.maximum = minimum, maximum
         return result
 
 

@@ -267,7 +267,7 @@ def _add_up(
     histogram, unanswered = Histogram(), list[float]()
     responses, abandoned, errors = 0.0, 0, 0
     for interval, stats in parts:
-        histogram.merge(Histogram.from_buckets(stats.latencies, stats.max_seconds))
+        histogram.merge(stats.histogram())
         responses += stats.count * interval.scale
         abandoned += stats.abandoned
         errors += stats.errors

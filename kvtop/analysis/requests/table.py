@@ -257,7 +257,7 @@ def tabulate(requests: Iterable[Request], histogram: Histogram, slow_seconds: fl
         return RouteTable()
     observed = sorted(filter(_latency, requests), key=_latency)
     latencies = list(map(_latency, observed))
-    durations = sorted(((min(s, histogram.maximum), n) for s, n in histogram.durations()))[::-1]
+    durations = sorted(((histogram.clamp(s), n) for s, n in histogram.durations()))[::-1]
     slowest_count = ceil(SLOWEST_SHARE * histogram.count)
     slowest_count = min(slowest_count, histogram.count_from(slow_seconds) or slowest_count)
     mean, slowest = (
@@ -306,7 +306,7 @@ def divide_latencies(groups: Sequence[Sequence[Request]], histogram: Histogram) 
             # Rounding the running total loses nothing.
             totals[index] += count * number / len(closest)
             if added := round(totals[index]) - parts[index].count:
-                parts[index].add(min(seconds, histogram.maximum), added)
+                parts[index].add(histogram.clamp(seconds), added)
     return parts
 
 

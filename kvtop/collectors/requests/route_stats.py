@@ -57,6 +57,7 @@ def _route_stats(name: str, is_long_poll: bool, requests: Sequence[Exchange]) ->
     return RouteStats(
         name,
         latencies=tuple(sorted(histogram.buckets.items())),
+        min_seconds=histogram.minimum,
         max_seconds=histogram.maximum,
         abandoned=sum(request.is_abandoned for request in requests),
         unanswered_seconds=tuple(request.seconds for request in requests if request.is_unanswered),

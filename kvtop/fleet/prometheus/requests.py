@@ -9,7 +9,6 @@ from math import inf
 
 from kvtop.events import OTHER_ROUTES, RouteStats, ServedRequests
 from kvtop.fleet.prometheus.snapshot import Latencies, Requests, RouteTotals
-from kvtop.util.histogram import Histogram
 from kvtop.util.sanitize import safe_text
 
 BUCKET_BOUNDS = (
@@ -72,7 +71,7 @@ class _RouteCounter:
         self._errors = 0.0
 
     def add(self, route: RouteStats, scale: float) -> None:
-        histogram = Histogram.from_buckets(route.latencies, route.max_seconds)
+        histogram = route.histogram()
         for seconds, count in histogram.durations():
             estimate = count * scale
             self._counts[bisect_left(BUCKET_BOUNDS, seconds)] += estimate

@@ -32,6 +32,12 @@ def test_fractional_weights_add_up() -> None:
     assert routes_of(*[request(1, 1.1, weight=1.4)] * 10)["GET /"].count == 14
 
 
+def test_the_median_of_a_route_is_not_below_its_fastest_request() -> None:
+    route = routes_of(request(0, 0.2), request(0, 0.2), request(0, 1))["GET /"]
+
+    assert route.histogram().quantile(0.5) == 0.2
+
+
 def test_each_route_has_its_own_count_and_maximum() -> None:
     routes = routes_of(
         request(1, 2, "a"), request(1, 4, "a", is_abandoned=True), request(1, 3, "b")
