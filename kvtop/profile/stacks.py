@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 from array import array
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import replace
 from functools import cache, lru_cache, partial
 from math import inf
@@ -269,6 +269,13 @@ class StackTable:
             raise KeyError(stack_id)
         self._retain_counts[stack_id] = self._retain_counts.get(stack_id, 0) + 1
 
+    def retain_all(self, stack_ids: Set[int]) -> None:
+        """Like `retain` for each of many stacks, but faster, and for all of them or none."""
+        if not self._stacks.keys() >= stack_ids:
+            raise KeyError(min(stack_ids - self._stacks.keys()))
+        counts = self._retain_counts
+        counts.update({stack: counts.get(stack, 0) + 1 for stack in stack_ids})
+
     def release(self, stack_id: int) -> None:
         """Undo one call of `retain`."""
         remaining = self._retain_counts[stack_id] - 1
@@ -403,21 +410,20 @@ class PinnedStacks:
 
     def __init__(self, table: StackTable, stacks: Iterable[int] = ()) -> None:
         self._table = table
-        self._stacks: list[int] = []
+        self._stacks: Set[int] = frozenset()
         self.pin(stacks)
 
     def pin(self, stacks: Iterable[int]) -> None:
         """Pin these stacks instead of the ones that were pinned before."""
-        self.release()
-        for stack in stacks:
-            self._table.retain(stack)
-            self._stacks.append(stack)
+        wanted = frozenset(stacks)
+        self._table.retain_all(wanted - self._stacks)
+        for stack in self._stacks - wanted:
+            self._table.release(stack)
+        self._stacks = wanted
 
     def release(self) -> None:
         """Unpin all stacks."""
-        for stack in self._stacks:
-            self._table.release(stack)
-        self._stacks.clear()
+        self.pin(())
 
 
 def remap_counts(counts: Mapping[int, int], new_ids: Mapping[int, int]) -> dict[int, int]:

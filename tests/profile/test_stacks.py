@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.profile.frames import FrameKind
-from kvtop.profile.stacks import StackTable
+from kvtop.profile.stacks import PinnedStacks, StackTable
 from tests.factories.stacks import stack
 
 
@@ -21,6 +21,16 @@ def test_equal_stacks_have_one_id_and_read_back(stacks: list[list[int]]) -> None
             f"f{n}" for n in frames
         ]
     assert len(set(ids)) == len(set(map(tuple, stacks))) == len(table)
+
+
+def test_pinning_again_keeps_only_the_new_set_of_stacks() -> None:
+    table = StackTable()
+    old, both, new = (stack(table, name) for name in ("old", "both", "new"))
+    PinnedStacks(table, [old, both, both]).pin([both, new])
+    table.compact()
+    table.compact()
+    assert len(table) == 2
+    assert table.frames(both) and table.frames(new)
 
 
 def test_compaction_keeps_only_retained_stacks() -> None:
