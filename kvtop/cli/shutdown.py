@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
     from kvtop.session.base import Session
 
-_SIGNAL_GRACE_SECONDS = 3.0
+_SIGNAL_GRACE_SECONDS = 4.0
+"""``--once`` may still have to import the analysis, fetch the last samples, and report."""
 _THREAD_JOIN_SECONDS = 4.0
 _TERMINAL_POLL_SECONDS = 1.0
 _MAX_PATH_LENGTH = 4096

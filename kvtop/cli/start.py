@@ -22,19 +22,20 @@ from kvtop.cli.shutdown import Shutdown, print_saved_paths, run_event_loop, stop
 from kvtop.cli.streams import open_stdout_substitute
 from kvtop.config.settings import Config, UsageError
 from kvtop.session import load_external_store, make_session
-from kvtop.session.base import Session
 from kvtop.session.errors import StartError
+from kvtop.session.head_start import head_start
 from kvtop.util.async_tasks import cancel, first_completed
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from kvtop.app.app import KvtopApp
     from kvtop.fleet.prometheus.exporter import Exporter
+    from kvtop.session.base import Session
 
 _log = logging.getLogger("kvtop.run")
 _SWITCH_INTERVAL = 0.0005
 """How long a thread may hold the GIL while another waits, in seconds. The default is 0.005."""
-Reporter = Callable[[Session, Config], Coroutine[None, None, int]]
+Reporter = Callable[["Session", Config], Coroutine[None, None, int]]
 """Produces the output of a headless run, and returns the exit code."""
 
 
@@ -94,11 +95,27 @@ async def _run(
     config: Config, reporter: Reporter | None, exporter: Exporter | None, reconnect: bool
 ) -> int:
     shutdown = Shutdown()
-    if reporter is None and config.headless:
-        from kvtop.cli.headless.loop import print_reports  # The UI does not need it.
+    async with head_start(config):
+        if reporter is None and config.headless:
+            reporter = _headless_reporter(config)
+        session = _make_session(config, reconnect=reconnect or reporter is None)
+        return await _run_to_end(session, reporter, exporter, shutdown)
 
-        reporter = print_reports
-    session = _make_session(config, reconnect=reconnect or reporter is None)
+
+def _headless_reporter(config: Config) -> Reporter:
+    from kvtop.cli.headless.loop import import_analysis, print_reports  # The UI needs neither.
+
+    if config.once and config.command:
+        sys.setswitchinterval(_SWITCH_INTERVAL)  # A thread imports the analysis later.
+    else:
+        import_analysis()  # Now, so that the targets are not measured while they compete with it.
+    return print_reports
+
+
+async def _run_to_end(
+    session: Session, reporter: Reporter | None, exporter: Exporter | None, shutdown: Shutdown
+) -> int:
+    config = session.config
     start = asyncio.create_task(session.start())
     exporting = asyncio.create_task(_export_metrics(session, start, exporter))
     try:

@@ -12,7 +12,10 @@ class InlinedPath:
     """The samples of a native function that fell into one chain of inlined functions."""
 
     callee: str
-    """The function called from there, or "" if the samples are leaves."""
+    """The function called from there, or "" if the samples are leaves.
+
+    An entry into the kernel, such as a page fault, has the name of the kernel's object.
+    """
     functions: tuple[str, ...]
     """The inlined functions, outermost first. Empty for the function's own code."""
     samples: int

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from kvtop.linux.permissions import read_permissions
-from kvtop.linux.procfs import ThreadTimes, read_stat, schedstat, threads_of
+from kvtop.linux.procfs import ThreadTimes, proc_text, read_stat, schedstat, threads_of
 
 NICE_LEVELS = (10, 0, -10)
 """From yielding to insisting. Each step gives about nine times the CPU share of the one before."""
@@ -145,6 +145,14 @@ def request_prompt_wakeups() -> None:
         attributes = _SCHED_ATTR.pack(_SCHED_ATTR.size, policy, 0, nice, 0, _SHORT_SLICE_NS, 0, 0)
         this_thread = no_flags = ctypes.c_long(0)
         ctypes.CDLL(None).syscall(_SCHED_SETATTR, this_thread, attributes, no_flags)
+
+
+def idle_cpu_seconds() -> float:
+    """Return for how long the CPUs that kvtop may use have been idle since boot (proc_stat(5))."""
+    names = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+    rows = (line.split() for line in proc_text("stat").splitlines() if line.startswith("cpu"))
+    ticks = sum(int(idle) + int(io) for name, _, _, _, idle, io, *_ in rows if name in names)
+    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def _watch(ladder: PriorityLadder, stop: threading.Event) -> None:

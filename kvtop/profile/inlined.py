@@ -12,7 +12,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import TypeVar
 
 from kvtop.events import InlinedPath
-from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.frames import KERNEL_OBJECT, Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 
 _Key = TypeVar("_Key", bound=Hashable)
@@ -57,8 +57,10 @@ def _expand_stack(
     # Start at the leaf, so that an insertion does not shift the frames that are still to be done.
     for depth in reversed(outer_depths):
         outer = frames[depth]
-        callee = table.frame(frames[depth + 1]).symbol if depth + 1 < len(frames) else ""
-        paths = _paths_to(callee, paths_by_frame[outer])
+        called = table.frame(frames[depth + 1]) if depth + 1 < len(frames) else None
+        callee = "" if called is None else called.symbol
+        is_kernel = called is not None and called.object == KERNEL_OBJECT
+        paths = _paths_to(callee, is_kernel, paths_by_frame[outer])
         variants = [
             (_insert_path(table, variant, depth, path), part)
             for variant, variant_weight in variants
@@ -67,9 +69,10 @@ def _expand_stack(
     return variants
 
 
-def _paths_to(callee: str, paths: Sequence[InlinedPath]) -> list[InlinedPath]:
+def _paths_to(callee: str, is_kernel: bool, paths: Sequence[InlinedPath]) -> list[InlinedPath]:
     """Return the inlined paths through which a function reaches a callee."""
-    sampled = [path for path in paths if path.callee == callee]
+    names = (callee, KERNEL_OBJECT) if is_kernel else (callee,)  # Old recordings have the symbol.
+    sampled = [path for path in paths if path.callee in names]
     if sampled:
         return sampled
     # A callee that mostly blocks has no CPU samples. Assume that it is reached through the inlined

@@ -25,6 +25,10 @@ def make_session(config: Config) -> LocalSession:
         from kvtop.session.machine import MachineSession
 
         return MachineSession(config)
+    if config.command and not config.endpoints:
+        from kvtop.session.local import AttachedSession
+
+        return AttachedSession(config)
     if config.attaches and not config.endpoints:
         return _attach(config)
 

@@ -126,6 +126,8 @@ class Session(ABC):
     """Whether ``-- COMMAND`` has been told to start. It waits for perf until then."""
     command_started_at = -inf
     """When the command began to run, which is after perf began to sample; -inf without one."""
+    command_exited: asyncio.Event | None = None
+    """Set when a command on this machine has ended the run. None if the run has to be polled."""
     nodes_share_launcher = False
     """Whether one program starts all nodes, so that none can be restarted alone."""
     is_example = False

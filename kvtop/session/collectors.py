@@ -243,10 +243,12 @@ class LocalCollectors(Collectors):
 
         return self.launch(sampler, emit)
 
-    async def prepare_runtime_samplers(self, command_pid: int) -> None:
-        """Get ready to sample a command's runtime from its first instruction."""
+    async def prepare_runtime_samplers(self, command_pid: int, at_once: bool) -> None:
+        """Get ready for a command's runtime; ``at_once`` to sample its first instruction."""
         gateway.start_worker()  # A short command may exit while the worker is still starting.
-        await self._runtime_sampling().prepare_for_command(command_pid)
+        sampling = self._runtime_sampling()  # Its imports would hold up the first polls.
+        if at_once:
+            await sampling.prepare_for_command(command_pid)
 
     def launch_runtime_samplers(self) -> None:
         """Start sampling the stacks of runtimes, and the tasks of event loops."""

@@ -28,6 +28,7 @@ from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import MAX_LIVE_FRAMES, MAX_LIVE_NAME_BYTES, MAX_STACK_BYTES, StackTable
 from kvtop.session.base import Session
 from kvtop.session.collectors import LocalCollectors
+from kvtop.session.head_start import needs_sampler_at_once
 from kvtop.session.jobs import check_options
 from kvtop.session.recorder import open_recorder
 from kvtop.state.run_state import DEFAULT_POINTS, RunInfo, RunState
@@ -154,6 +155,8 @@ class AttachedSession(LocalSession):
         self._command: Command | None = None
         self._watch: TargetWatch | None = None
         self._selection_warning = ""
+        if config.runs_foreground_command:
+            self.command_exited = asyncio.Event()
 
     async def start(self) -> None:
         """Find the targets or prepare the command, and launch the collectors."""
@@ -190,7 +193,9 @@ class AttachedSession(LocalSession):
         self.collectors.launch_tracer(requests=self.TRACES_REQUESTS, launcher=launcher)
         if command is not None:
             if samples_runtimes:
-                await self.collectors.prepare_runtime_samplers(command.pid)
+                await self.collectors.prepare_runtime_samplers(
+                    command.pid, at_once=needs_sampler_at_once(config)
+                )
             await self.wait_attached()
         # Launched only now: a command that still waits for perf would count as an idle process.
         self.collectors.launch_process_monitors()
@@ -275,7 +280,9 @@ class AttachedSession(LocalSession):
             self._watch.add_life_events(event.life_events)
         if isinstance(event, CommandExit) and self._watch is not None:
             self._watch.report_exits(self.emit)
-            self.ended = self.ended or self._has_foreground_command_exited
+            if self.command_exited is not None:
+                self.ended = True
+                self.command_exited.set()
 
     @property
     def _has_foreground_command_exited(self) -> bool:

@@ -132,7 +132,7 @@ def test_closed_standard_descriptors_are_not_reused(tmp_path: Path) -> None:
 
 
 def test_headless_commands_do_not_import_textual() -> None:
-    code = "import sys, kvtop.cli.main, kvtop.cli.headless.loop; print('textual' in sys.modules)"
+    code = "import sys, kvtop.cli.run, kvtop.cli.headless.printing; print('textual' in sys.modules)"
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60
     )

@@ -6,7 +6,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvtop.events import InlinedPath
-from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.frames import KERNEL_OBJECT, Frame, FrameKind
 from kvtop.profile.inlined import with_inlined
 from kvtop.profile.stacks import StackTable
 
@@ -34,6 +34,17 @@ def test_samples_are_split_among_the_paths_that_lead_to_the_callee() -> None:
         ("serve",): 2,
         ("serve", "close", "free"): 3,
     }
+
+
+def test_every_entry_into_the_kernel_follows_the_path_to_the_kernel() -> None:
+    table = StackTable()
+    fault = table.frame_id("asm_exc_page_fault", KERNEL_OBJECT)
+    stack = table.stack_id([table.frame_id("serve", "/srv/store"), fault])
+    table.inlined[SERVE] = InlinedPath("", ("tax",), 9), InlinedPath(KERNEL_OBJECT, ("fill",), 1)
+
+    ((expanded,),) = with_inlined(table, {"": {stack: 5}}).values()
+
+    assert symbols(table, expanded) == ("serve", "fill", "asm_exc_page_fault")
 
 
 def test_an_unsampled_callee_gets_the_functions_common_to_all_paths() -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.collectors.runtimes.driver.family import FollowedFamily, descends_from
+from kvtop.collectors.runtimes.driver.launch import SamplerProcesses
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
 from kvtop.collectors.runtimes.driver.protocol import LocationRow, Report
 from kvtop.events import ON_CPU
@@ -25,7 +26,9 @@ PID = os.getpid()
 
 def handle(report: Report, samples: RuntimeSamples, control: socket.socket | None = None) -> None:
     driver = RuntimeDriver(samples.table, [PID])
-    driver._control = control
+    if control is not None:
+        driver._processes = SamplerProcesses()
+        driver._processes.control = control
     queue = MapQueue(partial(driver._emit_samples, samples.emit))
     driver._handle_report(Report.decode(report.encode()), samples.emit, queue)
 

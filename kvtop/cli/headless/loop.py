@@ -2,36 +2,43 @@
 
 ``--once`` reports when the `ticks` end, and ``--batch`` at each of them. ``kvtop watch`` uses them
 to rotate its recordings and to look for incidents.
+
+A command starts before the analysis is imported, so this module imports that only in functions.
 """
 
 from __future__ import annotations
 
 import asyncio
+import importlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import replace
+from functools import partial
 from math import inf
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from kvtop.cli.headless.data import make_report, run_outcome
-from kvtop.cli.headless.json_output import format_json
 from kvtop.cli.headless.missing_samples import START_TIMEOUT_SECONDS, report_missing_samples
-from kvtop.cli.headless.model import RunReport
 from kvtop.cli.headless.progress import ProgressLine
-from kvtop.cli.headless.text import format_report
 from kvtop.cli.shutdown import stop_recording
 from kvtop.config.settings import DEFAULT_ONCE_SECONDS, Config
-from kvtop.diagnosis.model import Diagnosis
 from kvtop.events import Health
+from kvtop.linux.scheduling import idle_cpu_seconds
 from kvtop.profile.scope import WHOLE_RUN
-from kvtop.report.text import stdout_width
 from kvtop.session.base import Session
 from kvtop.state.run_state import RunState
+from kvtop.util.async_tasks import cancel, set_within
+
+if TYPE_CHECKING:
+    from kvtop.diagnosis.model import Diagnosis
 
 _FLUSH_SECONDS_AFTER_SIGNAL = 1.0
 _POLL_SECONDS = 0.1
 _MIN_TEXT_INTERVAL_SECONDS = 1.0
 """Nobody reads more than one table per second. Scripts may ask for JSON more often."""
+_ANALYSIS_MODULES = "kvtop.diagnosis.diagnoser", "kvtop.cli.headless.printing"
+_IDLE_CHECK_PAUSES = (0.2, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8)
+"""Seconds. After their sum, the imports take at most a few percent from a command's CPUs."""
+_MIN_IDLE_CPUS = 0.5
+"""kvtop's collectors use a part of the CPU that the command leaves free."""
 
 
 class Tick(NamedTuple):
@@ -59,34 +66,75 @@ async def ticks(
         yield Tick(number, elapsed_seconds, is_last)
 
 
+def import_analysis() -> None:
+    """Import what a report needs. That takes about as long as all other imports together."""
+    for name in _ANALYSIS_MODULES:
+        importlib.import_module(name)
+
+
 async def print_reports(session: Session, config: Config) -> int:
     """Print the reports that the options ask for, and return the exit code.
 
     A run cannot be resumed, so ``--once`` also reports if a signal cancels it.
     """
-    started_at = session.now
-    try:
-        seconds = await _sample(session, config)
-        # perf may still have samples in its buffer.
-        if config.once or session.state.perf.last_time is None:
-            await session.finish()
-        diagnosis = await session.final_diagnosis(WHOLE_RUN) if config.once else None
-    except asyncio.CancelledError:
-        if config.once:
-            seconds = session.now - started_at
-            await session.finish(_FLUSH_SECONDS_AFTER_SIGNAL)
-            _print(await _whole_run(session, seconds, interrupted=True), config)
-            await stop_recording(session)
-        raise
-    if config.once:
-        _print(await _whole_run(session, seconds, diagnosis), config)
-    else:
-        _print(make_report(session, config.window), config)
+    await (_print_once if config.once else _print_batches)(session, config)
     failures = await stop_recording(session), report_missing_samples(session), session.incomplete
     return 1 if any(failures) else 0
 
 
-async def _sample(session: Session, config: Config) -> float:
+async def _print_batches(session: Session, config: Config) -> None:
+    from kvtop.cli.headless.printing import print_window
+
+    await _sample(session, config, partial(print_window, session, config))
+    if session.state.perf.last_time is None:  # perf may still have samples in its buffer.
+        await session.finish()
+    print_window(session, config)
+
+
+async def _print_once(session: Session, config: Config) -> None:
+    started_at = session.now
+    importing = asyncio.create_task(_import_analysis_on_idle_cpu())
+    try:
+        seconds = await _sample(session, config)
+        await _import_analysis_during(session.finish())  # perf may still have samples.
+        diagnosis = await session.final_diagnosis(WHOLE_RUN)
+    except asyncio.CancelledError:
+        seconds = session.now - started_at
+        await _import_analysis_during(session.finish(_FLUSH_SECONDS_AFTER_SIGNAL))
+        await _print_whole_run(session, seconds, config, diagnosis=None)
+        await stop_recording(session)
+        raise
+    finally:
+        await cancel(importing)
+    await _print_whole_run(session, seconds, config, diagnosis)
+
+
+async def _print_whole_run(
+    session: Session, seconds: float, config: Config, diagnosis: Diagnosis | None
+) -> None:
+    """Without a final ``diagnosis``, the run has been interrupted."""
+    from kvtop.cli.headless.printing import print_whole_run
+
+    await print_whole_run(session, config, seconds, diagnosis, interrupted=diagnosis is None)
+
+
+async def _import_analysis_on_idle_cpu() -> None:
+    """Prepare for the report, without making the command wait for a CPU."""
+    for seconds in _IDLE_CHECK_PAUSES:
+        idle_before = idle_cpu_seconds()
+        await asyncio.sleep(seconds)
+        if idle_cpu_seconds() - idle_before >= _MIN_IDLE_CPUS * seconds:
+            break
+    await asyncio.to_thread(import_analysis)
+
+
+async def _import_analysis_during(work: Awaitable[None]) -> None:
+    await asyncio.gather(work, asyncio.to_thread(import_analysis))
+
+
+async def _sample(
+    session: Session, config: Config, print_batch: Callable[[], None] = lambda: None
+) -> float:
     """Wait until the last report is due, and print the others. Returns the elapsed seconds.
 
     The time starts with the first data, because a cluster starts slowly on a busy machine.
@@ -97,7 +145,7 @@ async def _sample(session: Session, config: Config) -> float:
     try:
         progress.show(0.0)
         await _wait_for_first_data(session)
-        async for tick in ticks(session, _interval(config), duration):
+        async for tick in _report_ticks(session, config, duration):
             ends_early = (
                 _has_recording_failed(session) if config.once else tick.number == config.count
             )
@@ -106,31 +154,19 @@ async def _sample(session: Session, config: Config) -> float:
             if config.once:
                 progress.show(tick.elapsed_seconds)
             else:
-                _print(make_report(session, config.window), config)
+                print_batch()
         return 0.0
     finally:
         progress.clear()
 
 
-def _interval(config: Config) -> float:
-    if config.once:
-        return _POLL_SECONDS
-    return config.refresh if config.json else max(config.refresh, _MIN_TEXT_INTERVAL_SECONDS)
-
-
-async def _whole_run(
-    session: Session, seconds: float, diagnosis: Diagnosis | None = None, interrupted: bool = False
-) -> RunReport:
-    """Report on the whole run, and end its recording at once, so that both hold the same samples.
-
-    The profile covers only what the sample ring still holds: ten minutes, or an hour of a command.
-    """
-    report = make_report(session, WHOLE_RUN.window, diagnosis)
-    outcome = run_outcome(session.state, seconds, interrupted)
-    if (recorder := session.recorder) is not None:
-        recording = await recorder.stop()
-        outcome = replace(outcome, recording=recording, recording_error=recorder.problem)
-    return replace(report, outcome=outcome)
+def _report_ticks(session: Session, config: Config, duration: float) -> AsyncIterator[Tick]:
+    if not config.once:
+        shortest = 0.0 if config.json else _MIN_TEXT_INTERVAL_SECONDS
+        return ticks(session, max(config.refresh, shortest), duration)
+    if session.command_exited is None:
+        return ticks(session, _POLL_SECONDS, duration)
+    return ticks(session, inf, duration, partial(set_within, session.command_exited))
 
 
 async def _wait_for_first_data(session: Session) -> None:
@@ -163,11 +199,3 @@ def _has_recording_failed(session: Session) -> bool:
 
 def _is_over(session: Session) -> bool:
     return bool(session.ended or session.failed)
-
-
-def _print(report: RunReport, config: Config) -> None:
-    if config.json:
-        print(format_json(report, config.full), flush=True)
-    else:
-        text = format_report(report, stdout_width(), config.full)
-        print(text, end="" if config.once else "\n", flush=True)

@@ -41,7 +41,7 @@ from kvtop.linux.credentials import NOBODY
 from kvtop.linux.output_files import existing_directory
 from kvtop.linux.subprocesses import Child, Confinement, big_pipe, read_to_end
 from kvtop.profile.demangle import MANGLED_PREFIXES
-from kvtop.profile.frames import Frame, make_frame
+from kvtop.profile.frames import KERNEL_OBJECT, Frame, make_frame
 from kvtop.profile.labels import strip_arguments
 from kvtop.symbols.elf import ElfFile, is_held_by_kvtop, open_debug_info, read_object
 from kvtop.symbols.gopclntab import go_table
@@ -50,6 +50,8 @@ from kvtop.util.sanitize import safe_text
 
 TOOL_SECONDS = 20.0
 _MAX_OUTPUT_BYTES = 32 << 20
+_WITHOUT_KERNEL_SYMBOLS = "--kallsyms", os.devnull
+"""Loading them takes perf script ten times as long as a few hundred samples do."""
 SourceLocation = tuple[str, int]
 """A source file and a line number, or "" and 0 if they are unknown."""
 UNKNOWN_LOCATION: SourceLocation = ("", 0)
@@ -84,7 +86,7 @@ async def find_hottest_lines(
     if not functions or window.attr is None:
         return []
     async with recording(window, functions.values(), span) as (data, debug_files):
-        calls = await find_calls(data, debug_files)
+        calls = await find_calls(data, debug_files, *_WITHOUT_KERNEL_SYMBOLS)
     now = time.monotonic()
     return [
         location
@@ -230,7 +232,7 @@ def most_frequent(counts: Counter[SourceLocation]) -> SourceLocation:
 
 
 async def find_calls(
-    data: Path, functions: Mapping[CodeAddress, Path | None]
+    data: Path, functions: Mapping[CodeAddress, Path | None], *perf_options: str
 ) -> defaultdict[CodeAddress, Calls]:
     """Return the call sites of each function. ``functions`` maps each to its debug file."""
     directory = data.parent
@@ -243,7 +245,7 @@ async def find_calls(
         with suppress(AnnotateError):
             if command not in script_output:
                 options = "-F", "pid,ip,sym,dso", "--no-inline", "--show-mmap-events"
-                script_output[command], _ = await run_tool((*command, *options))
+                script_output[command], _ = await run_tool((*command, *options, *perf_options))
             text = script_output[command]
             function = await asyncio.to_thread(_go_function, code, text)
             if function is None:
@@ -344,7 +346,8 @@ def parse_chains(
 def _symbol_in(line: str) -> str:
     _, _, called = line.strip().partition(" ")
     name, _, dso = called.rpartition(" (")
-    return make_frame(name, dso.removesuffix(")")).symbol
+    frame = make_frame(name, dso.removesuffix(")"))
+    return KERNEL_OBJECT if frame.object == KERNEL_OBJECT else frame.symbol
 
 
 def split_mappings(text: str) -> tuple[list[MappedFile], str]:

@@ -8,15 +8,15 @@ import os
 import socket
 import time
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from functools import lru_cache, partial
-from io import FileIO
 from itertools import compress
 
 from kvtop.collectors.perf.errors import ptrace_permission_hint
 from kvtop.collectors.runtimes.driver.family import FollowedFamily, descends_from
 from kvtop.collectors.runtimes.driver.frames import frame_at, frame_outside_of
 from kvtop.collectors.runtimes.driver.intervals import SampledIntervals
+from kvtop.collectors.runtimes.driver.launch import SamplerProcesses, running_sampler
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
 from kvtop.collectors.runtimes.driver.protocol import (
     CPU_SHARE,
@@ -42,7 +42,6 @@ from kvtop.events import (
     RuntimeSampleBatch,
     StackSample,
 )
-from kvtop.linux import gateway
 from kvtop.linux.credentials import (
     CAP_SETGID,
     CAP_SETUID,
@@ -53,10 +52,10 @@ from kvtop.linux.credentials import (
 )
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import proc_bytes, read_stat
-from kvtop.linux.subprocesses import PIPE_SIZE, Child, big_pipe, wait_readable
+from kvtop.linux.subprocesses import PIPE_SIZE, wait_readable
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.perf_map import has_perf_map
-from kvtop.util.async_tasks import cancel, set_within
+from kvtop.util.async_tasks import set_within
 from kvtop.util.sanitize import safe_text
 
 _MAX_REMEMBERED = 4096  # processes, or futexes
@@ -101,15 +100,13 @@ class RuntimeDriver:
         self._awaits_exec = is_command
         self._cpu_share = CPU_SHARE
         self._thread_names = ThreadNames()
-        self._child: Child | None = None
-        self._helper: Child | None = None
+        self._processes: SamplerProcesses | None = None
         self._interpreter_locks: set[tuple[int, int]] = set()
         self._statuses: dict[str, tuple[Health, str]] = {}
         self._caveat_by_runtime: dict[str, str] = {}
         """What readers have said. It stays true of their samples after their processes end."""
         self._has_perf_map: dict[int, bool] = {}
         self._has_failed = False
-        self._control: socket.socket | None = None
         self._map_queue: MapQueue | None = None
         self._has_new_targets = asyncio.Event()
         self._is_ready = asyncio.Event()
@@ -121,7 +118,7 @@ class RuntimeDriver:
     @property
     def child_pids(self) -> tuple[int, ...]:
         """The PIDs of the sampler and of its helper, while they run."""
-        return tuple(child.pid for child in (self._child, self._helper) if child is not None)
+        return () if self._processes is None else self._processes.pids
 
     @property
     def cpu_seconds(self) -> float:
@@ -160,7 +157,7 @@ class RuntimeDriver:
     async def finish(self, within: float) -> None:
         """Stop sampling, and return when the last samples have been emitted."""
         self._is_finishing = True
-        if self._child is not None:
+        if self._processes is not None:
             self._send(Command.FINISH)
             await set_within(self._has_exited, within)
         if self._map_queue is not None:
@@ -188,65 +185,27 @@ class RuntimeDriver:
             raise
         finally:
             self._cpu_seconds_of_ended = self._cpu_seconds
-            self._child = self._helper = self._control = None
+            self._processes = None
             self.sampled_pids = frozenset()
             self._is_ready.set()
             self._has_exited.set()
 
     async def _run_sampler(self, emit: Emit) -> None:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        reader, writer = big_pipe()
         queue = self._map_queue = MapQueue(partial(self._emit_samples, emit))
-        with ours, FileIO(reader):
-            with theirs, FileIO(writer, "w"):
-                child = self._child = await Child.spawn(
-                    gateway.isolated_python_command("kvtop.collectors.runtimes.driver.sampler"),
-                    stdin=theirs.fileno(),
-                    stdout=writer,
-                    environment=gateway.isolated_python_environment(),
-                    is_punctual=True,
-                )
-            async with queue, child, self._start_helper() as to_helper:
-                ours.setblocking(False)
-                self._control = ours
-                self._send(Command.START, *self._credentials(), descriptors=[to_helper.fileno()])
-                self._send(Command.AWAIT_EXEC if self._awaits_exec else Command.FOLLOW, *self._pids)
-                self.limit_cpu(self._cpu_share)
-                async for line in _lines(reader):
-                    self._handle_report(Report.decode(line), emit, queue)
-                await queue.join()
-                code = await child.wait()
+        # A short command would exit while the helper starts.
+        async with queue, running_sampler(with_helper=self._is_command) as processes:
+            self._processes = processes
+            to_helper = processes.to_helper.fileno()
+            self._send(Command.START, *self._credentials(), descriptors=[to_helper])
+            self._send(Command.AWAIT_EXEC if self._awaits_exec else Command.FOLLOW, *self._pids)
+            self.limit_cpu(self._cpu_share)
+            async for line in _lines(processes.reports):
+                self._handle_report(Report.decode(line), emit, queue)
+            await queue.join()
+            code = await processes.sampler.wait()
         if not self._is_finishing:
-            reason = child.stderr.strip().rpartition("\n")[2] or f"exit code {code}"
+            reason = processes.sampler.stderr.strip().rpartition("\n")[2] or f"exit code {code}"
             raise SamplerError(safe_text(reason, 120))
-
-    @asynccontextmanager
-    async def _start_helper(self) -> AsyncIterator[socket.socket]:
-        """Yield a socket whose first request starts the helper. Many runs never need it.
-
-        For a command it starts at once, because a short one would exit meanwhile.
-        """
-        to_helper, requests = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-
-        async def run_helper() -> None:
-            if not self._is_command:
-                await wait_readable(requests.fileno())
-            self._helper = await Child.spawn(
-                gateway.isolated_python_command("kvtop.collectors.runtimes.driver.helper"),
-                stdin=requests.fileno(),
-                environment=gateway.isolated_python_environment(),
-                is_punctual=True,
-            )
-            async with self._helper:
-                requests.close()  # If the helper fails, the sampler is then restarted too.
-                await self._helper.wait()
-
-        with to_helper, requests:
-            task = asyncio.create_task(run_helper())
-            try:
-                yield to_helper
-            finally:
-                await cancel(task)
 
     def _credentials(self) -> Credentials:
         """Return who the sampler runs as. For what it may not open itself, it has to ask kvtop.
@@ -260,11 +219,11 @@ class RuntimeDriver:
         return NOBODY._replace(capabilities=CAP_SYS_PTRACE if hides_processes else 0)
 
     def _send(self, command: Command, *arguments: object, descriptors: Iterable[int] = ()) -> None:
-        if self._control is not None:
+        if self._processes is not None:
             # If the sampler has exited, `run` reports that. If it is stuck, kvtop must not wait.
             with suppress(OSError):
                 message = json.dumps([command, *arguments]).encode()
-                socket.send_fds(self._control, [message], list(descriptors))
+                socket.send_fds(self._processes.control, [message], list(descriptors))
 
     def _handle_report(self, report: Report, emit: Emit, queue: MapQueue) -> None:
         report = self._family.own_part(report)

@@ -1,0 +1,47 @@
+"""Makes and prints the reports of `loop`. Importing this module loads all of the analysis."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvtop.cli.headless.data import make_report, run_outcome
+from kvtop.cli.headless.json_output import format_json
+from kvtop.cli.headless.model import RunReport
+from kvtop.cli.headless.text import format_report
+from kvtop.config.settings import Config
+from kvtop.diagnosis.model import Diagnosis
+from kvtop.profile.scope import WHOLE_RUN
+from kvtop.report.text import stdout_width
+from kvtop.session.base import Session
+
+
+def print_window(session: Session, config: Config) -> None:
+    """Report on the last seconds."""
+    _print(make_report(session, config.window), config)
+
+
+async def print_whole_run(
+    session: Session,
+    config: Config,
+    seconds: float,
+    diagnosis: Diagnosis | None,
+    interrupted: bool,
+) -> None:
+    """Report on the whole run, and end its recording at once, so that both hold the same samples.
+
+    The profile covers only what the sample ring still holds: ten minutes, or an hour of a command.
+    """
+    report = make_report(session, WHOLE_RUN.window, diagnosis)
+    outcome = run_outcome(session.state, seconds, interrupted)
+    if (recorder := session.recorder) is not None:
+        recording = await recorder.stop()
+        outcome = replace(outcome, recording=recording, recording_error=recorder.problem)
+    _print(replace(report, outcome=outcome), config)
+
+
+def _print(report: RunReport, config: Config) -> None:
+    if config.json:
+        print(format_json(report, config.full), flush=True)
+    else:
+        text = format_report(report, stdout_width(), config.full)
+        print(text, end="" if config.once else "\n", flush=True)

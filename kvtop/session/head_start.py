@@ -1,0 +1,32 @@
+"""Starts the helper processes of a command's run before kvtop imports its collectors.
+
+A command waits until everything that measures it is ready. The helpers are Python programs, and
+take about as long to start as those imports do, so both happen side by side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+
+from kvtop.collectors.runtimes.driver.launch import sampler_started_ahead
+from kvtop.collectors.targets.program import may_run_runtime
+from kvtop.config.settings import Config
+from kvtop.linux import gateway
+
+
+@asynccontextmanager
+async def head_start(config: Config) -> AsyncIterator[None]:
+    """Start helpers for the session within the block. It starts any that are missing itself."""
+    async with AsyncExitStack() as stack:
+        if config.command and not config.ssh:
+            gateway.start_worker()
+            stack.callback(gateway.stop_worker)
+            if needs_sampler_at_once(config):
+                await stack.enter_async_context(sampler_started_ahead())
+        yield
+
+
+def needs_sampler_at_once(config: Config) -> bool:
+    """Return whether the command waits for the sampler. Otherwise a runtime has to appear first."""
+    return config.python_frames != "off" and may_run_runtime(config.command[0])

@@ -1,0 +1,143 @@
+"""A command starts before kvtop loads its analysis, and gets only the samplers that it needs."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvtop.collectors.targets.program import may_run_runtime
+from tests.collectors.helpers import kvtop, needs_perf
+
+needs_cc = pytest.mark.skipif(shutil.which("cc") is None, reason="needs cc")
+
+LISTS_MODULES_AT_START = """
+import sys
+from kvtop.__main__ import main
+from kvtop.collectors.targets.command import Command
+
+async def start_program(self, original=Command.start_program):
+    print(*sys.modules, file=sys.__stdout__, flush=True)
+    await original(self)
+
+Command.start_program = start_program
+sys.exit(main())
+"""
+NEEDED_ONLY_LATER = (
+    *("kvtop.analysis", "kvtop.diagnosis", "kvtop.formats", "kvtop.report", "kvtop.widgets"),
+    *("kvtop.workload.status", "textual", "rich", "pygments", "google.protobuf", "http."),
+)
+STARTS_PYTHON_UNSEEN = """
+#include <sys/syscall.h>
+#include <unistd.h>
+int main(int count, char **arguments, char **environment) {
+    return syscall(SYS_execve, arguments[1], arguments + 1, environment);
+}
+"""
+RUNS_UNTIL_SAMPLED = """
+import sys
+def wait_for_sampler():
+    while "python: ok" not in open(sys.argv[1]).read():
+        sum(range(10**5))
+    sum(range(10**7))
+wait_for_sampler()
+"""
+
+
+def compiled(directory: Path, source: str, *options: str) -> Path:
+    program = directory / "program"
+    command = ["cc", "-w", "-o", str(program), "-x", "c", "-", *options]
+    subprocess.run(command, input=source, text=True, check=True)
+    return program
+
+
+@needs_cc
+@pytest.mark.parametrize(
+    ("call", "expected"),
+    [
+        ('puts("")', False),
+        ('system("")', True),
+        ('execl("", "", NULL)', True),
+        ('dlopen("", RTLD_NOW)', True),
+    ],
+)
+def test_only_a_program_that_runs_other_code_may_lead_to_a_runtime(
+    call: str, expected: bool, tmp_path: Path
+) -> None:
+    headers = "".join(f"#include <{name}.h>\n" for name in ("dlfcn", "stdio", "stdlib", "unistd"))
+    program = compiled(tmp_path, f"{headers}int main() {{ {call}; }}", "-ldl")
+
+    assert may_run_runtime(str(program)) is expected
+
+
+@needs_cc
+def test_a_library_may_be_a_runtime(tmp_path: Path) -> None:
+    library = compiled(tmp_path, "void run() {}", "-shared").rename(tmp_path / "libinterpreter.so")
+    program = compiled(tmp_path, "void run(); int main() { run(); }", "-x", "none", str(library))
+
+    assert may_run_runtime(str(program))
+
+
+def test_a_script_may_lead_to_a_runtime(tmp_path: Path) -> None:
+    script = tmp_path / "script"
+    script.write_text("#!/bin/sh\n")
+    script.chmod(0o755)
+
+    assert may_run_runtime(str(script))
+
+
+@needs_perf
+@pytest.mark.e2e
+@pytest.mark.gate
+def test_the_command_starts_before_the_analysis_is_imported() -> None:
+    command = [sys.executable, "-c", LISTS_MODULES_AT_START, "--once", "--", "true"]
+
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+
+    modules = result.stdout.split()
+    assert "kvtop.collectors.perf.record" in modules
+    assert [name for name in modules if name.startswith(NEEDED_ONLY_LATER)] == []
+    assert "true took" in result.stderr
+
+
+@needs_cc
+@needs_perf
+@pytest.mark.e2e
+def test_a_c_program_gets_no_sampler_process(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+
+    kvtop("--once", "--debug", log, "--", compiled(tmp_path, "int main() {}"))
+
+    assert "started: perf record" in log.read_text()
+    assert "runtimes.driver" not in log.read_text()
+
+
+@needs_perf
+@pytest.mark.e2e
+def test_python_gets_one_sampler_which_starts_before_perf(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+
+    kvtop("--once", "--debug", log, "--", sys.executable, "-c", "pass")
+
+    before_perf, _, after = log.read_text().partition("started: perf")
+    assert "driver.sampler" in before_perf
+    assert "driver.sampler" not in after
+
+
+@needs_cc
+@needs_perf
+@pytest.mark.e2e
+def test_a_runtime_that_appears_unexpectedly_is_sampled_too(tmp_path: Path) -> None:
+    log, program = tmp_path / "log", compiled(tmp_path, STARTS_PYTHON_UNSEEN)
+    (script := tmp_path / "script.py").write_text(RUNS_UNTIL_SAMPLED)
+    command = program, sys.executable, script, log
+    assert not may_run_runtime(str(program))
+
+    result = kvtop("--once", "--json", "--full", "--debug", log, "--", *command)
+
+    functions = json.loads(result.stdout)["profile"]["functions"]
+    assert "wait_for_sampler" in [function["symbol"] for function in functions]
