@@ -32,7 +32,7 @@ from kvtop.cli.push import add_push_arguments, pushing
 from kvtop.cli.streams import lossy_output
 from kvtop.cli.targets import choices_error, with_services_found
 from kvtop.collectors.base import ALL_EXITED
-from kvtop.collectors.bpf.tracer import why_unavailable
+from kvtop.collectors.bpf.program import why_unavailable
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.lookup import UnclearService

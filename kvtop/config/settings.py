@@ -265,6 +265,11 @@ class Config:
         return bool(self.command) and self.headless
 
     @property
+    def traces_requests(self) -> bool:
+        """Whether BPF is to measure requests. With ``--otlp``, the program's spans time them."""
+        return not self.no_bpf and not self.no_requests and self.otlp is None
+
+    @property
     def attaches(self) -> bool:
         """Whether the targets are the user's programs rather than a cluster."""
         selectors = self.attach, self.attach_name, self.cgroup, self.container, self.unit

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvtop.collectors.bpf.tracer import Tracer, why_unavailable
+from kvtop.collectors.bpf.program import why_unavailable
+from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.doctor.check import Area, Check, ok
 from kvtop.events import REQUEST_TRACER
 

@@ -199,7 +199,7 @@ class LocalCollectors(Collectors):
             )
         if config.no_bpf:
             return
-        max_hops = config.hops if requests and not config.no_requests else None
+        max_hops = config.hops if requests and config.traces_requests else None
         self._tracer = BpfCollector(targets, max_hops, self._profile_upstreams, launcher=launcher)
         self.launch(self._tracer)
 

@@ -1,7 +1,7 @@
-"""Starts the helper processes of a command's run before kvtop imports its collectors.
+"""Starts the helper processes of a command's run, and loads BPF, before the slow imports.
 
-A command waits until everything that measures it is ready. The helpers are Python programs, and
-take about as long to start as those imports do, so both happen side by side.
+A command waits until everything that measures it is ready. All this takes about as long as
+importing the collectors does, so both happen side by side.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
+from kvtop.collectors.bpf.program import program_loaded_ahead, request_hooks
 from kvtop.collectors.runtimes.driver.launch import sampler_started_ahead
 from kvtop.collectors.targets.program import may_run_runtime
 from kvtop.config.settings import Config
@@ -24,6 +25,9 @@ async def head_start(config: Config) -> AsyncIterator[None]:
             stack.callback(gateway.stop_worker)
             if needs_sampler_at_once(config):
                 await stack.enter_async_context(sampler_started_ahead())
+            if not config.no_bpf:
+                hooks = request_hooks() if config.traces_requests else ()
+                stack.enter_context(program_loaded_ahead(hooks))
         yield
 
 

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.bpf.program import _loaded_ahead, program_loaded_ahead, why_unavailable
+from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.targets.program import may_run_runtime
 from tests.collectors.helpers import kvtop, needs_perf
 
@@ -141,3 +145,23 @@ def test_a_runtime_that_appears_unexpectedly_is_sampled_too(tmp_path: Path) -> N
 
     functions = json.loads(result.stdout)["profile"]["functions"]
     assert "wait_for_sampler" in [function["symbol"] for function in functions]
+
+
+@pytest.mark.skipif(why_unavailable() is not None, reason="needs BPF")
+@pytest.mark.slow
+def test_the_tracer_takes_over_the_program_that_was_loaded_ahead() -> None:
+    def loaded_programs() -> int:
+        with os.scandir("/proc/self/fd") as descriptors:
+            return [Path(each).readlink().name for each in descriptors].count("anon_inode:bpf-prog")
+
+    before = loaded_programs()
+    with closing(Tracer(requests=False)):
+        expected = loaded_programs()
+
+    with program_loaded_ahead(()):
+        tracer = Tracer(requests=False)
+        assert loaded_programs() == expected > before
+        assert not _loaded_ahead
+    tracer.close()
+
+    assert loaded_programs() == before

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvtop.collectors.base import StatusReporter
+from kvtop.collectors.bpf.program import why_unavailable
 from kvtop.collectors.bpf.session import TracingSession
-from kvtop.collectors.bpf.tracer import Tracer, why_unavailable
+from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.intervals import IntervalResult
 from kvtop.events import REQUEST_TRACER, Emit, Health, LogLine, Target

@@ -1,15 +1,13 @@
-"""Loads the BPF program, switches it on and off, and reads what it has recorded."""
+"""Switches the BPF program on and off, and reads what it has recorded."""
 
 from __future__ import annotations
 
-import pkgutil
-import platform
-import re
 import struct
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kvtop.collectors.bpf.program import EXCHANGE_LISTING, load_program, request_hooks
 from kvtop.collectors.requests import records
 from kvtop.collectors.requests.path_templates import PathTemplates
 from kvtop.collectors.requests.protocols.base import CpuBudget
@@ -18,19 +16,8 @@ from kvtop.collectors.requests.records import CERTAIN, NS, Exchange
 from kvtop.collectors.requests.responses import Responses
 from kvtop.collectors.requests.streams import RECORD_FRAMES, Sampling, Streams
 from kvtop.collectors.scheduler.records import RECORD_COARSE_SLICE, RECORD_FINE_SLICE, split_listing
-from kvtop.linux.libbpf import BpfObject, load_library
-from kvtop.linux.permissions import may_load_bpf, read_permissions
 from kvtop.linux.procfs import INITIAL_PID_NAMESPACE
 
-OBJECT_BY_MACHINE = {"x86_64": "tracer.x86_64.bpf.o", "aarch64": "tracer.aarch64.bpf.o"}
-KERNEL_TYPES_PATH = Path("/sys/kernel/btf/vmlinux")
-MIN_KERNEL = (5, 15)
-"""It added bpf_task_pt_regs."""
-MIN_KERNEL_FOR_SOCKET_HOOKS = (6, 3)
-SOCKET_HOOKS = ("data_ready", "received", "sent")
-SYSCALL_HOOKS = ("tcp_segment", "syscall_exit")
-_STATE_HOOK = "state_changed"
-_EXCHANGE_LISTING = "list_exchanges"
 _SCHEDULER_HOOKS = ("switched", "waking")
 _LISTING = "list_threads"
 _PERMANENT_HOOKS = ("forked", "executed", "exited", _LISTING)
@@ -48,30 +35,6 @@ _SETTINGS = struct.Struct("=6Q5Ii8x")
 _COUNTERS = struct.Struct("=4Q")
 _U32 = struct.Struct("=I")
 _ONLY_KEY = _U32.pack(0)
-
-
-def kernel_version() -> tuple[int, ...]:
-    """Return the major and minor version of the running kernel."""
-    return tuple(map(int, re.findall(r"\d+", platform.release())[:2]))
-
-
-def why_unavailable() -> tuple[str, str] | None:
-    """Return why requests cannot be measured here and how to fix it, or None if they can.
-
-    The fix is an imperative in lower case, and is empty if there is none.
-    """
-    if platform.machine() not in OBJECT_BY_MACHINE:
-        return "measuring works only on x86-64 and AArch64", ""
-    if kernel_version() < MIN_KERNEL or not KERNEL_TYPES_PATH.exists():
-        return "measuring needs Linux 5.15 or newer, built with BTF", ""
-    if not may_load_bpf():
-        if may_load_bpf(read_permissions().root_capabilities):
-            return "measuring needs root", "run kvtop with sudo"
-        fix = "run kvtop on the host, or add --cap-add BPF --cap-add PERFMON to the container"
-        return "measuring needs CAP_BPF and CAP_PERFMON", fix
-    if load_library() is None:
-        return "libbpf is not installed", "run sudo apt install libbpf1 (Fedora, Arch: libbpf)"
-    return None
 
 
 @dataclass
@@ -135,17 +98,12 @@ class Tracer:
 
         Without ``requests`` it loads faster, but can trace only threads.
         """
-        if use_socket_hooks is None:
-            use_socket_hooks = kernel_version() >= MIN_KERNEL_FOR_SOCKET_HOOKS
-        used, unused = (
-            (SOCKET_HOOKS, SYSCALL_HOOKS) if use_socket_hooks else (SYSCALL_HOOKS, SOCKET_HOOKS)
-        )
         self.settings = Settings()
         self.measures_requests = False
         self.since = _NEVER
         """When the measuring of requests last resumed."""
         self._threads_since = _NEVER
-        self._request_hooks = (*used, _STATE_HOOK)
+        self._request_hooks = request_hooks(use_socket_hooks)
         self._exchanges: list[bytes] = []
         self._connections = Connections()
         self._responses = Responses()
@@ -159,10 +117,7 @@ class Tracer:
         self._pid_namespace = 0 if namespace == INITIAL_PID_NAMESPACE else namespace
         self._previous_counters: list[tuple[int, ...]] = []
 
-        # With --ssh, the object is inside an archive.
-        code = pkgutil.get_data(__name__, OBJECT_BY_MACHINE[platform.machine()]) or b""
-        without = unused if requests else (*unused, *self._request_hooks, _EXCHANGE_LISTING)
-        self._object = bpf = BpfObject(code, without)
+        self._object = bpf = load_program(self._request_hooks if requests else ())
         self._settings = bpf.map("settings", _SETTINGS.size)
         self._counters = bpf.map("counters", _COUNTERS.size * bpf.possible_cpus)
         self._watched = bpf.map("watched", _U32.size)
@@ -261,7 +216,7 @@ class Tracer:
         """
         self._count(self._reading)
         if self.measures_requests:
-            self._object.run(_EXCHANGE_LISTING)
+            self._object.run(EXCHANGE_LISTING)
         now = time.monotonic()
         self._poll()
         reading, self._reading = self._reading, Reading()

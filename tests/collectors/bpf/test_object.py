@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.bpf.tracer import OBJECT_BY_MACHINE
+from kvtop.collectors.bpf.program import OBJECT_BY_MACHINE
 from kvtop.remote.ssh import make_bundle
 
 REPOSITORY = Path(__file__).parents[3]

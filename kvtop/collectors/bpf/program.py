@@ -1,0 +1,88 @@
+"""Loads the BPF program into the kernel, where that is possible. This module is quick to import."""
+
+from __future__ import annotations
+
+import pkgutil
+import platform
+import re
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from kvtop.linux.libbpf import BpfObject, load_library
+from kvtop.linux.permissions import may_load_bpf, read_permissions
+
+OBJECT_BY_MACHINE = {"x86_64": "tracer.x86_64.bpf.o", "aarch64": "tracer.aarch64.bpf.o"}
+KERNEL_TYPES_PATH = Path("/sys/kernel/btf/vmlinux")
+MIN_KERNEL = (5, 15)
+"""It added bpf_task_pt_regs."""
+MIN_KERNEL_FOR_SOCKET_HOOKS = (6, 3)
+SOCKET_HOOKS = ("data_ready", "received", "sent")
+SYSCALL_HOOKS = ("tcp_segment", "syscall_exit")
+_STATE_HOOK = "state_changed"
+EXCHANGE_LISTING = "list_exchanges"
+
+_loaded_ahead: dict[tuple[str, ...], Future[BpfObject]] = {}
+"""By their request hooks."""
+
+
+def kernel_version() -> tuple[int, ...]:
+    """Return the major and minor version of the running kernel."""
+    return tuple(map(int, re.findall(r"\d+", platform.release())[:2]))
+
+
+def why_unavailable() -> tuple[str, str] | None:
+    """Return why requests cannot be measured here and how to fix it, or None if they can.
+
+    The fix is an imperative in lower case, and is empty if there is none.
+    """
+    if platform.machine() not in OBJECT_BY_MACHINE:
+        return "measuring works only on x86-64 and AArch64", ""
+    if kernel_version() < MIN_KERNEL or not KERNEL_TYPES_PATH.exists():
+        return "measuring needs Linux 5.15 or newer, built with BTF", ""
+    if not may_load_bpf():
+        if may_load_bpf(read_permissions().root_capabilities):
+            return "measuring needs root", "run kvtop with sudo"
+        fix = "run kvtop on the host, or add --cap-add BPF --cap-add PERFMON to the container"
+        return "measuring needs CAP_BPF and CAP_PERFMON", fix
+    if load_library() is None:
+        return "libbpf is not installed", "run sudo apt install libbpf1 (Fedora, Arch: libbpf)"
+    return None
+
+
+def request_hooks(use_socket_hooks: bool | None = None) -> tuple[str, ...]:
+    """Return the hooks that measure requests. By default they are the kernel's cheapest."""
+    if use_socket_hooks is None:
+        use_socket_hooks = kernel_version() >= MIN_KERNEL_FOR_SOCKET_HOOKS
+    return *(SOCKET_HOOKS if use_socket_hooks else SYSCALL_HOOKS), _STATE_HOOK
+
+
+def load_program(hooks: tuple[str, ...]) -> BpfObject:
+    """Return the program with these `request_hooks`, or none. Nothing is attached yet.
+
+    Raises OSError.
+    """
+    loading = _loaded_ahead.pop(hooks, None)
+    return _load(hooks) if loading is None else loading.result()
+
+
+@contextmanager
+def program_loaded_ahead(hooks: tuple[str, ...]) -> Iterator[None]:
+    """Load the program in a thread, for a `load_program` within the block."""
+    with ThreadPoolExecutor(1, "bpf-load") as executor:
+        if why_unavailable() is None:
+            _loaded_ahead[hooks] = executor.submit(_load, hooks)
+        try:
+            yield
+        finally:
+            if (unused := _loaded_ahead.pop(hooks, None)) is not None:
+                with suppress(OSError):
+                    unused.result().close()
+
+
+def _load(hooks: tuple[str, ...]) -> BpfObject:
+    # With --ssh, the object is inside an archive.
+    code = pkgutil.get_data(__name__, OBJECT_BY_MACHINE[platform.machine()]) or b""
+    optional = {*SOCKET_HOOKS, *SYSCALL_HOOKS, _STATE_HOOK, EXCHANGE_LISTING}
+    return BpfObject(code, without=optional.difference(hooks, [EXCHANGE_LISTING] if hooks else []))
