@@ -256,7 +256,9 @@ def _dispatch(argv: Sequence[str]) -> int:
         parser = build_parser()
         file_command = targets.as_file_command(parser, argv)
         if file_command is None:
-            return _profile(targets.parse_with_target(parser, argv))
+            arguments = targets.parse_with_target(parser, argv)
+            with _yielding_cpu():
+                return _profile(arguments)
         argv = file_command
         targets.reject_live_options(parser, command_parser(argv[0]), argv[1:])
     return _run_command(argv[0], argv[1:])
@@ -271,10 +273,9 @@ def _profile(arguments: argparse.Namespace) -> int:
     config = targets.require_services(config, arguments, (*COMMANDS, *targets.PERF_COMMANDS))
     if not config.headless:
         _require_terminal()
-    with _yielding_cpu():
-        from kvtop.cli import start
+    from kvtop.cli import start
 
-        return start.run(config)
+    return start.run(config)
 
 
 def _run_command(name: str, argv: Sequence[str]) -> int:

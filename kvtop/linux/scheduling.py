@@ -50,6 +50,8 @@ class PriorityLadder:
     """A thread that waits for less of the time is keeping up with its work."""
     MIN_WAIT_PER_CPU_SECOND = 3.0
     """Below this, kvtop's own processes may merely be competing with each other."""
+    MIN_CPUS_OF_OWN_BURST = 0.5
+    """At nice 10, a thread gets a tenth of a busy CPU. So this much comes from a free one."""
     CALM_SECONDS = 5.0
 
     def __init__(self, levels: tuple[int, ...] = NICE_LEVELS) -> None:
@@ -64,7 +66,9 @@ class PriorityLadder:
 
     def update(self, seconds: float, threads: list[tuple[float, float]]) -> None:
         """Account for an interval. ``threads`` has each thread's seconds running and waiting."""
-        if any(self._is_starved(seconds, ran, waited) for ran, waited in threads):
+        used_cpus = sum(ran for ran, _ in threads) / seconds
+        is_own_burst = self._step == 0 and used_cpus >= self.MIN_CPUS_OF_OWN_BURST
+        if not is_own_burst and any(self._is_starved(seconds, *times) for times in threads):
             self._step = min(self._step + 1, len(self._levels) - 1)
             self._calm_seconds = 0.0
             return

@@ -85,6 +85,15 @@ def test_the_command_inherits_further_descriptors() -> None:
 
 
 @pytest.mark.slow
+def test_the_command_has_the_session_and_priority_that_kvtop_was_given() -> None:
+    code = "import os; print(os.getsid(0), os.nice(0), os.sched_getscheduler(0))"
+
+    result = kvtop("--once", "--", sys.executable, "-c", code)
+
+    expected = os.getsid(0), os.nice(0), os.sched_getscheduler(0)
+    assert tuple(map(int, result.stdout.split())) == expected
+
+
 def test_the_run_ends_with_the_command_and_leaves_its_daemon_alone() -> None:
     result = kvtop("--once", "--", "sh", "-c", "sleep 300 >/dev/null 2>&1 & echo $!")
 

@@ -50,6 +50,14 @@ def test_priority_stays_low_without_starvation(threads: list[tuple[float, float]
     assert ladder.nice == 10
 
 
+def test_priority_stays_low_while_kvtop_fills_a_free_cpu() -> None:
+    ladder = PriorityLadder()
+
+    ladder.update(0.5, [*STARVED, (0.4, 0.1)])
+
+    assert ladder.nice == 10
+
+
 @pytest.mark.parametrize(("calm_seconds", "nice"), [(4.5, 0), (5.0, 10)])
 def test_priority_drops_again_after_a_calm_period(calm_seconds: float, nice: int) -> None:
     ladder = PriorityLadder()

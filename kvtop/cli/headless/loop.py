@@ -35,10 +35,11 @@ _POLL_SECONDS = 0.1
 _MIN_TEXT_INTERVAL_SECONDS = 1.0
 """Nobody reads more than one table per second. Scripts may ask for JSON more often."""
 _ANALYSIS_MODULES = "kvtop.diagnosis.diagnoser", "kvtop.cli.headless.printing"
-_IDLE_CHECK_PAUSES = (0.2, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8)
-"""Seconds. After their sum, the imports take at most a few percent from a command's CPUs."""
-_MIN_IDLE_CPUS = 0.5
-"""kvtop's collectors use a part of the CPU that the command leaves free."""
+_IDLE_CHECK_SECONDS = 0.2
+_MIN_IDLE_CPUS = 0.4
+"""kvtop's own collectors use a part of the CPU that a command leaves free."""
+_MAX_IDLE_CHECKS = 125
+"""After these 25 s, the imports take no more than 2% of a command's time."""
 
 
 class Tick(NamedTuple):
@@ -120,10 +121,10 @@ async def _print_whole_run(
 
 async def _import_analysis_on_idle_cpu() -> None:
     """Prepare for the report, without making the command wait for a CPU."""
-    for seconds in _IDLE_CHECK_PAUSES:
+    for _ in range(_MAX_IDLE_CHECKS):
         idle_before = idle_cpu_seconds()
-        await asyncio.sleep(seconds)
-        if idle_cpu_seconds() - idle_before >= _MIN_IDLE_CPUS * seconds:
+        await asyncio.sleep(_IDLE_CHECK_SECONDS)
+        if idle_cpu_seconds() - idle_before >= _MIN_IDLE_CPUS * _IDLE_CHECK_SECONDS:
             break
     await asyncio.to_thread(import_analysis)
 

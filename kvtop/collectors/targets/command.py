@@ -233,7 +233,9 @@ class Command:
             stdout=stdout,
             stderr=stderr,
             pass_fds=(*child_fds, *_inherited_descriptors()) if self._foreground else child_fds,
-            start_new_session=not shares_job,
+            # With autogroups, kvtop's low priority favors only programs in its own session.
+            start_new_session=not self._foreground,
+            process_group=0 if self._foreground and not shares_job else None,
             preexec_fn=partial(_prepare_launcher, os.getpid()),
         )
 
