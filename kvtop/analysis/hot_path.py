@@ -202,17 +202,21 @@ class HotPathFinder:
         self._drop_stale_ids()
         previous = self._summed_counts
         changed = {stack for stack, _ in counts.items() ^ previous.items()}
-        if len(changed) > len(counts):
-            previous, changed, self._sums = {}, set(counts), {}
+        if len(changed) <= len(counts):
+            sums = self._sums
+        else:
+            previous, changed, sums = {}, set(counts), {}
         changes = [
             (steps, counts.get(stack, 0) - previous.get(stack, 0))
             for stack in changed
             if (steps := self._steps(stack)) is not None
         ]
-        _add_weights(self._sums, changes)
-        self._sums = {key: weights for key, weights in self._sums.items() if weights.total}
-        self._summed_counts = dict(counts)
-        return self._sums
+        _add_weights(sums, changes)
+        sums = {key: weights for key, weights in sums.items() if weights.total}
+        # A small query, such as for one node, must not displace the sums of the whole window.
+        if previous or 2 * len(counts) >= len(self._summed_counts):
+            self._summed_counts, self._sums = dict(counts), sums
+        return sums
 
     def _path_to(
         self,

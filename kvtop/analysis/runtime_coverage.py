@@ -109,10 +109,15 @@ def _gaps_between_samples(ring: SampleRing, samples: SampleFilter) -> Mapping[in
     A sampler that is merely slow has no gaps. Nor have old recordings, in which all samples of
     about two seconds carry the same time.
     """
+    pauses = _pauses(ring, samples)
+    times: dict[int, dict[float, None]] = {pid: {} for pid in pauses}
+    if pauses:
+        for origin, time, _ in ring.periods(replace(samples, pids=frozenset(pauses))):
+            times[origin.pid][time] = None
     gaps = {}
-    for pid, pauses in _pauses(ring, samples).items():
-        times = list(dict.fromkeys(ring.times(replace(samples, pids=frozenset([pid])))))
-        gaps[pid] = [pause for pause in pauses if _is_unusually_long(pause, times)]
+    for pid, own_pauses in pauses.items():
+        own_times = list(times[pid])
+        gaps[pid] = [pause for pause in own_pauses if _is_unusually_long(pause, own_times)]
     return gaps
 
 

@@ -34,6 +34,8 @@ _MAX_FUNCTIONS_WITH_LINES = 20_000
 """A program that generates code has ever new ones. The counts then start again."""
 _CALLED_NAME = re.compile(r"(\w+)\(")
 _DEFINITION = re.compile(r"\s*(async\s+)?def\s")
+_CallSite = tuple[int, int]
+"""A frame ID and a line."""
 
 
 class SourceLocator:
@@ -77,6 +79,8 @@ class SourceLocator:
         return by_site
 
     def _at_wait_site(self, function: AppFunction, weights: Mapping[int, int]) -> AppFunction:
+        if not self._state.wait_sites.of(function.frame):
+            return function
         for site, _ in self.wait_sites(function.frame, weights).most_common(1):
             if site is not None:
                 return function._replace(file=site.file, line=site.line)
@@ -94,13 +98,14 @@ class SourceLocator:
 
     def _busiest_call_sites(self, weights: Mapping[int, int]) -> dict[Frame, int]:
         """Return the line that takes most of each function's time, where its callees tell."""
-        by_function = defaultdict[int, Counter[int]](Counter)
-        table = self._state.table
+        by_site: dict[_CallSite, int] = {}
         for stack, weight in weights.items():
-            frame_ids = table.frames(stack)
-            sites = {frame_ids[depth]: line for depth, line in self._call_sites.get(stack)}
-            for frame_id, line in sites.items():
-                by_function[frame_id][line] += weight
+            for site in self._call_sites.get(stack):
+                by_site[site] = by_site.get(site, 0) + weight
+        table = self._state.table
+        by_function = defaultdict[int, Counter[int]](Counter)
+        for (frame_id, line), weight in by_site.items():
+            by_function[frame_id][line] = weight
         busiest = {}
         for frame_id, by_line in by_function.items():
             [(line, weight)] = by_line.most_common(1)
@@ -110,15 +115,19 @@ class SourceLocator:
 
 
 @lru_cache(maxsize=2)
-def _call_sites_of(state: RunState) -> StackCache[list[tuple[int, int]], dict[str, int]]:
+def _call_sites_of(state: RunState) -> StackCache[list[_CallSite], dict[str, int] | None]:
     """Return the cache that all locators of a run share. Filling it would delay each new screen."""
-    return StackCache(state, partial(_index_calls, state.sources), _find_call_sites)
+    return StackCache(
+        state, partial(_index_calls, state.sources), partial(_find_call_sites, state.table)
+    )
 
 
-def _index_calls(sources: SourceIndex, frame: Frame) -> dict[str, int]:
-    """Return the line of a function that calls each name, or 0 if several lines do."""
+def _index_calls(sources: SourceIndex, frame: Frame) -> dict[str, int] | None:
+    """Return the line that calls each name, or 0 if several do. None means no source."""
+    if not (source := sources.function_lines(frame.file, frame.symbol)):
+        return None
     lines: dict[str, int] = {}
-    for number, text in sources.function_lines(frame.file, frame.symbol):
+    for number, text in source:
         if _DEFINITION.match(text):
             continue
         for name in set(_CALLED_NAME.findall(text)):
@@ -178,18 +187,18 @@ def _callees(table: StackTable, stack: int) -> dict[int, str]:
 
 
 def _find_call_sites(
-    frames: list[Frame], calls_in: Callable[[Frame], dict[str, int]]
-) -> list[tuple[int, int]]:
-    """Return the depth of each Python frame without a line, and the line it is in or 0."""
-    sites = []
+    table: StackTable, frames: list[Frame], calls_in: Callable[[Frame], dict[str, int] | None]
+) -> list[_CallSite]:
+    """Return each Python function without a line, with the line of its innermost call or 0."""
+    sites = {}
     for depth, frame in enumerate(frames):
         if frame.kind is not FrameKind.MANAGED or frame.line:
             continue
         if call_lines := calls_in(frame):
             callees = _callee_names(islice(frames, depth + 1, None))
             lines = (call_lines[name] for name in callees if name in call_lines)
-            sites.append((depth, next(lines, 0)))
-    return sites
+            sites[table.intern(frame)] = next(lines, 0)
+    return list(sites.items())
 
 
 def _callee_names(callees: Iterable[Frame]) -> list[str]:

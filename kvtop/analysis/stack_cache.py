@@ -24,7 +24,7 @@ class StackCache(Generic[Value, Source]):
 
     Args:
         state: The run whose stacks are cached. Its table never reuses a stack ID.
-        read_source: Returns what is needed of a frame's source; a false value if it is missing.
+        read_source: Returns what is needed of a frame's source; None if it is missing.
         compute: Computes the value from a stack's frames, outermost first, and a cached
             ``read_source``.
     """
@@ -70,8 +70,8 @@ class StackCache(Generic[Value, Source]):
         if state.sources.revision == self._sources_revision:
             return
         self._sources_revision = state.sources.revision
-        for frame in [frame for frame, source in self._sources.items() if not source]:
+        for frame in [frame for frame, source in self._sources.items() if source is None]:
             source = self._sources[frame] = self._read_source(frame)
-            if source:
+            if source is not None:
                 for stack in self._stacks_by_frame.pop(frame, ()):
                     self._values.pop(stack, None)

@@ -7,8 +7,9 @@ resolved samples were in ``tax``, then 6 of 8 samples of ``main;serve`` become `
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
 from collections.abc import Hashable, Mapping, Sequence
+from functools import lru_cache
+from operator import add
 from typing import TypeVar
 
 from kvtop.events import InlinedPath
@@ -16,57 +17,73 @@ from kvtop.profile.frames import KERNEL_OBJECT, Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 
 _Key = TypeVar("_Key", bound=Hashable)
-_AssignedWeights = defaultdict[tuple[int, str], Counter[InlinedPath]]
-"""The weight that each inlined path has received so far, by (outer frame, name of its callee)."""
 
 
 def with_inlined(
     table: StackTable, groups: Mapping[_Key, dict[int, int]]
 ) -> dict[_Key, dict[int, int]]:
     """Return each group's stack counts with inlined functions inserted. Totals are unchanged."""
-    paths_by_frame = {table.intern(function): paths for function, paths in table.inlined.items()}
-    if not paths_by_frame:
+    if not table.inlined:
         return dict(groups)
-    assigned: _AssignedWeights = defaultdict(Counter)
+    expander = _Expander(table)
     expanded_groups: dict[_Key, dict[int, int]] = {}
     for key, counts in groups.items():
         expanded = expanded_groups[key] = dict[int, int]()
         for stack, weight in counts.items():
             frames = table.frames(stack)
-            for variant, part in _expand_stack(table, frames, weight, paths_by_frame, assigned):
+            for variant, part in expander.expand(frames, weight):
                 variant_id = stack if variant is frames else table.stack_id(variant)
                 expanded[variant_id] = expanded.get(variant_id, 0) + part
     return expanded_groups
 
 
-def _expand_stack(
-    table: StackTable,
-    frames: Sequence[int],
-    weight: int,
-    paths_by_frame: Mapping[int, Sequence[InlinedPath]],
-    assigned: _AssignedWeights,
-) -> list[tuple[Sequence[int], int]]:
-    """Split a stack into variants with different inlined functions, each with its weight.
+class _Expander:
+    """Expands the stacks of one profile."""
 
-    Every frame that contains inlined functions splits the variants further.
-    """
-    variants = [(frames, weight)]
-    if paths_by_frame.keys().isdisjoint(frames):
+    def __init__(self, table: StackTable) -> None:
+        self._table = table
+        self._paths = {table.intern(function): paths for function, paths in table.inlined.items()}
+        self._calls: dict[tuple[int, str], _Call] = {}
+        """By the outer frame and the name of its callee."""
+
+    def expand(self, frames: tuple[int, ...], weight: int) -> list[tuple[tuple[int, ...], int]]:
+        """Split a stack into variants with different inlined functions, each with its weight.
+
+        Every frame that contains inlined functions splits the variants further.
+        """
+        variants = [(frames, weight)]
+        if self._paths.keys().isdisjoint(frames):
+            return variants
+        ends = [depth + 1 for depth, frame in enumerate(frames) if frame in self._paths]
+        # Start at the leaf, so that an insertion does not shift the frames that come next.
+        for end in reversed(ends):
+            callee = self._table.frame(frames[end]) if end < len(frames) else None
+            call = self._call(frames[end - 1], callee)
+            variants = [
+                (variant[:end] + inlined + variant[end:] if inlined else variant, part)
+                for variant, variant_weight in variants
+                for inlined, part in zip(call.inlined, call.apportion(variant_weight), strict=True)
+                if part > 0
+            ]
         return variants
-    outer_depths = [depth for depth, frame in enumerate(frames) if frame in paths_by_frame]
-    # Start at the leaf, so that an insertion does not shift the frames that are still to be done.
-    for depth in reversed(outer_depths):
-        outer = frames[depth]
-        called = table.frame(frames[depth + 1]) if depth + 1 < len(frames) else None
+
+    def _call(self, outer: int, called: Frame | None) -> _Call:
         callee = "" if called is None else called.symbol
-        is_kernel = called is not None and called.object == KERNEL_OBJECT
-        paths = _paths_to(callee, is_kernel, paths_by_frame[outer])
-        variants = [
-            (_insert_path(table, variant, depth, path), part)
-            for variant, variant_weight in variants
-            for path, part in _apportion(variant_weight, paths, assigned[outer, callee]).items()
-        ]
-    return variants
+        if (outer, callee) not in self._calls:
+            is_kernel = called is not None and called.object == KERNEL_OBJECT
+            table, paths = self._table, _paths_to(callee, is_kernel, self._paths[outer])
+            file = table.frame(outer).object
+            inlined = [
+                tuple(table.intern(_inlined_frame(name, file)) for name in path.functions)
+                for path in paths
+            ]
+            self._calls[outer, callee] = _Call(inlined, [path.samples for path in paths])
+        return self._calls[outer, callee]
+
+
+@lru_cache(maxsize=4096)
+def _inlined_frame(name: str, file: str) -> Frame:
+    return Frame(name, file, FrameKind.NATIVE)
 
 
 def _paths_to(callee: str, is_kernel: bool, paths: Sequence[InlinedPath]) -> list[InlinedPath]:
@@ -82,33 +99,33 @@ def _paths_to(callee: str, is_kernel: bool, paths: Sequence[InlinedPath]) -> lis
     return [InlinedPath(callee, common, 1)]
 
 
-def _insert_path(
-    table: StackTable, frames: Sequence[int], depth: int, path: InlinedPath
-) -> Sequence[int]:
-    if not path.functions:
-        return frames
-    outer = table.frame(frames[depth])
-    inlined = [table.intern(Frame(name, outer.object, FrameKind.NATIVE)) for name in path.functions]
-    return *frames[: depth + 1], *inlined, *frames[depth + 1 :]
+class _Call:
+    """The paths through which one function reaches one callee, as the IDs of inlined frames."""
 
+    def __init__(self, inlined: Sequence[tuple[int, ...]], samples: Sequence[int]) -> None:
+        self.inlined = inlined
+        self._samples = samples
+        self._assigned = [0] * len(samples)
 
-def _apportion(
-    weight: int, paths: Sequence[InlinedPath], assigned: Counter[InlinedPath]
-) -> dict[InlinedPath, int]:
-    """Split a weight into integers, in proportion to the paths' samples.
+    def apportion(self, weight: int) -> list[int]:
+        """Split a weight into integers, in proportion to the paths' samples.
 
-    ``assigned`` holds what the paths received in earlier calls, and is updated. Rounding errors
-    carry over, so the proportions come out right even if every weight is 1.
-    """
-    samples = sum(path.samples for path in paths)
-    total = assigned.total() + weight
-    owed = {path: total * path.samples / samples - assigned[path] for path in paths}
-    parts = {path: max(0, int(amount)) for path, amount in owed.items()}
-    # Largest remainder method. If too much was handed out, it runs in reverse.
-    remainder = weight - sum(parts.values())
-    step = 1 if remainder > 0 else -1
-    for _ in range(abs(remainder)):
-        candidates = [path for path in paths if parts[path] + step >= 0]
-        parts[max(candidates, key=lambda path: step * (owed[path] - parts[path]))] += step
-    assigned.update(parts)
-    return {path: part for path, part in parts.items() if part > 0}
+        Rounding errors carry over to the next call, so the proportions come out right even if
+        every weight is 1.
+        """
+        if len(self._samples) == 1:
+            return [weight]
+        total, all_samples = sum(self._assigned) + weight, sum(self._samples)
+        owed = [
+            total * samples / all_samples - assigned
+            for samples, assigned in zip(self._samples, self._assigned, strict=True)
+        ]
+        parts = [max(0, int(amount)) for amount in owed]
+        # Largest remainder method. If too much was handed out, it runs in reverse.
+        remainder = weight - sum(parts)
+        step = 1 if remainder > 0 else -1
+        for _ in range(abs(remainder)):
+            candidates = [path for path, part in enumerate(parts) if part + step >= 0]
+            parts[max(candidates, key=lambda path: step * (owed[path] - parts[path]))] += step
+        self._assigned = list(map(add, self._assigned, parts))
+        return parts

@@ -28,6 +28,8 @@ _Number = TypeVar("_Number", int, float)
 _MAX_EVICTED_SLOTS = 65536
 """Evicted samples are deleted from the arrays in batches, because that moves all the others."""
 _APPENDS_PER_COMPACTION_CHECK = 256
+_MAX_CACHED_FILTERS = 16
+"""One profile asks several times with each of a few filters."""
 
 
 def host_of(label: str) -> str:
@@ -68,9 +70,9 @@ class SampleFilter:
 
     def accepts(self, origin: Origin) -> bool:
         """Return whether samples from an origin pass the filter, regardless of their time."""
-        label_and_host = origin.label, host_of(origin.label)
+        labels = self.labels
         return (
-            (self.labels is None or not self.labels.isdisjoint(label_and_host))
+            (labels is None or origin.label in labels or host_of(origin.label) in labels)
             and (self.roles is None or origin.role in self.roles)
             and (self.pids is None or origin.pid in self.pids)
             and (self.tids is None or origin.tid in self.tids)
@@ -147,6 +149,7 @@ class SampleRing:
         self._origin_ids_by_pid: dict[int, set[int]] = {}
         self._samples_per_origin: dict[int, int] = {}
         self._free_origin_ids: list[int] = []
+        self._accepted_by_filter: dict[SampleFilter, dict[int, bool]] = {}
 
         self._visible_until = inf
         self._separates_events = False
@@ -249,6 +252,7 @@ class SampleRing:
         snapshot._periods = self._periods[:]
         snapshot._origin_column = self._origin_column[:]
         snapshot._origins = dict(self._origins)
+        snapshot._accepted_by_filter = {}
         snapshot._origin_ids_by_pid = {pid: {*ids} for pid, ids in self._origin_ids_by_pid.items()}
         snapshot._samples_per_origin = dict(self._samples_per_origin)
         return snapshot
@@ -355,10 +359,18 @@ class SampleRing:
 
     def _origin_mask(self, low: int, high: int, filter: SampleFilter) -> Iterator[bool] | None:
         """Return whether each sample in a slice has an accepted origin, or None if all do."""
-        accepted = {key: filter.accepts(origin) for key, origin in self._origins.items()}
+        accepted = self._accepted_origins(replace(filter, start=None, end=None))
         if all(accepted.values()):
             return None
         return map(accepted.__getitem__, self._origin_column[low:high])
+
+    def _accepted_origins(self, filter: SampleFilter) -> dict[int, bool]:
+        if filter not in self._accepted_by_filter:
+            if len(self._accepted_by_filter) >= _MAX_CACHED_FILTERS:
+                self._accepted_by_filter = {}
+            origins = self._origins.items()
+            self._accepted_by_filter[filter] = {key: filter.accepts(each) for key, each in origins}
+        return self._accepted_by_filter[filter]
 
     def _for_shown_event(self, filter: SampleFilter) -> SampleFilter:
         if self._event is None or filter.events is not None:
@@ -392,6 +404,7 @@ class SampleRing:
                 self._event = first_event
         origin_id = self._free_origin_ids.pop() if self._free_origin_ids else len(self._origins)
         self._origins[origin_id] = origin
+        self._accepted_by_filter = {}
         self._origin_ids[origin] = origin_id
         self._origin_ids_by_pid.setdefault(origin.pid, set()).add(origin_id)
         self._samples_per_origin[origin_id] = 0
