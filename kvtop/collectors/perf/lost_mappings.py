@@ -28,14 +28,17 @@ class LostMappings:
         self._table = table
         self._rewriter = rewriter
         self._samples_without_file: Counter[int] = Counter()
-        self._recent_pids: set[int] = set()
+        self._suspects: set[int] = set()
+        """Processes with bad stacks lately. Reading all would take so long that more is lost."""
         self._lost_two_calls_ago = self._lost_one_call_ago = 0
 
     def check(self, samples: Sequence[StackSample]) -> None:
         """Send the mappings of processes that have samples outside of every known file."""
-        self._recent_pids.update(sample.pid for sample in samples)
         for sample in samples:
-            if not self._table.has_unsymbolized_leaf(sample.stack):
+            has_unsymbolized_leaf = self._table.has_unsymbolized_leaf(sample.stack)
+            if has_unsymbolized_leaf or self._table.is_truncated(sample.stack):
+                self._suspects.add(sample.pid)
+            if not has_unsymbolized_leaf:
                 continue
             frames = self._table.frames(sample.stack)
             if frames and self._table.frame(frames[-1]).object != UNKNOWN_SYMBOL:
@@ -54,11 +57,11 @@ class LostMappings:
         """
         has_lost = self._rewriter.lost > self._lost_two_calls_ago
         if has_lost:
-            for pid in self._recent_pids:
+            for pid in self._suspects:
                 self._rewriter.add_mappings(pid, time.monotonic())
         self._lost_two_calls_ago, self._lost_one_call_ago = (
             self._lost_one_call_ago,
             self._rewriter.lost,
         )
-        self._recent_pids.clear()
+        self._suspects.clear()
         return has_lost
