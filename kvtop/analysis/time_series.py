@@ -18,7 +18,10 @@ from kvtop.profile.series import Points, Series
 from kvtop.state.run_state import RunState
 
 MAX_AGE_SECONDS = 2.5
-"""Readings arrive at least once a second. An older one is of a process that has exited."""
+"""Readings normally arrive once a second. An older one is of a process that has exited."""
+MAX_SLOWED_AGE_SECONDS = 20.0
+"""The scheduler may have slowed the readings down, but not beyond this."""
+_MAX_GROWTH_OF_SPACING = 2.5
 _SAME_ROUND_SECONDS = 0.2
 """Readings of different processes that are this close belong to one round of polling."""
 _MS_PER_SECOND = 1000
@@ -28,46 +31,54 @@ _Activity = TypeVar("_Activity", ProcessActivity, MachineActivity)
 def sum_points(all_points: Iterable[Points]) -> Points:
     """Add up series that were measured at different moments.
 
-    Each series contributes its newest value until that is `MAX_AGE_SECONDS` old. The result has
-    one point for each round of readings; it is None if no series has a value.
+    Each series contributes its newest value until that is out of date. The result has one point
+    for each round of readings; it is None if no series has a value.
     """
     all_points = list(all_points)
     if len(all_points) == 1:
         return all_points[0]
     readings = sorted(
-        ((time, index, value) for index, points in enumerate(all_points) for time, value in points),
+        (
+            (time, index, value, _valid_until(points, position))
+            for index, points in enumerate(all_points)
+            for position, (time, value) in enumerate(points)
+        ),
         key=lambda reading: reading[0],
     )
-    newest: dict[int, tuple[float, float | None]] = {}
+    newest: dict[int, tuple[float | None, float]] = {}
     sums: list[tuple[float, float | None]] = []
-    round_start = -inf
-    for time, index, value in readings:
+    round_start = now = -inf
+    for time, index, value, valid_until in readings:
         if time - round_start > _SAME_ROUND_SECONDS:
             if newest:
-                sums.append(_sum_of_fresh(newest))
+                sums.append((now, _sum_of_valid(newest.values(), now)))
             round_start = time
-        newest[index] = time, value
+        now, newest[index] = time, (value, valid_until)
     if newest:
-        sums.append(_sum_of_fresh(newest))
+        sums.append((now, _sum_of_valid(newest.values(), now)))
     return sums
 
 
-def _sum_of_fresh(newest: dict[int, tuple[float, float | None]]) -> tuple[float, float | None]:
-    now = max(time for time, _ in newest.values())
-    values = [
-        value
-        for time, value in newest.values()
-        if value is not None and now - time < MAX_AGE_SECONDS
-    ]
-    return now, sum(values) if values else None
+def _sum_of_valid(readings: Iterable[tuple[float | None, float]], now: float) -> float | None:
+    values = [value for value, valid_until in readings if value is not None and now < valid_until]
+    return sum(values) if values else None
+
+
+def _valid_until(points: Points, position: int) -> float:
+    """Return when a reading is out of date, judging by how often readings came then."""
+    time, _ = points[position]
+    neighbor = position - 1 if position else min(1, len(points) - 1)
+    spacing = abs(time - points[neighbor][0])
+    return time + min(
+        max(MAX_AGE_SECONDS, _MAX_GROWTH_OF_SPACING * spacing), MAX_SLOWED_AGE_SECONDS
+    )
 
 
 def latest(points: Points, now: float) -> float | None:
     """Return the newest value, or None if there is none or it is out of date."""
-    if not points:
+    if not points or now >= _valid_until(points, len(points) - 1):
         return None
-    time, value = points[-1]
-    return value if now - time < MAX_AGE_SECONDS else None
+    return points[-1][1]
 
 
 def shown_labels(state: RunState, labels: Iterable[str], label: str | None) -> list[str]:

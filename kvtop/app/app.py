@@ -94,12 +94,11 @@ class KvtopApp(SessionApp):
         self._cluster_state: object = None
         self._kept: dict[object, ProfileScreen] = {}
         """The screens that are reused, by class. Their panes belong to the shown run."""
-        self._waits_followed = False
-        self._skips_refresh = False
+        self._waits_followed = self._has_new_locations = False
 
     def on_mount(self) -> None:
         """Start the refresh timers."""
-        self.set_interval(self.session.config.refresh, self._refresh_data)
+        self.set_interval(self.session.config.refresh, self._refresh_due)
         self._cluster_timer = self.set_interval(
             _CLUSTER_CHECK_INTERVAL,
             self._show_cluster_changes,
@@ -145,11 +144,8 @@ class KvtopApp(SessionApp):
         else:
             self.set_timer(seconds, partial(self.exit, 0))
 
-    def _refresh_data(self) -> None:
-        """Refresh, but only every second time if drawing takes CPU time from the targets."""
-        self._skips_refresh = self.session.collectors.is_cpu_contended and not self._skips_refresh
-        if not self._skips_refresh:
-            self.tick()
+    def _refresh_due(self) -> None:
+        self.tick(only_due=self.session.is_live)
 
     @override
     def offers(self, action: str) -> bool:
@@ -499,5 +495,12 @@ class KvtopApp(SessionApp):
             self.session.collectors.follow_waits(on)
 
     def _on_location_resolved(self) -> None:
+        """Redraw once for all the locations of a lookup, which arrive together."""
+        if not self._has_new_locations:
+            self._has_new_locations = True
+            self.call_later(self._show_locations)
+
+    def _show_locations(self) -> None:
+        self._has_new_locations = False
         for pane in self.top.query(LineWidget):
             pane.redraw()

@@ -37,9 +37,16 @@ class SessionApp(ScreenApp):
             text += f" only {self.thread_name} "
         return f"{text} PAUSED (space resumes) " if self.paused else text
 
-    def tick(self) -> None:
-        """Refresh the footer and, unless paused, the data of the top screen."""
+    def tick(self, only_due: bool = False) -> None:
+        """Refresh the footer and, unless paused, the data of the top screen.
+
+        With ``only_due``, leave out what the scheduler has slowed down.
+        """
         self.top.set_banner(self.banner)
         self.top.show_hints()
-        if not self.paused:
+        if self.paused:
+            return
+        if only_due:
+            self.top.refresh_due()
+        else:
             self.top.refresh_data()

@@ -61,6 +61,8 @@ class Config:
     """The command after ``--``. It is not an option."""
     services: tuple[str, ...] = ()
     """The names and ports among the values of ``--attach``, until they are replaced by PIDs."""
+    keeps_rates: bool = False
+    """Whether the sampling rates must stay: the user chose them, or waits for a single report."""
 
     attach: Annotated[tuple[int, ...], Option(
         Group.TARGET, "profile running processes by PID, or whole services by name or [HOST]:PORT",
@@ -323,7 +325,8 @@ def load(flags: Namespace, environ: Mapping[str, str] = os.environ) -> Config:
     targets = settings.get("attach", ())
     settings["attach"] = tuple(target for target in targets if isinstance(target, int))
     services = tuple(target for target in targets if isinstance(target, str))
-    config = Config(**settings, command=command, services=services)
+    keeps_rates = any(map(settings.get, ("frequency", "period", "event", "once")))
+    config = Config(**settings, command=command, services=services, keeps_rates=keeps_rates)
     _check_targets(config)
     for option in given:
         _check_applies(option, config, has_target)

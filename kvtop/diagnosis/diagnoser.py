@@ -33,6 +33,7 @@ from kvtop.diagnosis.engine import diagnose_cluster
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind
 from kvtop.diagnosis.ranking import pair_with_cpu_saturation
 from kvtop.diagnosis.render import render
+from kvtop.diagnosis.rhythm import SECONDS_BETWEEN_ANALYSES, Rhythm
 from kvtop.diagnosis.rules.resources import ProcessStopped
 from kvtop.diagnosis.rules.subprocess import ProcessCrashed
 from kvtop.diagnosis.snapshot import StackQueries
@@ -45,14 +46,8 @@ from kvtop.profile.scope import Scope, shown_event_other_than_time
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import duration_text, plural
 
-EARLY_SECONDS = 15.0
-"""While a run is this young, every new measurement can change the diagnosis."""
-SECONDS_BETWEEN_ANALYSES = 5.0
-"""After that, the rules run only this often: they take tens of milliseconds."""
 RECENT_SECONDS = 5.0
 """A hot function in a node is noticed, and forgotten, within this time."""
-SECONDS_BETWEEN_MACHINE_ANALYSES = 2.0
-"""The rules for a whole machine are cheaper, and new causes appear at any time."""
 MAX_CACHED_SCOPES = 4
 """Enough for switching back and forth between a few time windows."""
 
@@ -61,6 +56,7 @@ MAX_CACHED_SCOPES = 4
 class _ScopeCache:
     """Everything that was computed for one scope."""
 
+    rhythm: Rhythm
     analysis: Analysis = field(default_factory=Analysis)
     analysis_revision: object = None
     cluster_settled_at: float = -inf
@@ -69,6 +65,7 @@ class _ScopeCache:
     diagnosis: Diagnosis = field(default_factory=Diagnosis)
     diagnosed_at: float = -inf
     diagnosed_event: object = None
+    diagnosed_revision: object = None
     cpu_tables: dict[str | None, CpuFunctions] = field(default_factory=dict)
     """By label."""
     cpu_revision: object = None
@@ -86,12 +83,15 @@ class Diagnoser:
         stacks: AppStacks | None = None,
         is_final: bool = False,
         exhaustive: bool = False,
+        is_live: bool = False,
     ) -> None:
         """Create a diagnoser that has shown nothing yet.
 
         ``resolve`` is called with compiled functions whose source line is wanted. ``stacks`` shares
-        a cache with other views. See `Analyzer` for ``is_final`` and ``exhaustive``.
+        a cache with other views. See `Analyzer` for ``is_final`` and ``exhaustive``, and
+        `Rhythm` for ``is_live``.
         """
+        self._is_live = is_live
         self._state = state
         self._stacks = StackQueries(
             timeline_of(state), stacks or AppStacks(state.table), SourceLocator(state, resolve)
@@ -166,18 +166,28 @@ class Diagnoser:
 
     def _cache(self, scope: Scope) -> _ScopeCache:
         scope = replace(scope, all_frames=False)  # It changes only how stacks are drawn.
-        cache = self._caches.pop(scope, None) or _ScopeCache()
+        cache = self._caches.pop(scope, None) or _ScopeCache(Rhythm(self._state, self._is_live))
         self._caches[scope] = cache  # The most recently used one is last.
         if len(self._caches) > MAX_CACHED_SCOPES:
             del self._caches[next(iter(self._caches))]
         return cache
 
     def _diagnosis(self, scope: Scope) -> Diagnosis:
-        cache = self._cache(scope)
+        state, cache = self._state, self._cache(scope)
+        data = state.event_count, state.sample_revision, state.sources.revision, state.perf.event
+        # Several panes ask on each tick. A replay can also change its state without an event.
+        if data != cache.diagnosed_revision or not self._is_live:
+            self._update(scope, cache)
+            cache.diagnosed_revision = data
+        return cache.diagnosis
+
+    def _update(self, scope: Scope, cache: _ScopeCache) -> None:
         revision = self._analysis_revision()
-        is_new_analysis = revision != cache.analysis_revision
+        is_first = self._awaits_first_result(scope, cache.analysis)
+        is_new_analysis = cache.rhythm.is_due(is_first) or revision != cache.analysis_revision
         if is_new_analysis:
-            cache.analysis = self._analyzer.analyze(scope, cache.analysis)
+            with cache.rhythm.analyzing():
+                cache.analysis = self._analyzer.analyze(scope, cache.analysis)
             cache.analysis_revision, cache.wait_tables = revision, {}
         settled_at = self._cluster.settled_at() if scope.range is None else -inf
         if settled_at != cache.cluster_settled_at and not is_new_analysis:
@@ -188,7 +198,6 @@ class Diagnoser:
         if is_new_analysis or diagnosis != cache.diagnosis:
             cache.diagnosis = diagnosis
         cache.diagnosed_at, cache.diagnosed_event = self._state.newest, self._state.perf.event
-        return cache.diagnosis
 
     def _cluster_state(self, scope: Scope, cache: _ScopeCache) -> ClusterState | None:
         """Return the state of the cluster now. A fixed range is history, and has none."""
@@ -222,21 +231,19 @@ class Diagnoser:
         evidence = ProcessCrashed(latest.label, latest.signal, seconds, len(crashes))
         return [standalone_detection(evidence, Evaluation(evidence.id))]
 
+    def _awaits_first_result(self, scope: Scope, analysis: Analysis) -> bool:
+        """Return whether a live view has too little data for an analysis that may find problems."""
+        if self._analyzer.is_complete(scope):
+            return False
+        return analysis.summary is None or analysis.seconds < SECONDS_FOR_PROBLEMS
+
     def _analysis_revision(self) -> object:
-        """Return a value that changes whenever the rules should run again."""
+        """Return a value that changes whenever the rules have to run again at once."""
         state = self._state
         if not state.activity.machine:
             return "no data"
-        age = state.activity.machine[-1].time - state.info.started
-        if age < EARLY_SECONDS:
-            period: object = age, awaited_language(state)
-        else:
-            is_machine = state.info.is_machine
-            period = age // (
-                SECONDS_BETWEEN_MACHINE_ANALYSES if is_machine else SECONDS_BETWEEN_ANALYSES
-            )
         return (
-            period,
+            awaited_language(state),
             state.perf.event,
             bool(state.targets),
             self._command_revision(),

@@ -160,7 +160,7 @@ class PipelineStats:
     sampled_seconds: float = 0.0
     """For how long the current stream has been sampling."""
     unwind_every: int = 1
-    """When CPU time is scarce, only one in this many samples is unwound and stands for the rest."""
+    """Only one in this many of perf's samples is used. ``frequency`` is the rate of those."""
 
     @property
     def rate_text(self) -> str:

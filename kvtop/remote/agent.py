@@ -56,7 +56,7 @@ _LOCAL_CHECK_AREAS = ("terminal", "python")
 _FORWARDED_OPTIONS = (
     *("attach", "services", "attach_name", "cgroup", "container", "unit", "all"),
     *("frequency", "event", "period", "delay", "call_graph", "python_frames", "refresh"),
-    *("cluster", "readonly", "no_redact", "no_bpf"),
+    *("cluster", "readonly", "no_redact", "no_bpf", "keeps_rates"),
 )
 
 ProcessIdentity = tuple[int, float, str]

@@ -36,6 +36,7 @@ class RemoteSession(Session):
 
     collectors: RemoteCollectors | MultiHostCollectors
     host_type: type[Host] = Host
+    is_live = True
 
     def __init__(
         self, config: Config, reconnect: bool = False, own: ExternalStore | None = None

@@ -48,11 +48,6 @@ class Collectors:
         """The time of the oldest sample that `save_perf_data` could write, if there is one."""
         return None
 
-    @property
-    def is_cpu_contended(self) -> bool:
-        """Whether the targets wait for CPUs, so that kvtop's own CPU use slows them down."""
-        return False
-
     async def finish(self, within: float) -> None:
         """Stop sampling and counting, and wait up to ``within`` seconds for the last data."""
 
@@ -130,6 +125,8 @@ class Session(ABC):
     """Set when a command on this machine has ended the run. None if the run has to be polled."""
     nodes_share_launcher = False
     """Whether one program starts all nodes, so that none can be restarted alone."""
+    is_live = False
+    """Whether the targets run now, so that views have to share the CPU with them."""
     is_example = False
     """Whether the targets are the store that plain ``kvtop`` starts, and not the user's."""
     failed = False
@@ -247,6 +244,7 @@ class Session(ABC):
             stacks=app_stacks(self.state.table),
             is_final=is_final,
             exhaustive=self.config.explain,
+            is_live=self.is_live,
         )
 
     def available_view(self, view: str) -> str:

@@ -16,6 +16,7 @@ import asyncio
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from kvtop.collectors.perf.errors import PerfSupport
@@ -50,12 +51,11 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.ring import SampleFilter
 from kvtop.session.base import Collectors
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
-from kvtop.session.sampling_hints import (
-    is_cpu_contended,
-    pids_with_event_loop,
-)
+from kvtop.session.rates import RateControl
+from kvtop.session.sampling_hints import pids_with_event_loop
 from kvtop.state.run_state import RunState
 from kvtop.util.async_tasks import cancel, set_within
+from kvtop.util.scheduler import CPU_BUDGET, SCHEDULER, STARTUP_SECONDS
 
 if TYPE_CHECKING:
     from kvtop.collectors.bpf.collector import BpfCollector
@@ -71,6 +71,12 @@ if TYPE_CHECKING:
 
 
 _REDUCED_SAMPLER_CPU_SHARE = 0.002
+_REDUCED_CPU_BUDGET = CPU_BUDGET / 3
+_STEADY_SAMPLER_CPU_SHARE = 0.015
+_ENOUGH_RUNTIME_SAMPLES = 400
+"""They tell a share to within five points."""
+_HURRIED_SECONDS_AT_FULL_RATES = 30.0
+"""A report cannot wait for later samples, as a live view does."""
 
 
 class LocalCollectors(Collectors):
@@ -94,6 +100,7 @@ class LocalCollectors(Collectors):
             started=self._count_started,
             overhead_meter=overhead_meter,
             measures_machine=not state.info.is_machine,
+            hurried_seconds=self._hurried_seconds,
         )
         self._activity.threads.is_gil = self._is_gil
         self._spans: SpanListener | None = None
@@ -135,7 +142,7 @@ class LocalCollectors(Collectors):
             delay=config.delay,
             first_graph=first_graph,
             starts_go=starts_go,
-            may_downsample=self._may_downsample,
+            may_downsample=not config.keeps_rates,
             all_cpus=not perf.hardware,
             short_run=ShortRun(perf.hardware) if self._may_sample_faster() else None,
         )
@@ -144,9 +151,9 @@ class LocalCollectors(Collectors):
         self._perf_tasks = [self.launch(self.record), self.launch(self._stat)]
         self._activity.threads.read_stacks(self.record.callchains)
 
-    def _may_downsample(self) -> bool:
-        """Return whether to drop samples to save CPU, which never overrides the user's options."""
-        return not self._has_explicit_rate() and self.is_cpu_contended
+    @property
+    def _hurried_seconds(self) -> float:
+        return _HURRIED_SECONDS_AT_FULL_RATES if self._config.keeps_rates else STARTUP_SECONDS
 
     def _may_sample_faster(self) -> bool:
         """Return whether to prepare for a short command, whose samples nobody reads meanwhile."""
@@ -159,11 +166,6 @@ class LocalCollectors(Collectors):
     def _has_explicit_rate(self) -> bool:
         config = self._config
         return bool(config.event or config.period) or config.frequency != Config().frequency
-
-    @property
-    def is_cpu_contended(self) -> bool:
-        """Whether the targets have recently spent much of their time in the run queue."""
-        return is_cpu_contended(self._state)
 
     def report_perf(self, health: Health, reason: str) -> None:
         """Report the same status for perf record and perf stat."""
@@ -200,7 +202,13 @@ class LocalCollectors(Collectors):
         if config.no_bpf:
             return
         max_hops = config.hops if requests and config.traces_requests else None
-        self._tracer = BpfCollector(targets, max_hops, self._profile_upstreams, launcher=launcher)
+        self._tracer = BpfCollector(
+            targets,
+            max_hops,
+            self._profile_upstreams,
+            launcher=launcher,
+            may_lower_rates=not config.keeps_rates,
+        )
         self.launch(self._tracer)
 
     async def wait_for_tracer(self, within: float) -> None:
@@ -255,8 +263,18 @@ class LocalCollectors(Collectors):
         from kvtop.collectors.runtimes.async_tasks import TaskStacks
 
         self._runtime_sampling().start(self._pids)
+        if not self._config.keeps_rates:
+            self.launch(RateControl(self._has_enough_runtime_samples, self._slow_down_sampler))
         if not self._state.info.has_cluster and not self._state.info.is_machine:
-            self.launch(TaskStacks(self._state.table, lambda: pids_with_event_loop(self._state)))
+            pids = partial(pids_with_event_loop, self._state)
+            self.launch(TaskStacks(self._state.table, pids, self._hurried_seconds))
+
+    def _has_enough_runtime_samples(self) -> bool:
+        return len(self._state.runtime_samples) >= _ENOUGH_RUNTIME_SAMPLES
+
+    def _slow_down_sampler(self) -> None:
+        if (sampler := self._runtime_driver) is not None:
+            sampler.limit_cpu(_STEADY_SAMPLER_CPU_SHARE)
 
     async def wait_for_runtime_samplers(self) -> None:
         """Wait, for a few seconds at most, until the targets' runtimes are being sampled."""
@@ -349,7 +367,8 @@ class LocalCollectors(Collectors):
         return [target.pid for target in self._state.targets.values()]
 
     def reduce_overhead(self) -> None:
-        """Keep no raw samples, and lower the budgets of the tracer and the runtime sampler."""
+        """Keep no raw samples, and lower the budgets of all periodic work and of the samplers."""
+        SCHEDULER.budget = _REDUCED_CPU_BUDGET
         if self._tracer is not None:
             self._tracer.reduce_overhead()
         if self.record is not None:

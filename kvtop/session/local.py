@@ -55,6 +55,7 @@ class LocalSession(Session):
     """The base class of sessions on this machine. Subclasses find their targets in `start`."""
 
     collectors: LocalCollectors
+    is_live = True
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)

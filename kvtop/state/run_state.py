@@ -149,6 +149,8 @@ class RunState:
         self._title_counts_children = False
         self.hook: Emit | None = None
         """Receives each event before it is applied. The recorder uses this."""
+        self.event_count = 0
+        """How many events have been applied."""
         self.revision = 0
         """Covers ``collectors``, ``hosts``, ``pipeline``, ``overhead`` and ``targets``."""
 
@@ -219,6 +221,7 @@ class RunState:
         """Add an event to the part of the state that it belongs to."""
         if self.hook is not None:
             self.hook(event)
+        self.event_count += 1
         if isinstance(event, _ProfileEvent):
             self._apply_profile_event(event)
         elif isinstance(event, _StatusEvent):

@@ -1,4 +1,4 @@
-"""Helpers for asyncio: timeouts, cancellation, polling intervals and CPU throttling."""
+"""Helpers for asyncio: timeouts, cancellation and CPU throttling."""
 
 from __future__ import annotations
 
@@ -8,24 +8,6 @@ from collections.abc import Awaitable
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-STARTUP_SECONDS = 30.0
-"""For this long after a start, the user is waiting for a diagnosis, so collectors poll faster."""
-
-
-def aligned_delay(interval: float) -> float:
-    """Return the seconds until the monotonic clock next reaches a multiple of ``interval``.
-
-    Polling loops that sleep for this long wake up together, and waking up costs more than most of
-    their work. The result is at least half an interval, so that no loop runs twice in a row.
-    """
-    remaining = interval - time.monotonic() % interval
-    return remaining if remaining >= interval / 2 else remaining + interval
-
-
-def poll_delay(began_at: float, first_interval: float, later_interval: float) -> float:
-    """Return `aligned_delay` for an interval that changes `STARTUP_SECONDS` after ``began_at``."""
-    is_starting = time.monotonic() - began_at < STARTUP_SECONDS
-    return aligned_delay(first_interval if is_starting else later_interval)
 
 
 async def first_completed(*work: Awaitable[T]) -> T:

@@ -54,10 +54,12 @@ class Header(Pane, can_focus=False):
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer.state)
         self._viewer = viewer
+        self._shown: list[_Item] = []
 
     @override
     def data_revision(self) -> object:
-        return self.state.title, self._items()
+        self._shown = self._items()
+        return self.state.title, self._shown
 
     def _items(self) -> list[_Item]:
         state, viewer = self.state, self._viewer
@@ -94,7 +96,7 @@ class Header(Pane, can_focus=False):
 
     @override
     def draw(self, width: int, height: int) -> list[Strip]:
-        title, items = safe_text(self.state.title), self._items()
+        title, items = safe_text(self.state.title), list(self._shown)
         room = width - len(_BRAND) - 2
         title_width = min(width_of(title), room // 2)
         while len(items) > 1 and title_width + _width_of(items) > room:

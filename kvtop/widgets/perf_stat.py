@@ -201,7 +201,7 @@ class PerfStatPane(LiveTable[Track]):
         state = self.state
         labels = time_series.shown_labels(state, state.counters.labels, self._viewer.label)
         labels = [label for label in labels if label in state.targets]
-        if len(labels) < 2:
+        if not 2 <= len(labels) <= self.inner_width // _VALUE_WIDTH:
             return []
         targets_per_host = Counter(map(host_of, labels))
         columns = []
@@ -251,7 +251,7 @@ class PerfStatPane(LiveTable[Track]):
     def _track_of(self, label: str, name: str) -> Track:
         if label not in self._tracks_by_target:
             is_live = tracks.is_live(self._viewer)
-            start = self._end - 2 * time_series.MAX_AGE_SECONDS if is_live else self._start
+            start = self._end - time_series.MAX_SLOWED_AGE_SECONDS if is_live else self._start
             target_tracks = counter_tracks(self.state, start, label)
             self._tracks_by_target[label] = {track.name: track for track in target_tracks}
         return self._tracks_by_target[label][name]

@@ -105,6 +105,7 @@ class PerfTopPane(LiveTable[TopRow]):
         self.mode = Mode.FUNCTIONS
         self._user_chose_mode = False
         self._samples = 0
+        self._unobserved_note = ""
         self._has_trends = True
         self._trends = FunctionTrends(viewer.state, TREND_CELLS)
         self._trend_buckets: Sequence[Mapping[Frame, int] | None] | None = None
@@ -164,7 +165,9 @@ class PerfTopPane(LiveTable[TopRow]):
         return [TopRow(row.frame, row.self_share, row.total_share) for row in symbols]
 
     def _wait_rows(self) -> list[TopRow]:
-        waits = self._viewer.session.wait_functions(self._viewer.scope, self._viewer.label)
+        session, scope = self._viewer.session, self._viewer.scope
+        waits = session.wait_functions(scope, self._viewer.label)
+        self._unobserved_note = session.diagnosis(scope).breakdown.unobserved_note
         self._has_trends = False
         return [_wait_row(wait) for wait in waits if wait.share >= _MIN_WAIT_SHARE]
 
@@ -202,7 +205,7 @@ class PerfTopPane(LiveTable[TopRow]):
     def _basis_text(self) -> str:
         """Return what the percentages are shares of."""
         if self.mode is Mode.WAITS:
-            note = self._viewer.session.diagnosis(self._viewer.scope).breakdown.unobserved_note
+            note = self._unobserved_note
             return f"of active time; {note}" if note else "of active time"
         event = shown_event(self.state.perf)
         samples = plural(self._samples, "sample")

@@ -162,5 +162,5 @@ class ProfileQuality:
             if times := self._increase_of("throttled"):
                 lines.append(f"The kernel throttled sampling {count(times)} times")
             if (step := self._recent[-1].unwind_every) > 1:
-                lines.append(f"kvtop is short of CPU time, so it processes 1 in {step} samples")
+                lines.append(f"1 in {step} samples is enough; with -F, kvtop uses them all")
         return lines

@@ -58,9 +58,6 @@ _GLYPHS = {
 _SHORT_VERBS = {_CPU: "CPU", _RUN_QUEUE: "run queue", _IDLE: "idle"}
 _MIN_THREADS_TO_SHOW_WORK = 0.25
 """A cell shows work if that fills this much of it, however many threads of a pool are idle."""
-_THREADS_PER_DOUBLING = 300
-_MAX_REFRESH_DOUBLINGS = 2
-"""A refresh takes 0.2 ms per thread, so with many it comes every 2 or 4 s."""
 _RANGES_PER_AXIS = 6
 _MIN_AXIS_SECONDS = 0.001
 _NARROW_WIDTH = 100
@@ -110,9 +107,7 @@ class ThreadsPane(LiveTable[ThreadRow]):
     def data_revision(self) -> object:
         viewer, state = self._viewer, self.state
         lines = len(state.locations), state.wait_sites.revision
-        threads = len(self.items[0].group.tids) if self.items else 0
-        period = 2 ** min(_MAX_REFRESH_DOUBLINGS, threads // _THREADS_PER_DOUBLING)
-        return state.newest // period, lines, viewer.scope.of_threads(None), viewer.label
+        return int(state.newest), lines, viewer.scope.of_threads(None), viewer.label
 
     def _shown_range(self) -> TimeRange:
         start, end = shown_time(self._viewer)

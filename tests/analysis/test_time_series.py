@@ -68,3 +68,10 @@ def test_a_parent_is_not_charged_for_the_cpu_of_its_children() -> None:
     read_proc(state, "master", 1, 0.0)
 
     assert process_cpu_cores(state, START, "master") == [(START + 1, 0.0)]
+
+
+def test_readings_that_were_slowed_down_stay_valid_until_the_next_one() -> None:
+    slow, fast = [(0.0, 10.0), (4.0, 10.0), (8.0, 10.0)], [(7.0, 1.0), (11.0, 1.0)]
+
+    assert latest(slow, now=11.5) == 10.0
+    assert sum_points([slow, fast])[-1] == (11.0, 11.0)

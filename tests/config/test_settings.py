@@ -163,8 +163,9 @@ def test_completion_choices_match_the_parser() -> None:
 
 
 def test_every_option_is_a_field_and_every_field_an_option() -> None:
-    # The command comes after `--`, from nowhere else.
-    assert {option.name for option in OPTIONS} == set(Config.__slots__) - {"command", "services"}
+    # The command comes after `--`, from nowhere else. The other two follow from options.
+    derived = {"command", "services", "keeps_rates"}
+    assert {option.name for option in OPTIONS} == set(Config.__slots__) - derived
 
 
 def test_the_documented_config_file_loads_and_all_themes_are_documented(

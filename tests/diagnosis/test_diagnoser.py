@@ -210,6 +210,26 @@ def test_the_rules_run_again_every_five_seconds(seconds: int, expected: bool) ->
     assert (diagnoser.diagnosis(SCOPE).breakdown is not before) is expected
 
 
+def use_cpu(scenario: Scenario, seconds: int, cpu: float) -> None:
+    """Let the run go on, with the readings that the CPU chart shows."""
+    for _ in range(seconds):
+        scenario.extend(1, RUNNING, cpu=cpu)
+        scenario.event(ProcessUsage(scenario.seconds, "shop", PID, 100 * cpu, 1, 1, "running"))
+
+
+@pytest.mark.parametrize("is_live", [False, True])
+@pytest.mark.parametrize(("cpu", "expected"), [(1.0, True), (0.11, False)])
+def test_the_rules_run_again_at_once_when_the_load_changes(
+    is_live: bool, cpu: float, expected: bool
+) -> None:
+    scenario = Scenario(0)
+    use_cpu(scenario, SECONDS, cpu=0.1)
+    diagnoser = Diagnoser(scenario.state, is_live=is_live)
+    before = diagnoser.diagnosis(SCOPE).breakdown
+    use_cpu(scenario, 2, cpu)
+    assert (diagnoser.diagnosis(SCOPE).breakdown is not before) is expected
+
+
 # One number for one thing
 
 

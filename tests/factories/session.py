@@ -33,7 +33,6 @@ class FakeCollectors(LocalCollectors):
     """Logs the calls that it receives, and leaves the synthetic data unchanged."""
 
     oldest_raw_sample_time: float | None = None
-    is_cpu_contended = False
 
     def __init__(self, config: Config, state: RunState) -> None:
         super().__init__(config, state, state.apply)

@@ -1,28 +1,22 @@
-"""Sampling options reach perf, are validated before the start, and adapt to CPU contention."""
+"""Sampling options reach perf and are validated before the start."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import time
+from argparse import ArgumentParser
 
 import pytest
 
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.stat import EVENTS
+from kvtop.config import settings
 from kvtop.events import (
-    Event,
     Health,
-    MachineActivity,
     PipelineStats,
-    ThreadActivity,
 )
-from kvtop.session.collectors import LocalCollectors
 from kvtop.session.jobs import counted_events
 from tests.collectors.helpers import SPIN, kvtop, processes, sampled_name, until
-from tests.factories.activity import process_activity
-from tests.factories.run import make_state
-from tests.factories.session import config
 from tests.faults.helpers import attached
 
 
@@ -93,27 +87,13 @@ async def test_several_events_are_sampled_and_counted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("cpu_share", "run_queue_share", "expected"),
-    [
-        (0.9, 0.05, False),
-        (0.6, 0.3, True),
-        # A nearly idle target does not miss the CPU time that kvtop takes.
-        (0.05, 0.1, False),
-    ],
+    ("options", "expected"),
+    [((), False), (("--batch",), False), (("-F", "99"), True), (("--once",), True)],
 )
-def test_cpus_are_contended_if_a_busy_target_waits_in_the_run_queue(
-    cpu_share: float, run_queue_share: float, expected: bool
+def test_rates_stay_if_the_user_chose_them_or_waits_for_one_report(
+    options: tuple[str, ...], expected: bool
 ) -> None:
-    state, events = make_state(), list[Event]()
-    collectors = LocalCollectors(config(), state, events.append)
-    assert not collectors.is_cpu_contended
-    now, threads = (
-        time.monotonic(),
-        (ThreadActivity(7, "main", cpu_share, run_queue_share, 100),),
-    )
-    for second in range(-9, 1):
-        state.apply(MachineActivity(now + second, 1.0, 1.5, 2))
-        state.apply(
-            process_activity(now + second, 1.0, "node0", 7, user_seconds=cpu_share, threads=threads)
-        )
-    assert collectors.is_cpu_contended == expected
+    parser = ArgumentParser()
+    settings.add_options(parser)
+
+    assert settings.load(parser.parse_args(options), {}).keeps_rates is expected

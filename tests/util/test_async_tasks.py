@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from types import SimpleNamespace
 
 import pytest
 
-from kvtop.util.async_tasks import CpuThrottle, aligned_delay, cancel, first_completed, set_within
+from kvtop.util.async_tasks import CpuThrottle, cancel, first_completed, set_within
 
 
 async def test_first_completed_waits_until_the_other_tasks_have_been_cancelled() -> None:
@@ -42,18 +41,6 @@ async def test_first_completed_does_not_cancel_a_shielded_future() -> None:
     lost = asyncio.get_running_loop().create_future()
     assert await first_completed(asyncio.shield(lost), asyncio.sleep(0, "slept")) == "slept"
     assert not lost.done()
-
-
-@pytest.mark.parametrize("interval", [1.0, 0.5, 0.25])
-def test_aligned_delay_ends_on_a_multiple_of_the_interval(interval: float) -> None:
-    for _ in range(20):
-        before = time.monotonic()
-        pause = aligned_delay(interval)
-        after = time.monotonic()
-        assert interval / 2 <= pause <= 1.5 * interval
-        wake_up_at = (after + pause + 1e-6) // interval * interval
-        assert before + pause - 1e-6 <= wake_up_at
-        time.sleep(0.03)
 
 
 async def test_throttle_rests_about_as_long_as_the_work_took(

@@ -12,6 +12,7 @@ from textual.screen import Screen
 from typing_extensions import override
 
 from kvtop.state.run_state import RunState
+from kvtop.util.scheduler import Job
 from kvtop.widgets.dialogs import DismissesOnce, PromptScreen
 from kvtop.widgets.key_bar import KeyBar, KeyHint, hint_of
 from kvtop.widgets.keys import Key
@@ -27,6 +28,7 @@ SCREENS = {
     "threads": "threads",
 }
 """Name of a screen -> module in this package, whose ``show(viewer, name)`` opens it."""
+_LONGEST_REFRESH_INTERVAL = 4.0  # seconds
 Command = tuple[str, str, Callable[[], object]]  # key, text, and what it runs
 
 
@@ -42,6 +44,7 @@ class ProfileScreen(DismissesOnce, HasKeys, Screen[None]):
     def __init__(self, viewer: Viewer) -> None:
         super().__init__()
         self.viewer = viewer
+        self._job = Job(1.0, _LONGEST_REFRESH_INTERVAL)
         self._banner = ""
         self._styled_for_theme = ""
 
@@ -146,7 +149,11 @@ class ProfileScreen(DismissesOnce, HasKeys, Screen[None]):
         self.notify("There is nothing to search here.", timeout=2)
 
     def refresh_data(self) -> None:
-        """Show new data. Runs on every tick while this is the top screen."""
+        """Show new data."""
+
+    def refresh_due(self) -> None:
+        """Show new data if the scheduler allows it. Runs on every tick of the top screen."""
+        self._job.run_if_due(self.refresh_data)
 
     def on_scope_changed(self) -> None:
         """Show the time window, process or event that the user has selected."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import ClassVar
 
@@ -12,6 +13,7 @@ from typing_extensions import override
 
 from kvtop.app.dashboard_layout import Slot, dashboard_layout, numbered_slots
 from kvtop.app.screens.base import ProfileScreen
+from kvtop.util.scheduler import Job
 from kvtop.widgets.charts import CpuChart, LatencyChart, MemoryChart, ThroughputChart
 from kvtop.widgets.cluster import ClusterPane
 from kvtop.widgets.diagnosis import DiagnosisPane
@@ -33,6 +35,8 @@ from kvtop.widgets.viewer import RunViewer
 
 DashboardPane = Pane | LiveFlamegraph
 _HEADER_LINES = _FOOTER_LINES = 1
+_LONGEST_INTERVAL_OF_SLOW_PANES = 4.0
+"""Seconds. The others, such as perf top, perf stat and the charts, are refreshed on every tick."""
 _ALL_NUMBERS = f"0-{len(Slot) - 1}"
 
 
@@ -98,6 +102,11 @@ class DashboardScreen(ProfileScreen):
         self.source = SourcePreview(viewer, self.perf_top)
         self.perf_stat = PerfStatPane(viewer)
         self.flamegraph = FlamegraphPane(viewer)
+        self._jobs = defaultdict[DashboardPane, Job](lambda: Job(1.0))
+        for pane in (self.routes, self.source, self.flamegraph):
+            self._jobs[pane] = Job(1.0, _LONGEST_INTERVAL_OF_SLOW_PANES)
+        if not self.state.info.has_cluster:
+            self._jobs[self.targets] = Job(1.0, _LONGEST_INTERVAL_OF_SLOW_PANES)
         self.maximized_slot: Slot | None = None
         self._layout: dict[Slot, Region] = {}
         """Where the panes are while none is maximized. Their numbers follow from it."""
@@ -203,13 +212,21 @@ class DashboardScreen(ProfileScreen):
 
     @override
     def refresh_data(self) -> None:
+        for pane in self._panes_to_refresh():
+            pane.refresh_data()
+
+    @override
+    def refresh_due(self) -> None:
+        for pane in self._panes_to_refresh():
+            self._jobs[pane].run_if_due(pane.refresh_data)
+
+    def _panes_to_refresh(self) -> list[DashboardPane]:
+        """Lay the panes out, and return the header and those that are visible."""
         is_shown_run = self.header.state is self.state  # Another may have been opened from it.
         if not self.header.is_mounted or not is_shown_run:
-            return
+            return []
         self._place_panes()
-        self.header.refresh_data()
-        for pane in self._regions:
-            pane.refresh_data()
+        return [self.header, *self._regions]
 
     def refresh_cluster_state(self) -> None:
         """Refresh only the panes that show the state of the cluster."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import islice
+from math import inf
 from pathlib import Path
 from typing import TypeVar
 
@@ -20,8 +21,11 @@ from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.intervals import IntervalResult
 from kvtop.events import REQUEST_TRACER, Emit, Health, LogLine, Target
 from kvtop.linux.procfs import live_task
+from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
-_SECONDS_BETWEEN_SOCKET_CHECKS = 0.5
+_SECONDS_BETWEEN_SOCKET_CHECKS = 0.05
+_MAX_SECONDS_WITHOUT_CHECK = 4.0
+_SECONDS_BETWEEN_CHECKS_WITHOUT_BPF = 0.5
 _SECONDS_BETWEEN_WARNINGS = 60.0
 _MAX_DESCRIPTORS_CHECKED = 200
 _LAST_STANDARD_STREAM = 2
@@ -44,11 +48,13 @@ class BpfCollector(StatusReporter):
         profile_upstreams: Callable[[Sequence[int]], None] = lambda pids: None,
         load: Callable[..., Tracer] = Tracer,
         launcher: int = 0,
+        may_lower_rates: bool = False,
     ) -> None:
         """Follow calls to local servers for ``max_hops``. With None, no request is measured.
 
         ``profile_upstreams`` is told the PIDs of the servers that slow requests wait for. The
         process ``launcher`` is not traced, but its children are, and the program that it executes.
+        With ``may_lower_rates``, fewer of a busy server's requests are reported after the start.
         """
         self.settled = asyncio.Event()
         """Set once tracing has begun, or has turned out to be impossible."""
@@ -58,7 +64,9 @@ class BpfCollector(StatusReporter):
         self._load = load
         self._launcher = launcher
         self._is_long_run = False
+        self._full_rates_until = time.monotonic() + STARTUP_SECONDS if may_lower_rates else inf
         self._warn_at = 0.0
+        self._socket_check = Job(_SECONDS_BETWEEN_SOCKET_CHECKS, _MAX_SECONDS_WITHOUT_CHECK)
         self._running: tuple[TracingSession, Emit] | None = None
         # One thread, so that closing waits for a step that was cancelled.
         self._executor = ThreadPoolExecutor(1, "bpf")
@@ -92,7 +100,7 @@ class BpfCollector(StatusReporter):
         if obstacle is None or self._max_hops is None:
             return
         while not self._may_serve_requests():  # noqa: ASYNC110 (there is no event for it)
-            await asyncio.sleep(_SECONDS_BETWEEN_SOCKET_CHECKS)
+            await asyncio.sleep(_SECONDS_BETWEEN_CHECKS_WITHOUT_BPF)
         reason, fix = obstacle
         message = f"Requests are not measured: {reason}" + (f"; {fix}." if fix else ".")
         self._report(emit, Health.UNAVAILABLE, message)
@@ -114,6 +122,8 @@ class BpfCollector(StatusReporter):
         if not session.measures_requests and self._may_serve_requests():
             session.measures_requests = True
             self._report(emit, Health.STARTING, "No request has arrived yet.")
+        if time.monotonic() >= self._full_rates_until:
+            session.lower_rates()
         if self._is_long_run:
             session.reduce_overhead()
         seconds = await self._call(lambda: session.begin_interval(self._pids))
@@ -131,7 +141,10 @@ class BpfCollector(StatusReporter):
         return await asyncio.get_running_loop().run_in_executor(self._executor, function)
 
     def _may_serve_requests(self) -> bool:
-        return self._max_hops is not None and any(map(_may_have_socket, self._pids))
+        if self._max_hops is None or not self._socket_check.is_due:
+            return False
+        with self._socket_check:
+            return any(map(_may_have_socket, self._pids))
 
     def _warn_of_skipped_events(self, session: TracingSession, emit: Emit) -> None:
         now = time.monotonic()

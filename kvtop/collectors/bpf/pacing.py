@@ -22,6 +22,8 @@ EXCHANGES_PER_SECOND = 600
 SAMPLED_EXCHANGES_PER_SECOND = 1000
 """The limit for the calls of the requests that are reported in full, and for their other ends."""
 SLICES_PER_SECOND = 3000
+STEADY_SHARE_OF_RATES = 0.25
+"""Of these three limits, once a live view has started. Its window still gives a p50 within 3%."""
 MIN_SLICE_SECONDS, MAX_SLICE_SECONDS = 0.001, 0.064
 _MIN_KEEP_SECONDS, _MAX_KEEP_SECONDS = 20e-6, 2.0
 _KEEP_STEP = 1.5

@@ -36,7 +36,7 @@ class TracingSession:
         self._max_hops = max_hops
         self._tracer: Tracer | None = None
         self._watched: frozenset[int] = frozenset()
-        self._traced_share = 1.0
+        self._traced_share = self._share_of_rates = 1.0
         self._began = self._next_begins = self._previous_end = 0.0
 
     @property
@@ -50,6 +50,10 @@ class TracingSession:
         if launcher:
             tracer.watch_launcher(launcher)
             self._watched = frozenset((launcher,))
+
+    def lower_rates(self) -> None:
+        """Report fewer requests of a busy server. A live view adds up many seconds of them."""
+        self._share_of_rates = pacing.STEADY_SHARE_OF_RATES
 
     def reduce_overhead(self) -> None:
         """Report less, for a run of days."""
@@ -111,7 +115,8 @@ class TracingSession:
         if reading.responses or requests:
             # A program that serves no requests has no calls that are worth following.
             tracer.settings.max_hops = self._max_hops
-        pacing.adjust_sampling(tracer.settings, reading, self._traced_share / traced_seconds)
+        scale = self._traced_share / traced_seconds / self._share_of_rates
+        pacing.adjust_sampling(tracer.settings, reading, scale)
         observations = self.threads.observe(tracer.take_thread_records(), now)
         self.skipped_life_events += reading.skipped_life_events
         self.threads.adjust(tracer.settings)

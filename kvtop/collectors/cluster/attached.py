@@ -22,9 +22,9 @@ from kvtop.events import (
     Target,
 )
 from kvtop.linux.procfs import process_exists
-from kvtop.util.async_tasks import aligned_delay
 from kvtop.util.histogram import Histogram
 from kvtop.util.http_client import HttpError
+from kvtop.util.scheduler import Job
 from kvtop.workload.status import RequestTotals, fetch_request_totals
 
 _NO_TOTALS = "No node reports its requests. Restart a raft_server of an older version of kvtop."
@@ -80,7 +80,7 @@ class AttachedStoreCollector(ClusterCollector):
         """Emit what all nodes have answered since the previous poll."""
         previous: dict[NodeProcess, RequestTotals] = {}
         polled_at, operations = time.monotonic(), 0
-        health = Health.STARTING
+        health, job = Health.STARTING, Job(self.interval)
         while True:
             nodes = list(self._processes.values())
             began, polled_at = polled_at, time.monotonic()
@@ -99,7 +99,7 @@ class AttachedStoreCollector(ClusterCollector):
                         CollectorStatus(polled_at, "stress", health, "" if current else _NO_TOTALS)
                     )
             previous = current
-            await asyncio.sleep(aligned_delay(self.interval))
+            await job.rest()
 
 
 def _checked_host(node: NodeProcess) -> str:

@@ -10,9 +10,10 @@ from typing import ClassVar
 
 from kvtop.collectors.base import StatusReporter
 from kvtop.events import Emit, Health, NodeState, NodeStatus, Role, Target, TargetsChanged
-from kvtop.util.async_tasks import aligned_delay, set_within
+from kvtop.util.async_tasks import set_within
 from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.util.sanitize import safe_text
+from kvtop.util.scheduler import Job
 from kvtop.workload.etcd.api import fetch_metrics, fetch_raft_state
 from kvtop.workload.etcd.api import fetch_status as fetch_member
 from kvtop.workload.etcd.prometheus import Metrics, RecentQuantile, parse
@@ -118,6 +119,7 @@ class ClusterCollector(StatusReporter):
 
     async def run(self, emit: Emit) -> None:
         """Poll all nodes until cancelled."""
+        job = Job(self.interval)
         while True:
             self._changed.clear()
             nodes = sorted(self._nodes.values(), key=lambda node: node.name)
@@ -129,7 +131,7 @@ class ClusterCollector(StatusReporter):
                     emit(status)
             if len(statuses) == len(nodes):
                 self._report_health(statuses, emit)
-            await set_within(self._changed, aligned_delay(self.interval))
+            await set_within(self._changed, job.delay)
 
     async def fetch_node_status(
         self, name: str, pid: int | None, host: str, port: int

@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol
 
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.subprocesses import Child
-from kvtop.util.async_tasks import aligned_delay, poll_delay
+from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
 _PING_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
 """Seconds between the pings that make perf flush its buffers, early in a run and later on.
@@ -28,7 +28,7 @@ _PING_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
 On its own, perf waits until a buffer is half full. With --no-buffering it wakes up for every sample
 and wakes the whole pipeline, which takes CPU time from the targets on a busy machine.
 """
-_STARTUP_INTERVAL, _STARTUP_SECONDS = 0.05, 2.0
+_FIRST_INTERVAL, _FIRST_SECONDS = 0.05, 2.0
 """Frequent pings at startup get the first samples on the screen sooner."""
 _MAX_STOPPED_SECONDS = 0.15
 """A stopped perf does not drain its buffers, so it must be resumed often."""
@@ -106,16 +106,19 @@ class Control:
         if self._delay:
             await asyncio.sleep(self._delay)
             await self._execute("enable")
-        began_at = time.monotonic()
+        began_at, job = time.monotonic(), Job(_LATER_INTERVAL)
         while True:
-            is_starting = time.monotonic() - began_at < _STARTUP_SECONDS
-            interval = _STARTUP_INTERVAL if is_starting else _PING_INTERVAL
-            if self._stop_when_idle:
-                await asyncio.sleep(aligned_delay(min(interval, _MAX_STOPPED_SECONDS)))
-            else:
-                await asyncio.sleep(poll_delay(began_at, interval, _LATER_INTERVAL))
+            job.wanted_interval = self._ping_interval(time.monotonic() - began_at)
+            await job.rest()
             commands, self._queued_commands = self._queued_commands, []
             await self._execute(*commands, "ping")
+
+    def _ping_interval(self, age: float) -> float:
+        if age < _FIRST_SECONDS:
+            return _FIRST_INTERVAL
+        if self._stop_when_idle:
+            return _MAX_STOPPED_SECONDS
+        return _PING_INTERVAL if age < STARTUP_SECONDS else _LATER_INTERVAL
 
     async def _execute(self, *commands: str) -> None:
         """Send commands and wait for each acknowledgement. Raises ConnectionError if perf exits."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -68,6 +68,7 @@ from kvtop.profile.runtime_frames import is_idle
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.objects import CodeAddress, ObjectSymbols
 from kvtop.util.async_tasks import first_completed, set_within
+from kvtop.util.scheduler import Job
 
 _STATS_INTERVAL = 1.0
 _BACKOFF = (0.5, 1.0, 2.0, 4.0, 8.0)
@@ -102,13 +103,13 @@ class PerfRecord(StatusReporter):
         delay: int = 0,
         first_graph: str = "",
         starts_go: bool = False,
-        may_downsample: Callable[[], bool] = bool,
+        may_downsample: bool = False,
         all_cpus: bool = False,
         short_run: ShortRun | None = None,
     ) -> None:
         """Configure the collector. ``delay`` is in milliseconds.
 
-        ``may_downsample`` returns whether samples may be skipped to save CPU time. With
+        With ``may_downsample``, samples are skipped once there are enough. With
         ``all_cpus``, all CPUs are sampled from the start if that is permitted and cheap. Otherwise
         that happens only once most of the targets' CPU time turns out to have no samples.
         ``short_run`` is for a command that may exit too soon for ``frequency``. ``starts_go`` says
@@ -389,28 +390,32 @@ class PerfRecord(StatusReporter):
         self.callchains.attached_at = time.monotonic()
         await asyncio.sleep(max(0.0, self._delay_until - time.monotonic()))
         self._sampling_since = time.monotonic()
+        job = Job(_STATS_INTERVAL)
         while True:
-            if min(time.monotonic(), self._finished_at) - self._sampling_since >= MAX_SECONDS:
-                self._choose_frequency(mappings, emit, is_short=False)
-            if mappings.send_after_loss():
-                # The stacks so far were truncated by the lost records, not by the program.
-                self._parser.issues.archive()
-                self._restart_quality_window()
-            self._adjust_downsampling()
-            self._check_coverage(emit)
-            self._check_process_starts(emit)
-            self._emit_stats(emit)
-            self._check_stacks(emit)
-            await asyncio.sleep(_STATS_INTERVAL)
+            with job:
+                seconds = min(time.monotonic(), self._finished_at) - self._sampling_since
+                self._check(seconds, mappings, emit)
+            await job.rest()
 
-    def _adjust_downsampling(self) -> None:
-        """Unwind only every other sample while the targets are short of CPU time."""
+    def _check(self, sampled_seconds: float, mappings: LostMappings, emit: Emit) -> None:
+        if sampled_seconds >= MAX_SECONDS:
+            self._choose_frequency(mappings, emit, is_short=False)
+        if mappings.send_after_loss():
+            # The stacks so far were truncated by the lost records, not by the program.
+            self._parser.issues.archive()
+            self._restart_quality_window()
+        self._adjust_downsampling(sampled_seconds)
+        self._check_coverage(emit)
+        self._check_process_starts(emit)
+        self._emit_stats(emit)
+        self._check_stacks(emit)
+
+    def _adjust_downsampling(self, sampled_seconds: float) -> None:
+        """Unwind fewer samples while there are more than enough."""
         assert self._stream is not None
-        rewriter = self._stream.rewriter
-        is_worthwhile = rewriter.downsampler.is_worthwhile(_STATS_INTERVAL)
-        if self._short_run is not None and self._short_run.is_undecided:
-            return
-        rewriter.set_downsampling(2 if is_worthwhile and self._may_downsample() else 1)
+        if self._may_downsample:
+            rewriter = self._stream.rewriter
+            rewriter.set_downsampling(rewriter.downsampler.sufficient_step(sampled_seconds))
 
     def _check_coverage(self, emit: Emit) -> None:
         """Switch to sampling all CPUs if most threads exit before their first sample."""

@@ -16,15 +16,14 @@ from __future__ import annotations
 
 import os
 import struct
-from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from heapq import heappop, heappush
 from math import inf
-from random import randrange
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.callchains import CallchainNames
+from kvtop.collectors.perf.downsampling import Downsampler
 from kvtop.collectors.perf.jit.anonymous_code import AnonymousCode
 from kvtop.collectors.perf.jit.injector import JitDumps, mappings
 from kvtop.collectors.perf.life_events import LifeEvents
@@ -38,7 +37,6 @@ from kvtop.collectors.perf.synthetic_records import (
     padding,
     prefix_event_name,
 )
-from kvtop.events import StackSample
 from kvtop.linux.procfs import live_task
 
 RecordFilter = Callable[[list[Record]], list[Record]]
@@ -55,9 +53,6 @@ _COMPILING_SECONDS_AFTER_FUNCTION = 1.0
 _MAX_TRACKED_EXECS = 4096
 _MAX_TRACKED_FULL_COPIES = 4096
 _COMM_IDS = struct.Struct("=II")  # the PID and TID with which a COMM record begins
-_MIN_RATE_TO_START_DOWNSAMPLING, _MIN_RATE_TO_KEEP_DOWNSAMPLING = 100, 50
-"""Samples per second. Below that, there is too little CPU time to save."""
-_MAX_DOWNSAMPLING_STEPS = 100
 
 
 def chain_filters(first: RecordFilter | None, second: RecordFilter | None) -> RecordFilter | None:
@@ -346,51 +341,6 @@ class Rewriter:
         if self._window is not None:
             self._window.keep(record, now)
         return record.data
-
-
-class Downsampler:
-    """Forwards one random sample out of each ``every``, and weights it to stand for all of them.
-
-    This saves CPU time in perf script when the targets need it.
-    """
-
-    def __init__(self) -> None:
-        self.every = 1
-        self.seen = 0
-        self._seen_before = 0
-        self._chosen = 0
-        self._steps: list[tuple[float, int]] = [(0.0, 1)]
-        """Pairs of a time and the value of ``every`` that applies from then on."""
-
-    def set(self, every: int, since: float) -> None:
-        """Forward one in ``every`` of the samples after ``since``, in monotonic seconds."""
-        self.every = every
-        self._steps = [*self._steps[-_MAX_DOWNSAMPLING_STEPS:], (since, every)]
-
-    def is_worthwhile(self, seconds: float) -> bool:
-        """Return whether samples are frequent enough to downsample. Call it every ``seconds``."""
-        rate, self._seen_before = (self.seen - self._seen_before) / seconds, self.seen
-        if self.every > 1:
-            return rate >= _MIN_RATE_TO_KEEP_DOWNSAMPLING
-        return rate >= _MIN_RATE_TO_START_DOWNSAMPLING
-
-    def passes(self) -> bool:
-        """Count the next sample, and return whether to forward it."""
-        index = self.seen % self.every
-        self.seen += 1
-        if index == 0:
-            self._chosen = randrange(self.every)
-        return index == self._chosen
-
-    def weigh(self, samples: Iterable[StackSample]) -> list[StackSample]:
-        """Repeat each sample once for every sample that it stands for."""
-        if len(self._steps) == 1:
-            return list(samples)
-        weighted = []
-        for sample in samples:
-            step_index = bisect_right(self._steps, sample.time, key=lambda step: step[0]) - 1
-            weighted += [sample] * self._steps[max(0, step_index)][1]
-        return weighted
 
 
 def _mappings_that_perf_misses(comm: Record, attr: EventAttr | None) -> Iterable[Record]:

@@ -13,7 +13,7 @@ import os
 import re
 import signal
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -29,8 +29,9 @@ from kvtop.collectors.proc.counters import read_counts
 from kvtop.events import EVENT_MODIFIERS, CounterReading, Emit, Event, Health, Target
 from kvtop.linux.procfs import EVERY_PID, process_exists, started_since
 from kvtop.linux.subprocesses import Child, wait_readable
-from kvtop.util.async_tasks import aligned_delay, cancel
+from kvtop.util.async_tasks import cancel
 from kvtop.util.sanitize import safe_text
+from kvtop.util.scheduler import Job
 
 EVENTS = "task-clock", "context-switches", "cpu-migrations", "page-faults", *HARDWARE[:6]
 TOPDOWN = ("slots", "topdown-retiring", "topdown-bad-spec", "topdown-fe-bound", "topdown-be-bound")
@@ -47,6 +48,7 @@ _MAX_EXITED_THREADS = 10
 _MAX_THREADS_FOR_PROC = 200
 """With more threads, reading /proc takes more CPU time than perf stat does."""
 _RETRY_SECONDS = 5.0
+_LONGEST_PROC_INTERVAL = 5.0
 
 
 def default_events() -> tuple[str, ...]:
@@ -178,7 +180,7 @@ def _merge(first: StatLine, second: StatLine) -> StatLine:
     )
 
 
-class _Job(NamedTuple):
+class _Counted(NamedTuple):
     """The target of one ``perf stat`` process."""
 
     label: str
@@ -202,12 +204,16 @@ class PerfStat(StatusReporter):
         self._delay_until = time.monotonic() + delay / 1000
         self.uses_proc = False
         """Whether to read /proc for as long as that is accurate. Set without hardware counters."""
-        self._targets = tuple(targets)
+        self._labels = {target.pid: target.label for target in targets}
+        """The targets, by PID."""
         self._changed = asyncio.Event()
         self._finished = False
         self._children: dict[str, int] = {}
         self._parents: frozenset[int | None] = frozenset()
         self._began_at = time.clock_gettime(time.CLOCK_BOOTTIME)
+        self._ticks = Job(self.interval)
+        self._proc_job = Job(self.interval, _LONGEST_PROC_INTERVAL)
+        """Reading /proc once for all targets."""
 
     @property
     def child_pids(self) -> tuple[int, ...]:
@@ -219,7 +225,7 @@ class PerfStat(StatusReporter):
 
         ``parents`` are the processes whose children are included in their counts.
         """
-        self._targets = tuple(targets)
+        self._labels = {target.pid: target.label for target in targets}
         self._parents = frozenset(parents)
         self._changed.set()
 
@@ -230,47 +236,51 @@ class PerfStat(StatusReporter):
 
     async def run(self, emit: Emit) -> None:
         """Keep one counting task per target until `finish` is called."""
-        running: dict[_Job, asyncio.Task[None]] = {}
+        running: dict[_Counted, asyncio.Task[None]] = {}
         try:
             while True:
                 self._changed.clear()
                 # A restart for a new name would lose counts, and the children that exist by then.
-                by_pid = {job.pid: job for job in running}
-                wanted = {by_pid.get(t.pid, _Job(t.label, t.pid)) for t in self._targets}
-                await cancel(*[running.pop(job) for job in running.keys() - wanted])
+                by_pid = {counted.pid: counted for counted in running}
+                wanted = {
+                    by_pid.get(pid, _Counted(name, pid)) for pid, name in self._labels.items()
+                }
+                await cancel(*[running.pop(counted) for counted in running.keys() - wanted])
                 if self._finished:
                     return
-                for job in sorted(wanted - running.keys()):
-                    running[job] = asyncio.create_task(
-                        self._count_target(job, self._relabel(job, emit))
+                for counted in sorted(wanted - running.keys()):
+                    running[counted] = asyncio.create_task(
+                        self._count_target(counted, self._relabel(counted, emit))
                     )
                 await self._changed.wait()
         finally:
             await cancel(*running.values())
 
-    def _relabel(self, job: _Job, emit: Emit) -> Emit:
+    def _relabel(self, counted: _Counted, emit: Emit) -> Emit:
         """Wrap ``emit`` so that readings carry the target's latest label, which exec changes."""
-        label = job.label
+        label = counted.label
 
         def emit_with_label(event: Event) -> None:
             nonlocal label
-            label = next((t.label for t in self._targets if t.pid == job.pid), label)
-            emit(replace(event, label=label) if isinstance(event, CounterReading) else event)
+            label = self._labels.get(counted.pid, label)
+            if isinstance(event, CounterReading) and event.label != label:
+                event = replace(event, label=label)
+            emit(event)
 
         return emit_with_label
 
-    async def _count_target(self, job: _Job, emit: Emit) -> None:
-        pid = job.pid
+    async def _count_target(self, counted: _Counted, emit: Emit) -> None:
+        pid = counted.pid
         proc_has_events = PROC_EVENTS.issuperset(set(self.events).difference(HARDWARE))
         reads_proc = self.uses_proc and proc_has_events and pid != EVERY_PID
         if reads_proc:
             await asyncio.sleep(self._delay_until - time.monotonic())
-            await self._count_in_proc(job, emit)
+            await self._count_in_proc(counted, emit)
         while process_exists(pid):
             # perf follows only new children, so list those that started while /proc was read.
             pids = pid, *(started_since((pid,), self._began_at) if reads_proc else ())
             try:
-                error = await self._count(job, pids, emit)
+                error = await self._count(counted, pids, emit)
             except FileNotFoundError:
                 self._report(emit, Health.UNAVAILABLE, perf_missing())
                 return
@@ -281,35 +291,48 @@ class PerfStat(StatusReporter):
                 self._report(emit, Health.UNAVAILABLE, error)
                 await asyncio.sleep(_RETRY_SECONDS)
 
-    async def _count_in_proc(self, job: _Job, emit: Emit) -> None:
+    async def _count_in_proc(self, counted: _Counted, emit: Emit) -> None:
         """Count with /proc until that becomes inaccurate, as when the target starts children."""
-        label, pid = job
+        pid = counted.pid
         counted_at, before, exited_threads = time.monotonic(), read_counts(pid), 0
+        spacing = self.interval
         while before is not None and exited_threads <= _MAX_EXITED_THREADS:
             try:
-                await asyncio.sleep(aligned_delay(self.interval))
+                # Views take a much longer silence for the end of the process.
+                await self._wait_for_turn(pid, deadline=counted_at + 2 * spacing)
             finally:
                 # Also report the partial interval when this task is cancelled.
-                now, counts = time.monotonic(), read_counts(pid)
+                now, cpu_before, counts = time.monotonic(), time.thread_time(), read_counts(pid)
                 if counts is not None:
-                    self._report(emit, Health.OK)
-                    increments = counts.since(before)
-                    for event in self.events:
-                        value, unit = increments.get(event), "msec" if "-clock" in event else ""
-                        supported = event in increments
-                        emit(
-                            CounterReading(
-                                now, now - counted_at, label, event, value, unit, supported
-                            )
-                        )
+                    self._emit_increments(
+                        counted.label, counts.since(before), now, counted_at, emit
+                    )
+                self._proc_job.note_run(now, (time.thread_time() - cpu_before) * len(self._labels))
             if counts is None or counts.children_faults > before.children_faults:
                 return
             if pid in self._parents or len(counts.threads) > _MAX_THREADS_FOR_PROC:
                 return
             exited_threads += len(before.threads.keys() - counts.threads.keys())
-            counted_at, before = now, counts
+            counted_at, spacing, before = now, now - counted_at, counts
 
-    async def _count(self, job: _Job, pids: tuple[int, ...], emit: Emit) -> str:
+    async def _wait_for_turn(self, pid: int, deadline: float) -> None:
+        """If not all targets can be read in each interval, take turns, so that their sum moves."""
+        while True:
+            await self._ticks.rest()
+            tick = round(time.monotonic() / self.interval)
+            turns = round(self._proc_job.interval / self.interval)
+            if (tick + pid) % turns == 0 or tick >= round(deadline / self.interval):
+                return
+
+    def _emit_increments(
+        self, label: str, increments: Mapping[str, float], now: float, since: float, emit: Emit
+    ) -> None:
+        self._report(emit, Health.OK)
+        for event in self.events:
+            value, unit = increments.get(event), "msec" if "-clock" in event else ""
+            emit(CounterReading(now, now - since, label, event, value, unit, event in increments))
+
+    async def _count(self, counted: _Counted, pids: tuple[int, ...], emit: Emit) -> str:
         """Run perf until it exits, and return why it did. Raises FileNotFoundError without perf."""
         args = ["perf", "stat", "-I", str(round(self.interval * 1000)), "-x", SEPARATOR]
         args += ["--log-fd", "1", "-e", ",".join(self.events)]
@@ -322,10 +345,10 @@ class PerfStat(StatusReporter):
             source, sink = open_pipe(stack)
             child = await stack.enter_async_context(await Child.spawn(args, stdout=sink.fileno()))
             sink.close()
-            self._children[job.label] = child.pid
-            stack.callback(self._children.pop, job.label)
+            self._children[counted.label] = child.pid
+            stack.callback(self._children.pop, counted.label)
             reading = asyncio.create_task(
-                self._deliver(source.fileno(), StatParser(job.label), emit)
+                self._deliver(source.fileno(), StatParser(counted.label), emit)
             )
             try:
                 output = await asyncio.shield(reading)

@@ -60,6 +60,7 @@ class StreamStats:
         """Return the statistics. The current stream has been sampling for ``seconds``."""
         assert self._rewriter is not None
         parser, counts = self._parser, self._counts()
+        every = self._rewriter.downsampler.every
         names = self._event_names(options.event or "")
         event = options.event or ",".join(names)
         if len(names) == 1 and len(split_events(event)) == 1:
@@ -73,7 +74,7 @@ class StreamStats:
             unsymbolized=parser.unsymbolized,
             delay=self._lag_seconds,
             event=event,
-            frequency=0 if options.period else options.frequency,
+            frequency=0 if options.period else options.frequency // every,
             call_graph=self._unwinding.mode,
             stack_issues=self.issues(),
             copied_bytes=counts["copied"],
@@ -81,7 +82,7 @@ class StreamStats:
             events=names,
             period=options.period,
             sampled_seconds=seconds,
-            unwind_every=self._rewriter.downsampler.every,
+            unwind_every=every,
         )
 
     def _event_names(self, requested: str) -> tuple[str, ...]:

@@ -7,7 +7,7 @@
   the start-up phase.
 - It emits the CPU and memory usage of each target once a second.
 - It emits the samples and the full `ProcessActivity` of each target once a second, or less often if
-  there are many threads.
+  the scheduler says so.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.threads import ThreadMonitor
 from kvtop.events import Emit, ProcessUsage, Role, Target
 from kvtop.linux.procfs import ProcStat, read_stat
-from kvtop.util.async_tasks import STARTUP_SECONDS
+from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
 INTERVAL = 1.0
 """Seconds between two events about a process."""
@@ -35,8 +35,11 @@ _MIN_PARTIAL_INTERVAL = 0.1
 """CPU time is counted in ticks of 10 ms, so less of a new process's life says nothing."""
 _STARTUP_POLL_PAUSE = 0.05
 _STEADY_POLL_PAUSE = 0.45
-_MAX_SCHEDSTAT_READS_PER_SECOND = 200
-"""Keeps the collector's own CPU usage independent of the number of threads."""
+_LONGEST_POLL_PAUSE = 3.0
+_LONGEST_ACTIVITY_INTERVAL = 15.0
+"""The default time window still holds two readings."""
+_MAX_REST_PER_SECOND_OF_AGE = 0.3
+"""The first diagnosis needs readings of four seconds, however expensive they are."""
 
 
 class ActivityCollector(StatusReporter):
@@ -52,6 +55,7 @@ class ActivityCollector(StatusReporter):
         sockets: Sockets | None = None,
         interval: float = INTERVAL,
         measures_machine: bool = True,
+        hurried_seconds: float = STARTUP_SECONDS,
     ) -> None:
         self.retarget(targets)
         self._count_started = started
@@ -65,7 +69,14 @@ class ActivityCollector(StatusReporter):
         """When each of the processes was last read, by PID."""
         self.threads = ThreadMonitor(self._sockets)
         self._tally_due_at = self._sockets_due_at = 0.0
-        self._poll_pause = _STARTUP_POLL_PAUSE
+        self._hurried_seconds = hurried_seconds
+        self._usage_job = Job(interval)
+        self._activity_job = Job(interval, _LONGEST_ACTIVITY_INTERVAL)
+        self._sockets_job = Job(_STEADY_POLL_PAUSE, _LONGEST_POLL_PAUSE, _STARTUP_POLL_PAUSE)
+
+    @property
+    def _poll_pause(self) -> float:
+        return _STARTUP_POLL_PAUSE if self._sockets_job.is_hurried else _STEADY_POLL_PAUSE
 
     def retarget(self, targets: Sequence[Target]) -> None:
         """Replace the set of processes to watch, from the next poll on."""
@@ -74,42 +85,47 @@ class ActivityCollector(StatusReporter):
     async def run(self, emit: Emit) -> None:
         """Poll and emit events until cancelled."""
         started_at = usage_emitted_at = activity_emitted_at = time.monotonic()
+        for job in (self._activity_job, self._sockets_job, self.threads.job):
+            job.hurry(self._hurried_seconds)
         self._emit_usage(emit, started_at, interval=0.0)
         self._emit_activity(emit, started_at, interval=0.0)
         while True:
-            if activity_emitted_at - started_at >= STARTUP_SECONDS:
-                self._use_steady_rates()
-            thread_count = sum(process.thread_count for process in self._processes.values())
+            if not self._sockets_job.is_hurried:
+                self._sockets.read_often(self._has_slow_clients)
             elapsed = usage_emitted_at - started_at
             interval = min(self._interval, max(_FIRST_INTERVAL, elapsed))
             await self._poll_until(usage_emitted_at + interval, emit)
 
             now = time.monotonic()
-            self._emit_usage(emit, now, now - usage_emitted_at)
+            with self._usage_job:
+                self._emit_usage(emit, now, now - usage_emitted_at)
             usage_emitted_at = now
-            if now >= activity_emitted_at + thread_count / _MAX_SCHEDSTAT_READS_PER_SECOND:
-                self.threads.report(emit)
-                if now >= self._tally_due_at:
-                    self._tally_waits(now)
-                self._emit_activity(emit, now, now - activity_emitted_at)
+            rest = now - activity_emitted_at
+            if self._activity_job.is_due or rest >= _MAX_REST_PER_SECOND_OF_AGE * (
+                now - started_at
+            ):
+                with self._activity_job:
+                    self.threads.report(emit)
+                    if now >= self._tally_due_at:
+                        self._tally_waits(now)
+                    self._emit_activity(emit, now, rest)
                 activity_emitted_at = now
             self._report(emit)
 
-    def _use_steady_rates(self) -> None:
-        """Poll less often, but keep reading sockets at the full rate while clients are waiting."""
-        self._poll_pause = _STEADY_POLL_PAUSE
-        has_slow_clients = any(process.network.slow_clients for process in self._processes.values())
-        self._sockets.read_often(has_slow_clients)
+    @property
+    def _has_slow_clients(self) -> bool:
+        return any(process.network.slow_clients for process in self._processes.values())
 
     async def _poll_until(self, deadline: float, emit: Emit) -> None:
         while (now := time.monotonic()) < deadline and self._targets:
             if now >= self.threads.due_at:
                 self._sample_threads(now, emit)
             if now >= self._sockets_due_at:
-                self._sockets_due_at = now + self._poll_pause
                 self._monitor_new_targets(now)
-                for process in self._processes.values():
-                    process.network.poll(now)
+                with self._sockets_job:
+                    for process in self._processes.values():
+                        process.network.poll(now)
+                self._sockets_due_at = now + self._sockets_job.interval
             # A wake-up costs more than a poll, so the sockets wait for a round that is due soon.
             due_at = min(self.threads.due_at, self._sockets_due_at + self._poll_pause, deadline)
             await asyncio.sleep(due_at - time.monotonic())

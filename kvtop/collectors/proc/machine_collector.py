@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from heapq import nlargest
+from math import inf
 
 from kvtop.collectors.proc.devices import DeviceMonitor
 from kvtop.collectors.proc.machine import MachineMonitor
@@ -15,13 +16,13 @@ from kvtop.collectors.proc.services import ServiceMeter
 from kvtop.collectors.targets.attach import AttachError, target_of
 from kvtop.events import MACHINE_COLLECTOR, Emit, MachineActivity, Target, TargetsChanged
 from kvtop.linux.procfs import EVERY_PID
+from kvtop.util.scheduler import Job
 
 INTERVAL = 1.0
 _FIRST_INTERVAL = 0.3
 """Short, so that the screen fills at once."""
-_MAX_CPU_SHARE = 0.02
-"""Of one core. With many thousands of processes, the interval grows to stay within it."""
-_MAX_INTERVAL = 5.0
+_LONGEST_INTERVAL = 5.0
+"""It is reached only with many thousands of processes."""
 _MAX_TARGETS = 8
 """They share the runtime sampler's budget."""
 _TARGETS_PER_RESOURCE = 3
@@ -42,8 +43,8 @@ class MachineCollector:
         self._machine = MachineMonitor()
         self._devices = DeviceMonitor()
         self._read_at = time.monotonic()
-        self._cpu_seconds = 0.0
-        """What the last reading cost."""
+        self._job = Job(INTERVAL, _LONGEST_INTERVAL)
+        self._job.hurry(inf)  # Most of the screen shows these readings.
         self._targets: dict[int, Target] = {}
         self._busy_at: dict[int, float] = {}
 
@@ -52,14 +53,13 @@ class MachineCollector:
         await asyncio.to_thread(self.begin)
         await asyncio.sleep(_FIRST_INTERVAL)
         targets: tuple[Target, ...] = ()
-        pause = INTERVAL  # The first reading describes every process, and the others do not.
         while True:
             if (activity := await asyncio.to_thread(self.read)) is not None:
                 emit(activity)
             if targets != (targets := tuple(self._targets.values())):
                 emit(TargetsChanged(time.monotonic(), targets))
-            await asyncio.sleep(max(_FIRST_INTERVAL, self._read_at + pause - time.monotonic()))
-            pause = min(_MAX_INTERVAL, max(INTERVAL, self._cpu_seconds / _MAX_CPU_SHARE))
+            due_at = self._read_at + self._job.interval
+            await asyncio.sleep(max(_FIRST_INTERVAL, due_at - time.monotonic()))
 
     def begin(self) -> None:
         """Take the readings that the first interval starts with."""
@@ -76,8 +76,8 @@ class MachineCollector:
         self._read_at = now
         activity = self.services.add_to(self._devices.add_to(activity))
         self._choose_targets(now, activity.interval)
-        if not activity.lists_all_services:
-            self._cpu_seconds = time.thread_time() - cpu_before
+        if not activity.lists_all_services:  # Those readings are rare, and far more expensive.
+            self._job.note_run(now, time.thread_time() - cpu_before)
         return activity
 
     def _choose_targets(self, now: float, interval: float) -> None:

@@ -52,7 +52,7 @@ _MAX_LISTED_THREADS = 1000
 """The remaining threads are aggregated, which bounds the size of an event."""
 _CPU_TIME_RESOLUTION = 0.02
 """The user and the system time of a process are each rounded to 10 ms."""
-_LIMITS_INTERVAL = 5.0
+_LIMITS_INTERVAL = 15.0
 """Seconds between two lookups of the cgroup and the resource limits, which rarely change."""
 _MIN_CPU_SHARE_FOR_QUERY = 0.1
 """A PostgreSQL backend that uses less CPU is mostly idle, so its query would explain nothing."""

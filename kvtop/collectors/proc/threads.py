@@ -6,13 +6,14 @@ import random
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from math import inf
 
 from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.proc.handover import Handover
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.thread_sampler import StateSample, ThreadSampler
 from kvtop.collectors.proc.thread_state import Wait, WaitClassifier
-from kvtop.collectors.runtimes.pacing import JITTER, CpuBudget
+from kvtop.collectors.runtimes.pacing import JITTER
 from kvtop.events import (
     BLOCKED,
     Emit,
@@ -27,18 +28,13 @@ from kvtop.events import (
     WaitBatch,
 )
 from kvtop.linux.process_tree import TaskCreationWatch
-from kvtop.util.async_tasks import STARTUP_SECONDS
+from kvtop.util.scheduler import Job
 
 _MIN_INTERVAL_SECONDS = 0.005
 _INTERVAL_PER_SECOND_OF_AGE = 0.02
 """A run of one second gets 120 rounds, and each doubling of its length 35 more."""
 _STEADY_INTERVAL_SECONDS = 0.25
 _WATCHED_INTERVAL_SECONDS = 0.025
-_CPU_SHARE = 0.003  # of one core
-_HIGH_CPU_SHARE = 0.015
-"""While the first diagnosis needs samples, and while waits are on the screen."""
-_BURST_CPU_SECONDS = 0.05
-_CPU_SHARE_OF_DISCOVERY = 0.001
 
 
 class ThreadMonitor:
@@ -54,13 +50,10 @@ class ThreadMonitor:
         self._handover = Handover()
         self._sampler.runtime_threads = self._handover.runtime_threads
         self._creation = TaskCreationWatch()
-        self._budget = CpuBudget(_CPU_SHARE, _BURST_CPU_SECONDS, time.monotonic())
+        self.job = Job(_MIN_INTERVAL_SECONDS, inf)
+        self._discovery = Job(_MIN_INTERVAL_SECONDS, inf)
         self._started_at: float | None = None
         self._interval = _MIN_INTERVAL_SECONDS
-        self._discovery_budget = CpuBudget(
-            _CPU_SHARE_OF_DISCOVERY, _BURST_CPU_SECONDS, time.monotonic()
-        )
-        self._discovery_due_at = 0.0
         self._callchains: CallchainNames | None = None
         self._is_watched = False
 
@@ -75,32 +68,31 @@ class ThreadMonitor:
     def sample(self, targets: Sequence[Target], with_runtime_threads: bool, emit: Emit) -> None:
         """Take one round of samples."""
         now = time.monotonic()
-        if now >= self._discovery_due_at and self._creation.should_scan(now):
-            self._discover(targets, now)
+        if self._discovery.is_due and self._creation.should_scan(now):
+            with self._discovery:
+                self._discover(targets, now)
         skipped = () if with_runtime_threads else self._handover.runtime_threads
-        self._budget.charge(self._sampler.sample(self._interval, skipped), now)
+        self.job.note_run(now, self._sampler.sample(self._interval, skipped))
         # At once, so that an old name cannot replace a newer one from perf.
         if life_events := self._sampler.take_life_events():
             emit(ThreadObservations(now, life_events=tuple(life_events)))
         self._plan_next_round(now)
 
     def _discover(self, targets: Sequence[Target], now: float) -> None:
-        cpu_before = time.thread_time()
         clients = {target.pid for target in targets if target.role is Role.CLIENT}
         excluded = set() if self._is_watched else clients
         self._sampler.discover({target.pid for target in targets} - excluded, excluded, now)
-        self._discovery_budget.charge(time.thread_time() - cpu_before, now)
-        self._discovery_due_at = now + self._discovery_budget.min_interval
 
     def _plan_next_round(self, now: float) -> None:
         if self._started_at is None:
             self._started_at = now
         age = now - self._started_at
-        needs_samples = self._is_watched or age < STARTUP_SECONDS
-        self._budget.share = _HIGH_CPU_SHARE if needs_samples else _CPU_SHARE
+        if self._is_watched:
+            self.job.hurry()
         steady = _WATCHED_INTERVAL_SECONDS if self._is_watched else _STEADY_INTERVAL_SECONDS
         wanted = min(max(_INTERVAL_PER_SECOND_OF_AGE * age, _MIN_INTERVAL_SECONDS), steady)
-        self._interval = max(wanted, self._budget.min_interval)
+        self.job.wanted_interval = self._discovery.wanted_interval = wanted
+        self._interval = self.job.interval
         self.due_at = now + self._interval * random.uniform(1 - JITTER, 1 + JITTER)
 
     def latest_waits(self) -> list[tuple[int, int, Wait]]:

@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 
 from kvtop.collectors.runtimes.goroutines import GoroutineReader
@@ -18,10 +19,8 @@ from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable
 from kvtop.util.formatting import plural
+from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
-_MAX_CPU_SHARE = 0.005  # of one core
-_BURST_CPU_SECONDS = 0.5
-"""Sampling may exceed its share by this much, so that the first diagnosis has enough samples."""
 _MIN_INTERVAL_SECONDS = 0.5
 _JITTER = 0.5
 """Intervals vary by this fraction, so that samples are never in step with the program's timers."""
@@ -40,28 +39,37 @@ class TaskStacks:
 
     name = "tasks"
 
-    def __init__(self, table: StackTable, pids: Callable[[], Iterable[int]]) -> None:
+    def __init__(
+        self,
+        table: StackTable,
+        pids: Callable[[], Iterable[int]],
+        hurried_seconds: float = STARTUP_SECONDS,
+    ) -> None:
         """``pids`` returns the processes that currently have an event loop."""
+        self._hurried_seconds = hurried_seconds
         self._table = table
         self._pids = pids
 
     async def run(self, emit: Emit) -> None:
         """Sample until cancelled."""
         readers: dict[int, TaskReader | None] = {}
-        interval, cpu_balance = _MIN_INTERVAL_SECONDS, _BURST_CPU_SECONDS
+        job = Job(_MIN_INTERVAL_SECONDS, inf)
+        job.hurry(self._hurried_seconds)
         while True:
-            await asyncio.sleep(interval * random.uniform(1 - _JITTER, 1 + _JITTER))
-            cpu_balance = min(_BURST_CPU_SECONDS, cpu_balance + _MAX_CPU_SHARE * interval)
+            await asyncio.sleep(job.interval * random.uniform(1 - _JITTER, 1 + _JITTER))
+            started_at, cpu_before = time.monotonic(), time.thread_time()
+            pids = list(self._pids())
+            cost = time.thread_time() - cpu_before
             readers = {
                 pid: readers[pid] if pid in readers else await asyncio.to_thread(task_reader, pid)
-                for pid in self._pids()
+                for pid in pids
             }
             for pid, reader in readers.items():
                 if reader is not None:
                     stacks, cpu_seconds = await asyncio.to_thread(_timed_read, pid, reader)
-                    cpu_balance -= cpu_seconds
+                    cost += cpu_seconds
                     self._emit_samples(pid, stacks, emit)
-            interval = max(_MIN_INTERVAL_SECONDS, -cpu_balance / _MAX_CPU_SHARE)
+            job.note_run(started_at, cost)
 
     def _emit_samples(self, pid: int, stacks: Iterable[TaskStack], emit: Emit) -> None:
         now, table = time.monotonic(), self._table

@@ -45,11 +45,11 @@ from kvtop.linux.procfs import (
     process_exists,
     read_stat,
 )
-from kvtop.util.async_tasks import poll_delay
 from kvtop.util.sanitize import safe_text
+from kvtop.util.scheduler import Job
 from kvtop.workload.process import signal_name
 
-_POLL_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
+_HURRIED_INTERVAL, _INTERVAL, _LONGEST_INTERVAL = 0.5, 1.0, 3.0
 _FIRST_POLL_DELAYS = (0.05, 0.15)
 """A wrapper script starts the real program at once, and that may run for only a second."""
 _POLLS_PER_SEARCH = 4
@@ -138,31 +138,34 @@ class TargetWatch:
             await self._poll(emit)
 
     async def _poll(self, emit: Emit) -> None:
-        polls, began = 0, time.monotonic()
+        job = Job(_INTERVAL, _LONGEST_INTERVAL, _HURRIED_INTERVAL)
+        job.hurry()
+        polls, may_have_new_matches = 0, False
         creation = TaskCreationWatch(max_seconds_between_scans=math.inf)
-        may_have_new_matches = False
         while self._alive:
-            if polls < len(_FIRST_POLL_DELAYS):
-                await asyncio.sleep(_FIRST_POLL_DELAYS[polls])
-            else:
-                await asyncio.sleep(poll_delay(began, _POLL_INTERVAL, _LATER_INTERVAL))
-            before = dict(self._alive)
-            if creation.should_scan(time.monotonic()):
-                may_have_new_matches = self._selection.is_rule
-                self._add(self._tree.children(self._alive, self._not_followed))
-            any_root = next((pid for pid, t in self._alive.items() if t.parent is None), None)
-            self._add(dict.fromkeys(self._sampled, any_root))
-            self._sampled.clear()
-            polls += 1
-            if may_have_new_matches and polls % _POLLS_PER_SEARCH == 0:
-                may_have_new_matches = False
-                self._search(emit)
-            self._remove_exited()
-            self._report_failed_workers(before, emit)
-            self._find_helpers()
-            self._rename()
-            if self._alive != before:
-                self._report_changes(before, emit)
+            is_early = polls < len(_FIRST_POLL_DELAYS)
+            await asyncio.sleep(_FIRST_POLL_DELAYS[polls] if is_early else job.delay)
+            with job:
+                before = dict(self._alive)
+                if creation.should_scan(time.monotonic()):
+                    may_have_new_matches = self._selection.is_rule
+                    self._add(self._tree.children(self._alive, self._not_followed))
+                any_root = next((pid for pid, t in self._alive.items() if t.parent is None), None)
+                self._add(dict.fromkeys(self._sampled, any_root))
+                self._sampled.clear()
+                polls += 1
+                if may_have_new_matches and polls % _POLLS_PER_SEARCH == 0:
+                    may_have_new_matches = False
+                    self._search(emit)
+                self._update_known(before, emit)
+
+    def _update_known(self, before: dict[int, Target], emit: Emit) -> None:
+        self._remove_exited()
+        self._report_failed_workers(before, emit)
+        self._find_helpers()
+        self._rename()
+        if self._alive != before:
+            self._report_changes(before, emit)
 
     def report_exits(self, emit: Emit) -> None:
         """Report the processes that have exited, without waiting for the next poll."""

@@ -6,7 +6,6 @@ whenever its service restarts, and the counters then continue where they were.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import deque
 from dataclasses import dataclass, field
@@ -15,8 +14,8 @@ from math import inf
 from typing import Generic, TypeVar
 
 from kvtop.config.safeguard import Safeguard
-from kvtop.diagnosis.diagnoser import SECONDS_BETWEEN_ANALYSES
 from kvtop.diagnosis.model import Severity
+from kvtop.diagnosis.rhythm import SECONDS_BETWEEN_ANALYSES
 from kvtop.events import REQUEST_TRACER, Health, LogLine, NodeStatus, ThreadState
 from kvtop.fleet.prometheus.raft import RaftCounters
 from kvtop.fleet.prometheus.requests import RequestCounters
@@ -25,7 +24,7 @@ from kvtop.fleet.prometheus.stress import StressCounters
 from kvtop.fleet.prometheus.wall_time import BreakdownReader
 from kvtop.profile.scope import Scope
 from kvtop.session.base import Session
-from kvtop.util.async_tasks import aligned_delay
+from kvtop.util.scheduler import Job
 
 _UPDATE_SECONDS = 1.0
 STACK_DELAY_SECONDS = 2.0
@@ -62,13 +61,14 @@ class Exporter:
             "The metrics are unavailable",
             lambda text: session.emit(LogLine(session.now, "metrics", "error", text)),
         )
+        job = Job(_UPDATE_SECONDS)
         try:
             while True:
-                with reading:
+                with job, reading:
                     self.snapshot = reader.read()
                 if reading.has_failed:
                     self.snapshot = Snapshot(expires_at=-inf)
-                await asyncio.sleep(aligned_delay(_UPDATE_SECONDS))
+                await job.rest()
         finally:
             self.snapshot = Snapshot()
 

@@ -8,10 +8,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from statistics import fmean
 
 from rich.style import Style
 
+from kvtop.analysis.time_series import MAX_SLOWED_AGE_SECONDS
 from kvtop.events import Marker, MarkerKind
 from kvtop.profile.scope import TimeRange
 from kvtop.profile.series import Points
@@ -137,9 +139,10 @@ def values(track: Track, axis: TimeSpan) -> list[float | None]:
     """
     by_column: list[list[float]] = [[] for _ in range(axis.cells)]
     measured_at: float | None = None
+    gap = _shortest_gap(track.points)
     for time, value in track.points:
         first = last = axis.column(time)
-        if measured_at is not None and time - measured_at < _GAP_SECONDS:
+        if measured_at is not None and time - measured_at < gap:
             first = min(axis.column(measured_at) + 1, last)
         measured_at = None if value is None else time
         if value is not None:
@@ -147,6 +150,14 @@ def values(track: Track, axis: TimeSpan) -> list[float | None]:
                 by_column[column].append(value)
     pick = max if track.peaks else fmean
     return [pick(numbers) if numbers else None for numbers in by_column]
+
+
+def _shortest_gap(points: Points) -> float:
+    """Return the seconds without a reading that are a gap. Readings may have been slowed down."""
+    spacings = sorted(later - earlier for (earlier, _), (later, _) in pairwise(points))
+    # A gap is an exception, so the second-longest spacing is still a regular one.
+    regular = spacings[-2] if len(spacings) > 1 else 0.0
+    return min(max(_GAP_SECONDS, 2 * regular), MAX_SLOWED_AGE_SECONDS)
 
 
 def trend_values(points: Points, start: float, end: float, width: int) -> list[float | None]:

@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
+from kvtop.collectors.perf.downsampling import Downsampler
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.perf.rewriter import Downsampler
 from kvtop.events import PipelineStats, StackSample
 from tests.collectors.helpers import (
     SPIN,
@@ -36,9 +36,39 @@ def test_weighted_samples_preserve_totals_and_shares() -> None:
             forwarded.append(sample(time_ns))
     assert 23_000 < len(forwarded) < 24_000, "a third of the second part"
     weighted = downsampler.weigh(forwarded)
-    assert abs(len(weighted) - 30_000) < 10
-    middle = Counter(item.stack for item in weighted if 10_000 <= item.time * 1e9 < 20_000)
+    assert len(weighted) == len(forwarded), "a skipped sample does not count as taken"
+    assert abs(sum(item.period for item in weighted) - 30_000) < 10
+    middle = Counter[int]()
+    for item in weighted:
+        if 10_000 <= item.time * 1e9 < 20_000:
+            middle[item.stack] += item.period
     assert abs(middle[0] - middle[1]) < 600, "four standard deviations"
+
+
+def steps_for(*rates: int) -> list[int]:
+    """Return the step after each four seconds, in which samples come at the given rates."""
+    downsampler, steps = Downsampler(), []
+    for number, rate in enumerate(rates, 1):
+        downsampler.seen += 4 * rate
+        downsampler.set(downsampler.sufficient_step(4.0 * number), 4.0 * number)
+        steps.append(downsampler.every)
+    return steps
+
+
+def test_every_sample_is_used_during_the_start() -> None:
+    assert steps_for(99, 99) == [1, 3]
+
+
+def test_every_sample_of_a_quiet_program_is_used() -> None:
+    assert steps_for(40, 40, 40) == [1, 1, 1]
+
+
+def test_a_load_near_a_limit_does_not_change_the_rate_back_and_forth() -> None:
+    assert steps_for(52, 52, 48, 52, 48) == [1, 2, 2, 2, 2]
+
+
+def test_the_rate_rises_again_when_the_load_falls() -> None:
+    assert steps_for(99, 99, 10) == [1, 3, 1]
 
 
 @pytest.mark.e2e
@@ -47,9 +77,7 @@ async def test_downsampled_samples_add_up_to_the_cpu_time() -> None:
     rate, output = 1999, CollectedEvents()
     with processes(SPIN) as (program,):
         clock = ~program.pid << 3 | 2  # clock_getcpuclockid(3)
-        record = PerfRecord(
-            output.table, [program.pid], rate, call_graph="fp", may_downsample=lambda: True
-        )
+        record = PerfRecord(output.table, [program.pid], rate, call_graph="fp", may_downsample=True)
         async with running(record, output.events.append):
             await until(
                 lambda: any(
@@ -62,9 +90,11 @@ async def test_downsampled_samples_add_up_to_the_cpu_time() -> None:
             await until(lambda: samples_after(output, ended))
     first, *_, last = of_kind(output.events, PipelineStats)
     assert first.unwind_every == 1
-    taken = len(samples_after(output, began)) - len(samples_after(output, ended))
-    assert taken / rate == pytest.approx(cpu_seconds, rel=0.2)
-    assert last.samples < len(output.samples)
+    assert last.frequency == rate // last.unwind_every
+    taken = [each for each in samples_after(output, began) if each.time <= ended]
+    assert len(taken) / last.frequency == pytest.approx(cpu_seconds, rel=0.2)
+    if "clock" in last.event:
+        assert sum(each.period for each in taken) / 1e9 == pytest.approx(cpu_seconds, rel=0.2)
 
 
 def samples_after(output: CollectedEvents, since: float) -> list[StackSample]:

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvtop.config.settings import Config
-from kvtop.diagnosis.diagnoser import SECONDS_BETWEEN_ANALYSES
+from kvtop.diagnosis.rhythm import SECONDS_BETWEEN_ANALYSES
 from kvtop.events import (
     OTHER_ROUTES,
     REQUEST_TRACER,

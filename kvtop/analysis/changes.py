@@ -1,0 +1,62 @@
+"""Notices, at almost no cost, that a target has begun to behave differently.
+
+A metric has changed if all of its newest readings lie far outside the range of those before. So a
+load that is noisy, or comes in regular bursts, does not count as a change again and again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+
+from kvtop.analysis import time_series
+from kvtop.profile.series import Points
+from kvtop.state.run_state import RunState
+
+_NEW_READINGS = 2
+"""A single one may be an outlier."""
+_SECONDS_COMPARED = 12.0
+_MIN_FACTOR = 1.5
+# Differences below these are too small for any rule, however large the factor.
+_MIN_CORES = 0.1
+_MIN_EVENTS_PER_SECOND = 20.0
+_MIN_REQUESTS_PER_SECOND = 2.0
+_MIN_LATENCY_SECONDS = 0.002
+_MIN_BYTES_PER_READING = 1e6
+
+
+def has_load_changed(state: RunState) -> bool:
+    """Return whether the use of a resource, the throughput or the latency has just changed."""
+    metrics = _metrics(state, state.newest - _SECONDS_COMPARED)
+    return any(has_left_range(points, minimum) for points, minimum in metrics)
+
+
+def has_left_range(points: Points, min_difference: float) -> bool:
+    """Return whether the newest values are all far above, or all far below, the earlier ones."""
+    values = [value for _, value in points if value is not None]
+    earlier, new = values[:-_NEW_READINGS], values[-_NEW_READINGS:]
+    if len(earlier) < _NEW_READINGS:
+        return False
+    # The change may have come in the middle of the reading before the new ones.
+    earlier = earlier[:-1]
+    has_risen = min(new) > _MIN_FACTOR * max(earlier) + min_difference
+    return has_risen or min(earlier) > _MIN_FACTOR * max(new) + min_difference
+
+
+def _metrics(state: RunState, start: float) -> Iterator[tuple[Points, float]]:
+    """Yield the points of each metric with the smallest difference that matters."""
+    throughput = state.throughput
+    yield throughput.rate.since(start), _MIN_REQUESTS_PER_SECOND
+    yield throughput.p50.since(start), _MIN_LATENCY_SECONDS
+    yield throughput.p99.since(start), _MIN_LATENCY_SECONDS
+    yield time_series.cpu_cores(state, start), _MIN_CORES
+    yield time_series.counter_rate(state, "context-switches", start), _MIN_EVENTS_PER_SECOND
+    yield time_series.activity_metric(state, lambda each: each.run_queue_length, start), _MIN_CORES
+    yield _growth(time_series.resident_bytes(state, start)), _MIN_BYTES_PER_READING
+    if state.info.is_machine:
+        yield time_series.machine_metric(state, lambda m: m.disk_busy_share, start), _MIN_CORES
+
+
+def _growth(points: Points) -> Points:
+    known = [(time, value) for time, value in points if value is not None]
+    return [(time, max(0.0, after - before)) for (_, before), (time, after) in pairwise(known)]
