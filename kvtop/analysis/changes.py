@@ -15,6 +15,8 @@ from kvtop.state.run_state import RunState
 
 _NEW_READINGS = 2
 """A single one may be an outlier."""
+SECONDS_TO_NOTICE = 3.0
+"""A change is noticed at most this late: after the reading that it falls into, and the new ones."""
 _SECONDS_COMPARED = 12.0
 _MIN_FACTOR = 1.5
 # Differences below these are too small for any rule, however large the factor.

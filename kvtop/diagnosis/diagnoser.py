@@ -31,6 +31,7 @@ from kvtop.diagnosis.command import command_findings, command_summary
 from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.engine import diagnose_cluster
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind
+from kvtop.diagnosis.onset import Onset
 from kvtop.diagnosis.ranking import pair_with_cpu_saturation
 from kvtop.diagnosis.render import render
 from kvtop.diagnosis.rhythm import SECONDS_BETWEEN_ANALYSES, Rhythm
@@ -59,6 +60,7 @@ class _ScopeCache:
     rhythm: Rhythm
     analysis: Analysis = field(default_factory=Analysis)
     analysis_revision: object = None
+    onset: Onset | None = None
     cluster_settled_at: float = -inf
     hottest: NodeFunction | None = None
     hottest_revision: object = None
@@ -189,6 +191,7 @@ class Diagnoser:
             with cache.rhythm.analyzing():
                 cache.analysis = self._analyzer.analyze(scope, cache.analysis)
             cache.analysis_revision, cache.wait_tables = revision, {}
+        self._update_onset(scope, cache, is_new_analysis)
         settled_at = self._cluster.settled_at() if scope.range is None else -inf
         if settled_at != cache.cluster_settled_at and not is_new_analysis:
             # They describe the time before a fault. A new analysis now would delay showing it.
@@ -198,6 +201,21 @@ class Diagnoser:
         if is_new_analysis or diagnosis != cache.diagnosis:
             cache.diagnosis = diagnosis
         cache.diagnosed_at, cache.diagnosed_event = self._state.newest, self._state.perf.event
+
+    def _update_onset(self, scope: Scope, cache: _ScopeCache, is_due: bool) -> None:
+        """Follow the last change while the window also holds time before it.
+
+        The diagnoses of a cluster and of a machine are about the last seconds anyway.
+        """
+        state, start = self._state, cache.rhythm.load_changed_at
+        window_start = max(state.newest - scope.window, state.info.started + SECONDS_FOR_PROBLEMS)
+        is_program = not state.info.has_cluster and not state.info.is_machine
+        if not is_program or start <= window_start or self._analyzer.is_complete(scope):
+            cache.onset = None
+            return
+        if cache.onset is None or cache.onset.start != start:
+            cache.onset = Onset(self._analyzer, start)
+        cache.onset.update(is_due)
 
     def _cluster_state(self, scope: Scope, cache: _ScopeCache) -> ClusterState | None:
         """Return the state of the cluster now. A fixed range is history, and has none."""
@@ -268,6 +286,8 @@ class Diagnoser:
         problems = analysis.problems if is_machine else pair_with_cpu_saturation(analysis.problems)
         findings = [render(problem, tables, caveat) for problem in problems[:1]]
         findings += [render(problem, tables) for problem in problems[1:]]
+        if cache.onset is not None and (new := cache.onset.finding_beyond(analysis)):
+            findings.insert(0, new)
         cluster = self._cluster_state(scope, cache)  # It outranks the time window.
         # A cluster has a rule for paused nodes, and a machine's stopped jobs are no problem.
         if scope.range is None and cluster is None and not is_machine:

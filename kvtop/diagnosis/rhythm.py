@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from math import inf
 
-from kvtop.analysis.changes import has_load_changed
+from kvtop.analysis.changes import SECONDS_TO_NOTICE, has_load_changed
 from kvtop.state.run_state import RunState
 from kvtop.util.scheduler import Job
 
@@ -33,6 +33,8 @@ class Rhythm:
         self._job = Job(self._interval, MAX_SECONDS_BETWEEN_ANALYSES) if is_live else None
         self._analyzed_at = -inf
         self._changed_at = state.info.started
+        self.load_changed_at = -inf
+        """When the load last began to change."""
         self._checked_second = 0
         self._markers = state.markers.revision
 
@@ -65,7 +67,11 @@ class Rhythm:
         if (second := int(state.newest)) == self._checked_second:
             return
         self._checked_second, markers, self._markers = second, self._markers, state.markers.revision
-        if markers != self._markers or has_load_changed(state):
+        if has_changed := has_load_changed(state):
+            began_at = state.newest - SECONDS_TO_NOTICE
+            if began_at > self.load_changed_at + SECONDS_TO_NOTICE:  # Else it is the same change.
+                self.load_changed_at = began_at
+        if has_changed or markers != self._markers:
             self._changed_at = state.newest
             if self._job is not None:
                 self._job.scheduler.wake_all()

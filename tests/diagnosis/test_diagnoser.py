@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.diagnosis.model import Diagnosis, Finding, Severity
+from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
 )
@@ -210,10 +210,10 @@ def test_the_rules_run_again_every_five_seconds(seconds: int, expected: bool) ->
     assert (diagnoser.diagnosis(SCOPE).breakdown is not before) is expected
 
 
-def use_cpu(scenario: Scenario, seconds: int, cpu: float) -> None:
+def use_cpu(scenario: Scenario, seconds: int, cpu: float, **fields: Any) -> None:
     """Let the run go on, with the readings that the CPU chart shows."""
     for _ in range(seconds):
-        scenario.extend(1, RUNNING, cpu=cpu)
+        scenario.extend(1, RUNNING, cpu=cpu, **fields)
         scenario.event(ProcessUsage(scenario.seconds, "shop", PID, 100 * cpu, 1, 1, "running"))
 
 
@@ -228,6 +228,21 @@ def test_the_rules_run_again_at_once_when_the_load_changes(
     before = diagnoser.diagnosis(SCOPE).breakdown
     use_cpu(scenario, 2, cpu)
     assert (diagnoser.diagnosis(SCOPE).breakdown is not before) is expected
+
+
+def test_a_new_problem_is_shown_before_it_dominates_the_window() -> None:
+    scenario = Scenario(0, busy_cores=2.0)
+    use_cpu(scenario, 30, cpu=1.0)
+    diagnoser = Diagnoser(scenario.state)
+    for _ in range(3):
+        diagnoser.diagnosis(SCOPE)
+        use_cpu(scenario, 1, cpu=0.3, runnable=0.7)
+
+    first = diagnoser.diagnosis(SCOPE).findings[0]
+
+    assert first.kind is Kind.CPU_WAIT
+    assert first.detail.startswith("New: measured over 4 s since the load changed.")
+    assert not any(each.kind is Kind.CPU_WAIT for each in scenario.diagnose().findings)
 
 
 # One number for one thing
