@@ -150,7 +150,8 @@ class Config:
 
     frequency: Annotated[int, Option(
         Group.PROFILE,
-        f"sampling frequency (default: {{default}}; kvtop watch: {DEFAULT_WATCH_FREQUENCY})",
+        "sampling frequency (default: {default}, and lower once a live view has enough samples; "
+        f"kvtop watch: {DEFAULT_WATCH_FREQUENCY})",
         "HZ", values.integer(1, 10_000), short="-F",
     )] = 99
     event: Annotated[str | None, Option(
