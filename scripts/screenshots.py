@@ -37,6 +37,7 @@ CELL_HEIGHT = 24.4
 BASELINE = 18.5
 ROW_OVERLAP = 0.25  # hides the seams between the rectangles of adjacent rows
 
+_BRAILLE = re.compile("[\u2800-\u28ff]")
 _TEXT_ELEMENT = re.compile(
     r'<text class="(?P<style>[\w-]+-r\d+)" x="(?P<x>[\d.]+)" y="(?P<y>[\d.]+)"[^>]*>'
     r"(?P<text>[^<]*)</text>"
@@ -65,7 +66,9 @@ PICTURES = {
     "slow-program": Picture(Config(command=("python3", "examples/slow.py"))),
     "machine": Picture(Config(), case="machine-python-hog"),
     "route": Picture(Config(), size=(120, 17), keys=("1", "enter"), case="redis-loop"),
-    "slow-put": Picture(Config(), size=(100, 26), keys=("r",), python_path="examples/slow_disk"),
+    "slow-put": Picture(
+        Config(rate=100), size=(100, 26), keys=("r",), python_path="examples/slow_disk"
+    ),
 }
 
 
@@ -92,8 +95,25 @@ def render_png(svg: str, zoom: float = 1.0) -> bytes:
     """Render one of Textual's SVG screenshots as PNG, with a local font instead of a web font."""
     svg = re.sub(r"@font-face\s*{[^}]*}", "", svg)
     svg = re.sub("Fira Code|arial", FONT, svg)
+    svg = _TEXT_ELEMENT.sub(_place_braille_in_cells, svg)
     svg = _TEXT_ELEMENT.sub(_draw_blocks_as_rectangles, svg)
     return bytes(resvg_py.svg_to_bytes(svg_string=svg, zoom=zoom, font_family=FONT))
+
+
+def _place_braille_in_cells(element: re.Match[str]) -> str:
+    """Split an SVG text element with the dots of a chart into one element for each character.
+
+    The dots come from another font than the spaces, whose width differs, which distorts a chart.
+    """
+    text = unescape(element["text"])
+    if not _BRAILLE.search(text):
+        return element[0]
+    x, cells = float(element["x"]), []
+    for character in text:
+        position = f'x="{x:.2f}" y="{element["y"]}"'
+        cells.append(f'<text class="{element["style"]}" {position}>{escape(character)}</text>')
+        x += CELL_WIDTH * cell_len(character)
+    return "".join(cells)
 
 
 def _draw_blocks_as_rectangles(element: re.Match[str]) -> str:
