@@ -128,7 +128,7 @@ class RequestsScreen(PaneScreen):
         if self.explanation.evidence is None or start is None or end is None:
             return headline
         # Prefer the dashboard's wording, which changes only when the cause does.
-        texts = (finding.detail for finding in findings if finding.kind is Kind.REQUESTS)
+        texts = (finding.headline for finding in findings if finding.kind is Kind.REQUESTS)
         text = next(texts, headline)
         ran = functions_during_stalls(self.state, self.explanation, start, end)
         functions = ", ".join(
