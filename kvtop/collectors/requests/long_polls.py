@@ -35,6 +35,8 @@ SECONDS_OF_WORK_EXAMINED = 1.0
 """Before the response. All threads of the process are read for this long, which bounds the cost."""
 MAX_ROUTES_JUDGED = 8
 """Per interval, each by its slowest request."""
+MIN_FAST_IN_A_ROW = 100
+"""A route that has answered so many without a slow one does not wait for events."""
 _VERDICTS_PER_ROUTE = 10
 _MAX_ROUTES = 1000
 _IDLE_OTHER_THREAD = ThreadState.IDLE, ThreadState.SLEEP, ThreadState.INPUT
@@ -57,6 +59,8 @@ class LongPollDetector:
         self._index = index
         self._recent = recent
         self._verdicts: dict[str, deque[_Verdict]] = {}
+        self._fast_in_a_row: dict[str, float] = {}
+        """By route. It stays once it has reached `MIN_FAST_IN_A_ROW`."""
 
     def is_long_poll(self, request: Exchange) -> bool:
         """Return whether a request is slow, and most slow ones of its route were long polls.
@@ -75,6 +79,7 @@ class LongPollDetector:
         """Judge the routes of one interval's requests."""
         # The client chooses when an abandoned request ends, so that says nothing about its route.
         requests = [request for request in requests if not request.is_abandoned]
+        self._count_fast(requests)
         slow = _slowest_of_routes(requests)
         if not slow:
             return
@@ -85,9 +90,23 @@ class LongPollDetector:
         reads = sorted((_Moment(other.read, other) for other in requests), key=_time)
         for request in slow:
             verdict = _waited_by_design(request, requests, ends, reads)
-            verdict = verdict and not _is_stall(request, answered) and self._is_idle(request)
+            was_fast = self._fast_in_a_row.get(request.name, 0) >= MIN_FAST_IN_A_ROW
+            verdict = verdict and not _is_stall(request, answered, was_fast)
+            verdict = verdict and self._is_idle(request)
             verdicts = self._verdicts.setdefault(request.name, deque(maxlen=_VERDICTS_PER_ROUTE))
             verdicts.append(_Verdict(verdict, not request.is_unanswered))
+
+    def _count_fast(self, requests: Sequence[Exchange]) -> None:
+        counts = self._fast_in_a_row
+        if len(counts) > _MAX_ROUTES:
+            counts.clear()
+        for request in requests:
+            if (count := counts.get(request.name, 0)) >= MIN_FAST_IN_A_ROW:
+                continue
+            if request.seconds >= MIN_SECONDS:
+                counts[request.name] = 0
+            elif not request.is_unanswered:
+                counts[request.name] = count + request.weight
 
     def _is_idle(self, request: Exchange, hops: int = 0) -> bool:
         """Return whether no thread worked on a request for most of its time, in any server."""
@@ -179,13 +198,13 @@ def _time(moment: _Moment) -> float:
     return moment.time
 
 
-def _is_stall(request: Exchange, answered: Sequence[Exchange]) -> bool:
+def _is_stall(request: Exchange, answered: Sequence[Exchange], was_fast: bool) -> bool:
     """Return whether a route is usually fast. A lock also releases its waiters all at once."""
     if not request.label.name or request.seconds >= SECONDS_OF_TIMEOUT:
         return False  # A port carries all kinds of routes.
     same_route = [other for other in answered if other.name == request.name]
     fast = sum(other.weight for other in same_route if other.seconds < MIN_SECONDS)
-    return fast > sum(other.weight for other in same_route) / 2
+    return was_fast or fast > sum(other.weight for other in same_route) / 2
 
 
 def _waited_by_design(

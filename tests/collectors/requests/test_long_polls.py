@@ -166,6 +166,17 @@ def test_requests_that_end_together_on_a_usually_fast_route_are_a_stall() -> Non
     assert not after_idle(POLL, request(10.1, 10.301, "GET /poll"), *fast).is_long_poll(POLL)
 
 
+def test_a_route_that_used_to_be_fast_stalls_even_if_all_of_its_requests_wait() -> None:
+    fast = [request(second / 20, second / 20 + 0.004, "GET /poll") for second in range(100)]
+    stalled = [POLL, request(10.1, 10.301, "GET /poll")]
+    detector = LongPollDetector(index_of([*fast, *stalled]), recent_of([IDLE]))
+
+    detector.observe(fast)
+    detector.observe(stalled)
+
+    assert not detector.is_long_poll(POLL)
+
+
 def test_a_request_that_waits_until_calls_like_its_own_have_ended_is_no_long_poll() -> None:
     ahead = [call(10 + 0.02 * turn, 10.02 + 0.02 * turn) for turn in range(14)]
     own, released_with_it = call(10.28, 10.3, parent=POLL.id), request(10.1, 10.301, "GET /poll")
