@@ -51,7 +51,6 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.ring import SampleFilter
 from kvtop.session.base import Collectors
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
-from kvtop.session.rates import RateControl
 from kvtop.session.sampling_hints import pids_with_event_loop
 from kvtop.state.run_state import RunState
 from kvtop.util.async_tasks import cancel, set_within
@@ -72,9 +71,6 @@ if TYPE_CHECKING:
 
 _REDUCED_SAMPLER_CPU_SHARE = 0.002
 _REDUCED_CPU_BUDGET = CPU_BUDGET / 3
-_STEADY_SAMPLER_CPU_SHARE = 0.015
-_ENOUGH_RUNTIME_SAMPLES = 400
-"""They tell a share to within five points."""
 _HURRIED_SECONDS_AT_FULL_RATES = 30.0
 """A report cannot wait for later samples, as a live view does."""
 
@@ -261,20 +257,18 @@ class LocalCollectors(Collectors):
     def launch_runtime_samplers(self) -> None:
         """Start sampling the stacks of runtimes, and the tasks of event loops."""
         from kvtop.collectors.runtimes.async_tasks import TaskStacks
+        from kvtop.session.sampler_budget import SamplerBudget
 
         self._runtime_sampling().start(self._pids)
         if not self._config.keeps_rates:
-            self.launch(RateControl(self._has_enough_runtime_samples, self._slow_down_sampler))
+            self.launch(SamplerBudget(self._state, self._limit_sampler))
         if not self._state.info.has_cluster and not self._state.info.is_machine:
             pids = partial(pids_with_event_loop, self._state)
             self.launch(TaskStacks(self._state.table, pids, self._hurried_seconds))
 
-    def _has_enough_runtime_samples(self) -> bool:
-        return len(self._state.runtime_samples) >= _ENOUGH_RUNTIME_SAMPLES
-
-    def _slow_down_sampler(self) -> None:
+    def _limit_sampler(self, cpu_share: float) -> None:
         if (sampler := self._runtime_driver) is not None:
-            sampler.limit_cpu(_STEADY_SAMPLER_CPU_SHARE)
+            sampler.limit_cpu(cpu_share)
 
     async def wait_for_runtime_samplers(self) -> None:
         """Wait, for a few seconds at most, until the targets' runtimes are being sampled."""
@@ -373,8 +367,7 @@ class LocalCollectors(Collectors):
             self._tracer.reduce_overhead()
         if self.record is not None:
             self.record.window.seconds = 0.0
-        if (sampler := self._runtime_driver) is not None:
-            sampler.limit_cpu(_REDUCED_SAMPLER_CPU_SHARE)
+        self._limit_sampler(_REDUCED_SAMPLER_CPU_SHARE)
 
     def boost_sampling(self) -> None:
         """Refill the runtime sampler's CPU budget."""

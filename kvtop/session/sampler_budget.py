@@ -1,0 +1,54 @@
+"""Lowers the runtime sampler's budget in a live view for as long as it has enough samples."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from kvtop.collectors.perf.downsampling import MIN_SAMPLES_PER_SECOND
+from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
+from kvtop.events import ON_CPU, Emit
+from kvtop.profile.ring import SampleFilter
+from kvtop.state.run_state import RunState
+from kvtop.util.scheduler import STARTUP_SECONDS, Job
+
+LOW_CPU_SHARE = 0.015
+_SECONDS_BETWEEN_CHECKS = 2.0
+_SHARE_OF_MINIMUM_TO_STAY_LOW = 0.25
+"""The low budget itself takes away more than half of the samples."""
+
+
+class SamplerBudget:
+    """A collector without events, which passes the sampler's share of a core to ``limit_cpu``."""
+
+    name = "sampler budget"
+
+    def __init__(self, state: RunState, limit_cpu: Callable[[float], None]) -> None:
+        self._state = state
+        self._limit_cpu = limit_cpu
+        self._is_low = False
+
+    async def run(self, emit: Emit) -> None:
+        """Check regularly, from the end of the start until cancelled."""
+        job = Job(_SECONDS_BETWEEN_CHECKS)
+        job.hurry()
+        while True:
+            await job.rest()
+            if not job.is_hurried:
+                with job:
+                    self.check(time.monotonic())
+
+    def check(self, now: float) -> None:
+        """Change the budget if the last seconds call for that."""
+        if self._has_enough_samples(now - STARTUP_SECONDS) != self._is_low:
+            self._is_low = not self._is_low
+            self._limit_cpu(LOW_CPU_SHARE if self._is_low else CPU_SHARE)
+
+    def _has_enough_samples(self, since: float) -> bool:
+        """Only samples on a CPU are scarce: a lightly loaded server is rarely found running."""
+        state = self._state
+        if state.info.python_frames == "on" or not state.perf.times(SampleFilter(since)):
+            return True  # perf has the names itself, or there is nothing to name.
+        running = state.runtimes.times(SampleFilter(since, events=frozenset([ON_CPU])))
+        share = _SHARE_OF_MINIMUM_TO_STAY_LOW if self._is_low else 1.0
+        return len(running) >= share * MIN_SAMPLES_PER_SECOND * STARTUP_SECONDS

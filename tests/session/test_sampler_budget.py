@@ -1,0 +1,40 @@
+"""The runtime sampler's budget follows the number of samples that it finds on a CPU."""
+
+from __future__ import annotations
+
+from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
+from kvtop.events import ON_CPU, Role, StackSample
+from kvtop.profile.frames import make_frame
+from kvtop.profile.ring import SampleRing
+from kvtop.profile.stacks import StackTable
+from kvtop.session.sampler_budget import LOW_CPU_SHARE, SamplerBudget
+from kvtop.state.run_state import RunInfo, RunState
+
+
+def shares_after(*rates: int) -> list[float]:
+    """Return the budgets that are set while each ten seconds have samples at the given rate."""
+    table, shares = StackTable(), list[float]()
+    state = RunState(
+        RunInfo("app", "lab", "6.1", "6.1", "sampled", 0.0, 0.0, False), SampleRing(table)
+    )
+    stack = table.stack_id([table.intern(make_frame("serve", "app"))])
+    budget = SamplerBudget(state, shares.append)
+    for phase, rate in enumerate(rates):
+        for number in range(10 * rate):
+            sample = StackSample(10 * phase + number / rate, 1, 1, "app", ON_CPU, 1, stack)
+            state.runtime_samples.append(sample, "app", Role.OTHER)
+            state.ring.append(sample._replace(event="cpu-clock"), "app", Role.OTHER)
+        budget.check(now=10.0 * (phase + 1))
+    return shares
+
+
+def test_the_budget_is_lowered_once_for_a_busy_program() -> None:
+    assert shares_after(40, 15, 15) == [LOW_CPU_SHARE]
+
+
+def test_a_lightly_loaded_server_keeps_the_full_budget() -> None:
+    assert shares_after(5, 5) == []
+
+
+def test_an_idle_program_gets_the_full_budget_back_with_its_first_load() -> None:
+    assert shares_after(0, 2) == [LOW_CPU_SHARE, CPU_SHARE]
