@@ -107,7 +107,7 @@ class Analyzer:
             return analysis
         if state.info.is_machine:
             return self._analyze_machines(scope, previous)
-        start, end = self._time_range(scope)
+        start, end = self.time_range(scope)
         analysis.traffic = measure_traffic(state, start, self._requests_end(scope, end))
         summaries: list[tuple[float, Detection]] = []
         for host in state.info.hosts or ("",):
@@ -138,7 +138,7 @@ class Analyzer:
     def _analyze_machines(self, scope: Scope, previous: Analysis) -> Analysis:
         """Apply the rules for a whole machine to each host."""
         state, analysis, summaries = self.state, Analysis(), []
-        start, end = self._time_range(scope)
+        start, end = self.time_range(scope)
         is_complete = self.is_complete(scope)
         is_present = scope.range is None and scope.window < inf
         recent = max(start, end - SECONDS_OF_MACHINE_MEANS) if is_present else start
@@ -167,7 +167,8 @@ class Analyzer:
         served = self.state.served.items
         return max(end, served[-1].time) if served and scope.range is None else end
 
-    def _time_range(self, scope: Scope) -> tuple[float, float]:
+    def time_range(self, scope: Scope) -> tuple[float, float]:
+        """Return the start and the end of what the rules look at. There must be a reading."""
         state = self.state
         newest = state.activity.machine[-1].time
         if state.ended is not None:
@@ -185,7 +186,7 @@ class Analyzer:
         self, analysis: Analysis, host: str, scope: Scope, previous: Detection | None
     ) -> Detection | None:
         """Add one host's results to the analysis, and return its summary if it has one yet."""
-        start, end = self._time_range(scope)
+        start, end = self.time_range(scope)
         measured = self._processes(host, start, end)
         seconds = max((process.seconds for process in measured), default=0.0)
         analysis.seconds = max(analysis.seconds, seconds)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain
 from math import ceil, inf
 
 from kvtop.analysis.app_frames import AppStacks
@@ -16,6 +15,7 @@ from kvtop.analysis.node_functions import NodeFunction, hottest_node_function
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.slices import Slice
 from kvtop.config.crash_log import report_crash
 from kvtop.diagnosis.analyzer import (
     CLUSTER_WARM_UP_SECONDS,
@@ -34,7 +34,7 @@ from kvtop.diagnosis.model import Diagnosis, Finding, Kind
 from kvtop.diagnosis.onset import Onset
 from kvtop.diagnosis.ranking import pair_with_cpu_saturation
 from kvtop.diagnosis.render import render
-from kvtop.diagnosis.rhythm import SECONDS_BETWEEN_ANALYSES, Rhythm
+from kvtop.diagnosis.rhythm import MAX_SECONDS_BETWEEN_ANALYSES, SECONDS_BETWEEN_ANALYSES, Rhythm
 from kvtop.diagnosis.rules.resources import ProcessStopped
 from kvtop.diagnosis.rules.subprocess import ProcessCrashed
 from kvtop.diagnosis.snapshot import StackQueries
@@ -42,13 +42,16 @@ from kvtop.diagnosis.statement import Tables
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.events import ThreadState, pid_on_host
 from kvtop.profile.frames import Frame
-from kvtop.profile.ring import host_of
+from kvtop.profile.ring import SampleFilter, host_of
 from kvtop.profile.scope import Scope, shown_event_other_than_time
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import duration_text, plural
+from kvtop.util.scheduler import Job
 
 RECENT_SECONDS = 5.0
 """A hot function in a node is noticed, and forgotten, within this time."""
+_SECONDS_SHOWN = 2.0
+"""A table of waits counts as shown for this long after it was asked for."""
 MAX_CACHED_SCOPES = 4
 """Enough for switching back and forth between a few time windows."""
 
@@ -72,6 +75,10 @@ class _ScopeCache:
     """By label."""
     cpu_revision: object = None
     wait_tables: dict[str | None, tuple[WaitFunction, ...]] = field(default_factory=dict)
+    slices: Sequence[Slice] = ()
+    """What the tables of waits add up: the analysis's, or newer ones while they are shown."""
+    slices_until: float = -inf
+    slices_job: Job = field(default_factory=lambda: Job(1.0, MAX_SECONDS_BETWEEN_ANALYSES))
 
 
 class Diagnoser:
@@ -146,6 +153,7 @@ class Diagnoser:
         """Return where threads are blocked, for one target or host, or for all."""
         self.diagnosis(scope)
         cache = self._cache(scope.of_threads(None))
+        cache.slices_job.hurry(_SECONDS_SHOWN)
         if scope.tids is None and not self._state.info.is_machine:
             return self._wait_table(cache, label)
         slices = self._stacks.timeline.slices(scope.filter(self._state.newest, label))
@@ -154,10 +162,7 @@ class Diagnoser:
     def _wait_table(self, cache: _ScopeCache, label: str | None) -> tuple[WaitFunction, ...]:
         if label not in cache.wait_tables:
             pids = self._pids(label)
-            slices = chain.from_iterable(
-                breakdown.slices for breakdown in cache.analysis.breakdowns
-            )
-            selected = (piece for piece in slices if piece.pid in pids)
+            selected = (piece for piece in cache.slices if piece.pid in pids)
             cache.wait_tables[label] = wait_functions(selected, self._stacks.locator)
         return cache.wait_tables[label]
 
@@ -190,7 +195,11 @@ class Diagnoser:
         if is_new_analysis:
             with cache.rhythm.analyzing():
                 cache.analysis = self._analyzer.analyze(scope, cache.analysis)
-            cache.analysis_revision, cache.wait_tables = revision, {}
+            cache.analysis_revision = revision
+            breakdowns = cache.analysis.breakdowns
+            self._set_slices(cache, [piece for each in breakdowns for piece in each.slices])
+        else:
+            self._update_shown_waits(scope, cache)
         self._update_onset(scope, cache, is_new_analysis)
         settled_at = self._cluster.settled_at() if scope.range is None else -inf
         if settled_at != cache.cluster_settled_at and not is_new_analysis:
@@ -201,6 +210,22 @@ class Diagnoser:
         if is_new_analysis or diagnosis != cache.diagnosis:
             cache.diagnosis = diagnosis
         cache.diagnosed_at, cache.diagnosed_event = self._state.newest, self._state.perf.event
+
+    def _set_slices(self, cache: _ScopeCache, slices: Sequence[Slice]) -> None:
+        readings = self._state.activity.machine
+        cache.slices, cache.wait_tables = slices, {}
+        cache.slices_until = readings[-1].time if readings else -inf
+
+    def _update_shown_waits(self, scope: Scope, cache: _ScopeCache) -> None:
+        """Keep a live table of waits moving between two runs of the rules, like that of the CPU."""
+        state, job = self._state, cache.slices_job
+        is_live_program = self._is_live and not state.info.is_machine
+        if not is_live_program or self._analyzer.is_complete(scope) or not cache.slices:
+            return
+        if job.is_hurried and job.is_due and state.activity.machine[-1].time > cache.slices_until:
+            with job:
+                window = SampleFilter(*self._analyzer.time_range(scope))
+                self._set_slices(cache, self._stacks.timeline.slices(window))
 
     def _update_onset(self, scope: Scope, cache: _ScopeCache, is_due: bool) -> None:
         """Follow the last change while the window also holds time before it.
@@ -286,8 +311,10 @@ class Diagnoser:
         problems = analysis.problems if is_machine else pair_with_cpu_saturation(analysis.problems)
         findings = [render(problem, tables, caveat) for problem in problems[:1]]
         findings += [render(problem, tables) for problem in problems[1:]]
-        if cache.onset is not None and (new := cache.onset.finding_beyond(analysis)):
-            findings.insert(0, new)
+        if cache.onset is not None:
+            findings = list(map(cache.onset.with_update, findings, problems))
+            if (new := cache.onset.finding_beyond(analysis)) is not None:
+                findings.insert(0, new)
         cluster = self._cluster_state(scope, cache)  # It outranks the time window.
         # A cluster has a rule for paused nodes, and a machine's stopped jobs are no problem.
         if scope.range is None and cluster is None and not is_machine:

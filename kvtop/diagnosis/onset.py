@@ -1,4 +1,4 @@
-"""Finds a problem that began with a change of the load, before it dominates the time window."""
+"""Notices that a problem began or ended with a change of the load, before the window shows it."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from itertools import chain
 from kvtop.analysis.function_tables import cpu_functions, wait_functions
 from kvtop.analysis.profiles import profile_of
 from kvtop.diagnosis.analyzer import SECONDS_FOR_PROBLEMS, Analysis, Analyzer
+from kvtop.diagnosis.detection import Detection
 from kvtop.diagnosis.model import Finding
 from kvtop.diagnosis.render import render
 from kvtop.diagnosis.statement import Tables
@@ -41,6 +42,14 @@ class Onset:
         is_new = self._finding is not None and self._analysis.problems[0].identity not in known
         return self._finding if is_new else None
 
+    def with_update(self, finding: Finding, problem: Detection) -> Finding:
+        """Return the window's finding about a problem, saying so if that is no longer seen."""
+        analysis = self._analysis
+        is_seen = any(each.kind is problem.kind for each in analysis.problems)
+        if is_seen or analysis.seconds < SECONDS_FOR_PROBLEMS:
+            return finding
+        return _with_lead(finding, "Not seen since the load changed, but still in the time window.")
+
     def _render(self, scope: Scope) -> Finding:
         state, locator = self._analyzer.state, self._analyzer.stacks.locator
         slices = list(chain.from_iterable(each.slices for each in self._analysis.breakdowns))
@@ -50,5 +59,10 @@ class Onset:
         )
         finding = render(self._analysis.problems[0], tables)
         # Its numbers differ from those of the panes, which show the whole window.
-        detail = f"New: measured over {scope.window:.0f} s since the load changed. {finding.detail}"
-        return replace(finding, detail=detail.rstrip())
+        return _with_lead(
+            finding, f"New: measured over {scope.window:.0f} s since the load changed."
+        )
+
+
+def _with_lead(finding: Finding, sentence: str) -> Finding:
+    return replace(finding, detail=f"{sentence} {finding.detail}".rstrip())

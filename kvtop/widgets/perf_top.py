@@ -104,6 +104,7 @@ class PerfTopPane(LiveTable[TopRow]):
         self._viewer = viewer
         self.mode = Mode.FUNCTIONS
         self._user_chose_mode = False
+        self._mode_chosen_for: object = None
         self._samples = 0
         self._unobserved_note = ""
         self._has_trends = True
@@ -138,10 +139,14 @@ class PerfTopPane(LiveTable[TopRow]):
     def _choose_mode(self) -> None:
         """Show the tab that has the function which the diagnosis blames."""
         session, scope = self._viewer.session, self._viewer.scope
-        findings = session.diagnosis(scope).findings
-        blamed = findings[0].function if findings else None
+        diagnosis = session.diagnosis(scope)
+        blamed = diagnosis.findings[0].function if diagnosis.findings else None
         if blamed is None or self.state.info.has_cluster:
             return
+        # Only when the rules have run again: asking for the waits has them kept up to date.
+        if self._mode_chosen_for == (basis := (diagnosis.breakdown, blamed.frame, scope)):
+            return
+        self._mode_chosen_for = basis
         all_waits = session.wait_functions(scope)
         waits = [wait for wait in all_waits if wait.state is not ThreadState.RUNNABLE]
         on_cpu = 1 - sum(wait.share for wait in all_waits)
@@ -169,7 +174,13 @@ class PerfTopPane(LiveTable[TopRow]):
         waits = session.wait_functions(scope, self._viewer.label)
         self._unobserved_note = session.diagnosis(scope).breakdown.unobserved_note
         self._has_trends = False
-        return [_wait_row(wait) for wait in waits if wait.share >= _MIN_WAIT_SHARE]
+        rows: dict[Hashable, TopRow] = {}
+        for row in map(_wait_row, waits):
+            if (same := rows.get(self.identity(row))) is not None:  # Neither has a function.
+                share = same.self_share + row.self_share
+                row = same._replace(self_share=share, total_share=share)
+            rows[self.identity(row)] = row
+        return [row for row in rows.values() if row.self_share >= _MIN_WAIT_SHARE]
 
     @override
     def set_filter(self, pattern: Pattern | None) -> None:

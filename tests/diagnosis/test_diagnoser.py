@@ -245,6 +245,33 @@ def test_a_new_problem_is_shown_before_it_dominates_the_window() -> None:
     assert not any(each.kind is Kind.CPU_WAIT for each in scenario.diagnose().findings)
 
 
+def test_a_problem_that_has_ended_is_marked_while_the_window_still_has_it() -> None:
+    scenario = Scenario(0, busy_cores=2.0)
+    use_cpu(scenario, 30, cpu=0.3, runnable=0.7)
+    diagnoser = Diagnoser(scenario.state)
+    for _ in range(3):
+        assert "Not seen" not in diagnoser.diagnosis(SCOPE).findings[0].detail
+        use_cpu(scenario, 1, cpu=1.0)
+
+    first = diagnoser.diagnosis(SCOPE).findings[0]
+
+    assert first.kind is Kind.CPU_WAIT
+    assert first.detail.startswith("Not seen since the load changed")
+
+
+def test_a_live_table_of_waits_moves_between_two_runs_of_the_rules() -> None:
+    scenario = Scenario().process({KernelState.DISK: 10})
+    diagnoser = Diagnoser(scenario.state, is_live=True)
+    scope = Scope(600.0)
+    [before], breakdown = diagnoser.wait_functions(scope), diagnoser.diagnosis(scope).breakdown
+    scenario.extend(1, {KernelState.DISK: 10})
+
+    [after] = diagnoser.wait_functions(scope)
+
+    assert after.seconds == pytest.approx(before.seconds + 1)
+    assert diagnoser.diagnosis(scope).breakdown is breakdown
+
+
 # One number for one thing
 
 
