@@ -138,7 +138,7 @@ class BlockReader:
     def block(self, start: float, end: float) -> Block:
         """Read one block. A sample at ``end`` belongs to the next one."""
         stacks = self._stacks(start, nextafter(end, -inf))
-        block = Block(end - start, stacks)
+        block = Block(end - start, stacks, period=stacks.period)
         if stacks.runtime.share:
             replaced_samples = stacks.runtime.share * block.samples
             block.runtime_sample_ratio = stacks.runtime.effective_samples / replaced_samples

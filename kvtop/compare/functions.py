@@ -148,6 +148,16 @@ def function_changes(normalizer: Normalizer) -> list[FunctionChange]:
     return sorted(changes, key=_largest_change_first)
 
 
+def _relative_sampling_rates(blocks: Sequence[Block]) -> list[float]:
+    """Return the sampling rate of each block, as a multiple of the mean; 1 where it is unknown."""
+    known = [block for block in blocks if block.period > 0]
+    samples = sum(block.samples for block in known)
+    if not samples:
+        return [1.0] * len(blocks)
+    mean_period = sum(block.period * block.samples for block in known) / samples
+    return [mean_period / block.period if block.period > 0 else 1.0 for block in blocks]
+
+
 def _largest_change_first(function: FunctionChange) -> tuple[float, float, str, str]:
     sizes = -abs(function.self_time.delta), -abs(function.total_time.delta)
     return *sizes, function.frame.symbol, function.frame.object
@@ -353,7 +363,10 @@ class Normalizer:
             cost = sum(counts.values()) * sample_weight
             samples_per_cost = 1 / sample_weight
         divisor = sum(self._divisor(run.whole) for run in sampled)
-        exposures = [self._divisor(block) * samples_per_cost for block in blocks]
+        exposures = [
+            self._divisor(block) * samples_per_cost * rate
+            for block, rate in zip(blocks, _relative_sampling_rates(blocks), strict=True)
+        ]
         return _Side(self.pair, counts, blocks, cost / divisor if divisor else 0.0, exposures)
 
     def _divisor(self, block: Block) -> float:

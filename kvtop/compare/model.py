@@ -99,6 +99,8 @@ class Block:
     """The number of runtime stack samples behind each perf sample in a managed function."""
     samples_per_weight: float = 1.0
     """The number of samples behind a weight of 1, or 0 if that is unknown."""
+    period: float = 0.0
+    """What one of its samples stands for, or 0. The sampling rate may change within a run."""
 
     @property
     def samples(self) -> int:

@@ -70,6 +70,19 @@ def test_a_lack_of_samples_is_not_reported_as_no_change(
     assert result["headline"] == "Cannot compare functions: idle.kvtop has no samples"
 
 
+def test_a_sampling_rate_that_falls_within_the_runs_hides_no_regression(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    before = SyntheticRun(1, seconds_at_full_rate=12)
+    after = replace(before, seed=2, costs=slower(before.costs, "encode", 0.5))
+    paths = before.write(tmp_path / "a.kvtop"), after.write(tmp_path / "b.kvtop")
+
+    _, result = diff_as_json(capsys, *map(str, paths))
+
+    changed = [each["symbol"] for each in result["functions"] if each["self"]["significant"]]
+    assert changed == ["encode"]
+
+
 def test_folded_files_name_the_function(
     folded: tuple[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -50,6 +50,8 @@ class SyntheticRun:
     labels: tuple[str, ...] = ("node0", "client0")
     seconds_between_requests: int | None = None
     """If set, the run is of a server, and only every Nth second has measured requests."""
+    seconds_at_full_rate: int | None = None
+    """If set, only every third sample is kept after that, as in a live view."""
 
     def write(self, path: Path) -> Path:
         table = StackTable()
@@ -85,16 +87,16 @@ class SyntheticRun:
             begin, end = STARTED + second, STARTED + second + 1.0
             operations = round(self.ops * (1 + rng.gauss(0, self.noise)))
             cpu = {name: cost_us * operations / 1e6 for name, cost_us in self.costs.items()}
-            batch = []
+            batch, step = [], 3 if second >= (self.seconds_at_full_rate or self.seconds) else 1
             for name, seconds in cpu.items():
-                for _ in range(_poisson(rng, seconds * HERTZ)):
+                for _ in range(_poisson(rng, seconds * HERTZ / step)):
                     pid = rng.choice(targets).pid
                     batch.append((begin + rng.random(), pid, stacks[name]))
             total += len(batch)
             events.append(
                 SampleBatch(
                     tuple(
-                        StackSample(time, pid, pid, "store", "cpu-clock", 2_000_000, stack)
+                        StackSample(time, pid, pid, "store", "cpu-clock", step * 2_000_000, stack)
                         for time, pid, stack in sorted(batch)
                     )
                 )
