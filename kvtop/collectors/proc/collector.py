@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from kvtop.collectors.base import StatusReporter
+from kvtop.collectors.proc.growth import GrowthWatch
 from kvtop.collectors.proc.machine import MachineMonitor
 from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
@@ -40,6 +41,9 @@ _LONGEST_ACTIVITY_INTERVAL = 15.0
 """The default time window still holds two readings."""
 _MAX_REST_PER_SECOND_OF_AGE = 0.3
 """The first diagnosis needs readings of four seconds, however expensive they are."""
+_LONGEST_INTERVAL_DURING_GROWTH = 2.0
+"""The default time window then holds enough readings for the rules that find leaks."""
+_MAX_CPU_SHARE_DURING_GROWTH = 0.05
 
 
 class ActivityCollector(StatusReporter):
@@ -70,6 +74,7 @@ class ActivityCollector(StatusReporter):
         self.threads = ThreadMonitor(self._sockets)
         self._tally_due_at = self._sockets_due_at = 0.0
         self._hurried_seconds = hurried_seconds
+        self._growth = GrowthWatch()
         self._usage_job = Job(interval)
         self._activity_job = Job(interval, _LONGEST_ACTIVITY_INTERVAL)
         self._sockets_job = Job(_STEADY_POLL_PAUSE, _LONGEST_POLL_PAUSE, _STARTUP_POLL_PAUSE)
@@ -101,9 +106,7 @@ class ActivityCollector(StatusReporter):
                 self._emit_usage(emit, now, now - usage_emitted_at)
             usage_emitted_at = now
             rest = now - activity_emitted_at
-            if self._activity_job.is_due or rest >= _MAX_REST_PER_SECOND_OF_AGE * (
-                now - started_at
-            ):
+            if self._activity_job.is_due or rest >= self._longest_rest(now - started_at):
                 with self._activity_job:
                     self.threads.report(emit)
                     if now >= self._tally_due_at:
@@ -111,6 +114,14 @@ class ActivityCollector(StatusReporter):
                     self._emit_activity(emit, now, rest)
                 activity_emitted_at = now
             self._report(emit)
+
+    def _longest_rest(self, age: float) -> float:
+        """Return the seconds after which a reading is needed, whatever the scheduler says."""
+        rest = _MAX_REST_PER_SECOND_OF_AGE * age
+        if not self._growth.is_growing:
+            return rest
+        affordable = self._activity_job.cost / _MAX_CPU_SHARE_DURING_GROWTH
+        return min(rest, max(_LONGEST_INTERVAL_DURING_GROWTH, affordable))
 
     @property
     def _has_slow_clients(self) -> bool:
@@ -194,7 +205,10 @@ class ActivityCollector(StatusReporter):
                 process = self._processes[pid]
                 process.label = label
                 self._read_at[pid] = now
-                emit(process.read_activity(stat, now, seconds, schedstats))
+                activity = process.read_activity(stat, now, seconds, schedstats)
+                self._growth.add(activity)
+                emit(activity)
+        self._growth.keep_only(self._processes)
         self._read_at = {pid: self._read_at[pid] for pid in self._processes}
 
     def _emit_machine_activity(self, emit: Emit, now: float, interval: float) -> None:

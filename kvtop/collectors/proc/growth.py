@@ -1,0 +1,51 @@
+"""Notices that a process may be leaking. The rules for leaks need nine readings in their window."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from kvtop.events import ProcessActivity
+
+_SECONDS_COMPARED = 5.0
+"""Over a shorter time, the connections and threads of any busy server seem to grow."""
+# No rule reports slower growth than these.
+_MIN_FILES_OR_THREADS_PER_SECOND = 2.0
+_MIN_BYTES_PER_SECOND = 1e6
+
+
+class GrowthWatch:
+    """Compares the open files, threads and memory of each process with an earlier reading."""
+
+    def __init__(self) -> None:
+        self._earlier: dict[int, ProcessActivity] = {}
+        self._growing: set[int] = set()
+
+    @property
+    def is_growing(self) -> bool:
+        """Whether any process grew between its last two readings that were compared."""
+        return bool(self._growing)
+
+    def add(self, reading: ProcessActivity) -> None:
+        """Take the newest reading of a process."""
+        earlier = self._earlier.setdefault(reading.pid, reading)
+        if reading.time - earlier.time < _SECONDS_COMPARED:
+            return
+        self._earlier[reading.pid] = reading
+        if _has_grown(earlier, reading):
+            self._growing.add(reading.pid)
+        else:
+            self._growing.discard(reading.pid)
+
+    def keep_only(self, pids: Collection[int]) -> None:
+        """Forget all other processes."""
+        self._earlier = {pid: each for pid, each in self._earlier.items() if pid in pids}
+        self._growing.intersection_update(pids)
+
+
+def _has_grown(before: ProcessActivity, after: ProcessActivity) -> bool:
+    seconds = after.time - before.time
+    files = (after.io.open_files or 0) - (before.io.open_files or 0)
+    threads = after.thread_count - before.thread_count
+    if max(files, threads) >= _MIN_FILES_OR_THREADS_PER_SECOND * seconds:
+        return True
+    return after.memory.rss - before.memory.rss >= _MIN_BYTES_PER_SECOND * seconds

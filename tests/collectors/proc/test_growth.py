@@ -1,0 +1,42 @@
+"""Which readings make the collector read a process more often."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvtop.collectors.proc.growth import GrowthWatch
+from tests.factories.activity import process_activity
+
+
+def watch_after(seconds: float, files: int = 0, threads: int = 0, rss: int = 0) -> GrowthWatch:
+    watch, first = GrowthWatch(), process_activity(100.0, 1.0, "app", 1, threads=(), thread_count=1)
+    watch.add(first)
+    watch.add(
+        replace(
+            first,
+            time=first.time + seconds,
+            thread_count=first.thread_count + threads,
+            io=replace(first.io, open_files=(first.io.open_files or 0) + files),
+            memory=replace(first.memory, rss=first.memory.rss + rss),
+        )
+    )
+    return watch
+
+
+@pytest.mark.parametrize("growth", [{"files": 30}, {"threads": 30}, {"rss": 20_000_000}])
+def test_a_leak_is_noticed_from_two_readings_far_apart(growth: dict[str, int]) -> None:
+    assert watch_after(15.0, **growth).is_growing
+
+
+def test_slow_growth_is_ignored() -> None:
+    assert not watch_after(15.0, files=10, threads=10, rss=1_000_000).is_growing
+
+
+def test_a_process_that_has_exited_no_longer_grows() -> None:
+    watch = watch_after(15.0, files=30)
+
+    watch.keep_only(())
+
+    assert not watch.is_growing
