@@ -27,8 +27,8 @@ class Onset:
 
     def update(self, is_due: bool) -> None:
         """Analyze if it ``is_due``, or else as soon as there is enough data for the first time."""
-        state = self._analyzer.state
-        end = state.activity.machine[-1].time
+        readings = self._analyzer.state.activity.machine
+        end = readings[-1].time if readings else self.start
         is_first = self._analysis.seconds < SECONDS_FOR_PROBLEMS and end > self._analyzed_until
         if end - self.start < SECONDS_FOR_PROBLEMS or not (is_first or is_due):
             return

@@ -66,6 +66,8 @@ class Rhythm:
         state = self._state
         if (second := int(state.newest)) == self._checked_second:
             return
+        if second < self._checked_second:  # A replay has gone back, maybe to before the change.
+            self._changed_at, self.load_changed_at = state.info.started, -inf
         self._checked_second, markers, self._markers = second, self._markers, state.markers.revision
         if has_changed := has_load_changed(state):
             began_at = state.newest - SECONDS_TO_NOTICE

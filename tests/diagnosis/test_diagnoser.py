@@ -272,6 +272,30 @@ def test_a_live_table_of_waits_moves_between_two_runs_of_the_rules() -> None:
     assert diagnoser.diagnosis(scope).breakdown is breakdown
 
 
+def test_a_replay_that_goes_back_forgets_a_later_change_of_the_load() -> None:
+    scenario, earlier = Scenario(0, busy_cores=2.0), Scenario(0, busy_cores=2.0)
+    use_cpu(scenario, 30, cpu=1.0)
+    use_cpu(earlier, 20, cpu=1.0)
+    diagnoser = Diagnoser(scenario.state)
+    for _ in range(4):
+        use_cpu(scenario, 1, cpu=0.3, runnable=0.7)
+        diagnoser.diagnosis(SCOPE)
+    assert diagnoser.diagnosis(SCOPE).findings[0].detail.startswith("New:")
+
+    vars(scenario.state).update(vars(earlier.state))  # As the player does.
+
+    assert not any(each.detail.startswith("New:") for each in diagnoser.diagnosis(SCOPE).findings)
+
+
+def test_a_change_of_the_load_without_readings_of_the_machine_is_no_error() -> None:
+    scenario = Scenario(0)
+    use_cpu(scenario, 30, cpu=1.0)
+    use_cpu(scenario, 2, cpu=0.3)
+    scenario.state.activity.machine.clear()
+
+    assert Diagnoser(scenario.state).diagnosis(SCOPE).pending.startswith("Collecting samples")
+
+
 # One number for one thing
 
 
