@@ -7,6 +7,7 @@ from enum import StrEnum
 from kvtop.formats.firefox import write_firefox, write_firefox_counts
 from kvtop.formats.folded import time_header, write_folded_diff, write_folded_groups
 from kvtop.formats.model import WriteOptions
+from kvtop.formats.perf.samples import unit_of_event
 from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
 from kvtop.formats.svg.diff import write_svg_delta
@@ -108,7 +109,10 @@ def _render_firefox(profile: Profile, options: WriteOptions) -> str:
     ring = options.timed_samples
     if ring is not None:
         if profile.total == len(ring):
-            return _render_firefox_samples(profile, ring, period_unit="")
+            # The counts differ if they were weighted, because the sampling rate has changed.
+            unit = unit_of_event(profile.meta.event, by_period=True)
+            is_weighted = profile.counts != ring.stack_counts()
+            return _render_firefox_samples(profile, ring, unit if is_weighted else "")
         if profile.total == sum(sample.period for sample, _, _ in ring.iter_samples()):
             return _render_firefox_samples(profile, ring, period_unit=profile.meta.unit)
     return write_firefox_counts(

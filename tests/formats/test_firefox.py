@@ -10,6 +10,7 @@ from typing import Any
 
 from hypothesis import given
 
+from kvtop.cli.main import main
 from kvtop.events import Role, StackSample
 from kvtop.formats.firefox import write_firefox, write_firefox_counts
 from kvtop.formats.read import open_profile
@@ -18,6 +19,7 @@ from kvtop.profile.frames import NO_STACK
 from kvtop.profile.model import Split
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
+from tests.factories.compared import SyntheticRun
 from tests.factories.stacks import STACKS, Stacks, stack_counts, symbols_of
 from tests.formats.test_foreign_profiles import firefox
 from tests.profile.test_ring import Row, fill, sample_rows
@@ -146,3 +148,13 @@ def test_samply_symbol_file_symbolizes_the_addresses(tmp_path: Path) -> None:
     assert profile.notes == []
     symbols_file.write_text('{"string_table": 3}')
     assert "is unsymbolized" in open_profile(str(path)).notes[0]
+
+
+def test_samples_are_weighted_if_the_rate_fell_during_the_run(tmp_path: Path) -> None:
+    run = SyntheticRun(1, seconds=4, seconds_at_full_rate=2).write(tmp_path / "run.kvtop")
+
+    assert main(["flame", str(run), "-o", str(tmp_path / "run.firefox.json")]) == 0
+
+    threads = json.loads((tmp_path / "run.firefox.json").read_text())["threads"]
+    assert {thread["samples"]["weightType"] for thread in threads} == {"tracing-ms"}
+    assert {weight for thread in threads for weight in thread["samples"]["weight"]} == {2.0, 6.0}
