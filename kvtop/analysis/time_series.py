@@ -178,7 +178,10 @@ def _since(intervals: Sequence[_Activity], start: float) -> list[_Activity]:
 
 
 def _sum_series(all_series: Iterable[Series | None], start: float) -> Points:
-    return sum_points(series.since(start) for series in all_series if series is not None)
+    """Include each one's reading before ``start``: they may take turns, seconds apart."""
+    known = (series for series in all_series if series is not None)
+    points = sum_points(series.since(start, with_previous=True) for series in known)
+    return [point for point in points if point[0] >= start]
 
 
 def _scaled(points: Points, factor: float) -> Points:

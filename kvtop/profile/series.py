@@ -62,9 +62,9 @@ class Series:
         index = bisect_right(self._times, time)
         return _none_if_nan(self._values[index - 1]) if index else None
 
-    def since(self, start: float) -> list[tuple[float, float | None]]:
-        """Return the (time, value) pairs at or after ``start``."""
-        first = bisect_left(self._times, start)
+    def since(self, start: float, with_previous: bool = False) -> list[tuple[float, float | None]]:
+        """Return the (time, value) pairs at or after ``start``, and optionally the one before."""
+        first = max(0, bisect_left(self._times, start) - int(with_previous))
         return list(zip(self._times[first:], map(_none_if_nan, self._values[first:]), strict=True))
 
 

@@ -75,3 +75,12 @@ def test_readings_that_were_slowed_down_stay_valid_until_the_next_one() -> None:
 
     assert latest(slow, now=11.5) == 10.0
     assert sum_points([slow, fast])[-1] == (11.0, 11.0)
+
+
+def test_a_sum_of_processes_that_take_turns_is_complete_from_its_start() -> None:
+    state = make_state(has_cluster=False)
+    for second in range(30):
+        label = f"worker{second % 5}"
+        state.apply(CounterReading(START + second, 5.0, label, "task-clock", 5000.0, "msec"))
+
+    assert cpu_cores(state, START + 20) == [(START + second, 5.0) for second in range(20, 30)]
