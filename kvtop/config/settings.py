@@ -62,7 +62,7 @@ class Config:
     services: tuple[str, ...] = ()
     """The names and ports among the values of ``--attach``, until they are replaced by PIDs."""
     keeps_rates: bool = False
-    """Whether the sampling rates must stay: the user chose them, or waits for a single report."""
+    """Whether the sampling rates must stay: the user chose them, or wants a report or a file."""
 
     attach: Annotated[tuple[int, ...], Option(
         Group.TARGET, "profile running processes by PID, or whole services by name or [HOST]:PORT",
@@ -326,7 +326,7 @@ def load(flags: Namespace, environ: Mapping[str, str] = os.environ) -> Config:
     targets = settings.get("attach", ())
     settings["attach"] = tuple(target for target in targets if isinstance(target, int))
     services = tuple(target for target in targets if isinstance(target, str))
-    keeps_rates = any(map(settings.get, ("frequency", "period", "event", "once")))
+    keeps_rates = any(map(settings.get, ("frequency", "period", "event", "once", "record")))
     config = Config(**settings, command=command, services=services, keeps_rates=keeps_rates)
     _check_targets(config)
     for option in given:

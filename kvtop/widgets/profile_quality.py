@@ -162,5 +162,5 @@ class ProfileQuality:
             if times := self._increase_of("throttled"):
                 lines.append(f"The kernel throttled sampling {count(times)} times")
             if (step := self._recent[-1].unwind_every) > 1:
-                lines.append(f"1 in {step} samples is enough; with -F, kvtop uses them all")
+                lines.append(f"kvtop uses 1 in {step} of perf's samples; with -F, all of them")
         return lines

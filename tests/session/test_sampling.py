@@ -88,9 +88,15 @@ async def test_several_events_are_sampled_and_counted() -> None:
 
 @pytest.mark.parametrize(
     ("options", "expected"),
-    [((), False), (("--batch",), False), (("-F", "99"), True), (("--once",), True)],
+    [
+        ((), False),
+        (("--batch",), False),
+        (("-F", "99"), True),
+        (("--once",), True),
+        (("--record", "run.kvtop"), True),
+    ],
 )
-def test_rates_stay_if_the_user_chose_them_or_waits_for_one_report(
+def test_rates_stay_if_the_user_chose_them_or_wants_a_report_or_a_file(
     options: tuple[str, ...], expected: bool
 ) -> None:
     parser = ArgumentParser()
