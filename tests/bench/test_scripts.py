@@ -31,6 +31,8 @@ class Invocation(NamedTuple):
     needs: tuple[str, ...] = ()
     traces_requests: bool = False
     needs_root: bool = False
+    needs_free_cpu: bool = False
+    """Whether its target has to get some work done within a fixed time."""
 
 
 INVOCATIONS = [
@@ -43,7 +45,13 @@ INVOCATIONS = [
     Invocation("micro", "--list"),
     Invocation("peers", f"{BRIEFLY} c python idle demo", (*PERF, "cc"), needs_root=True),
     Invocation("peers", f"{BRIEFLY} redis", PERF + REDIS, needs_root=True),
-    Invocation("peers", f"{BRIEFLY} c-command python-command", (*PERF, "cc"), needs_root=True),
+    Invocation(
+        "peers",
+        f"{BRIEFLY} c-command python-command",
+        (*PERF, "cc"),
+        needs_root=True,
+        needs_free_cpu=True,
+    ),
     Invocation("peers", f"{BRIEFLY} store", ("etcd",)),
     Invocation("request_tracing", "accuracy --seconds 3", traces_requests=True),
     Invocation("request_tracing", "cost --rounds 2", REDIS, traces_requests=True),
@@ -55,6 +63,7 @@ INVOCATIONS = [
         "--rounds 1 --start-seconds 4 --seconds 1",
         PERF + REDIS,
         traces_requests=True,
+        needs_free_cpu=True,
     ),
 ]
 
@@ -95,7 +104,14 @@ def test_every_script_has_an_invocation() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(TIMEOUT_SECONDS + 10)
-@pytest.mark.parametrize("invocation", INVOCATIONS, ids=lambda invocation: invocation.script)
+@pytest.mark.parametrize(
+    "invocation",
+    [
+        pytest.param(each, marks=pytest.mark.alone if each.needs_free_cpu else ())
+        for each in INVOCATIONS
+    ],
+    ids=lambda invocation: invocation.script,
+)
 def test_script_runs_and_prints_a_result(invocation: Invocation) -> None:
     assert run(invocation).strip()
 
