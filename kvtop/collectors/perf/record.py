@@ -395,7 +395,7 @@ class PerfRecord(StatusReporter):
             with job:
                 seconds = min(time.monotonic(), self._finished_at) - self._sampling_since
                 self._check(seconds, mappings, emit)
-            await job.rest()
+            await asyncio.sleep(job.interval)  # Not aligned: a report counts whole seconds.
 
     def _check(self, sampled_seconds: float, mappings: LostMappings, emit: Emit) -> None:
         if sampled_seconds >= MAX_SECONDS:
