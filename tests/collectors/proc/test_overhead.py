@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from collections.abc import Callable
 
 from kvtop.collectors.proc.collector import ActivityCollector
@@ -53,7 +55,19 @@ async def test_the_overhead_includes_perf() -> None:
 
 async def test_the_python_sampler_is_not_counted_as_perf() -> None:
     with processes(SPIN) as (fake_sampler,):
-        meter = OverheadMeter(lambda: (fake_sampler.pid,), lambda: cpu_seconds(fake_sampler.pid))
+        # The meter reads it twice. A clock tick in between would be 5% of so short an interval.
+
+        def stop_and_list() -> tuple[int]:
+            fake_sampler.send_signal(signal.SIGSTOP)
+            os.waitpid(fake_sampler.pid, os.WUNTRACED)
+            return (fake_sampler.pid,)
+
+        def read_and_resume() -> float:
+            seconds = cpu_seconds(fake_sampler.pid)
+            fake_sampler.send_signal(signal.SIGCONT)
+            return seconds
+
+        meter = OverheadMeter(stop_and_list, read_and_resume)
         collector = ActivityCollector(overhead_meter=meter, interval=INTERVAL)
         overhead = overheads(await collect(collector, has_overheads(2)))[-1]
 
