@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -20,6 +22,9 @@ function tick() { work[process.argv[2]]?.(); setTimeout(tick, 9); }
 setTimeout(tick, 9);
 """
 LINE_OF_WORK = 4
+LAST_NODE_WITH_NAMED_BINDINGS = 20
+"""Later versions call their C++ bindings through a kind of frame that kvtop has no name for."""
+BINDING = "spawn"
 
 
 @pytest.mark.gate
@@ -29,7 +34,7 @@ LINE_OF_WORK = 4
     ("activity", "event", "innermost"),
     [
         ("compute", ON_CPU, ["tick", "compute", "parse"]),
-        ("block", WALL_CLOCK, ["tick", "block", "execSync", "spawnSync", "spawnSync", "spawn"]),
+        ("block", WALL_CLOCK, ["tick", "block", "execSync", "spawnSync", "spawnSync", BINDING]),
         ("idle", WALL_CLOCK, ["uv_run"]),
     ],
 )
@@ -38,6 +43,9 @@ async def test_stacks_have_javascript_functions_and_lines(
 ) -> None:
     (tmp_path / "app.js").write_text(PROGRAM)
     samples = RuntimeSamples()
+    version = await asyncio.to_thread(subprocess.check_output, ["node", "--version"], text=True)
+    if int(version[1:].partition(".")[0]) > LAST_NODE_WITH_NAMED_BINDINGS:
+        innermost = [name for name in innermost if name != BINDING]
 
     def has_expected_stack() -> bool:
         stacks = map(samples.functions, samples.of(event))
