@@ -92,14 +92,14 @@ def seconds(thread: ObservedThread, *states: KernelState) -> float:
 
 @pytest.mark.gate
 async def test_a_script_is_traced_from_its_exec_to_its_exit() -> None:
-    # Newer versions of sleep(1) round up a duration that a double cannot hold exactly.
     (shell, sleep, short), _ = await trace("sh", "-c", "sleep .25; /bin/true --password=x1; exit 3")
 
     assert (sleep.creator, sleep.command) == (shell.tid, "sleep .25")
     assert short.command.startswith("/bin/true --password=")
     assert "x1" not in short.command
     assert (shell.wait_status, short.wait_status) == (3 << 8, 0)
-    assert {each.waits_on for each in intervals(sleep, KernelState.SLEEP)} == {OnTimer(0.25)}
+    [timer] = {each.waits_on for each in intervals(sleep, KernelState.SLEEP)}
+    assert timer in (OnTimer(0.25), OnTimer(0.250000001)), "a newer sleep(1) adds a nanosecond"
     waits = [(each.waits_on, each.waker) for each in intervals(shell, KernelState.CHILD)]
     assert (OnChild(sleep.pid), sleep.tid) in waits
     assert seconds(sleep) == pytest.approx(intervals(sleep)[-1].end - sleep.start)
