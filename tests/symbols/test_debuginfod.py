@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.annotate.resolver import first_line
+from kvtop.collectors.perf.annotate.resolver import first_lines
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
@@ -202,7 +202,7 @@ async def test_a_function_with_downloaded_symbols_can_be_annotated(
             listing = await record.annotate(spin, SampleRange(0, time.monotonic()))
             code = record.code_address(spin)
             assert code is not None
-            first_location = await first_line(code)
+            first_location = (await first_lines([code]))[code]
     samples = listing.files[0].samples
     assert max(samples, key=samples.__getitem__) == HOT_LINE
     assert first_location == (listing.files[0].name, listing.files[0].first)

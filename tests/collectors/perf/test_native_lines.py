@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.annotate.resolver import NativeLines, first_line
+from kvtop.collectors.perf.annotate.resolver import NativeLines, first_lines
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.events import FunctionLocation
@@ -52,11 +53,15 @@ def strip(program: Path, stripped: Path, option: str) -> None:
     subprocess.run(["strip", option, "-o", stripped, program], check=True)
 
 
-@pytest.mark.parametrize(("name", "line"), [("twice<", 3), (" main", 7)])
-async def test_the_first_line_matches_the_source(program: Path, name: str, line: int) -> None:
-    code = CodeAddress(os.getpid(), str(program), address_in(program, name), False)
+async def test_the_first_lines_match_the_source(program: Path) -> None:
+    twice, main = (
+        CodeAddress(os.getpid(), str(program), address_in(program, name), False)
+        for name in ("twice<", " main")
+    )
+    outside = main._replace(address=0)
+    source = str(program.parent / "twice.cc")
 
-    assert await first_line(code) == (str(program.parent / "twice.cc"), line)
+    assert await first_lines([twice, outside, main]) == {twice: (source, 3), main: (source, 7)}
 
 
 @pytest.mark.parametrize("option", ["-g", "-s"])
@@ -65,14 +70,14 @@ async def test_a_stripped_program_has_no_lines(program: Path, tmp_path: Path, op
     strip(program, stripped, option)
     code = CodeAddress(os.getpid(), str(stripped), address_in(program, " main"), False)
 
-    assert await first_line(code) == ("", 0)
+    assert await first_lines([code]) == {}
 
 
 @pytest.mark.parametrize("path", ["/none", "twice.cc", "/dev/zero"])
 async def test_a_path_that_is_not_an_elf_file_has_no_lines(program: Path, path: str) -> None:
     code = CodeAddress(os.getpid(), str(program.parent / path), address_in(program, " main"), False)
 
-    assert await first_line(code) == ("", 0)
+    assert await first_lines([code]) == {}
 
 
 async def no_samples(frame: Frame, span: SampleRange) -> None:
@@ -92,6 +97,28 @@ async def test_a_location_is_emitted_and_cached_once_it_is_resolved(program: Pat
         == (str(program.parent / "twice.cc"), 7)
     )
     assert lines.location(Frame("other", "x", FrameKind.NATIVE)) == ("", 0)
+
+
+async def test_functions_of_one_object_are_looked_up_together(
+    program: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    # As in Textual, from Python 3.12 on.
+    asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))
+    codes = {
+        Frame(name, program.name, FrameKind.NATIVE): CodeAddress(
+            os.getpid(), str(program), address_in(program, name), False
+        )
+        for name in ("twice<", " main")
+    }
+    lines = NativeLines(codes.get, no_samples, lambda location: None)
+
+    with caplog.at_level(logging.INFO):
+        for frame in codes:
+            lines.location(frame)
+        await lines.wait_until_idle()
+
+    assert [lines.location(frame)[1] for frame in codes] == [3, 7]
+    assert caplog.text.count("started: addr2line") == 1
 
 
 def test_the_parser_remembers_where_functions_were_sampled() -> None:

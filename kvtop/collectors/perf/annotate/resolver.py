@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import shutil
 import time
-from collections.abc import Awaitable, Callable, Collection, Coroutine
-from contextlib import closing, suppress
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from contextlib import closing, nullcontext, suppress
+from functools import partial
 from math import inf
 from pathlib import Path
 
@@ -20,7 +22,7 @@ from kvtop.collectors.perf.annotate.source_lines import (
     SampleRange,
     SourceLocation,
     addr2line,
-    parse_locations,
+    parse_inlined,
 )
 from kvtop.events import FunctionLocation, WaitSite
 from kvtop.profile.frames import Frame, FrameKind
@@ -54,6 +56,7 @@ class NativeLines:
         self.since: float | None = None
         """The time from which on samples count; None for the last few seconds."""
         self._first_lines: dict[Frame, SourceLocation] = {}
+        self._first_pending: dict[Frame, CodeAddress] = {}
         self._hottest_requested_at: dict[Frame, float] = {}
         self._hottest_pending: set[Frame] = set()
         self._last_lookup_at = -inf
@@ -73,7 +76,9 @@ class NativeLines:
             if len(self._first_lines) >= _MAX_CACHED_FUNCTIONS:
                 self._first_lines.clear()
             known = self._first_lines[frame] = UNKNOWN_LOCATION
-            self._start(self._resolve_first_line(frame, code))
+            self._first_pending[frame] = code
+            if len(self._first_pending) == 1:  # Otherwise a task is already waiting for this batch.
+                self._start(self._resolve_first_lines())
         return known
 
     def source_of(self, frame: Frame) -> str:
@@ -81,16 +86,25 @@ class NativeLines:
         file, line = self.location(frame)
         return f"{file}:{line}" if file else ""
 
-    async def _resolve_first_line(self, frame: Frame, code: CodeAddress) -> None:
+    async def _resolve_first_lines(self) -> None:
+        """Look up each object once: that starts processes, which compete with the target."""
+        await asyncio.sleep(0)  # Textual starts tasks at once, before the other rows have asked.
         async with self._lookup_lock:
-            location = await first_line(code)
-        if location != UNKNOWN_LOCATION:
-            self._first_lines[frame] = location
-            # The hottest line is more useful, so do not overwrite it.
-            if frame not in self._hottest_requested_at:
-                self._emit(
-                    FunctionLocation(time.monotonic(), frame.symbol, frame.object, *location)
-                )
+            wanted, self._first_pending = self._first_pending, {}
+            by_object = defaultdict[tuple[int, str], dict[Frame, CodeAddress]](dict)
+            for frame, code in wanted.items():
+                by_object[code.pid, code.path][frame] = code
+            for functions in by_object.values():
+                locations = await first_lines(list(functions.values()))
+                for frame, code in functions.items():
+                    if code in locations:
+                        self._set_first_line(frame, locations[code])
+
+    def _set_first_line(self, frame: Frame, location: SourceLocation) -> None:
+        self._first_lines[frame] = location
+        # The hottest line is more useful, so do not overwrite it.
+        if frame not in self._hottest_requested_at:
+            self._emit(FunctionLocation(time.monotonic(), frame.symbol, frame.object, *location))
 
     def request_hottest_line(self, frame: Frame) -> None:
         """Start looking up a function's hottest line, and the functions inlined into it."""
@@ -131,53 +145,62 @@ class NativeLines:
         task.add_done_callback(self._jobs.discard)
 
 
-async def first_line(code: CodeAddress) -> SourceLocation:
-    """Return the source location where the function at ``code`` begins, or `UNKNOWN_LOCATION`."""
-    if location := await asyncio.to_thread(_first_line_in_go, code):
-        return location
+async def first_lines(codes: Sequence[CodeAddress]) -> dict[CodeAddress, SourceLocation]:
+    """Return where functions begin, if that is known. They must be of one process and object."""
+    pid, path = codes[0].pid, codes[0].path
+    in_go = await asyncio.to_thread(read_object, pid, path, partial(_first_lines_in_go, codes))
+    others = [code for code in codes if code not in (in_go or {})]
+    return (in_go or {}) | (await _first_lines_in_dwarf(others) if others else {})
+
+
+async def _first_lines_in_dwarf(codes: Sequence[CodeAddress]) -> dict[CodeAddress, SourceLocation]:
     if shutil.which("addr2line") is None:
-        return UNKNOWN_LOCATION
-    debug = await asyncio.to_thread(debug_file, code)
-    address = await asyncio.to_thread(_find_function_start, code, debug)
-    if address is None:
-        return UNKNOWN_LOCATION
+        return {}
+    pid, path = codes[0].pid, codes[0].path
+    debug = await asyncio.to_thread(debug_file, codes[0])
+    find_starts = partial(_function_starts, codes, debug)
+    starts = await asyncio.to_thread(read_object, pid, path, find_starts) or {}
     try:
-        text = await addr2line(code.pid, code.path, debug, [address], "-i")
+        text = await addr2line(pid, path, debug, list(starts.values()), "-a", "-i", "-f")
     except (OSError, AnnotateError):
-        return UNKNOWN_LOCATION
-    # The last location is the function itself. Those before it are inlined there.
-    name, line = parse_locations(text)[-1]
-    return safe_text(name), line
+        return {}
+    # The last function at an address is the one itself. Those before it are inlined there.
+    return {
+        code: (safe_text(functions[-1].file), functions[-1].line)
+        for code, functions in zip(starts, parse_inlined(text), strict=False)
+        if functions and functions[-1].file
+    }
 
 
-def _first_line_in_go(code: CodeAddress) -> SourceLocation | None:
-    """Return None unless the code is Go. An inlined function gets the line that was sampled."""
-
-    def read(elf: ElfFile) -> SourceLocation | None:
-        table = go_table(elf)
-        address = None if table is None else linked_address(elf, code)
-        if table is None or address is None or (start := table.function_start(address)) is None:
-            return None
-        inlined = [each for each in table.locations(address)[1:] if each.function == code.symbol]
-        locations = inlined or table.locations(start)
-        return (safe_text(locations[0].file), locations[0].line) if locations else None
-
-    return read_object(code.pid, code.path, read)
-
-
-def _find_function_start(code: CodeAddress, debug: Path | None) -> int | None:
-    """Return the linked address where the function at ``code`` begins."""
-
-    def read(elf: ElfFile) -> int | None:
+def _first_lines_in_go(
+    codes: Sequence[CodeAddress], elf: ElfFile
+) -> dict[CodeAddress, SourceLocation]:
+    """Leave out what is not Go. An inlined function gets the line that was sampled."""
+    table, lines = go_table(elf), {}
+    if table is None:
+        return {}
+    for code in codes:
         address = linked_address(elf, code)
-        if address is None:
-            return None
-        if debug is None:
-            return _start_of_function_at(elf, address)
-        with closing(ElfFile(debug)) as symbols:
-            return _start_of_function_at(symbols, address)
+        if address is None or (start := table.function_start(address)) is None:
+            continue
+        inlined = [each for each in table.locations(address)[1:] if each.function == code.symbol]
+        if locations := inlined or table.locations(start):
+            lines[code] = safe_text(locations[0].file), locations[0].line
+    return lines
 
-    return read_object(code.pid, code.path, read)
+
+def _function_starts(
+    codes: Sequence[CodeAddress], debug: Path | None, elf: ElfFile
+) -> dict[CodeAddress, int]:
+    """Return the linked address at which the function of each code begins."""
+    starts = {}
+    with nullcontext(elf) if debug is None else closing(ElfFile(debug)) as symbols:
+        for code in codes:
+            address = linked_address(elf, code)
+            start = None if address is None else _start_of_function_at(symbols, address)
+            if start is not None:
+                starts[code] = start
+    return starts
 
 
 def _start_of_function_at(elf: ElfFile, address: int) -> int | None:

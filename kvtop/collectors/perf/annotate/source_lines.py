@@ -237,7 +237,7 @@ async def find_calls(
     """Return the call sites of each function. ``functions`` maps each to its debug file."""
     directory = data.parent
     result: defaultdict[CodeAddress, Calls] = defaultdict(Calls)
-    script_output: dict[tuple[str, ...], str] = {}
+    script_output: dict[tuple[str, ...], tuple[list[MappedFile], str]] = {}
     go_calls: dict[str, Calls] = {}
     """The calls of all functions, by the path of the program."""
     for code, debug in functions.items():
@@ -245,23 +245,23 @@ async def find_calls(
         with suppress(AnnotateError):
             if command not in script_output:
                 options = "-F", "pid,ip,sym,dso", "--no-inline", "--show-mmap-events"
-                script_output[command], _ = await run_tool((*command, *options, *perf_options))
-            text = script_output[command]
-            function = await asyncio.to_thread(_go_function, code, text)
+                output, _ = await run_tool((*command, *options, *perf_options))
+                script_output[command] = split_mappings(output)
+            mappings, text = script_output[command]
+            function = await asyncio.to_thread(_go_function, code, mappings)
             if function is None:
-                result[code] = await _read_calls(code, debug, text, code.symbol)
+                result[code] = await _read_calls(code, debug, mappings, text, code.symbol)
                 continue
             if code.path not in go_calls:
-                go_calls[code.path] = await _read_calls(code, debug, text, symbol=None)
+                go_calls[code.path] = await _read_calls(code, debug, mappings, text, symbol=None)
             result[code] = go_calls[code.path].only(function)
     return result
 
 
 async def _read_calls(
-    code: CodeAddress, debug: Path | None, script_output: str, symbol: str | None
+    code: CodeAddress, debug: Path | None, mappings: list[MappedFile], text: str, symbol: str | None
 ) -> Calls:
     """Return the call sites in a function of the object of ``code``, or with None in all."""
-    mappings, text = split_mappings(script_output)
     pid, chains = await asyncio.to_thread(parse_chains, text, symbol, code.path)
     addresses = sorted({call.address for calls in chains for call in calls})
     codes = {
@@ -274,14 +274,14 @@ async def _read_calls(
     return Calls(chains, dict(zip(linked, functions, strict=False)))
 
 
-def _go_function(code: CodeAddress, script_output: str) -> str | None:
+def _go_function(code: CodeAddress, mappings: list[MappedFile]) -> str | None:
     """Return the name that Go's table has for the function of ``code``; None if it is not Go."""
 
     def read(elf: ElfFile) -> str | None:
         table = go_table(elf)
         if table is None:
             return None
-        address = linked_address(elf, as_file_offset(code, split_mappings(script_output)[0]))
+        address = linked_address(elf, as_file_offset(code, mappings))
         names = [] if address is None else table.names(address)
         # perf has another name for assembly and for some generic functions.
         return code.symbol if code.symbol in names else next(iter(names), None)
@@ -354,7 +354,7 @@ def split_mappings(text: str) -> tuple[list[MappedFile], str]:
     """Return the mappings that ``perf script --show-mmap-events`` printed, and all other text."""
     mappings = [
         MappedFile(path, *(int(number, 16) for number in numbers))
-        for *numbers, path in _MMAP_EVENT.findall(text)
+        for *numbers, path in dict.fromkeys(_MMAP_EVENT.findall(text))  # Forks repeat them.
     ]
     return mappings, _ANY_MMAP_EVENT.sub("", text)
 
