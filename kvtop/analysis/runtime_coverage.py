@@ -32,6 +32,9 @@ _NEIGHBORS_FOR_SPACING = 10
 """Rates change during a run, so the usual spacing is that of this many samples on either side."""
 _NS_PER_SECOND = 1e9
 
+_Periods = Sequence[tuple[float, int]]
+"""The time and the period in nanoseconds of each sample of one process, oldest first."""
+
 
 class _Gap(NamedTuple):
     start: float
@@ -42,23 +45,14 @@ def uncovered_samples(
     perf_samples: SampleRing, runtime_samples: SampleRing, samples: SampleFilter, weight: Weight
 ) -> dict[Origin, Counter[int]]:
     """Count perf's stacks from the times that a process's runtime samples do not cover."""
-    nearby = _with_margin(samples)
-    sampled = runtime_samples.time_spans(nearby)
-    inner_gaps = _gaps_between_samples(runtime_samples, nearby)
-    perf_spans = perf_samples.time_spans(samples)
-
-    leads = _seconds_covered_before_first_sample(runtime_samples, nearby, perf_spans)
-
+    sampled = runtime_samples.periods(_with_margin(samples))
     gaps_by_pid = {}
-    for pid in perf_spans.keys() & sampled.keys():
-        first, last = sampled[pid]
-        gaps = [
-            _Gap(-inf, first - max(_SECONDS_COVERED_BEFORE_FIRST_SAMPLE, leads.get(pid, 0.0))),
-            *inner_gaps.get(pid, ()),
-            _Gap(last + _SECONDS_COVERED_AFTER_LAST_SAMPLE, inf),
-        ]
-        if while_running := list(_clipped(gaps, *perf_spans[pid])):
-            gaps_by_pid[pid] = while_running
+    for pid, measured in perf_samples.periods(samples).items():
+        if pid in sampled:
+            (start, _), (end, _) = measured[0], measured[-1]
+            gaps = _all_gaps(sampled[pid], is_short_lived=end - start < _MIN_GAP_SECONDS)
+            if while_running := list(_clipped(gaps, start, end)):
+                gaps_by_pid[pid] = while_running
 
     counts = defaultdict[Origin, Counter[int]](Counter)
     for origin, stack, period in _samples_in_gaps(perf_samples, samples, gaps_by_pid):
@@ -71,23 +65,22 @@ def gap_seconds(runtime_samples: SampleRing, samples: SampleFilter) -> dict[int,
     start = -inf if samples.start is None else samples.start
     end = inf if samples.end is None else samples.end
     return {
-        pid: sum(gap.end - gap.start for gap in _clipped(gaps, start, end))
-        for pid, gaps in _gaps_between_samples(runtime_samples, _with_margin(samples)).items()
+        pid: sum(gap.end - gap.start for gap in _clipped(_gaps_between(periods), start, end))
+        for pid, periods in runtime_samples.periods(_with_margin(samples)).items()
     }
 
 
-def _seconds_covered_before_first_sample(
-    ring: SampleRing, samples: SampleFilter, perf_spans: Mapping[int, tuple[float, float]]
-) -> dict[int, float]:
-    """Return the period of each short-lived process's first sample. A fork's includes its start."""
-    pids = frozenset(
-        pid for pid, (start, end) in perf_spans.items() if end - start < _MIN_GAP_SECONDS
-    )
-    seconds: dict[int, float] = {}
-    if pids:
-        for origin, _, period in ring.periods(replace(samples, pids=pids)):
-            seconds.setdefault(origin.pid, period / _NS_PER_SECOND)
-    return seconds
+def _all_gaps(periods: _Periods, is_short_lived: bool) -> list[_Gap]:
+    """Return the gaps of one process in order, with those before and after all its samples."""
+    (first, first_period), (last, _) = periods[0], periods[-1]
+    lead = _SECONDS_COVERED_BEFORE_FIRST_SAMPLE
+    if is_short_lived:  # The first sample of a fork includes its start.
+        lead = max(lead, first_period / _NS_PER_SECOND)
+    return [
+        _Gap(-inf, first - lead),
+        *_gaps_between(periods),
+        _Gap(last + _SECONDS_COVERED_AFTER_LAST_SAMPLE, inf),
+    ]
 
 
 def _with_margin(samples: SampleFilter) -> SampleFilter:
@@ -103,39 +96,28 @@ def _clipped(gaps: Sequence[_Gap], start: float, end: float) -> Iterator[_Gap]:
             yield _Gap(max(gap.start, start), min(gap.end, end))
 
 
-def _gaps_between_samples(ring: SampleRing, samples: SampleFilter) -> Mapping[int, list[_Gap]]:
-    """Return the pauses that are far longer than is usual for each process's sampler, in order.
+def _gaps_between(periods: _Periods) -> list[_Gap]:
+    """Return the pauses that are far longer than is usual for a process's sampler, in order.
 
     A sampler that is merely slow has no gaps. Nor have old recordings, in which all samples of
     about two seconds carry the same time.
     """
-    pauses = _pauses(ring, samples)
-    times: dict[int, dict[float, None]] = {pid: {} for pid in pauses}
-    if pauses:
-        for origin, time, _ in ring.periods(replace(samples, pids=frozenset(pauses))):
-            times[origin.pid][time] = None
-    gaps = {}
-    for pid, own_pauses in pauses.items():
-        own_times = list(times[pid])
-        gaps[pid] = [pause for pause in own_pauses if _is_unusually_long(pause, own_times)]
-    return gaps
+    pauses = list(_pauses(periods))
+    times = list(dict.fromkeys(time for time, _ in periods)) if pauses else []
+    return [pause for pause in pauses if _is_unusually_long(pause, times)]
 
 
-def _pauses(ring: SampleRing, samples: SampleFilter) -> dict[int, list[_Gap]]:
-    """Return the stretches of more than `_MIN_GAP_SECONDS` that no sample stands for, by PID.
+def _pauses(periods: _Periods) -> Iterator[_Gap]:
+    """Yield the stretches of more than `_MIN_GAP_SECONDS` that no sample stands for.
 
     The period of a sample precedes it for Python and Node.js, and follows it for Java. Both count.
     """
-    pauses = defaultdict[int, list[_Gap]](list)
-    covered_until: dict[int, float] = {}
-    for origin, time, period in ring.periods(samples):
+    covered_until, _ = periods[0]
+    for time, period in periods:
         seconds = period / _NS_PER_SECOND
-        previous_end = covered_until.get(origin.pid, time)
-        if time - seconds - previous_end > _MIN_GAP_SECONDS:
-            pauses[origin.pid].append(_Gap(previous_end, time - seconds))
-        if time + seconds >= previous_end:
-            covered_until[origin.pid] = time + seconds
-    return pauses
+        if time - seconds - covered_until > _MIN_GAP_SECONDS:
+            yield _Gap(covered_until, time - seconds)
+        covered_until = max(covered_until, time + seconds)
 
 
 def _is_unusually_long(pause: _Gap, sample_times: Sequence[float]) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.languages import LANGUAGES
@@ -15,6 +16,7 @@ OWN_THREADS = {
 """By the frame that stands for them."""
 
 
-def own_thread_frames(thread_name: str) -> list[Frame]:
+@lru_cache(maxsize=4096)
+def own_thread_frames(thread_name: str) -> tuple[Frame, ...]:
     """Return the frame that stands for a thread of this name, in each runtime that has one."""
-    return [frame for frame, threads in OWN_THREADS.items() if re.match(threads.names, thread_name)]
+    return tuple(frame for frame, own in OWN_THREADS.items() if re.match(own.names, thread_name))

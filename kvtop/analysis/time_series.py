@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from math import inf
+from operator import itemgetter, sub
 from typing import TypeVar
 
 from kvtop.events import TASK_CLOCK, MachineActivity, ProcessActivity, Role
@@ -39,11 +40,11 @@ def sum_points(all_points: Iterable[Points]) -> Points:
         return all_points[0]
     readings = sorted(
         (
-            (time, index, value, _valid_until(points, position))
+            (time, index, value, valid_until)
             for index, points in enumerate(all_points)
-            for position, (time, value) in enumerate(points)
+            for (time, value), valid_until in zip(points, _expiry_times(points), strict=True)
         ),
-        key=lambda reading: reading[0],
+        key=itemgetter(0),
     )
     newest: dict[int, tuple[float | None, float]] = {}
     sums: list[tuple[float, float | None]] = []
@@ -64,19 +65,20 @@ def _sum_of_valid(readings: Iterable[tuple[float | None, float]], now: float) ->
     return sum(values) if values else None
 
 
-def _valid_until(points: Points, position: int) -> float:
-    """Return when a reading is out of date, judging by how often readings came then."""
-    time, _ = points[position]
-    neighbor = position - 1 if position else min(1, len(points) - 1)
-    spacing = abs(time - points[neighbor][0])
-    return time + min(
-        max(MAX_AGE_SECONDS, _MAX_GROWTH_OF_SPACING * spacing), MAX_SLOWED_AGE_SECONDS
-    )
+def _expiry_times(points: Points) -> list[float]:
+    """Return when each reading is out of date, judging by how often readings came then."""
+    times = [time for time, _ in points]
+    neighbors = (times[1:2] or times) + times[:-1]
+    ages = [_MAX_GROWTH_OF_SPACING * abs(spacing) for spacing in map(sub, times, neighbors)]
+    return [
+        time + (MAX_AGE_SECONDS if age < MAX_AGE_SECONDS else min(age, MAX_SLOWED_AGE_SECONDS))
+        for time, age in zip(times, ages, strict=True)
+    ]
 
 
 def latest(points: Points, now: float) -> float | None:
     """Return the newest value, or None if there is none or it is out of date."""
-    if not points or now >= _valid_until(points, len(points) - 1):
+    if not points or now >= _expiry_times(points[-2:])[-1]:
         return None
     return points[-1][1]
 

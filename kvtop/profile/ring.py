@@ -150,6 +150,8 @@ class SampleRing:
         self._samples_per_origin: dict[int, int] = {}
         self._free_origin_ids: list[int] = []
         self._accepted_by_filter: dict[SampleFilter, dict[int, bool]] = {}
+        self._last_mask: tuple[object, bytes] = None, b""
+        """With what it was made for. A query selects several columns in a row."""
 
         self._visible_until = inf
         self._separates_events = False
@@ -290,22 +292,18 @@ class SampleRing:
         """Return how many of the selected samples have each period."""
         return Counter(self._select(filter, self._periods))
 
-    def time_spans(self, filter: SampleFilter = ALL_SAMPLES) -> dict[int, tuple[float, float]]:
-        """Return the times of the first and the last sample of each process, by PID."""
-        origin_ids, times = list(self._select(filter, self._origin_column)), self.times(filter)
-        first_times = dict(zip(reversed(origin_ids), reversed(times), strict=True))
-        spans: dict[int, tuple[float, float]] = {}
-        for origin_id, last_time in dict(zip(origin_ids, times, strict=True)).items():
-            pid = self._origins[origin_id].pid
-            first, last = spans.get(pid, (inf, -inf))
-            spans[pid] = min(first, first_times[origin_id]), max(last, last_time)
-        return spans
+    def periods(self, filter: SampleFilter = ALL_SAMPLES) -> dict[int, list[tuple[float, int]]]:
+        """Return the time and period of the selected samples by PID, oldest first.
 
-    def periods(self, filter: SampleFilter = ALL_SAMPLES) -> Iterator[tuple[Origin, float, int]]:
-        """Return the origin, time and period of each selected sample, oldest first."""
-        origins = map(self._origins.__getitem__, self._select(filter, self._origin_column))
+        Threads that were sampled together give one entry.
+        """
+        pid_of = {origin_id: origin.pid for origin_id, origin in self._origins.items()}
+        pids = map(pid_of.__getitem__, self._select(filter, self._origin_column))
         times, periods = self._select(filter, self._times), self._select(filter, self._periods)
-        return zip(origins, times, periods, strict=True)
+        by_pid: dict[int, list[tuple[float, int]]] = {}
+        for pid, time, period in dict.fromkeys(zip(pids, times, periods, strict=True)):
+            by_pid.setdefault(pid, []).append((time, period))
+        return by_pid
 
     def rows(self, pid: int, after: float, until: float) -> list[tuple[Origin, float, int, int]]:
         """Return the origin, time, period and stack of one process's samples, of all events.
@@ -357,12 +355,14 @@ class SampleRing:
         mask = self._origin_mask(low, high, filter)
         return range(low, high) if mask is None else compress(range(low, high), mask)
 
-    def _origin_mask(self, low: int, high: int, filter: SampleFilter) -> Iterator[bool] | None:
+    def _origin_mask(self, low: int, high: int, filter: SampleFilter) -> bytes | None:
         """Return whether each sample in a slice has an accepted origin, or None if all do."""
         accepted = self._accepted_origins(replace(filter, start=None, end=None))
         if all(accepted.values()):
             return None
-        return map(accepted.__getitem__, self._origin_column[low:high])
+        if (key := (low, high, filter, self.revision)) != self._last_mask[0]:
+            self._last_mask = key, bytes(map(accepted.__getitem__, self._origin_column[low:high]))
+        return self._last_mask[1]
 
     def _accepted_origins(self, filter: SampleFilter) -> dict[int, bool]:
         if filter not in self._accepted_by_filter:

@@ -65,7 +65,8 @@ class Series:
     def since(self, start: float, with_previous: bool = False) -> list[tuple[float, float | None]]:
         """Return the (time, value) pairs at or after ``start``, and optionally the one before."""
         first = max(0, bisect_left(self._times, start) - int(with_previous))
-        return list(zip(self._times[first:], map(_none_if_nan, self._values[first:]), strict=True))
+        values = [None if isnan(value) else value for value in self._values[first:]]
+        return list(zip(self._times[first:], values, strict=True))
 
 
 def _none_if_nan(value: float) -> float | None:
