@@ -42,13 +42,16 @@ def cpu_profile(
     perf = _Selection(state, samples, weight)
     has_runtime = bool(len(state.runtime_samples))
     if has_runtime and is_cpu_time(perf.event):
-        return perf.profile(*with_runtime_names(state, perf.stacks, samples, perf.weight, fallback))
+        named = with_runtime_names(
+            state, perf.stacks, samples, perf.weight, fallback, perf.sample_weight
+        )
+        return perf.profile(*named)
     if has_runtime and is_page_fault_event(perf.event) and weight == "samples":
         faults = fault_stacks(state, samples)
         matched = faults.matched_by_time
         naming = RuntimeNaming(matched / (perf.count or 1), matched, matched)
         return perf.profile(with_inlined(state.table, faults.by_origin), naming)
-    return perf.profile(with_inlined(state.table, perf.stacks), RuntimeNaming())
+    return perf.profile(with_inlined(state.table, perf.stacks, perf.sample_weight), RuntimeNaming())
 
 
 def native_profile(
@@ -73,6 +76,11 @@ class _Selection:
         rate_varies = len(periods) > 1 and (is_runtime or is_cpu_time(self.event))
         self.weight: Weight = "period" if rate_varies else wanted
         self.stacks = ring.stack_counts_by_origin(samples, self.weight)
+
+    @property
+    def sample_weight(self) -> float:
+        """How much one sample adds to ``stacks``, on average."""
+        return max(1.0, self._mean_period) if self.weight == "period" else 1.0
 
     def profile(self, threads: CountsByThread, naming: RuntimeNaming) -> Profile:
         """Return ``stacks``, or the same weights on other stacks, in the wanted unit."""

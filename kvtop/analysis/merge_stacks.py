@@ -75,22 +75,32 @@ def with_runtime_names(
     samples: SampleFilter,
     weight: Weight,
     fallback: SampleFilter | None = None,
+    sample_weight: float = 1.0,
 ) -> tuple[CountsByThread, RuntimeNaming]:
     """Name the stacks that perf ``measured`` for a filter. Each thread's total stays the same.
 
     In a short time range, the runtime sampler may see a thread only while it waits. The runtime
-    samples that match ``fallback`` then name that thread's CPU time.
+    samples that match ``fallback`` then name that thread's CPU time. See `with_inlined` for
+    ``sample_weight``.
     """
     table, runtime_samples = state.table, state.runtime_samples
-    threads = with_inlined(table, measured)
     uncovered = uncovered_samples(state.ring, runtime_samples, samples, weight)
-    covered = dict(threads)
-    for origin in uncovered.keys() & measured.keys():
-        remaining = {origin: dict(Counter(measured[origin]) - uncovered[origin])}
-        covered[origin] = with_inlined(table, remaining).get(origin, {})
+    covered, missed = dict(measured), CountsByThread()
+    for origin in filter(measured.__contains__, uncovered):
+        covered[origin] = dict(Counter(measured[origin]) - uncovered[origin])
+        missed[origin] = dict(Counter(measured[origin]) & uncovered[origin])
+    covered = with_inlined(table, covered, sample_weight)
+    threads = dict(covered)
+    for origin, counts in with_inlined(table, missed, sample_weight).items():
+        threads[origin] = merge_counts((covered[origin], counts))
     naming = _name_stacks(state, threads, covered, samples, fallback)
-    missed_share = total_weight(uncovered) / (total_weight(measured) or 1)
-    return threads, replace(naming, missed_share=missed_share)
+    total = total_weight(measured) or 1
+    unnamed = _filter_stacks(threads, table.cached(_is_unnamed_bytecode))
+    return threads, replace(
+        naming,
+        missed_share=total_weight(uncovered) / total,
+        unnamed_share=total_weight(unnamed) / total,
+    )
 
 
 def runtime_threads(
@@ -342,6 +352,10 @@ def _is_without_language(table: StackTable, stack: int) -> bool:
 
 def _runtimes_on(table: StackTable, stack: int) -> set[str]:
     return {language_run_by(table.frame(frame).object).name for frame in table.frames(stack)}
+
+
+def _is_unnamed_bytecode(table: StackTable, stack: int) -> bool:
+    return not table.has_managed_frames(stack) and _is_in_bytecode_loop(table, stack)
 
 
 def _is_in_bytecode_loop(table: StackTable, stack: int) -> bool:

@@ -46,7 +46,7 @@ from kvtop.state.run_state import RunState
 from kvtop.state.threads import ObservedProcess, ObservedThread
 
 _NO_TRAITS = StackTraits()
-_WEIGHT_TO_DIVIDE = 1_000_000
+_WEIGHT_TO_DIVIDE = 1000
 
 
 class Timeline:
@@ -114,13 +114,14 @@ class Timeline:
         running = self._running_stacks(samples)
         gaps = cache(partial(gap_seconds, self._state.runtime_samples, samples))
         longest_lifetime = max(process.totals.seconds for process in processes)
+        inlined_variants = cache(self._inlined_variants)
 
         slices: list[Slice] = []
         for process in processes:
             totals = process.totals
             sources = StackSources(running[totals.pid], self.traits, native, gaps)
-            measured = reveal_sqlite_backoff(self._with_inlined_functions(process.slices(sources)))
-            measured = list(map(self._with_wrappers_marked, measured))
+            measured = self._with_inlined_functions(process.slices(sources), inlined_variants)
+            measured = list(map(self._with_wrappers_marked, reveal_sqlite_backoff(measured)))
             measured = self._waker_search(filter).reveal_awaited_threads(totals, measured)
             in_loop, other = reveal_hidden_waits(totals, measured)
             if in_loop:
@@ -255,25 +256,26 @@ class Timeline:
             running[origin.pid].setdefault(origin.tid, Counter()).update(stacks)
         return running
 
-    def _with_inlined_functions(self, slices: list[Slice]) -> list[Slice]:
+    def _with_inlined_functions(
+        self, slices: list[Slice], variants_of: Callable[[int], dict[int, int]]
+    ) -> list[Slice]:
         """Add inlined functions to the stacks of waits. Those on a CPU have them already."""
-        table = self._state.table
-        if not table.inlined or not slices:
+        if not self._state.table.inlined:
             return slices
-        origin, result = self.origin(slices[0].pid, slices[0].tid), []
-        expanded: dict[int, dict[int, int]] = {}
+        result = []
         for piece in slices:
             if piece.stack is None or piece.channel in NOT_BLOCKED:
                 result.append(piece)
                 continue
-            if piece.stack not in expanded:
-                counts = {origin: {piece.stack: _WEIGHT_TO_DIVIDE}}
-                expanded[piece.stack] = with_inlined(table, counts)[origin]
-            for stack, seconds in divide(piece.seconds, expanded[piece.stack]):
+            for stack, seconds in divide(piece.seconds, variants_of(piece.stack)):
                 result.append(
                     piece._replace(stack=stack, traits=self.traits(stack), seconds=seconds)
                 )
         return result
+
+    def _inlined_variants(self, stack: int) -> dict[int, int]:
+        """Return the stacks with inlined functions that a stack stands for, with their weights."""
+        return with_inlined(self._state.table, {stack: {stack: _WEIGHT_TO_DIVIDE}})[stack]
 
     def _with_wrappers_marked(self, piece: Slice) -> Slice:
         if piece.stack is None or piece.channel in NOT_BLOCKED:

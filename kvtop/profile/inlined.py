@@ -8,8 +8,9 @@ resolved samples were in ``tax``, then 6 of 8 samples of ``main;serve`` become `
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
-from functools import lru_cache
-from operator import add
+from functools import cache, lru_cache
+from itertools import compress
+from operator import add, sub
 from typing import TypeVar
 
 from kvtop.events import InlinedPath
@@ -20,9 +21,13 @@ _Key = TypeVar("_Key", bound=Hashable)
 
 
 def with_inlined(
-    table: StackTable, groups: Mapping[_Key, dict[int, int]]
+    table: StackTable, groups: Mapping[_Key, dict[int, int]], sample_weight: float = 1.0
 ) -> dict[_Key, dict[int, int]]:
-    """Return each group's stack counts with inlined functions inserted. Totals are unchanged."""
+    """Return each group's stack counts with inlined functions inserted. Totals are unchanged.
+
+    Only whole samples of about ``sample_weight`` are moved. Split by nanoseconds, one sample of a
+    recursive function would become millions of stacks.
+    """
     if not table.inlined:
         return dict(groups)
     expander = _Expander(table)
@@ -30,10 +35,11 @@ def with_inlined(
     for key, counts in groups.items():
         expanded = expanded_groups[key] = dict[int, int]()
         for stack, weight in counts.items():
-            frames = table.frames(stack)
-            for variant, part in expander.expand(frames, weight):
-                variant_id = stack if variant is frames else table.stack_id(variant)
-                expanded[variant_id] = expanded.get(variant_id, 0) + part
+            weight_left, samples_left = weight, max(1, round(weight / sample_weight))
+            for variant, samples in expander.expand(stack, samples_left):
+                part = weight_left * samples // samples_left
+                expanded[variant] = expanded.get(variant, 0) + part
+                weight_left, samples_left = weight_left - part, samples_left - samples
     return expanded_groups
 
 
@@ -45,27 +51,48 @@ class _Expander:
         self._paths = {table.intern(function): paths for function, paths in table.inlined.items()}
         self._calls: dict[tuple[int, str], _Call] = {}
         """By the outer frame and the name of its callee."""
+        # Many threads have the same stacks.
+        self._calls_in = cache(self._find_calls)
+        self._variant = cache(self._build_variant)
 
-    def expand(self, frames: tuple[int, ...], weight: int) -> list[tuple[tuple[int, ...], int]]:
+    def expand(self, stack: int, weight: int) -> list[tuple[int, int]]:
         """Split a stack into variants with different inlined functions, each with its weight.
 
         Every frame that contains inlined functions splits the variants further.
         """
-        variants = [(frames, weight)]
-        if self._paths.keys().isdisjoint(frames):
-            return variants
-        ends = [depth + 1 for depth, frame in enumerate(frames) if frame in self._paths]
-        # Start at the leaf, so that an insertion does not shift the frames that come next.
-        for end in reversed(ends):
-            callee = self._table.frame(frames[end]) if end < len(frames) else None
-            call = self._call(frames[end - 1], callee)
+        calls = self._calls_in(stack)
+        if not calls:
+            return [(stack, weight)]
+        variants: list[tuple[tuple[int, ...], int]] = [((), weight)]
+        for _, call in calls:
             variants = [
-                (variant[:end] + inlined + variant[end:] if inlined else variant, part)
-                for variant, variant_weight in variants
-                for inlined, part in zip(call.inlined, call.apportion(variant_weight), strict=True)
+                ((*paths, path), part)
+                for paths, variant_weight in variants
+                for path, part in enumerate(call.apportion(variant_weight))
                 if part > 0
             ]
-        return variants
+        return [(self._variant(stack, paths), part) for paths, part in variants]
+
+    def _find_calls(self, stack: int) -> list[tuple[int, _Call]]:
+        """Return where inlined functions have to be inserted, the position nearest the leaf first.
+
+        In that order, an insertion does not shift the positions that come next.
+        """
+        frames, calls = self._table.frames(stack), []
+        if self._paths.keys().isdisjoint(frames):
+            return []
+        for end, frame in enumerate(frames, start=1):
+            if frame in self._paths:
+                callee = self._table.frame(frames[end]) if end < len(frames) else None
+                calls.append((end, self._call(frame, callee)))
+        return calls[::-1]
+
+    def _build_variant(self, stack: int, paths: tuple[int, ...]) -> int:
+        """Return the stack in which each call takes the path with the given index."""
+        frames = list(self._table.frames(stack))
+        for (end, call), path in zip(self._calls_in(stack), paths, strict=True):
+            frames[end:end] = call.inlined[path]
+        return self._table.stack_id(frames)
 
     def _call(self, outer: int, called: Frame | None) -> _Call:
         callee = "" if called is None else called.symbol
@@ -105,7 +132,9 @@ class _Call:
     def __init__(self, inlined: Sequence[tuple[int, ...]], samples: Sequence[int]) -> None:
         self.inlined = inlined
         self._samples = samples
+        self._all_samples = sum(samples)
         self._assigned = [0] * len(samples)
+        self._total = 0
 
     def apportion(self, weight: int) -> list[int]:
         """Split a weight into integers, in proportion to the paths' samples.
@@ -115,17 +144,21 @@ class _Call:
         """
         if len(self._samples) == 1:
             return [weight]
-        total, all_samples = sum(self._assigned) + weight, sum(self._samples)
+        self._total += weight
         owed = [
-            total * samples / all_samples - assigned
+            self._total * samples / self._all_samples - assigned
             for samples, assigned in zip(self._samples, self._assigned, strict=True)
         ]
         parts = [max(0, int(amount)) for amount in owed]
         # Largest remainder method. If too much was handed out, it runs in reverse.
-        remainder = weight - sum(parts)
-        step = 1 if remainder > 0 else -1
-        for _ in range(abs(remainder)):
-            candidates = [path for path, part in enumerate(parts) if part + step >= 0]
-            parts[max(candidates, key=lambda path: step * (owed[path] - parts[path]))] += step
+        remainders, missing = list(map(sub, owed, parts)), weight - sum(parts)
+        for _ in range(missing):
+            path = remainders.index(max(remainders))
+            parts[path] += 1
+            remainders[path] -= 1
+        for _ in range(-missing):
+            path = min(compress(range(len(parts)), parts), key=remainders.__getitem__)
+            parts[path] -= 1
+            remainders[path] += 1
         self._assigned = list(map(add, self._assigned, parts))
         return parts

@@ -89,6 +89,8 @@ class RuntimeNaming:
     """Kish's effective size of that sample. Few samples of a busy thread make it small."""
     missed_share: float = 0.0
     """The share from times at which the sampler took no samples. It keeps perf's stacks."""
+    unnamed_share: float = 0.0
+    """The share that shows only an interpreter's own functions, as for threads that rarely run."""
 
 
 @dataclass

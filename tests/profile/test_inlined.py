@@ -58,6 +58,16 @@ def test_an_unsampled_callee_gets_the_functions_common_to_all_paths() -> None:
     assert symbols(table, expanded) == ("serve", "ask", "recv")
 
 
+def test_one_sample_of_a_recursive_function_stays_one_stack() -> None:
+    table, period = StackTable(), 10_101_010
+    stack = table.stack_id([table.frame_id("serve", "/srv/store")] * 12)
+    table.inlined[SERVE] = InlinedPath("serve", ("left",), 5), InlinedPath("serve", ("right",), 5)
+
+    (counts,) = with_inlined(table, {"": {stack: period}}, sample_weight=period).values()
+
+    assert list(counts.values()) == [period]
+
+
 @example([1, 1, 1, 9, 9, 9], [15, 2])
 @given(
     st.lists(st.integers(1, 100), min_size=1, max_size=5),
