@@ -56,6 +56,8 @@ class TopRow(NamedTuple):
 TREND_CELLS = 8
 _MAX_ROWS = 500
 _MIN_WAIT_SHARE = 0.005
+_MAX_UNEXPLAINED_SHARE = 0.5
+"""With more samples that lack their runtime's names, the first rows are an interpreter's."""
 _MAX_SHARE_WITH_DECIMAL = 0.0995
 _MIN_HEIGHT_FOR_TITLES = 5
 _STYLE_OF_CATEGORY = {
@@ -106,6 +108,7 @@ class PerfTopPane(LiveTable[TopRow]):
         self._user_chose_mode = False
         self._mode_chosen_for: object = None
         self._samples = 0
+        self._unnamed_share = 0.0
         self._unobserved_note = ""
         self._has_trends = True
         self._trends = FunctionTrends(viewer.state, TREND_CELLS)
@@ -157,6 +160,7 @@ class PerfTopPane(LiveTable[TopRow]):
     def _function_rows(self) -> list[TopRow]:
         table = self._viewer.session.cpu_functions(self._viewer.scope, self._viewer.label)
         self._samples = table.profile.total
+        self._unnamed_share = table.profile.runtime.unnamed_share
         # A runtime's sampler may run too rarely to show a trend.
         self._has_trends = table.profile.runtime.share < 0.5
         return [
@@ -220,6 +224,8 @@ class PerfTopPane(LiveTable[TopRow]):
             return f"of active time; {note}" if note else "of active time"
         event = shown_event(self.state.perf)
         samples = plural(self._samples, "sample")
+        if self.mode is Mode.FUNCTIONS and self._unnamed_share > _MAX_UNEXPLAINED_SHARE:
+            return f"{samples}, most missed by the runtime sampler"
         return samples if not event or is_cpu_time(event) else f"{samples} of {safe_text(event)}"
 
     # Rows

@@ -7,18 +7,25 @@ from pathlib import Path
 import pytest
 
 from kvtop.events import (
+    ON_CPU,
     CollectorStatus,
     CommandExit,
     Health,
     Marker,
     MarkerKind,
     ProcessUsage,
+    RuntimeSampleBatch,
+    SampleBatch,
+    StackSample,
     TargetsChanged,
 )
+from kvtop.profile.frames import managed_frame
+from kvtop.profile.stacks import StackTable
 from kvtop.widgets.perf_top import PerfTopPane
 from tests.app.run import Run
 from tests.app.test_flamegraph_screen import c_program, dashboard
 from tests.factories.run import filled
+from tests.profiles import empty_state
 from tests.widgets.render import widget_text
 
 
@@ -69,3 +76,21 @@ async def test_a_function_without_lines_lists_its_callees(tmp_path: Path) -> Non
         run.app.show_function(next(r.frame for r in rows if r.frame and r.frame.symbol == "parse"))
 
         assert "88.9% of its time is in hash" in await run.text()
+
+
+@pytest.mark.parametrize(("missed", "is_explained"), [(80, True), (20, False)])
+async def test_perf_top_says_why_it_lists_an_interpreter(
+    tmp_path: Path, missed: int, is_explained: bool
+) -> None:
+    state = empty_state(StackTable())
+    table, start = state.table, state.info.started
+    interpreter = table.stack_id([table.frame_id("_PyEval_EvalFrameDefault", "/bin/python3.13")])
+    named = table.stack_id([table.intern(managed_frame("parse", "/srv/app.py"))])
+    for tick in range(100):
+        time, tid = start + tick / 100, 2 if tick < missed else 1
+        sample = StackSample(time, 1, tid, "app", "cpu-clock", 10**7, interpreter)
+        state.apply(SampleBatch((sample,)))
+        state.apply(RuntimeSampleBatch((sample._replace(tid=1, event=ON_CPU, stack=named),)))
+
+    async with dashboard(tmp_path, state) as run:
+        assert ("missed by the runtime sampler" in await run.text()) is is_explained
