@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import pairwise
+from math import inf
 
 from kvtop.analysis import time_series
 from kvtop.profile.series import Points
 from kvtop.state.run_state import RunState
+from kvtop.util.scheduler import STARTUP_SECONDS
 
 _NEW_READINGS = 2
 """A single one may be an outlier."""
@@ -29,29 +31,41 @@ _MIN_BYTES_PER_READING = 1e6
 
 def has_load_changed(state: RunState) -> bool:
     """Return whether the use of a resource, the throughput or the latency has just changed."""
-    metrics = _metrics(state, state.newest - _SECONDS_COMPARED)
-    return any(has_left_range(points, minimum) for points, minimum in metrics)
+    start, settled_at = state.newest - _SECONDS_COMPARED, state.info.started + STARTUP_SECONDS
+    return any(has_left_range(*metric) for metric in _metrics_of_work(state, start)) or any(
+        has_left_range(*metric, settled_at) for metric in _metrics_of_pressure(state, start)
+    )
 
 
-def has_left_range(points: Points, min_difference: float) -> bool:
-    """Return whether the newest values are all far above, or all far below, the earlier ones."""
-    values = [value for _, value in points if value is not None]
-    earlier, new = values[:-_NEW_READINGS], values[-_NEW_READINGS:]
-    if len(earlier) < _NEW_READINGS:
-        return False
+def has_left_range(points: Points, min_difference: float, settled_at: float = -inf) -> bool:
+    """Return whether the newest values are all far above, or all far below, the earlier ones.
+
+    A fall from before ``settled_at`` does not count: while kvtop starts, it competes with the
+    target, which then waits longer and is switched out more often.
+    """
+    known = [(time, value) for time, value in points if value is not None]
     # The change may have come in the middle of the reading before the new ones.
-    earlier = earlier[:-1]
-    has_risen = min(new) > _MIN_FACTOR * max(earlier) + min_difference
-    return has_risen or min(earlier) > _MIN_FACTOR * max(new) + min_difference
+    earlier, new = known[: -_NEW_READINGS - 1], [value for _, value in known[-_NEW_READINGS:]]
+    if not earlier:
+        return False
+    highest = max(value for _, value in earlier)
+    lowest = min(value for _, value in earlier)
+    has_risen = min(new) > _MIN_FACTOR * highest + min_difference
+    has_fallen = lowest > _MIN_FACTOR * max(new) + min_difference
+    last_earlier_time, _ = earlier[-1]
+    return has_risen or (has_fallen and last_earlier_time > settled_at)
 
 
-def _metrics(state: RunState, start: float) -> Iterator[tuple[Points, float]]:
+def _metrics_of_work(state: RunState, start: float) -> Iterator[tuple[Points, float]]:
     """Yield the points of each metric with the smallest difference that matters."""
-    throughput = state.throughput
-    yield throughput.rate.since(start), _MIN_REQUESTS_PER_SECOND
-    yield throughput.p50.since(start), _MIN_LATENCY_SECONDS
-    yield throughput.p99.since(start), _MIN_LATENCY_SECONDS
+    yield state.throughput.rate.since(start), _MIN_REQUESTS_PER_SECOND
     yield time_series.cpu_cores(state, start), _MIN_CORES
+
+
+def _metrics_of_pressure(state: RunState, start: float) -> Iterator[tuple[Points, float]]:
+    """Like `_metrics_of_work`, for those that are high while kvtop or the target starts."""
+    yield state.throughput.p50.since(start), _MIN_LATENCY_SECONDS
+    yield state.throughput.p99.since(start), _MIN_LATENCY_SECONDS
     yield time_series.counter_rate(state, "context-switches", start), _MIN_EVENTS_PER_SECOND
     yield time_series.activity_metric(state, lambda each: each.run_queue_length, start), _MIN_CORES
     yield _growth(time_series.resident_bytes(state, start)), _MIN_BYTES_PER_READING

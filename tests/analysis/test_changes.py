@@ -23,3 +23,17 @@ def test_a_change_leaves_the_range_of_the_earlier_readings(
     values: list[float], expected: bool
 ) -> None:
     assert has_left_range(list(enumerate(values)), min_difference=0.1) is expected
+
+
+@pytest.mark.parametrize(
+    ("values", "settled_at", "expected"),
+    [
+        pytest.param([1, 1, 1, 0.6, 0, 0], 2.5, False, id="a fall from the start"),
+        pytest.param([1, 1, 1, 0.6, 0, 0], 1.5, True, id="a later fall"),
+        pytest.param([0, 0, 0, 0.4, 1, 1], 2.5, True, id="a rise from the start"),
+    ],
+)
+def test_the_end_of_our_own_start_is_no_change(
+    values: list[float], settled_at: float, expected: bool
+) -> None:
+    assert has_left_range(list(enumerate(values)), 0.1, settled_at) is expected
