@@ -15,6 +15,7 @@ from kvtop.analysis.requests.routes import Traffic, measure_traffic
 from kvtop.analysis.services import intervals_between
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.analysis.wall_time.slices import Slice
 from kvtop.collectors.runtimes.registry import RUNTIMES
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.detection import Detection, standalone_detection
@@ -76,6 +77,11 @@ class Analysis:
     def shown(self) -> list[Detection]:
         """The problems, or else the summary."""
         return self.problems or ([self.summary] if self.summary else [])
+
+    @property
+    def slices(self) -> list[Slice]:
+        """The thread time of all hosts."""
+        return [piece for breakdown in self.breakdowns for piece in breakdown.slices]
 
     @property
     def breakdown(self) -> Breakdown:
@@ -170,7 +176,7 @@ class Analyzer:
     def time_range(self, scope: Scope) -> tuple[float, float]:
         """Return the start and the end of what the rules look at. There must be a reading."""
         state = self.state
-        newest = state.activity.machine[-1].time
+        newest = state.activity.last_time
         if state.ended is not None:
             # perf samples a process up to its exit, which is later than the last poll.
             newest = max(state.ended, state.perf.last_time or 0.0)

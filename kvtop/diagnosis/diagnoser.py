@@ -195,12 +195,12 @@ class Diagnoser:
         if is_new_analysis:
             with cache.rhythm.analyzing():
                 cache.analysis = self._analyzer.analyze(scope, cache.analysis)
+                self._update_onset(scope, cache, is_due=True)
             cache.analysis_revision = revision
-            breakdowns = cache.analysis.breakdowns
-            self._set_slices(cache, [piece for each in breakdowns for piece in each.slices])
+            self._set_slices(cache, cache.analysis.slices)
         else:
             self._update_shown_waits(scope, cache)
-        self._update_onset(scope, cache, is_new_analysis)
+            self._update_onset(scope, cache, is_due=False)
         settled_at = self._cluster.settled_at() if scope.range is None else -inf
         if settled_at != cache.cluster_settled_at and not is_new_analysis:
             # They describe the time before a fault. A new analysis now would delay showing it.
@@ -212,9 +212,8 @@ class Diagnoser:
         cache.diagnosed_at, cache.diagnosed_event = self._state.newest, self._state.perf.event
 
     def _set_slices(self, cache: _ScopeCache, slices: Sequence[Slice]) -> None:
-        readings = self._state.activity.machine
         cache.slices, cache.wait_tables = slices, {}
-        cache.slices_until = readings[-1].time if readings else -inf
+        cache.slices_until = self._state.activity.last_time
 
     def _update_shown_waits(self, scope: Scope, cache: _ScopeCache) -> None:
         """Keep a live table of waits moving between two runs of the rules, like that of the CPU."""
@@ -222,7 +221,7 @@ class Diagnoser:
         is_live_program = self._is_live and not state.info.is_machine
         if not is_live_program or self._analyzer.is_complete(scope) or not cache.slices:
             return
-        if job.is_hurried and job.is_due and state.activity.machine[-1].time > cache.slices_until:
+        if job.is_hurried and job.is_due and state.activity.last_time > cache.slices_until:
             with job:
                 window = SampleFilter(*self._analyzer.time_range(scope))
                 self._set_slices(cache, self._stacks.timeline.slices(window))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import chain
 
 from kvtop.analysis.function_tables import cpu_functions, wait_functions
 from kvtop.analysis.profiles import profile_of
@@ -27,8 +26,7 @@ class Onset:
 
     def update(self, is_due: bool) -> None:
         """Analyze if it ``is_due``, or else as soon as there is enough data for the first time."""
-        readings = self._analyzer.state.activity.machine
-        end = readings[-1].time if readings else self.start
+        end = self._analyzer.state.activity.last_time
         is_first = self._analysis.seconds < SECONDS_FOR_PROBLEMS and end > self._analyzed_until
         if end - self.start < SECONDS_FOR_PROBLEMS or not (is_first or is_due):
             return
@@ -52,10 +50,9 @@ class Onset:
 
     def _render(self, scope: Scope) -> Finding:
         state, locator = self._analyzer.state, self._analyzer.stacks.locator
-        slices = list(chain.from_iterable(each.slices for each in self._analysis.breakdowns))
         tables = Tables(
             lambda: cpu_functions(profile_of(state, scope.filter(state.sampled_until)), locator),
-            lambda: wait_functions(slices, locator),
+            lambda: wait_functions(self._analysis.slices, locator),
         )
         finding = render(self._analysis.problems[0], tables)
         # Its numbers differ from those of the panes, which show the whole window.

@@ -31,7 +31,8 @@ class Rhythm:
             SECONDS_BETWEEN_MACHINE_ANALYSES if is_machine else SECONDS_BETWEEN_ANALYSES
         )
         self._job = Job(self._interval, MAX_SECONDS_BETWEEN_ANALYSES) if is_live else None
-        self._analyzed_at = -inf
+        self._analyzed_until = self._analyzed_at = -inf
+        """The time of the last reading that was analyzed, and the time of the run then."""
         self._changed_at = state.info.started
         self.load_changed_at = -inf
         """When the load last began to change."""
@@ -41,26 +42,22 @@ class Rhythm:
     def is_due(self, is_first: bool) -> bool:
         """Return whether to analyze now. Until the ``is_first`` diagnosis, every reading counts."""
         self._look_for_change()
-        now = self._last_reading_time
-        if now <= self._analyzed_at or is_first:
-            return now != self._analyzed_at  # A replay may also have gone back.
+        now = self._state.activity.last_time
+        if now <= self._analyzed_until or is_first:
+            return now != self._analyzed_until  # A replay may also have gone back.
         rest = _MAX_REST_PER_SECOND_UNCHANGED * max(0.0, now - self._changed_at)
         if self._job is None:
-            return now - self._analyzed_at >= min(rest, self._interval)
-        rest = max(rest, self._job.cost / _MAX_CPU_SHARE_AFTER_CHANGE)
-        return now - self._analyzed_at >= min(rest, self._job.interval)
+            return now - self._analyzed_until >= min(rest, self._interval)
+        interval = self._job.shortened_interval(rest, _MAX_CPU_SHARE_AFTER_CHANGE)
+        # Readings may be far apart too. To wait for the next one could double the interval.
+        return max(now - self._analyzed_until, self._state.newest - self._analyzed_at) >= interval
 
     @contextmanager
     def analyzing(self) -> Iterator[None]:
         """Note the time and the cost of an analysis."""
-        self._analyzed_at = self._last_reading_time
+        self._analyzed_until, self._analyzed_at = self._state.activity.last_time, self._state.newest
         with self._job or nullcontext():
             yield
-
-    @property
-    def _last_reading_time(self) -> float:
-        readings = self._state.activity.machine
-        return readings[-1].time if readings else -inf
 
     def _look_for_change(self) -> None:
         state = self._state

@@ -9,6 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from typing import Generic, NamedTuple, TypeVar
 
 from kvtop.events import (
@@ -288,6 +289,11 @@ class ActivityHistory:
         self.machine: deque[MachineActivity] = deque(maxlen=intervals * hosts)
         self.processes: dict[int, deque[ProcessActivity]] = {}
         """By PID."""
+
+    @property
+    def last_time(self) -> float:
+        """When the newest round of readings was taken; -inf before the first."""
+        return self.machine[-1].time if self.machine else -inf
 
     def add(self, activity: ProcessActivity) -> None:
         """Add an interval. A new process may evict the one that has been silent for longest."""

@@ -19,7 +19,7 @@ from weakref import WeakSet
 
 CPU_BUDGET = 0.03
 """Of one core. Taking in samples is not a job: its cost is bounded by the sampling rates."""
-MIN_SHARE = 0.004
+MIN_SHARE = 0.003
 """A job gets this much even if those that may not rest any longer have used up the budget."""
 HURRIED_SHARE = 0.015
 """A job gets this much while somebody waits for its results."""
@@ -163,6 +163,13 @@ class Job:
     def interval(self) -> float:
         """The seconds between two runs that the budget allows now."""
         return self._interval_with(self.scheduler.share)
+
+    def shortened_interval(self, seconds: float, max_share: float) -> float:
+        """Return an interval as near to ``seconds`` as ``max_share`` of a core allows.
+
+        It is for a time in which results matter more than the budget, and never exceeds `interval`.
+        """
+        return min(self.interval, max(seconds, self.cost / max_share))
 
     @property
     def is_due(self) -> bool:

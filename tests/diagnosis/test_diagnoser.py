@@ -10,6 +10,7 @@ import pytest
 
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
+from kvtop.diagnosis.rhythm import MAX_SECONDS_BETWEEN_ANALYSES
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
 )
@@ -228,6 +229,19 @@ def test_the_rules_run_again_at_once_when_the_load_changes(
     before = diagnoser.diagnosis(SCOPE).breakdown
     use_cpu(scenario, 2, cpu)
     assert (diagnoser.diagnosis(SCOPE).breakdown is not before) is expected
+
+
+def test_rare_readings_do_not_double_the_time_between_two_runs_of_the_rules() -> None:
+    scenario = Scenario(0)
+    use_cpu(scenario, SECONDS, cpu=0.1)
+    diagnoser = Diagnoser(scenario.state, is_live=True)
+    before = diagnoser.diagnosis(SCOPE).breakdown
+    use_cpu(scenario, 1, cpu=0.1)
+
+    later = scenario.seconds + MAX_SECONDS_BETWEEN_ANALYSES
+    scenario.event(ProcessUsage(later, "shop", PID, 10, 1, 1, "running"))
+
+    assert diagnoser.diagnosis(SCOPE).breakdown is not before
 
 
 def test_a_new_problem_is_shown_before_it_dominates_the_window() -> None:

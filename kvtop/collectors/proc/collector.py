@@ -39,8 +39,10 @@ _STEADY_POLL_PAUSE = 0.45
 _LONGEST_POLL_PAUSE = 3.0
 _LONGEST_ACTIVITY_INTERVAL = 15.0
 """The default time window still holds two readings."""
-_MAX_REST_PER_SECOND_OF_AGE = 0.3
+_MAX_REST_PER_SECOND_OF_START = 0.3
 """The first diagnosis needs readings of four seconds, however expensive they are."""
+_MAX_REST_PER_SECOND_OF_AGE = 0.5
+"""After the start, there is a reading at least whenever the age of the run has doubled."""
 _LONGEST_INTERVAL_DURING_GROWTH = 2.0
 """The default time window then holds enough readings for the rules that find leaks."""
 _MAX_CPU_SHARE_DURING_GROWTH = 0.05
@@ -117,11 +119,14 @@ class ActivityCollector(StatusReporter):
 
     def _longest_rest(self, age: float) -> float:
         """Return the seconds after which a reading is needed, whatever the scheduler says."""
-        rest = _MAX_REST_PER_SECOND_OF_AGE * age
+        is_starting = self._activity_job.is_hurried
+        rest = age * (_MAX_REST_PER_SECOND_OF_START if is_starting else _MAX_REST_PER_SECOND_OF_AGE)
         if not self._growth.is_growing:
             return rest
-        affordable = self._activity_job.cost / _MAX_CPU_SHARE_DURING_GROWTH
-        return min(rest, max(_LONGEST_INTERVAL_DURING_GROWTH, affordable))
+        during_growth = self._activity_job.shortened_interval(
+            _LONGEST_INTERVAL_DURING_GROWTH, _MAX_CPU_SHARE_DURING_GROWTH
+        )
+        return min(rest, during_growth)
 
     @property
     def _has_slow_clients(self) -> bool:
