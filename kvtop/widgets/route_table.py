@@ -34,8 +34,6 @@ from kvtop.widgets.toolkit.line import clip, fit, width_of, wrap
 from kvtop.widgets.toolkit.table import COLUMN_GAP, Cell, Column, LiveTable, Row, widened
 from kvtop.widgets.viewer import RunViewer
 
-_SECONDS_BETWEEN_UPDATES = 2
-"""Naming the functions of a route with many calls takes tenths of a second."""
 _MAX_ROWS = 20
 _MAX_LINES_PER_TITLE = 3
 """Enough for kvtop's own phrases in 80 columns. A query could fill the screen."""
@@ -93,8 +91,8 @@ class RouteTablePane(LiveTable[_Line]):
     def data_revision(self) -> object:
         state = self.state
         readings = state.served.items if state.serves_requests else state.activity.machine
-        period = readings[-1].time // _SECONDS_BETWEEN_UPDATES if readings else None
-        return period, state.ended, len(state.locations), self._viewer.scope
+        newest = readings[-1].time if readings else None
+        return newest, state.ended, len(state.locations), self._viewer.scope
 
     @override
     def update_data(self) -> None:
