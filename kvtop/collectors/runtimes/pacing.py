@@ -24,6 +24,8 @@ class CpuBudget:
     """On a saturated machine, the target loses the CPU time that the sampler takes."""
     _WEIGHT_OF_NEW_COST = 0.1
     """Costs are averaged: pausing after each expensive sample would undercount deep stacks."""
+    _SECONDS_OF_MEAN_COST = 2.0
+    """If rounds are far apart, a rise weighs more, or the mean would lag behind for a minute."""
 
     def __init__(self, share: float, burst_seconds: float, now: float) -> None:
         self.share = share
@@ -34,10 +36,14 @@ class CpuBudget:
 
     def charge(self, cpu_seconds: float, now: float) -> None:
         """Account for one round of sampling."""
-        earned = self.share * (now - self._charged_at)
+        elapsed, self._charged_at = now - self._charged_at, now
+        earned = self.share * elapsed
         self._balance = min(self._burst_seconds, self._balance + earned) - cpu_seconds
-        self._charged_at = now
-        self._mean_cost += self._WEIGHT_OF_NEW_COST * (cpu_seconds - self._mean_cost)
+        weight = self._WEIGHT_OF_NEW_COST
+        if cpu_seconds > self._mean_cost:
+            pause = min(elapsed, self.min_interval)  # A time without targets does not count.
+            weight = min(1.0, max(weight, pause / self._SECONDS_OF_MEAN_COST))
+        self._mean_cost += weight * (cpu_seconds - self._mean_cost)
 
     def refill(self) -> None:
         """Allow another burst."""

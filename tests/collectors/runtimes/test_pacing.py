@@ -56,3 +56,14 @@ def test_quiet_threads_get_their_part_of_the_budget(
         quiet_seconds += cost
 
     assert quiet_seconds / (quiet_seconds + count * busy_cost) == pytest.approx(quiet_part, 0.02)
+
+
+def test_the_budget_holds_soon_after_rare_rounds_have_become_expensive() -> None:
+    budget = CpuBudget(SHARE, burst_seconds=0.0, now=0.0)
+    now, cost = 0.0, 0.1
+
+    for _ in range(8):
+        budget.charge(cost, now)
+        now += budget.min_interval
+
+    assert cost / budget.min_interval == pytest.approx(SHARE, rel=0.05)
