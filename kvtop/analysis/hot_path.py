@@ -77,6 +77,11 @@ class HotPath:
         return self.functions[-1]
 
     @property
+    def ends_in_entry_point(self) -> bool:
+        """Whether the end is ``main`` or a script's top level, and so only its self time counts."""
+        return self.imported is None and code_origin(self.end.frame) is CodeOrigin.ENTRY_POINT
+
+    @property
     def application_caller(self) -> AppFunction | None:
         """The innermost application function, if the end is in a package."""
         for function in reversed(self.functions):
@@ -404,14 +409,15 @@ def _weigh(stacks: Sequence[tuple[_Steps, int]]) -> dict[int, _Weights]:
 
 def _add_weights(functions: dict[int, _Weights], stacks: Sequence[tuple[_Steps, int]]) -> None:
     for steps, weight in stacks:
+        innermost = steps.calls[-1].function
         for function_id, step in steps.distinct.items():
             weights = functions.get(function_id)
             if weights is None:
                 weights = functions[function_id] = _Weights(step)
             weights.total += weight
-            if step.line:
+            # An entry point is blamed only for its self time, so its line must be one of that.
+            if step.line and (step.role is not _Role.ENTRY_POINT or function_id == innermost):
                 weights.by_line[step.line] = weights.by_line.get(step.line, 0) + weight
-        innermost = steps.calls[-1].function
         functions[innermost].self_weight += weight
         functions[innermost].direct += weight
         if steps.innermost_in_application not in (None, innermost):
@@ -485,6 +491,8 @@ def _hottest_callee(end: _Weights, stacks: Sequence[tuple[_Steps, int]]) -> _Wei
     """Return the function with the most self time below the end, with only its weights there."""
     if end.self_weight >= MAX_SELF_SHARE_TO_NAME_CALLEE * end.total:
         return None
+    if end.step.role is _Role.ENTRY_POINT:
+        return None  # It is blamed for its self time alone.
     callees = (weights for weights in _weigh(stacks).values() if weights.self_weight)
     others = (weights for weights in callees if weights.step.function != end.step.function)
     return max(others, key=lambda weights: weights.self_weight, default=None)

@@ -59,7 +59,7 @@ class Bottleneck:
     inclusive_slices: tuple[Slice, ...]
     """The time in the function and its callees, in any state."""
     share: float
-    """The share of `Snapshot.work` that `inclusive_slices` take."""
+    """The share of `Snapshot.work` that `inclusive_slices` take; for ``main``, its own part."""
     program: ProgramMetrics
     """The processes whose counters may explain it."""
     is_primary: bool = True
@@ -190,6 +190,9 @@ def _with_hot_path(snapshot: Snapshot, bottleneck: Bottleneck, path: HotPath) ->
     function = bottleneck.function
     if function is not None and function.frame == end.frame:
         end = end._replace(within=end.within or function.within)
+        if path.ends_in_entry_point and not path.is_flat:
+            share = bottleneck.share * end.self_share / end.total_share
+            bottleneck = replace(bottleneck, share=share)
     return replace(bottleneck, hot_path=replace(path, functions=(*callers, end)))
 
 

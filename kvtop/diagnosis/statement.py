@@ -101,6 +101,8 @@ def _cpu_statement(context: Context, function: AppFunction, table: CpuFunctions)
         return Statement(function, function_location(function), activity(context.wait))
     row = row._replace(within=function.within)
     total, own = percent(row.total_share), percent(row.self_share)
+    if own != total and context.hot_path is not None and context.hot_path.ends_in_entry_point:
+        return Statement(row, function_location(row), f"uses {own} of CPU time itself")
     note = "" if own == total else f"That includes callees; self time is {own}."
     return Statement(row, function_location(row), f"uses {total} of CPU time", note=note)
 

@@ -69,6 +69,25 @@ def test_a_command_with_a_flat_profile_gets_its_largest_function() -> None:
     assert finding.rule_id == FlatProfile.id and "largest" in finding.headline
 
 
+def script_with_small_callees(scenario: Scenario) -> Scenario:
+    scenario.cpu_samples(250, app("<module>", 17))
+    for step in range(6):
+        scenario.cpu_samples(125, app("<module>", 19), app(f"step_{step}"))
+    return scenario
+
+
+def test_the_top_level_of_a_script_is_blamed_only_for_its_self_time() -> None:
+    finding = script_with_small_callees(cpu_bound()).first
+    assert finding.headline == "<module> (shop.py:17) uses 25% of CPU time itself"
+    assert "callee" not in finding.detail
+    assert finding.cost == pytest.approx(0.25)
+
+
+def test_host_saturation_outranks_a_top_level_that_mostly_calls_others() -> None:
+    scenario = Scenario(busy_cores=2.0).process(RUNNING, cpu=0.3, runnable=0.7)
+    assert script_with_small_callees(scenario).first.rule_id == HostCpuSaturated.id
+
+
 def test_host_saturation_comes_after_the_function_of_a_command() -> None:
     scenario = Scenario(busy_cores=2.0).process(RUNNING, cpu=0.1, runnable=0.9)
     scenario.cpu_samples(900, app("build_csv"))
