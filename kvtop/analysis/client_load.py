@@ -50,6 +50,11 @@ class LoadSummary:
     """Most intervals had a p99 below this many seconds."""
 
     @property
+    def p99_floor(self) -> float | None:
+        """The typical p99 is above this many seconds, or `p99_bound` would have been lowered."""
+        return None if self.p99_bound is None else self.p99_bound / MAX_BOUND_SLACK
+
+    @property
     def is_slow(self) -> bool:
         """Whether the typical p99 is far above that of a healthy cluster."""
         return self.p99_bound is not None and self.p99_bound >= MIN_SLOW_BOUND

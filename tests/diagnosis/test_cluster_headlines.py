@@ -193,6 +193,16 @@ def test_the_summary_follows_a_lasting_change_in_latency() -> None:
     assert first_line(diagnoser).endswith("under 50 ms")
 
 
+def test_a_slow_cluster_states_what_its_latency_exceeds() -> None:
+    cluster = FakeCluster()
+    cluster.p99 = 0.08
+    cluster.run(30)
+
+    summary = Diagnoser(cluster.state).diagnosis(WINDOW).summary
+
+    assert summary is not None and summary.headline.endswith("but p99 is typically over 25 ms")
+
+
 def test_a_cluster_that_misses_its_target_rate_is_overloaded() -> None:
     cluster = FakeCluster()
     cluster.target_rate, cluster.rate = 10_000, 5_230

@@ -166,7 +166,9 @@ def healthy(health: ClusterHealth, load: LoadSummary | None) -> Message:
         headline = f"{verdict}: keeping up with {load.target_rate:,.0f} ops/s"
     else:
         headline = f"{verdict} at full load: about {load.rate:,.0f} ops/s"
-    if load.p99_bound is not None:
+    if load.is_slow:
+        headline += f", but p99 is typically over {duration_text(load.p99_floor)}"
+    elif load.p99_bound is not None:
         headline += f", p99 typically under {duration_text(load.p99_bound)}"
     return Message(headline, _join(f"{leads}.", _availability(health)))
 
