@@ -282,7 +282,17 @@ def _call_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
         if share >= MIN_SHARE_OF_REASON_IN_HEADLINE:
             yield f"That server is mostly {work_text(reason)}."
         else:
-            yield f"For {percent(share)} of that time, the server is {work_text(reason)}."
+            first = f"For {percent(share)} of that time, the server is {work_text(reason)}"
+            yield f"{first}{_second_reason_clause(route, row, reason)}."
+
+
+def _second_reason_clause(route: SlowRoute, row: Row, first: Reason) -> str:
+    """Say what else the server does. Its wait for a CPU must not hide what it needs that for."""
+    others = (each for each in row.reasons if each is not first and _is_inside_server(each))
+    second = max(others, key=lambda each: each.times.of(route.is_tail), default=None)
+    if second is None or (share := _share_of_row(route, row, second)) < MIN_SHARE_OF_SECOND_ROW:
+        return ""
+    return f", and for {percent(share)} {work_text(second)}"
 
 
 def _share_between_calls(route: SlowRoute, row: Row, state: ThreadState) -> float:
