@@ -11,7 +11,7 @@ import socket
 import ssl
 import time
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import cache
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection, IncompleteRead
 from typing import TYPE_CHECKING, Any, cast
@@ -71,18 +71,30 @@ def fetch(
         target = urlunsplit(("", "", parts.path or "/", parts.query, ""))
         connection.connect()
         connection.sock.settimeout(timeout)
-        connection.request("GET" if body is None else "POST", target, body, dict(headers or {}))
+        method = "GET" if body is None else "POST"
+        # A server may refuse a request before it has read all of it. Its response says why.
+        with suppress(BrokenPipeError, ConnectionResetError):
+            connection.request(method, target, body, dict(headers or {}))
         limited = _LimitedSocket(connection.sock, time.monotonic() + timeout, max_bytes)
         with HTTPResponse(cast(socket.socket, limited)) as response:
             response.begin()
             if response.status != 200:
-                explanation = b"" if body is None else response.read(_MAX_ERROR_BYTES)
+                explanation = b"" if body is None else _read_explanation(response)
                 raise StatusError(response.status, explanation)
             # In chunks: read() would allocate whatever length the server claims.
             document = b"".join(iter(lambda: response.read1(_CHUNK_BYTES), b""))
             if response.length:  # Unlike read(), read1() accepts less than the Content-Length.
                 raise IncompleteRead(b"", response.length)
             return document
+
+
+def _read_explanation(response: HTTPResponse) -> bytes:
+    """Return the start of an error's body. A server that left data unread ends it with a reset."""
+    explanation = b""
+    with suppress(ConnectionResetError):
+        while chunk := response.read1(_MAX_ERROR_BYTES - len(explanation)):
+            explanation += chunk
+    return explanation
 
 
 class _LimitedSocket(io.RawIOBase):
