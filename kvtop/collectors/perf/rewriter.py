@@ -319,13 +319,11 @@ class Rewriter:
         Such a FORK arrived late, from another CPU's buffer. It would make perf script forget
         everything that it knows about the process.
         """
-        pid = pipe.record_pid(fork.data)
-        if not pipe.is_process(fork):
-            self.started[pid, False] += 1
-            return False
-        self.started[pipe.parent_pid(fork), True] += 1
-        exec_ns = self._exec_time_ns.pop(pid, 0)
-        return self.attr is not None and self.attr.time_of(fork) < exec_ns
+        pid, is_process = pipe.record_pid(fork.data), pipe.is_process(fork)
+        time_ns = 0 if self.attr is None else self.attr.time_of(fork)
+        if time_ns:  # perf makes up records without a time for everything that runs already.
+            self.started[pipe.parent_pid(fork) if is_process else pid, is_process] += 1
+        return is_process and time_ns < self._exec_time_ns.pop(pid, 0)
 
     def _forget_mappings_at_exec(
         self, comm: Record, attr: EventAttr, now: float, parts: list[bytes]

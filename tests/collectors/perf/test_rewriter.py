@@ -123,11 +123,12 @@ def test_jit_mappings_are_interleaved_with_samples_by_time(
     assert forward(rewriter, sample(10), now=120) == ["name", 10]
 
 
-def test_a_fork_that_arrives_after_its_exec_is_dropped(rewriter: Rewriter) -> None:
-    def fork(pid: int, tid: int, time_ns: int) -> Record:
-        body = struct.pack("=IIIIQ", pid, 6, tid, 6, time_ns)
-        return event(FORK, body + ATTR.sample_id(pid, tid, time_ns))
+def fork(pid: int, tid: int, time_ns: int) -> Record:
+    body = struct.pack("=IIIIQ", pid, 6, tid, 6, time_ns)
+    return event(FORK, body + ATTR.sample_id(pid, tid, time_ns))
 
+
+def test_a_fork_that_arrives_after_its_exec_is_dropped(rewriter: Rewriter) -> None:
     run = struct.pack("=II16s", 7, 7, b"python") + ATTR.sample_id(7, 7, 20)
     forwarded = rewriter.feed([event(COMM, run, MISC_EXEC), fork(7, 7, 10), fork(8, 8, 10)], 0.0)
     kinds = [record.type for record in PipeReader().feed(PIPE_HEADER + forwarded)]
@@ -152,5 +153,10 @@ def test_an_event_that_perf_does_not_name_is_marked(rewriter: Rewriter) -> None:
 
 def test_new_threads_and_processes_are_counted_by_parent(rewriter: Rewriter) -> None:
     pairs = ((7, 71), (7, 72), (8, 81), (9, 9))
-    rewriter.feed([event(FORK, struct.pack("=IIIIQ", p, 6, t, 6, 1)) for p, t in pairs], 0.0)
+    rewriter.feed([fork(pid, tid, time_ns=1) for pid, tid in pairs], 0.0)
     assert rewriter.started == {(7, False): 2, (8, False): 1, (6, True): 1}
+
+
+def test_what_ran_before_perf_attached_is_not_counted_as_started(rewriter: Rewriter) -> None:
+    rewriter.feed([fork(7, 7, time_ns=0), fork(7, 8, time_ns=0)], 0.0)
+    assert not rewriter.started
