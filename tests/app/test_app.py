@@ -42,6 +42,7 @@ from kvtop.events import (
     TargetsChanged,
     ThreadInterval,
     ThreadObservations,
+    ThreadState,
 )
 from kvtop.events.trace import TraceView
 from kvtop.profile.frames import Frame, FrameKind, make_frame
@@ -49,6 +50,7 @@ from kvtop.profile.ring import SampleFilter
 from kvtop.recording.reader import Recording
 from kvtop.widgets.keys import KEYS
 from kvtop.widgets.toolkit.pane import HasKeys
+from tests.analysis.test_slow_requests import FOLLOWER, Cluster
 from tests.app.python_program import python_program
 from tests.app.run import Run
 from tests.factories.activity import PolledThread, polled
@@ -153,6 +155,21 @@ async def test_r_shows_what_the_slowest_requests_waited_for(run: Run) -> None:
         assert "fdatasync" in text and "write of client0" in text
         assert "Slowest requests" not in await run.press("enter")
         assert "Slowest requests" in await run.press("escape")
+
+
+async def test_r_leads_with_the_cause_that_the_dashboard_names(run: Run) -> None:
+    cluster = Cluster()
+    for second in range(5):
+        cluster.request(float(second), majority=0.2)
+        cluster.stall(FOLLOWER, ThreadState.DISK, second + 0.001, second + 0.2, loop=False)
+    healthy = run.session.diagnosis(run.app.scope)
+    assert healthy.summary is not None
+    cause = replace(healthy.summary, kind=FindingKind.REQUESTS, headline="p99 spike: a slow disk")
+    slow = replace(healthy, findings=(cause,), requests=cluster.explain())
+    run.session.diagnosis = lambda scope: slow  # type: ignore[method-assign]
+
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        assert cause.headline in await run.press("r")
 
 
 async def test_the_waterfall_gives_way_to_the_table_when_no_request_is_left(run: Run) -> None:
