@@ -132,8 +132,9 @@ def diagnose_the_stress_test(shell: Shell) -> None:
 
 def gate_a_regression(shell: Shell) -> None:
     """Part 5, and the analysis report of part 1."""
-    # The planted checksum multiplies the leader's cost, far beyond any noise.
-    record = "kvtop run --duration 15 --rate 200 --mix 0:100 --record"
+    # As long as docs/compare.md says. The checksum adds only a third to the cost of a slow cluster,
+    # which then batches more, and shorter runs cannot tell that from the machine's own variation.
+    record = "kvtop run --duration 60 --rate 200 --mix 0:100 --record"
     shell.run(f"{record} clean.kvtop")
     shell.run(f"{record} planted.kvtop --hotspot")
     shell.run("kvtop diff clean.kvtop planted.kvtop --fail-on 'cpu/op>5%'", expected_exit_code=1)
