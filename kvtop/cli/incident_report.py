@@ -19,6 +19,7 @@ from kvtop.config.layer_rules import load_rules
 from kvtop.config.safeguard import describe_failure
 from kvtop.config.settings import UsageError
 from kvtop.diagnosis.model import Diagnosis
+from kvtop.linux.memfd import memfd_create
 from kvtop.linux.output_files import write_new_file
 from kvtop.linux.subprocesses import Child, lower_limit
 from kvtop.workload.process import module_command
@@ -33,7 +34,7 @@ _NO_FLAMEGRAPHS = "The flamegraphs need too much memory. To get them, use kvtop 
 async def write_report(recording: Path, title: str, diagnosis: Diagnosis | None) -> Path:
     """Write the report next to its recording. Raises UsageError with the reason, or OSError."""
     report = recording.with_suffix(".html")
-    with os.fdopen(os.memfd_create("report"), "w+b") as request:
+    with os.fdopen(memfd_create("report"), "w+b") as request:
         pickle.dump((MAX_HEAP_MB, recording, report, title, diagnosis), request)
         request.seek(0)
         request.flush()

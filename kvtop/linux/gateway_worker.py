@@ -4,8 +4,8 @@ It forks one child per request. The child takes on the target's credentials, res
 inside the target's root directory, and sends a file descriptor back. A child that hangs, for
 example on a dead NFS server, is killed and never delays kvtop's own exit.
 
-This module is imported with ``python -I -S``: it may use only the standard library and
-`kvtop.linux.credentials`.
+This module is imported with ``python -I -S``: it may use only the standard library,
+`kvtop.linux.credentials` and `kvtop.linux.memfd`.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from enum import IntEnum
 from typing import NamedTuple, NoReturn
 
 from kvtop.linux.credentials import Credentials, check_libc_result, drop_privileges
+from kvtop.linux.memfd import memfd_create
 
 MAX_MESSAGE_BYTES = 1 << 16
 _MAX_SYMLINKS = 40  # the kernel's own limit (path_resolution(7))
@@ -246,7 +247,7 @@ def resolve_in_root(root: int, path: str, follow_last: bool = True) -> int:
 
 def copy_to_memory(descriptor: int, size: int) -> int:
     """Return an anonymous file with the first ``size`` bytes of a file, positioned at its start."""
-    copy = os.memfd_create("kvtop-copy")
+    copy = memfd_create("kvtop-copy")
     offset = 0
     while chunk := os.pread(descriptor, min(1 << 20, size - offset), offset):
         offset += os.pwrite(copy, chunk, offset)

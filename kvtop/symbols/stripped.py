@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
+from kvtop.linux.memfd import memfd_create
 from kvtop.linux.procfs import read_mappings
 from kvtop.profile.frames import unsymbolized_name
 from kvtop.symbols.elf import (
@@ -188,7 +189,7 @@ def mini_debug_table(elf: ElfFile) -> SymbolTable | None:
     decompressor = lzma.LZMADecompressor(memlimit=2 * _MAX_MINI_DEBUG_BYTES)
     try:
         data = decompressor.decompress(elf.read(section), _MAX_MINI_DEBUG_BYTES)
-        descriptor = os.memfd_create("kvtop-debug", os.MFD_CLOEXEC)
+        descriptor = memfd_create("kvtop-debug")
         try:
             os.write(descriptor, data)
             return symbol_table(Path(f"/proc/self/fd/{descriptor}"))

@@ -19,6 +19,7 @@ from kvtop.formats.chrome_trace import write_chrome_trace
 from kvtop.formats.model import ProfileError, ReadOptions
 from kvtop.formats.read import open_profile
 from kvtop.formats.write import OutputFormat, render
+from kvtop.linux.memfd import memfd_create
 from kvtop.profile.model import Profile, Split
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.meta import RecordingError
@@ -67,7 +68,7 @@ def damaged(draw: st.DrawFn, *seeds: bytes) -> bytes:
 
 def try_open(data: bytes) -> Profile | None:
     """Open a file with this content. Return None if it is rejected with a well-formed error."""
-    file = os.memfd_create("profile")
+    file = memfd_create("profile")
     try:
         os.write(file, data)
         return open_profile(f"/proc/{os.getpid()}/fd/{file}")

@@ -24,8 +24,8 @@ from kvtop.recording.codec import Decoder, dump_line
 from tests.collectors.helpers import of_kind, processes, read_line, until
 from tests.collectors.perf.test_jit import ATTR
 
-MAPS_A_FILE = """import mmap, os
-file = os.memfd_create("unmounted")
+MAPS_A_FILE = """import ctypes, mmap, os
+file = ctypes.CDLL(None).memfd_create(b"unmounted", 0)
 os.write(file, b"x" * 8192)
 code = mmap.mmap(file, 8192, prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC)
 code[0] = ord("y")

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvtop.linux.memfd import memfd_create
 from kvtop.linux.procfs import Memory
 from kvtop.symbols.call_frames import CallFrames, FrameRule
 
@@ -26,7 +27,7 @@ def rule_at(offset: int, instructions: bytes) -> FrameRule | None:
         CIE: struct.pack("<I", len(cie)) + cie,
         FDE: struct.pack("<I", len(fde)) + fde,
     }
-    with Memory(0, os.memfd_create("object")) as memory:
+    with Memory(0, memfd_create("object")) as memory:
         for address, data in parts.items():
             os.pwrite(memory.fileno(), data, address)
         return CallFrames(memory, 0).rule_at(memory, FUNCTION + offset)

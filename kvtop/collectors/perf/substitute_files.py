@@ -25,6 +25,7 @@ from kvtop.collectors.perf.synthetic_records import (
     rename_mmap2,
 )
 from kvtop.linux import gateway
+from kvtop.linux.memfd import memfd_create
 from kvtop.linux.procfs import proc_link, read_mappings, shares_mount_namespace
 from kvtop.symbols.elf import MAGIC, MAX_FILE_BYTES
 
@@ -151,7 +152,7 @@ def _copy_vdso() -> int | None:
         with Path("/proc/self/mem").open("rb", buffering=0) as memory:
             memory.seek(mapping.start)
             code = memory.read(mapping.end - mapping.start)
-        fd = os.memfd_create("kvtop-vdso", os.MFD_CLOEXEC)
+        fd = memfd_create("kvtop-vdso")
     except OSError:
         return None
     os.write(fd, code)

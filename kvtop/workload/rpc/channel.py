@@ -39,6 +39,7 @@ _DEADLINE_CHECK_SECONDS = 0.02
 _CONNECT_TIMEOUT_SECONDS = 2.0
 _MAX_KERNEL_UNSENT_BYTES = 128 << 10
 """Further unsent data stays in this process, where `Channel.unsent` can count it."""
+_TCP_NOTSENT_LOWAT = 25  # <linux/tcp.h>. Pythons that were built for old systems lack the name.
 
 
 class RpcError(Exception):
@@ -353,7 +354,7 @@ class _ClientConnection(FrameConnection):
         super().connection_made(transport)
         self.port = (transport.get_extra_info("sockname") or ("", 0))[1]
         tcp = transport.get_extra_info("socket")
-        tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_KERNEL_UNSENT_BYTES)
+        tcp.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _MAX_KERNEL_UNSENT_BYTES)
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)

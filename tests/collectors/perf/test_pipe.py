@@ -41,6 +41,7 @@ from kvtop.collectors.perf.pipe import (
 )
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.synthetic_records import forget_mappings, make_mmap2
+from kvtop.linux.memfd import memfd_create
 from kvtop.linux.output_files import existing_directory
 
 TID, TIME, ID, IDENTIFIER = 1 << 1, 1 << 2, 1 << 6, 1 << 16
@@ -226,7 +227,7 @@ def test_a_saved_file_has_all_metadata_followed_by_the_recent_samples(tmp_path: 
 def test_jit_objects_are_copied_afresh_for_each_save(tmp_path: Path) -> None:
     """A descriptor number from an earlier save may refer to other functions by now."""
     for content in (b"first", b"second"):
-        object_file = os.memfd_create("object")
+        object_file = memfd_create("object")
         os.write(object_file, content)
         buffer = make_buffer()
         buffer.keep(mapping(7, f"{JIT_OBJECT_DIRECTORY}{object_file}".encode()), 0.0)

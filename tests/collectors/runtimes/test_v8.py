@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from kvtop.collectors.runtimes.interface import LoadedProgram, UnsupportedRuntimeError
 from kvtop.collectors.runtimes.v8.unwinder import V8Unwinder, debugger_constants
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
+from kvtop.linux.memfd import memfd_create
 from kvtop.linux.procfs import Memory, proc_bytes
 from tests.collectors.helpers import processes, read_line, until
 from tests.collectors.runtimes.forged_memory import corrupted
@@ -42,7 +43,7 @@ def test_forged_objects_raise_no_error(constants: dict[str, int], data: st.DataO
         st.integers(0, 2**64 - 1),
     )
     words = data.draw(st.lists(word, min_size=WORDS, max_size=WORDS))
-    with Memory(0, os.memfd_create("heap")) as memory:
+    with Memory(0, memfd_create("heap")) as memory:
         os.write(memory.fileno(), struct.pack(f"{WORDS}Q", *words))
         call = BlockedCall("read", (0,) * 6, data.draw(pointers), 0)
 

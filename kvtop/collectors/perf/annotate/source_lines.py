@@ -38,6 +38,7 @@ from kvtop.events import FunctionLocation, InlinedPath
 from kvtop.linux import gateway
 from kvtop.linux.confined import share_file
 from kvtop.linux.credentials import NOBODY
+from kvtop.linux.memfd import memfd_create
 from kvtop.linux.output_files import existing_directory
 from kvtop.linux.subprocesses import Child, Confinement, big_pipe, read_to_end
 from kvtop.profile.demangle import MANGLED_PREFIXES
@@ -461,7 +462,7 @@ async def run_tool(
 
     Raises AnnotateError if the tool is missing or takes longer than ``timeout`` seconds.
     """
-    with FileIO(os.memfd_create("kvtop-input"), "r+") as stdin:
+    with FileIO(memfd_create("kvtop-input"), "r+") as stdin:
         os.pwrite(stdin.fileno(), input_text.encode(), 0)
         reader, writer = big_pipe()
         try:

@@ -32,6 +32,7 @@ from kvtop.collectors.perf.jit.jitdump import JitDumpReader
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
 from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2, map_into_own_process
 from kvtop.linux import gateway
+from kvtop.linux.memfd import memfd_create
 from kvtop.linux.procfs import read_mappings, shares_mount_namespace
 
 _DUMP_NAME = re.compile(rb"(?:^|/)jit-\d+\.dump$")
@@ -357,7 +358,7 @@ class JitObjects:
 
     def _make(self, run: CodeRun) -> JitObject | None:
         try:
-            fd = os.memfd_create("kvtop-jit", os.MFD_CLOEXEC)
+            fd = memfd_create("kvtop-jit")
         except OSError:
             return None
         self._total_bytes += os.write(fd, jit_elf(run))
