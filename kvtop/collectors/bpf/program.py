@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pkgutil
 import platform
-import re
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from enum import Enum
+from functools import cache
 from pathlib import Path
 
 from kvtop.linux.libbpf import BpfObject, load_library
@@ -15,9 +16,6 @@ from kvtop.linux.permissions import may_load_bpf, read_permissions
 
 OBJECT_BY_MACHINE = {"x86_64": "tracer.x86_64.bpf.o", "aarch64": "tracer.aarch64.bpf.o"}
 KERNEL_TYPES_PATH = Path("/sys/kernel/btf/vmlinux")
-MIN_KERNEL = (5, 15)
-"""It added bpf_task_pt_regs."""
-MIN_KERNEL_FOR_SOCKET_HOOKS = (6, 3)
 SOCKET_HOOKS = ("data_ready", "received", "sent")
 SYSCALL_HOOKS = ("tcp_segment", "syscall_exit")
 _STATE_HOOK = "state_changed"
@@ -27,9 +25,26 @@ _loaded_ahead: dict[tuple[str, ...], Future[BpfObject]] = {}
 """By their request hooks."""
 
 
-def kernel_version() -> tuple[int, ...]:
-    """Return the major and minor version of the running kernel."""
-    return tuple(map(int, re.findall(r"\d+", platform.release())[:2]))
+class KernelFeature(Enum):
+    """A feature, by a name that it adds to the kernel's types (BTF).
+
+    The kernel's version does not tell: RHEL 9 has both in its Linux 5.14.
+    """
+
+    TASK_REGISTERS = b"BPF_FUNC_task_pt_regs"
+    """The newest helper that the program calls. Linux 5.15 added it."""
+    SOCKET_TRACEPOINTS = b"btf_trace_sock_recv_length"
+    """What `SOCKET_HOOKS` attach to. Linux 6.3 added them."""
+
+
+@cache
+def kernel_features(types_path: Path = KERNEL_TYPES_PATH) -> frozenset[KernelFeature]:
+    """Return the features of the running kernel. One that was built without BTF has none."""
+    try:
+        types = types_path.read_bytes()
+    except OSError:
+        return frozenset()
+    return frozenset(feature for feature in KernelFeature if b"\0%b\0" % feature.value in types)
 
 
 def why_unavailable() -> tuple[str, str] | None:
@@ -39,8 +54,8 @@ def why_unavailable() -> tuple[str, str] | None:
     """
     if platform.machine() not in OBJECT_BY_MACHINE:
         return "measuring works only on x86-64 and AArch64", ""
-    if kernel_version() < MIN_KERNEL or not KERNEL_TYPES_PATH.exists():
-        return "measuring needs Linux 5.15 or newer, built with BTF", ""
+    if KernelFeature.TASK_REGISTERS not in kernel_features():
+        return "measuring needs a kernel with BTF and the BPF features of Linux 5.15", ""
     if not may_load_bpf():
         if may_load_bpf(read_permissions().root_capabilities):
             return "measuring needs root", "run kvtop with sudo"
@@ -54,7 +69,7 @@ def why_unavailable() -> tuple[str, str] | None:
 def request_hooks(use_socket_hooks: bool | None = None) -> tuple[str, ...]:
     """Return the hooks that measure requests. By default they are the kernel's cheapest."""
     if use_socket_hooks is None:
-        use_socket_hooks = kernel_version() >= MIN_KERNEL_FOR_SOCKET_HOOKS
+        use_socket_hooks = KernelFeature.SOCKET_TRACEPOINTS in kernel_features()
     return *(SOCKET_HOOKS if use_socket_hooks else SYSCALL_HOOKS), _STATE_HOOK
 
 
