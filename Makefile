@@ -8,6 +8,7 @@
 # make score      Print how often the diagnosis is right on the recordings in corpus/.
 # make corpus     Record them again (make corpus ARGS="ledger apps"); needs root and Debian.
 # make bench      Compare kvtop with perf, py-spy and etcd (ARGS="python store"); needs root.
+# make docs       Update the man page and the generated parts of the documentation.
 # make bpf        Compile the BPF program after a change to its C source; needs clang.
 # make distros    Follow the README on fresh Debian releases; needs root and debootstrap.
 .DEFAULT_GOAL := run
@@ -24,7 +25,7 @@ ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 unexport PYTHONDONTWRITEBYTECODE
 COVERAGE := --cov --cov-append --cov-report=
 
-.PHONY: run install uninstall test test-all test-arm lint check explore sim torture dist bpf distros clean
+.PHONY: run install uninstall test test-all test-arm lint check explore sim torture dist docs bpf distros clean
 
 run: .venv/run.stamp
 	@$(BIN)/kvtop $(ARGS)
@@ -78,6 +79,10 @@ corpus: .venv/run.stamp
 
 bench: .venv/test-all.stamp
 	@$(BIN)/python -m benchmarks.peers $(ARGS)
+
+docs: .venv/test.stamp
+	@$(BIN)/python scripts/reference_docs.py
+	@$(BIN)/python scripts/manpage.py
 
 bpf:
 	@scripts/build-bpf.sh

@@ -45,9 +45,7 @@ version=$(/usr/bin/python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])
 "$PYTHON" -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["dependencies"], sep="\n")' \
     <pyproject.toml >"$directory/requirements.txt"
 pip=("$PYTHON" -m pip --quiet --disable-pip-version-check)
-# This one is pure Python, but is published only as source.
-"${pip[@]}" wheel --no-deps --wheel-dir "$directory/wheels" "$(grep argparse-manpage "$directory/requirements.txt")"
-"${pip[@]}" install --no-compile --only-binary :all: --find-links "$directory/wheels" --root-user-action ignore \
+"${pip[@]}" install --no-compile --only-binary :all: --root-user-action ignore \
     --platform manylinux2014_aarch64 --platform manylinux_2_28_aarch64 --python-version "$version" \
     --target "$root/usr/lib/python3/dist-packages" --requirement "$directory/requirements.txt"
 /usr/bin/python3 -m compileall -qq "$root/usr/lib/python$version" "$root/usr/lib/python3"

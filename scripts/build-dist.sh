@@ -18,12 +18,13 @@ pip_install="-I -m pip install --quiet --disable-pip-version-check"
 
 "$python" -I -m venv "$scratch/use"
 # shellcheck disable=SC2086 # a list of arguments
-"$scratch/use/bin/python" $pip_install "$scratch"/dist/*.whl
+"$scratch/use/bin/python" $pip_install --only-binary :all: "$scratch"/dist/*.whl
 mkdir "$scratch/empty"
 (
     cd "$scratch/empty"
     PATH="$scratch/use/bin:$PATH"
     kvtop --version
+    kvtop man >/dev/null
     kvtop run --duration 3 --record cluster.kvtop >/dev/null
     kvtop report cluster.kvtop -o report.html
     printf 'main;work 3\n' | kvtop flame -o flamegraph.svg

@@ -1,7 +1,7 @@
 """Update the generated sections of the documentation: options, keys, rules and JSON schemas.
 
-Run ``python scripts/reference_docs.py`` after changing any of them; ``tests/docs`` fails while a
-page is out of date. A generated section lies between ``<!-- NAME -->`` and ``<!-- /NAME -->``.
+Run ``make docs`` after changing any of them; ``tests/docs`` fails while a page is out of date.
+A generated section lies between ``<!-- NAME -->`` and ``<!-- /NAME -->``.
 """
 
 from __future__ import annotations

@@ -1,67 +1,16 @@
-"""``kvtop man``: prints the man page, which argparse-manpage generates from the parsers."""
+"""``kvtop man``: prints the man page, which ``scripts/manpage.py`` generates from the parsers."""
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterable
+from pathlib import Path
 
-from argparse_manpage.manpage import Manpage  # type: ignore[import-untyped]
-
-from kvtop import __version__
-from kvtop.cli.main import SUMMARY, TARGETS_HELP, build_parser_with_commands
-from kvtop.widgets.keys import KEYS
-
+MAN_PAGE = Path(__file__).with_name("kvtop.1")
 _DESCRIPTION = """\
 Print the man page as roff source. make install puts it where man finds it.
 
   kvtop man | man -l -
 """
-_OVERVIEW = f"""\
-kvtop samples a program with perf(1) and shows live where its time goes, with Python, C and kernel
-frames in one stack, and diagnoses why it is slow. Give it the PID, name or port of a running
-program, or a program to start. Without a target, it starts a three-node Raft key-value cluster with
-stress clients and profiles that.
-
-{TARGETS_HELP}
-Every value is measured. Anything that could not be measured is shown as missing, with the reason.
-"""
-_SYNOPSIS = r""".B kvtop
-[\fIOPTION\fR]... [\fIPID\fR | \fINAME\fR | [\fIHOST\fR]:\fIPORT\fR | \fIFILE\fR]
-.br
-.B kvtop
-[\fIOPTION\fR]... (\fI./PROGRAM\fR | \fB\-\-\fR \fIPROGRAM\fR) [\fIARG\fR]...
-.br
-.B kvtop
-\fICOMMAND\fR [\fIOPTION\fR]..."""
-_ENVIRONMENT = (
-    ("KVTOP_OPTION", "Sets any option: KVTOP_CLIENTS=16 is --clients 16. The command line wins."),
-    ("KVTOP_TARGET", "The nodes that kvtop kv and kvtop stress connect to, as HOST:PORT,..."),
-    ("KVTOP_SECRET", "The shared secret of a cluster. It is required across several hosts."),
-    ("KVTOP_RESP_PASSWORD", "The password for the RESP port of kvtop server."),
-    ("KVTOP_CLICKHOUSE_USER", "The user for clickhouse:// URLs."),
-    ("KVTOP_CLICKHOUSE_PASSWORD", "That user's password."),
-    ("KVTOP_CLICKHOUSE_PASSWORD_FILE", "A file whose first line is that password."),
-    ("ESCDELAY", "Milliseconds to wait for the rest of an escape sequence (default: 25)."),
-    ("NO_COLOR", "Disables colour, unless --theme is given."),
-    ("XDG_CONFIG_HOME, XDG_STATE_HOME", "Override the directories of the files below."),
-)
-_FILES = (
-    (
-        "~/.config/kvtop/config.toml",
-        "Options, such as clients = 16. The environment and the command line override them.",
-    ),
-    ("~/.config/kvtop/layers.toml", "Your layer rules, which precede the built-in ones."),
-    ("~/.local/state/kvtop/debug.log", "The default file of --debug."),
-)
-_EXIT_STATUS = (
-    ("0", "Success."),
-    ("1", "A failure at run time, or a failed condition of kvtop diff."),
-    ("2", "Bad usage, a target that cannot be profiled, or an inconclusive kvtop diff."),
-    ("128+N", "Terminated by signal N."),
-)
-_SEE_ALSO = ".BR perf (1),\n.BR perf\\-record (1),\n.BR perf\\-stat (1)"
-_LITERAL_CHARACTERS = str.maketrans({"'": r"\(aq", "`": r"\(ga", "^": r"\(ha", "~": r"\(ti"})
-"""groff would typeset these as quotes and accents, which breaks commands copied from the page."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -71,30 +20,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the man page."""
-    print(man_page(), end="")
+    print(MAN_PAGE.read_text(encoding="utf-8"), end="")
     return 0
-
-
-def man_page() -> str:
-    """Return the roff source of kvtop(1)."""
-    parser = build_parser_with_commands()
-    parser.description, parser.epilog = _OVERVIEW, None
-    page = Manpage(parser, format="single-commands-section")
-    page.description = SUMMARY[0].lower() + SUMMARY[1:].removesuffix(".")
-    page.source, page.manual = f"raft-kvtop {__version__}", "User Commands"
-    sections = {
-        "synopsis": _SYNOPSIS,
-        "keys": _definition_list((key.label, key.text) for key in KEYS),
-        "environment": _definition_list(_ENVIRONMENT),
-        "files": _definition_list(_FILES),
-        "exit status": _definition_list(_EXIT_STATUS),
-        "see also": _SEE_ALSO,
-    }
-    for heading, content in sections.items():
-        page.add_section(heading, "=", content)
-    return str(page).translate(_LITERAL_CHARACTERS)
-
-
-def _definition_list(entries: Iterable[tuple[str, str]]) -> str:
-    source = "\n".join(f".TP\n\\fB{term}\\fR\n{text}" for term, text in entries)
-    return source.replace("-", r"\-")

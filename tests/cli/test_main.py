@@ -204,8 +204,8 @@ def test_a_crash_prints_one_line_and_writes_a_log(
 
 
 @pytest.mark.parametrize("module", ["kvtop.cli.start", "kvtop.cli.watch", "kvtop.app.app"])
-def test_profiling_does_not_import_report_or_man_page_libraries(module: str) -> None:
-    code = f"import sys, {module}; print({{'jinja2', 'argparse_manpage'}} & set(sys.modules))"
+def test_profiling_does_not_import_the_library_of_reports(module: str) -> None:
+    code = f"import sys, {module}; print({{'jinja2'}} & set(sys.modules))"
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import re
+import runpy
 import shutil
 import subprocess
 from pathlib import Path
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import COMMANDS, build_parser
-from kvtop.cli.manpage import man_page
+from kvtop.cli.manpage import MAN_PAGE
 from kvtop.widgets.keys import KEYS
 from tests.cli.test_completion import every_parser
 from tests.collectors.helpers import kvtop
@@ -19,7 +20,13 @@ from tests.collectors.helpers import kvtop
 
 @pytest.fixture(scope="module")
 def source() -> str:
-    return man_page()
+    return MAN_PAGE.read_text(encoding="utf-8")
+
+
+def test_the_page_is_up_to_date(source: str) -> None:
+    generator = runpy.run_path(str(Path(__file__).parents[2] / "scripts" / "manpage.py"))
+
+    assert generator["man_page"]() == source, "run: make docs"
 
 
 @pytest.mark.e2e

@@ -22,7 +22,7 @@ TABLE_HEADER_LINES = 2
 def test_generated_sections_are_up_to_date(page: Path) -> None:
     text = page.read_text()
 
-    assert GENERATOR["regenerate"](text) == text, "run: python scripts/reference_docs.py"
+    assert GENERATOR["regenerate"](text) == text, "run: make docs"
 
 
 def test_every_setting_is_named_after_its_option() -> None:
