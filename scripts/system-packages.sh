@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs the missing system packages that pip cannot provide.
 #
-#   scripts/system-packages.sh run        perf, libbpf and Python's venv module
+#   scripts/system-packages.sh run        perf, binutils, libbpf and Python's venv module
 #   scripts/system-packages.sh test       also tmux, compilers, language runtimes and ClickHouse
 #   scripts/system-packages.sh test-all   also Chromium, shells and the servers of the other tests
 #   scripts/system-packages.sh test-arm   those of test, and QEMU and a compiler for AArch64
@@ -44,6 +44,7 @@ perf_apt=linux-perf
 . /etc/os-release 2>/dev/null && [ "${ID:-}" = ubuntu ] && perf_apt="linux-tools-generic linux-tools-$(uname -r)"
 
 want perf "$perf_apt" perf perf
+want addr2line binutils binutils binutils
 if ! PATH="$PATH:/sbin:/usr/sbin" ldconfig -p 2>/dev/null | grep -q 'libbpf\.so\.[01]'; then
     want libbpf libbpf1 libbpf libbpf
 fi

@@ -33,7 +33,8 @@ _MIN_FREE_BYTES = 64 << 20
 _MIN_COLUMNS, _MIN_LINES = 80, 24
 _FIRST_PYTHON_WITH_PERF_JIT = (3, 13)
 _TOOLS = {
-    "objdump": ("binutils", "no disassembly in the source view"),
+    "addr2line": ("binutils", "functions in C, C++ and Rust have no source lines"),
+    "objdump": ("binutils", "no source view for compiled functions"),
     "stdbuf": ("coreutils", "samples arrive late, in larger batches"),
 }
 """Maps an optional program to its package and the impact of its absence."""

@@ -29,6 +29,8 @@ BLOCKED = "blocked"
 
 PYTHON_SAMPLER = "python"
 """The name of the collector that reads Python stacks."""
+SOURCE_LINES = "source_lines"
+"""The name of the collector that finds the lines of compiled functions."""
 
 TASKS = "tasks"
 """The event name of samples of an event loop: each poll yields one sample per suspended task."""

@@ -221,8 +221,8 @@ class Session(ABC):
         # Imported late, so that the first samples arrive sooner.
         from kvtop.collectors.perf.annotate.resolver import NativeLines
 
-        def emit_location(place: FunctionLocation | WaitSite) -> None:
-            self.emit(place)
+        def emit_location(event: Event) -> None:
+            self.emit(event)
             self.on_location_resolved()
 
         return NativeLines(

@@ -9,6 +9,7 @@ from kvtop.analysis.profiles import has_runtime_stacks
 from kvtop.collectors.runtimes.registry import STATUS_NAMES
 from kvtop.events import (
     ENOUGH_SAMPLES,
+    SOURCE_LINES,
     Health,
     PipelineStats,
     StackIssue,
@@ -117,7 +118,7 @@ class ProfileQuality:
             ):
                 text = f"{share:.0f}% {issue.kind.label}: {issue.cause}; {issue.hint}"
                 return safe_text(text, 300)
-        return ""
+        return safe_text(state.health(SOURCE_LINES).reason, 300)
 
     def text(self) -> str:
         """Return a full report on the quality and the cost of the profile."""

@@ -173,7 +173,7 @@ async def test_debug_symbols_are_fetched_from_debuginfod(
 
 
 def test_a_missing_tool_names_its_package() -> None:
-    tools = {c.name: c for c in check_tools({"objdump": False, "stdbuf": True})}
+    tools = {c.name: c for c in check_tools({"addr2line": False, "objdump": False, "stdbuf": True})}
     assert "binutils" in tools["objdump"].fix and tools["stdbuf"].state is CheckState.OK
 
 

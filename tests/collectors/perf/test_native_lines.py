@@ -13,7 +13,7 @@ import pytest
 from kvtop.collectors.perf.annotate.resolver import NativeLines, first_lines
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.events import FunctionLocation
+from kvtop.events import FunctionLocation, Health
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.objects import CodeAddress
@@ -144,3 +144,20 @@ def test_the_parser_remembers_where_functions_were_sampled() -> None:
     for kind in (FrameKind.INTERPRETER, FrameKind.NATIVE):
         name = "_PyEval_EvalFrameDefault"
         assert known(name, "python3", kind) == CodeAddress(7, "/opt/python3", 0x3000, True, name)
+
+
+async def test_a_missing_addr2line_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def no_lines(frames: object, span: SampleRange) -> list[FunctionLocation]:
+        return []
+
+    monkeypatch.setenv("PATH", "/nonexistent")
+    events = []
+    lines = NativeLines(lambda frame: CodeAddress(1, "/app", 16, False), no_lines, events.append)
+
+    for name in ("parse", "render"):
+        lines.request_hottest_line(Frame(name, "app", FrameKind.NATIVE))
+    await lines.wait_until_idle()
+
+    [status] = events
+    assert status.health is Health.UNAVAILABLE
+    assert "install binutils" in status.reason

@@ -16,6 +16,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 
+from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.perf.annotate.source_lines import (
     UNKNOWN_LOCATION,
     AnnotateError,
@@ -24,7 +25,7 @@ from kvtop.collectors.perf.annotate.source_lines import (
     addr2line,
     parse_inlined,
 )
-from kvtop.events import FunctionLocation, WaitSite
+from kvtop.events import SOURCE_LINES, Emit, FunctionLocation, Health, WaitSite
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.symbols.elf import ElfFile, read_object
 from kvtop.symbols.gopclntab import go_table
@@ -37,10 +38,13 @@ _REFRESH_SECONDS = 60.0
 _WAIT_SITE_REFRESH_SECONDS = 5.0
 """That costs nothing unless a thread was found blocked at a new address."""
 _SAMPLE_WINDOW_SECONDS = 10.0
+_NO_ADDR2LINE = "C, C++ and Rust have no source lines without addr2line: install binutils."
 
 
-class NativeLines:
+class NativeLines(StatusReporter):
     """Looks up source locations on demand, without ever making the caller wait."""
+
+    name = SOURCE_LINES
 
     def __init__(
         self,
@@ -48,7 +52,7 @@ class NativeLines:
         find_hottest: Callable[
             [Collection[Frame], SampleRange], Awaitable[list[FunctionLocation | WaitSite]]
         ],
-        emit: Callable[[FunctionLocation | WaitSite], object],
+        emit: Emit,
     ) -> None:
         self._code_address = code_address
         self._find_hottest = find_hottest
@@ -117,6 +121,8 @@ class NativeLines:
             return
         if self._code_address(frame) is None:
             return
+        if shutil.which("addr2line") is None:
+            self._report(self._emit, Health.UNAVAILABLE, _NO_ADDR2LINE)
         self._hottest_requested_at[frame] = now
         self._hottest_pending.add(frame)
         if len(self._hottest_pending) == 1:  # otherwise a task is already waiting for this batch
