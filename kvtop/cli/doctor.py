@@ -17,6 +17,7 @@ from kvtop.config.settings import Config, add_options, read_options
 from kvtop.config.values import Address, host_labels
 from kvtop.doctor.check import Area, Check, CheckState
 from kvtop.doctor.environment import all_checks
+from kvtop.doctor.trial_run import check_trial_run
 from kvtop.recording.codec import Decoder
 from kvtop.remote.connection import AgentCallFailed, AgentConnection, ConnectionFailed
 from kvtop.remote.messages import AgentMethod
@@ -27,7 +28,7 @@ from kvtop.util.sanitize import safe_text
 _DESCRIPTION = """\
 Check everything that kvtop needs: perf, permissions, limits, events, BPF, stack unwinding,
 symbols, Python and the terminal. For each problem, print its impact and the command that fixes it.
-Nothing is changed. The exit code is 1 if perf does not work on this system.
+Then profile a short program. Nothing is changed. The exit code is 1 if perf or that run fails.
 
   kvtop doctor
   kvtop doctor --json | jq '.checks[] | select(.state != "ok")'
@@ -68,13 +69,16 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def usable(checks: Sequence[Check]) -> bool:
-    """Return whether perf works on the host that gave these results."""
+    """Return whether kvtop can profile on the host that gave these results."""
     return bool(checks) and not any(check.is_fatal for check in checks)
 
 
 async def _run_checks(config: Config) -> ChecksByHost:
     if not config.ssh:
-        return {_LOCAL_HOST: _sorted_by_area(await all_checks())}
+        checks = await all_checks()
+        if usable(checks):
+            checks.append(await check_trial_run())
+        return {_LOCAL_HOST: _sorted_by_area(checks)}
     results = await asyncio.gather(
         *(_run_remote_checks(config, host) for host in config.ssh), return_exceptions=True
     )
@@ -151,6 +155,8 @@ def summary(checks: Sequence[Check], host: str = _LOCAL_HOST) -> str:
     """Return the last line of the report."""
     location = f" on {host}" if host else ""
     for check in checks:
+        if check.is_fatal and check.area is Area.TRIAL_RUN:
+            return "Not ready: the trial run failed."
         if check.is_fatal:
             return (
                 f"perf does not work{location}: {check.detail.rstrip('.')}. "

@@ -237,7 +237,10 @@ class Child:
 
 
 async def output_of(
-    args: Sequence[str], within: float = 5.0, confinement: Confinement | None = None
+    args: Sequence[str],
+    within: float = 5.0,
+    confinement: Confinement | None = None,
+    environment: Mapping[str, str] | None = None,
 ) -> tuple[int, str, str]:
     """Run a short command, and return its exit code, stdout and stderr.
 
@@ -246,7 +249,9 @@ async def output_of(
     reader, writer = os.pipe()
     with FileIO(reader):
         with FileIO(writer, "w"):
-            child = await Child.spawn(args, stdout=writer, confinement=confinement)
+            child = await Child.spawn(
+                args, stdout=writer, confinement=confinement, environment=environment
+            )
         async with child, asyncio.timeout(within):
             output = await read_to_end(reader)
             return await child.wait(), output.decode(errors="replace"), child.stderr

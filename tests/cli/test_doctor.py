@@ -47,6 +47,8 @@ def test_details_cannot_inject_terminal_sequences() -> None:
     assert "\x1b" not in "".join(doctor.report_lines([FATAL], 80))
 
 
+@pytest.mark.e2e
+@pytest.mark.gate
 def test_json_output_agrees_with_the_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
     code = main(["doctor", "--json"])
     report = json.loads(capsys.readouterr().out)
@@ -57,6 +59,36 @@ def test_json_output_agrees_with_the_exit_code(capsys: pytest.CaptureFixture[str
             assert check["detail"] and check["impact"]
     areas = {check["area"] for check in report["checks"]}
     assert {"perf", "permissions", "events", "python", "terminal"} <= areas
+    assert (report["checks"][-1]["area"], report["checks"][-1]["state"]) == ("trial run", "ok")
+
+
+@pytest.mark.e2e
+def test_a_python_on_which_kvtop_crashes_is_not_ready(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import os\ndel os.pipe\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+
+    code = main(["doctor"])
+
+    output = " ".join(capsys.readouterr().out.split())
+    assert code == 1
+    assert "has no attribute 'pipe'" in output
+    assert output.endswith("Not ready: the trial run failed.")
+
+
+@pytest.mark.e2e
+def test_the_trial_run_ignores_the_users_settings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "kvtop").mkdir()
+    (tmp_path / "kvtop" / "config.toml").write_text(f'record = "{tmp_path}/from-file.kvtop"')
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setenv("KVTOP_RECORD", str(tmp_path / "from-variable.kvtop"))
+
+    assert main(["doctor"]) == 0
+    assert list(tmp_path.glob("*.kvtop")) == []
 
 
 def test_without_perf_it_says_what_to_install_and_fails(
@@ -81,16 +113,15 @@ def test_an_ordinary_user_sees_the_limits_that_apply_to_them() -> None:
     if os.geteuid() or version.stdout != "True\n":
         pytest.skip("needs root to become somebody else, and the system's Python 3.11 or newer")
     root = Path(doctor.__file__).parents[2]
-    code = f"import sys; sys.path.insert(0, {str(root)!r}); from kvtop.cli.main import main; "
     become = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
     result = subprocess.run(
-        [*become, python, "-B", "-c", code + "sys.exit(main(['doctor', '--json']))"],
+        [*become, python, "-B", "-m", "kvtop", "doctor", "--json"],
         capture_output=True,
         text=True,
         check=False,
-        env={"PATH": os.environ["PATH"], "LC_ALL": "C.UTF-8"},
+        env={"PATH": os.environ["PATH"], "LC_ALL": "C.UTF-8", "PYTHONPATH": str(root)},
     )
-    if "Permission denied" in result.stderr or "No module named 'kvtop'" in result.stderr:
+    if "Permission denied" in result.stderr or "No module named kvtop" in result.stderr:
         pytest.skip("other users cannot read the project directory")
     checks = {check["name"]: check for check in json.loads(result.stdout)["checks"]}
     # The same kernel settings bind this user and not root.

@@ -1,0 +1,68 @@
+"""The check that kvtop works as a whole: it profiles a short program, as a user would."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from dataclasses import replace
+from typing import Any
+
+from kvtop.doctor.check import Area, Check, ok
+from kvtop.linux.subprocesses import output_of
+from kvtop.util.formatting import plural
+from kvtop.workload.process import module_command
+
+_FUNCTION = "compute"
+_PROGRAM = f"""\
+import time
+def {_FUNCTION}():
+    while time.process_time() < 1:
+        for _ in range(100_000): pass
+{_FUNCTION}()
+"""
+"""Its second of CPU time is enough for dozens of samples, however busy the machine is."""
+_TIMEOUT_SECONDS = 60
+_NOT_WORKING = "kvtop cannot profile programs here"
+_SEE_FOR_YOURSELF = "run kvtop --once --debug -- sleep 1, and report a bug with its output"
+
+
+async def check_trial_run() -> Check:
+    """Profile a Python program, and check that the report has samples and names its function."""
+    check = ok(Area.TRIAL_RUN, "a short program", "", required=True)
+    program = [sys.executable, "-I", "-S", "-c", _PROGRAM]
+    command = [*module_command("kvtop"), "--once", "--json", "--full", "--", *program]
+    try:
+        exit_code, output, errors = await output_of(
+            command, within=_TIMEOUT_SECONDS, environment=_environment_without_settings()
+        )
+    except TimeoutError:
+        detail = f"kvtop had not ended after {_TIMEOUT_SECONDS} s"
+        return check.missing(detail, _NOT_WORKING, _SEE_FOR_YOURSELF)
+    except OSError as error:
+        return check.missing(f"kvtop cannot be started: {error.strerror}", _NOT_WORKING)
+    if exit_code != 0:
+        message = errors.strip().rpartition("\n")[2].removeprefix("kvtop: ")
+        detail = message or f"kvtop ended with exit code {exit_code}"
+        return check.missing(detail, _NOT_WORKING, _SEE_FOR_YOURSELF)
+    return _judge_profile(check, json.loads(output)["profile"])
+
+
+def _environment_without_settings() -> dict[str, str]:
+    """Return an environment in which no setting makes the run write a file or contact a server."""
+    kept = {name: value for name, value in os.environ.items() if not name.startswith("KVTOP_")}
+    return kept | {"XDG_CONFIG_HOME": "/nonexistent"}
+
+
+def _judge_profile(check: Check, profile: dict[str, Any]) -> Check:
+    if not profile["samples"]:
+        detail = f"there are no samples: {profile['no_samples']}"
+        return check.missing(detail, _NOT_WORKING, _SEE_FOR_YOURSELF)
+    samples = plural(profile["samples"], "sample")
+    if all(function["symbol"] != _FUNCTION for function in profile["functions"]):
+        return check.degraded(
+            f"{samples}, but none names its Python function",
+            impact="Python programs show only the interpreter's own functions",
+            fix=_SEE_FOR_YOURSELF,
+        )
+    return replace(check, detail=f"profiled, with {samples}")
