@@ -37,6 +37,7 @@ uninstall:
 	@scripts/install.sh remove
 
 test: lint check
+	@scripts/system-packages.sh skipped
 
 lint: .venv/test.stamp
 	$(BIN)/ruff check .

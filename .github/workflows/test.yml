@@ -34,5 +34,6 @@ jobs:
           sudo sysctl kernel.perf_event_paranoid=-1 kernel.kptr_restrict=0 kernel.yama.ptrace_scope=0
           sudo apt-get update -q
           sudo apt-get install -q -y linux-tools-common "linux-tools-$(uname -r)"
+          sudo --preserve-env scripts/system-packages.sh runtimes
       # As root, because a skipped test fails here.
       - run: sudo --preserve-env env "PATH=$PATH" make "$TARGET" PYTHON="$pythonLocation/bin/python"
