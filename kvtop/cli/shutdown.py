@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from kvtop.linux.terminal import is_in_foreground
 from kvtop.util import budget
 from kvtop.util.sanitize import safe_text
+from kvtop.util.signals import not_ignored
 
 if TYPE_CHECKING:
     from textual.app import App
@@ -31,7 +32,7 @@ _MAX_PATH_LENGTH = 4096
 
 
 class Shutdown:
-    """Turns SIGTERM, SIGHUP and SIGINT into a clean exit with code 128 + signal.
+    """Turns SIGTERM, SIGHUP and SIGINT into a clean exit with code 128 + signal, unless ignored.
 
     It installs plain signal handlers, because the event loop's would not run while a write to a
     dead terminal blocks the main thread. If clean-up has not begun after a grace period, the
@@ -45,7 +46,7 @@ class Shutdown:
         self._forced_exit: threading.Timer | None = None
         self._is_command_running: Callable[[], bool] = lambda: False
         self._loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
+        for number in not_ignored(signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
             signal.signal(number, self._handle_signal)
 
     def on_signal(self, callback: Callable[[int], object]) -> None:
@@ -64,7 +65,8 @@ class Shutdown:
         The terminal sends their signals to both of us. The run ends when the command does.
         """
         self._is_command_running = is_running
-        signal.signal(signal.SIGQUIT, self._handle_signal)
+        for number in not_ignored(signal.SIGQUIT):
+            signal.signal(number, self._handle_signal)
 
     def _is_for_command(self, number: int) -> bool:
         if number not in (signal.SIGINT, signal.SIGQUIT):

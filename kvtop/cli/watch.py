@@ -71,6 +71,7 @@ from kvtop.session.incidents import (
 )
 from kvtop.util.formatting import clock, span_text
 from kvtop.util.sanitize import safe_text
+from kvtop.util.signals import not_ignored
 
 if TYPE_CHECKING:
     from kvtop.fleet.clickhouse.pusher import Pusher
@@ -311,9 +312,10 @@ def _watch_service(config: Config, watch: Watch, exporter: Exporter | None) -> i
 
 def _restore_signal_handlers() -> None:
     """Undo the finished session's handlers, so that signals work while we wait."""
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    signal.signal(signal.SIGHUP, signal.SIG_DFL)
-    signal.signal(signal.SIGINT, signal.default_int_handler)
+    for number in not_ignored(signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_DFL)
+    for number in not_ignored(signal.SIGINT):
+        signal.signal(number, signal.default_int_handler)
 
 
 def _wait_for_targets(config: Config) -> Config:

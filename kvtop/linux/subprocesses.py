@@ -27,6 +27,7 @@ from kvtop.linux import scheduling, tracefs
 from kvtop.linux.confined import MAX_ADDRESS_SPACE_BYTES
 from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.util.async_tasks import result_within
+from kvtop.util.signals import stop_ignoring
 from kvtop.workload.process import die_with_parent
 
 _log = logging.getLogger("kvtop.children")
@@ -70,6 +71,7 @@ def _prepare_child(
         scheduling.restore_priority()
     if graceful:
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+    stop_ignoring(signal.SIGTERM)
     lower_limit(resource.RLIMIT_DATA, MAX_HEAP_BYTES)
     if confinement is not None:
         _confine(confinement)

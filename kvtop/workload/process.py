@@ -15,6 +15,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from kvtop.util.signals import stop_ignoring
+
 NODE_MODULE = "kvtop.workload.node.main"
 """The module that a node of the store runs. Its command line has this name."""
 _PR_SET_PDEATHSIG = 1  # prctl(2)
@@ -40,6 +42,7 @@ def die_with_parent(parent: int, by: signal.Signals = signal.SIGKILL) -> None:
     """
     if not parent:
         return
+    stop_ignoring(by)
     _libc.prctl(_PR_SET_PDEATHSIG, by, 0, 0, 0)
     if os.getppid() != parent:
         os._exit(1)  # The parent died between the fork and the prctl.

@@ -17,6 +17,7 @@ from kvtop.cli.store.endpoints import fail, read_config
 from kvtop.cli.store.running_servers import CONFIG_OPTION
 from kvtop.config.settings import UsageError, prepare_store_directory
 from kvtop.config.values import MAX_PORT, integer
+from kvtop.util.signals import not_ignored, stop_ignoring
 from kvtop.workload.clerk.clerk import ClerkError, discover
 from kvtop.workload.process import NODE_MODULE, module_command
 from kvtop.workload.rpc.peers import NodeAddress, read_addresses
@@ -186,11 +187,15 @@ def _run_nodes(commands: dict[int, list[str]]) -> int:
     def on_signal(number: int, frame: FrameType | None) -> None:
         received.append(number)
 
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in not_ignored(signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, on_signal)
     running = {
         node: subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, process_group=0
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            process_group=0,
+            preexec_fn=lambda: stop_ignoring(signal.SIGTERM),
         )
         for node, command in commands.items()
     }

@@ -15,6 +15,7 @@ import signal
 import time
 
 from kvtop.config.values import integer
+from kvtop.util.signals import stop_ignoring
 from kvtop.workload.process import die_with_parent
 
 
@@ -65,6 +66,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _end_with_parent(parent: int) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    stop_ignoring(signal.SIGTERM)  # The pool ends its workers with it.
     die_with_parent(parent)
 
 

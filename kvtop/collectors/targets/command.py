@@ -42,6 +42,7 @@ from kvtop.symbols.runtimes import is_runtime
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
 from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
+from kvtop.util.signals import IGNORED_AT_START
 from kvtop.workload.process import die_with_parent, signal_name
 
 _GRACE_SECONDS = 3.0
@@ -61,8 +62,10 @@ try:
 except OSError:
     pass
 ready, gate, status = map(int, sys.argv[1:4])
-for number in signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT:
+for number in signal.SIGPIPE, signal.SIGXFSZ:
     signal.signal(number, signal.SIG_DFL)
+if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
 os.environ.pop("LC_CTYPE", None)
 if sys.argv[4]:
     os.environ["LC_CTYPE"] = sys.argv[4]
@@ -224,9 +227,6 @@ class Command:
             stdout = _STDERR
         # Only the terminal's foreground process group may read from it, and gets Ctrl-C and Ctrl-Z.
         shares_job = self._foreground and has_controlling_terminal()
-        if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
-            # kvtop has inherited this, and the kernel would discard the exit status.
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         return subprocess.Popen(
             [*launcher, _original_lc_ctype(), self._program, *self.argv],
             stdin=None if self._foreground else subprocess.DEVNULL,
@@ -442,6 +442,8 @@ def _close(*fds: int) -> None:
 
 def _prepare_launcher(parent: int) -> None:
     restore_priority()
+    for number in IGNORED_AT_START:  # kvtop or Textual may have needed some, such as SIGCHLD.
+        signal.signal(number, signal.SIG_IGN)
     die_with_parent(parent)
 
 

@@ -19,6 +19,7 @@ import uvloop
 
 from kvtop.util.async_tasks import cancel
 from kvtop.util.http_client import HttpConnection, HttpError
+from kvtop.util.signals import not_ignored
 from kvtop.workload.clerk.clerk import (
     ATTEMPT_SECONDS,
     Backoff,
@@ -108,7 +109,7 @@ class TargetRate:
 
 async def _run(task: dict[str, Any]) -> None:
     stopping = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in not_ignored(signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
     targets = parse_peers(task["targets"])
     cluster, members = Cluster(targets), list(targets.values())

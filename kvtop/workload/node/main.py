@@ -22,6 +22,7 @@ from typing import Any, NoReturn
 
 import uvloop
 
+from kvtop.util.signals import not_ignored
 from kvtop.workload.node.kvserver import KvServer, Options
 from kvtop.workload.node.service import KvService
 from kvtop.workload.node.status_server import StatusServer, build_report, request_totals
@@ -240,7 +241,7 @@ def _write_event(**event: object) -> None:
 async def _run(arguments: argparse.Namespace) -> int:
     loop = asyncio.get_running_loop()
     stopping = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in not_ignored(signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
     try:
         options = options_from(arguments)

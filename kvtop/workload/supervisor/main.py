@@ -21,6 +21,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from kvtop.util.signals import not_ignored
 from kvtop.workload.process import adopt_orphans
 from kvtop.workload.supervisor.child_output import INTERVAL, ChildOutputParser, OutputParser
 from kvtop.workload.supervisor.children import (
@@ -117,7 +118,7 @@ class Supervisor:
         wake_read, wake_write = os.pipe()
         os.set_blocking(wake_write, False)
         signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
-        for number in _STOP_SIGNALS:
+        for number in not_ignored(*_STOP_SIGNALS):
             signal.signal(number, lambda number, frame: self._execute(Stop()))
         signal.signal(signal.SIGCHLD, lambda number, frame: None)
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
