@@ -133,7 +133,7 @@ def with_services_found(config: Config) -> Config:
         return config
     from kvtop.collectors.targets.lookup import pids_of_services  # --help must not wait for it
 
-    pids = dict.fromkeys((*config.attach, *pids_of_services(config.services)))
+    pids = dict.fromkeys((*config.attach, *pids_of_services(config.services, config.first_owners)))
     return replace(config, attach=tuple(pids), services=())
 
 

@@ -56,6 +56,7 @@ from kvtop.linux.output_files import (
     open_own_file,
     write_file,
 )
+from kvtop.linux.procfs import process_exists
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.recording.files import RecordingFiles
 from kvtop.session.base import Session
@@ -305,6 +306,9 @@ def _watch_service(config: Config, watch: Watch, exporter: Exporter | None) -> i
         if exit_code or watch.is_finished or not can_return:
             return exit_code or 0
         _restore_signal_handlers()
+        if not config.ssh:
+            # A PID that comes back is somebody else's.
+            config = replace(config, attach=tuple(filter(process_exists, config.attach)))
         # Attaching costs a second of CPU time, so back off from a service in a crash loop.
         ended_soon = time.monotonic() - started_at < _MAX_BACKOFF_SECONDS
         backoff = min(2 * backoff + 1, _MAX_BACKOFF_SECONDS) if ended_soon else 0.0

@@ -28,7 +28,7 @@ from kvtop.events import (
     ThreadInterval,
     WaitObject,
 )
-from kvtop.linux.procfs import Owner, owner_of
+from kvtop.linux.owners import Owner, owner_of
 from kvtop.profile.frames import Frame
 from kvtop.profile.languages.javascript import REGEX_PREFIX
 from kvtop.profile.runtime_frames import COLLECTOR_THREADS
@@ -74,7 +74,7 @@ class Privacy:
         if self._clock() - self._checked_at >= RECHECK_SECONDS:
             self._check_targets()
         if pid not in self._is_private_by_pid:
-            # A server such as nginx belongs to the user of its workers, though its master is root.
+            # Root counts only if there is nobody else: see `kvtop.linux.owners`.
             unprivileged = {owner for owner in self._target_owners if not owner.is_root}
             owners = unprivileged or self._target_owners
             self._is_private_by_pid[pid] = owners != {self._read_owner(pid)}

@@ -18,6 +18,7 @@ from kvtop.config import values
 from kvtop.config.options import THEMES, Group, JoinWithCommas, Option, declared_options
 from kvtop.config.values import Address, ListenAddress
 from kvtop.linux.output_files import prepare_data_directory
+from kvtop.linux.owners import FirstOwners
 from kvtop.util import redact
 
 DEFAULT_RATE = 1_000
@@ -63,6 +64,8 @@ class Config:
     """The names and ports among the values of ``--attach``, until they are replaced by PIDs."""
     keeps_rates: bool = False
     """Whether the sampling rates must stay: the user chose them, or wants a report or a file."""
+    first_owners: FirstOwners = field(default_factory=FirstOwners, compare=False, repr=False)
+    """Whose processes the names and ports have stood for. Copies of the settings share it."""
 
     attach: Annotated[tuple[int, ...], Option(
         Group.TARGET, "profile running processes by PID, or whole services by name or [HOST]:PORT",

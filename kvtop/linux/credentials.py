@@ -96,6 +96,12 @@ def without_gains_from_exec(credentials: Credentials, auxv: bytes) -> Credential
     return credentials._replace(capabilities=0)
 
 
+def user_who_gained_privileges(auxv: bytes) -> int | None:
+    """Return who executed a setuid program such as sudo, which may have dropped that ID since."""
+    entries = parse_auxv(auxv)
+    return entries.get(_AT_UID) if entries.get(_AT_SECURE) else None
+
+
 def parse_auxv(auxv: bytes) -> dict[int, int]:
     """Return the entries by type, for a 64-bit or a 32-bit process; none during execve(2)."""
     for entry in struct.Struct("=QQ"), struct.Struct("=II"):

@@ -339,26 +339,6 @@ def arguments(pid: int) -> list[str]:
     return [os.fsdecode(part) for part in raw.rstrip(b"\0").split(b"\0")] if raw else []
 
 
-class Owner(NamedTuple):
-    """Who a process belongs to. The same user ID in another container is somebody else."""
-
-    uids: frozenset[int]
-    """The real, effective, saved and file system user IDs, which are usually the same."""
-    pid_namespace: str
-
-    @property
-    def is_root(self) -> bool:
-        """Whether all user IDs are root's."""
-        return self.uids == {0}
-
-
-def owner_of(pid: int) -> Owner | None:
-    """Return the owner of a process, or None if it has exited or may not be inspected."""
-    namespace = proc_link(f"{live_task(pid)}/ns/pid")
-    uids = proc_text(f"{pid}/status").partition("\nUid:")[2].partition("\n")[0].split()
-    return Owner(frozenset(map(int, uids)), namespace) if uids and namespace else None
-
-
 def has_socket(pid: int, inodes: Iterable[int]) -> bool:
     """Return whether a process has any of these sockets open."""
     links = {f"socket:[{inode}]" for inode in inodes}

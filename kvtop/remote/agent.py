@@ -78,7 +78,7 @@ def _unpack_options(raw: dict[str, Any]) -> Config:
 def _with_services_found(config: Config) -> Config:
     """Replace names and ports by PIDs. Raises UsageError."""
     try:
-        pids = pids_of_services(config.services)
+        pids = pids_of_services(config.services, config.first_owners)
     except AttachError as error:
         is_ambiguous = isinstance(error, UnclearService) and error.is_ambiguous
         raise (UsageError if is_ambiguous else NoTargetError)(f"{error}.") from None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import platform
 import time
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import replace
 from itertools import filterfalse
 from typing import TYPE_CHECKING
@@ -13,16 +13,20 @@ from typing import TYPE_CHECKING
 from kvtop.collectors.perf.errors import PerfSupport, probe
 from kvtop.collectors.targets.attach import AttachError, children, python_support, resolve
 from kvtop.collectors.targets.rules import MAX_TARGETS, Selection, find
+from kvtop.collectors.targets.services import Strangers
 from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.events import (
+    Batch,
     CommandExit,
     Event,
     LogLine,
     SampleBatch,
+    StackSample,
     Target,
     TargetsChanged,
     ThreadObservations,
+    UpstreamBatch,
 )
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import MAX_LIVE_FRAMES, MAX_LIVE_NAME_BYTES, MAX_STACK_BYTES, StackTable
@@ -155,7 +159,8 @@ class AttachedSession(LocalSession):
         super().__init__(config)
         self._command: Command | None = None
         self._watch: TargetWatch | None = None
-        self._selection_warning = ""
+        self._strangers: Container[int] = ()
+        self._warnings: list[str] = []
         if config.runs_foreground_command:
             self.command_exited = asyncio.Event()
 
@@ -172,10 +177,10 @@ class AttachedSession(LocalSession):
             # Await it even after an error: asyncio hangs at exit if a process is being spawned.
             perf = await probing
         self._create_state(title, perf, self._python_frames(targets))
-        self._watch = TargetWatch(targets, selection(self.config), self.collectors.attach)
+        self._watch = TargetWatch(
+            targets, selection(self.config), self.collectors.attach, self._strangers
+        )
         self.emit(TargetsChanged(time.monotonic(), targets))
-        if self._selection_warning:
-            self.emit(LogLine(time.monotonic(), "targets", "warning", self._selection_warning))
         command = self._command
         pids = tuple(target.pid for target in targets)
         first_graph, is_go = ("", False) if command is None else (command.call_graph, command.is_go)
@@ -238,13 +243,20 @@ class AttachedSession(LocalSession):
         matches = find(criteria)
         selected = resolve(matches.pids)
         # A cgroup already includes the children of its processes.
-        descendants = () if criteria.is_group else children(matches.pids)
+        descendants = []
+        if not criteria.is_group:
+            self._strangers = Strangers(matches.pids, self._warnings.append)
+            descendants = [
+                each for each in children(matches.pids) if each.pid not in self._strangers
+            ]
 
-        self._selection_warning = matches.warning
+        if matches.warning:
+            self._warnings.append(matches.warning)
         room = max(0, MAX_TARGETS - len(selected))
         if len(descendants) > room:
-            too_many = f"Only {room} of {len(descendants):,} child processes are profiled."
-            self._selection_warning = f"{matches.warning} {too_many}".lstrip()
+            self._warnings.append(
+                f"Only {room} of {len(descendants):,} child processes are profiled."
+            )
         prior_children = (replace(child, is_prior_child=True) for child in descendants[:room])
         return _title(selected), (*selected, *prior_children)
 
@@ -274,9 +286,15 @@ class AttachedSession(LocalSession):
         if isinstance(event, SampleBatch) and self._command is not None:
             own = filterfalse(self._command.is_of_launcher, event.samples)
             event = replace(event, samples=tuple(own))
+        if isinstance(event, Batch) and not isinstance(event, UpstreamBatch):
+            event = replace(event, samples=self._without_strangers(event.samples))
         if isinstance(event, SampleBatch) and self._watch is not None:
             self._watch.add_sampled(event.samples)
         super().emit(event)
+        if self._warnings:
+            text = " ".join(self._warnings)
+            self._warnings.clear()
+            super().emit(LogLine(time.monotonic(), "targets", "warning", text))
         if isinstance(event, ThreadObservations) and self._watch is not None:
             self._watch.add_life_events(event.life_events)
         if isinstance(event, CommandExit) and self._watch is not None:
@@ -284,6 +302,11 @@ class AttachedSession(LocalSession):
             if self.command_exited is not None:
                 self.ended = True
                 self.command_exited.set()
+
+    def _without_strangers(self, samples: tuple[StackSample, ...]) -> tuple[StackSample, ...]:
+        """Drop what perf and the samplers took of them, so that their source is not read either."""
+        own = {pid for pid in {sample.pid for sample in samples} if pid not in self._strangers}
+        return tuple(sample for sample in samples if sample.pid in own)
 
     @property
     def _has_foreground_command_exited(self) -> bool:
@@ -312,6 +335,7 @@ def selection(config: Config) -> Selection:
         config.cgroup,
         container=config.container,
         unit=config.unit,
+        first_owners=config.first_owners,
     )
 
 

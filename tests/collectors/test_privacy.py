@@ -26,7 +26,7 @@ from kvtop.events import (
     ThreadInterval,
     WaitObject,
 )
-from kvtop.linux.procfs import Owner, owner_of
+from kvtop.linux.owners import Owner, owner_of
 from kvtop.profile.frames import Frame, javascript_frame, make_frame, managed_frame
 from kvtop.profile.stacks import StackTable
 from tests.collectors.requests.synthetic import DATABASE, SERVER, call, request

@@ -7,6 +7,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from kvtop.linux.output_files import invoking_user
+from kvtop.linux.owners import user_of
 from kvtop.linux.procfs import all_pids, arguments
 from kvtop.workload.process import NODE_MODULE
 
@@ -24,17 +25,10 @@ def running_configs() -> list[Path]:
         owners.add(user.uid)
     configs = set()
     for pid in all_pids():
-        if _owner(pid) not in owners:
+        if user_of(pid) not in owners:
             continue
         values = dict(pairwise(arguments(pid)))
         if values.get("-m") == NODE_MODULE and CONFIG_OPTION in values:
             configs.add(Path(values[CONFIG_OPTION]))
     local_configs = {path for path in configs if path.parent == Path.cwd()}
     return sorted(local_configs or configs)
-
-
-def _owner(pid: int) -> int | None:
-    try:
-        return Path(f"/proc/{pid}").stat().st_uid
-    except OSError:
-        return None  # the process has exited

@@ -17,6 +17,7 @@ from kvtop.collectors.cluster import status as cluster
 from kvtop.collectors.cluster.status import ClusterCollector, EtcdMember
 from kvtop.collectors.targets.attach import AttachError, resolve
 from kvtop.events import Emit, LogLine, NodeState, NodeStatus, Role, Target
+from kvtop.linux.owners import FirstOwners
 from kvtop.util.http_client import HttpError, NoResponseError
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.status import fetch_status
@@ -55,6 +56,7 @@ class EndpointsCollector(ClusterCollector):
         self._unconfirmed: set[tuple[str, int]] = set()
         """Listeners that did not match their member at the last check, perhaps after a restart."""
         self._warnings: set[str] = set()
+        self._first_owners = FirstOwners()
         for name, endpoint in self._endpoints.items():
             self.set_process(
                 name, None, NodeState.UP, *endpoint.address
@@ -122,6 +124,9 @@ class EndpointsCollector(ClusterCollector):
         before, self._unconfirmed = self._unconfirmed, set()
         for name, endpoint in self._endpoints.items():
             pid = pids.get(name)
+            if pid is not None and not self._first_owners.allows(name, pid):
+                self._warn(emit, name, f"PID {pid} has that port now, but another owner")
+                pid = None
             if pid is not None and not self._is_member_process(name, pid):
                 self._unconfirmed.add((name, pid))
                 # A restarted member has yet to report its new PID, so warn only the second time.
@@ -137,6 +142,7 @@ class EndpointsCollector(ClusterCollector):
             except AttachError as error:
                 self._warn(emit, name, str(error))
                 continue
+            self._first_owners.remember(name, [pid])
             targets[pid] = replace(target, label=name, role=Role.UNKNOWN)
         return tuple(targets.values())
 

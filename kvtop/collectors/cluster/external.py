@@ -14,6 +14,7 @@ from pathlib import Path
 from kvtop.collectors.cluster.status import LogStatusCollector, TargetsCallback, follow
 from kvtop.collectors.targets.attach import AttachError, resolve
 from kvtop.events import Emit, LogLine, NodeState, Role, Target
+from kvtop.linux.owners import FirstOwners
 from kvtop.linux.procfs import all_pids, arguments, read_stat
 from kvtop.util.sanitize import safe_text
 from kvtop.util.timed_regex import SIMPLIFY, search
@@ -37,6 +38,7 @@ class ExternalClusterCollector(LogStatusCollector):
         self._roles = RoleTracker(store, path.parent)
         self._pid_by_node: dict[str, int] = {}
         """PIDs by node name, for nodes that can be told apart only by their start order."""
+        self._first_owners = FirstOwners()
 
     async def discover_targets(self) -> tuple[Target, ...]:
         """Return the running nodes. Raises AttachError if none can be profiled."""
@@ -95,12 +97,14 @@ class ExternalClusterCollector(LogStatusCollector):
 
     def _assign_pids(self, commands: Mapping[int, str]) -> dict[str, int]:
         """Assign processes to nodes by the number in their command lines or their start order."""
-        find, names = self._store.find, self._store.nodes
+        find, names, owners = self._store.find, self._store.nodes, self._first_owners
         if "{n}" in find:
             patterns = {name: self._store.for_node(find, name) for name in names}
-            matches = {name: _matching(p, commands, one_node=True) for name, p in patterns.items()}
+            matches = {
+                name: _matching(p, commands, owners, one_node=True) for name, p in patterns.items()
+            }
             return {name: pids[0] for name, pids in matches.items() if pids}
-        pids = _matching(find, commands)
+        pids = _matching(find, commands, owners)
         if not self._pid_by_node and 0 < len(pids) < len(names):
             raise AttachError(
                 f"{len(pids)} of {len(names)} nodes are running, and kvtop cannot tell which: "
@@ -117,14 +121,17 @@ class ExternalClusterCollector(LogStatusCollector):
         return self._pid_by_node
 
 
-def _matching(pattern: str, commands: Mapping[int, str], one_node: bool = False) -> list[int]:
+def _matching(
+    pattern: str, commands: Mapping[int, str], owners: FirstOwners, one_node: bool = False
+) -> list[int]:
     """Return the processes whose command lines match, oldest first, without wrapper processes.
 
     A wrapper is a matching parent of a matching process. If the pattern is that of ``one_node``, a
     child with an identical command line is only a fork, and does not make its parent a wrapper.
     """
     regex = re.compile(pattern)
-    stats = [read_stat(pid) for pid, command in commands.items() if search(regex, command)]
+    matches = (pid for pid, command in commands.items() if search(regex, command))
+    stats = [read_stat(pid) for pid in matches if owners.allows(pattern, pid)]
     alive = [stat for stat in stats if stat is not None and not stat.ended]
     parents = {
         stat.parent
@@ -132,4 +139,6 @@ def _matching(pattern: str, commands: Mapping[int, str], one_node: bool = False)
         if not one_node or commands[stat.pid] != commands.get(stat.parent)
     }
     alive.sort(key=lambda stat: (stat.started, stat.pid))
-    return [stat.pid for stat in alive if stat.pid not in parents]
+    pids = [stat.pid for stat in alive if stat.pid not in parents]
+    owners.remember(pattern, pids[:1] if one_node else pids)
+    return pids

@@ -12,13 +12,12 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
+from kvtop.linux.owners import Owner, owner_of
 from kvtop.linux.procfs import (
-    Owner,
     all_pids,
     arguments,
     descendants,
     has_socket,
-    owner_of,
     socket_inodes,
 )
 from kvtop.linux.sock_diag import tcp_listeners

@@ -12,10 +12,10 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
+from kvtop.linux.owners import owner_of
 from kvtop.linux.procfs import (
     Memory,
     has_socket,
-    owner_of,
     proc_text,
     process_title,
     read_mappings,

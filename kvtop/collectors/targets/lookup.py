@@ -13,6 +13,7 @@ from kvtop.collectors.targets.attach import AttachError, user_name
 from kvtop.collectors.targets.services import ServiceFinder, selection_of
 from kvtop.events import Service
 from kvtop.linux.listeners import ListeningSocket, listening_sockets
+from kvtop.linux.owners import FirstOwners
 from kvtop.linux.procfs import proc_link, read_stat
 from kvtop.util.sanitize import safe_text
 
@@ -35,13 +36,13 @@ class UnclearService(AttachError):
         self.is_ambiguous = is_ambiguous
 
 
-def pids_of_services(words: Sequence[str]) -> tuple[int, ...]:
+def pids_of_services(words: Sequence[str], owners: FirstOwners) -> tuple[int, ...]:
     """Return the PIDs that attach to the service of each name or port. Raises AttachError."""
     if not words:
         return ()
     finder = ServiceFinder()
     services = [service for service in finder.scan() if service.pid != os.getpid()]
-    found = (_service_of(word, finder, services) for word in words)
+    found = (_service_of(word, finder, services, owners) for word in words)
     return tuple(pid for service in found for pid in selection_of(service).pids)
 
 
@@ -63,23 +64,31 @@ def pid_list(service: Service) -> str:
     return ",".join(map(str, selection_of(service).pids))
 
 
-def _service_of(word: str, finder: ServiceFinder, services: Sequence[Service]) -> Service:
+def _service_of(
+    word: str, finder: ServiceFinder, services: Sequence[Service], owners: FirstOwners
+) -> Service:
     shown = safe_text(word, _MAX_WORD_LENGTH)
     if address := _PORT.fullmatch(word):
         matches = _listening_on(address["host"], int(address["port"]), finder, services)
         if not matches:
             choices = [service for service in services if service.ports]
             raise UnclearService(word, f"nothing listens on {shown}", choices)
-        problem = f"{len(matches)} services listen on {shown}"
+        several = f"services listen on {shown}"
     else:
-        matches = list(_called(word, finder, services))
+        matches = {service.pid: service for service in _called(word, finder, services)}
         if not matches:
             choices = [service for service in services if word.lower() in service.name.lower()]
             raise UnclearService(word, f"no running program is called {shown}", choices)
-        problem = f"{len(matches)} running programs are called {shown}"
-    if len(matches) > 1:
-        raise UnclearService(word, problem, matches, is_ambiguous=True)
-    return matches[0]
+        several = f"running programs are called {shown}"
+    allowed = {pid: service for pid, service in matches.items() if owners.allows(word, pid)}
+    if not allowed:
+        raise AttachError(f"{shown} has another owner than before")
+    if len(allowed) > 1:
+        raise UnclearService(
+            word, f"{len(allowed)} {several}", [*allowed.values()], is_ambiguous=True
+        )
+    owners.remember(word, allowed)
+    return next(iter(allowed.values()))
 
 
 def _called(name: str, finder: ServiceFinder, services: Iterable[Service]) -> Iterator[Service]:
@@ -103,8 +112,8 @@ def _called(name: str, finder: ServiceFinder, services: Iterable[Service]) -> It
 
 def _listening_on(
     host: str, port: int, finder: ServiceFinder, services: Iterable[Service]
-) -> list[Service]:
-    """Return the services on a port of ours, or else on that port in containers."""
+) -> dict[int, Service]:
+    """Return the services on a port of ours, or else in containers, by their first listener."""
     addresses = _local_addresses(host) if host not in ("", "*") else None
 
     def accepts(listening: ListeningSocket) -> bool:
@@ -113,13 +122,13 @@ def _listening_on(
         )
 
     network = proc_link("self/ns/net")
-    ours, in_containers = [], []
+    ours, in_containers = {}, {}
     for service in services:
         holders = [pid for pid in service.pids if any(map(accepts, finder.sockets_of(pid)))]
         if any(proc_link(f"{pid}/ns/net") == network for pid in holders):
-            ours.append(service)
+            ours[holders[0]] = service
         elif holders and addresses is None:
-            in_containers.append(service)
+            in_containers[holders[0]] = service
     if not ours and (hidden := list(filter(accepts, listening_sockets(os.getpid()).values()))):
         fix = permission_hint() if os.geteuid() else "it may be outside this container"
         owner = user_name(hidden[0].uid)

@@ -10,7 +10,8 @@ import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from stat import S_IWGRP
@@ -18,6 +19,7 @@ from stat import S_IWGRP
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, attachable
 from kvtop.collectors.targets.invocation import SHELLS
+from kvtop.linux.owners import FirstOwners
 from kvtop.linux.procfs import (
     MAX_COMM_LENGTH,
     all_pids,
@@ -56,6 +58,8 @@ class Selection:
     cgroup: str = ""
     container: str = ""
     unit: str = ""
+    first_owners: FirstOwners = field(default_factory=FirstOwners, compare=False, repr=False)
+    """``name`` goes on to match only the processes of those who had a match at first."""
 
     @property
     def is_rule(self) -> bool:
@@ -105,7 +109,7 @@ def _other_users_message(rule: str, pids: Sequence[int]) -> str:
 def _matches(selection: Selection) -> Iterator[tuple[str, list[int]]]:
     """Yield a description of each rule with its processes. Raises AttachError if it has none."""
     if selection.name:
-        yield f"/{safe_text(selection.name, 60)}/", _by_name(selection.name)
+        yield f"/{safe_text(selection.name, 60)}/", _by_name(selection.name, selection.first_owners)
     if selection.cgroup:
         yield f"cgroup {safe_text(selection.cgroup, 80)}", _by_cgroup(selection.cgroup)
     if selection.container:
@@ -114,7 +118,7 @@ def _matches(selection: Selection) -> Iterator[tuple[str, list[int]]]:
         yield f"unit {safe_text(selection.unit, 80)}", _by_unit(selection.unit)
 
 
-def _by_name(pattern: str) -> list[int]:
+def _by_name(pattern: str, owners: FirstOwners) -> list[int]:
     regex = re.compile(pattern)
     commands = {pid: command for pid in all_pids() if (command := arguments(pid))}
     kvtops = {os.getpid(), *(pid for pid, command in commands.items() if _is_kvtop(command))}
@@ -135,13 +139,18 @@ def _by_name(pattern: str) -> list[int]:
         except TimeoutError:
             text = f"{safe_text(pattern, 60)!r} takes too long: {SIMPLIFY}"
             raise AttachError(text) from None
-    # Prefer names: while redis is running, an editor with redis.conf open is not meant.
-    pids = named or mentioned
-    if not pids:
+    if not (named or mentioned):
         raise AttachError(
             f"no process has a name or command line that matches {safe_text(pattern, 60)!r}; "
             "see ps -ef"
         )
+    rule = f"/{pattern}/"
+    is_allowed = partial(owners.allows, rule)
+    # Prefer names: while redis is running, an editor with redis.conf open is not meant.
+    pids = list(filter(is_allowed, named)) or list(filter(is_allowed, mentioned))
+    if not pids:
+        raise AttachError(f"what matches {safe_text(pattern, 60)!r} has another owner than before")
+    owners.remember(rule, pids)
     return pids
 
 

@@ -8,14 +8,17 @@ A process belongs to its parent's service if it is
 Any other process is the main process of a service. That is the case in another unit, container or
 session, which is how init, sshd, tmux and most supervisors start programs; for a shell's job; for a
 program with a port of its own; and for one that has run for too long to be a step.
+
+A service has one owner (see `kvtop.linux.owners`). So a process of another user than its parent's
+joins only as the worker of a master that runs as root, and has workers of no second user.
 """
 
 from __future__ import annotations
 
 import re
 import time
-from collections import defaultdict
-from collections.abc import Mapping
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from itertools import accumulate
 from math import inf
@@ -27,7 +30,8 @@ from kvtop.collectors.targets.rules import Selection, cgroups_of, container_name
 from kvtop.events import Service
 from kvtop.linux.command_lines import CommandLineReader
 from kvtop.linux.listeners import ListeningSocket, listening_sockets, sockets_held
-from kvtop.linux.procfs import ProcStat, all_pids, proc_link, proc_text, read_stat
+from kvtop.linux.owners import ROOT, user_of
+from kvtop.linux.procfs import ProcStat, all_pids, descendants, proc_link, process_exists, read_stat
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
@@ -49,10 +53,11 @@ _PORTS_SECONDS = 5.0
 _MAX_NAME_LENGTH, _MAX_COMMAND_LENGTH = 60, 200
 _MAX_ARGUMENT_LENGTH, _MAX_REDACTED_LENGTH = 512, 8192
 """Enough to reach Java's main class. Redacting a whole hostile command line takes 0.2 s."""
+_MAX_REMEMBERED_STRANGERS = 1024
+"""The last samples of a process arrive a few seconds after its exit."""
 _SHORT_ID_LENGTH = 12
 _CONTAINER = re.compile(r"(?<!conmon-)\b([0-9a-f]{64})\b|/lxc(?:\.payload\.|/)([^/]+)")
 _UNIT = re.compile(r".*/[^/]+\.(?:service|scope)(?=/|$)")
-_EFFECTIVE_UID = re.compile(r"^Uid:\s+\d+\s+(\d+)", re.MULTILINE)
 
 
 class _Placement(NamedTuple):
@@ -82,6 +87,7 @@ class _Process:
     """Empty if we may not see it, as is ``network``."""
     network: str
     placement: _Placement
+    user: int | None
     sockets: frozenset[int] | None = None
     """The inodes of its listening sockets; None until they have been looked for."""
     description: _Description | None = None
@@ -205,6 +211,49 @@ def as_it_is_now(service: Service) -> Service | None:
     return next(same, None)
 
 
+class Strangers:
+    """Tells which descendants of the selected processes are another user's, such as cron's jobs."""
+
+    def __init__(self, selected: Collection[int], warn: Callable[[str], None]) -> None:
+        """``warn`` is called once for each user who is left out."""
+        self._selected = frozenset(selected)
+        self._warn = warn
+        self._own_users = {ROOT, *filter(None, map(user_of, selected))}
+        self._other_users: set[int] = set()
+        self._recent: deque[int] = deque(maxlen=_MAX_REMEMBERED_STRANGERS)
+
+    def __contains__(self, pid: object) -> bool:
+        """Return whether a descendant is known to be a stranger's. It may have exited."""
+        if not isinstance(pid, int) or pid in self._selected:
+            return False
+        if (user := user_of(pid)) is None:
+            return pid in self._recent
+        if user not in self._own_users | self._other_users:
+            self._judge(user, pid)
+        if user in self._own_users:
+            return False
+        if pid not in self._recent:
+            self._recent.append(pid)
+        return True
+
+    def _judge(self, user: int, pid: int) -> None:
+        # A master may start its first worker, or give up root, only after kvtop has attached.
+        if self._own_users == {ROOT} and user in map(user_of, self._members_of_services()):
+            self._own_users.add(user)
+        elif process_exists(pid):
+            self._other_users.add(user)
+            self._warn(
+                f"Child processes of user {user_name(user)} are another service, and are left out: "
+                f"attach to PID {pid}, or use --unit."
+            )
+
+    def _members_of_services(self) -> list[int]:
+        family = *self._selected, *descendants(*self._selected)
+        stats = {pid: stat for pid in family if (stat := read_stat(pid)) is not None}
+        own = (each for each in ServiceFinder().scan(stats) if each.pid in self._selected)
+        return [pid for service in own for pid in service.pids]
+
+
 # Reading
 
 
@@ -229,7 +278,7 @@ def _has_changed(old: ProcStat, new: ProcStat) -> bool:
 
 def _read_process(stat: ProcStat, command: list[str], now: float) -> _Process:
     if stat.is_kernel_thread:
-        return _Process(stat, inf, [], Invocation(KERNEL, name=KERNEL), "", "", _Placement())
+        return _Process(stat, inf, [], Invocation(KERNEL, name=KERNEL), "", "", _Placement(), ROOT)
     pid = stat.pid
     # The PID spreads the work over the scans.
     delay = _REREAD_SECONDS - (now + pid) % _REREAD_SECONDS
@@ -242,6 +291,7 @@ def _read_process(stat: ProcStat, command: list[str], now: float) -> _Process:
         executable=proc_link(f"{pid}/exe").removesuffix(" (deleted)"),
         network=proc_link(f"{pid}/ns/net"),
         placement=_placement(cgroups_of(pid)),
+        user=user_of(pid),
     )
 
 
@@ -269,11 +319,10 @@ def _describe(process: _Process) -> _Description:
     name = parse_invocation(redact.text(stat.comm), command).name
     if process.invocation.script == _SUPERVISOR_MODULE:
         name = OWN_CLUSTER
-    uid = _EFFECTIVE_UID.search(proc_text(f"{stat.pid}/status"))
     return _Description(
         safe_text(name, _MAX_NAME_LENGTH),
         safe_text(" ".join(command).rstrip(), _MAX_COMMAND_LENGTH),
-        user_name(int(uid[1])) if uid else "",
+        "" if process.user is None else user_name(process.user),
     )
 
 
@@ -312,6 +361,7 @@ def _group(processes: dict[int, _Process], now: float) -> dict[int, list[_Proces
             pending.append(
                 (child, members, step_seconds if runs_one_command else _step_seconds(child))
             )
+    _join_unprivileged_workers(groups, processes)
     _merge_units(groups, processes)
     return groups
 
@@ -325,6 +375,8 @@ def _step_seconds(process: _Process) -> float:
 
 
 def _belongs_to(parent: _Process, child: _Process, step_seconds: float, now: float) -> bool:
+    if child.user not in (parent.user, None):
+        return False
     if child.stat.ended:
         return True  # A zombie has nothing left to tell it by.
     if child.placement != parent.placement:
@@ -365,8 +417,38 @@ def _is_wrapper(parent: _Process, child: _Process) -> bool:
     return any(word.rpartition("/")[2] in names for word in parent.command[1:])
 
 
+def _join_unprivileged_workers(
+    groups: dict[int, list[_Process]], processes: dict[int, _Process]
+) -> None:
+    """Join root's masters with their workers. Those of several users are a service for each."""
+    main_pids = {member.stat.pid: pid for pid, members in groups.items() for member in members}
+    pools_by_master = defaultdict[int, dict[int | None, list[int]]](dict)
+    for pid in sorted(groups):
+        child = processes[pid]
+        parent = processes.get(child.stat.parent)
+        if parent is not None and _is_unprivileged_worker(parent, child):
+            pools_by_master[main_pids[parent.stat.pid]].setdefault(child.user, []).append(pid)
+    for master, pools in pools_by_master.items():
+        for workers in pools.values():
+            main, *others = [master, *workers] if len(pools) == 1 else workers
+            for pid in others:
+                groups[main] += groups.pop(pid)
+
+
+def _is_unprivileged_worker(parent: _Process, child: _Process) -> bool:
+    if parent.user != ROOT or not child.user or child.placement != parent.placement:
+        return False
+    # cron and sshd give a user's program a session of its own, whatever it calls itself.
+    if child.stat.session != parent.stat.session:
+        return False
+    if child.sockets and parent.sockets and child.sockets & parent.sockets:
+        return True
+    # A user chooses the command line, so the file must be the same too, as far as we may see it.
+    return child.executable in (parent.executable, "") and _is_worker(parent, child)
+
+
 def _merge_units(groups: dict[int, list[_Process]], processes: dict[int, _Process]) -> None:
-    """Join the daemons of one systemd service, unless it starts services, as sshd and cron do."""
+    """Join each user's daemons in a unit, unless that starts services, as sshd and cron do."""
     mains_by_unit = defaultdict[str, list[_Process]](list)
     for main, *_ in groups.values():
         if main.placement.unit_path:
@@ -375,6 +457,9 @@ def _merge_units(groups: dict[int, list[_Process]], processes: dict[int, _Proces
         parents = (processes.get(main.stat.parent) for main in mains)
         if any(parent and parent.placement == mains[0].placement for parent in parents):
             continue
-        oldest, *others = sorted(mains, key=lambda main: (main.stat.started, main.stat.pid))
-        for main in others:
-            groups[oldest.stat.pid] += groups.pop(main.stat.pid)
+        oldest_by_user: dict[int, int] = {}
+        for main in sorted(mains, key=lambda main: (main.stat.started, main.stat.pid)):
+            pid = main.stat.pid
+            user = next((member.user for member in groups[pid] if member.user), ROOT)
+            if (oldest := oldest_by_user.setdefault(user, pid)) != pid:
+                groups[oldest] += groups.pop(pid)

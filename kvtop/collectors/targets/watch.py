@@ -15,7 +15,7 @@ import os
 import signal
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import closing, suppress
 from dataclasses import replace
 
@@ -77,7 +77,7 @@ class TargetWatch:
     code is an answer, and SIGKILL is how its caller times out, so only a crash counts.
 
     ``attach_more`` is called with all PIDs when a process appears that perf does not follow on its
-    own.
+    own. Descendants that are ``strangers`` are not added.
     """
 
     name = "targets"
@@ -87,10 +87,12 @@ class TargetWatch:
         targets: Iterable[Target],
         selection: Selection,
         attach_more: Callable[[tuple[int, ...]], None],
+        strangers: Container[int] = (),
     ) -> None:
         self._alive = {target.pid: target for target in targets}
         self._selection = selection
         self._attach_more = attach_more
+        self._strangers = strangers
         self._tree = _ProcessTree()
         self._not_followed = set(self._tree.children(self._alive, set()))
         """Descendants that predate perf. It follows neither them nor their children."""
@@ -177,7 +179,7 @@ class TargetWatch:
 
     def _add(self, parents: dict[int, int | None]) -> None:
         for pid, parent in parents.items():
-            if pid in self._alive:
+            if pid in self._alive or (parent is not None and pid in self._strangers):
                 continue
             if len(self._alive) >= MAX_LISTED:
                 self._is_full = True

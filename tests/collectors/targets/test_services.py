@@ -19,6 +19,8 @@ from tests.collectors.helpers import processes, read_line
 from tests.machine import on_machine
 
 FORKED, KERNEL_THREAD = 0x40, 0x200040
+ANNA, BO = "54321 " * 4, "54322 " * 4
+CRON = "/system.slice/cron.service"
 SERVER = """\
 import os, socket, sys
 listener = socket.create_server(("127.0.0.1", 0))
@@ -48,6 +50,7 @@ class Machine:
         age: float = 10,
         flags: int = 0,
         cgroup: str = "/",
+        uids: str = "0 0 0 0",
     ) -> None:
         words = shlex.split(command)
         directory = self.proc / str(pid)
@@ -58,6 +61,7 @@ class Machine:
         (directory / "stat").write_text(f"{pid} ({comm}) {fields}\n")
         (directory / "cmdline").write_text("\0".join(words) + "\0")
         (directory / "cgroup").write_text(f"0::{cgroup}\n")
+        (directory / "status").write_text(f"Name:\t{comm}\nUid:\t{uids}\n")
 
     def run(self, scan: Callable[[], tuple[Service, ...]]) -> list[Service]:
         """Return the services other than init."""
@@ -117,6 +121,40 @@ def test_the_programs_of_a_systemd_service_are_one(machine: Machine) -> None:
     [service] = machine.services()
     assert (service.pids, service.unit) == ((10, 11, 12), "mail.service")
     assert on_machine({"/proc": machine.proc}, lambda: selection_of(service)).pids == (10, 12)
+
+
+def test_the_daemons_of_a_unit_are_one_service_for_each_user(machine: Machine) -> None:
+    machine.add(10, 1, "cron", session=10, cgroup=CRON)
+    machine.add(11, 1, "shop", session=11, cgroup=CRON, uids=ANNA)
+    machine.add(12, 1, "payroll", session=12, cgroup=CRON, uids=BO)
+    machine.add(13, 1, "nginx", session=13, cgroup=CRON)
+    machine.add(14, 13, "nginx", session=13, cgroup=CRON, uids=BO, flags=FORKED)
+    assert machine.groups() == [{10}, {11}, {12, 13, 14}]
+
+
+@pytest.mark.parametrize(("job", "session"), [("backup", 10), ("cron", 11)])
+def test_a_users_job_is_not_part_of_roots_cron(machine: Machine, job: str, session: int) -> None:
+    machine.add(10, 1, "cron", session=10, cgroup=CRON)
+    machine.add(11, 10, job, session=session, cgroup=CRON, uids=ANNA)
+    assert machine.groups() == [{10}, {11}]
+
+
+@pytest.mark.parametrize(
+    ("second_pool", "groups"), [(ANNA, [{10, 11, 12, 13}]), (BO, [{10}, {11, 13}, {12}])]
+)
+def test_a_master_has_the_workers_of_only_one_user(
+    machine: Machine, second_pool: str, groups: list[set[int]]
+) -> None:
+    machine.add(10, 1, "php-fpm", session=10)
+    for pid, uids in (11, ANNA), (12, second_pool), (13, ANNA):
+        machine.add(pid, 10, "php-fpm", session=10, uids=uids, flags=FORKED)
+    assert machine.groups() == groups
+
+
+def test_a_setuid_program_is_its_callers(machine: Machine) -> None:
+    machine.add(10, 1, "cron", session=10, cgroup=CRON)
+    machine.add(11, 1, "su", session=11, cgroup=CRON, uids="54321 0 0 0")
+    assert [service.user for service in machine.services()] == ["root", "54321"]
 
 
 def test_a_container_is_apart_from_its_shim(machine: Machine) -> None:

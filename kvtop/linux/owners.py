@@ -1,0 +1,89 @@
+"""Says whose a process is. Root may hand a recording to that user, so no other belongs in it.
+
+The rule: processes that run as root count as root's only if there are no others among them. So
+nginx, with its master and workers, belongs to the workers' user. Processes of two users other than
+root never have one owner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from kvtop.linux.credentials import user_who_gained_privileges
+from kvtop.linux.procfs import live_task, proc_bytes, proc_link, proc_text
+
+ROOT = 0
+
+
+class Owner(NamedTuple):
+    """Whose data a process may hold. The same user ID in another container is somebody else."""
+
+    uids: frozenset[int]
+    """The real, effective, saved and file system user IDs, which are usually the same."""
+    pid_namespace: str
+
+    @property
+    def is_root(self) -> bool:
+        """Whether all user IDs are root's."""
+        return self.uids == {ROOT}
+
+
+def owner_of(pid: int) -> Owner | None:
+    """Return the owner of a process, or None if it has exited or may not be inspected."""
+    namespace, uids = _pid_namespace(pid), _uids(pid)
+    return Owner(frozenset(uids), namespace) if uids and namespace else None
+
+
+def user_of(pid: int) -> int | None:
+    """Return the user who controls a process, or None if it has exited.
+
+    A setuid program is its caller's, who chooses its name and arguments.
+    """
+    if not (uids := _uids(pid)):
+        return None
+    if any(uids):
+        return next(uid for uid in uids if uid != ROOT)
+    return user_who_gained_privileges(proc_bytes(f"{live_task(pid)}/auxv")) or ROOT
+
+
+def _uids(pid: int) -> list[int]:
+    """Return the IDs in our user namespace. The files of a non-dumpable process look root's."""
+    line = proc_text(f"{pid}/status").partition("\nUid:")[2].partition("\n")[0]
+    return [int(uid) for uid in line.split()]
+
+
+def _pid_namespace(pid: int) -> str:
+    return proc_link(f"{live_task(pid)}/ns/pid")
+
+
+class _Account(NamedTuple):
+    """What stays of an owner after a restart, which gives a container a new namespace."""
+
+    user: int
+    is_in_container: bool
+
+
+@dataclass(slots=True)
+class FirstOwners:
+    """Ties each name or port to those who had it first. Anybody can take it during a restart."""
+
+    _accounts: dict[str, set[_Account]] = field(default_factory=dict)
+
+    def remember(self, word: str, pids: Iterable[int]) -> None:
+        """Note whose processes ``word`` stands for, unless that is known already."""
+        if not self._accounts.get(word):
+            self._accounts[word] = set(filter(None, map(_account_of, pids)))
+
+    def allows(self, word: str, pid: int) -> bool:
+        """Return whether ``word`` may stand for a process."""
+        accounts = self._accounts.get(word)
+        return not accounts or _account_of(pid) in accounts
+
+
+def _account_of(pid: int) -> _Account | None:
+    user, namespace = user_of(pid), _pid_namespace(pid)
+    if user is None or not namespace:
+        return None
+    return _Account(user, namespace != proc_link("self/ns/pid"))
