@@ -18,8 +18,10 @@ from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.events import (
     Batch,
+    CollectorStatus,
     CommandExit,
     Event,
+    Health,
     LogLine,
     SampleBatch,
     StackSample,
@@ -295,6 +297,8 @@ class AttachedSession(LocalSession):
             text = " ".join(self._warnings)
             self._warnings.clear()
             super().emit(LogLine(time.monotonic(), "targets", "warning", text))
+            # A report has no log, and would call a parent idle without saying what is missing.
+            super().emit(CollectorStatus(time.monotonic(), "targets", Health.DEGRADED, text))
         if isinstance(event, ThreadObservations) and self._watch is not None:
             self._watch.add_life_events(event.life_events)
         if isinstance(event, CommandExit) and self._watch is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import socket
 import subprocess
 from typing import Any
@@ -30,7 +31,7 @@ listener = socket.create_server(("127.0.0.1", {{port}}))
 input("ready\\n")
 """
 MASTER = """
-import os, sys
+import os, signal, sys
 print()
 for line in sys.stdin:
     uid, *program = line.split()
@@ -39,8 +40,7 @@ for line in sys.stdin:
         print(os.getpid())
         if program:
             os.execvp(program[0], program)
-        while True:
-            __import__("time").sleep(100)
+        signal.pause()
 """
 """For each line, it starts a worker of that user, or else the given program."""
 
@@ -122,6 +122,19 @@ def test_a_master_may_get_workers_of_one_user_after_kvtop_has_attached(sandbox: 
     assert len(warnings) == 1
 
 
+@pytest.mark.parametrize(("wrapper", "is_stranger"), [("timeout 100", False), ("setsid -fw", True)])
+def test_a_master_below_the_target_has_to_be_in_its_session(
+    sandbox: Sandbox, wrapper: str, is_stranger: bool
+) -> None:
+    parent = sandbox.start(*wrapper.split(), "python3", "-uc", MASTER, **AS_ROOT)
+    read_line(parent)
+    worker = start_child(parent, f"{ATTACKER}")
+    try:
+        assert (worker in Strangers([parent.pid], print)) is is_stranger
+    finally:
+        os.kill(worker, signal.SIGKILL)  # It is outside of the sandbox's process group.
+
+
 @pytest.mark.gate
 @pytest.mark.e2e
 @needs_perf
@@ -137,8 +150,9 @@ async def test_a_recording_lacks_another_users_program_of_the_same_parent(sandbo
     with processes([*KVTOP, *options, str(master.pid)]) as (kvtop,):
         await until(lambda: "key of shop" in text_so_far(recording))
         kvtop.terminate()
-        kvtop.communicate()
+        report, _ = kvtop.communicate()
 
+    assert b"are left out" in report
     assert "key of payroll" not in text_so_far(recording)
 
 

@@ -238,7 +238,7 @@ class Strangers:
 
     def _judge(self, user: int, pid: int) -> None:
         # A master may start its first worker, or give up root, only after kvtop has attached.
-        if self._own_users == {ROOT} and user in map(user_of, self._members_of_services()):
+        if self._own_users == {ROOT} and self._users_of_services() == {user}:
             self._own_users.add(user)
         elif process_exists(pid):
             self._other_users.add(user)
@@ -247,11 +247,20 @@ class Strangers:
                 f"attach to PID {pid}, or use --unit."
             )
 
-    def _members_of_services(self) -> list[int]:
+    def _users_of_services(self) -> set[int]:
+        """Return the users of the selected processes, and of the workers of root's among them.
+
+        A master below a wrapper such as timeout counts too, but not one in a login session.
+        """
         family = *self._selected, *descendants(*self._selected)
         stats = {pid: stat for pid in family if (stat := read_stat(pid)) is not None}
-        own = (each for each in ServiceFinder().scan(stats) if each.pid in self._selected)
-        return [pid for service in own for pid in service.pids]
+        sessions = {stat.session for pid, stat in stats.items() if pid in self._selected}
+        near = {pid: stat for pid, stat in stats.items() if stat.session in sessions}
+        pids = list(self._selected)
+        for service in ServiceFinder().scan(near):
+            if user_of(service.pid) == ROOT:
+                pids += service.pids
+        return set(filter(None, map(user_of, pids)))
 
 
 # Reading
