@@ -88,8 +88,10 @@ enum exchange_flag {
 	HAS_CALLS = 8192,
 	// Like FRAMED, for a connection to Redis that several requests share (pipelines.h).
 	PIPELINED = 16384,
-	// A write of the response has blocked at the time of `ended`, and has not returned yet.
+	// The server has had no room for its data since `ended`. That lasts until its next write.
 	WRITE_BLOCKED = 32768,
+	// It was read while the response before it was WRITE_BLOCKED. The next writes are not its own.
+	BEHIND_BLOCKED = 65536,
 };
 
 // One direction of an exchange.
@@ -126,7 +128,7 @@ struct exchange {
 	u64 read;
 	// The first byte of the response, the last one before a pause, and the very last one.
 	u64 responded, paused, ended;
-	// The time in which a write was blocked, or the client had not taken the earlier ones.
+	// The time in which there was no room for a write, or the client had not taken the earlier ones.
 	u64 client_ns;
 	// For a request: when a call was last sent for it.
 	u64 last_call;
@@ -191,6 +193,12 @@ static __always_inline struct connection *get_connection(struct sock *sk, bool c
 	struct connection empty = {};
 	bpf_map_update_elem(&connections, &sk, &empty, BPF_NOEXIST);
 	return bpf_map_lookup_elem(&connections, &sk);
+}
+
+// Returns 0 once the socket is closed.
+static __always_inline u64 inode_of(struct sock *sk)
+{
+	return BPF_CORE_READ(sk, sk_socket, file, f_inode, i_ino);
 }
 
 // One read or write on a stream socket, by the current thread.
@@ -454,7 +462,34 @@ static __always_inline void announce_call(struct exchange *shared, u64 id, u32 d
 	bpf_map_update_elem(&calls, &id, &next, BPF_ANY);
 }
 
-// ---- HTTP/2 ------------------------------------------------------------------------------------
+// ---- Slow clients ------------------------------------------------------------------------------
+
+// Returns whether a write has run out of room, and the peer has not made any since.
+static __always_inline bool is_full(struct sock *sk, u16 family)
+{
+	// A Unix socket never clears the flag.
+	if (family == AF_UNIX)
+		return BPF_CORE_READ(sk, sk_wmem_alloc.refs.counter) >= BPF_CORE_READ(sk, sk_sndbuf);
+	return BPF_CORE_READ(sk, sk_socket, flags) & SOCK_NOSPACE_BIT;
+}
+
+// Returns `client_ns`, together with a wait that is not over.
+static __always_inline u64 client_ns_until(struct exchange *exchange, u64 now)
+{
+	bool is_waiting = exchange->flags & WRITE_BLOCKED && now > exchange->ended;
+
+	return exchange->client_ns + (is_waiting ? now - exchange->ended : 0);
+}
+
+// A FRAMED connection has no response. Its `ended` is when it last began or ceased to be blocked.
+static __always_inline void set_frames_blocked(struct exchange *framed, bool is_blocked, u64 now)
+{
+	if (!is_blocked && !(framed->flags & WRITE_BLOCKED))
+		return;
+	framed->client_ns = client_ns_until(framed, now);
+	framed->ended = now;
+	framed->flags = (framed->flags & ~WRITE_BLOCKED) | (is_blocked ? WRITE_BLOCKED : 0);
+}
 
 static __always_inline bool has_backlog(struct transfer *transfer)
 {
@@ -465,6 +500,8 @@ static __always_inline bool has_backlog(struct transfer *transfer)
 	u32 unsent = BPF_CORE_READ(tcp, write_seq) - BPF_CORE_READ(tcp, snd_nxt);
 	return (int)(unsent - transfer->bytes) >= MIN_BACKLOG_BYTES;
 }
+
+// ---- HTTP/2 ------------------------------------------------------------------------------------
 
 // Starts an empty record about a FRAMED connection.
 static __always_inline struct frame_scan *begin_scan(struct exchange *framed, u32 flags, u64 now)
@@ -480,6 +517,7 @@ static __always_inline struct frame_scan *begin_scan(struct exchange *framed, u3
 	scan->record.epoch = framed->id;
 	scan->record.inode = framed->inode;
 	scan->record.time = now;
+	scan->record.blocked_ns = client_ns_until(framed, now);
 	scan->record.hop = framed->hop;
 	scan->record.family = framed->family;
 	scan->record.port = framed->port;
@@ -561,6 +599,8 @@ static __noinline bool prepare_frames(struct exchange *framed, struct transfer *
 	scan->is_server = transfer->is_server;
 	if (!transfer->is_read)
 		assign_streams(scan, transfer, config);
+	if (!transfer->is_read && transfer->is_server)
+		set_frames_blocked(framed, is_full(transfer->sk, transfer->family), transfer->now);
 	return 1;
 }
 
@@ -694,6 +734,8 @@ static __always_inline bool begin_exchange(struct transfer *transfer, struct exc
 			exchange->draw = caller->draw;
 			exchange->flags = caller->flags;
 		}
+		if (before && before->flags & WRITE_BLOCKED && is_full(sk, transfer->family))
+			exchange->flags |= BEHIND_BLOCKED;
 		take_errand(transfer, (struct errand){(u64)sk, exchange->id});
 	}
 	describe_server(exchange, transfer);
@@ -775,7 +817,42 @@ static __always_inline void continue_response(struct exchange *exchange, struct 
 	exchange->flags &= ~WRITE_BLOCKED;
 	if (transfer->is_read)
 		take_errand(transfer, errand_after(exchange));
+	else if (is_full(transfer->sk, transfer->family))
+		exchange->flags |= WRITE_BLOCKED;  // After a short write, few servers try another.
 	add_part(&exchange->response, exchange->response_head, MAX_RESPONSE_HEAD_BYTES, transfer);
+}
+
+// Notes that the current thread has data for a client, and no room: it sleeps, or has got EAGAIN.
+static __noinline void block_on_client(struct sock *sk, struct thread *thread, u64 now)
+{
+	struct exchange *exchange = bpf_map_lookup_elem(&latest, &sk);
+
+	if (!exchange || exchange->type != RECORD_REQUEST || exchange->inode != inode_of(sk))
+		return;
+	if (exchange->flags & FRAMED)
+		set_frames_blocked(exchange, 1, now);
+	if (exchange->flags & (FRAMED | PIPELINED))
+		return;
+	struct pt_regs *registers = user_registers(bpf_get_current_task_btf());
+	struct transfer transfer = {
+		.sk = sk,
+		.thread = thread,
+		.goroutine = {thread->pid, current_goroutine(thread, registers)},
+		.now = now,
+		.arrived = now,
+		.tid = thread->tid,
+		.is_server = 1,
+	};
+	extend_response(exchange, &transfer);
+	exchange->flags |= WRITE_BLOCKED;
+}
+
+static __always_inline void on_refused_write(struct sock *sk, struct settings *config)
+{
+	struct thread *thread = traced_thread(bpf_get_current_task_btf(), config);
+
+	if (thread)
+		block_on_client(sk, thread, bpf_ktime_get_ns());
 }
 
 static __always_inline u64 take_arrival(struct transfer *transfer, struct connection *connection,
@@ -817,12 +894,6 @@ static __always_inline bool identify_socket(struct transfer *transfer)
 	if (family != AF_UNIX || transfer->is_server)
 		return 1;
 	return is_accepted(BPF_CORE_READ((struct unix_sock *)sk, peer), AF_UNIX);
-}
-
-// Returns 0 once the socket is closed.
-static __always_inline u64 inode_of(struct sock *sk)
-{
-	return BPF_CORE_READ(sk, sk_socket, file, f_inode, i_ino);
 }
 
 // Otherwise the next query would seem to have begun with this message, and for the same request.
@@ -875,6 +946,10 @@ static __always_inline void advance_exchange(struct transfer *transfer, struct s
 		bpf_map_delete_elem(&latest, &sk);
 		exchange = 0;
 	}
+	// A request's time does not begin while its own client holds up an earlier response.
+	if (exchange && exchange->client_ns && transfer->arrived < exchange->ended &&
+	    exchange->ended < transfer->now)
+		transfer->arrived = exchange->ended;
 	if (!exchange || !(exchange->flags & (FRAMED | PIPELINED))) {
 		if (!take_turn(exchange, transfer, connection, config))
 			return;
@@ -971,6 +1046,8 @@ int sent(struct bpf_raw_tracepoint_args *context)
 
 	if (config && bytes > 0)
 		on_transfer((void *)context->args[0], bytes, 0, config);
+	else if (config && bytes == -EAGAIN)
+		on_refused_write((void *)context->args[0], config);
 	return 0;
 }
 
@@ -1003,30 +1080,6 @@ static __always_inline struct sock *socket_of_descriptor(u32 fd)
 	return BPF_CORE_READ(socket, sk);
 }
 
-// The other hooks see a write only when it returns, and its client decides when that is.
-static __noinline void block_in_write(struct thread *thread, u64 now)
-{
-	struct pt_regs *registers = user_registers(bpf_get_current_task_btf());
-	struct sock *sk = socket_of_descriptor(BPF_CORE_READ(registers, ARGUMENT_1));
-	struct exchange *exchange = bpf_map_lookup_elem(&latest, &sk);
-
-	if (!exchange || exchange->type != RECORD_REQUEST || exchange->inode != inode_of(sk))
-		return;
-	if (exchange->flags & (FRAMED | PIPELINED))
-		return;
-	struct transfer transfer = {
-		.sk = sk,
-		.thread = thread,
-		.goroutine = {thread->pid, current_goroutine(thread, registers)},
-		.now = now,
-		.arrived = now,
-		.tid = thread->tid,
-		.is_server = 1,
-	};
-	extend_response(exchange, &transfer);
-	exchange->flags |= WRITE_BLOCKED;
-}
-
 SEC("raw_tp/sys_exit")
 int syscall_exit(struct bpf_raw_tracepoint_args *context)
 {
@@ -1035,7 +1088,7 @@ int syscall_exit(struct bpf_raw_tracepoint_args *context)
 	long bytes = context->args[1];
 	bool is_read = 1;
 
-	if (!config || bytes <= 0)
+	if (!config || (bytes <= 0 && bytes != -EAGAIN))
 		return 0;
 	switch (BPF_CORE_READ(registers, SYSCALL_NUMBER)) {
 	case __NR_recvfrom:
@@ -1056,9 +1109,13 @@ int syscall_exit(struct bpf_raw_tracepoint_args *context)
 	default:
 		return 0;
 	}
+	if (is_read && bytes == -EAGAIN)
+		return 0;
 	struct sock *sk = socket_of_descriptor(BPF_CORE_READ(registers, ARGUMENT_1));
-	if (sk)
+	if (sk && bytes > 0)
 		on_transfer(sk, bytes, is_read, config);
+	else if (sk)
+		on_refused_write(sk, config);
 	return 0;
 }
 
@@ -1089,7 +1146,8 @@ static __always_inline void close_socket(struct sock *sk, struct settings *confi
 
 	if (!exchange)
 		return;
-	if (!exchange->responded && now - exchange->completed >= MIN_ABANDONED_NS) {
+	bool is_unanswered = !exchange->responded && !(exchange->flags & FRAMED);
+	if (is_unanswered && now - exchange->completed >= MIN_ABANDONED_NS) {
 		exchange->responded = exchange->ended = now;
 		exchange->flags |= ABANDONED;
 	}

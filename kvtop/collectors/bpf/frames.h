@@ -61,6 +61,8 @@ struct frames {
 	u64 message_id;
 	// For a write, these are what a call or a response would have in `struct exchange`.
 	u64 parent, previous;
+	// How long the server's writes to this connection have been blocked so far.
+	u64 blocked_ns;
 	u32 draw, hop;
 	u16 family, port;
 	u32 size;

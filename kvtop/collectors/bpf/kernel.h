@@ -28,9 +28,17 @@ struct sock_common {
 struct sk_buff_head {
 	u32 qlen;
 };
+typedef struct {
+	int counter;
+} atomic_t;
+typedef struct refcount_struct {
+	atomic_t refs;
+} refcount_t;
 struct sock {
 	struct sock_common __sk_common;
 	struct sk_buff_head sk_receive_queue;
+	refcount_t sk_wmem_alloc;
+	int sk_sndbuf;
 	u32 sk_max_ack_backlog;
 	u8 sk_userlocks : 4;
 	struct socket *sk_socket;
@@ -56,6 +64,7 @@ struct unix_sock {
 };
 struct socket {
 	short type;
+	unsigned long flags;
 	struct sock *sk;
 	struct file *file;
 };
@@ -98,9 +107,6 @@ struct pid {
 	unsigned int level;
 	struct upid numbers[1];
 };
-typedef struct {
-	int counter;
-} atomic_t;
 struct signal_struct {
 	atomic_t live;
 	int group_exit_code;
@@ -141,6 +147,7 @@ struct bpf_iter__task {
 
 enum { AF_UNIX = 1, AF_INET = 2, AF_INET6 = 10 };
 enum { SOCK_STREAM = 1, MSG_PEEK = 2, S_IFMT = 0170000, S_IFSOCK = 0140000 };
+enum { EAGAIN = 11, POLLOUT = 4, SOCK_NOSPACE_BIT = 1 << 2 };
 enum { TCP_ESTABLISHED = 1, TCP_SYN_SENT = 2, TCP_FIN_WAIT1 = 4, TCP_CLOSE = 7, TCP_LAST_ACK = 9 };
 enum { TASK_INTERRUPTIBLE = 1, TASK_UNINTERRUPTIBLE = 2, TASK_STOPPED_OR_TRACED = 4 | 8 };
 enum { SOCK_DGRAM = 2, SOCK_BINDADDR_LOCK = 4, SOCK_BINDPORT_LOCK = 8 };

@@ -296,8 +296,9 @@ static __always_inline void enter_cpu(struct thread *thread, struct task_struct 
 	thread->slept = thread->queued = 0;
 }
 
-// This is in exchanges.h.
-static void block_in_write(struct thread *thread, u64 now);
+// These are in exchanges.h.
+static struct sock *socket_of_descriptor(u32 fd);
+static void block_on_client(struct sock *sk, struct thread *thread, u64 now);
 
 static __always_inline void leave_cpu(struct thread *thread, struct task_struct *task,
 				      bool is_preempted, u64 now, struct settings *config)
@@ -306,8 +307,9 @@ static __always_inline void leave_cpu(struct thread *thread, struct task_struct 
 	if (!is_preempted) {
 		describe_wait(&thread->wait, task, 1, config);
 		thread->last_blocked = now;
-		if (waits_for_room_in_socket(&thread->wait))
-			block_in_write(thread, now);
+		int fd = descriptor_without_room(&thread->wait);
+		if (fd >= 0)
+			block_on_client(socket_of_descriptor(fd), thread, now);
 	}
 	barrier();
 	thread->slept = now;

@@ -278,18 +278,33 @@ static __always_inline void describe_wait(struct wait *wait, struct task_struct 
 	describe_file(wait, task, fd);
 }
 
-// A write that waits for the disk or for a lock cannot be interrupted.
-static __always_inline bool waits_for_room_in_socket(struct wait *wait)
+// Returns the socket that the current thread cannot write to, or -1. A write that waits for the disk
+// or for a lock cannot be interrupted.
+static __always_inline int descriptor_without_room(struct wait *wait)
 {
+	if (wait->file != FILE_SOCKET || wait->sleep != SLEEP_INTERRUPTIBLE)
+		return -1;
+	struct pt_regs *registers = user_registers(bpf_get_current_task_btf());
+	u64 argument = BPF_CORE_READ(registers, ARGUMENT_1);
+	struct {
+		int fd;
+		short events;
+	} polled = {};
+
 	switch (wait->syscall) {
 	case __NR_write:
 	case __NR_writev:
 	case __NR_sendto:
 	case __NR_sendmsg:
 	case __NR_sendfile:
-		return wait->file == FILE_SOCKET && wait->sleep == SLEEP_INTERRUPTIBLE;
+		return argument;
+	case __NR_poll:
+	case __NR_ppoll:
+		// This is how a write with a timeout begins.
+		bpf_probe_read_user(&polled, sizeof(polled), (void *)argument);
+		return polled.events & POLLOUT ? polled.fd : -1;
 	}
-	return 0;
+	return -1;
 }
 
 // A timer or a device wakes a thread from an interrupt, in which the current thread is a bystander.

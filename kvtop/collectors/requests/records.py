@@ -10,7 +10,7 @@ import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvtop.collectors.requests.protocols.base import Message, RequestLabel
+from kvtop.collectors.requests.protocols.base import CONTROL, Message, RequestLabel
 from kvtop.collectors.requests.protocols.connections import Connections, Listener, Turn
 from kvtop.collectors.scheduler.waits import format_address
 from kvtop.events import PORT_PREFIX, UNIX_SOCKET
@@ -20,6 +20,7 @@ RECORD_CALL = 1
 CERTAIN = 1 << 20
 """The kernel's number for a probability of 1."""
 OUT_OF_TURN, ABANDONED, STREAM, SAMPLED, OPEN, UNREAD = 1, 2, 4, 8, 16, 32
+BEHIND_BLOCKED = 65536
 RESPONSE_HEAD_CAPACITY = 64 + 384
 EXCHANGE = struct.Struct("=4I17Q8s3I2H2I16sQ2I8sQ2I8s")
 _EXCHANGE_TIMES = struct.Struct("=72xQ32xQ")
@@ -188,7 +189,7 @@ def decode_exchange(data: bytes, now: float, connections: Connections) -> Exchan
         responded=now if is_unanswered else raw.responded * NS,
         ended=now if is_unanswered else ended * NS,
         endpoint=endpoint_name(raw.family, raw.port, raw.address if is_call else None),
-        label=decoded.label,
+        label=CONTROL if raw.flags & BEHIND_BLOCKED else decoded.label,
         message_id=raw.message_id,
         connection=raw.inode,
         weight=CERTAIN / max(1, raw.chance),

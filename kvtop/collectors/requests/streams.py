@@ -15,7 +15,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from kvtop.collectors.requests.protocols import http2
-from kvtop.collectors.requests.protocols.base import CpuBudget, Outcome, RequestLabel
+from kvtop.collectors.requests.protocols.base import CONTROL, CpuBudget, Outcome, RequestLabel
 from kvtop.collectors.requests.protocols.http2 import Frame, GapError, Http2Reader
 from kvtop.collectors.requests.records import CERTAIN, NS, OPEN, SAMPLED, Exchange, endpoint_name
 from kvtop.collectors.requests.responses import MAX_SECONDS_OF_UNKNOWN_RESPONSE, MIN_PAUSE_SECONDS
@@ -23,7 +23,7 @@ from kvtop.collectors.requests.responses import MAX_SECONDS_OF_UNKNOWN_RESPONSE,
 RECORD_FRAMES = 7
 FROM_CLIENT, IS_CALL, BACKLOG, CLOSED, LOST = 128, 256, 512, 1024, 2048
 CONTINUES_PAYLOAD, HAS_CALLS = 4096, 8192
-FRAMES = struct.Struct("=4I7Q2I2HI16s")
+FRAMES = struct.Struct("=4I8Q2I2HI16s")
 MAX_CONNECTIONS = 2000
 """The least recently used are forgotten. For an idle one, that loses only the names."""
 MAX_OPEN_STREAMS = 20_000
@@ -34,6 +34,8 @@ MIN_ABANDONED_SECONDS = 0.1
 """A client that cancels sooner has changed its mind, and has not given up waiting."""
 MIN_SECONDS_WITHOUT_WINDOW = 0.025
 """A client acknowledges data sooner than this, unless it is what the connection waits for."""
+MAX_BLOCKED_SHARE = 0.1
+"""Of the time until a response begins. When the server had it ready is unknown by that much."""
 _CONNECTION_KEY = slice(16, 32)
 """The epoch and the inode of a record."""
 _HASH_FACTOR = 0x9E3779B97F4A7C15
@@ -54,6 +56,7 @@ class RawFrames(NamedTuple):
     message_id: int = 0
     parent: int = 0
     previous: int = 0
+    blocked_ns: int = 0
     draw: int = 0
     hop: int = 0
     family: int = 0
@@ -99,6 +102,12 @@ class _Stream:
     ended: float = 0.0
     window_opened: float = 0.0
     client_seconds: float = 0.0
+    held_before: float = 0.0
+    """`_Connection.held_seconds` at the time of ``ended``."""
+    blocked_before: float = 0.0
+    """`_Connection.blocked_seconds` at the time of ``began``."""
+    blocked_at_response: float = 0.0
+    """The same at the time of ``responded``."""
     previous: int = 0
     response_parts: int = 0
     response_bytes: int = 0
@@ -126,10 +135,13 @@ class _Connection:
         self.is_call = bool(raw.flags & IS_CALL)
         self.endpoint = endpoint_name(raw.family, raw.port, raw.address if self.is_call else None)
         self.open: dict[int, _Stream] = {}
+        self.blocked_seconds = 0.0
+        """How long the server has had no room in the socket so far."""
+        self._short_window_seconds = 0.0
         self._over: list[_Stream] = []
         self._client, self._server = Http2Reader(), Http2Reader()
         self._last_number = 0
-        self._arrived = self._last_data = self._window_opened = 0.0
+        self._arrived = self._last_data = self._last_update = self._window_opened = 0.0
         self._is_confirmed = self.is_call
         """Whether the server speaks HTTP/2. Any client can send frames to one that does not."""
         self._is_going_away = False
@@ -138,8 +150,18 @@ class _Connection:
     def has_had_requests(self) -> bool:
         return self._last_number > 0
 
+    @property
+    def held_seconds(self) -> float:
+        """How long all responses have waited so far: for room, or briefly for the window."""
+        return self.blocked_seconds + self._short_window_seconds
+
+    def note_blocked_time(self, raw: RawFrames) -> None:
+        """Take the kernel's sum from any record. Those of two threads may be out of order."""
+        self.blocked_seconds = max(self.blocked_seconds, raw.blocked_ns * NS)
+
     def read(self, raw: RawFrames, data: bytes) -> None:
         """Account for a read or a write, or raise `GapError`."""
+        self.note_blocked_time(raw)
         is_from_client = bool(raw.flags & FROM_CLIENT)
         continues_payload = bool(raw.flags & CONTINUES_PAYLOAD)
         time = raw.arrived * NS
@@ -158,6 +180,7 @@ class _Connection:
 
     def close(self, raw: RawFrames) -> None:
         """End all streams."""
+        self.note_blocked_time(raw)
         for number in list(self.open):
             self._cancel(number, raw.time * NS)
 
@@ -178,10 +201,10 @@ class _Connection:
             self._begin_request(frame, raw, time)
         stream = self.open.get(frame.stream)
         if stream is None or stream.opening is None:
-            is_update = http2.may_open_all_windows(frame)
-            last_progress = max(self._last_data, self._window_opened)
-            if is_update and time - last_progress >= MIN_SECONDS_WITHOUT_WINDOW:
-                self._window_opened = time
+            if http2.may_open_all_windows(frame):
+                self._last_update = time
+                if time - max(self._last_data, self._window_opened) >= MIN_SECONDS_WITHOUT_WINDOW:
+                    self._window_opened = time
         elif frame.type == http2.WINDOW_UPDATE:
             stream.window_opened = time
         elif frame.type == http2.RST_STREAM:
@@ -192,7 +215,7 @@ class _Connection:
                 stream.is_two_way |= time - stream.began >= MIN_PAUSE_SECONDS
             elif not stream.responded and raw.arrived < raw.time:
                 # Until the last part of a request has arrived, the server waits for its client.
-                stream.began = max(stream.began, time)
+                stream.began, stream.blocked_before = max(stream.began, time), self.blocked_seconds
             if stream.is_over:
                 self._end(frame.stream)
 
@@ -202,6 +225,7 @@ class _Connection:
         self._last_number = frame.stream
         stream = self.open.setdefault(frame.stream, _Stream())
         stream.opening, stream.id, stream.began = raw, raw.time + frame.number, time
+        stream.blocked_before = self.blocked_seconds
         if raw.family == socket.AF_UNIX:
             stream.message_id = raw.message_id + frame.stream
         else:
@@ -239,16 +263,15 @@ class _Connection:
             stream.first_data = stream.first_data or time
             stream.response_bytes += frame.length
         if not stream.responded:
-            stream.responded = time
+            stream.responded, stream.blocked_at_response = time, self.blocked_seconds
             stream.is_two_way |= stream.opening is not None and not stream.is_request_complete
             if self.is_call:
                 stream.read = raw.time * NS
             else:
                 stream.previous = raw.previous
-        elif frame.type == http2.DATA and not self.is_call:
-            opened = max(stream.window_opened, self._window_opened)
-            held_until = time if raw.flags & BACKLOG else min(time, opened)
-            stream.client_seconds += max(0.0, held_until - stream.ended)
+        elif not self.is_call:
+            stream.client_seconds += self._wait_for_client(stream, frame, raw, time)
+        stream.held_before = self.held_seconds
         stream.response_parts += stream.closing is not raw
         stream.closing, stream.ended = raw, time
         stream.is_over = (
@@ -256,6 +279,18 @@ class _Connection:
             or bool(frame.flags & http2.END_STREAM)
             or stream.outcome.ends_at_first_byte
         )
+
+    def _wait_for_client(self, stream: _Stream, frame: Frame, raw: RawFrames, time: float) -> float:
+        """Return the client's seconds between the previous frame of a response and this one."""
+        held_until = stream.ended
+        if frame.type == http2.DATA:
+            opened = max(stream.window_opened, self._window_opened)
+            held_until = time if raw.flags & BACKLOG else opened
+            # However soon an update came, it was awaited if what follows it is an older response.
+            if stream.ended <= self._last_data < self._last_update:
+                self._short_window_seconds += self._last_update - self._last_data
+        seconds = max(held_until - stream.ended, self.held_seconds - stream.held_before)
+        return max(0.0, min(seconds, time - stream.ended))
 
     def _cancel(self, number: int, time: float) -> None:
         stream = self.open[number]
@@ -265,6 +300,7 @@ class _Connection:
             return
         if not stream.responded:
             stream.responded, stream.ended, stream.is_abandoned = time, time, True
+            stream.blocked_at_response = self.blocked_seconds
         elif stream.is_grpc is not False and time - stream.responded >= MIN_PAUSE_SECONDS:
             stream.ended, stream.is_two_way = time, True  # This is how a subscription ends.
         self._end(number)
@@ -329,6 +365,8 @@ class Streams:
             raw = RawFrames._make(FRAMES.unpack_from(data))
             if raw.flags & OPEN:
                 listing = raw
+                if connection:
+                    connection.note_blocked_time(raw)
             elif raw.flags & (CLOSED | LOST):
                 self._connections.pop(key, None)
                 if connection and raw.flags & CLOSED:
@@ -416,6 +454,9 @@ def _exchange(
     label, client_seconds = stream.label, min(stream.client_seconds, ended - responded)
     if stream.is_streaming:
         label, client_seconds = http2.streaming_label(label), 0.0
+    blocked = stream.blocked_at_response if stream.responded else connection.blocked_seconds
+    if blocked - stream.blocked_before > MAX_BLOCKED_SHARE * (responded - began):
+        label = CONTROL  # Its latency is unknown. A client can hide only its own requests so.
     return Exchange(
         id=stream.id,
         is_call=connection.is_call,

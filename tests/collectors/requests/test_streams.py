@@ -79,11 +79,13 @@ class Peer:
     def __init__(self, flags: int = 0) -> None:
         self.records: list[bytes] = []
         self.streams = Streams(CpuBudget())
+        self.blocked_seconds = 0.0
         self._raw = RawFrames(flags=flags, inode=next(_INODES), family=socket.AF_INET, port=80)
 
     def add(self, time: float, frames: bytes = b"", flags: int = 0) -> None:
         ns = round(time * 1e9)
         raw = self._raw._replace(time=ns + 1, arrived=ns, flags=self._raw.flags | flags)
+        raw = raw._replace(blocked_ns=round(self.blocked_seconds * 1e9))
         self.records.append(FRAMES.pack(*raw) + frames)
 
     def client(self, time: float, frames: bytes, flags: int = 0) -> None:
@@ -187,6 +189,58 @@ def test_the_wait_for_a_window_is_the_clients_time(window: int) -> None:
     peer.server(5, data(1, END_STREAM))
 
     assert timed(peer.read()) == [("GET /a", 1)]
+
+
+def test_many_short_waits_for_the_window_are_the_clients_time_too() -> None:
+    peer = Peer()
+    peer.client(1, get(1) + get(3))
+    peer.server(2, headers(1) + headers(3) + data(1))
+    for step in range(1, 101):
+        peer.client(2 + step / 100, http2(WINDOW_UPDATE, 0, 0, b""))
+        peer.server(2 + step / 100, data(3 if step % 2 else 1))
+    peer.server(3, data(1, END_STREAM) + data(3, END_STREAM))
+
+    assert timed(peer.read()) == [("GET /a", 1), ("GET /a", 1)]
+
+
+def test_the_updates_for_other_responses_do_not_hide_a_slow_body() -> None:
+    peer = Peer()
+    peer.client(1, get(1, "/slow"))
+    peer.server(1, headers(1))
+    for step in range(1, 101):
+        peer.client(1 + step / 100, http2(WINDOW_UPDATE, 0, 0, b"") + get(2 * step + 1))
+        peer.server(1 + step / 100, ok(2 * step + 1))
+    peer.server(2, data(1, END_STREAM))
+
+    assert peer.read()[-1].seconds == pytest.approx(1, abs=0.05)
+
+
+def test_the_wait_for_room_in_the_socket_is_the_clients_time() -> None:
+    peer = Peer()
+    peer.client(1, get(1))
+    peer.server(2, headers(1) + data(1))
+    peer.blocked_seconds = 3
+    peer.server(6, data(1, END_STREAM))
+
+    assert timed(peer.read()) == [("GET /a", 2)]
+
+
+@pytest.mark.parametrize("is_answered", [True, False], ids=["answered", "unanswered"])
+@pytest.mark.parametrize(("blocked_seconds", "is_measurable"), [(0.2, True), (0.4, False)])
+def test_a_request_has_no_latency_if_its_response_had_no_room_to_begin(
+    is_answered: bool, blocked_seconds: float, is_measurable: bool
+) -> None:
+    peer = Peer()
+    peer.blocked_seconds = 9
+    peer.client(10, get(1))
+    peer.server(10, SETTINGS)
+    peer.blocked_seconds += blocked_seconds
+    if is_answered:
+        peer.server(13, ok(1))
+
+    [request] = peer.read(now=13)
+
+    assert MultiplexingDetector().is_measurable(request) == is_measurable
 
 
 @pytest.mark.parametrize(("flags", "seconds"), [(0, 1), (ACK, 4)], ids=["new", "acknowledged"])
