@@ -281,6 +281,12 @@ class Connection:
         return has_partial_segment and info.unacked > 0
 
     @property
+    def waits_for_peer(self) -> bool:
+        """Whether a full segment is ready, and the peer or the network has no room for it."""
+        info = self.tcp_info
+        return info is not None and 0 < info.snd_mss <= info.notsent_bytes
+
+    @property
     def sent_last(self) -> bool:
         """Whether this end is certain to have sent data after it last received any.
 

@@ -169,9 +169,14 @@ class Sockets:
         return namespace.listening_ports & local_ports
 
     def has_backlog(self, pid: int, inodes: Collection[int], ports: frozenset[int]) -> bool:
-        """Return whether these sockets have unaccepted connections or unread requests."""
-        connections = self._namespace(pid).connections(inodes)
-        return any(connection.queue and connection.port in ports for connection in connections)
+        """Return whether these sockets have unaccepted connections or unread requests.
+
+        A request does not count while its own client has not taken the response before it.
+        """
+        return any(
+            connection.queue and connection.port in ports and not connection.waits_for_peer
+            for connection in self._namespace(pid).connections(inodes)
+        )
 
     def classify_clients(self, pid: int, inodes: Collection[int], ports: frozenset[int]) -> None:
         """Detect server push and back-to-back clients. Call this after every refresh.

@@ -90,6 +90,19 @@ def test_a_request_without_a_response_shows_at_both_ends(conversation: Conversat
     assert conversation.upstream() == conversation.address
 
 
+@pytest.mark.parametrize(("unread_bytes", "has_backlog"), [(1, True), (20_000_000, False)])
+def test_a_request_behind_a_response_that_its_client_holds_up_is_no_backlog(
+    unread_bytes: int, has_backlog: bool, conversation: Conversation
+) -> None:
+    conversation.server.send(bytes(unread_bytes), socket.MSG_DONTWAIT)
+    conversation.client.send(b"the next request")
+    conversation.poll()
+
+    found = conversation.sockets.has_backlog(PID, conversation.inodes, conversation.ports)
+
+    assert found == has_backlog
+
+
 def test_a_client_of_another_worker_is_not_counted(conversation: Conversation) -> None:
     conversation.client.send(b"a request")
     conversation.poll()
