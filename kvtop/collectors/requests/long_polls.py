@@ -7,8 +7,8 @@ delays, so the way in which the wait ends decides.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import deque
-from collections.abc import Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
@@ -34,10 +34,14 @@ MIN_IDLE_SHARE_OF_EVENT_LOOP = 0.2
 SECONDS_OF_WORK_EXAMINED = 1.0
 """Before the response. All threads of the process are read for this long, which bounds the cost."""
 MAX_ROUTES_JUDGED = 8
-"""Per interval, each by its slowest request."""
+"""Per interval. Those with the slowest requests come first."""
+REQUESTS_JUDGED = 3
+"""Per route and interval, spread evenly from the fastest of its slow requests to the slowest."""
+MAX_CHANCE_OF_COINCIDENCE = 0.25
+"""A route that is requested so often that it precedes this share of all moments is no publisher."""
 MIN_FAST_IN_A_ROW = 100
 """A route that has answered so many without a slow one does not wait for events."""
-_VERDICTS_PER_ROUTE = 10
+_VERDICTS_PER_ROUTE = 30  # Those of about ten intervals.
 _MAX_ROUTES = 1000
 _IDLE_OTHER_THREAD = ThreadState.IDLE, ThreadState.SLEEP, ThreadState.INPUT
 
@@ -50,6 +54,7 @@ class _Moment(NamedTuple):
 class _Verdict(NamedTuple):
     is_long_poll: bool
     is_of_answered: bool
+    connection: int
 
 
 class LongPollDetector:
@@ -59,8 +64,8 @@ class LongPollDetector:
         self._index = index
         self._recent = recent
         self._verdicts: dict[str, deque[_Verdict]] = {}
-        self._fast_in_a_row: dict[str, float] = {}
-        """By route. It stays once it has reached `MIN_FAST_IN_A_ROW`."""
+        self._fast_in_a_row = defaultdict[str, dict[int, float]](dict)
+        """By route and connection. They stay once they have reached `MIN_FAST_IN_A_ROW`."""
 
     def is_long_poll(self, request: Exchange) -> bool:
         """Return whether a request is slow, and most slow ones of its route were long polls.
@@ -73,14 +78,14 @@ class LongPollDetector:
         verdicts: Sequence[_Verdict] = self._verdicts.get(request.name, ())
         if not request.is_unanswered and not request.is_abandoned:
             verdicts = [each for each in verdicts if each.is_of_answered] or verdicts
-        return bool(verdicts) and fmean(each.is_long_poll for each in verdicts) >= 1 / 2
+        return bool(verdicts) and _has_majority(verdicts)
 
     def observe(self, requests: Sequence[Exchange]) -> None:
         """Judge the routes of one interval's requests."""
         # The client chooses when an abandoned request ends, so that says nothing about its route.
         requests = [request for request in requests if not request.is_abandoned]
         self._count_fast(requests)
-        slow = _slowest_of_routes(requests)
+        slow = _to_judge(requests)
         if not slow:
             return
         if len(self._verdicts) > _MAX_ROUTES:
@@ -90,23 +95,25 @@ class LongPollDetector:
         reads = sorted((_Moment(other.read, other) for other in requests), key=_time)
         for request in slow:
             verdict = _waited_by_design(request, requests, ends, reads)
-            was_fast = self._fast_in_a_row.get(request.name, 0) >= MIN_FAST_IN_A_ROW
+            was_fast = (
+                _corroborated(self._fast_in_a_row[request.name], request) >= MIN_FAST_IN_A_ROW
+            )
             verdict = verdict and not _is_stall(request, answered, was_fast)
             verdict = verdict and self._is_idle(request)
             verdicts = self._verdicts.setdefault(request.name, deque(maxlen=_VERDICTS_PER_ROUTE))
-            verdicts.append(_Verdict(verdict, not request.is_unanswered))
+            verdicts.append(_Verdict(verdict, not request.is_unanswered, request.connection))
 
     def _count_fast(self, requests: Sequence[Exchange]) -> None:
-        counts = self._fast_in_a_row
-        if len(counts) > _MAX_ROUTES:
-            counts.clear()
+        routes = self._fast_in_a_row
+        if len(routes) > _MAX_ROUTES:
+            routes.clear()
         for request in requests:
-            if (count := counts.get(request.name, 0)) >= MIN_FAST_IN_A_ROW:
-                continue
+            fast = routes[request.name]
             if request.seconds >= MIN_SECONDS:
-                counts[request.name] = 0
-            elif not request.is_unanswered:
-                counts[request.name] = count + request.weight
+                if _corroborated(fast, request) < MIN_FAST_IN_A_ROW:
+                    fast.clear()
+            elif not request.is_unanswered and len(fast) <= MIN_FAST_IN_A_ROW:
+                fast[request.connection] = fast.get(request.connection, 0.0) + request.weight
 
     def _is_idle(self, request: Exchange, hops: int = 0) -> bool:
         """Return whether no thread worked on a request for most of its time, in any server."""
@@ -173,17 +180,45 @@ class LongPollDetector:
         return _seconds(idle, request) > MIN_IDLE_SHARE * _seconds(intervals, request)
 
 
-def _slowest_of_routes(requests: Sequence[Exchange]) -> list[Exchange]:
-    """Return the slowest answered request of each route, or else its oldest unanswered one."""
+def _to_judge(requests: Sequence[Exchange]) -> list[Exchange]:
+    """Return some slow requests of each route: answered ones, if it has any."""
     slow = [
         request
         for request in requests
         if request.seconds >= (MIN_UNANSWERED_SECONDS if request.is_unanswered else MIN_SECONDS)
     ]
-    slowest: dict[str, Exchange] = {}
+    routes: dict[str, list[Exchange]] = {}
     for request in sorted(slow, key=lambda request: (request.is_unanswered, -request.seconds)):
-        slowest.setdefault(request.name, request)
-    return list(slowest.values())[:MAX_ROUTES_JUDGED]
+        route = routes.setdefault(request.name, [])
+        if not route or route[0].is_unanswered == request.is_unanswered:
+            route.append(request)
+    chosen = []
+    for route in list(routes.values())[:MAX_ROUTES_JUDGED]:
+        typical = _spread_evenly(route, REQUESTS_JUDGED)
+        # One connection may have nearly all of the requests.
+        connections = {request.connection for request in typical}
+        others = [request for request in route if request.connection not in connections]
+        chosen += typical + _spread_evenly(others, 1 if len(connections) == 1 else 0)
+    return chosen
+
+
+def _spread_evenly(requests: Sequence[Exchange], limit: int) -> list[Exchange]:
+    """Return the middle request of each of up to ``limit`` equal parts."""
+    parts = min(limit, len(requests))
+    return [requests[int((part + 1 / 2) * len(requests) / parts)] for part in range(parts)]
+
+
+def _has_majority(verdicts: Sequence[_Verdict]) -> bool:
+    """Return whether most requests were long polls, and so were those of most connections.
+
+    A client can send many requests on one connection, or open a connection for each.
+    """
+    by_connection = defaultdict[int, list[bool]](list)
+    for verdict in verdicts:
+        by_connection[verdict.connection].append(verdict.is_long_poll)
+    share_of_requests = fmean(verdict.is_long_poll for verdict in verdicts)
+    share_of_connections = fmean(map(fmean, by_connection.values()))
+    return min(share_of_requests, share_of_connections) > 1 / 2
 
 
 def _seconds(intervals: Sequence[ThreadInterval], request: Exchange) -> float:
@@ -202,9 +237,24 @@ def _is_stall(request: Exchange, answered: Sequence[Exchange], was_fast: bool) -
     """Return whether a route is usually fast. A lock also releases its waiters all at once."""
     if not request.label.name or request.seconds >= SECONDS_OF_TIMEOUT:
         return False  # A port carries all kinds of routes.
-    same_route = [other for other in answered if other.name == request.name]
-    fast = sum(other.weight for other in same_route if other.seconds < MIN_SECONDS)
-    return was_fast or fast > sum(other.weight for other in same_route) / 2
+    fast, slow_count = defaultdict[int, float](float), 0.0
+    for other in answered:
+        if other.name != request.name:
+            continue
+        if other.seconds < MIN_SECONDS:
+            fast[other.connection] += other.weight
+        else:
+            slow_count += other.weight
+    return was_fast or _corroborated(fast, request) > slow_count
+
+
+def _corroborated(counts: Mapping[int, float], request: Exchange) -> float:
+    """Add up counts by connection, without the largest one of another client than a request's.
+
+    Anyone can make a long poll return at once, such as by asking for old events.
+    """
+    others = (count for connection, count in counts.items() if connection != request.connection)
+    return sum(counts.values()) - max(others, default=0.0)
 
 
 def _waited_by_design(
@@ -220,8 +270,8 @@ def _waited_by_design(
     for other in _between(ends, earliest, latest):
         if other is not request and other.name == request.name and other.seconds >= MIN_SECONDS:
             return True  # A broadcast.
-    if any(other.name != request.name for other in _between(reads, earliest, request.ended)):
-        return True  # Another request has published an event.
+    if _follows_publisher(request, reads):
+        return True
     is_alone = not any(
         other is not request
         and other.name == request.name
@@ -230,6 +280,18 @@ def _waited_by_design(
         for other in requests
     )
     return is_alone and request.seconds >= MIN_SECONDS_OF_LONE_POLL
+
+
+def _follows_publisher(request: Exchange, reads: Sequence[_Moment]) -> bool:
+    """Return whether a request ended right after one of another route came, and not by chance."""
+    just_before = _between(reads, request.ended - MAX_SECONDS_AFTER_EVENT, request.ended)
+    routes = {other.name for other in just_before} - {request.name}
+    if not routes:
+        return False
+    start = request.ended - MIN_SECONDS
+    counts = Counter(other.name for other in _between(reads, start, request.ended))
+    max_count = MAX_CHANCE_OF_COINCIDENCE * MIN_SECONDS / MAX_SECONDS_AFTER_EVENT
+    return any(counts[route] <= max_count for route in routes)
 
 
 def _between(moments: Sequence[_Moment], earliest: float, latest: float) -> list[Exchange]:

@@ -209,3 +209,49 @@ def test_a_long_poll_stays_one_when_its_client_leaves() -> None:
     detector.observe([abandoned])
 
     assert detector.is_long_poll(abandoned)
+
+
+def one_by_one(connections: Sequence[int]) -> list[Exchange]:
+    """Return slow requests whose ends show no design."""
+    return [
+        request(10 + turn / 5, 10.2 + turn / 5, POLL.name, connection=connection)
+        for turn, connection in enumerate(connections)
+    ]
+
+
+def released_together(connections: Sequence[int]) -> list[Exchange]:
+    return [request(10, 13, POLL.name, connection=connection) for connection in connections]
+
+
+@pytest.mark.parametrize(
+    ("honest", "strangers"),
+    [
+        pytest.param([1] * 5, [2, 3], id="a minority of requests"),
+        pytest.param([1] * 5, [2] * 100, id="one connection"),
+    ],
+)
+def test_a_stranger_cannot_make_a_slow_route_a_long_poll(
+    honest: list[int], strangers: list[int]
+) -> None:
+    slow = one_by_one(honest)
+
+    assert not after_idle(*slow, *released_together(strangers)).is_long_poll(slow[0])
+
+
+def test_one_odd_request_does_not_end_a_long_poll() -> None:
+    polls, slowest = released_together(range(1, 6)), request(10, 14, POLL.name, connection=9)
+
+    assert after_idle(*polls, slowest).is_long_poll(polls[0])
+
+
+def test_the_fast_requests_of_one_stranger_do_not_make_a_long_poll_a_stall() -> None:
+    fast = [request(9, 9.001, POLL.name, connection=9) for _ in range(200)]
+    polls = released_together([1, 2])
+
+    assert after_idle(*fast, *polls).is_long_poll(polls[0])
+
+
+def test_a_flood_of_requests_is_not_a_publisher() -> None:
+    flood = [request(10 + turn / 500, 10.001 + turn / 500, "GET /") for turn in range(200)]
+
+    assert not after_idle(POLL, *flood).is_long_poll(POLL)
