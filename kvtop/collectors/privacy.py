@@ -10,7 +10,6 @@ keeps the name and PID, times and thread states, and the names and locations of 
 
 from __future__ import annotations
 
-import re
 import time
 from bisect import bisect_right
 from collections import defaultdict
@@ -48,8 +47,6 @@ _PRIVATE_OBJECTS: dict[type, WaitObject] = {
 _ENDED = attrgetter("ended")
 _REGEX_NAMES = REGEX_PREFIX, "RegExp.>", "RegExp.<"
 """Newer versions of V8 use the last two."""
-_DATA_URL = re.compile(r"data:\s*(?:[\w.+-]+/|[;,])", re.IGNORECASE)
-"""A JavaScript module that is imported from such a URL has its source text as its file name."""
 
 
 class Privacy:
@@ -166,7 +163,4 @@ def _private_frame(table: StackTable, frame_id: int) -> int:
     frame = table.frame(frame_id)
     if frame.symbol.startswith(_REGEX_NAMES):
         return table.intern(Frame(REGEX_PREFIX + PRIVATE, frame.object, frame.kind))
-    # In a perf map, the URL's first slash looks like the start of a path.
-    if _DATA_URL.search(frame.symbol + frame.file):
-        return table.intern(Frame(PRIVATE, PRIVATE, frame.kind))
     return frame_id

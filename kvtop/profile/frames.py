@@ -160,6 +160,12 @@ _JAVASCRIPT = re.compile(
     r"|\[(?![^\]]*\] )).*?)"
     r":(?P<line>\d+)(?::\d+)?"
 )
+DATA_URL = re.compile(
+    r"(?<![a-z])data:(?:\s*+[\w.+-]++/|\s*+[;,]|\w++[;,]).*", re.IGNORECASE | re.DOTALL
+)
+"""A module that is imported from such a URL has its source text as its file name."""
+_HIDDEN_URL = "[data URL]"
+_POSITION = re.compile(r"(?::\d{1,9}){1,2}\Z")
 # The compilation tier that async-profiler, stackcollapse-perf.pl, .NET and V8's WebAssembly
 # compilers append to a name.
 _TIER_SUFFIX = re.compile(
@@ -187,7 +193,7 @@ def make_frame(raw_symbol: str, raw_dso: str) -> Frame:
         return managed_frame(name, file, language=PYTHON.name)
     if _KERNEL_SUFFIX.search(symbol):
         symbol, dso = _KERNEL_SUFFIX.sub("", symbol), KERNEL_OBJECT
-    symbol = _V8_PREFIX.sub(r"\1:", _TIER_SUFFIX.sub("", symbol))
+    symbol = _V8_PREFIX.sub(r"\1:", _TIER_SUFFIX.sub("", _without_data_url(symbol)))
     symbol = _JAVA_CLASS.sub(r"\1", _RUST_HASH.sub("", demangle(symbol)))
     javascript = _JAVASCRIPT.fullmatch(symbol)
     if javascript is not None:
@@ -213,16 +219,27 @@ def managed_frame(name: str, file: str, line: int = 0, language: str = "") -> Fr
 
 def javascript_frame(name: str, file: str, line: int) -> Frame:
     """Build the frame of a JavaScript function that V8 describes. Its name may be empty."""
-    file = safe_text(file)
-    symbol = safe_text(name) or "(anonymous)"
+    file = safe_text(DATA_URL.sub(_HIDDEN_URL, file))
+    symbol = safe_text(DATA_URL.sub(_HIDDEN_URL, name)) or "(anonymous)"
     return Frame(
         symbol, short_file_name(file), FrameKind.NATIVE, file, line, language=JAVASCRIPT.name
     )
 
 
+def _without_data_url(name: str) -> str:
+    """Replace a ``data:`` URL, but keep the line and column that a perf map puts after it."""
+    url = DATA_URL.search(name)
+    if url is None:
+        return name
+    position = _POSITION.search(url[0])
+    return name[: url.start()] + _HIDDEN_URL + (position[0] if position else "")
+
+
 def v8_builtin_frame(name: str) -> Frame:
     """Build the frame of a function that belongs to V8 itself, and so has no script."""
-    return Frame(safe_text(name), "node", FrameKind.NATIVE, V8_BUILTINS_FILE)
+    return Frame(
+        safe_text(DATA_URL.sub(_HIDDEN_URL, name)), "node", FrameKind.NATIVE, V8_BUILTINS_FILE
+    )
 
 
 def frame_without_language(title: str, runtime: str) -> Frame:

@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 
 from kvtop.linux import gateway
 from kvtop.linux.procfs import process_exists
+from kvtop.profile.frames import DATA_URL
 from kvtop.symbols.script_lines import URL_COMMENT
 from kvtop.symbols.source_maps import ScriptFunction, SourceMap, SourceMapError
 
@@ -179,7 +180,8 @@ def _source_path(script: str, map_path: str, url: str) -> str:
     package stay in it too, or they would count as the application's. A ``data:`` URL gets no path:
     it is source text, which the name of a private server's file must not show.
     """
-    if url.lower().startswith("data:"):
+    # It may follow a source root or a bundler's prefix, and normalizing could remove its scheme.
+    if url.lower().startswith("data:") or DATA_URL.search(unquote(url)):
         return ""
     path = _local_path(map_path, url)
     if path is not None and (_PACKAGES in path or _PACKAGES not in script):

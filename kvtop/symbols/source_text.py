@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from kvtop.linux import gateway
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
+from kvtop.symbols.script_lines import URL_COMMENT
 from kvtop.util.sanitize import safe_text
 
 MAX_BYTES = 4 << 20
@@ -109,7 +110,9 @@ def read_source(pid: int, path: str) -> SourceText:
 
 
 def _printable(line: str) -> str:
-    return safe_text(line[: 2 * _MAX_LINE_LENGTH].expandtabs(4).rstrip(), _MAX_LINE_LENGTH)
+    # An inline source map holds other files than this one, with all that the compiler removed.
+    code, inline_map, _ = line[: 2 * _MAX_LINE_LENGTH].partition(f"{URL_COMMENT}data:")
+    return safe_text((code + inline_map).expandtabs(4).rstrip(), _MAX_LINE_LENGTH)
 
 
 class _Scope(NamedTuple):

@@ -27,7 +27,7 @@ from kvtop.events import (
     WaitObject,
 )
 from kvtop.linux.owners import Owner, owner_of
-from kvtop.profile.frames import Frame, javascript_frame, make_frame, managed_frame
+from kvtop.profile.frames import Frame, make_frame, managed_frame
 from kvtop.profile.stacks import StackTable
 from tests.collectors.requests.synthetic import DATABASE, SERVER, call, request
 from tests.collectors.scheduler.synthetic import ADDRESS, running, waiting
@@ -171,9 +171,6 @@ def test_only_a_garbage_collectors_thread_is_named(name: str, shown: str) -> Non
     [
         make_frame("RegExp:^secret$", "/tmp/perf-1.map"),
         make_frame("RegExp.> src: 'secret' flags: ''", "/tmp/perf-1.map"),
-        make_frame("JS:*sign data:text/javascript,secret:1:2", "/tmp/perf-1.map"),
-        javascript_frame("sign", "data:text/javascript,secret", 1),
-        javascript_frame("sign", "/srv/source-root/DATA:,secret", 1),
     ],
 )
 def test_samples_keep_functions_but_no_source_text_or_thread_name(leaf: Frame) -> None:

@@ -1,4 +1,4 @@
-"""A source map is read with the permissions of the process whose script names it."""
+"""A source map is read with its process's permissions, and its text does not become a name."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.profile.frames import Frame, javascript_frame, make_frame
 from kvtop.symbols.mapped_scripts import MappedScripts
+from kvtop.symbols.source_text import SourceText
 from tests.collectors.helpers import read_line, send_line
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.symbols.bundles import deploy
@@ -46,3 +48,48 @@ def test_the_sources_in_a_map_do_not_pass_to_the_next_user_of_a_pid(sandbox: San
     read_line(process)
 
     assert scripts.content(process.pid, source) is None
+
+
+@pytest.mark.parametrize(
+    ("root", "url"),
+    [
+        ("", "data:text/javascript,secret"),
+        ("", "DATA:,secret"),
+        ("", " data:text/javascript,1/../../secret"),
+        ("", "data%3Atext/javascript,secret"),
+        ("", "webpack://shop/data:text/javascript,1/../../secret"),
+        ("src", "data:text/javascript,1/../../secret"),
+        ("src", "data:script,secret"),
+        ("data:text/javascript,", "secret"),
+    ],
+)
+def test_the_text_in_a_data_url_does_not_become_a_path(root: str, url: str, tmp_path: Path) -> None:
+    function, scripts = deploy(tmp_path, sources=[url], sourceRoot=root), MappedScripts()
+
+    scripts.load((os.getpid(), function.file))
+
+    assert scripts.original(os.getpid(), function) == function
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [
+        make_frame("JS:*sign data:text/javascript,secret:7:2", "/tmp/perf-1.map"),
+        javascript_frame("sign", "data:text/javascript,\nsecret", 7),
+        javascript_frame("sign", "DATA:;base64,secret", 7),
+    ],
+)
+def test_a_module_from_a_data_url_is_not_named_after_its_text(frame: Frame) -> None:
+    assert frame == javascript_frame("sign", "[data URL]", 7)
+
+
+def test_a_data_url_that_a_perf_map_has_cut_off_is_hidden_too() -> None:
+    frame = make_frame("JS:*sign data:text/javascript,secret", "/tmp/perf-1.map")
+
+    assert "secret" not in repr(frame)
+
+
+def test_a_source_line_does_not_show_an_inline_map() -> None:
+    source = SourceText("sign()//# sourceMappingURL=data:application/json;base64,c2VjcmV0")
+
+    assert source.line(1) == "sign()//# sourceMappingURL=data:"

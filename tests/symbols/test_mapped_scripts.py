@@ -60,13 +60,6 @@ def test_a_source_with_a_bundlers_url_is_put_inside_the_script(tmp_path: Path) -
     assert original.file == f"{function.file}/node_modules/tax/index.js"
 
 
-@pytest.mark.parametrize("url", ["data:text/javascript,secret", "DATA:,secret"])
-def test_the_text_in_a_data_url_does_not_become_a_path(url: str, tmp_path: Path) -> None:
-    function = deploy(tmp_path, sources=[url])
-
-    assert restore(MappedScripts(), function) == function
-
-
 def test_the_sources_of_a_package_stay_in_it(tmp_path: Path) -> None:
     function = deploy(tmp_path / "node_modules/tax", sources=["/home/author/tax.ts"])
 
