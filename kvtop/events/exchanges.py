@@ -63,7 +63,7 @@ class ObservedExchange(NamedTuple):
     """The number of writes or reads that the response took."""
     response_bytes: int = 0
     client_seconds: float = 0.0
-    """The time in which a write was blocked, or the client had not taken the earlier ones."""
+    """The part of the time of sending the response in which the client set the pace."""
     is_unanswered: bool = False
     """Whether it is still in progress. Then ``ended`` is the time at which it was seen."""
     has_all_calls: bool = True

@@ -17,7 +17,15 @@ from typing import NamedTuple
 from kvtop.collectors.requests.protocols import http2
 from kvtop.collectors.requests.protocols.base import CONTROL, CpuBudget, Outcome, RequestLabel
 from kvtop.collectors.requests.protocols.http2 import Frame, GapError, Http2Reader
-from kvtop.collectors.requests.records import CERTAIN, NS, OPEN, SAMPLED, Exchange, endpoint_name
+from kvtop.collectors.requests.records import (
+    CERTAIN,
+    NS,
+    OPEN,
+    SAMPLED,
+    Exchange,
+    endpoint_name,
+    paced_by_client,
+)
 from kvtop.collectors.requests.responses import MAX_SECONDS_OF_UNKNOWN_RESPONSE, MIN_PAUSE_SECONDS
 
 RECORD_FRAMES = 7
@@ -451,7 +459,7 @@ def _exchange(
     if draw >= chance and not (involves_call and is_sampled):
         return None
 
-    label, client_seconds = stream.label, min(stream.client_seconds, ended - responded)
+    label, client_seconds = stream.label, paced_by_client(stream.client_seconds, ended - responded)
     if stream.is_streaming:
         label, client_seconds = http2.streaming_label(label), 0.0
     blocked = stream.blocked_at_response if stream.responded else connection.blocked_seconds

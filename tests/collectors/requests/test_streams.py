@@ -215,14 +215,17 @@ def test_the_updates_for_other_responses_do_not_hide_a_slow_body() -> None:
     assert peer.read()[-1].seconds == pytest.approx(1, abs=0.05)
 
 
-def test_the_wait_for_room_in_the_socket_is_the_clients_time() -> None:
+@pytest.mark.parametrize(("blocked_seconds", "seconds"), [(1, 4), (3, 1)], ids=["some", "most"])
+def test_the_wait_for_room_is_the_clients_time_and_so_is_all_sending_that_it_paces(
+    blocked_seconds: float, seconds: float
+) -> None:
     peer = Peer()
     peer.client(1, get(1))
     peer.server(2, headers(1) + data(1))
-    peer.blocked_seconds = 3
+    peer.blocked_seconds = blocked_seconds
     peer.server(6, data(1, END_STREAM))
 
-    assert timed(peer.read()) == [("GET /a", 2)]
+    assert timed(peer.read()) == [("GET /a", seconds)]
 
 
 @pytest.mark.parametrize("is_answered", [True, False], ids=["answered", "unanswered"])
