@@ -218,6 +218,21 @@ def test_a_pipelined_request_begins_once_its_client_has_made_room(tmp_path: Path
     assert small.began > ended
 
 
+@needs_nginx
+def test_a_pipelined_request_does_not_wait_for_a_response_that_began_untraced(
+    tmp_path: Path,
+) -> None:
+    with nginx(tmp_path) as server, server.connect() as client:
+        client.sendall(get("/large", "keep-alive"))
+        wait_until_quiet(server)
+        with tracing(server) as tracer:
+            _, ended = pause_then_read(server, client, b"", get("/small"))
+
+            [small] = measured(tracer)
+
+    assert small.began > ended
+
+
 def test_the_rest_of_a_blocked_response_is_not_the_answer_to_the_next_request() -> None:
     with (
         running([sys.executable, "-c", PYTHON, "0"], socket.AF_INET) as server,

@@ -734,7 +734,7 @@ static __always_inline bool begin_exchange(struct transfer *transfer, struct exc
 			exchange->draw = caller->draw;
 			exchange->flags = caller->flags;
 		}
-		if (before && before->flags & WRITE_BLOCKED && is_full(sk, transfer->family))
+		if ((!before || before->flags & WRITE_BLOCKED) && is_full(sk, transfer->family))
 			exchange->flags |= BEHIND_BLOCKED;
 		take_errand(transfer, (struct errand){(u64)sk, exchange->id});
 	}
@@ -742,7 +742,10 @@ static __always_inline bool begin_exchange(struct transfer *transfer, struct exc
 	add_part(&exchange->request, exchange->head, MAX_HEAD_BYTES, transfer);
 	u32 multiplexing = multiplexing_of(exchange, connection);
 	if (multiplexing) {
+		bool is_blocked = exchange->flags & BEHIND_BLOCKED;
+
 		exchange->flags = multiplexing;
+		set_frames_blocked(exchange, is_blocked, transfer->now);
 		exchange->framing = (struct framing){};
 	}
 	bpf_map_update_elem(&latest, &sk, exchange, BPF_ANY);
@@ -910,6 +913,8 @@ static __always_inline bool take_turn(struct exchange *exchange, struct transfer
 	if (transfer->is_read != transfer->is_server) {
 		if (exchange)
 			continue_response(exchange, transfer);
+		else  // The client of this untraced response may have held up an unread request.
+			connection->arrived = 0;
 		return 0;
 	}
 	if (exchange && !exchange->responded && !expects_no_response(exchange)) {
