@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from kvtop.collectors.requests.activities import activity_of
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
+from kvtop.collectors.requests.protocols.base import MessageKind
 from kvtop.collectors.requests.records import Exchange
 from kvtop.collectors.requests.route_stats import MIN_UNANSWERED_SECONDS
 from kvtop.collectors.scheduler.recent import RecentIntervals
@@ -76,16 +77,22 @@ class LongPollDetector:
         if request.seconds < MIN_SECONDS or not request.label.may_be_long_poll:
             return False
         verdicts: Sequence[_Verdict] = self._verdicts.get(request.name, ())
-        if not request.is_unanswered and not request.is_abandoned:
+        if _is_answered(request):
             verdicts = [each for each in verdicts if each.is_of_answered] or verdicts
         return bool(verdicts) and _has_majority(verdicts)
 
     def observe(self, requests: Sequence[Exchange]) -> None:
         """Judge the routes of one interval's requests."""
         # The client chooses when an abandoned request ends, so that says nothing about its route.
+        # But an encrypted one may never have been complete, so it must be judged somehow.
+        maybe_incomplete = [
+            request
+            for request in requests
+            if request.is_abandoned and request.label.kind is MessageKind.OPAQUE
+        ]
         requests = [request for request in requests if not request.is_abandoned]
         self._count_fast(requests)
-        slow = _to_judge(requests)
+        slow = _to_judge([*requests, *maybe_incomplete])
         if not slow:
             return
         if len(self._verdicts) > _MAX_ROUTES:
@@ -101,7 +108,7 @@ class LongPollDetector:
             verdict = verdict and not _is_stall(request, answered, was_fast)
             verdict = verdict and self._is_idle(request)
             verdicts = self._verdicts.setdefault(request.name, deque(maxlen=_VERDICTS_PER_ROUTE))
-            verdicts.append(_Verdict(verdict, not request.is_unanswered, request.connection))
+            verdicts.append(_Verdict(verdict, _is_answered(request), request.connection))
 
     def _count_fast(self, requests: Sequence[Exchange]) -> None:
         routes = self._fast_in_a_row
@@ -180,6 +187,10 @@ class LongPollDetector:
         return _seconds(idle, request) > MIN_IDLE_SHARE * _seconds(intervals, request)
 
 
+def _is_answered(request: Exchange) -> bool:
+    return not request.is_unanswered and not request.is_abandoned
+
+
 def _to_judge(requests: Sequence[Exchange]) -> list[Exchange]:
     """Return some slow requests of each route: answered ones, if it has any."""
     slow = [
@@ -188,9 +199,9 @@ def _to_judge(requests: Sequence[Exchange]) -> list[Exchange]:
         if request.seconds >= (MIN_UNANSWERED_SECONDS if request.is_unanswered else MIN_SECONDS)
     ]
     routes: dict[str, list[Exchange]] = {}
-    for request in sorted(slow, key=lambda request: (request.is_unanswered, -request.seconds)):
+    for request in sorted(slow, key=lambda request: (not _is_answered(request), -request.seconds)):
         route = routes.setdefault(request.name, [])
-        if not route or route[0].is_unanswered == request.is_unanswered:
+        if not route or _is_answered(route[0]) == _is_answered(request):
             route.append(request)
     chosen = []
     for route in list(routes.values())[:MAX_ROUTES_JUDGED]:
@@ -263,7 +274,7 @@ def _waited_by_design(
     ends: Sequence[_Moment],
     reads: Sequence[_Moment],
 ) -> bool:
-    if request.is_unanswered or request.seconds >= SECONDS_OF_TIMEOUT:
+    if not _is_answered(request) or request.seconds >= SECONDS_OF_TIMEOUT:
         return True
     earliest = request.ended - MAX_SECONDS_AFTER_EVENT
     latest = request.ended + MAX_SECONDS_AFTER_EVENT

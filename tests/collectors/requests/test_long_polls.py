@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from kvtop.collectors.requests.long_polls import LongPollDetector
+from kvtop.collectors.requests.protocols.base import UNKNOWN
 from kvtop.collectors.requests.protocols.sql import database_label
 from kvtop.collectors.requests.records import Exchange
 from kvtop.events import KernelState
@@ -255,3 +256,14 @@ def test_a_flood_of_requests_is_not_a_publisher() -> None:
     flood = [request(10 + turn / 500, 10.001 + turn / 500, "GET /") for turn in range(200)]
 
     assert not after_idle(POLL, *flood).is_long_poll(POLL)
+
+
+@pytest.mark.parametrize(
+    ("thread", "counts"), [(IDLE, False), (running(SERVER, 10, 40), True)], ids=["idle", "busy"]
+)
+def test_an_encrypted_request_whose_client_left_counts_only_if_the_server_was_busy(
+    thread: bytes, counts: bool
+) -> None:
+    abandoned = request(10, 10.4, label=UNKNOWN, is_abandoned=True)
+
+    assert after([thread], abandoned).is_long_poll(abandoned) != counts
