@@ -93,6 +93,9 @@ def is_long_polling(snapshot: Snapshot, checks: Evaluation) -> bool:
         return False  # The tracer would have recognized them.
     if main_state(snapshot.work) is not ThreadState.TASK:
         return False
+    traffic = snapshot.traffic
+    if traffic is not None and traffic.has_long_polls and not traffic.multiplexed:
+        return True  # These are the waits that polls of the sockets see. The others are measured.
     if checks.passes(ImpactThresholds.MIN_BROADCAST_SHARE, _broadcast_share(program)):
         return True
     immediate = program.total(lambda interval: interval.inbound.back_to_back_clients)

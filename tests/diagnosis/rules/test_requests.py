@@ -260,6 +260,20 @@ def test_long_polls_are_not_slow_requests() -> None:
     assert isinstance(evidence, Serving) and evidence.p99 == pytest.approx(0.002, rel=0.02)
 
 
+@pytest.mark.parametrize(("multiplexed", "is_problem"), [((), False), (("port 443",), True)])
+def test_measured_long_polls_explain_the_waits_that_socket_polls_see(
+    multiplexed: tuple[str, ...], is_problem: bool
+) -> None:
+    scenario = Scenario().process(
+        IN_EPOLL, packets_received=9, slow_clients_served=3, **SLOW_CLIENTS
+    )
+    routes = route("GET /", 0.002, 5), route("GET /events", 0.4, 2, is_long_poll=True)
+    for second in range(1, scenario.seconds + 1):
+        scenario.event(ServedRequests(second, 1.0, 1.0, routes, multiplexed))
+
+    assert bool(scenario.rule_ids) == is_problem
+
+
 def test_a_server_is_not_called_idle_if_its_requests_cannot_be_traced() -> None:
     reason = "Requests are not measured: measuring needs root; run kvtop with sudo."
     scenario = Scenario().process(IN_EPOLL, **SERVER)
