@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import struct
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -369,6 +370,11 @@ def shares_mount_namespace(pid: int) -> bool:
     with suppress(OSError):
         return Path(f"/proc/{live_task(pid)}/ns/mnt").samefile("/proc/self/ns/mnt")
     return True
+
+
+def earliest_new_start() -> float:
+    """Return the lowest `ProcStat.started` that a process can have which starts from now on."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - _SECONDS_PER_TICK
 
 
 def started_since(pids: Sequence[int], since: float) -> tuple[int, ...]:

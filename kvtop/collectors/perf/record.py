@@ -61,7 +61,13 @@ from kvtop.events import (
     WaitSite,
 )
 from kvtop.linux.permissions import has_unlimited_mlock, may_sample_machine
-from kvtop.linux.procfs import EVERY_PID, cpu_seconds_with_children, process_exists, started_since
+from kvtop.linux.procfs import (
+    EVERY_PID,
+    cpu_seconds_with_children,
+    earliest_new_start,
+    process_exists,
+    started_since,
+)
 from kvtop.profile.frames import Frame
 from kvtop.profile.listing import Listing
 from kvtop.profile.runtime_frames import is_idle
@@ -142,8 +148,7 @@ class PerfRecord(StatusReporter):
         self._stream: Stream | None = None
         self._changed = asyncio.Event()
         """Set when perf must be restarted."""
-        # Subtract a clock tick, which is the resolution of process start times.
-        self._began_at = time.clock_gettime(time.CLOCK_BOOTTIME) - 0.01
+        self._began_at = earliest_new_start()
         self._delay_until = time.monotonic() + delay / 1000
         self._sampling_since: float | None = None
         self._finished_at = inf

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 import resource
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -53,8 +52,6 @@ _MAX_LISTED_THREADS = 1000
 """The remaining threads are aggregated, which bounds the size of an event."""
 _CPU_TIME_RESOLUTION = 0.02
 """The user and the system time of a process are each rounded to 10 ms."""
-_SECONDS_PER_TICK = 0.01
-"""The resolution of a process's start time."""
 _LIMITS_INTERVAL = 15.0
 """Seconds between two lookups of the cgroup and the resource limits, which rarely change."""
 _MIN_CPU_SHARE_FOR_QUERY = 0.1
@@ -268,7 +265,7 @@ class ChildMonitor:
     def __init__(self, pid: int, count_started: CountStarted) -> None:
         self._pid = pid
         self._count_started = count_started
-        self._since = time.clock_gettime(time.CLOCK_BOOTTIME) - _SECONDS_PER_TICK
+        self._since = procfs.earliest_new_start()
         self._forks: int | None = None
         self._cpu_seconds: dict[int, float | None] = {}
         """The CPU time of each known child at the previous reading; None if it is newer."""

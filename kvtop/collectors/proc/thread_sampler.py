@@ -22,6 +22,7 @@ from kvtop.events import LifeEvent, ThreadExit, ThreadRename, ThreadStart
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import (
+    earliest_new_start,
     is_forked_copy,
     live_task,
     proc_bytes,
@@ -94,7 +95,7 @@ class ThreadSampler:
         self._names = ThreadNames(seconds=0.0)
         self._life_events: list[LifeEvent] = []
         self._samples_of_removed: list[StateSample] = []
-        self._began_at = time.clock_gettime(time.CLOCK_BOOTTIME) - 0.01  # rounded to clock ticks
+        self._began_at = earliest_new_start()
 
     def discover(self, pids: Collection[int], excluded: Collection[int], now: float) -> None:
         """Sample these processes from now on, and their new descendants but for ``excluded``."""

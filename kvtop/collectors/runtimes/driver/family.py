@@ -8,16 +8,14 @@ lost its parent. Its descent cannot be checked then, so it is accepted if that g
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Container, Iterable
 
 from kvtop.collectors.runtimes.driver.protocol import Report
 from kvtop.linux import gateway
 from kvtop.linux.credentials import NOBODY
-from kvtop.linux.procfs import ancestors, live_task, proc_link, read_stat
+from kvtop.linux.procfs import ancestors, earliest_new_start, live_task, proc_link, read_stat
 
 _MAX_MEMBERS = 8192  # The sampler follows 1,024 processes at a time.
-_CLOCK_TICK_SECONDS = 1 / os.sysconf("SC_CLK_TCK")
 
 
 def descends_from(pid: int, roots: Container[int]) -> bool:
@@ -34,7 +32,7 @@ class FollowedFamily:
     """The processes that one sampler was told to follow, and their descendants."""
 
     def __init__(self) -> None:
-        self._since = time.clock_gettime(time.CLOCK_BOOTTIME) - _CLOCK_TICK_SECONDS
+        self._since = earliest_new_start()
         self._members: dict[int, float | None] = {}
         """When each one started, unless it had exited. The most recently reported is the last."""
         self._views: set[tuple[gateway.TargetContext, str]] = set()
