@@ -10,7 +10,7 @@ import os
 import re
 import struct
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from io import FileIO
@@ -43,6 +43,8 @@ _STAT_FIELDS_USED = 22
 """The fields of /proc/PID/stat after the command name, up to and including rss."""
 _PF_FORKNOEXEC, _PF_KTHREAD = 0x40, 0x200000
 _STAT_FLAGS, _STAT_EXIT_CODE = 6, 49  # counted from the state
+_MAX_ANCESTORS = 100
+"""Real process trees are a tenth as deep. A chain can be as long as there are PIDs."""
 EVERY_PID = 0
 """Stands for all processes in a list of PIDs: perf is then started with -a instead of -p."""
 
@@ -76,6 +78,15 @@ class ProcStat:
     def ended(self) -> bool:
         """Whether the process has exited but has not been reaped yet."""
         return self.state in ("zombie", "dead")
+
+    @property
+    def identity(self) -> tuple[int, float]:
+        """The PID and the start time, which tell it from other users of the PID."""
+        return self.pid, self.started
+
+    def is_child_of(self, other: ProcStat) -> bool:
+        """Return whether ``other`` is its parent, and not a later user of the parent's PID."""
+        return self.parent == other.pid and other.started <= self.started
 
 
 def proc_bytes(name: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
@@ -313,24 +324,38 @@ def descendants(*pids: int) -> list[int]:
 
     kvtop and its own children are excluded, in case the target is the shell that started kvtop.
     """
+    stats = filter(None, map(read_stat, {*all_pids()} - {os.getpid()}))
+    return sorted(nearest_roots(stats, pids))
+
+
+def nearest_roots(stats: Iterable[ProcStat], roots: Collection[int]) -> dict[int, int]:
+    """Map each descendant of some processes to the nearest of them. Parents come first."""
+    by_pid = {stat.pid: stat for stat in stats}
     children: dict[int, list[int]] = {}
-    for other in {*all_pids()} - {os.getpid()}:
-        stat = read_stat(other)
-        if stat is not None:
-            children.setdefault(stat.parent, []).append(other)
-    family = [*pids]
+    for pid, stat in by_pid.items():
+        if pid not in roots and (
+            stat.parent not in by_pid or stat.is_child_of(by_pid[stat.parent])
+        ):
+            children.setdefault(stat.parent, []).append(pid)
+    nearest: dict[int, int] = {}
+    family = list(roots)
     for member in family:
-        family += children.get(member, [])
-    return sorted({*family}.difference(pids))
+        for child in children.pop(member, ()):
+            nearest[child] = nearest.get(member, member)
+            family.append(child)
+    return nearest
 
 
-def ancestors(pid: int) -> list[int]:
-    """Return the PIDs of a process's parent, grandparent and so on."""
+def ancestors(pid: int, stat_of: Callable[[int], ProcStat | None] = read_stat) -> list[int]:
+    """Return the PIDs of a process's parent, grandparent and so on, up to a limit."""
     parents: list[int] = []
-    stat = read_stat(pid)
-    while stat is not None and stat.parent > 0:
+    stat = stat_of(pid)
+    while stat is not None and stat.parent > 0 and len(parents) < _MAX_ANCESTORS:
+        parent = stat_of(stat.parent)
+        if parent is not None and not stat.is_child_of(parent):
+            break
         parents.append(stat.parent)
-        stat = read_stat(stat.parent)
+        stat = parent
     return parents
 
 

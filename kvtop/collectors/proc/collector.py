@@ -182,6 +182,9 @@ class ActivityCollector(StatusReporter):
             if stat is None:
                 continue
             self._latest_stats[target.pid] = stat
+            if previous_stats.get(target.pid, stat).started != stat.started:
+                del previous_stats[target.pid]  # Another process has reused the PID.
+                self._processes.pop(target.pid, None)
             cpu = _cpu_percent(previous_stats.get(target.pid), stat, interval)
             emit(
                 ProcessUsage(now, target.label, target.pid, cpu, stat.rss, stat.threads, stat.state)
@@ -237,7 +240,5 @@ class ActivityCollector(StatusReporter):
 def _cpu_percent(previous: ProcStat | None, current: ProcStat, interval: float) -> float | None:
     """Return the CPU usage between two readings in percent of one core, if they are comparable."""
     if previous is None or not interval:
-        return None
-    if previous.started != current.started:  # Another process has reused the PID.
         return None
     return 100 * (current.cpu - previous.cpu) / interval

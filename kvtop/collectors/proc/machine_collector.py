@@ -45,7 +45,8 @@ class MachineCollector:
         self._read_at = time.monotonic()
         self._job = Job(INTERVAL, _LONGEST_INTERVAL)
         self._job.hurry(inf)  # Most of the screen shows these readings.
-        self._targets: dict[int, Target] = {}
+        self._targets: dict[tuple[int, float], Target] = {}
+        """By `ProcStat.identity`."""
         self._busy_at: dict[int, float] = {}
 
     async def run(self, emit: Emit) -> None:
@@ -101,8 +102,9 @@ class MachineCollector:
         }
         known, self._targets = self._targets, {}
         for pid in sorted(self._busy_at):
+            key = processes[pid].stat.identity
             with suppress(AttachError):  # It has exited, or does not allow tracing.
-                self._targets[pid] = known.get(pid) or replace(target_of(pid), parent=EVERY_PID)
+                self._targets[key] = known.get(key) or replace(target_of(pid), parent=EVERY_PID)
 
     def _top_users(self, amounts: Mapping[int, float], minimum: float) -> list[int]:
         """Return the processes with the largest amounts, of those whose stacks we may read."""

@@ -313,7 +313,7 @@ class ChildMonitor:
                 del self._cpu_seconds[pid]
                 continue
             current = self._cpu_seconds[pid] = int(schedstat[0]) / _NS_PER_SECOND
-            if previous is not None:
+            if previous is not None and current >= previous:  # Less means a reused PID.
                 total += current - previous
         return total
 

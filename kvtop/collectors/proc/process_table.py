@@ -16,12 +16,10 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvtop.collectors.proc.counters import cpu_clock_id
-from kvtop.linux.procfs import ProcStat, all_pids, private_memory, proc_bytes, read_stat
+from kvtop.linux.procfs import ProcStat, all_pids, ancestors, private_memory, proc_bytes, read_stat
 
 _SCANS_PER_REREAD = 30
 """A sleeping process is still read this often, because the kernel may take its memory away."""
-_MAX_ANCESTORS = 100
-"""Reused PIDs can make the remembered parents a cycle."""
 
 
 class ResourceUse(NamedTuple):
@@ -76,10 +74,39 @@ class ProcessTable:
         self._unsettled: dict[int, ResourceUse] = {}
         """By parent: what exited children were charged, but its counters did not include yet."""
 
+    @property
+    def stats(self) -> dict[int, ProcStat]:
+        """The latest /proc/PID/stat of each process, by PID."""
+        return {pid: process.stat for pid, process in self.processes.items()}
+
+    def refresh(self) -> None:
+        """Bring `processes` up to date, without measuring their work."""
+        previous, self.processes = self.processes, {}
+        for pid in all_pids():
+            process, clock_ns = previous.get(pid), _cpu_clock_ns(pid)
+            if (
+                process is None
+                or clock_ns is None
+                or clock_ns != process.clock_ns
+                or (pid + self._scans) % _SCANS_PER_REREAD == 0
+            ):
+                process = self._read(pid, clock_ns)
+            if process is not None:
+                self.processes[pid] = process
+        self._scans += 1
+        # A process gets a new parent without running.
+        for pid, process in self.processes.items():
+            if process is previous.get(pid) and self._has_lost_parent(process.stat, previous):
+                self.processes[pid] = self._read(pid, process.clock_ns) or process
+
+    def _has_lost_parent(self, stat: ProcStat, previous: dict[int, ProcessReading]) -> bool:
+        parent = self.processes.get(stat.parent)
+        return stat.parent in previous if parent is None else not stat.is_child_of(parent.stat)
+
     def scan(self) -> dict[int, ResourceUse]:
         """Return the work of each process that has run since the previous scan, by PID."""
-        previous, self.processes = self.processes, self._read_all()
-        self._scans += 1
+        previous = self.processes
+        self.refresh()
         if not previous:
             return {}
         charged = self._charged_to_exited(previous)
@@ -103,23 +130,6 @@ class ProcessTable:
         self._unsettled = unsettled
         return work
 
-    def _read_all(self) -> dict[int, ProcessReading]:
-        pids, processes = all_pids(), {}
-        exited = self.processes.keys() - pids
-        for pid in pids:
-            process, clock_ns = self.processes.get(pid), _cpu_clock_ns(pid)
-            if (
-                process is None
-                or clock_ns is None
-                or clock_ns != process.clock_ns
-                or process.stat.parent in exited
-                or (pid + self._scans) % _SCANS_PER_REREAD == 0
-            ):
-                process = self._read(pid, clock_ns)
-            if process is not None:
-                processes[pid] = process
-        return processes
-
     def _read(self, pid: int, clock_ns: int | None) -> ProcessReading | None:
         stat = read_stat(pid)
         if stat is None:
@@ -141,12 +151,15 @@ class ProcessTable:
     def _charged_to_exited(self, previous: dict[int, ProcessReading]) -> dict[int, ResourceUse]:
         """Return the totals of the processes that are gone, by their nearest living ancestor."""
         charged = defaultdict[int, ResourceUse](ResourceUse)
-        for pid in previous.keys() - self.processes.keys():
-            heir, total = previous[pid].stat.parent, previous[pid].total
-            for _ in range(_MAX_ANCESTORS):
-                if heir in self.processes or heir not in previous:
-                    break
-                heir = previous[heir].stat.parent
+        stats = {pid: process.stat for pid, process in previous.items()}
+        gone = {
+            pid
+            for pid, stat in stats.items()
+            if pid not in self.processes or self.processes[pid].stat.started != stat.started
+        }
+        for pid in gone:
+            heir = next((each for each in ancestors(pid, stats.get) if each not in gone), 0)
+            total = previous[pid].total
             inherited = total._replace(cpu_seconds=0.0, exited_cpu_seconds=total.all_cpu_seconds)
             charged[heir] = charged[heir].plus(inherited)
         return charged

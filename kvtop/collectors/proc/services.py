@@ -72,7 +72,7 @@ class ServiceMeter:
             pid: processes[pid].private_memory - before[pid].private_memory
             for pid in self.work.keys() & before.keys()
         }
-        stats = {pid: process.stat for pid, process in processes.items() if pid not in own}
+        stats = {pid: stat for pid, stat in self.table.stats.items() if pid not in own}
         services = self.finder.scan(stats)
 
         previous = self._latest

@@ -15,10 +15,11 @@ import os
 import signal
 import time
 from collections import deque
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 
+from kvtop.collectors.proc.process_table import ProcessTable
 from kvtop.collectors.targets.attach import AttachError, comm_of, target_of
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.events import (
@@ -38,11 +39,10 @@ from kvtop.linux.exit_events import FailedExits
 from kvtop.linux.process_tree import TaskCreationWatch
 from kvtop.linux.procfs import (
     MAX_COMM_LENGTH,
-    all_pids,
     ancestors,
     arguments,
+    nearest_roots,
     proc_link,
-    process_exists,
     read_stat,
 )
 from kvtop.util.sanitize import safe_text
@@ -90,11 +90,15 @@ class TargetWatch:
         strangers: Container[int] = (),
     ) -> None:
         self._alive = {target.pid: target for target in targets}
+        self._started = {pid: _start_of(pid) for pid in self._alive}
+        """Tells each of them from a later process with its PID."""
         self._selection = selection
         self._attach_more = attach_more
         self._strangers = strangers
-        self._tree = _ProcessTree()
-        self._not_followed = set(self._tree.children(self._alive, set()))
+        self._table = ProcessTable(cpu_only=True)
+        self._table.refresh()
+        stats = self._table.stats
+        self._not_followed = {stats[p].identity for p in nearest_roots(stats.values(), self._alive)}
         """Descendants that predate perf. It follows neither them nor their children."""
         self._ancestors = {pid: set(ancestors(pid)) for pid in self._alive}
         """Of the targets that perf was attached to, which have no `Target.parent`."""
@@ -151,7 +155,7 @@ class TargetWatch:
                 before = dict(self._alive)
                 if creation.should_scan(time.monotonic()):
                     may_have_new_matches = self._selection.is_rule
-                    self._add(self._tree.children(self._alive, self._not_followed))
+                    self._add(self._new_descendants())
                 any_root = next((pid for pid, t in self._alive.items() if t.parent is None), None)
                 self._add(dict.fromkeys(self._sampled, any_root))
                 self._sampled.clear()
@@ -160,6 +164,14 @@ class TargetWatch:
                     may_have_new_matches = False
                     self._search(emit)
                 self._update_known(before, emit)
+
+    def _new_descendants(self) -> dict[int, int]:
+        """Map the descendants that perf follows to their nearest ancestor among the targets."""
+        self._table.refresh()
+        stats = self._table.stats
+        roots = {p for p in self._alive if p in stats and stats[p].started == self._started[p]}
+        followed = (stat for stat in stats.values() if stat.identity not in self._not_followed)
+        return nearest_roots(followed, roots)
 
     def _update_known(self, before: dict[int, Target], emit: Emit) -> None:
         self._remove_exited()
@@ -177,7 +189,7 @@ class TargetWatch:
         if self._alive != before:
             self._report_changes(before, emit)
 
-    def _add(self, parents: dict[int, int | None]) -> None:
+    def _add(self, parents: Mapping[int, int | None]) -> None:
         for pid, parent in parents.items():
             if pid in self._alive or (parent is not None and pid in self._strangers):
                 continue
@@ -189,6 +201,7 @@ class TargetWatch:
             except AttachError:
                 continue  # It has exited, or now belongs to another user.
             self._alive[pid] = replace(target, parent=parent)
+            self._started[pid] = _start_of(pid)
             if parent is None:
                 self._ancestors[pid] = set(ancestors(pid))
 
@@ -206,7 +219,10 @@ class TargetWatch:
             self._attach_more(tuple(self._alive))
 
     def _remove_exited(self) -> None:
-        for pid in [pid for pid in self._alive if not process_exists(pid)]:
+        for pid, started in list(self._started.items()):
+            if started is not None and _start_of(pid) == started:
+                continue
+            del self._started[pid]
             exited = self._alive.pop(pid)
             for child in [t for t in self._alive.values() if t.parent == pid]:
                 # If the parent was itself counted under another target, so are its children now.
@@ -308,6 +324,12 @@ def describe_failed_exit(wait_status: int) -> str:
     return "" if is_orderly else f"exited with code {code}"
 
 
+def _start_of(pid: int) -> float | None:
+    """Return when a process started, or None if it has exited."""
+    stat = read_stat(pid)
+    return None if stat is None or stat.ended else stat.started
+
+
 def _program(pid: int) -> str:
     return proc_link(f"{pid}/exe")
 
@@ -327,37 +349,3 @@ def _has_new_name(target: Target) -> bool:
     if not files:
         return False  # It is exiting, or in the middle of exec.
     return all(file[:MAX_COMM_LENGTH] != name for file in files)
-
-
-class _ProcessTree:
-    """Caches the parent of every process, because there may be thousands to read."""
-
-    def __init__(self) -> None:
-        self._parents: dict[int, int] = {}
-
-    def children(self, known: Iterable[int], excluded: set[int]) -> dict[int, int | None]:
-        """Map each new descendant of the ``known`` processes to its nearest known ancestor.
-
-        Processes in ``excluded`` and their descendants are skipped. Those that have exited are
-        removed from that set.
-        """
-        parents = self._parents
-        running = set(all_pids())
-        for pid in parents.keys() - running:
-            del parents[pid]
-        # A process whose parent has exited has been reparented, so read it again.
-        orphans = {pid for pid, parent in parents.items() if parent not in parents}
-        for pid in orphans | (running - parents.keys()):
-            stat = read_stat(pid)
-            if stat is not None:
-                parents[pid] = stat.parent
-        family = set(known)
-        excluded &= parents.keys()
-        nearest: dict[int, int | None] = {}
-        for pid in parents.keys() - family:
-            ancestor = pid
-            while ancestor not in family and ancestor not in excluded and ancestor in parents:
-                ancestor = parents[ancestor]
-            if ancestor in family:
-                nearest[pid] = ancestor
-        return nearest
