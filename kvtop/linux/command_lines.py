@@ -6,51 +6,82 @@ for the file system behind the page. That is why ps hangs on a machine that is i
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from threading import Thread
+from typing import NamedTuple
 
+from kvtop.linux.owners import user_of
 from kvtop.linux.procfs import arguments
 
 _PATIENCE_SECONDS = 1.0
 """A read takes microseconds, or milliseconds if the page is in swap."""
 _MAX_STUCK = 16
 """Each holds a thread. While there are this many, no command line is read."""
-_MAX_ARGUMENTS = 256
-"""Even Java names its main class before this many options. A process may have 65,000."""
+_MAX_STUCK_PER_USER = 2
+"""While there are this many, that user's other processes are not tried."""
+_MAX_ARGUMENTS = 1024
+"""A program's name, its main class and its options come earlier. A process may have 65,000."""
 
 
-class CommandLineReader:
-    """Reads in a thread, which it leaves behind if a read blocks."""
+class _StuckRead(NamedTuple):
+    thread: Thread
+    user: int | None
 
-    def __init__(self) -> None:
-        self.stuck: dict[int, Thread] = {}
-        """The threads that are still waiting, by the PID that each waits for."""
 
-    def read(self, pids: Iterable[int]) -> dict[int, list[str]]:
-        """Return the first arguments of each process that answers."""
-        self.stuck = {pid: thread for pid, thread in self.stuck.items() if thread.is_alive()}
-        pending = [pid for pid in pids if pid not in self.stuck]
-        commands: dict[int, list[str]] = {}
-        while pending and len(self.stuck) < _MAX_STUCK:
-            answers = self._read_until_stuck(pending)
-            commands.update(zip(pending, answers, strict=False))
-            pending = pending[len(answers) + 1 :]
-        return commands
+_stuck: dict[int, _StuckRead] = {}
+"""By PID. All callers share it, so that kvtop waits for each process only once."""
 
-    def _read_until_stuck(self, pids: list[int]) -> list[list[str]]:
-        answers: list[list[str]] = []
 
-        def read_all() -> None:
-            for pid in pids:
-                answers.append(arguments(pid)[:_MAX_ARGUMENTS])  # noqa: PERF401 (shows progress)
+def is_stuck(pid: int) -> bool:
+    """Return whether an earlier read of this process still waits."""
+    read = _stuck.get(pid)
+    return read is not None and read.thread.is_alive()
 
-        thread = Thread(target=read_all, name="command lines", daemon=True)
-        thread.start()
-        count = -1
-        while count < len(answers) < len(pids):
-            count = len(answers)
-            thread.join(_PATIENCE_SECONDS)
-        received = answers.copy()
-        if len(received) < len(pids):
-            self.stuck[pids[len(received)]] = thread
-        return received
+
+def read_command_lines(pids: Iterable[int]) -> dict[int, list[str]]:
+    """Return the first arguments of each process that answers.
+
+    They are read in a thread, which is left behind if a read blocks.
+    """
+    commands: dict[int, list[str]] = {}
+    pending = list(pids)
+    while pending := _worth_trying(pending):
+        answers = _read_until_stuck(pending)
+        commands.update(zip(pending, answers, strict=False))
+        pending = pending[len(answers) + 1 :]
+    return commands
+
+
+def _worth_trying(pids: list[int]) -> list[int]:
+    for pid in list(_stuck):
+        if not is_stuck(pid):
+            _stuck.pop(pid, None)
+    if not _stuck:
+        return pids
+    if len(_stuck) >= _MAX_STUCK:
+        return []
+    by_user = Counter(read.user for read in list(_stuck.values()))
+    return [
+        pid for pid in pids if pid not in _stuck and by_user[user_of(pid)] < _MAX_STUCK_PER_USER
+    ]
+
+
+def _read_until_stuck(pids: list[int]) -> list[list[str]]:
+    answers: list[list[str]] = []
+
+    def read_all() -> None:
+        for pid in pids:
+            answers.append(arguments(pid)[:_MAX_ARGUMENTS])  # noqa: PERF401 (shows progress)
+
+    thread = Thread(target=read_all, name="command lines", daemon=True)
+    thread.start()
+    count = -1
+    while count < len(answers) < len(pids):
+        count = len(answers)
+        thread.join(_PATIENCE_SECONDS)
+    received = answers.copy()
+    if len(received) < len(pids):
+        pid = pids[len(received)]
+        _stuck[pid] = _StuckRead(thread, user_of(pid))
+    return received

@@ -7,7 +7,9 @@ root never have one owner.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -15,6 +17,8 @@ from kvtop.linux.credentials import user_who_gained_privileges
 from kvtop.linux.procfs import live_task, proc_bytes, proc_link, proc_text
 
 ROOT = 0
+_USERS_PER_SEARCH = 4
+"""So many users can each use up their time in `within_budget`."""
 
 
 class Owner(NamedTuple):
@@ -46,6 +50,22 @@ def user_of(pid: int) -> int | None:
     if any(uids):
         return next(uid for uid in uids if uid != ROOT)
     return user_who_gained_privileges(proc_bytes(f"{live_task(pid)}/auxv")) or ROOT
+
+
+def within_budget(pids: Iterable[int], cpu_seconds: float) -> Iterator[int]:
+    """Yield processes, except those of users on whom the caller has spent ``cpu_seconds``.
+
+    Anybody can start processes that are slow to inspect. This way they crowd out only their own.
+    """
+    spent = defaultdict[int | None, float](float)
+    deadline = time.thread_time() + _USERS_PER_SEARCH * cpu_seconds
+    for pid in pids:
+        user = user_of(pid)
+        if spent[user] < cpu_seconds:
+            if (before := time.thread_time()) > deadline:
+                return
+            yield pid
+            spent[user] += time.thread_time() - before
 
 
 def _uids(pid: int) -> list[int]:

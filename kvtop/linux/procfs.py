@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from io import FileIO
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -45,6 +46,9 @@ _PF_FORKNOEXEC, _PF_KTHREAD = 0x40, 0x200000
 _STAT_FLAGS, _STAT_EXIT_CODE = 6, 49  # counted from the state
 _MAX_ANCESTORS = 100
 """Real process trees are a tenth as deep. A chain can be as long as there are PIDs."""
+MAX_DESCRIPTORS = 4096
+"""Each costs a readlink(2). A server opens its ports before its connections, of which it may have
+a million."""
 EVERY_PID = 0
 """Stands for all processes in a list of PIDs: perf is then started with -a instead of -p."""
 
@@ -365,24 +369,32 @@ def arguments(pid: int) -> list[str]:
     return [os.fsdecode(part) for part in raw.rstrip(b"\0").split(b"\0")] if raw else []
 
 
-def has_socket(pid: int, inodes: Iterable[int]) -> bool:
-    """Return whether a process has any of these sockets open."""
-    links = {f"socket:[{inode}]" for inode in inodes}
-    try:
-        fds = os.listdir(f"/proc/{pid}/fd") if links else []  # noqa: PTH208
-    except OSError:
-        return False
-    return any(proc_link(f"{pid}/fd/{fd}") in links for fd in fds)
+def descriptor_count(pid: int) -> int:
+    """Return how many files a process has open, without listing them; 0 before Linux 6.2."""
+    with suppress(OSError):
+        return os.stat(f"/proc/{pid}/fd").st_size  # noqa: PTH116
+    return 0
 
 
-def socket_inodes(pid: int) -> set[int]:
-    """Return all sockets that a process has open. `has_socket` is faster for a single one."""
-    try:
-        fds = os.listdir(f"/proc/{pid}/fd")  # noqa: PTH208
-    except OSError:
-        return set()
-    links = (proc_link(f"{pid}/fd/{fd}") for fd in fds)
-    return {int(link[len("socket:[") : -1]) for link in links if link.startswith("socket:[")}
+def descriptors(task: str, limit: int) -> list[str] | None:
+    """Return the lowest file descriptors of a `live_task`, or None if they cannot be listed."""
+    with suppress(OSError), os.scandir(f"/proc/{task}/fd") as entries:
+        return [entry.name for entry in islice(entries, limit)]
+    return None
+
+
+def socket_inodes(pid: int) -> frozenset[int]:
+    """Return the sockets among the first `MAX_DESCRIPTORS` of a process, if we may look."""
+    task = live_task(pid)
+    links = (proc_link(f"{task}/fd/{fd}") for fd in descriptors(task, MAX_DESCRIPTORS) or ())
+    return frozenset(filter(None, map(socket_inode, links)))
+
+
+def socket_inode(link_target: str) -> int:
+    """Return the inode in a link such as ``socket:[12]``, or 0 if the file is not a socket."""
+    if not link_target.startswith("socket:["):
+        return 0
+    return int(link_target.removeprefix("socket:[")[:-1])
 
 
 def process_title(pid: int) -> bytes:

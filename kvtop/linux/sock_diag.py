@@ -17,6 +17,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
+from itertools import islice
 from math import inf
 from pathlib import Path
 from threading import Thread
@@ -42,6 +43,8 @@ _INITIAL_RTO_MS = 1000
 """The delay before the first SYN is retransmitted (RFC 6298)."""
 _MAX_ROUND_TRIP_MS = 300
 """A round trip to the other side of the world."""
+MAX_SOCKETS = 100_000
+"""Listing so many takes about half a second and 50 MB, and anybody can open millions."""
 
 _CLONE_NEWNET = 0x40000000  # systemd's RestrictNamespaces refuses setns(2) without a type.
 
@@ -82,6 +85,10 @@ _TCP_LISTEN = 10
 _ALL_STATES_BUT_TIME_WAIT = 0xFFF & ~(1 << _TCP_TIME_WAIT)
 
 _U32 = struct.Struct("=I")
+
+
+class TooManySocketsError(Exception):
+    """A table has more than `MAX_SOCKETS`. The netlink socket is left in mid-answer: close it."""
 
 
 class TcpInfo(NamedTuple):
@@ -411,13 +418,20 @@ def _is_request_response(request_segments: int, response_segments: int) -> bool:
 
 
 def all_connections(netlink: socket.socket) -> list[Connection]:
-    """Return all UDP and TCP sockets in the network namespace of ``netlink``."""
-    return [
+    """Return all UDP and TCP sockets in the network namespace of ``netlink``.
+
+    Raises TooManySocketsError, because a part of the table would look like closed connections.
+    """
+    connections = (
         Connection(message)
         for protocol in (socket.IPPROTO_UDP, socket.IPPROTO_TCP)
         for family in (socket.AF_INET, socket.AF_INET6)
         for message in _query(netlink, _inet_request(family, protocol), dump=True)
-    ]
+    )
+    listed = list(islice(connections, MAX_SOCKETS + 1))
+    if len(listed) > MAX_SOCKETS:
+        raise TooManySocketsError
+    return listed
 
 
 def tcp_listeners() -> list[Connection]:
@@ -430,7 +444,7 @@ def tcp_listeners() -> list[Connection]:
         suppress(OSError),
         socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink,
     ):
-        return [
+        listeners = (
             Connection(message)
             for family in (socket.AF_INET, socket.AF_INET6)
             for message in _query(
@@ -438,7 +452,8 @@ def tcp_listeners() -> list[Connection]:
                 _inet_request(family, socket.IPPROTO_TCP, states=1 << _TCP_LISTEN),
                 dump=True,
             )
-        ]
+        )
+        return list(islice(listeners, MAX_SOCKETS))
     return []
 
 

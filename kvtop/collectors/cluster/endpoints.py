@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import os
 import socket
 import time
 from collections.abc import Iterable, Mapping
@@ -17,12 +18,16 @@ from kvtop.collectors.cluster import status as cluster
 from kvtop.collectors.cluster.status import ClusterCollector, EtcdMember
 from kvtop.collectors.targets.attach import AttachError, resolve
 from kvtop.events import Emit, LogLine, NodeState, NodeStatus, Role, Target
-from kvtop.linux.owners import FirstOwners
+from kvtop.linux.listeners import listening_sockets
+from kvtop.linux.owners import FirstOwners, within_budget
+from kvtop.linux.procfs import all_pids, socket_inodes
 from kvtop.util.http_client import HttpError, NoResponseError
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.status import fetch_status
 
 Address = tuple[str, int]
+_CPU_SECONDS_TO_FIND_LISTENERS = 0.5
+"""For each user's processes. It is enough for about 100,000 descriptors."""
 _MAX_START_TIME_ERROR = 2.0
 """Seconds by which two readings of a process's start time can differ, due to clock adjustments."""
 
@@ -176,13 +181,14 @@ def find_listeners(addresses: Mapping[str, Address]) -> dict[str, int]:
     """Return the PID that listens on each local address. Only root sees those of other users."""
     interfaces = psutil.net_if_addrs().values()
     local_ips = {a.address.partition("%")[0] for group in interfaces for a in group}
+    ports = {port for _, port in addresses.values()}
+    wanted = {
+        key: each for key, each in listening_sockets(os.getpid()).items() if each.port in ports
+    }
     listening: dict[Address, int] = {}
-    for connection in psutil.net_connections("tcp"):
-        if connection.status != psutil.CONN_LISTEN or not connection.laddr:
-            continue
-        if connection.pid is not None:
-            ip, port = connection.laddr
-            listening[ip.removeprefix("::ffff:"), port] = connection.pid
+    for pid in within_budget(all_pids() if wanted else (), _CPU_SECONDS_TO_FIND_LISTENERS):
+        for inode in wanted.keys() & socket_inodes(pid):
+            listening.setdefault((str(wanted[inode].address), wanted[inode].port), pid)
     pids = {}
     for name, (host, port) in addresses.items():
         for ip in _resolve_host(host):

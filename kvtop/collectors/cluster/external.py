@@ -14,8 +14,9 @@ from pathlib import Path
 from kvtop.collectors.cluster.status import LogStatusCollector, TargetsCallback, follow
 from kvtop.collectors.targets.attach import AttachError, resolve
 from kvtop.events import Emit, LogLine, NodeState, Role, Target
+from kvtop.linux.command_lines import read_command_lines
 from kvtop.linux.owners import FirstOwners
-from kvtop.linux.procfs import all_pids, arguments, read_stat
+from kvtop.linux.procfs import all_pids, read_stat
 from kvtop.util.sanitize import safe_text
 from kvtop.util.timed_regex import SIMPLIFY, search
 from kvtop.workload.external.monitor import ExternalStore, RoleTracker, why_no_leader
@@ -74,9 +75,8 @@ class ExternalClusterCollector(LogStatusCollector):
         self.status_by_node = {status.name: status for status in statuses}
 
     async def _find(self) -> tuple[Target, ...]:
-        commands = await asyncio.to_thread(
-            lambda: {pid: " ".join(arguments(pid)) for pid in all_pids()}
-        )
+        words = await asyncio.to_thread(read_command_lines, all_pids())
+        commands = {pid: " ".join(command) for pid, command in words.items()}
         try:
             pids = self._assign_pids(commands)
         except TimeoutError:

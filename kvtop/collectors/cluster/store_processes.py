@@ -12,12 +12,12 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
-from kvtop.linux.owners import Owner, owner_of
+from kvtop.linux.command_lines import read_command_lines
+from kvtop.linux.owners import Owner, owner_of, within_budget
 from kvtop.linux.procfs import (
     all_pids,
     arguments,
     descendants,
-    has_socket,
     socket_inodes,
 )
 from kvtop.linux.sock_diag import tcp_listeners
@@ -26,6 +26,8 @@ from kvtop.workload.status import node_name
 
 _MAX_NODES = 64
 """A forged command line must not fill the Raft pane."""
+_CPU_SECONDS_PER_SEARCH = 0.5
+"""For each user's nodes. A real one takes a millisecond."""
 _LOOPBACK_BY_WILDCARD = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
 
 
@@ -66,7 +68,9 @@ def store_of(pids: Sequence[int]) -> Store | None:
 def nodes_of(store: Store) -> dict[str, NodeProcess]:
     """Return the running nodes of a cluster, by name."""
     nodes: dict[str, NodeProcess] = {}
-    for node in map(_as_node, all_pids()):
+    commands = read_command_lines(all_pids())
+    candidates = (pid for pid, command in commands.items() if NODE_MODULE in command)
+    for node in map(_as_node, within_budget(candidates, _CPU_SECONDS_PER_SEARCH)):
         if node is not None and node.store == store:
             nodes.setdefault(node.name, node)
     return nodes
@@ -81,7 +85,7 @@ def status_host(node: NodeProcess) -> str | None:
             inodes_by_host[_LOOPBACK_BY_WILDCARD.get(host, host)].append(listener.inode)
     for host, inodes in inodes_by_host.items():
         # Several sockets can share an address, and any of them may get the connection.
-        if _is_loopback(host) and all(has_socket(node.pid, [inode]) for inode in inodes):
+        if _is_loopback(host) and socket_inodes(node.pid).issuperset(inodes):
             return host.strip("[]")
     return None
 

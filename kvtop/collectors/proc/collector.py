@@ -24,8 +24,9 @@ from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.threads import ThreadMonitor
-from kvtop.events import Emit, ProcessUsage, Role, Target
+from kvtop.events import Emit, Health, ProcessUsage, Role, Target
 from kvtop.linux.procfs import ProcStat, read_stat
+from kvtop.linux.sock_diag import MAX_SOCKETS
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
 INTERVAL = 1.0
@@ -115,7 +116,15 @@ class ActivityCollector(StatusReporter):
                         self._tally_waits(now)
                     self._emit_activity(emit, now, rest)
                 activity_emitted_at = now
-            self._report(emit)
+            self._report_limits(emit)
+
+    def _report_limits(self, emit: Emit) -> None:
+        reasons = []
+        if self._sockets.has_too_many:
+            reasons.append(
+                f"Connections are not inspected: there are over {MAX_SOCKETS:,} sockets."
+            )
+        self._report(emit, Health.DEGRADED if reasons else Health.OK, " ".join(reasons))
 
     def _longest_rest(self, age: float) -> float:
         """Return the seconds after which a reading is needed, whatever the scheduler says."""

@@ -10,13 +10,15 @@ from dataclasses import replace
 from heapq import nlargest
 from math import inf
 
+from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.proc.devices import DeviceMonitor
 from kvtop.collectors.proc.machine import MachineMonitor
 from kvtop.collectors.proc.services import ServiceMeter
 from kvtop.collectors.targets.attach import AttachError, target_of
-from kvtop.events import MACHINE_COLLECTOR, Emit, MachineActivity, Target, TargetsChanged
+from kvtop.events import MACHINE_COLLECTOR, Emit, Health, MachineActivity, Target, TargetsChanged
+from kvtop.linux.command_lines import is_stuck
 from kvtop.linux.procfs import EVERY_PID
-from kvtop.util.scheduler import Job
+from kvtop.util.scheduler import SCHEDULER, Job
 
 INTERVAL = 1.0
 _FIRST_INTERVAL = 0.3
@@ -33,7 +35,7 @@ _SECONDS_AS_TARGET = 10.0
 """A process stays a target for this long after it was among the busiest."""
 
 
-class MachineCollector:
+class MachineCollector(StatusReporter):
     """Emits `MachineActivity` with all services. The busiest processes become the targets."""
 
     name = MACHINE_COLLECTOR
@@ -57,10 +59,22 @@ class MachineCollector:
         while True:
             if (activity := await asyncio.to_thread(self.read)) is not None:
                 emit(activity)
+                self._report_limits(emit)
             if targets != (targets := tuple(self._targets.values())):
                 emit(TargetsChanged(time.monotonic(), targets))
             due_at = self._read_at + self._job.interval
             await asyncio.sleep(max(_FIRST_INTERVAL, due_at - time.monotonic()))
+
+    def _report_limits(self, emit: Emit) -> None:
+        if self.services.finder.may_lack_ports:
+            reason = (
+                "Ports may be missing: some processes have too many files or sockets to search."
+            )
+        elif not self.services.tcp.is_complete:
+            reason = "TCP traffic may be missing: there are too many files or sockets to search."
+        else:
+            reason = ""
+        self._report(emit, Health.DEGRADED if reason else Health.OK, reason)
 
     def begin(self) -> None:
         """Take the readings that the first interval starts with."""
@@ -70,7 +84,7 @@ class MachineCollector:
 
     def read(self) -> MachineActivity | None:
         """Return the activity since the previous reading, or None if no clock tick has passed."""
-        now, cpu_before = time.monotonic(), time.thread_time()
+        now, cpu_before = time.monotonic(), SCHEDULER.uncharged_cpu_seconds()
         activity = self._machine.read(now, now - self._read_at)
         if activity is None:
             return None
@@ -78,7 +92,7 @@ class MachineCollector:
         activity = self.services.add_to(self._devices.add_to(activity))
         self._choose_targets(now, activity.interval)
         if not activity.lists_all_services:  # Those readings are rare, and far more expensive.
-            self._job.note_run(now, time.thread_time() - cpu_before)
+            self._job.note_run(now, SCHEDULER.uncharged_cpu_seconds() - cpu_before)
         return activity
 
     def _choose_targets(self, now: float, interval: float) -> None:
@@ -114,6 +128,6 @@ class MachineCollector:
             pid
             for pid, amount in amounts.items()
             if amount >= minimum and processes[pid].has_io and processes[pid].stat.rss
-            if pid not in self.services.finder.command_lines.stuck
+            if not is_stuck(pid)
         )
         return nlargest(_TARGETS_PER_RESOURCE, readable, amounts.__getitem__)

@@ -6,7 +6,6 @@ the answers for each interval.
 
 from __future__ import annotations
 
-import os
 import random
 import time
 from collections import Counter
@@ -18,15 +17,15 @@ from typing import NamedTuple
 from kvtop.collectors.proc.postgres import is_running_query
 from kvtop.collectors.proc.sockets import NO_UPSTREAM, PacketCounts, SlowClient, Sockets, Upstream
 from kvtop.events import InboundActivity, OutboundActivity
-from kvtop.linux.procfs import live_task, proc_link
+from kvtop.linux.procfs import descriptor_count, descriptors, live_task, socket_inodes
 from kvtop.linux.sock_diag import Connection
 
 _PORTS_INTERVAL = 5.0
 """Seconds between two lookups of a server's listening ports, which rarely change."""
 _CLIENT_CHECK_INTERVAL_RANGE = 0.4, 1.0
 """The interval is random, so that it never stays in phase with clients that send once a second."""
-_MAX_INSPECTED_FILES = 2000
-"""Each file descriptor costs a readlink(2)."""
+_MAX_LISTED_FILES = 65_536
+"""Listing so many takes about 0.1 s. Only newer kernels tell the number without a list."""
 _MAX_REPORTED_PORTS = 4
 """They only name the server."""
 
@@ -81,7 +80,7 @@ class NetworkMonitor:
         self._table_read_at = 0.0
 
         self.open_files: int | None = None
-        """The number of file descriptors, a by-product of searching them for sockets."""
+        """The number of file descriptors, or None if it is unknown."""
         self._inodes: frozenset[int] = frozenset()
         self._files_due_at = 0.0
         self._ports: frozenset[int] = frozenset()
@@ -207,7 +206,7 @@ class NetworkMonitor:
         """List the process's sockets as often as the CPU budget allows, and find its ports."""
         if now >= self._files_due_at:
             cpu_before = time.thread_time()
-            self.open_files, self._inodes = list_files(self._pid)
+            self.open_files, self._inodes = count_files(self._pid), socket_inodes(self._pid)
             self._files_due_at = now + (time.thread_time() - cpu_before) / self._sockets.budget
         is_due = now - self._ports_read_at >= _PORTS_INTERVAL
         if is_due:
@@ -258,19 +257,9 @@ def _main_peer(tally: _Tally, upstream: Upstream) -> str:
     return ""
 
 
-def list_files(pid: int) -> tuple[int | None, frozenset[int]]:
-    """Return the number of open files (None if unreadable) and the inodes of the sockets."""
-    task = live_task(pid)
-    try:
-        fds = os.listdir(f"/proc/{task}/fd")  # noqa: PTH208
-    except OSError:
-        return None, frozenset()
-    inodes = {socket_inode(proc_link(f"{task}/fd/{fd}")) for fd in fds[:_MAX_INSPECTED_FILES]}
-    return len(fds), frozenset(inodes - {0})
-
-
-def socket_inode(link_target: str) -> int:
-    """Return the inode in a link such as ``socket:[12]``, or 0 if the file is not a socket."""
-    if not link_target.startswith("socket:["):
-        return 0
-    return int(link_target.removeprefix("socket:[")[:-1])
+def count_files(pid: int) -> int | None:
+    """Return the number of open files, or None if they are unreadable or too many to list."""
+    if count := descriptor_count(pid):
+        return count
+    listed = descriptors(live_task(pid), _MAX_LISTED_FILES)
+    return None if listed is None or len(listed) == _MAX_LISTED_FILES else len(listed)

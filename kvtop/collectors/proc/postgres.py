@@ -15,11 +15,11 @@ from typing import NamedTuple
 from kvtop.linux.owners import owner_of
 from kvtop.linux.procfs import (
     Memory,
-    has_socket,
     proc_text,
     process_title,
     read_mappings,
     read_stat,
+    socket_inodes,
 )
 from kvtop.linux.sock_diag import Connection
 from kvtop.util import redact
@@ -59,7 +59,8 @@ class _Backend(NamedTuple):
         in a network namespace. The port only saves looking at the files of every backend.
         """
         port = f":{self.client_port}"
-        return has_socket(self.pid, (end.inode for end in clients if end.peer.endswith(port)))
+        inodes = {end.inode for end in clients if end.peer.endswith(port)}
+        return bool(inodes and inodes & socket_inodes(self.pid))
 
 
 def query_of(pid: int) -> str:

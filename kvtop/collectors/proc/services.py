@@ -48,7 +48,7 @@ class ServiceMeter:
         self.log: ProcessLog | None = None
         """Set it if perf sees every process."""
         self.finder = ServiceFinder()
-        self._tcp = TcpBytes()
+        self.tcp = TcpBytes()
         self._scans = 0
         self._latest: dict[int, ServiceActivity] = {}
         self._service_of_child: dict[int, int] = {}
@@ -106,7 +106,7 @@ class ServiceMeter:
         work, interval = self.work, machine.interval
         busiest_first = sorted(work, key=lambda pid: work[pid].all_cpu_seconds, reverse=True)
         has_traffic = machine.receive_rate + machine.send_rate >= _MIN_TRAFFIC_FOR_SOCKETS
-        tcp_bytes = self._tcp.read(busiest_first if has_traffic else ())
+        tcp_bytes = self.tcp.read(busiest_first if has_traffic else ())
         thread_shares = self._busiest_thread_shares(busiest_first, interval)
         limits = self._cpu_limits(busiest_first, interval)
         started, brief_pids = self._read_log(main_pids)

@@ -25,7 +25,14 @@ from typing import NamedTuple
 from kvtop.collectors.proc.postgres import query_and_blocker, query_of_client
 from kvtop.collectors.thread_names import safe_name
 from kvtop.linux import sock_diag
-from kvtop.linux.procfs import all_pids, has_socket, live_task, proc_text, read_stat
+from kvtop.linux.owners import within_budget
+from kvtop.linux.procfs import (
+    all_pids,
+    live_task,
+    proc_text,
+    read_stat,
+    socket_inodes,
+)
 from kvtop.linux.sock_diag import CONTROL_FRAME_SECONDS, SLOW_SECONDS, Connection
 
 MAX_PROGRAM_NAME_LENGTH = 40
@@ -34,6 +41,11 @@ MAX_PROGRAM_NAME_LENGTH = 40
 _HIGH_CPU_BUDGET = 0.008
 _LOW_CPU_BUDGET = 0.002
 _MIN_REFRESH_INTERVAL = 0.2
+
+_CPU_SECONDS_TO_FIND_SERVER = 0.1
+"""For each user's processes. It is enough for about 20,000 descriptors."""
+_BURST_OF_SEARCHES_SECONDS = 30.0
+"""Searches for servers may use the high budget of this much time in advance."""
 
 _MAX_CACHE_ENTRIES = 1000
 _MAX_INSPECTED_CLIENTS = 500
@@ -88,6 +100,7 @@ class _Program(NamedTuple):
     pid: int = 0
     name: str = ""
     """Empty if it is unknown or generic."""
+    started: float = 0.0
 
 
 class Sockets:
@@ -99,6 +112,13 @@ class Sockets:
         self._namespaces_by_inode: dict[int, _Namespace] = {}
         self._namespaces_by_pid: dict[int, _Namespace] = {}
         self._programs_by_address: dict[str, _Program] = {}
+        self._searches_paid_at = 0.0
+        """When the budget will have covered the searches for servers so far."""
+
+    @property
+    def has_too_many(self) -> bool:
+        """Whether a table is treated as empty, because it was too large to read."""
+        return any(namespace.is_too_large for namespace in self._namespaces_by_inode.values())
 
     def read_often(self, often: bool) -> None:
         """Switch between the high and the low CPU budget."""
@@ -126,11 +146,10 @@ class Sockets:
 
     def is_delayed_by_nagle(self, pid: int, ports: frozenset[int], inode: int = 0) -> bool:
         """Return whether Nagle's algorithm delays this socket, or else any on these ports."""
-        table = self._namespace(pid).table
+        namespace = self._namespace(pid)
         if inode:
-            return inode in table and table[inode].is_delayed_by_nagle
-        served = (connection for connection in table.values() if connection.port in ports)
-        return any(connection.is_delayed_by_nagle for connection in served)
+            return inode in namespace.table and namespace.table[inode].is_delayed_by_nagle
+        return namespace.is_delayed_by_nagle(ports)
 
     def count_packets(
         self, pid: int, inodes: Iterable[int], ports: frozenset[int]
@@ -317,18 +336,32 @@ class Sockets:
         if not address.startswith(_LOCAL_PREFIXES):
             return address
         if address not in self._programs_by_address:
-            if len(self._programs_by_address) >= _MAX_CACHE_ENTRIES:
-                self._programs_by_address.clear()
-            self._programs_by_address[address] = _find_owner(self._server_inodes(pid, address))
-        name = self._programs_by_address[address].name
+            self._find_server(pid, address)
+        name = self._programs_by_address.get(address, _Program()).name
         if address.startswith(_UNIX_PREFIX):
             return name
         return f"{name} at {address}" if name else address
 
+    def _find_server(self, pid: int, address: str) -> None:
+        """Search all processes, unless that has been done too often: a target has many peers."""
+        now, cpu_before = time.monotonic(), time.thread_time()
+        if self._searches_paid_at > now + _BURST_OF_SEARCHES_SECONDS:
+            return
+        if len(self._programs_by_address) >= _MAX_CACHE_ENTRIES:
+            self._programs_by_address.clear()
+        self._programs_by_address[address] = _find_owner(self._server_inodes(pid, address))
+        cost = (time.thread_time() - cpu_before) / _HIGH_CPU_BUDGET
+        self._searches_paid_at = max(now, self._searches_paid_at) + cost
+
     def server_cpu_seconds(self, address: str) -> float:
         """Return the total CPU time of a server that `describe_server` has identified, or 0."""
-        stat = read_stat(self._programs_by_address.get(address, _Program()).pid)
-        return 0.0 if stat is None else stat.cpu
+        server = self._programs_by_address.get(address, _Program())
+        stat = read_stat(server.pid)
+        if stat is not None and stat.started == server.started:
+            return stat.cpu
+        if server.pid:  # It has exited, and another process may have its address or its PID.
+            del self._programs_by_address[address]
+        return 0.0
 
     def pending_query(self, pid: int, inodes: Iterable[int], address: str) -> tuple[str, str]:
         """Return the query that a process awaits from PostgreSQL, and the transaction blocking it.
@@ -387,12 +420,22 @@ class _Namespace:
         self.overflows_by_listener = Counter[int]()
         """The connections that did not fit into each accept queue since the first reading."""
         self._total_overflows: int | None = None
+        self._nagle_by_ports: dict[frozenset[int], bool] = {}
+        """All workers of a server ask the same, and each answer visits the whole table."""
+        self.is_too_large = False
         self.read_at = 0.0
         self._next_read_at = 0.0
 
     def connections(self, inodes: Iterable[int]) -> Iterator[Connection]:
         """Yield those of the sockets that are in the table."""
         return filter(None, map(self.table.get, inodes))
+
+    def is_delayed_by_nagle(self, ports: frozenset[int]) -> bool:
+        """Return whether Nagle's algorithm delays any connection on these ports."""
+        if ports not in self._nagle_by_ports:
+            served = (connection for connection in self.table.values() if connection.port in ports)
+            self._nagle_by_ports[ports] = any(each.is_delayed_by_nagle for each in served)
+        return self._nagle_by_ports[ports]
 
     def server_ends(self, inodes: Iterable[int], address: str) -> list[Connection]:
         """Return the other ends of those of the sockets that are connected to a local address."""
@@ -430,14 +473,23 @@ class _Namespace:
         if now < self._next_read_at or self.netlink is None:
             return
         cpu_before = time.thread_time()
-        with suppress(OSError):
+        try:
             self._replace_table(sock_diag.all_connections(self.netlink))
             self._count_overflows(_read_listen_overflows(pid))
+            self.is_too_large = False
+        except sock_diag.TooManySocketsError:
+            self._replace_table([])
+            self.is_too_large = True
+            self.netlink.close()
+            self.netlink = sock_diag.open_netlink(pid)
+        except OSError:
+            pass
         pause = max(_MIN_REFRESH_INTERVAL, (time.thread_time() - cpu_before) / budget)
         self.read_at, self._next_read_at = now, now + pause
 
     def _replace_table(self, connections: list[Connection]) -> None:
         self.previous_table = self.table
+        self._nagle_by_ports.clear()
         self.table = {connection.inode: connection for connection in connections}
         self.listening_ports = frozenset(
             connection.port for connection in connections if connection.is_listening
@@ -504,8 +556,8 @@ def _find_owner(inodes: Iterable[int]) -> _Program:
     wanted = set(inodes) - {0}
     if not wanted:
         return _Program()
-    for pid in all_pids():
-        if has_socket(pid, wanted):
-            name = safe_name(proc_text(f"{pid}/comm").strip(), MAX_PROGRAM_NAME_LENGTH)
-            return _Program(pid, "" if _GENERIC_PROGRAM_NAMES.match(name) else name)
+    for pid in within_budget(all_pids(), _CPU_SECONDS_TO_FIND_SERVER):
+        if wanted & socket_inodes(pid) and (stat := read_stat(pid)) is not None:
+            name = safe_name(stat.comm, MAX_PROGRAM_NAME_LENGTH)
+            return _Program(pid, "" if _GENERIC_PROGRAM_NAMES.match(name) else name, stat.started)
     return _Program()

@@ -10,12 +10,14 @@ from collections import Counter
 from collections.abc import Collection
 from contextlib import suppress
 
-from kvtop.linux.listeners import sockets_held
-from kvtop.linux.procfs import proc_link
-from kvtop.linux.sock_diag import all_connections, open_netlink
+from kvtop.linux.owners import within_budget
+from kvtop.linux.procfs import proc_link, socket_inodes
+from kvtop.linux.sock_diag import TooManySocketsError, all_connections, open_netlink
 
 _MAX_NAMESPACES = 8
 """Listing the sockets of one network namespace takes a few milliseconds."""
+_CPU_SECONDS_TO_FIND_OWNERS = 0.05
+"""For each user's processes. It is enough for about 10,000 descriptors."""
 _LOOPBACK_PREFIXES = "127.", "[::1]"
 
 
@@ -23,6 +25,8 @@ class TcpBytes:
     """Compares successive listings of the sockets."""
 
     def __init__(self) -> None:
+        self.is_complete = True
+        """False if the last reading left out sockets, because there was too much to search."""
         self._totals: dict[str, dict[int, int]] = {}
         """The bytes of each socket so far, by network namespace and inode."""
         self._owners: dict[int, int] = {}
@@ -36,26 +40,36 @@ class TcpBytes:
                 by_namespace.setdefault(namespace, []).append(pid)
         previous, self._totals = self._totals, {}
         known, self._owners = self._owners, {}
-        moved = Counter[int]()
+        moved, self.is_complete = Counter[int](), True
         for namespace, members in list(by_namespace.items())[:_MAX_NAMESPACES]:
-            totals = self._totals[namespace] = _bytes_by_inode(members[0])
+            try:
+                totals = self._totals[namespace] = _bytes_by_inode(members[0])
+            except TooManySocketsError:
+                self.is_complete = False
+                continue
             before = previous.get(namespace, totals)
             added = {inode: total - before.get(inode, 0) for inode, total in totals.items()}
             self._owners |= {inode: known[inode] for inode in totals if inode in known}
             self._find_owners({inode for inode in added if added[inode] > 0}, members)
             for inode, count in added.items():
-                if count > 0 and (pid := self._owners[inode]):
+                if count > 0 and (pid := self._owners.get(inode, 0)):
                     moved[pid] += count
         return moved
 
     def _find_owners(self, inodes: set[int], pids: Collection[int]) -> None:
         unknown = inodes - self._owners.keys()
-        for pid in pids:
-            if unknown:
-                held = sockets_held(pid, unknown)
-                self._owners |= dict.fromkeys(held, pid)
-                unknown -= held
-        self._owners |= dict.fromkeys(unknown, 0)
+        unsearched = len(pids)
+        for pid in within_budget(pids, _CPU_SECONDS_TO_FIND_OWNERS):
+            if not unknown:
+                return
+            held = unknown & socket_inodes(pid)
+            self._owners |= dict.fromkeys(held, pid)
+            unknown -= held
+            unsearched -= 1
+        if unknown and unsearched:
+            self.is_complete = False
+        else:
+            self._owners |= dict.fromkeys(unknown, 0)
 
 
 def _bytes_by_inode(pid: int) -> dict[int, int]:

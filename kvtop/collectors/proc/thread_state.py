@@ -21,7 +21,6 @@ from kvtop.collectors.blocking_calls import (
     Sleep,
     classify,
 )
-from kvtop.collectors.proc.network import list_files, socket_inode
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.events import (
     KernelState,
@@ -36,7 +35,14 @@ from kvtop.events import (
 )
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.process_tree import children_of
-from kvtop.linux.procfs import Memory, proc_bytes, proc_link, process_title
+from kvtop.linux.procfs import (
+    Memory,
+    proc_bytes,
+    proc_link,
+    process_title,
+    socket_inode,
+    socket_inodes,
+)
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
@@ -157,7 +163,7 @@ class WaitClassifier:
             kind = FileKind.AWAITED_CONNECTION if ":" in server else FileKind.UNIX_CONNECTION
             return _File(kind, OnSocket(server), inode)
         if pid not in self._ports_by_pid:
-            self._ports_by_pid[pid] = self._sockets.serving_ports(pid, list_files(pid)[1])
+            self._ports_by_pid[pid] = self._sockets.serving_ports(pid, socket_inodes(pid))
         # In a server, a new socket may well be an accepted connection. Elsewhere it is one that
         # the process opened, and as with a Unix socket, who sent last is not known.
         kind = FileKind.NONE if self._ports_by_pid[pid] else FileKind.UNIX_CONNECTION

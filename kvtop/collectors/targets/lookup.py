@@ -129,7 +129,16 @@ def _listening_on(
             ours[holders[0]] = service
         elif holders and addresses is None:
             in_containers[holders[0]] = service
-    if not ours and (hidden := list(filter(accepts, listening_sockets(os.getpid()).values()))):
+    held = {
+        each for service in ours.values() for pid in service.pids for each in finder.sockets_of(pid)
+    }
+    hidden = [s for s in listening_sockets(os.getpid()).values() if accepts(s) and s not in held]
+    if finder.may_lack_ports and (hidden or not (ours or in_containers)):
+        raise AttachError(
+            f"cannot tell who listens on port {port}: some processes have too many files or "
+            "sockets to search; give a PID instead"
+        )
+    if not ours and hidden:
         fix = permission_hint() if os.geteuid() else "it may be outside this container"
         owner = user_name(hidden[0].uid)
         raise AttachError(f"cannot see which process of user {owner} listens on port {port}: {fix}")

@@ -19,12 +19,12 @@ from stat import S_IWGRP
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, attachable
 from kvtop.collectors.targets.invocation import SHELLS
+from kvtop.linux.command_lines import read_command_lines
 from kvtop.linux.owners import FirstOwners
 from kvtop.linux.procfs import (
     MAX_COMM_LENGTH,
     all_pids,
     ancestors,
-    arguments,
     proc_lines,
     read_stat,
 )
@@ -120,7 +120,7 @@ def _matches(selection: Selection) -> Iterator[tuple[str, list[int]]]:
 
 def _by_name(pattern: str, owners: FirstOwners) -> list[int]:
     regex = re.compile(pattern)
-    commands = {pid: command for pid in all_pids() if (command := arguments(pid))}
+    commands = {pid: words for pid, words in read_command_lines(all_pids()).items() if words}
     kvtops = {os.getpid(), *(pid for pid, command in commands.items() if _is_kvtop(command))}
     # kvtop's ancestors, such as sudo or a shell, may have the pattern in their command lines.
     excluded = kvtops.union(ancestors(os.getpid()))

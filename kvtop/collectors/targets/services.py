@@ -28,12 +28,22 @@ from kvtop.collectors.targets.attach import user_name
 from kvtop.collectors.targets.invocation import Invocation, parse_invocation
 from kvtop.collectors.targets.rules import Selection, cgroups_of, container_names
 from kvtop.events import Service
-from kvtop.linux.command_lines import CommandLineReader
-from kvtop.linux.listeners import ListeningSocket, listening_sockets, sockets_held
-from kvtop.linux.owners import ROOT, user_of
-from kvtop.linux.procfs import ProcStat, all_pids, descendants, proc_link, process_exists, read_stat
+from kvtop.linux.command_lines import read_command_lines
+from kvtop.linux.listeners import MAX_LISTENERS, ListeningSocket, listening_sockets
+from kvtop.linux.owners import ROOT, user_of, within_budget
+from kvtop.linux.procfs import (
+    ProcStat,
+    all_pids,
+    descendants,
+    descriptor_count,
+    proc_link,
+    process_exists,
+    read_stat,
+    socket_inodes,
+)
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
+from kvtop.util.scheduler import Job
 
 KERNEL = "kernel"
 """The name of the service that has all kernel threads."""
@@ -50,6 +60,10 @@ _REREAD_SECONDS = 30.0
 """An older one is read this often, because a new title leaves no trace in /proc/PID/stat."""
 _PORTS_SECONDS = 5.0
 """Listing ports makes the kernel walk its table of connections, which takes milliseconds."""
+_CPU_SECONDS_FOR_FIRST_PORTS = 0.5
+"""For each user's processes. It is enough for about 100,000 descriptors."""
+_CPU_SECONDS_FOR_LATER_PORTS = 0.05
+"""What is left waits for the next search."""
 _MAX_NAME_LENGTH, _MAX_COMMAND_LENGTH = 60, 200
 _MAX_ARGUMENT_LENGTH, _MAX_REDACTED_LENGTH = 512, 8192
 """Enough to reach Java's main class. Redacting a whole hostile command line takes 0.2 s."""
@@ -88,8 +102,10 @@ class _Process:
     network: str
     placement: _Placement
     user: int | None
-    sockets: frozenset[int] | None = None
-    """The inodes of its listening sockets; None until they have been looked for."""
+    sockets: frozenset[int] = frozenset()
+    """The inodes of its listening sockets, as of the last search."""
+    search_due_at: float = -inf
+    """Since when its descriptors wait to be searched for those; infinity if they do not."""
     description: _Description | None = None
 
 
@@ -97,11 +113,13 @@ class ServiceFinder:
     """Lists the services. Repeated scans read little more than each process's /proc/PID/stat."""
 
     def __init__(self) -> None:
-        self.command_lines = CommandLineReader()
         self._processes: dict[int, _Process] = {}
         self._listening: dict[str, dict[int, ListeningSocket]] = {}
         """By network namespace and inode."""
-        self._ports_read_at = -inf
+        self._ports_read_at: dict[str, float] = {}
+        self._ports_job = Job(1.0, _PORTS_SECONDS)
+        self.may_lack_ports = False
+        """Whether the limits of the last search have left out sockets or processes."""
         self._container_names: dict[str, str] = {}
 
     def scan(self, stats: Mapping[int, ProcStat] | None = None) -> tuple[Service, ...]:
@@ -113,7 +131,7 @@ class ServiceFinder:
             stats = {pid: stat for pid in all_pids() if (stat := read_stat(pid)) is not None}
         now = time.clock_gettime(time.CLOCK_BOOTTIME)
         self._read_processes(stats, now)
-        self._read_ports(now)
+        self._ports_job.run_if_due(lambda: self._read_ports(now))
         self._read_container_names()
         groups = _group(self._processes, now)
         return tuple(self._service(groups[pid]) for pid in sorted(groups))
@@ -122,7 +140,7 @@ class ServiceFinder:
         """Return the sockets on which a process listened in the last scan."""
         process = self._processes[pid]
         listening = self._listening.get(process.network, {})
-        return [listening[inode] for inode in process.sockets or () if inode in listening]
+        return [listening[inode] for inode in process.sockets if inode in listening]
 
     def invocation_of(self, pid: int) -> Invocation:
         """Return what a process ran in the last scan."""
@@ -139,29 +157,60 @@ class ServiceFinder:
             for pid, stat in stats.items()
             if (old := known.get(pid)) is None or _is_outdated(old, stat, now)
         }
-        commands = self.command_lines.read(stale)
+        commands = read_command_lines(stale)
         for pid, stat in stats.items():
             process = (
                 _read_process(stat, commands.get(pid, []), now) if pid in stale else known[pid]
             )
+            if pid in stale and pid in known and known[pid].stat.started == stat.started:
+                process.sockets = known[pid].sockets
+                process.search_due_at = min(now, known[pid].search_due_at)
             process.stat = stat
             self._processes[pid] = process
 
     def _read_ports(self, now: float) -> None:
-        previous = self._listening
-        if now - self._ports_read_at >= _PORTS_SECONDS:
-            self._ports_read_at, self._listening = now, {}
+        """Search as many processes as the time allows: the most overdue, and then the smallest."""
+        budget = _CPU_SECONDS_FOR_LATER_PORTS if self._listening else _CPU_SECONDS_FOR_FIRST_PORTS
+        visible = {pid: process for pid, process in self._processes.items() if process.network}
+        with_new_sockets = self._read_listeners(visible, now, budget)
+        order = {}
+        for pid, process in visible.items():
+            if process.network in with_new_sockets:
+                process.search_due_at = min(now, process.search_due_at)
+            if process.search_due_at <= now and process.network in self._listening:
+                order[pid] = process.search_due_at, descriptor_count(pid)
+        for pid in within_budget(sorted(order, key=order.__getitem__), budget):
+            process, listening = visible[pid], self._listening[visible[pid].network]
+            held = socket_inodes(pid) if listening else ()
+            process.sockets = frozenset(inode for inode in held if inode in listening)
+            process.search_due_at = inf
+        complete = {key for key, table in self._listening.items() if len(table) < MAX_LISTENERS}
+        self.may_lack_ports = any(
+            process.network not in complete or process.search_due_at < now - _PORTS_SECONDS
+            for process in visible.values()
+        )
+
+    def _read_listeners(self, visible: dict[int, _Process], now: float, budget: float) -> set[str]:
+        """Update the oldest tables of listening sockets. Return the namespaces with new ones."""
+        first_pids = {process.network: pid for pid, process in reversed(visible.items())}
+        self._listening = {
+            key: self._listening[key] for key in first_pids if key in self._listening
+        }
+        read_at = self._ports_read_at = {
+            key: self._ports_read_at.get(key, -inf) for key in first_pids
+        }
+        due = sorted(
+            (read_at[key], pid)
+            for key, pid in first_pids.items()
+            if now - read_at[key] >= _PORTS_SECONDS
+        )
         with_new_sockets = set()
-        for pid, process in self._processes.items():
-            network = process.network
-            if not network:
-                continue
-            if network not in self._listening:
-                self._listening[network] = listening_sockets(pid)
-                if self._listening[network].keys() - previous.get(network, {}).keys():
-                    with_new_sockets.add(network)
-            if process.sockets is None or network in with_new_sockets:
-                process.sockets = sockets_held(pid, self._listening[network])
+        for pid in within_budget((pid for _, pid in due), budget):
+            network, listening = visible[pid].network, listening_sockets(pid)
+            if listening.keys() - self._listening.get(network, {}).keys():
+                with_new_sockets.add(network)
+            self._listening[network], read_at[network] = listening, now
+        return with_new_sockets
 
     def _read_container_names(self) -> None:
         running = {process.placement.container for process in self._processes.values()} - {""}
