@@ -27,7 +27,7 @@ from kvtop.collectors.perf.stream import open_pipe
 from kvtop.collectors.proc.counters import EVENTS as PROC_EVENTS
 from kvtop.collectors.proc.counters import read_counts
 from kvtop.events import EVENT_MODIFIERS, CounterReading, Emit, Event, Health, Target
-from kvtop.linux.procfs import EVERY_PID, process_exists, started_since
+from kvtop.linux.procfs import EVERY_PID, process_exists, read_stat, started_since
 from kvtop.linux.subprocesses import Child, wait_readable
 from kvtop.util.async_tasks import cancel
 from kvtop.util.sanitize import safe_text
@@ -272,7 +272,9 @@ class PerfStat(StatusReporter):
     async def _count_target(self, counted: _Counted, emit: Emit) -> None:
         pid = counted.pid
         proc_has_events = PROC_EVENTS.issuperset(set(self.events).difference(HARDWARE))
-        reads_proc = self.uses_proc and proc_has_events and pid != EVERY_PID
+        stat = read_stat(pid)
+        has_few_threads = stat is not None and stat.threads <= _MAX_THREADS_FOR_PROC
+        reads_proc = self.uses_proc and proc_has_events and has_few_threads
         if reads_proc:
             await asyncio.sleep(self._delay_until - time.monotonic())
             await self._count_in_proc(counted, emit)

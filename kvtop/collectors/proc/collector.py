@@ -25,7 +25,7 @@ from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.threads import ThreadMonitor
 from kvtop.events import Emit, Health, ProcessUsage, Role, Target
-from kvtop.linux.procfs import ProcStat, read_stat
+from kvtop.linux.procfs import MAX_THREADS, ProcStat, read_stat
 from kvtop.linux.sock_diag import MAX_SOCKETS
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
@@ -41,9 +41,11 @@ _LONGEST_POLL_PAUSE = 3.0
 _LONGEST_ACTIVITY_INTERVAL = 15.0
 """The default time window still holds two readings."""
 _MAX_REST_PER_SECOND_OF_START = 0.3
-"""The first diagnosis needs readings of four seconds, however expensive they are."""
+"""The first diagnosis needs readings of four seconds, even if they exceed the budget."""
 _MAX_REST_PER_SECOND_OF_AGE = 0.5
 """After the start, there is a reading at least whenever the age of the run has doubled."""
+_MAX_CPU_SHARE_OF_EARLY_READINGS = 0.1
+"""Of a core. With thousands of threads, each reading also costs the report a third of a second."""
 _LONGEST_INTERVAL_DURING_GROWTH = 2.0
 """The default time window then holds enough readings for the rules that find leaks."""
 _MAX_CPU_SHARE_DURING_GROWTH = 0.05
@@ -96,7 +98,8 @@ class ActivityCollector(StatusReporter):
         for job in (self._activity_job, self._sockets_job, self.threads.job):
             job.hurry(self._hurried_seconds)
         self._emit_usage(emit, started_at, interval=0.0)
-        self._emit_activity(emit, started_at, interval=0.0)
+        with self._activity_job:
+            self._emit_activity(emit, started_at, interval=0.0)
         while True:
             if not self._sockets_job.is_hurried:
                 self._sockets.read_often(self._has_slow_clients)
@@ -124,12 +127,15 @@ class ActivityCollector(StatusReporter):
             reasons.append(
                 f"Connections are not inspected: there are over {MAX_SOCKETS:,} sockets."
             )
+        if (threads := sum(stat.threads for stat in self._latest_stats.values())) > MAX_THREADS:
+            reasons.append(f"Only {MAX_THREADS:,} of {threads:,} threads are polled.")
         self._report(emit, Health.DEGRADED if reasons else Health.OK, " ".join(reasons))
 
     def _longest_rest(self, age: float) -> float:
         """Return the seconds after which a reading is needed, whatever the scheduler says."""
         is_starting = self._activity_job.is_hurried
         rest = age * (_MAX_REST_PER_SECOND_OF_START if is_starting else _MAX_REST_PER_SECOND_OF_AGE)
+        rest = max(rest, self._activity_job.cost / _MAX_CPU_SHARE_OF_EARLY_READINGS)
         if not self._growth.is_growing:
             return rest
         during_growth = self._activity_job.shortened_interval(

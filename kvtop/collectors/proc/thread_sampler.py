@@ -22,6 +22,7 @@ from kvtop.events import LifeEvent, ThreadExit, ThreadRename, ThreadStart
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import (
+    MAX_THREADS,
     earliest_new_start,
     is_forked_copy,
     live_task,
@@ -31,7 +32,6 @@ from kvtop.linux.procfs import (
     threads_of,
 )
 
-MAX_THREADS = 4096
 _PAUSE_PER_SECOND_BLOCKED = 0.05
 """The end of a wait is then known to within a twentieth of its length."""
 _MAX_IDLE_THREADS_PER_ROUND = 16
@@ -39,6 +39,10 @@ _MAX_IDLE_THREADS_PER_ROUND = 16
 _MAX_INTERVALS_PER_SAMPLE = 4.0
 """If kvtop was held up for longer, the rest of that time is not observed."""
 _MAX_SECONDS_BETWEEN_NAME_CHECKS = 5.0
+_MAX_CPU_SECONDS_OF_ROUND = 0.1
+"""It holds up the event loop. The remaining threads are the first in the next round."""
+_MAX_CPU_SECONDS_OF_CATCHING_UP = 0.25
+"""Enough for `MAX_THREADS` that have not run. The time of the remaining ones is not observed."""
 _MAX_CPU_SECONDS_OF_STACKS = 0.05
 """For one round, which holds up the event loop. The remaining stacks are read later."""
 _SECONDS_BETWEEN_ATTEMPTS = 0.2
@@ -87,6 +91,8 @@ class ThreadSampler:
         """Is given the PID, the TID and the time too. Without it, no stacks are read."""
         self.runtime_threads: Collection[int] = ()
         """The threads whose stacks a runtime's sampler reads."""
+        self.has_unseen_threads = False
+        """Whether the last round ended before every new thread had its first sample."""
         self._stacks = BlockedStacks()
         self._cpu_deadline = 0.0
         self._classifier = classifier
@@ -133,18 +139,27 @@ class ThreadSampler:
         chosen = nlargest(_MAX_IDLE_THREADS_PER_ROUND, idle, key=attrgetter("wait_read_at"))
         cpu_seconds = self._sample_each(active + chosen, interval)
         first_looks = self._sample_each(new, interval)
+        self.has_unseen_threads = first_looks > _MAX_CPU_SECONDS_OF_ROUND
         # A pool starts all at once, but a program may also start a few threads before every round.
         return cpu_seconds + first_looks / max(1.0, len(new) / _MAX_IDLE_THREADS_PER_ROUND)
 
     def catch_up(self, interval: float, is_last: bool) -> None:
         """Sample the idle threads, or at the end of a run, all of them."""
         own = (each for each in self._threads.values() if each.tid not in self.runtime_threads)
-        self._sample_each((thread for thread in own if thread.is_idle or is_last), interval)
+        due = (thread for thread in own if thread.is_idle or is_last)
+        self._sample_each(due, interval, _MAX_CPU_SECONDS_OF_CATCHING_UP)
 
-    def _sample_each(self, threads: Iterable[_Thread], interval: float) -> float:
+    def _sample_each(
+        self,
+        threads: Iterable[_Thread],
+        interval: float,
+        max_cpu_seconds: float = _MAX_CPU_SECONDS_OF_ROUND,
+    ) -> float:
         cpu_before = time.thread_time()
         self._cpu_deadline = cpu_before + _MAX_CPU_SECONDS_OF_STACKS
-        for thread in threads:
+        for thread in sorted(threads, key=attrgetter("sampled_at")):
+            if time.thread_time() > cpu_before + max_cpu_seconds:
+                break
             if not thread.has_exited:
                 self._sample_thread(thread, interval)
         return time.thread_time() - cpu_before

@@ -35,6 +35,8 @@ _INTERVAL_PER_SECOND_OF_AGE = 0.02
 """A run of one second gets 120 rounds, and each doubling of its length 35 more."""
 _STEADY_INTERVAL_SECONDS = 0.25
 _WATCHED_INTERVAL_SECONDS = 0.025
+_PAUSE_BETWEEN_FIRST_LOOKS = 0.1
+"""Thousands of new threads take several rounds. Other work gets this many seconds in between."""
 
 
 class ThreadMonitor:
@@ -94,6 +96,8 @@ class ThreadMonitor:
         self.job.wanted_interval = self._discovery.wanted_interval = wanted
         self._interval = self.job.interval
         self.due_at = now + self._interval * random.uniform(1 - JITTER, 1 + JITTER)
+        if self._sampler.has_unseen_threads:
+            self.due_at = time.monotonic() + _PAUSE_BETWEEN_FIRST_LOOKS
 
     def latest_waits(self) -> list[tuple[int, int, Wait]]:
         """Return the PID, the TID and the most recent sample of each thread."""
