@@ -78,12 +78,14 @@ def leave_room(disk: Path, room: int) -> None:
     filler.write_bytes(bytes(max(0, status.f_bavail * status.f_frsize - room)))
 
 
-def make_process(proc: Path, pid: int, parent: int, command: str) -> None:
+def make_process(proc: Path, pid: int, parent: int, command: str, start_tick: int = 0) -> None:
     """Add a process to a fake /proc. It is named after its program, or its bash script."""
     directory = proc / f"{pid}"
     directory.mkdir(exist_ok=True)
     name = Path(command.removeprefix("bash ").split()[0]).name[:15]
-    (directory / "stat").write_text(f"{pid} ({name}) S {parent}{' 0' * 48}\n")
+    (directory / "stat").write_text(
+        f"{pid} ({name}) S {parent}{' 0' * 17} {start_tick}{' 0' * 30}\n"
+    )
     (directory / "cmdline").write_text(command.replace(" ", "\0") + "\0")
     for file in ("status", "maps"):
         (directory / file).touch()

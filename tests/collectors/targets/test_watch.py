@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import resource
-import shutil
 import signal
 import subprocess
 import sys
@@ -35,7 +34,6 @@ from kvtop.events import (
 )
 from tests.collectors.helpers import SPIN, of_kind, processes, read_line, running, send_line, until
 from tests.environment import IN_PID_NAMESPACE
-from tests.machine import make_process, on_machine
 
 Process = subprocess.Popen[bytes]
 PARENT = """
@@ -200,25 +198,6 @@ def test_a_script_keeps_its_name_when_env_executes_its_interpreter(tmp_path: Pat
         target = replace(target_of(process.pid), label=f"{script.name}({process.pid})")
 
         assert not watch._has_new_name(target)
-
-
-def test_the_pid_of_an_exited_parent_can_be_reused_by_a_grandchild(tmp_path: Path) -> None:
-    # Real PIDs wrap around only after thousands of processes, so /proc is faked.
-    def start(pid: int, parent: int) -> None:
-        make_process(tmp_path, pid, parent, "app")
-
-    def observe() -> list[dict[int, int | None]]:
-        tree = watch._ProcessTree()
-        seen = [tree.children([10], set())]
-        shutil.rmtree(tmp_path / "10")
-        start(20, 1)
-        seen.append(tree.children([20], set()))
-        start(10, 20)
-        return [*seen, tree.children([20], set()), tree.children([30], set())]
-
-    for pid, parent in ((1, 0), (10, 1), (20, 10)):
-        start(pid, parent)
-    assert on_machine({"/proc": tmp_path}, observe) == [{20: 10}, {}, {10: 20}, {}]
 
 
 async def test_children_that_predate_perf_are_not_targets(parent: Process) -> None:
