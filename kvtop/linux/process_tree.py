@@ -8,6 +8,8 @@ from kvtop.linux.procfs import proc_bytes, threads_of
 
 PF_FORKNOEXEC = 0x40
 STAT_PARENT, STAT_FLAGS = 1, 6  # counted from the state (proc_pid_stat(5))
+_MAX_CHILDREN_BYTES = 32 << 10
+"""For each thread. It holds at least 4,096 PIDs, more than any collector follows."""
 
 
 class TaskCreationWatch:
@@ -35,7 +37,9 @@ class TaskCreationWatch:
 def children_of(pid: int, tids: Collection[int] | None = None) -> list[int]:
     """Return the children of a process, whose threads may be given if they are known."""
     files = (f"{pid}/task/{tid}/children" for tid in (threads_of(pid) if tids is None else tids))
-    return [int(child) for file in files for child in proc_bytes(file).split()]
+    lists = (proc_bytes(file, _MAX_CHILDREN_BYTES) for file in files)
+    # A space ends each PID, so this also drops one that the limit has cut off.
+    return [int(child) for listed in lists for child in listed.split(b" ")[:-1]]
 
 
 def forked_from(pid: int) -> int | None:

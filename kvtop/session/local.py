@@ -7,7 +7,7 @@ import platform
 import time
 from collections.abc import Container, Sequence
 from dataclasses import replace
-from itertools import filterfalse
+from itertools import filterfalse, islice
 from typing import TYPE_CHECKING
 
 from kvtop.collectors.perf.errors import PerfSupport, probe
@@ -30,6 +30,7 @@ from kvtop.events import (
     ThreadObservations,
     UpstreamBatch,
 )
+from kvtop.linux.procfs import descendants
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import MAX_LIVE_FRAMES, MAX_LIVE_NAME_BYTES, MAX_STACK_BYTES, StackTable
 from kvtop.session.base import Session
@@ -244,22 +245,20 @@ class AttachedSession(LocalSession):
         criteria = selection(self.config)
         matches = find(criteria)
         selected = resolve(matches.pids)
+        room = max(0, MAX_TARGETS - len(selected))
         # A cgroup already includes the children of its processes.
-        descendants = []
+        found = []
         if not criteria.is_group:
             self._strangers = Strangers(matches.pids, self._warnings.append)
-            descendants = [
-                each for each in children(matches.pids) if each.pid not in self._strangers
-            ]
+            own = (child for child in children(matches.pids) if child.pid not in self._strangers)
+            found = list(islice(own, room + 1))
 
         if matches.warning:
             self._warnings.append(matches.warning)
-        room = max(0, MAX_TARGETS - len(selected))
-        if len(descendants) > room:
-            self._warnings.append(
-                f"Only {room} of {len(descendants):,} child processes are profiled."
-            )
-        prior_children = (replace(child, is_prior_child=True) for child in descendants[:room])
+        if len(found) > room:
+            count = len(descendants(*matches.pids))
+            self._warnings.append(f"Only {room} of {count:,} child processes are profiled.")
+        prior_children = (replace(child, is_prior_child=True) for child in found[:room])
         return _title(selected), (*selected, *prior_children)
 
     def _python_frames(self, targets: tuple[Target, ...]) -> str:

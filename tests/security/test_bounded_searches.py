@@ -22,7 +22,7 @@ from kvtop.collectors.targets.attach import AttachError, target_of
 from kvtop.collectors.targets.lookup import pids_of_services
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.events import CollectorStatus, Event
-from kvtop.linux import command_lines, procfs, sock_diag
+from kvtop.linux import command_lines, owners, procfs, sock_diag
 from tests.collectors.helpers import kvtop, needs_perf, of_kind, processes, running, until
 from tests.security.attacker import Sandbox
 from tests.security.targets import compile_c, wait_until_ready
@@ -60,14 +60,14 @@ def slow_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("slow_cpu")
 def test_a_users_processes_crowd_out_only_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(procfs, "user_of", lambda pid: pid // 100)
-    assert list(procfs.within_budget([*range(100), 100], 0.025)) == [0, 1, 2, 100]
+    monkeypatch.setattr(owners, "user_of", lambda pid: pid // 100)
+    assert list(owners.within_budget([*range(100), 100], 0.025)) == [0, 1, 2, 100]
 
 
 @pytest.mark.usefixtures("slow_cpu")
 def test_a_search_ends_however_many_users_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(procfs, "user_of", lambda pid: pid)
-    assert len(list(procfs.within_budget(range(100), 0.025))) < 10
+    monkeypatch.setattr(owners, "user_of", lambda pid: pid)
+    assert len(list(owners.within_budget(range(100), 0.025))) < 10
 
 
 def test_only_the_first_descriptors_are_read(

@@ -122,7 +122,7 @@ async def test_a_warning_counts_the_processes_beyond_the_target_limit(tmp_path: 
     # Each worker has a child, which ends with the pipe.
     code = "exec 3<&0; for n in {1..65}; do (/bin/cat <&3; :) & done; wait"
     with processes([str(worker), "-c", code]) as (first,):
-        await until(lambda: len(children([first.pid])) == 130)
+        await until(lambda: len(list(children([first.pid]))) == 130)
         async with started(make_session(config("--attach-name", worker.name))) as session:
             (text,) = (line.text for line in session.state.logs.items if line.source == "targets")
             assert text.startswith("66 processes match, of which 64 are profiled. ")

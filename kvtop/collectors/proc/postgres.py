@@ -13,9 +13,9 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from kvtop.linux.owners import owner_of
+from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import (
     Memory,
-    proc_text,
     process_title,
     read_mappings,
     read_stat,
@@ -141,7 +141,7 @@ def _active_backend(pid: int) -> _Backend | None:
 
 
 def _active_backends(server_pid: int) -> list[_Backend]:
-    children = map(int, proc_text(f"{server_pid}/task/{server_pid}/children").split())
+    children = children_of(server_pid, [server_pid])
     return [backend for backend in map(_active_backend, children) if backend is not None]
 
 

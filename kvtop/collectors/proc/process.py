@@ -40,6 +40,7 @@ from kvtop.linux.cgroups import (
     read_memory_headroom,
     read_memory_pressure,
 )
+from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import ProcStat, ThreadTimes, live_task, private_memory, proc_bytes
 
 CountStarted = Callable[[int, bool], int | None]
@@ -58,6 +59,8 @@ _MIN_CPU_SHARE_FOR_QUERY = 0.1
 """A PostgreSQL backend that uses less CPU is mostly idle, so its query would explain nothing."""
 _MIN_GROWTH_TO_READ_HEADROOM = 500_000
 """Bytes per reading. Slower growth is never reported, and the limits take several files to read."""
+_MAX_LOCKS_BYTES = 512 << 10
+"""About 10,000 locks. Anybody can take more, and the kernel starts over for each page of them."""
 _AVAILABLE_MEMORY = re.compile(rb"MemAvailable: +(\d+) kB")
 _NS_PER_SECOND = 1e9
 _NO_TIME = ThreadTimes()
@@ -277,8 +280,8 @@ class ChildMonitor:
 
     def poll(self, tid: int) -> bool:
         """Take note of a thread's children, and return whether it has any."""
-        children = proc_bytes(f"{self._pid}/task/{tid}/children").split()
-        for child in map(int, children):
+        children = children_of(self._pid, [tid])
+        for child in children:
             if child not in self._cpu_seconds:
                 self._cpu_seconds[child] = None
                 stat = procfs.read_stat(child)
@@ -378,7 +381,7 @@ def _file_lock_holder(pid: int) -> str:
         1: -> FLOCK  ADVISORY  WRITE 977 fe:00:1234 0 EOF
     """
     holder = b"0"
-    for columns in map(bytes.split, proc_bytes("locks").splitlines()):
+    for columns in map(bytes.split, proc_bytes("locks", _MAX_LOCKS_BYTES).split(b"\n")[:-1]):
         if columns[1] != b"->":
             holder = columns[4]
         elif int(columns[5]) == pid:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import pwd
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
@@ -56,13 +56,11 @@ def resolve(pids: Sequence[int]) -> tuple[Target, ...]:
     return tuple(target_of(pid) for pid in dict.fromkeys(pids))
 
 
-def children(pids: Sequence[int]) -> tuple[Target, ...]:
-    """Return the running descendants, because a server's workers often do the actual work."""
-    targets = []
+def children(pids: Sequence[int]) -> Iterator[Target]:
+    """Yield the running descendants, because a server's workers often do the actual work."""
     for pid in descendants(*pids):
         with suppress(AttachError):  # It has exited, or belongs to another user.
-            targets.append(target_of(pid))
-    return tuple(targets)
+            yield target_of(pid)
 
 
 def attachable(pid: int) -> bool:
