@@ -46,8 +46,8 @@ _PF_FORKNOEXEC, _PF_KTHREAD = 0x40, 0x200000
 _STAT_FLAGS, _STAT_EXIT_CODE = 6, 49  # counted from the state
 _MAX_ANCESTORS = 100
 """Real process trees are a tenth as deep. A chain can be as long as there are PIDs."""
-MAX_THREADS = 4096
-"""Reading one file of so many threads takes about 0.1 s."""
+_MAX_THREADS = 16_384
+"""Reading one file of so many threads takes about 0.4 s."""
 MAX_DESCRIPTORS = 4096
 """Each costs a readlink(2). A server opens its ports before its connections, of which it may have
 a million."""
@@ -284,10 +284,10 @@ class Memory(FileIO):
 
 
 def threads_of(pid: int) -> list[int]:
-    """Return the IDs of a process's oldest `MAX_THREADS` threads; none if it is gone."""
+    """Return the IDs of a process's oldest `_MAX_THREADS` threads; none if it is gone."""
     try:
         with os.scandir(f"/proc/{pid}/task") as entries:
-            return [int(entry.name) for entry in islice(entries, MAX_THREADS)]
+            return [int(entry.name) for entry in islice(entries, _MAX_THREADS)]
     except OSError:
         return []
 

@@ -30,6 +30,7 @@ from kvtop.events import (
 )
 from kvtop.profile.ring import ALL_SAMPLES, SampleFilter
 from kvtop.profile.scope import WHOLE_RUN
+from kvtop.util.thread_subset import MAX_FOLLOWED_THREADS
 from tests.diagnosis.scenario import PID, SECONDS, SLEEPING, Scenario
 from tests.diagnosis.stacks import app
 
@@ -50,6 +51,15 @@ def test_time_that_nothing_saw_is_unobserved() -> None:
         (ThreadState.ON_CPU, None): 3,
         (ThreadState.UNOBSERVED, None): 27,
     }
+
+
+def test_only_some_of_thousands_of_threads_are_accounted_for() -> None:
+    scenario = Scenario().process({}, cpu=0.1)
+    starts = (ThreadStart(0.0, PID, PID + 2 * number, "worker") for number in range(1, 6000))
+    scenario.state.apply(ThreadObservations(0.0, life_events=tuple(starts)))
+    (process,) = timeline_of(scenario.state).processes(SampleFilter(1.0, 2.0))
+    assert PID in process.threads
+    assert len(process.threads) == pytest.approx(MAX_FOLLOWED_THREADS, rel=0.05)
 
 
 def test_samples_divide_the_blocked_time_that_the_counters_leave() -> None:

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from kvtop.collectors.proc import collector, sockets
+from kvtop.collectors.proc import sockets, thread_sampler
 from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.thread_sampler import ThreadSampler
@@ -155,8 +155,8 @@ async def test_a_socket_table_that_is_too_large_is_reported(
 
 
 async def test_threads_that_are_not_polled_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(collector, "MAX_THREADS", 0)
-    await wait_for_status("threads are polled")
+    monkeypatch.setattr(thread_sampler, "MAX_THREADS", 0)
+    await wait_for_status("Too many threads")
 
 
 @pytest.mark.usefixtures("slow_cpu")

@@ -25,7 +25,7 @@ from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.threads import ThreadMonitor
 from kvtop.events import Emit, Health, ProcessUsage, Role, Target
-from kvtop.linux.procfs import MAX_THREADS, ProcStat, read_stat
+from kvtop.linux.procfs import ProcStat, read_stat
 from kvtop.linux.sock_diag import MAX_SOCKETS
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
@@ -127,8 +127,9 @@ class ActivityCollector(StatusReporter):
             reasons.append(
                 f"Connections are not inspected: there are over {MAX_SOCKETS:,} sockets."
             )
-        if (threads := sum(stat.threads for stat in self._latest_stats.values())) > MAX_THREADS:
-            reasons.append(f"Only {MAX_THREADS:,} of {threads:,} threads are polled.")
+        if skipped := self.threads.skipped_threads:
+            about = max(100, round(skipped, -2))  # A status is emitted whenever it changes.
+            reasons.append(f"Too many threads: the waits of about {about:,} are left out.")
         self._report(emit, Health.DEGRADED if reasons else Health.OK, " ".join(reasons))
 
     def _longest_rest(self, age: float) -> float:

@@ -42,6 +42,7 @@ from kvtop.linux.cgroups import (
 )
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import ProcStat, ThreadTimes, live_task, private_memory, proc_bytes
+from kvtop.util.thread_subset import is_followed
 
 CountStarted = Callable[[int, bool], int | None]
 """Given a PID, returns how many threads (False) or child processes (True) it has started so far.
@@ -53,6 +54,8 @@ _MAX_LISTED_THREADS = 1000
 """The remaining threads are aggregated, which bounds the size of an event."""
 _CPU_TIME_RESOLUTION = 0.02
 """The user and the system time of a process are each rounded to 10 ms."""
+_MIN_BUSY_SHARE = 0.05
+"""A thread that wants a CPU for this much of the time is listed however many others there are."""
 _LIMITS_INTERVAL = 15.0
 """Seconds between two lookups of the cgroup and the resource limits, which rarely change."""
 _MIN_CPU_SHARE_FOR_QUERY = 0.1
@@ -134,7 +137,7 @@ class ProcessMonitor:
         """
         previous, self._stat = self._stat, stat
         cpu_seconds = stat.cpu - previous.cpu
-        threads = self._read_threads(procfs.schedstat(self.pid, schedstats), cpu_seconds)
+        threads = self._read_threads(procfs.schedstat(self.pid, schedstats), cpu_seconds, interval)
         self._refresh_limits(now)
         network = self.network.read(now)
 
@@ -164,7 +167,7 @@ class ProcessMonitor:
         )
 
     def _read_threads(
-        self, current: dict[int, ThreadTimes], process_cpu_seconds: float
+        self, current: dict[int, ThreadTimes], process_cpu_seconds: float, interval: float
     ) -> tuple[ThreadActivity, ...]:
         """Return the threads that are alive, the busiest first, and then one for the rest."""
         previous, self._thread_times = self._thread_times, current
@@ -178,8 +181,12 @@ class ProcessMonitor:
             times = deltas[tid]
             return times.ran_ns + times.queued_ns, times.runs
 
+        def is_listable(tid: int) -> bool:
+            is_busy = demand(tid)[0] >= _MIN_BUSY_SHARE * interval * _NS_PER_SECOND
+            return is_busy or is_followed(self.pid, tid, len(current))
+
         threads = []
-        for tid in nlargest(_MAX_LISTED_THREADS, deltas, key=demand):
+        for tid in nlargest(_MAX_LISTED_THREADS, filter(is_listable, deltas), key=demand):
             times = deltas.pop(tid)
             thread = ThreadActivity(
                 tid=tid,

@@ -22,7 +22,6 @@ from kvtop.events import LifeEvent, ThreadExit, ThreadRename, ThreadStart
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import (
-    MAX_THREADS,
     earliest_new_start,
     is_forked_copy,
     live_task,
@@ -31,7 +30,9 @@ from kvtop.linux.procfs import (
     read_wait_status,
     threads_of,
 )
+from kvtop.util.thread_subset import is_followed
 
+MAX_THREADS = 4096
 _PAUSE_PER_SECOND_BLOCKED = 0.05
 """The end of a wait is then known to within a twentieth of its length."""
 _MAX_IDLE_THREADS_PER_ROUND = 16
@@ -91,6 +92,8 @@ class ThreadSampler:
         """Is given the PID, the TID and the time too. Without it, no stacks are read."""
         self.runtime_threads: Collection[int] = ()
         """The threads whose stacks a runtime's sampler reads."""
+        self.skipped_threads = 0
+        """How many threads the last discovery has left out, because there are too many."""
         self.has_unseen_threads = False
         """Whether the last round ended before every new thread had its first sample."""
         self._stacks = BlockedStacks()
@@ -108,8 +111,12 @@ class ThreadSampler:
         family = [*pids, *self._children.difference(pids, excluded)]
         known = {*family, *excluded, os.getpid()}
         listed: set[int] = set()
+        self.skipped_threads = 0
         for pid in family:
-            tids = threads_of(pid)[: MAX_THREADS - len(listed)]
+            every = threads_of(pid)
+            followed = [tid for tid in every if is_followed(pid, tid, len(every))]
+            tids = followed[: MAX_THREADS - len(listed)]
+            self.skipped_threads += len(every) - len(tids)
             listed.update(tids)
             for child in children_of(pid, self._add_threads(pid, tids, now)):
                 if child not in known and self._is_new(child):

@@ -99,6 +99,11 @@ class ThreadMonitor:
         if self._sampler.has_unseen_threads:
             self.due_at = time.monotonic() + _PAUSE_BETWEEN_FIRST_LOOKS
 
+    @property
+    def skipped_threads(self) -> int:
+        """How many threads are not sampled, because there are too many."""
+        return self._sampler.skipped_threads
+
     def latest_waits(self) -> list[tuple[int, int, Wait]]:
         """Return the PID, the TID and the most recent sample of each thread."""
         return self._sampler.latest_waits()
