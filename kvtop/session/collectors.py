@@ -99,8 +99,8 @@ class LocalCollectors(Collectors):
             hurried_seconds=self._hurried_seconds,
         )
         self._activity.threads.is_gil = self._is_gil
-        self._thread_tasks: list[asyncio.Task[None]] = []
-        """Those that poll and trace the targets' threads."""
+        self._activity_task: asyncio.Task[None] | None = None
+        self._tracer_task: asyncio.Task[None] | None = None
         self._spans: SpanListener | None = None
         self._sources = SourceCollector(state.table, state.sources)
         self._tracer: BpfCollector | None = None
@@ -172,7 +172,7 @@ class LocalCollectors(Collectors):
 
     def launch_process_monitors(self) -> None:
         """Start reading /proc and source files, and receiving spans if asked to."""
-        self._thread_tasks.append(self.launch(self._activity))
+        self._activity_task = self.launch(self._activity)
         self.launch(self._sources)
         if self._config.otlp is not None:
             from kvtop.collectors.otlp import SpanListener
@@ -207,7 +207,7 @@ class LocalCollectors(Collectors):
             launcher=launcher,
             may_lower_rates=not config.keeps_rates,
         )
-        self._thread_tasks.append(self.launch(self._tracer))
+        self._tracer_task = self.launch(self._tracer)
 
     async def wait_for_tracer(self, within: float) -> None:
         """Wait until new threads are traced from their start, if they can be traced at all."""
@@ -290,15 +290,17 @@ class LocalCollectors(Collectors):
         if self.record is not None:
             self.record.finish()
         self._stat.finish()
+        # With later data, each pass of the report would account for all threads again. But a very
+        # short command still awaits its first reading.
+        if self._activity_task is not None and self._state.activity.machine:
+            self._activity_task.cancel()
         if self._tracer is not None:
             await self._tracer.flush()
+        if self._tracer_task is not None and self._state.activity.machine:
+            self._tracer_task.cancel()
         if (sampler := self._runtime_driver) is not None:
             await sampler.finish(within)
         self._activity.threads.report(self._emit, is_last=True)
-        if self._state.activity.machine:  # A very short command still awaits its first reading.
-            # With later data, each pass of the report would account for all threads again.
-            for task in self._thread_tasks:
-                task.cancel()
         if self._perf_tasks:
             await asyncio.wait(self._perf_tasks, timeout=within)
 
