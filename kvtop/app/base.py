@@ -14,6 +14,7 @@ from rich.text import Text
 from textual import constants, on
 from textual._xterm_parser import XTermParser
 from textual.app import App
+from textual.await_complete import AwaitComplete
 from textual.binding import Binding, BindingType
 from textual.command import CommandPalette, DiscoveryHit, Hit, Hits, Provider
 from textual.driver import Driver
@@ -98,6 +99,13 @@ class ScreenApp(HasKeys, BaseApp[int]):
             screen for screen in reversed(self.screen_stack) if isinstance(screen, ProfileScreen)
         )
         return next(screens, self.first)
+
+    @override
+    def pop_screen(self) -> AwaitComplete:
+        closed, popped = self.screen, super().pop_screen()
+        if isinstance(closed, ProfileScreen) and self.is_screen_installed(closed):
+            closed.forget()
+        return popped
 
     def offers(self, action: str) -> bool:
         """Return whether a key's action is currently available. If not, the key is hidden."""

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from kvtop.app.session_app import SessionApp
+from kvtop.app.base import ScreenApp
 from kvtop.config.settings import Config
+from kvtop.session.base import Session
 from kvtop.session.errors import FaultError
 from kvtop.util.formatting import as_sentence
 from kvtop.widgets.dialogs import YES_OR_NO, AskScreen
@@ -28,12 +29,11 @@ _QUESTIONS: dict[type, str] = {
 """Faults that disrupt the cluster. Undoing one never needs a confirmation."""
 
 
-def inject(app: SessionApp, fault: Fault) -> None:
+def inject(app: ScreenApp, session: Session, fault: Fault) -> None:
     """Inject a fault, or show why that is not possible."""
-    session = app.session
     needs_confirmation = type(fault) in _QUESTIONS and not _is_throwaway(session.config)
     if session.why_no_faults or not needs_confirmation:
-        _inject_now(app, fault)
+        _inject_now(app, session, fault)
         return
     question = _QUESTIONS[type(fault)].format(name=fault.name)
     if isinstance(fault, Restart) and session.nodes_share_launcher:
@@ -41,7 +41,7 @@ def inject(app: SessionApp, fault: Fault) -> None:
 
     def inject_if_confirmed(answer: str | None) -> None:
         if answer == "y":
-            _inject_now(app, fault)
+            _inject_now(app, session, fault)
 
     app.push_screen(AskScreen(question, fault.name, YES_OR_NO), inject_if_confirmed)
 
@@ -51,11 +51,11 @@ def _is_throwaway(config: Config) -> bool:
     return config.cluster in ("raft", "etcd") and config.dir is None
 
 
-def _inject_now(app: SessionApp, fault: Fault) -> None:
+def _inject_now(app: ScreenApp, session: Session, fault: Fault) -> None:
     try:
-        if app.session.why_no_faults:
-            raise FaultError(app.session.why_no_faults)
-        app.session.inject(fault)
+        if session.why_no_faults:
+            raise FaultError(session.why_no_faults)
+        session.inject(fault)
     except FaultError as error:
         message = as_sentence(str(error))
         app.notify(message, title="No fault injected", severity="warning", markup=False)

@@ -22,7 +22,7 @@ from kvtop.app.saved_files import (
 )
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.route import RouteGraphScreen
-from kvtop.app.session_app import SessionApp
+from kvtop.app.shown_run import ShownRun
 from kvtop.events import WALL_CLOCK
 from kvtop.profile.scope import shown_event
 from kvtop.profile.tree import TreeOptions, ViewOptions
@@ -31,42 +31,44 @@ from kvtop.session.recorder import Recorder
 from kvtop.widgets.samples import shown_profile
 
 
-def save_flamegraph(app: SessionApp) -> None:
+def save_flamegraph(run: ShownRun) -> None:
     """Save the flamegraph on the screen as SVG; on other screens, that of the current CPU time."""
-    screen = app.top
+    screen = run.top
     if isinstance(screen, FlamegraphScreen) and screen.difference is not None:
-        _run_in_background(app, report_saved(app, save_diff_file(app.session, screen.difference)))
-    elif (request := _request_or_warn(app)) is not None:
-        _run_in_background(app, report_saved(app, save_svg_file(app.session, request)))
+        _run_in_background(
+            run, report_saved(run.app, save_diff_file(run.session, screen.difference))
+        )
+    elif (request := _request_or_warn(run)) is not None:
+        _run_in_background(run, report_saved(run.app, save_svg_file(run.session, request)))
 
 
-def save_screenshot(app: SessionApp) -> None:
+def save_screenshot(run: ShownRun) -> None:
     """Save the terminal's contents as SVG."""
-    _run_in_background(app, report_saved(app, _write_screenshot(app)))
+    _run_in_background(run, report_saved(run.app, _write_screenshot(run)))
 
 
-async def _write_screenshot(app: SessionApp) -> Path:
-    svg = app.export_screenshot(title=app.state.title)
+async def _write_screenshot(run: ShownRun) -> Path:
+    svg = run.app.export_screenshot(title=run.state.title)
     offline_svg = re.sub(r"@font-face\s*{[^}]*}", "", svg)  # Textual links to web fonts.
-    return save_text(app.session.config.output_dir, ".screenshot.svg", offline_svg)
+    return save_text(run.session.config.output_dir, ".screenshot.svg", offline_svg)
 
 
-def save_all(app: SessionApp) -> None:
+def save_all(run: ShownRun) -> None:
     """Save perf.data, perf.unfold, perf.folded and perf.svg."""
-    request = _request_or_warn(app)
+    request = _request_or_warn(run)
     if request is not None:
-        _run_in_background(app, _save_all(app, request))
+        _run_in_background(run, _save_all(run, request))
 
 
-async def _save_all(app: SessionApp, request: SaveRequest) -> None:
-    warning = perf_data_warning(app.session, request)
-    is_saved = await report_saved(app, save_all_files(app.session, request))
+async def _save_all(run: ShownRun, request: SaveRequest) -> None:
+    warning = perf_data_warning(run.session, request)
+    is_saved = await report_saved(run.app, save_all_files(run.session, request))
     if is_saved and warning:
-        app.notify(warning, severity="warning", timeout=8, markup=False)
+        run.app.notify(warning, severity="warning", timeout=8, markup=False)
 
 
-def _run_in_background(app: SessionApp, saving: Coroutine[None, None, object]) -> None:
-    app.run_worker(saving, group="save")
+def _run_in_background(run: ShownRun, saving: Coroutine[None, None, object]) -> None:
+    run.app.run_worker(saving, group="save")
 
 
 async def report_saved(app: ScreenApp, saving: Awaitable[Path]) -> bool:
@@ -81,23 +83,23 @@ async def report_saved(app: ScreenApp, saving: Awaitable[Path]) -> bool:
     return True
 
 
-def _request_or_warn(app: SessionApp) -> SaveRequest | None:
+def _request_or_warn(run: ShownRun) -> SaveRequest | None:
     """Return what to save, or show a warning and return None if there are no samples."""
-    request = _request(app)
+    request = _request(run)
     if request.counts:
         return request
-    oldest = app.state.perf.first_time
+    oldest = run.state.perf.first_time
     if oldest is not None and request.until is not None and request.until < oldest:
-        app.notify("The samples of that time have been discarded.", severity="warning")
+        run.app.notify("The samples of that time have been discarded.", severity="warning")
     else:
-        app.notify("There are no samples to save in this time window.", severity="warning")
+        run.app.notify("There are no samples to save in this time window.", severity="warning")
     return None
 
 
-def _request(app: SessionApp) -> SaveRequest:
-    state, screen = app.state, app.top
+def _request(run: ShownRun) -> SaveRequest:
+    state, screen = run.state, run.top
     trimmer = trimmer_for(state.table)
-    subject, event = app.label, shown_event(state.perf)
+    subject, event = run.label, shown_event(state.perf)
     if isinstance(screen, FlamegraphScreen) and screen.difference is None:
         scope, unit = screen.snapshot.scope, screen.flamegraph.unit
         counts, shown = screen.counts(), screen.shown()
@@ -106,7 +108,7 @@ def _request(app: SessionApp) -> SaveRequest:
         counts, shown = screen.counts(), screen.shown()
         subject, event = f"one request to {screen.route}", WALL_CLOCK
     else:
-        scope, unit = app.scope, "samples"
+        scope, unit = run.scope, "samples"
         profile = shown_profile(screen.viewer)
         counts, groups = profile.counts, grouped(state, profile, default_split(state))
         trimmed = {name: trimmer.trim(stacks, scope.all_frames) for name, stacks in groups.items()}
@@ -126,33 +128,33 @@ def _request(app: SessionApp) -> SaveRequest:
     )
 
 
-def toggle_recording(app: SessionApp) -> None:
+def toggle_recording(run: ShownRun) -> None:
     """Start a recording that includes the retained past, or stop the running one."""
-    recorder = app.session.recorder
+    recorder = run.session.recorder
     if recorder is None:
-        app.notify("This is a replay: the run is in a file already.", severity="warning")
+        run.app.notify("This is a replay: the run is in a file already.", severity="warning")
     elif recorder.current is not None:
-        _run_in_background(app, _stop_recording(app, recorder))
+        _run_in_background(run, _stop_recording(run, recorder))
     else:
-        _start_recording(app, recorder)
-    app.tick()
+        _start_recording(run, recorder)
+    run.tick()
 
 
-def _start_recording(app: SessionApp, recorder: Recorder) -> None:
-    path = timestamped_path(app.session.config.output_dir, ".kvtop").absolute()
+def _start_recording(run: ShownRun, recorder: Recorder) -> None:
+    path = timestamped_path(run.session.config.output_dir, ".kvtop").absolute()
     try:
         recorder.start(path, past_seconds=inf)
     except RecordingError as error:
-        app.notify(f"{error}.", title="Not recorded", severity="error", markup=False)
+        run.app.notify(f"{error}.", title="Not recorded", severity="error", markup=False)
         return
-    app.saved_paths.append(path)
+    run.app.saved_paths.append(path)
     text = f"{path.name}\nin {path.parent}\nPress R to stop."
-    app.notify(text, title="Recording", timeout=5, markup=False)
+    run.app.notify(text, title="Recording", timeout=5, markup=False)
 
 
-async def _stop_recording(app: SessionApp, recorder: Recorder) -> None:
+async def _stop_recording(run: ShownRun, recorder: Recorder) -> None:
     recorded = await recorder.stop()
     if recorded is not None and not recorder.problem:
         text = f"{recorded.path.name}, {recorded.size_text}\nOpen it with kvtop replay."
-        app.notify(text, title="Recorded", timeout=5, markup=False)
-    app.tick()
+        run.app.notify(text, title="Recorded", timeout=5, markup=False)
+    run.tick()

@@ -1,8 +1,8 @@
-"""The interfaces through which screens and panes use their application."""
+"""The interfaces through which screens and panes use the run or profile that they show."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -16,17 +16,13 @@ if TYPE_CHECKING:
     from kvtop.session.base import Session
     from kvtop.state.run_state import RunState
     from kvtop.widgets.flamegraph.baseline import Baseline
-    from kvtop.widgets.keys import Key
     from kvtop.workload.supervisor.protocol import Fault
 
 Opened = TypeVar("Opened", bound="Screen[None]")
 
 
 class Viewer(Protocol):
-    """An application that shows a profile, live or from a file."""
-
-    KEYS: ClassVar[tuple[Key, ...]]
-    """The global keys."""
+    """A profile, live or from a file, and what the user has selected in it."""
 
     @property
     def state(self) -> RunState:
@@ -48,7 +44,7 @@ class Viewer(Protocol):
 
 
 class RunViewer(Viewer, Protocol):
-    """An application that shows a session, live or replayed."""
+    """One session, live or replayed. It is never exchanged for another."""
 
     session: Session
     baseline: Baseline | None
@@ -78,6 +74,9 @@ class RunViewer(Viewer, Protocol):
 
     def set_label(self, label: str | None) -> None:
         """Limit all views to one target, or show all targets if ``label`` is None."""
+
+    def push_screen(self, screen: Screen[None]) -> None:
+        """Put a screen on top, unless the user has gone to another run since asking for it."""
 
     def open_screen(self, screen: Screen[None]) -> None:
         """Open a screen, or return to the one of its class that is already open."""

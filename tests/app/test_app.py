@@ -98,7 +98,7 @@ async def test_enter_leads_from_the_diagnosis_to_the_hot_line_and_its_callers(
         text = await run.press("enter")
         assert "def main():" in text and "No callers outside the runtime" in text
         await run.press("escape", "escape")
-        assert run.app.screen is run.app.dashboard
+        assert run.app.screen is run.app.shown.dashboard
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ async def test_the_source_of_a_blocked_function_shows_wall_time_per_line(
             assert re.search(r"90% +9 +text = ''", await run.text()), (
                 "a wide dashboard has a source pane"
             )
-        run.app.show_function(frame)
+        run.app.shown.show_function(frame)
         text = await run.text()
         assert re.search(r"▶ +90.0% +9000 +9 +text = ''", text)
 
@@ -150,7 +150,7 @@ async def test_r_shows_what_the_slowest_requests_waited_for(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("r")
         assert isinstance(run.app.screen, RequestsScreen)
-        assert run.app.screen.explanation is run.session.diagnosis(run.app.scope).requests
+        assert run.app.screen.explanation is run.session.diagnosis(run.app.shown.scope).requests
         assert "No slow requests; the slowest took " in text and "majority node2" in text
         assert "fdatasync" in text and "write of client0" in text
         assert "Slowest requests" not in await run.press("enter")
@@ -162,7 +162,7 @@ async def test_r_leads_with_the_cause_that_the_dashboard_names(run: Run) -> None
     for second in range(5):
         cluster.request(float(second), majority=0.2)
         cluster.stall(FOLLOWER, ThreadState.DISK, second + 0.001, second + 0.2, loop=False)
-    healthy = run.session.diagnosis(run.app.scope)
+    healthy = run.session.diagnosis(run.app.shown.scope)
     assert healthy.summary is not None
     cause = replace(healthy.summary, kind=FindingKind.REQUESTS, headline="p99 spike: a slow disk")
     slow = replace(healthy, findings=(cause,), requests=cluster.explain())
@@ -183,7 +183,7 @@ async def test_the_waterfall_gives_way_to_the_table_when_no_request_is_left(run:
         assert "Slowest requests" in text
         assert "enter waterfall" not in text
         await run.press("escape")
-        assert run.app.screen is run.app.dashboard
+        assert run.app.screen is run.app.shown.dashboard
 
 
 async def test_the_requests_screen_repeats_the_diagnosis_of_the_dashboard(tmp_path: Path) -> None:
@@ -213,16 +213,16 @@ async def test_a_time_selected_on_the_timeline_applies_to_every_screen(run: Run)
         while (timeline.end or 0.0) - 1 > elected + 0.1:
             await run.press("down")
         text = await run.press("enter")
-        selected = run.app.scope.range
+        selected = run.app.shown.scope.range
         assert selected is not None and selected.start < elected < selected.end
-        assert run.app.screen is run.app.dashboard and "esc: now" in text
+        assert run.app.screen is run.app.shown.dashboard and "esc: now" in text
         await run.press("f")
         graph = run.app.screen
         assert isinstance(graph, FlamegraphScreen)
         selected_samples = state.ring.times(SampleFilter(selected.start, selected.last))
         assert sum(graph.counts().values()) == len(selected_samples)
         await run.press("escape", "escape")
-        assert run.app.scope.range is None
+        assert run.app.shown.scope.range is None
 
 
 async def test_a_digit_on_the_timeline_jumps_back_that_many_minutes(tmp_path: Path) -> None:
@@ -231,12 +231,12 @@ async def test_a_digit_on_the_timeline_jumps_back_that_many_minutes(tmp_path: Pa
         text = await run.press("t")
         assert "1-9 minutes ago" in text.splitlines()[-1]
         await run.press("3", "enter")
-        selected = run.app.scope.range
+        selected = run.app.shown.scope.range
         assert selected is not None
         ago = run.session.state.newest - 180
         assert (
             selected.start < ago < selected.end
-            and selected.end - selected.start == run.app.scope.window
+            and selected.end - selected.start == run.app.shown.scope.window
         )
 
 
@@ -276,7 +276,7 @@ async def test_a_key_opens_its_screen_from_any_other_screen(run: Run) -> None:
             for second, cls in screens.items():
                 await run.press(first, second)
                 assert type(run.app.screen) is cls, (first, second)
-                while run.app.screen is not run.app.dashboard:
+                while run.app.screen is not run.app.shown.dashboard:
                     await run.press("escape")
         assert not run.session.faults and run.app.return_code is None
 
@@ -312,10 +312,10 @@ def test_every_global_key_has_a_footer_label_and_a_help_text() -> None:
 
 
 async def test_the_run_queue_view_needs_no_collector(run: Run) -> None:
-    end = run.app.state.newest
+    end = run.app.shown.state.newest
     times = end - 1, end, 1.0
     delay = ThreadInterval(7, 7, *times, KernelState.RUNNABLE, Precision.TRACED, None, 0, 0.123)
-    run.app.state.apply(ThreadObservations(end, (delay,)))
+    run.app.shown.state.apply(ThreadObservations(end, (delay,)))
     async with run.app.run_test(size=SIZE) as run.pilot:
         run.app.action_trace(TraceView.RUN_QUEUE)
 
@@ -355,7 +355,7 @@ async def test_every_global_action_has_a_visible_effect(run: Run) -> None:
                 before = await run.text(), run.app.focused
                 assert await run.app.run_action(action), action
                 assert (await run.text(), run.app.focused) != before or run.toasts(), action
-                while run.app.screen is not run.app.dashboard:
+                while run.app.screen is not run.app.shown.dashboard:
                     await run.press("escape")
 
 
@@ -372,7 +372,7 @@ async def test_screens_ignore_new_data_while_paused(run: Run) -> None:
         run.advance(63, 80)
         assert sum(graph.counts().values()) == weight
         await run.press("space")
-        assert run.app.scope.range is None and "PAUSED" not in await run.text()
+        assert run.app.shown.scope.range is None and "PAUSED" not in await run.text()
 
 
 async def test_a_narrow_footer_says_how_to_quit_while_recording(run: Run) -> None:
@@ -409,7 +409,7 @@ async def test_quitting_needs_confirmation_if_it_terminates_a_command(run: Run) 
         text = await run.press("q")
         assert "Quit and terminate python3, which kvtop started?" in text
         await run.press("q", "enter")
-        assert run.app.return_code is None and run.app.screen is run.app.dashboard
+        assert run.app.return_code is None and run.app.screen is run.app.shown.dashboard
         await run.pilot.press("q", "y")
         await run.pilot.pause()
         assert run.app.return_code == 0
@@ -428,16 +428,16 @@ async def test_quitting_needs_no_confirmation_without_a_command(run: Run) -> Non
 async def test_selecting_a_node_filters_all_screens_until_escape(run: Run) -> None:
     app = run.app
     async with app.run_test(size=SIZE) as run.pilot:
-        app.dashboard.targets.focus()
+        app.shown.dashboard.targets.focus()
         text = await run.press("enter")
-        assert app.label == "node1" and "only node1 (esc: all)" in text
+        assert app.shown.label == "node1" and "only node1 (esc: all)" in text
         await run.press("f")
         graph = app.screen
         assert isinstance(graph, FlamegraphScreen)
         all_samples = sum(run.session.state.ring.stack_counts().values())
         assert 0 < sum(graph.counts().values()) < all_samples / 3
         await run.press("escape", "escape")
-        assert app.label is None
+        assert app.shown.label is None
 
 
 async def test_waits_are_recorded_only_while_a_flamegraph_shows_them(run: Run) -> None:
@@ -490,8 +490,8 @@ async def test_a_baseline_includes_the_stacks_of_the_runtime_sampler(run: Run) -
     state.apply(ProcessUsage(START + 61, "app", 9, 1.0, 1, 1, "running"))
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("f", "b")
-        assert run.app.baseline is not None
-        assert python in run.app.baseline.side.counts
+        assert run.app.shown.baseline is not None
+        assert python in run.app.shown.baseline.side.counts
 
 
 async def test_escape_clears_the_search_then_the_zoom_then_closes_the_screen(run: Run) -> None:
@@ -510,7 +510,7 @@ async def test_escape_clears_the_search_then_the_zoom_then_closes_the_screen(run
         await run.press("escape")
         assert state.zoom == 0 and run.app.screen is screen
         await run.press("escape")
-        assert run.app.screen is run.app.dashboard
+        assert run.app.screen is run.app.shown.dashboard
 
 
 async def test_next_event_switches_events_only_if_several_were_sampled(run: Run) -> None:

@@ -292,7 +292,7 @@ async def test_highlighted_source_is_legible(tmp_path: Path, pid: int, theme: st
     await run.session.collectors.read_sources()
     file.write_text(CODE_WITH_ALL_TOKEN_TYPES)
     async with run.app.run_test(size=(120, 40)) as run.pilot:
-        run.app.show_function(Frame("f", "a.py", FrameKind.MANAGED, str(file)))
+        run.app.shown.show_function(Frame("f", "a.py", FrameKind.MANAGED, str(file)))
 
         assert "return 1.5" in await run.text()
         assert_text_is_legible(run)

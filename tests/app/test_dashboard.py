@@ -137,7 +137,7 @@ async def test_a_maximized_pane_is_restored(cluster: Run, key: str) -> None:
 async def test_a_click_on_a_title_maximizes_the_pane(cluster: Run) -> None:
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
         await cluster.text()
-        await cluster.pilot.click(cluster.app.dashboard.perf_stat, offset=(5, 0))
+        await cluster.pilot.click(cluster.app.shown.dashboard.perf_stat, offset=(5, 0))
 
         assert "1 Raft" not in await cluster.text()
 
@@ -149,7 +149,7 @@ async def test_a_fault_is_marked_on_the_time_axis(cluster: Run) -> None:
     cluster.session.state.apply(Marker(START + 20, MarkerKind.PAUSE, "node0 paused", "node0"))
     async with cluster.app.run_test(size=(200, 50)) as cluster.pilot:
         await cluster.text()
-        axis = widget_text(cluster.app.dashboard.throughput).splitlines()[-1]
+        axis = widget_text(cluster.app.shown.dashboard.throughput).splitlines()[-1]
 
     assert re.search(r"-60 s .*node0 paused ▲.* now", axis)
 
@@ -179,16 +179,16 @@ async def test_enter_opens_the_source_of_the_hottest_function(cluster: Run) -> N
         await cluster.press("4", "enter")
 
         assert isinstance(cluster.app.screen, FunctionScreen)
-        hottest = cluster.session.cpu_functions(cluster.app.scope).functions[0]
+        hottest = cluster.session.cpu_functions(cluster.app.shown.scope).functions[0]
         assert cluster.app.screen.frame == hottest.frame
 
 
 async def test_the_function_screen_shows_the_self_time_of_perf_top(cluster: Run) -> None:
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
         await cluster.text()
-        functions = cluster.session.cpu_functions(cluster.app.scope).functions
+        functions = cluster.session.cpu_functions(cluster.app.shown.scope).functions
         flush = next(row for row in functions if row.symbol == "Persister.flush")
-        cluster.app.show_function(flush.frame)
+        cluster.app.shown.show_function(flush.frame)
 
         assert f"self {flush.self_share:.1%}" in await cluster.text()
 

@@ -37,7 +37,7 @@ async def test_a_reused_flamegraph_has_the_present_selection_at_once(tmp_path: P
     run = Run(tmp_path, state=filled())
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("f", "escape")
-        run.app.set_label("node1")
+        run.app.shown.set_label("node1")
 
         run.app.action_open("flamegraph")
 
@@ -66,7 +66,7 @@ async def test_r_opens_with_the_last_diagnosis_only_if_that_is_recent(
     run = Run(tmp_path, state=filled())
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("r", "escape")
-        last = run.session.diagnosis(run.app.scope)
+        last = run.session.diagnosis(run.app.shown.scope)
         run.advance(60, 60 + seconds)
 
         run.app.action_open("requests")
@@ -84,7 +84,7 @@ async def test_another_run_gets_screens_of_its_own(tmp_path: Path) -> None:
     other = FakeSession(run.session.config, make_state(has_cluster=False))
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "node1 is leader" in await run.press("f", "t")
-        run.app._cover_with(other)
+        run.app.shown.cover_with(other)
         await run.text()
 
         assert "No events or log lines" in await run.press("t")
@@ -101,4 +101,4 @@ async def test_a_theme_that_was_chosen_meanwhile_applies(tmp_path: Path) -> None
 
         screen = run.app.screen
         assert isinstance(screen, FlamegraphScreen)
-        assert screen.flamegraph.plain.bgcolor == run.app.dashboard.perf_top.plain.bgcolor
+        assert screen.flamegraph.plain.bgcolor == run.app.shown.dashboard.perf_top.plain.bgcolor

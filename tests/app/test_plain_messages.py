@@ -52,7 +52,7 @@ async def test_only_a_failed_command_is_an_alarm(
 
     async with run.app.run_test(size=(120, 40)) as run.pilot:
         has_marker = "exited ▲" in await run.text()
-        [badge] = run.app.dashboard.header._state()
+        [badge] = run.app.shown.dashboard.header._state()
 
     assert (badge.style == "loud", has_marker) == (is_alarm, is_alarm)
 
@@ -64,7 +64,7 @@ async def test_a_busy_process_runs_although_its_main_thread_sleeps(tmp_path: Pat
 
     async with dashboard(tmp_path, state) as run:
         await run.text()
-        lines = widget_text(run.app.dashboard.targets).splitlines()
+        lines = widget_text(run.app.shown.dashboard.targets).splitlines()
 
     assert "running" in next(line for line in lines if label in line)
 
@@ -73,7 +73,9 @@ async def test_a_function_without_lines_lists_its_callees(tmp_path: Path) -> Non
     async with dashboard(tmp_path, c_program()) as run:
         await run.text()
         rows = run.app.screen.query_one(PerfTopPane).items
-        run.app.show_function(next(r.frame for r in rows if r.frame and r.frame.symbol == "parse"))
+        run.app.shown.show_function(
+            next(r.frame for r in rows if r.frame and r.frame.symbol == "parse")
+        )
 
         assert "88.9% of its time is in hash" in await run.text()
 

@@ -114,7 +114,7 @@ async def test_the_finding_about_another_route_is_not_shown(tmp_path: Path) -> N
 
 async def test_a_long_poll_has_no_table(tmp_path: Path) -> None:
     async with opened(tmp_path, server_state([ITEMS, LONG_POLL]), "down") as run:
-        assert run.app.top is run.app.dashboard
+        assert run.app.top is run.app.shown.dashboard
 
 
 async def test_the_table_follows_new_requests(tmp_path: Path) -> None:

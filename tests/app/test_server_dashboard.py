@@ -44,7 +44,7 @@ async def test_a_route_has_its_rate_latency_and_main_cost(
     run = attached(tmp_path, server_state())
     async with run.app.run_test(size=size) as run.pilot:
         await run.text()
-        text = widget_text(run.app.dashboard.routes)
+        text = widget_text(run.app.shown.dashboard.routes)
 
     assert re.search(r"1 Requests.*measured in the kernel", text)
     assert re.search(r"GET /orders +4 +(\d+ ms +){2,3}━+ 90% postgres", text)
@@ -129,7 +129,7 @@ async def test_the_requests_pane_appears_with_the_first_request(tmp_path: Path) 
 
 async def test_the_layout_stays_when_the_requests_stop(tmp_path: Path) -> None:
     run = attached(tmp_path, server_state())
-    state, dashboard = run.session.state, run.app.dashboard
+    state, dashboard = run.session.state, run.app.shown.dashboard
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.text()
         before = dashboard.routes.region, dashboard.latency.region

@@ -78,17 +78,20 @@ async def test_other_screens_show_the_filter_until_escape_clears_it(run: Run) ->
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "only ticker" in await run.press("H", "down", "f")
         assert "only ticker (esc: all)" in await run.press("escape", "H")
-        assert "parse" not in widget_text(run.app.dashboard.perf_top)
+        assert "parse" not in widget_text(run.app.shown.dashboard.perf_top)
 
         assert "only ticker" not in await run.press("escape")
-        assert "parse" in widget_text(run.app.dashboard.perf_top)
+        assert "parse" in widget_text(run.app.shown.dashboard.perf_top)
 
 
 async def test_the_arrow_keys_select_a_part_of_the_time(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("H", "left", "left")
 
-    assert run.app.scope.range and (run.app.scope.range.start, run.app.scope.range.end) == (20, 25)
+    assert run.app.shown.scope.range and (
+        run.app.shown.scope.range.start,
+        run.app.shown.scope.range.end,
+    ) == (20, 25)
     assert re.search("all threads .*─━+─", text) and "(esc: now)" in text
 
 
@@ -100,7 +103,7 @@ async def test_dragging_selects_a_part_of_the_time(run: Run) -> None:
         await run.pilot.mouse_down(pane, (cells.start, 3))
         await run.pilot.mouse_up(pane, (pane.content_offset.x + cells[len(cells) // 2], 3))
 
-    assert run.app.scope.range and run.app.scope.range.end == pytest.approx(15, abs=1)
+    assert run.app.shown.scope.range and run.app.shown.scope.range.end == pytest.approx(15, abs=1)
 
 
 async def test_enter_opens_the_function_of_the_row(run: Run) -> None:
@@ -111,4 +114,6 @@ async def test_enter_opens_the_function_of_the_row(run: Run) -> None:
 
 async def test_the_list_of_commands_mentions_threads(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
-        assert "H" in [key for key, text, _ in run.app.dashboard.commands() if "thread" in text]
+        assert "H" in [
+            key for key, text, _ in run.app.shown.dashboard.commands() if "thread" in text
+        ]

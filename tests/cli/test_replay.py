@@ -72,7 +72,7 @@ def toasts(app: ReplayApp) -> str:
 
 async def test_seeking_moves_forwards_and_backwards(file: Path, tmp_path: Path) -> None:
     app = await opened(file, tmp_path)
-    state = app.session.state
+    state = app.shown.session.state
     async with app.run_test(size=SIZE) as pilot:
         before = await shown(pilot)
         count = len(state.ring)
@@ -128,13 +128,13 @@ async def test_every_view_works_on_it(file: Path, tmp_path: Path) -> None:
         ):
             await shown(pilot, key)
             assert isinstance(app.screen, screen)
-            before = len(app.session.state.ring)
+            before = len(app.shown.session.state.ring)
             await shown(pilot, "comma")
             await shown(pilot, "full_stop", "full_stop")
             assert isinstance(app.screen, screen)
-            assert len(app.session.state.ring) > before
+            assert len(app.shown.session.state.ring) > before
             await shown(pilot, "escape")
-            assert app.screen is app.dashboard
+            assert app.screen is app.shown.dashboard
         await shown(pilot, "f", "b", "full_stop")
         assert "baseline" in await shown(pilot, "d")
 
@@ -158,10 +158,10 @@ async def test_the_flamegraph_follows_the_playback_position(file: Path, tmp_path
 async def test_faults_cannot_be_injected_into_a_replay(file: Path, tmp_path: Path) -> None:
     app = await opened(file, tmp_path)
     async with app.run_test(size=SIZE) as pilot:
-        app.dashboard.targets.focus()
+        app.shown.dashboard.targets.focus()
         await shown(pilot, "x")
         assert toasts(app) == "Faults cannot be injected into a replay."
-        assert app.screen is app.dashboard
+        assert app.screen is app.shown.dashboard
 
 
 async def test_a_replay_cannot_be_recorded(file: Path, tmp_path: Path) -> None:

@@ -64,7 +64,7 @@ async def dashboard(path: Path, directory: Path, all_frames: bool = False) -> As
     player.seek(inf)
     run = Run(directory, "--attach", "1", state=player.state)
     run.session.collectors = ReplayCollectors(player)
-    run.app.scope = Scope(600, all_frames=all_frames)
+    run.app.shown.scope = Scope(600, all_frames=all_frames)
     async with run.app.run_test(size=(120, 40)) as run.pilot:
         await run.text()
         yield run
@@ -98,8 +98,8 @@ async def test_perf_top_and_the_table_of_the_flamegraph(
 async def test_the_source_view_with_a_single_sample_count(path: Path, tmp_path: Path) -> None:
     _, self_text, total_text = (await asyncio.to_thread(json_rows, path))[0]
     async with dashboard(path, tmp_path) as run:
-        table = run.session.cpu_functions(run.app.scope)
-        run.app.show_function(table.functions[0].frame)
+        table = run.session.cpu_functions(run.app.shown.scope)
+        run.app.shown.show_function(table.functions[0].frame)
         text = await run.text()
 
     assert f"total {total_text}, self {self_text}" in text

@@ -245,13 +245,13 @@ async def test_the_dashboard_lists_all_hosts_and_names_the_missing_one(
             app.tick()
             await pilot.pause()
             assert "db2 is missing: db2 cannot be reached by ssh" in screen_text(app)
-            processes = widget_text(app.dashboard.targets)
+            processes = widget_text(app.shown.dashboard.targets)
             assert re.search(r"db1: shop\(7\) +running +12% ", processes)
             assert re.search(r"db2: shop\(7\) +no host +–", processes)
             await pilot.press("5")  # The perf stat pane has room for host columns when maximized.
             app.tick()
             await pilot.pause()
-            assert re.search(r"all +db1 +db2", widget_text(app.dashboard.perf_stat))
+            assert re.search(r"all +db1 +db2", widget_text(app.shown.dashboard.perf_stat))
 
 
 async def test_without_reconnect_a_lost_host_makes_the_run_incomplete(

@@ -32,7 +32,7 @@ async def rows(state: RunState, directory: Path) -> list[str]:
     run = Run(directory, state=state)
     async with run.app.run_test(size=(120, 12)) as run.pilot:
         await run.press("2")  # Only three panes fit.
-        lines = widget_text(run.app.dashboard.perf_stat).splitlines()[1:-1]
+        lines = widget_text(run.app.shown.dashboard.perf_stat).splitlines()[1:-1]
     texts = (" ".join(line.strip("│ ▁▂▃▄▅▆▇█").split()) for line in lines)
     return [text for text in texts if text]
 

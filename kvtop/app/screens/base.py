@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from textual import events
 from textual.app import ComposeResult
@@ -100,7 +100,7 @@ class ProfileScreen(DismissesOnce, HasKeys, Screen[None]):
             for key in node.KEYS
             if key.footer and self._offers(node, key)
         ]
-        for key in self.viewer.KEYS:
+        for key in cast(HasKeys, self.app).KEYS:
             word = self.footer_label(key)
             if word and self.viewer.offers(key.action):
                 position = 0 if key.key == "enter" else len(hints)

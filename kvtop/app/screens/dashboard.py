@@ -222,8 +222,7 @@ class DashboardScreen(ProfileScreen):
 
     def _panes_to_refresh(self) -> list[DashboardPane]:
         """Lay the panes out, and return the header and those that are visible."""
-        is_shown_run = self.header.state is self.state  # Another may have been opened from it.
-        if not self.header.is_mounted or not is_shown_run:
+        if not self.header.is_mounted:
             return []
         self._place_panes()
         return [self.header, *self._regions]

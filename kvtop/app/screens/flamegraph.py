@@ -168,7 +168,7 @@ class FlamegraphScreen(GraphScreen):
     @override
     def open_function(self, function: Frame) -> None:
         snapshot = None if self.is_live or self.comparison else self.snapshot
-        self.app.push_screen(FunctionScreen(self.viewer, function, snapshot))
+        self.viewer.push_screen(FunctionScreen(self.viewer, function, snapshot))
 
     # Data
 

@@ -239,7 +239,9 @@ class FunctionScreen(PaneScreen):
     def open_selection(self) -> None:
         caller = self.callers.chosen
         if caller is not None:
-            self.app.push_screen(FunctionScreen(self.viewer, caller.frame, self.callers.snapshot))
+            self.viewer.push_screen(
+                FunctionScreen(self.viewer, caller.frame, self.callers.snapshot)
+            )
 
     @work(exclusive=True)
     async def action_again(self) -> None:

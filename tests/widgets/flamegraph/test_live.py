@@ -31,7 +31,7 @@ def state_with_long_trunk() -> RunState:
 
 @asynccontextmanager
 async def shown(run: Run, height: int) -> AsyncIterator[tuple[LiveFlamegraph, Pilot[object]]]:
-    graph = LiveFlamegraph(run.app)
+    graph = LiveFlamegraph(run.app.shown)
     async with WidgetApp(graph).run_test(size=(120, height)) as pilot:
         await pilot.pause()
         yield graph, pilot
@@ -94,7 +94,7 @@ async def test_the_graph_follows_the_selected_target(tmp_path: Path) -> None:
     run = Run(tmp_path)
     async with shown(run, height=8) as (graph, _):
         all_targets = graph.state.tree.total[ROOT]
-        run.app.label = "node0"
+        run.app.shown.label = "node0"
 
         graph.refresh_data()
 

@@ -1,0 +1,389 @@
+"""One run in the application: its session, what the user has selected in it, and its screens.
+
+A screen belongs to one `ShownRun` for life, and that to one session. So a message that a screen
+handles late, when another run is on top, still finds the stacks and the selection that it was
+about.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from importlib import import_module
+from time import monotonic
+from typing import TYPE_CHECKING, TypeVar, cast
+
+from kvtop.app import faults
+from kvtop.app.base import ScreenApp
+from kvtop.app.screens.base import SCREENS, ProfileScreen
+from kvtop.app.screens.dashboard import DashboardScreen
+from kvtop.config.crash_log import report_crash
+from kvtop.config.settings import UsageError
+from kvtop.events import Health, Service
+from kvtop.events.trace import TraceView
+from kvtop.profile.frames import Frame
+from kvtop.profile.scope import Scope
+from kvtop.session.base import Session
+from kvtop.session.errors import StartError
+from kvtop.state.run_state import RunState
+from kvtop.util.async_tasks import first_completed
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.toolkit.line import shorten
+from kvtop.widgets.toolkit.pane import LineWidget
+from kvtop.workload.supervisor.protocol import Fault
+
+if TYPE_CHECKING:
+    from textual.screen import Screen
+
+    # Loaded at run time only when needed, because they take long to load.
+    from kvtop.diagnosis.model import Finding
+    from kvtop.widgets.flamegraph.baseline import Baseline
+    from kvtop.widgets.viewer import RunViewer
+
+_FIRST_DATA_INTERVAL, _FIRST_DATA_TIMEOUT = 0.02, 10.0  # seconds
+_PAUSE_PER_EARLY_REFRESH = 2.0
+"""In multiples of its duration. On a busy machine, the collectors need that time to start."""
+_CLUSTER_CHECK_INTERVAL = 0.25
+"""Seconds. A lost quorum must not wait for the next refresh, which may be ten seconds away."""
+_MAX_THREAD_NAME_WIDTH = 20
+_NOTICE_SECONDS = 30.0
+_SCREEN_BY_VIEW = {
+    "wall_clock": "all_time",
+    "off_cpu": "waits",
+    "slow_requests": "requests",
+    "time_map": "time",
+}
+Opened = TypeVar("Opened", bound="Screen[None]")
+
+
+async def _until(event: asyncio.Event) -> None:
+    await event.wait()
+
+
+class ShownRun:
+    """Screens and panes reach it through the `RunViewer` protocol."""
+
+    def __init__(self, app: ScreenApp, session: Session, origin: ShownRun | None = None) -> None:
+        self.app = app
+        self.session = session
+        self.origin = origin
+        """The run from which this one was opened. It goes on meanwhile."""
+        self.covered_by: ShownRun | None = None
+        """The run that was opened from this one, until the user goes back."""
+        self.scope: Scope = Scope(origin.scope.window if origin else session.config.window)
+        self.label: str | None = None
+        self.thread_name = ""
+        self.paused = False
+        self.baseline: Baseline | None = None
+        self._kept: dict[object, ProfileScreen] = {}
+        """The screens that are reused, by class."""
+        self._visits: dict[asyncio.Task[None], asyncio.Event] = {}
+        """The tasks that run the sessions opened from here, each with the event that ends it."""
+        self._opening: asyncio.Event | None = None
+        """The event that ends the session which is starting, if one is."""
+        self._cluster_state: object = None
+        self._waits_followed = self._has_new_locations = False
+        self.dashboard = self._new_dashboard()
+        session.on_location_resolved = self._on_location_resolved
+
+    def _new_dashboard(self) -> DashboardScreen:
+        if not self.state.info.is_machine:
+            return DashboardScreen(self)
+        from kvtop.app.screens.machine import MachineScreen
+
+        return MachineScreen(self)
+
+    @property
+    def state(self) -> RunState:
+        """Everything known about the run."""
+        return self.session.state
+
+    def offers(self, action: str) -> bool:
+        """Return whether a key's action is currently available."""
+        return self.app.offers(action)
+
+    def inject(self, fault: Fault) -> None:
+        """Inject a fault into the cluster, after a confirmation if its data is the user's."""
+        faults.inject(self.app, self.session, fault)
+
+    def source_of(self, frame: Frame) -> str:
+        """Return ``file:line`` of a compiled function, or '' if it is not resolved yet."""
+        return self.state.source_of(frame) or self.session.native_lines.source_of(frame)
+
+    def _on_location_resolved(self) -> None:
+        """Redraw once for all the locations of a lookup, which arrive together."""
+        if not self._has_new_locations:
+            self._has_new_locations = True
+            self.app.call_later(self._show_locations)
+
+    def _show_locations(self) -> None:
+        self._has_new_locations = False
+        for pane in self.top.query(LineWidget):
+            pane.redraw()
+
+    # Refreshing
+
+    @property
+    def banner(self) -> str:
+        """The notice at the right end of the footer, such as REC or PAUSED."""
+        text = self.session.banner
+        if self.scope.tids is not None and not self.top.HAS_HEADER:
+            text += f" only {self.thread_name} "
+        return f"{text} PAUSED (space resumes) " if self.paused else text
+
+    def tick(self, only_due: bool = False) -> None:
+        """Refresh the footer and, unless paused, the data of the top screen.
+
+        With ``only_due``, leave out what the scheduler has slowed down.
+        """
+        if not self._is_in_front:
+            return
+        self.top.set_banner(self.banner)
+        self.top.show_hints()
+        if self.paused:
+            return
+        if only_due:
+            self.top.refresh_due()
+        else:
+            self.top.refresh_data()
+
+    def start_refreshing(self) -> None:
+        """Start what cannot wait for the application's next `tick`."""
+        if self.state.info.has_cluster:
+            self.dashboard.set_interval(_CLUSTER_CHECK_INTERVAL, self._show_cluster_changes)
+        self._await_data(monotonic() + _FIRST_DATA_TIMEOUT)
+
+    def _show_cluster_changes(self) -> None:
+        """Refresh the cluster's panes at once if a node has changed its role or state."""
+        state = [
+            (node.state, node.role, node.partitioned, node.disk_delay, node.hotspot)
+            for node in self.state.cluster.nodes.values()
+        ]
+        if state != self._cluster_state and not self.paused:
+            self._cluster_state = state
+            if self.app.top is self.dashboard:
+                self.dashboard.refresh_cluster_state()
+
+    def _await_data(self, until: float) -> None:
+        """Do not wait for the next refresh to show the first samples."""
+        began_at = monotonic()
+        self.tick()
+        pause = _PAUSE_PER_EARLY_REFRESH * (monotonic() - began_at)
+        state = self.state
+        has_data = state.perf.last_time is not None
+        if state.info.is_machine:
+            has_data = bool(state.activity.machine)
+        if not has_data and monotonic() < until:
+            self.app.set_timer(max(_FIRST_DATA_INTERVAL, pause), partial(self._await_data, until))
+
+    # The selection
+
+    def set_scope(self, scope: Scope) -> None:
+        """Show another time window on every screen."""
+        self.scope = scope
+        if self._is_in_front:
+            self.top.on_scope_changed()
+
+    def select_threads(self, tids: frozenset[int] | None, name: str = "") -> None:
+        """Show the stacks of only some threads, or of all for None."""
+        self.thread_name = shorten(safe_text(name), _MAX_THREAD_NAME_WIDTH)
+        self.set_scope(self.scope.of_threads(tids))
+
+    def set_label(self, label: str | None) -> None:
+        """Limit all views to one process, or show all processes if ``label`` is None."""
+        self.label = label
+        self.set_scope(self.scope.of_threads(None))
+
+    def follow_waits(self, on: bool) -> None:
+        """Have waits sampled faster for as long as any screen shows them."""
+        from kvtop.app.screens.flamegraph import FlamegraphScreen
+
+        graphs = [graph for graph in self._screens if isinstance(graph, FlamegraphScreen)]
+        on = on or any(graph.clock != "CPU" for graph in graphs)
+        stopped = self.state.health("off_cpu").health is Health.UNAVAILABLE
+        if on != self._waits_followed or (on and stopped):
+            self._waits_followed = on
+            self.session.collectors.follow_waits(on)
+
+    # Screens
+
+    @property
+    def _screens(self) -> list[ProfileScreen]:
+        """This run's open screens, from the bottom to the top."""
+        screens = (each for each in self.app.screen_stack if isinstance(each, ProfileScreen))
+        return [screen for screen in screens if screen.viewer is self]
+
+    @property
+    def top(self) -> ProfileScreen:
+        """This run's topmost screen that is not a dialog."""
+        return next(reversed(self._screens), self.dashboard)
+
+    @property
+    def _is_in_front(self) -> bool:
+        return self.app.top.viewer is self
+
+    def _uncover(self, screen: ProfileScreen) -> None:
+        while self.app.screen is not screen:
+            self.app.pop_screen()
+
+    def push_screen(self, screen: Screen[None]) -> None:
+        """Put a screen on top, unless the user has gone to another run since asking for it."""
+        assert isinstance(screen, ProfileScreen)
+        if self._is_in_front:
+            self.app.push_screen(screen, self._refresh_after_repaint)
+            screen.set_banner(self.banner)
+
+    def _refresh_after_repaint(self, _result: None) -> None:
+        """Show the uncovered screen as it was, and only then spend time on its new data."""
+        self.app.call_later(self.app.call_after_refresh, self._refresh_top)
+
+    def _refresh_top(self) -> None:
+        self.app.top.refresh_data()
+
+    def open_screen(self, screen: Screen[None]) -> None:
+        """Open a screen, or return to the one of its class that is already open."""
+        same = [each for each in self._screens if type(each) is type(screen)]
+        if same:
+            self._uncover(same[-1])
+        else:
+            self.push_screen(screen)
+
+    def open_kept(self, kind: Callable[[RunViewer], Opened]) -> Opened:
+        """Like `open_screen`, but build the screen only once: that takes longer than filling it."""
+        if kind not in self._kept:
+            self._kept[kind] = cast(ProfileScreen, kind(self))
+            self.app.install_screen(self._kept[kind], str(id(self._kept[kind])))
+        screen = self._kept[kind]
+        was_open = screen in self._screens
+        self.open_screen(screen)
+        if screen.is_mounted and not was_open:
+            screen.reopen()
+            screen.show_hints()
+        return cast(Opened, screen)
+
+    def open_named(self, name: str) -> None:
+        """Open one of the `SCREENS`. Its module is imported now, to keep start-up fast."""
+        if (screen := self.top.narrowed(name)) is not None:
+            self.open_screen(screen)
+        else:
+            import_module(f"kvtop.app.screens.{SCREENS[name]}").show(self, name)
+
+    def show_function(self, frame: Frame) -> None:
+        """Open the source and the callers of a function."""
+        from kvtop.app.screens.function import FunctionScreen
+
+        self.push_screen(FunctionScreen(self, frame))
+
+    def show_route(self, name: str) -> None:
+        """Open the table of where a route's time goes."""
+        from kvtop.app.screens.route import RouteScreen
+
+        self.open_screen(RouteScreen(self, name))
+
+    def show_trace(self, view: TraceView) -> None:
+        """Open the table of a trace."""
+        from kvtop.app.screens.trace import TraceScreen
+
+        self.open_screen(TraceScreen(self, view))
+
+    def show_evidence(self, finding: Finding) -> None:
+        """Open the view on which a finding is based."""
+        if not self._is_in_front:
+            return
+        view = self.session.available_view(finding.view)
+        if finding.function is not None:
+            self.show_function(finding.function.frame)
+        elif view in tuple(TraceView):
+            self.show_trace(TraceView(view))
+        else:
+            self.open_named(_SCREEN_BY_VIEW.get(view, view))
+
+    # Runs that are opened from this one
+
+    @property
+    def way_back(self) -> str:
+        """What escape on the dashboard returns to, if it was opened from another run; or ""."""
+        if self._opening is not None:
+            return "cancel"
+        if self.origin is None:
+            return ""
+        return "machine" if self.origin.state.info.is_machine else "back"
+
+    def attach(self, service: Service, host: str) -> None:
+        """Open the dashboard of one of the machine's services, until the user goes back."""
+        from kvtop.app.visits import service_session
+
+        if self.offers("attach"):
+            notice = f"Attaching to {safe_text(service.name)} …"
+            self.visit(partial(service_session, self.session, service, host), notice)
+
+    def visit(self, make_session: Callable[[], Session], notice: str) -> None:
+        """Show ``notice`` while another session starts, and then that session."""
+        if self._opening is not None or not self._is_in_front:
+            return
+        self.app.notify(notice, timeout=_NOTICE_SECONDS, markup=False)
+        is_over = self._opening = asyncio.Event()
+        task = asyncio.create_task(self._run_visit(make_session, is_over))
+        self._visits[task] = is_over
+        task.add_done_callback(self._visits.pop)
+
+    def cancel_opening(self) -> bool:
+        """End the session that is starting, and return whether there is one."""
+        if self._opening is None:
+            return False
+        self._opening.set()
+        self.app.clear_notifications()
+        return True
+
+    def go_back(self) -> None:
+        """End this run, and return to the one from which it was opened."""
+        if self.origin is None or not self._is_in_front:
+            return
+        self.origin.covered_by = None
+        for is_over in self.origin._visits.values():
+            is_over.set()
+        self._uncover(self.dashboard)
+        self.dashboard.dismiss()
+        for screen in self._kept.values():
+            self.app.uninstall_screen(screen)
+            screen.remove()
+
+    async def end_visits(self) -> None:
+        """Stop the sessions that were opened from this one."""
+        for is_over in self._visits.values():
+            is_over.set()
+        await asyncio.gather(*self._visits)
+
+    async def _run_visit(self, make_session: Callable[[], Session], is_over: asyncio.Event) -> None:
+        """Start a session, show it until ``is_over`` is set, and then stop it."""
+        async with AsyncExitStack() as cleanup:
+            try:
+                session = await asyncio.to_thread(make_session)  # It imports, and reads /proc.
+                if is_over.is_set():
+                    return
+                cleanup.push_async_callback(session.stop)
+                await first_completed(session.start(), _until(is_over))
+                if not is_over.is_set() and self._is_in_front and self.app.is_running:
+                    cleanup.push_async_callback(self.cover_with(session).end_visits)
+            except Exception as error:
+                is_over.set()
+                is_expected = isinstance(error, UsageError | StartError)
+                message = str(error) if is_expected else report_crash(error)
+                self.app.clear_notifications()
+                self.app.notify(message, title="Not attached", severity="warning", markup=False)
+            finally:
+                self._opening = None
+            await is_over.wait()
+
+    def cover_with(self, session: Session) -> ShownRun:
+        """Show a session that has started in front of this run."""
+        run = ShownRun(self.app, session, self)
+        self._uncover(self.dashboard)  # Other screens keep collectors busy.
+        self.app.clear_notifications()
+        self.push_screen(run.dashboard)
+        self.covered_by = run
+        run.dashboard.set_banner(run.banner)
+        run.dashboard.call_later(run.start_refreshing)
+        return run
