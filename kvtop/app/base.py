@@ -8,10 +8,12 @@ from codecs import getincrementaldecoder
 from collections.abc import Iterator
 from pathlib import Path
 from select import select
+from traceback import walk_tb
 from typing import Any, ClassVar, TypeVar
 
 from rich.text import Text
 from textual import constants, on
+from textual._context import active_message_pump
 from textual._xterm_parser import XTermParser
 from textual.app import App
 from textual.await_complete import AwaitComplete
@@ -19,11 +21,13 @@ from textual.binding import Binding, BindingType
 from textual.command import CommandPalette, DiscoveryHit, Hit, Hits, Provider
 from textual.driver import Driver
 from textual.drivers.linux_driver import LinuxDriver
+from textual.worker import WorkerFailed
 from typing_extensions import override
 
 from kvtop.app.screens.base import Command, ProfileScreen
 from kvtop.config.options import THEMES
-from kvtop.widgets.toolkit.pane import HasKeys
+from kvtop.widgets.toolkit.errors import SurvivesErrors, report_survived
+from kvtop.widgets.toolkit.pane import ERROR_SECONDS, HasKeys, LineWidget
 from kvtop.widgets.toolkit.theme import DARK, LIGHT
 
 Result = TypeVar("Result")
@@ -78,7 +82,7 @@ class BaseApp(App[Result]):
         return result
 
 
-class ScreenApp(HasKeys, BaseApp[int]):
+class ScreenApp(SurvivesErrors, HasKeys, BaseApp[int]):
     """An application with a stack of `ProfileScreen`. Global keys act on the top one."""
 
     TITLE = "kvtop"
@@ -99,6 +103,32 @@ class ScreenApp(HasKeys, BaseApp[int]):
             screen for screen in reversed(self.screen_stack) if isinstance(screen, ProfileScreen)
         )
         return next(screens, self.first)
+
+    @override
+    def _handle_exception(self, error: Exception) -> None:
+        """Show an error of a key, message, timer or worker, and go on. Textual would exit."""
+        if isinstance(error, WorkerFailed) and isinstance(error.error, Exception):
+            error = error.error
+        pane = _pane_that_raised(error)
+        has_nothing_to_show = pane is None and not self._dom_ready
+        if has_nothing_to_show or isinstance(error, MemoryError):
+            super()._handle_exception(error)
+            return
+        text = report_survived(self, error)
+        if pane is not None and pane.is_attached and pane.size.height > 1:
+            pane.show_error(text)
+        elif all(toast.message != text for toast in self._notifications):
+            self.notify(
+                text, title="Internal error", severity="error", timeout=ERROR_SECONDS, markup=False
+            )
+        self._close_failed_dialog()
+
+    def _close_failed_dialog(self) -> None:
+        """Close a dialog whose handler raised an error, because it takes no more keys."""
+        if not self.screen_stack or self.screen is self.top:
+            return
+        if active_message_pump.get(None) in self.screen.walk_children(with_self=True):
+            self.pop_screen()
 
     @override
     def pop_screen(self) -> AwaitComplete:
@@ -131,6 +161,16 @@ class ScreenApp(HasKeys, BaseApp[int]):
     @override
     async def action_quit(self) -> None:
         self.exit(0)
+
+
+def _pane_that_raised(error: Exception) -> LineWidget | None:
+    """Return the innermost pane with a method in the traceback.
+
+    Textual does not tell: it runs the actions of all keys, and all workers, as the application.
+    """
+    owners = (frame.f_locals.get("self") for frame, _ in walk_tb(error.__traceback__))
+    panes = [owner for owner in owners if isinstance(owner, LineWidget)]
+    return panes[-1] if panes else None
 
 
 def _palette_row(key: str, text: str) -> Text:

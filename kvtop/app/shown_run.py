@@ -19,7 +19,6 @@ from kvtop.app import faults
 from kvtop.app.base import ScreenApp
 from kvtop.app.screens.base import SCREENS, ProfileScreen
 from kvtop.app.screens.dashboard import DashboardScreen
-from kvtop.config.crash_log import report_crash
 from kvtop.config.settings import UsageError
 from kvtop.events import Health, Service
 from kvtop.events.trace import TraceView
@@ -30,6 +29,7 @@ from kvtop.session.errors import StartError
 from kvtop.state.run_state import RunState
 from kvtop.util.async_tasks import first_completed
 from kvtop.util.sanitize import safe_text
+from kvtop.widgets.toolkit.errors import report_survived
 from kvtop.widgets.toolkit.line import shorten
 from kvtop.widgets.toolkit.pane import LineWidget
 from kvtop.workload.supervisor.protocol import Fault
@@ -370,7 +370,7 @@ class ShownRun:
             except Exception as error:
                 is_over.set()
                 is_expected = isinstance(error, UsageError | StartError)
-                message = str(error) if is_expected else report_crash(error)
+                message = str(error) if is_expected else report_survived(self.app, error)
                 self.app.clear_notifications()
                 self.app.notify(message, title="Not attached", severity="warning", markup=False)
             finally:

@@ -137,11 +137,11 @@ from kvtop.cli.main import main
 
 ticks = 0
 
-def tick(self):
+def tick(self, only_due):
     global ticks
     ticks += 1
     if ticks > 4:
-        raise RuntimeError("planted")
+        raise MemoryError("planted")  # The dashboard would survive any other error.
 
 KvtopApp.tick = tick
 sys.exit(main(["--clients", "1", "--rate", "100"]))

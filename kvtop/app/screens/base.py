@@ -16,6 +16,7 @@ from kvtop.util.scheduler import Job
 from kvtop.widgets.dialogs import DismissesOnce, PromptScreen
 from kvtop.widgets.key_bar import KeyBar, KeyHint, hint_of
 from kvtop.widgets.keys import Key
+from kvtop.widgets.toolkit.errors import SurvivesErrors
 from kvtop.widgets.toolkit.pane import HasKeys, LineWidget, Pane
 from kvtop.widgets.viewer import Viewer
 
@@ -32,7 +33,7 @@ _LONGEST_REFRESH_INTERVAL = 4.0  # seconds
 Command = tuple[str, str, Callable[[], object]]  # key, text, and what it runs
 
 
-class ProfileScreen(DismissesOnce, HasKeys, Screen[None]):
+class ProfileScreen(SurvivesErrors, DismissesOnce, HasKeys, Screen[None]):
     """A view of the run. The application refreshes it and forwards the global keys to it."""
 
     BLANK = True

@@ -10,11 +10,11 @@ from typing_extensions import override
 from kvtop.analysis.compact_stacks import Compacted, compact
 from kvtop.analysis.services import default_split, grouped
 from kvtop.analysis.trim_stacks import trimmer_for
-from kvtop.config.crash_log import report_crash
 from kvtop.profile.frames import Frame
 from kvtop.profile.tree import ROOT
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from kvtop.widgets.samples import has_too_few_samples, location, shown_profile
+from kvtop.widgets.toolkit.errors import report_survived
 from kvtop.widgets.toolkit.line import width_of
 from kvtop.widgets.viewer import RunViewer
 
@@ -73,7 +73,7 @@ class LiveFlamegraph(Flamegraph):
             self._update_error = ""
             self._rebuild()
         except Exception as error:
-            self._update_error = report_crash(error)
+            self._update_error = report_survived(self.app, error)
             self.redraw()
 
     def _has_too_little_new_data(self) -> bool:

@@ -17,18 +17,20 @@ from textual.strip import Strip
 from textual.widget import Widget
 from typing_extensions import override
 
-from kvtop.config.crash_log import report_crash
 from kvtop.events import Health
 from kvtop.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.border import Label, PlacedLabel, frame_line, place_labels, text_label
+from kvtop.widgets.toolkit.errors import SurvivesErrors, report_survived
 from kvtop.widgets.toolkit.line import Piece, Span, strip_of, wrap
 from kvtop.widgets.toolkit.theme import StyledWidget
 
 _FRAME_CHARACTERS = {"round": ("╭─╮", "╰─╯"), "heavy": ("┏━┓", "┗━┛")}
 """The top and bottom line for each of Textual's border types that panes use."""
+ERROR_SECONDS = 10.0
+"""For how long the error of a key, a message or a worker is shown: enough to note the path."""
 
 
 class HasKeys:
@@ -48,7 +50,7 @@ class HasKeys:
         super().__init_subclass__(**options)
 
 
-class LineWidget(HasKeys, StyledWidget, can_focus=True):
+class LineWidget(SurvivesErrors, HasKeys, StyledWidget, can_focus=True):
     """A framed widget that draws its own lines and caches them.
 
     `draw` runs again only after `redraw`, or when the size, scroll position, focus or theme has
@@ -75,6 +77,8 @@ class LineWidget(HasKeys, StyledWidget, can_focus=True):
         """`inner_width`, cached while drawing because Textual recomputes it on each access."""
         self._update_error = ""
         """The error that the last update of the data raised, or ''."""
+        self._recent_error = ""
+        """Any other error, until `ERROR_SECONDS` have passed."""
 
     # Hooks for subclasses
 
@@ -172,8 +176,8 @@ class LineWidget(HasKeys, StyledWidget, can_focus=True):
             top = place_labels(self.title_label(), self.status_labels(), width)
             bottom = self.place_footer(width)
         except Exception as error:
-            report_crash(error)
-            top, bottom = [], []
+            label = text_label(f"Internal error: {report_survived(self.app, error)}", "bad")
+            top, bottom = place_labels(label, (), width), []
         self._frame_labels = {0: top, height - 1: bottom}
         characters = _FRAME_CHARACTERS[border_type]
         for (y, labels), line_characters in zip(
@@ -192,14 +196,25 @@ class LineWidget(HasKeys, StyledWidget, can_focus=True):
                 await self.run_action(placed.label.action)
                 return
 
+    def show_error(self, text: str) -> None:
+        """Show an error in place of the content for a while."""
+        if not self._recent_error:
+            self.set_timer(ERROR_SECONDS, self._clear_error)
+        self._recent_error, self._is_stale = text, True
+        self.refresh()  # Drawing now could raise the same error again.
+
+    def _clear_error(self) -> None:
+        self._recent_error = ""
+        self.redraw()
+
     def _draw_or_explain(self, width: int, height: int) -> list[Strip]:
         """Draw the pane, or its error, so that one failing pane does not end the run."""
-        error_text = self._update_error
+        error_text = self._update_error or self._recent_error
         if not error_text:
             try:
                 return self.draw(width, height)
             except Exception as error:
-                error_text = report_crash(error)
+                error_text = report_survived(self.app, error)
         style = self.style("bad")
         return [
             self.line([(part, style)])
@@ -338,7 +353,7 @@ class Pane(LineWidget):
             self.update_data()
             self.update_border()
         except Exception as error:
-            self._update_error = report_crash(error)
+            self._update_error = report_survived(self.app, error)
         self.redraw()
 
     @override

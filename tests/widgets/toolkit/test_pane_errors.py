@@ -41,13 +41,14 @@ async def test_an_error_is_shown_and_logged_until_the_pane_recovers(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     pane = FailingPane(make_state())
     pane.failing_hook = failing_hook
-    async with WidgetApp(pane).run_test(size=(100, 12)) as pilot:
-        assert "Internal error in this pane: ValueError: [no] such metric." in widget_text(pane)
-        assert "ValueError" in (tmp_path / "kvtop" / "crash.log").read_text()
-        pane.failing_hook = "none"
-        pane.refresh_data()
-        await pilot.pause()
-        assert "all is well" in widget_text(pane)
+    with pytest.raises(ValueError, match="such metric"):  # at the end, so that tests fail
+        async with WidgetApp(pane).run_test(size=(100, 12)) as pilot:
+            assert "Internal error in this pane: ValueError: [no] such metric." in widget_text(pane)
+            assert "ValueError" in (tmp_path / "kvtop" / "crash.log").read_text()
+            pane.failing_hook = "none"
+            pane.refresh_data()
+            await pilot.pause()
+            assert "all is well" in widget_text(pane)
 
 
 async def test_a_pane_without_room_for_content_is_not_drawn(
