@@ -54,7 +54,7 @@ class KvtopApp(ScreenApp):
 
     async def on_unmount(self) -> None:
         """Stop the sessions that were opened from the first one."""
-        await self._first_run.end_visits()
+        await self._first_run.close()
 
     def tick(self, only_due: bool = False) -> None:
         """Refresh the run in front; see `ShownRun.tick`."""
@@ -111,7 +111,9 @@ class KvtopApp(ScreenApp):
 
     @override
     async def action_back(self) -> None:
-        if not self.shown.cancel_opening():
+        if self.shown.is_opening:
+            self.shown.cancel_opening()
+        else:
             await super().action_back()
 
     def action_pause(self) -> None:

@@ -18,14 +18,16 @@ from textual._xterm_parser import XTermParser
 from textual.app import App
 from textual.await_complete import AwaitComplete
 from textual.binding import Binding, BindingType
-from textual.command import CommandPalette, DiscoveryHit, Hit, Hits, Provider
+from textual.command import CommandList, CommandPalette, DiscoveryHit, Hit, Hits, Provider
 from textual.driver import Driver
 from textual.drivers.linux_driver import LinuxDriver
+from textual.theme import ThemeProvider
 from textual.worker import WorkerFailed
 from typing_extensions import override
 
 from kvtop.app.screens.base import Command, ProfileScreen
 from kvtop.config.options import THEMES
+from kvtop.widgets.dialogs import DismissesOnce
 from kvtop.widgets.toolkit.errors import SurvivesErrors, report_survived
 from kvtop.widgets.toolkit.pane import ERROR_SECONDS, HasKeys, LineWidget
 from kvtop.widgets.toolkit.theme import DARK, LIGHT
@@ -88,6 +90,8 @@ class ScreenApp(SurvivesErrors, HasKeys, BaseApp[int]):
     TITLE = "kvtop"
     CSS_PATH = "kvtop.tcss"
     ENABLE_COMMAND_PALETTE = False
+    ALLOW_SELECT = False
+    """Textual's selection fails on a widget that is being removed, and its key to copy quits."""
     first: ProfileScreen
     saved_paths: list[Path]
     """The files that the user saved. They are listed on exit."""
@@ -156,7 +160,11 @@ class ScreenApp(SurvivesErrors, HasKeys, BaseApp[int]):
     def action_help(self) -> None:
         """Open the searchable list of commands."""
         placeholder = "Search commands; enter runs the selected one"
-        self.push_screen(CommandPalette([_CommandProvider], placeholder=placeholder))
+        self.push_screen(_Palette([_CommandProvider], placeholder=placeholder))
+
+    @override
+    def search_themes(self) -> None:
+        self.push_screen(_Palette([ThemeProvider], placeholder="Search themes"))
 
     @override
     async def action_quit(self) -> None:
@@ -171,6 +179,24 @@ def _pane_that_raised(error: Exception) -> LineWidget | None:
     owners = (frame.f_locals.get("self") for frame, _ in walk_tb(error.__traceback__))
     panes = [owner for owner in owners if isinstance(owner, LineWidget)]
     return panes[-1] if panes else None
+
+
+class _Palette(DismissesOnce, CommandPalette):
+    """Textual's list of commands, made safe for quick keys and small terminals."""
+
+    @override
+    def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
+        """Do not move in a list that has no room: paging would look up lines that it lacks."""
+        if action != "command_list":
+            return True
+        return any(options.scrollable_content_region for options in self.query(CommandList))
+
+    @override
+    async def _message_loop_exit(self) -> None:
+        self.workers.cancel_node(
+            self
+        )  # Textual removes the list first, which a search still fills.
+        await super()._message_loop_exit()
 
 
 def _palette_row(key: str, text: str) -> Text:

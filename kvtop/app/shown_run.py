@@ -81,8 +81,6 @@ class ShownRun:
         """The screens that are reused, by class."""
         self._visits: dict[asyncio.Task[None], asyncio.Event] = {}
         """The tasks that run the sessions opened from here, each with the event that ends it."""
-        self._opening: asyncio.Event | None = None
-        """The event that ends the session which is starting, if one is."""
         self._cluster_state: object = None
         self._waits_followed = self._has_new_locations = False
         self.dashboard = self._new_dashboard()
@@ -303,9 +301,14 @@ class ShownRun:
     # Runs that are opened from this one
 
     @property
+    def is_opening(self) -> bool:
+        """Whether another session is starting."""
+        return self.covered_by is None and not all(end.is_set() for end in self._visits.values())
+
+    @property
     def way_back(self) -> str:
         """What escape on the dashboard returns to, if it was opened from another run; or ""."""
-        if self._opening is not None:
+        if self.is_opening:
             return "cancel"
         if self.origin is None:
             return ""
@@ -321,43 +324,47 @@ class ShownRun:
 
     def visit(self, make_session: Callable[[], Session], notice: str) -> None:
         """Show ``notice`` while another session starts, and then that session."""
-        if self._opening is not None or not self._is_in_front:
+        if self.is_opening or not self._is_in_front:
             return
         self.app.notify(notice, timeout=_NOTICE_SECONDS, markup=False)
-        is_over = self._opening = asyncio.Event()
+        is_over = asyncio.Event()
         task = asyncio.create_task(self._run_visit(make_session, is_over))
         self._visits[task] = is_over
         task.add_done_callback(self._visits.pop)
 
-    def cancel_opening(self) -> bool:
-        """End the session that is starting, and return whether there is one."""
-        if self._opening is None:
-            return False
-        self._opening.set()
+    def cancel_opening(self) -> None:
+        """End the session that is starting."""
+        self._end_visits()
         self.app.clear_notifications()
-        return True
 
     def go_back(self) -> None:
         """End this run, and return to the one from which it was opened."""
         if self.origin is None or not self._is_in_front:
             return
         self.origin.covered_by = None
-        for is_over in self.origin._visits.values():
-            is_over.set()
+        self.origin._end_visits()
         self._uncover(self.dashboard)
         self.dashboard.dismiss()
         for screen in self._kept.values():
             self.app.uninstall_screen(screen)
             screen.remove()
 
-    async def end_visits(self) -> None:
-        """Stop the sessions that were opened from this one."""
+    def _end_visits(self) -> None:
         for is_over in self._visits.values():
             is_over.set()
+
+    async def close(self) -> None:
+        """Stop the sessions that were opened from this one."""
+        self._end_visits()
         await asyncio.gather(*self._visits)
 
     async def _run_visit(self, make_session: Callable[[], Session], is_over: asyncio.Event) -> None:
         """Start a session, show it until ``is_over`` is set, and then stop it."""
+
+        def show_unless_over(run: ShownRun) -> None:
+            if not is_over.is_set():
+                self.cover_with(run)
+
         async with AsyncExitStack() as cleanup:
             try:
                 session = await asyncio.to_thread(make_session)  # It imports, and reads /proc.
@@ -365,25 +372,25 @@ class ShownRun:
                     return
                 cleanup.push_async_callback(session.stop)
                 await first_completed(session.start(), _until(is_over))
-                if not is_over.is_set() and self._is_in_front and self.app.is_running:
-                    cleanup.push_async_callback(self.cover_with(session).end_visits)
+                if is_over.is_set():
+                    return
+                run = ShownRun(self.app, session, self)
+                cleanup.push_async_callback(run.close)
+                # Between two keys, no screen is half built. Closing such a one would fail.
+                self.app.call_later(show_unless_over, run)
             except Exception as error:
                 is_over.set()
                 is_expected = isinstance(error, UsageError | StartError)
                 message = str(error) if is_expected else report_survived(self.app, error)
                 self.app.clear_notifications()
                 self.app.notify(message, title="Not attached", severity="warning", markup=False)
-            finally:
-                self._opening = None
             await is_over.wait()
 
-    def cover_with(self, session: Session) -> ShownRun:
-        """Show a session that has started in front of this run."""
-        run = ShownRun(self.app, session, self)
+    def cover_with(self, run: ShownRun) -> None:
+        """Show a run that was opened from this one."""
         self._uncover(self.dashboard)  # Other screens keep collectors busy.
         self.app.clear_notifications()
         self.push_screen(run.dashboard)
         self.covered_by = run
         run.dashboard.set_banner(run.banner)
         run.dashboard.call_later(run.start_refreshing)
-        return run

@@ -41,7 +41,7 @@ def layout(tree: LazyTree, width: float, zoom: int = ROOT, min_width: float = 0.
     """
     rows = [[Box(node, row, 0.0, float(width))] for row, node in enumerate(tree.path(zoom))]
     totals = tree.total
-    if totals[zoom] <= 0:
+    if totals[zoom] <= 0 or width <= 0:
         return Layout(tuple(map(tuple, rows)), pruned=0)
     cells_per_weight = width / totals[zoom]
     min_weight = max(min_width / cells_per_weight, 1)

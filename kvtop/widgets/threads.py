@@ -78,7 +78,6 @@ class ThreadsPane(LiveTable[ThreadRow]):
 
     NAME = "Threads"
     SORTABLE = False
-    ALLOW_SELECT = False
     DEFAULT_CSS = "ThreadsPane { padding: 0 1; }"
     KEYS: ClassVar[tuple[Key, ...]] = (
         *LiveTable.KEYS,

@@ -7,6 +7,7 @@ from pathlib import Path
 from textual.pilot import Pilot
 
 from kvtop.app.app import KvtopApp
+from kvtop.app.shown_run import ShownRun
 from kvtop.state.run_state import RunState
 from tests.factories.run import START, play
 from tests.factories.session import FakeSession, config
@@ -34,6 +35,12 @@ class Run:
         self.app.tick()
         await self.pilot.pause()
         return screen_text(self.app)
+
+    def cover_with(self, state: RunState) -> ShownRun:
+        """Open another run in front of the shown one, at once."""
+        run = ShownRun(self.app, FakeSession(self.session.config, state), self.app.shown)
+        self.app.shown.cover_with(run)
+        return run
 
     def toasts(self) -> str:
         """Return the messages of all notifications, one per line."""

@@ -10,7 +10,6 @@ from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.requests import RequestsScreen
 from tests.app.run import Run
 from tests.factories.run import filled, make_state
-from tests.factories.session import FakeSession
 
 SIZE = 120, 40
 
@@ -81,10 +80,9 @@ async def test_r_opens_with_the_last_diagnosis_only_if_that_is_recent(
 
 async def test_another_run_gets_screens_of_its_own(tmp_path: Path) -> None:
     run = Run(tmp_path, state=filled())
-    other = FakeSession(run.session.config, make_state(has_cluster=False))
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "node1 is leader" in await run.press("f", "t")
-        run.app.shown.cover_with(other)
+        run.cover_with(make_state(has_cluster=False))
         await run.text()
 
         assert "No events or log lines" in await run.press("t")

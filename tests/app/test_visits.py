@@ -68,7 +68,7 @@ async def test_a_screen_that_is_refreshed_late_reads_its_own_run(tmp_path: Path)
         assert isinstance(screen, FlamegraphScreen)
         stacks = dict(screen.raw_counts)
 
-        run.app.shown.cover_with(FakeSession(run.session.config, make_state(has_cluster=False)))
+        run.cover_with(make_state(has_cluster=False))
         screen.on_scope_changed()
 
         assert stacks and screen.raw_counts == stacks
@@ -78,7 +78,7 @@ async def test_a_late_message_opens_no_screen_over_another_run(tmp_path: Path) -
     run = Run(tmp_path, state=filled())
     async with run.app.run_test(size=(120, 40)) as run.pilot:
         first = run.app.shown
-        second = first.cover_with(FakeSession(run.session.config, filled()))
+        second = run.cover_with(filled())
 
         first.dashboard.flamegraph.open_source(Frame("main", "a.out", FrameKind.NATIVE))
 

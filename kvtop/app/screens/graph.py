@@ -152,7 +152,7 @@ class GraphScreen(ProfileScreen):
         self._neighbor_tables.styles.layout = "horizontal" if is_wide else "vertical"
         self._neighbor_tables.styles.width = "4fr" if is_wide else "2fr"
         graphs = [graph for graph in self.graphs if graph.display]
-        if not self.has_tables:
+        if not self.has_tables or not graphs:  # None is displayed while the screen is removed.
             for graph in graphs:
                 graph.styles.height = "1fr"
             return

@@ -43,13 +43,14 @@ class FlameState:
         """Incremented each time the tree is rebuilt."""
         self.groups: Groups = {}
         self.tree = LazyTree({}, table)
-        self.layout = Layout((), 0)
         self.zoom = ROOT
         self.selected = ROOT
         self.pattern: Pattern | None = None
         self._zoom_path: tuple[Frame, ...] = ()
         self._zoom_history: list[tuple[Frame, ...]] = []
         self._selected_path: tuple[Frame, ...] = ()
+        self._width = 0
+        self._layout = Layout((), 0)
         self._layout_key: object = None
         self._renamed = table.rename_count
         self._match_cache: dict[Frame, bool] = {}
@@ -90,11 +91,17 @@ class FlameState:
         self.selected = self.tree.find(self._selected_path)
 
     def lay_out(self, width: int) -> None:
-        """Update ``layout`` for a width in cells, unless it is up to date."""
-        key = self.revision, self.zoom, width
+        """Set the width of ``layout``, in cells."""
+        self._width = width
+
+    @property
+    def layout(self) -> Layout:
+        """The boxes of the present tree and zoom, also for a key that arrives before the paint."""
+        key = self.revision, self.zoom, self._width
         if key != self._layout_key:
-            self._layout_key = key
-            self.layout = snap_to_cells(layout(self.tree, width, self.zoom, _MIN_FRAME_CELLS))
+            exact = layout(self.tree, self._width, self.zoom, _MIN_FRAME_CELLS)
+            self._layout, self._layout_key = snap_to_cells(exact), key
+        return self._layout
 
     def boxes_in(self, row: int) -> tuple[Box, ...]:
         """Return the frames that are drawn in a row; row 0 is the root."""

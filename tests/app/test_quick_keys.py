@@ -1,0 +1,62 @@
+"""Input that arrives before a paint or during a removal. Random keys found each of these."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from textual.command import CommandList
+
+from kvtop.app.screens.flamegraph import FlamegraphScreen
+from kvtop.profile.tree import ROOT
+from tests.app.run import Run
+from tests.collectors.helpers import until
+
+
+async def test_keys_move_in_the_present_graph_while_it_has_no_room(tmp_path: Path) -> None:
+    run = Run(tmp_path)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        await run.press("f")
+        screen = run.app.screen
+        assert isinstance(screen, FlamegraphScreen)
+        await run.pilot.resize_terminal(2, 2)
+        screen.flamegraph.set_groups({"": {}})
+
+        screen.flamegraph.state.select_child()
+
+        assert screen.flamegraph.state.selected == ROOT
+
+
+async def test_a_flamegraph_that_is_being_removed_takes_a_late_resize(tmp_path: Path) -> None:
+    run = Run(tmp_path)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        await run.press("f")
+        screen = run.app.screen
+        assert isinstance(screen, FlamegraphScreen)
+        await run.press("escape")
+        screen.remove()
+
+        screen.arrange_panes()
+
+
+async def test_the_list_of_commands_closes_only_itself(tmp_path: Path) -> None:
+    run = Run(tmp_path)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        await run.press("f", "question_mark")
+        commands = run.app.screen
+
+        commands.dismiss()
+        commands.dismiss()
+
+        assert isinstance(run.app.screen, FlamegraphScreen)
+
+
+async def test_paging_in_a_list_of_commands_without_room_does_nothing(tmp_path: Path) -> None:
+    run = Run(tmp_path)
+    async with run.app.run_test(size=(7, 3)) as run.pilot:
+        await run.pilot.press("question_mark")
+        commands = run.app.screen.query_one(CommandList)
+        await until(lambda: commands.highlighted == 0)
+
+        await run.pilot.press("pagedown")
+
+        assert commands.highlighted == 0
