@@ -12,7 +12,7 @@ from traceback import walk_tb
 from typing import Any, ClassVar, TypeVar
 
 from rich.text import Text
-from textual import constants, on
+from textual import constants, events, on
 from textual._context import active_message_pump
 from textual._xterm_parser import XTermParser
 from textual.app import App
@@ -107,6 +107,12 @@ class ScreenApp(SurvivesErrors, HasKeys, BaseApp[int]):
             screen for screen in reversed(self.screen_stack) if isinstance(screen, ProfileScreen)
         )
         return next(screens, self.first)
+
+    @override
+    async def on_event(self, event: events.Event) -> None:
+        """Drop the keys and commands that still wait on exit: their screens would stay empty."""
+        if not (self._exit and isinstance(event, events.InputEvent | events.Callback)):
+            await super().on_event(event)
 
     @override
     def _handle_exception(self, error: Exception) -> None:

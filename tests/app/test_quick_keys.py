@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from textual import events
 from textual.command import CommandList
 
 from kvtop.app.screens.flamegraph import FlamegraphScreen
@@ -60,3 +61,16 @@ async def test_paging_in_a_list_of_commands_without_room_does_nothing(tmp_path: 
         await run.pilot.press("pagedown")
 
         assert commands.highlighted == 0
+
+
+async def test_keys_that_still_wait_on_exit_are_dropped(tmp_path: Path) -> None:
+    run = Run(tmp_path)
+    async with run.app.run_test(size=(120, 40)):
+        for name in ("q", "question_mark", "down"):
+            key = events.Key(name, None)
+            key._set_forwarded()  # It has been through the focused pane, and waits for its action.
+            run.app.post_message(key)
+
+        await until(lambda: not run.app.is_running)
+
+        assert run.app.screen is run.app.first
