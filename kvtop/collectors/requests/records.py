@@ -189,7 +189,7 @@ def decode_exchange(data: bytes, now: float, connections: Connections) -> Exchan
         responded=now if is_unanswered else raw.responded * NS,
         ended=now if is_unanswered else ended * NS,
         endpoint=endpoint_name(raw.family, raw.port, raw.address if is_call else None),
-        label=CONTROL if raw.flags & BEHIND_BLOCKED else decoded.label,
+        label=decoded.label if _is_countable(raw, decoded.label) else CONTROL,
         message_id=raw.message_id,
         connection=raw.inode,
         weight=CERTAIN / max(1, raw.chance),
@@ -211,6 +211,15 @@ def decode_exchange(data: bytes, now: float, connections: Connections) -> Exchan
         is_stream=bool(raw.flags & STREAM),
         is_unanswered=is_unanswered,
     )
+
+
+def _is_countable(raw: RawExchange, label: RequestLabel) -> bool:
+    """Return whether an exchange is a request that says something about its server."""
+    if raw.flags & BEHIND_BLOCKED:
+        return False
+    # A socket loses its port at a reset. php-fpm then still reads the rest of the last request.
+    is_after_reset = raw.family != socket.AF_UNIX and not raw.port
+    return bool(label.name) or not is_after_reset
 
 
 def paced_by_client(waiting_seconds: float, sending_seconds: float) -> float:

@@ -8,6 +8,7 @@ from collections import Counter
 
 import pytest
 
+from kvtop.collectors.requests.protocols.base import CONTROL
 from kvtop.collectors.requests.protocols.connections import Connections
 from kvtop.collectors.requests.records import (
     ABANDONED,
@@ -79,3 +80,10 @@ def test_an_abandoned_request_with_cut_headers_needs_a_call(last_call: int, name
     fields = {"request_bytes": 900, "response_parts": 0, "last_call": last_call}
 
     assert decode(raw_exchange(1, 2, head, b"", flags=ABANDONED, **fields)).label.name == name
+
+
+def test_stray_data_on_a_reset_connection_is_no_request() -> None:
+    end_of_fastcgi_input = b"\x01\x05\x00\x01\x00\x00\x00\x00"
+    stray = raw_exchange(1, 2, end_of_fastcgi_input, b"", response_parts=0, port=0)
+
+    assert decode(stray).label == CONTROL
