@@ -26,7 +26,7 @@ from kvtop.analysis.wall_time.slices import (
     total_seconds,
 )
 from kvtop.diagnosis.metrics import HostMetrics, ProgramMetrics
-from kvtop.events import REQUEST_TRACER, WALL_CLOCK, Health, StackIssue, ThreadState
+from kvtop.events import REQUEST_TRACER, TARGETS, WALL_CLOCK, Health, StackIssue, ThreadState
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.model import CountsByThread, Profile
 from kvtop.profile.ring import SampleFilter
@@ -155,6 +155,8 @@ class Snapshot:
     """Names the functions in the tables of ``traffic``."""
     why_untraced: str = ""
     """The request tracer's message, if it cannot run."""
+    has_left_out_processes: bool = False
+    """Whether some of the selected processes or of their children are not watched."""
     other_event: EventSamples | None = None
     """Set if the user has chosen an event that is not time. ``profile`` is empty then."""
     exited_pids: frozenset[int] = frozenset()
@@ -306,6 +308,7 @@ def take_snapshot(
         traffic=traffic,
         route_functions=FunctionFinder(state, span, stacks.locator, slices),
         why_untraced=tracer.reason if tracer.health is Health.UNAVAILABLE else "",
+        has_left_out_processes=state.health(TARGETS).health is Health.DEGRADED,
         other_event=other_event,
         exited_pids=pids - {target.pid for target in state.targets.values()},
         page_faults=page_faults,

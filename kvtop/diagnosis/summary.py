@@ -104,7 +104,8 @@ def _idle_or_busy(snapshot: Snapshot, busy_share: float, notable: Bottleneck | N
     if busy_share < MAX_MOSTLY_IDLE_SHARE and unknown_share > MAX_UNOBSERVED_SHARE:
         return Detection(Unobserved(unknown_share), Kind.SUMMARY, View.WALL_CLOCK, busy_share, None)
     if busy_share < MAX_IDLE_SHARE:
-        return Detection(Idle(), Kind.SUMMARY, View.FLAMEGRAPH, busy_share, None)
+        idle = Idle(snapshot.has_left_out_processes)
+        return Detection(idle, Kind.SUMMARY, View.FLAMEGRAPH, busy_share, None)
 
     active = snapshot.breakdown.active
     busy = Busy(busy_share, main_state(active) is ThreadState.RUNNABLE)

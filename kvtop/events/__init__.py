@@ -87,7 +87,15 @@ from kvtop.events.source import (
     SourceExcerpt,
     WaitSite,
 )
-from kvtop.events.status import CollectorStatus, Health, HostStatus, LogLine, Marker, MarkerKind
+from kvtop.events.status import (
+    TARGETS,
+    CollectorStatus,
+    Health,
+    HostStatus,
+    LogLine,
+    Marker,
+    MarkerKind,
+)
 from kvtop.events.targets import CommandExit, Role, Target, TargetsChanged
 from kvtop.events.threads import (
     OTHER_THREADS,
@@ -124,6 +132,7 @@ __all__ = [
     "SOURCE_LINES",
     "STALL_NAMES",
     "STEP_NAMES",
+    "TARGETS",
     "TASKS",
     "TASK_CLOCK",
     "UNIX_SOCKET",

@@ -7,6 +7,9 @@ from enum import StrEnum
 
 from kvtop.events.field_types import HostName, Timestamp
 
+TARGETS = "targets"
+"""The name of the collector that follows the targets. It is degraded if some are left out."""
+
 
 class MarkerKind(StrEnum):
     """What a timeline marker stands for."""

@@ -17,6 +17,7 @@ from kvtop.collectors.targets.services import Strangers
 from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.events import (
+    TARGETS,
     Batch,
     CollectorStatus,
     CommandExit,
@@ -295,9 +296,9 @@ class AttachedSession(LocalSession):
         if self._warnings:
             text = " ".join(self._warnings)
             self._warnings.clear()
-            super().emit(LogLine(time.monotonic(), "targets", "warning", text))
-            # A report has no log, and would call a parent idle without saying what is missing.
-            super().emit(CollectorStatus(time.monotonic(), "targets", Health.DEGRADED, text))
+            super().emit(LogLine(time.monotonic(), TARGETS, "warning", text))
+            # A report has no log, and the diagnosis must not call a parent idle.
+            super().emit(CollectorStatus(time.monotonic(), TARGETS, Health.DEGRADED, text))
         if isinstance(event, ThreadObservations) and self._watch is not None:
             self._watch.add_life_events(event.life_events)
         if isinstance(event, CommandExit) and self._watch is not None:

@@ -10,6 +10,7 @@ from kvtop.collectors.runtimes.registry import STATUS_NAMES
 from kvtop.events import (
     ENOUGH_SAMPLES,
     SOURCE_LINES,
+    TARGETS,
     Health,
     PipelineStats,
     StackIssue,
@@ -118,7 +119,7 @@ class ProfileQuality:
             ):
                 text = f"{share:.0f}% {issue.kind.label}: {issue.cause}; {issue.hint}"
                 return safe_text(text, 300)
-        return safe_text(state.health(SOURCE_LINES).reason, 300)
+        return safe_text(state.health(TARGETS).reason or state.health(SOURCE_LINES).reason, 300)
 
     def text(self) -> str:
         """Return a full report on the quality and the cost of the profile."""

@@ -10,6 +10,9 @@ from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.rules.gc import GarbageCollection
 from kvtop.diagnosis.rules.summary import BriefChildren, Busy, Idle, Sleeping
 from kvtop.events import (
+    TARGETS,
+    CollectorStatus,
+    Health,
     KernelState,
     SourceExcerpt,
     ThreadState,
@@ -161,6 +164,12 @@ def test_a_wrapper_is_not_idle_while_a_child_that_only_perf_saw_works() -> None:
 
 def test_a_few_samples_of_a_child_leave_a_program_idle() -> None:
     assert wrapper_with_child_samples(2).summary.evidence == Idle()
+
+
+def test_a_wrapper_whose_children_are_left_out_is_not_called_idle() -> None:
+    left_out = CollectorStatus(1.0, TARGETS, Health.DEGRADED, "Child processes are left out.")
+
+    assert wrapper_with_child_samples(0).event(left_out).summary.headline.startswith("Unknown")
 
 
 def test_a_line_that_computes_and_is_rarely_found_blocked_does_not_sleep() -> None:

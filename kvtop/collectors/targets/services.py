@@ -293,7 +293,7 @@ class Strangers:
             self._other_users.add(user)
             self._warn(
                 f"Child processes of user {user_name(user)} are another service, and are left out: "
-                f"attach to PID {pid}, or use --unit."
+                f"attach to PID {pid} to see it."
             )
 
     def _users_of_services(self) -> set[int]:

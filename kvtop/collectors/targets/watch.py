@@ -23,6 +23,7 @@ from kvtop.collectors.proc.process_table import ProcessTable
 from kvtop.collectors.targets.attach import AttachError, comm_of, target_of
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.events import (
+    TARGETS,
     Emit,
     LifeEvent,
     LogLine,
@@ -80,7 +81,7 @@ class TargetWatch:
     own. Descendants that are ``strangers`` are not added.
     """
 
-    name = "targets"
+    name = TARGETS
 
     def __init__(
         self,

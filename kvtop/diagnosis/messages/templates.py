@@ -871,7 +871,12 @@ def _failing_endpoint(evidence: requests.FailingEndpoint) -> Message:
 
 # Summaries
 
-fixed(summary.Idle, Message("Idle: all threads are waiting for work"))
+
+@template(summary.Idle)
+def _idle(evidence: summary.Idle) -> Message:
+    if evidence.has_left_out_processes:
+        return Message("Unknown: the watched processes are idle, but others are left out")
+    return Message("Idle: all threads are waiting for work")
 
 
 @template(summary.Unobserved)

@@ -126,6 +126,9 @@ class Idle(Summary):
 
     id = "idle"
 
+    has_left_out_processes: bool = False
+    """Whether there are processes that kvtop does not watch, and that may do the work."""
+
 
 @dataclass(frozen=True)
 class Unobserved(Summary):
