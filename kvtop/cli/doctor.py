@@ -13,7 +13,7 @@ import textwrap
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from kvtop.config.settings import Config, add_options, read_options
+from kvtop.config.settings import OPTIONS, Config, add_options, read_options
 from kvtop.config.values import Address, host_labels
 from kvtop.doctor.check import Area, Check, CheckState
 from kvtop.doctor.environment import all_checks
@@ -59,6 +59,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the checks; return 1 if a host lacks something that kvtop requires."""
+    # A bad value in the environment or the config file would end every run, so it ends this too.
+    read_options(argparse.Namespace(), [option.name for option in OPTIONS])
     config = Config(**read_options(arguments, _SSH_OPTIONS))
     checks_by_host = asyncio.run(_run_checks(config))
     if arguments.json:

@@ -45,7 +45,11 @@ async def check_trial_run() -> Check:
         message = errors.strip().rpartition("\n")[2].removeprefix("kvtop: ")
         detail = message or f"kvtop ended with exit code {exit_code}"
         return check.missing(detail, _NOT_WORKING, _SEE_FOR_YOURSELF)
-    return _judge_profile(check, json.loads(output)["profile"])
+    try:
+        report = json.loads(output)
+    except ValueError:
+        return check.missing(f"the report is not JSON: {output[:80]!r}", _NOT_WORKING)
+    return _judge_profile(check, report["profile"])
 
 
 def _environment_without_settings() -> dict[str, str]:

@@ -91,6 +91,15 @@ def test_the_trial_run_ignores_the_users_settings(
     assert list(tmp_path.glob("*.kvtop")) == []
 
 
+def test_a_setting_that_would_end_every_run_is_an_error(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("KVTOP_FREQUENCY", "abc")
+
+    assert main(["doctor"]) == 2
+    assert "KVTOP_FREQUENCY" in capsys.readouterr().err
+
+
 def test_without_perf_it_says_what_to_install_and_fails(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
