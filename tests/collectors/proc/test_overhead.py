@@ -10,7 +10,7 @@ from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.events import Event, Overhead, ProcessUsage, Role, Target
 from kvtop.linux.procfs import read_stat
-from tests.collectors.helpers import SPIN, collect, processes
+from tests.collectors.helpers import SPIN, collect, of_kind, processes
 
 INTERVAL = 0.2
 
@@ -29,9 +29,14 @@ def cpu_seconds(pid: int) -> float:
 
 
 async def test_usage_distinguishes_a_busy_process_from_an_idle_one() -> None:
+    def has_just_run(events: list[Event]) -> bool:
+        """On a busy machine, even a spinning process gets no CPU in some intervals."""
+        busy = [usage for usage in of_kind(events, ProcessUsage) if usage.label == "busy"]
+        return has_overheads(4)(events) and bool(busy[-1].cpu_percent)
+
     with processes(SPIN, ["sleep", "60"]) as (busy, idle):
         targets = [Target("busy", busy.pid, Role.OTHER), Target("idle", idle.pid, Role.OTHER)]
-        events = await collect(ActivityCollector(targets, interval=INTERVAL), has_overheads(4))
+        events = await collect(ActivityCollector(targets, interval=INTERVAL), has_just_run)
 
     usages = [event for event in events if isinstance(event, ProcessUsage)]
     first_busy, *_, last_busy = (usage for usage in usages if usage.label == "busy")

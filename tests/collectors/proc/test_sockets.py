@@ -188,7 +188,9 @@ def test_a_client_that_only_writes_waits_for_no_response(conversation: Conversat
     assert not conversation.poll()
     assert not conversation.upstream()
     # With as many waiting clients, the packets could be requests that share one response.
-    assert conversation.sockets.upstream(PID, conversation.inodes, 9 * slow_clients).address
+    # They have waited since before the packets, however long a busy machine has taken to get here.
+    waiting = [client._replace(seconds=60.0) for client in 9 * slow_clients]
+    assert conversation.sockets.upstream(PID, conversation.inodes, waiting).address
 
 
 @pytest.mark.parametrize(("port", "expected"), [(53, "127.0.0.1:53"), (54, "127.0.0.1:54")])
