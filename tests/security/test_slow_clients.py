@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 import pytest
@@ -119,13 +120,20 @@ def read_until_quiet(client: socket.socket) -> None:
             pass
 
 
+class Pause(NamedTuple):
+    seconds: float
+    """For at least this long, the client left the socket full."""
+    resumed: float
+    """When the server was continued. It had had room for at least `QUIET_SECONDS`."""
+
+
 def pause_then_read(
     server: Server, client: socket.socket, first: bytes, second: bytes = b""
-) -> tuple[float, float]:
+) -> Pause:
     """Let a response fill the socket, send a second request, and read all that the server sends.
 
-    Return when the pause began and ended. The server is stopped until its socket is empty, as a
-    busy one would be: its next write then finds no trace of the pause.
+    The server is stopped until its socket is empty, as a busy one would be: its next write then
+    finds no trace of the pause.
     """
     client.sendall(first)
     wait_until_quiet(server)
@@ -134,8 +142,9 @@ def pause_then_read(
     wait_until_quiet(server)
     server.process.send_signal(signal.SIGSTOP)
     os.waitpid(server.pid, os.WUNTRACED)
+    seconds = time.monotonic() - began
     read_until_quiet(client)
-    ended = time.monotonic()
+    pause = Pause(seconds, time.monotonic())
     server.process.send_signal(signal.SIGCONT)
     while True:
         read_until_quiet(client)
@@ -143,7 +152,7 @@ def pause_then_read(
         with suppress(TimeoutError):
             if client.recv(1):
                 continue
-        return began, ended
+        return pause
 
 
 def measured(tracer: Tracer) -> list[Exchange]:
@@ -167,11 +176,11 @@ def test_a_readers_pause_is_its_own_time(
         tracing(server, use_socket_hooks) as tracer,
         server.connect() as client,
     ):
-        began, ended = pause_then_read(server, client, get("/large"))
+        pause = pause_then_read(server, client, get("/large"))
 
         [request] = measured(tracer)
 
-    assert request.client_seconds > ended - began
+    assert request.client_seconds > pause.seconds
 
 
 @needs_nginx
@@ -186,11 +195,11 @@ def test_a_readers_pause_is_its_own_time_inside_tls(tmp_path: Path) -> None:
         context.wrap_socket(server.connect(), server_hostname="a") as client,
     ):
         wait_until_quiet(server)
-        began, ended = pause_then_read(server, client, get("/large"))
+        pause = pause_then_read(server, client, get("/large"))
 
         request = max(measured(tracer), key=lambda each: each.response_bytes)
 
-    assert request.client_seconds > ended - began
+    assert request.client_seconds > pause.seconds
 
 
 @pytest.mark.parametrize("timeout", ["None", "60", "0"], ids=["in write", "in poll", "EAGAIN"])
@@ -200,22 +209,45 @@ def test_a_readers_pause_is_its_own_time_wherever_the_server_waits(timeout: str)
         tracing(server) as tracer,
         server.connect(is_accepted=False) as client,
     ):
-        began, ended = pause_then_read(server, client, get("/large"))
+        pause = pause_then_read(server, client, get("/large"))
 
         [request] = measured(tracer)
 
-    assert request.client_seconds > ended - began
+    assert request.client_seconds > pause.seconds
+
+
+@needs_nginx
+@with_both_hooks
+@pytest.mark.parametrize(
+    ("protocol", "family"),
+    [("", socket.AF_INET), ("", socket.AF_UNIX), ("http2", socket.AF_INET)],
+    ids=["tcp", "unix", "http2"],
+)
+def test_the_time_after_a_reader_has_made_room_is_the_servers(
+    protocol: str, family: socket.AddressFamily, use_socket_hooks: bool, tmp_path: Path
+) -> None:
+    message = PREFACE + get_stream(1, "/large") if protocol else get("/large")
+    with (
+        nginx(tmp_path, protocol, family=family) as server,
+        tracing(server, use_socket_hooks) as tracer,
+        server.connect() as client,
+    ):
+        pause_then_read(server, client, message)
+
+        [request] = measured(tracer)
+
+    assert request.ended - request.responded - request.client_seconds > QUIET_SECONDS
 
 
 @needs_nginx
 def test_a_pipelined_request_begins_once_its_client_has_made_room(tmp_path: Path) -> None:
     with nginx(tmp_path) as server, tracing(server) as tracer, server.connect() as client:
-        _, ended = pause_then_read(server, client, get("/large", "keep-alive"), get("/small"))
+        pause = pause_then_read(server, client, get("/large", "keep-alive"), get("/small"))
 
         _, small = measured(tracer)
 
     assert small.name == "GET /small"
-    assert small.began > ended
+    assert small.began > pause.resumed
 
 
 @needs_nginx
@@ -226,11 +258,11 @@ def test_a_pipelined_request_does_not_wait_for_a_response_that_began_untraced(
         client.sendall(get("/large", "keep-alive"))
         wait_until_quiet(server)
         with tracing(server) as tracer:
-            _, ended = pause_then_read(server, client, b"", get("/small"))
+            pause = pause_then_read(server, client, b"", get("/small"))
 
             [small] = measured(tracer)
 
-    assert small.began > ended
+    assert small.began > pause.resumed
 
 
 def test_the_rest_of_a_blocked_response_is_not_the_answer_to_the_next_request() -> None:
@@ -273,9 +305,9 @@ def test_a_stream_behind_a_paused_one_says_nothing_about_its_route(
         server.connect() as client,
     ):
         first, second = PREFACE + get_stream(1, "/large"), get_stream(3, "/small")
-        began, ended = pause_then_read(server, client, first, second)
+        pause = pause_then_read(server, client, first, second)
 
         [request] = measured(tracer)
 
     assert request.name == "GET /large"
-    assert request.client_seconds > ended - began
+    assert request.client_seconds > pause.seconds

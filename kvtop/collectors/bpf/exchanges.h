@@ -88,7 +88,7 @@ enum exchange_flag {
 	HAS_CALLS = 8192,
 	// Like FRAMED, for a connection to Redis that several requests share (pipelines.h).
 	PIPELINED = 16384,
-	// The server has had no room for its data since `ended`. That lasts until its next write.
+	// The server has had no room for its data since `ended`. See `blocked_ns`.
 	WRITE_BLOCKED = 32768,
 	// It was read while the response before it was WRITE_BLOCKED. The next writes are not its own.
 	BEHIND_BLOCKED = 65536,
@@ -150,6 +150,9 @@ struct exchange {
 	char head[MAX_HEADER_BYTES + MAX_HEAD_BYTES];
 	// The socket of `parent`. It is a kernel address, and is not reported.
 	u64 parent_socket;
+	// When the socket was first seen to have room again, if that is after `ended`. It is a field
+	// of its own because another CPU sets it, and is not reported.
+	u64 room_returned;
 };
 
 struct connection {
@@ -473,12 +476,36 @@ static __always_inline bool is_full(struct sock *sk, u16 family)
 	return BPF_CORE_READ(sk, sk_socket, flags) & SOCK_NOSPACE_BIT;
 }
 
-// Returns `client_ns`, together with a wait that is not over.
-static __always_inline u64 client_ns_until(struct exchange *exchange, u64 now)
+// Returns whether the kernel has signaled room to a writer that ran out of it.
+static __always_inline bool has_room_again(struct sock *sk, u16 family)
 {
-	bool is_waiting = exchange->flags & WRITE_BLOCKED && now > exchange->ended;
+	if (family != AF_UNIX)
+		return !is_full(sk, family);
+	// This is the kernel's unix_writable().
+	return BPF_CORE_READ(sk, sk_wmem_alloc.refs.counter) <= BPF_CORE_READ(sk, sk_sndbuf) >> 2;
+}
 
-	return exchange->client_ns + (is_waiting ? now - exchange->ended : 0);
+// Called when the client of a socket may have taken data.
+static __noinline void look_for_room(struct sock *sk, u16 family)
+{
+	struct exchange *exchange = bpf_map_lookup_elem(&latest, &sk);
+
+	if (!exchange || !(exchange->flags & WRITE_BLOCKED) || exchange->room_returned > exchange->ended)
+		return;
+	// The time comes first, so that it is before `ended` if the server fills the socket meanwhile.
+	u64 now = bpf_ktime_get_ns();
+	if (has_room_again(sk, family))
+		exchange->room_returned = now;
+}
+
+// Returns how long the server has had no room since `ended`. Once it has room, the time is its own.
+static __always_inline u64 blocked_ns(struct exchange *exchange, u64 now)
+{
+	u64 since = exchange->ended, until = exchange->room_returned;
+
+	if (!(exchange->flags & WRITE_BLOCKED) || now <= since)
+		return 0;
+	return (since < until && until < now ? until : now) - since;
 }
 
 // A FRAMED connection has no response. Its `ended` is when it last began or ceased to be blocked.
@@ -486,7 +513,7 @@ static __always_inline void set_frames_blocked(struct exchange *framed, bool is_
 {
 	if (!is_blocked && !(framed->flags & WRITE_BLOCKED))
 		return;
-	framed->client_ns = client_ns_until(framed, now);
+	framed->client_ns += blocked_ns(framed, now);
 	framed->ended = now;
 	framed->flags = (framed->flags & ~WRITE_BLOCKED) | (is_blocked ? WRITE_BLOCKED : 0);
 }
@@ -517,7 +544,7 @@ static __always_inline struct frame_scan *begin_scan(struct exchange *framed, u3
 	scan->record.epoch = framed->id;
 	scan->record.inode = framed->inode;
 	scan->record.time = now;
-	scan->record.blocked_ns = client_ns_until(framed, now);
+	scan->record.blocked_ns = framed->client_ns + blocked_ns(framed, now);
 	scan->record.hop = framed->hop;
 	scan->record.family = framed->family;
 	scan->record.port = framed->port;
@@ -802,9 +829,10 @@ static __always_inline void extend_response(struct exchange *exchange, struct tr
 
 	if (!exchange->responded) {
 		begin_response(exchange, transfer, time);
-	} else if (exchange->flags & WRITE_BLOCKED || (transfer->bytes && transfer->is_server &&
-						       has_backlog(transfer))) {
+	} else if (transfer->bytes && transfer->is_server && has_backlog(transfer)) {
 		exchange->client_ns += time - exchange->ended;
+	} else if (exchange->flags & WRITE_BLOCKED) {
+		exchange->client_ns += blocked_ns(exchange, time);
 	} else if (!exchange->paused && time - exchange->ended >= MIN_PAUSE_NS) {
 		exchange->paused = exchange->ended;
 		exchange->paused_bytes = exchange->response.bytes;
@@ -983,6 +1011,9 @@ static __always_inline void on_transfer(struct sock *sk, u32 bytes, bool is_read
 	};
 	u32 *hop = bpf_map_lookup_elem(&watched, &transfer.pid);
 
+	// Any process may be the client of a watched one.
+	if (is_read && BPF_CORE_READ(sk, __sk_common.skc_family) == AF_UNIX)
+		look_for_room(BPF_CORE_READ((struct unix_sock *)sk, peer), AF_UNIX);
 	if (!hop && (!is_read || !config->max_hops))
 		return;
 	if (!identify_socket(&transfer))
@@ -1002,6 +1033,16 @@ static __always_inline void on_transfer(struct sock *sk, u32 bytes, bool is_read
 	transfer.goroutine.pid = transfer.pid;
 	transfer.goroutine.address = current_goroutine(thread, transfer.registers);
 	advance_exchange(&transfer, config);
+}
+
+// No tracepoint reports room in a TCP socket, and this one runs before its segment is processed.
+// But room is signaled when a third of the buffer is free, so more acknowledgments follow.
+// It is one lookup, and is not counted as a hook's call: the data of the segments is.
+SEC("raw_tp/tcp_probe")
+int acknowledged(struct bpf_raw_tracepoint_args *context)
+{
+	look_for_room((void *)context->args[0], AF_INET);
+	return 0;
 }
 
 // Linux 6.3 and later: tracepoints that only socket operations pass.

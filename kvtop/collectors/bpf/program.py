@@ -18,7 +18,7 @@ OBJECT_BY_MACHINE = {"x86_64": "tracer.x86_64.bpf.o", "aarch64": "tracer.aarch64
 KERNEL_TYPES_PATH = Path("/sys/kernel/btf/vmlinux")
 SOCKET_HOOKS = ("data_ready", "received", "sent")
 SYSCALL_HOOKS = ("tcp_segment", "syscall_exit")
-_STATE_HOOK = "state_changed"
+_TCP_HOOKS = ("state_changed", "acknowledged")
 EXCHANGE_LISTING = "list_exchanges"
 
 _loaded_ahead: dict[tuple[str, ...], Future[BpfObject]] = {}
@@ -70,7 +70,7 @@ def request_hooks(use_socket_hooks: bool | None = None) -> tuple[str, ...]:
     """Return the hooks that measure requests. By default they are the kernel's cheapest."""
     if use_socket_hooks is None:
         use_socket_hooks = KernelFeature.SOCKET_TRACEPOINTS in kernel_features()
-    return *(SOCKET_HOOKS if use_socket_hooks else SYSCALL_HOOKS), _STATE_HOOK
+    return *(SOCKET_HOOKS if use_socket_hooks else SYSCALL_HOOKS), *_TCP_HOOKS
 
 
 def load_program(hooks: tuple[str, ...]) -> BpfObject:
@@ -99,5 +99,5 @@ def program_loaded_ahead(hooks: tuple[str, ...]) -> Iterator[None]:
 def _load(hooks: tuple[str, ...]) -> BpfObject:
     # With --ssh, the object is inside an archive.
     code = pkgutil.get_data(__name__, OBJECT_BY_MACHINE[platform.machine()]) or b""
-    optional = {*SOCKET_HOOKS, *SYSCALL_HOOKS, _STATE_HOOK, EXCHANGE_LISTING}
+    optional = {*SOCKET_HOOKS, *SYSCALL_HOOKS, *_TCP_HOOKS, EXCHANGE_LISTING}
     return BpfObject(code, without=optional.difference(hooks, [EXCHANGE_LISTING] if hooks else []))

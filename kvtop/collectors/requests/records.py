@@ -197,7 +197,7 @@ def decode_exchange(data: bytes, now: float, connections: Connections) -> Exchan
         previous=raw.previous,
         connecting=raw.connecting * NS,
         connected=raw.connected * NS,
-        client_seconds=paced_by_client(client_ns * NS, (ended - raw.responded) * NS),
+        client_seconds=client_ns * NS,
         response_parts=raw.response_parts,
         response_bytes=raw.response_bytes,
         messages=decoded.messages,
@@ -220,14 +220,6 @@ def _is_countable(raw: RawExchange, label: RequestLabel) -> bool:
     # A socket loses its port at a reset. php-fpm then still reads the rest of the last request.
     is_after_reset = raw.family != socket.AF_UNIX and not raw.port
     return bool(label.name) or not is_after_reset
-
-
-def paced_by_client(waiting_seconds: float, sending_seconds: float) -> float:
-    """Return how much of the time of sending a response is its client's: all, if it has most.
-
-    The rest is then the time to wake up and write again, and the client decides how often that is.
-    """
-    return sending_seconds if waiting_seconds > sending_seconds / 2 else waiting_seconds
 
 
 def _turn(raw: RawExchange, data: bytes) -> Turn:

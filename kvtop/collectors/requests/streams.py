@@ -24,7 +24,6 @@ from kvtop.collectors.requests.records import (
     SAMPLED,
     Exchange,
     endpoint_name,
-    paced_by_client,
 )
 from kvtop.collectors.requests.responses import MAX_SECONDS_OF_UNKNOWN_RESPONSE, MIN_PAUSE_SECONDS
 
@@ -42,6 +41,8 @@ MIN_ABANDONED_SECONDS = 0.1
 """A client that cancels sooner has changed its mind, and has not given up waiting."""
 MIN_SECONDS_WITHOUT_WINDOW = 0.025
 """A client acknowledges data sooner than this, unless it is what the connection waits for."""
+MAX_SECONDS_TO_RESUME = 0.003
+"""To wake up and write after a wait. It counts as waiting: the client chooses how often it is."""
 MAX_BLOCKED_SHARE = 0.1
 """Of the time until a response begins. When the server had it ready is unknown by that much."""
 _CONNECTION_KEY = slice(16, 32)
@@ -298,7 +299,10 @@ class _Connection:
             if stream.ended <= self._last_data < self._last_update:
                 self._short_window_seconds += self._last_update - self._last_data
         seconds = max(held_until - stream.ended, self.held_seconds - stream.held_before)
-        return max(0.0, min(seconds, time - stream.ended))
+        if seconds <= 0:
+            return 0.0
+        gap = max(0.0, time - stream.ended)
+        return gap if gap - seconds <= MAX_SECONDS_TO_RESUME else seconds
 
     def _cancel(self, number: int, time: float) -> None:
         stream = self.open[number]
@@ -459,7 +463,7 @@ def _exchange(
     if draw >= chance and not (involves_call and is_sampled):
         return None
 
-    label, client_seconds = stream.label, paced_by_client(stream.client_seconds, ended - responded)
+    label, client_seconds = stream.label, stream.client_seconds
     if stream.is_streaming:
         label, client_seconds = http2.streaming_label(label), 0.0
     blocked = stream.blocked_at_response if stream.responded else connection.blocked_seconds

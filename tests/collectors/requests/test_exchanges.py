@@ -140,7 +140,7 @@ def test_the_time_in_which_one_large_write_blocks_is_the_clients(
 
     assert (request.name, request.status) == ("GET /large", "200")
     assert request.responded < blocked < resumed < request.ended
-    assert request.client_seconds == pytest.approx(request.ended - request.responded)
+    assert request.client_seconds > resumed - blocked
 
 
 def test_a_client_that_leaves_during_a_blocked_write_has_not_abandoned_its_request() -> None:

@@ -215,8 +215,8 @@ def test_the_updates_for_other_responses_do_not_hide_a_slow_body() -> None:
     assert peer.read()[-1].seconds == pytest.approx(1, abs=0.05)
 
 
-@pytest.mark.parametrize(("blocked_seconds", "seconds"), [(1, 4), (3, 1)], ids=["some", "most"])
-def test_the_wait_for_room_is_the_clients_time_and_so_is_all_sending_that_it_paces(
+@pytest.mark.parametrize(("blocked_seconds", "seconds"), [(1, 4), (3, 2), (3.998, 1)])
+def test_the_wait_for_room_is_the_clients_time_and_so_is_only_a_prompt_wake_up(
     blocked_seconds: float, seconds: float
 ) -> None:
     peer = Peer()
