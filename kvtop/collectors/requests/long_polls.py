@@ -30,6 +30,8 @@ MIN_SECONDS_OF_LONE_POLL = 0.5
 """No limit throttles a single client with a single request in flight for this long."""
 MAX_SECONDS_AFTER_EVENT = 0.003
 """A server passes an event on, and answers all of its subscribers, within this time."""
+MAX_JITTER_OF_DELAY = 0.1
+"""As a share of a fixed delay. Coarse timers and a busy CPU end waits together that began apart."""
 MIN_IDLE_SHARE_OF_EVENT_LOOP = 0.2
 """An event loop with less idle time is what its requests wait for."""
 SECONDS_OF_WORK_EXAMINED = 1.0
@@ -278,9 +280,8 @@ def _waited_by_design(
         return True
     earliest = request.ended - MAX_SECONDS_AFTER_EVENT
     latest = request.ended + MAX_SECONDS_AFTER_EVENT
-    for other in _between(ends, earliest, latest):
-        if other is not request and other.name == request.name and other.seconds >= MIN_SECONDS:
-            return True  # A broadcast.
+    if any(_shows_broadcast(request, other) for other in _between(ends, earliest, latest)):
+        return True
     if _follows_publisher(request, reads):
         return True
     is_alone = not any(
@@ -291,6 +292,13 @@ def _waited_by_design(
         for other in requests
     )
     return is_alone and request.seconds >= MIN_SECONDS_OF_LONE_POLL
+
+
+def _shows_broadcast(request: Exchange, ended_with_it: Exchange) -> bool:
+    """Return whether two requests waited for one event, and not each for the same delay."""
+    if ended_with_it.name != request.name or ended_with_it.seconds < MIN_SECONDS:
+        return False
+    return abs(ended_with_it.read - request.read) > MAX_JITTER_OF_DELAY * request.seconds
 
 
 def _follows_publisher(request: Exchange, reads: Sequence[_Moment]) -> bool:

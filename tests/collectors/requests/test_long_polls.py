@@ -221,7 +221,17 @@ def one_by_one(connections: Sequence[int]) -> list[Exchange]:
 
 
 def released_together(connections: Sequence[int]) -> list[Exchange]:
-    return [request(10, 13, POLL.name, connection=connection) for connection in connections]
+    """Return requests that began at various times, and that one event ends."""
+    return [
+        request(10 + turn / len(connections), 13, POLL.name, connection=connection)
+        for turn, connection in enumerate(connections)
+    ]
+
+
+def test_bursts_on_many_connections_do_not_make_a_fixed_delay_a_long_poll() -> None:
+    burst = [request(10 + n / 1000, 10.6 + n / 2000, POLL.name, connection=n) for n in range(8)]
+
+    assert not after_idle(*burst).is_long_poll(burst[0])
 
 
 @pytest.mark.parametrize(
