@@ -20,7 +20,6 @@ from weakref import WeakValueDictionary
 
 from kvtop.linux import gateway
 from kvtop.linux.procfs import process_exists
-from kvtop.profile.frames import DATA_URL
 from kvtop.symbols.script_lines import URL_COMMENT
 from kvtop.symbols.source_maps import ScriptFunction, SourceMap, SourceMapError
 
@@ -35,6 +34,9 @@ _SHARE_OF_TIME = 0.05
 
 _URL = re.compile(rb"([^\s'\"`]++)\s*+(?:\Z|//)")
 """Only comments may follow it. Otherwise it is part of a string, as in a compiler's own code."""
+_DATA_SCHEME = re.compile(r"(?<![a-z])data:", re.IGNORECASE)
+_IGNORED_IN_URLS = re.compile(r"[\t\n\r]")
+"""URL parsers remove these wherever they are."""
 _SCHEME = re.compile(r"[a-zA-Z][\w+.-]*:")
 _FILE_SCHEME = "file://"
 _PACKAGES = "/node_modules/"
@@ -181,7 +183,7 @@ def _source_path(script: str, map_path: str, url: str) -> str:
     it is source text, which the name of a private server's file must not show.
     """
     # It may follow a source root or a bundler's prefix, and normalizing could remove its scheme.
-    if url.lower().startswith("data:") or DATA_URL.search(unquote(url)):
+    if _DATA_SCHEME.search(_IGNORED_IN_URLS.sub("", unquote(url))):
         return ""
     path = _local_path(map_path, url)
     if path is not None and (_PACKAGES in path or _PACKAGES not in script):

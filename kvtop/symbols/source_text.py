@@ -15,9 +15,10 @@ from typing import NamedTuple
 
 from kvtop.linux import gateway
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
-from kvtop.symbols.script_lines import URL_COMMENT
 from kvtop.util.sanitize import safe_text
 
+_URL_DIRECTIVE = re.compile(r"([#@]\s*source(?:Mapping)?URL\s*=(?:data:)?).*", re.I | re.DOTALL)
+"""In any kind of comment. Every URL is cut off, because a scheme has many spellings."""
 MAX_BYTES = 4 << 20
 _MAX_LINES = 200_000
 _MAX_LINE_LENGTH = 400
@@ -111,8 +112,8 @@ def read_source(pid: int, path: str) -> SourceText:
 
 def _printable(line: str) -> str:
     # An inline source map holds other files than this one, with all that the compiler removed.
-    code, inline_map, _ = line[: 2 * _MAX_LINE_LENGTH].partition(f"{URL_COMMENT}data:")
-    return safe_text((code + inline_map).expandtabs(4).rstrip(), _MAX_LINE_LENGTH)
+    code = _URL_DIRECTIVE.sub(r"\1", line[: 2 * _MAX_LINE_LENGTH])
+    return safe_text(code.expandtabs(4).rstrip(), _MAX_LINE_LENGTH)
 
 
 class _Scope(NamedTuple):

@@ -56,6 +56,9 @@ def test_the_sources_in_a_map_do_not_pass_to_the_next_user_of_a_pid(sandbox: San
         ("", "data:text/javascript,secret"),
         ("", "DATA:,secret"),
         ("", " data:text/javascript,1/../../secret"),
+        ("", " data:text ,secret"),
+        ("", "da\tta:text/javascript,secret"),
+        ("src", "\0d\r\nata:a b,secret"),
         ("", "data%3Atext/javascript,secret"),
         ("", "webpack://shop/data:text/javascript,1/../../secret"),
         ("src", "data:text/javascript,1/../../secret"),
@@ -93,3 +96,19 @@ def test_a_source_line_does_not_show_an_inline_map() -> None:
     source = SourceText("sign()//# sourceMappingURL=data:application/json;base64,c2VjcmV0")
 
     assert source.line(1) == "sign()//# sourceMappingURL=data:"
+
+
+@pytest.mark.parametrize(
+    "comment",
+    [
+        "/*# sourceMappingURL=data:,secret */",
+        "//@ sourceMappingURL=data:,secret",
+        "//#\tsourceMappingURL= DA\tTA:,secret",
+        "//# sourceURL=data:,secret",
+    ],
+)
+def test_a_source_line_hides_an_inline_map_in_any_spelling(comment: str) -> None:
+    line = SourceText(f"sign(){comment}").line(1)
+
+    assert line.startswith("sign()")
+    assert "secret" not in line
