@@ -1,7 +1,8 @@
 # make run        Set up the environment and start kvtop (make run ARGS="--clients 16").
 # make install    Put kvtop on the PATH, also for sudo. make uninstall removes it.
-# make test       Set up the environment, then run the linters and the tests that gate a change.
-# make test-all   Run every test, including the slow ones, and report coverage.
+# make test       Set up the environment, then run the linters and the quick tests (with CI=1, more).
+# make test-all   Run all tests of kvtop's behavior, including the slow ones, and report coverage.
+# make test-release    Test the packages, make install and the benchmark scripts; run the soak tests.
 # make test-arm   Check kvtop on an emulated AArch64 machine (ARGS="python java"); needs Debian.
 # make explore, make sim, make torture    Search for new bugs with random inputs; takes minutes.
 # make dist       Build the sdist and the wheel into dist/, and test the wheel.
@@ -18,14 +19,17 @@ BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest
 # The number of test processes; 0 runs all tests in one. The tests of one file never overlap.
 WORKERS ?= 3
-PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+LIVE_WORKERS ?= 2
+BY_FILE := --dist loadfile --no-loadscope-reorder
+PARALLEL := -n $(WORKERS) $(BY_FILE)
+GATE := (gate or not (e2e or slow))$(if $(CI),, and not heavy)
 # pytest exits with 5 if it selected no test, which is fine for one pass over the files in ARGS.
 ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 # Without bytecode files, each test process and each of its children would compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
-COVERAGE := --cov --cov-append --cov-report=
+TEST_ALL_PASS = $(PYTEST) $(BY_FILE) --cov --cov-append --cov-report= $(ARGS)
 
-.PHONY: run install uninstall test test-all test-arm lint check explore sim torture dist docs bpf distros clean
+.PHONY: run install uninstall test test-all test-release test-arm lint check explore sim torture dist docs bpf distros clean
 
 run: .venv/run.stamp
 	@$(BIN)/kvtop $(ARGS)
@@ -46,14 +50,18 @@ lint: .venv/test.stamp
 	$(BIN)/lint-imports
 
 check: .venv/test.stamp
-	$(PYTEST) -m 'gate or not (e2e or slow)' --hypothesis-profile gate $(PARALLEL) $(ARGS)
+	$(PYTEST) -m '$(GATE)' --hypothesis-profile gate $(PARALLEL) $(ARGS)
 
-# Tests marked "alone" measure what other tests would disturb, so they get a pass of their own.
+# Live tests leave room for the programs that they watch, and those marked "alone" get all of it.
 test-all: .venv/test-all.stamp lint
 	@$(BIN)/coverage erase
-	$(PYTEST) -m 'not alone' $(PARALLEL) $(COVERAGE) $(ARGS) $(ALLOW_EMPTY)
-	$(PYTEST) -m alone $(COVERAGE) $(ARGS) $(ALLOW_EMPTY)
+	$(TEST_ALL_PASS) -m 'not (e2e or alone or release)' -n $(WORKERS) $(ALLOW_EMPTY)
+	$(TEST_ALL_PASS) -m 'e2e and not (alone or release)' -n $(LIVE_WORKERS) $(ALLOW_EMPTY)
+	$(TEST_ALL_PASS) -m 'alone and not release' -n 0 $(ALLOW_EMPTY)
 	$(BIN)/coverage report
+
+test-release: .venv/test-all.stamp
+	$(PYTEST) -m release $(ARGS)
 
 test-arm: .venv/test-arm.stamp
 	$(PYTEST) tests/arm/checks.py -k '$(subst $() , or ,$(strip $(ARGS)))'

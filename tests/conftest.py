@@ -28,21 +28,27 @@ os.environ.pop("DEBUGINFOD_URLS", None)
 os.environ.pop("SUDO_UID", None)
 
 TESTS = Path(__file__).parent
-DIRECTORIES_THAT_RUN_ALONE = {"analysis", "collectors", "e2e", "faults", "session"}
-"""The end-to-end tests in these directories check what was sampled from real programs.
-
-Other tests would take the CPU from the program, from perf and from the samplers. That changes
-shares of time, the quality of stacks and the diagnosis, which then rightly blames the host.
-"""
+HEAVY_FILES = {
+    *("corpus/test_verdicts.py", "corpus/test_invariants.py"),
+    *("corpus/test_screens.py", "corpus/test_one_number.py"),
+    *("app/test_app.py", "app/test_route_screen.py", "app/test_flamegraph_screen.py"),
+    *("app/test_kept_screens.py", "app/test_server_dashboard.py", "app/test_threads_screen.py"),
+    *("cli/test_replay.py", "cli/test_diff.py", "cli/test_diff_commands.py", "cli/test_flame.py"),
+    *("cli/test_json_schema.py", "cli/test_watch_failures.py", "cli/test_bench.py"),
+    *("security/test_watched_target.py", "security/test_followed_servers.py"),
+    *("security/test_foreign_profiles.py", "security/test_file_bombs.py"),
+    *("recording/test_player.py", "recording/test_damage.py", "report/test_consistency.py"),
+    *("profile/test_statistics.py", "compare/test_routes.py", "test_enumerations.py"),
+}
+"""These files take half of the gate's CPU time. ``make test`` runs them only in CI."""
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Add the ``alone`` marker by directory."""
+    """Add the ``heavy`` marker by file."""
     for item in items:
-        is_e2e = item.get_closest_marker("e2e") is not None
-        if is_e2e and item.path.relative_to(TESTS).parts[0] in DIRECTORIES_THAT_RUN_ALONE:
-            item.add_marker("alone")
+        if str(item.path.relative_to(TESTS)) in HEAVY_FILES:
+            item.add_marker("heavy")
 
 
 @pytest.hookimpl(tryfirst=True)  # before fixtures start processes

@@ -54,6 +54,7 @@ def files_in(directory: str) -> set[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.e2e
 @pytest.mark.timeout(600)
 def test_the_wheel_has_every_file_of_the_package(dist: Path) -> None:
@@ -62,6 +63,7 @@ def test_the_wheel_has_every_file_of_the_package(dist: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.e2e
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("directory", ["corpus", "docs", "examples", "scripts", "tests"])

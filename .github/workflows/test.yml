@@ -5,7 +5,7 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 2 * * *" # Every night, make test-all runs instead of make test.
+    - cron: "17 2 * * *" # Every night, all tests run.
 
 permissions:
   contents: read
@@ -19,7 +19,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     env:
-      TARGET: ${{ github.event_name == 'schedule' && 'test-all' || 'test' }}
+      TARGET: ${{ github.event_name == 'schedule' && 'test-all test-release' || 'test' }}
     strategy:
       fail-fast: false
       matrix:
@@ -36,4 +36,4 @@ jobs:
           sudo apt-get install -q -y linux-tools-common "linux-tools-$(uname -r)"
           sudo --preserve-env scripts/system-packages.sh runtimes
       # As root, because a skipped test fails here.
-      - run: sudo --preserve-env env "PATH=$PATH" make "$TARGET" PYTHON="$pythonLocation/bin/python"
+      - run: sudo --preserve-env env "PATH=$PATH" make $TARGET PYTHON="$pythonLocation/bin/python"

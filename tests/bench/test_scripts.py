@@ -103,6 +103,7 @@ def test_every_script_has_an_invocation() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(TIMEOUT_SECONDS + 10)
 @pytest.mark.parametrize(
     "invocation",
@@ -117,6 +118,7 @@ def test_script_runs_and_prints_a_result(invocation: Invocation) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(TIMEOUT_SECONDS + 10)
 def test_diff_alarms_evaluates_its_own_recordings(tmp_path: Path) -> None:
     # The evaluation skips 2 s and needs 8 s more, and sampling begins a little late.

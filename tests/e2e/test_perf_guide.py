@@ -159,6 +159,7 @@ def test_the_guide_leads_from_the_stress_tests_to_their_flamegraphs(tmp_path: Pa
 
 
 @pytest.mark.slow  # make install downloads the dependencies.
+@pytest.mark.release
 @pytest.mark.timeout(900)
 @needs_kernel_samples
 def test_the_commands_of_the_guide_work_after_make_install(tmp_path: Path) -> None:

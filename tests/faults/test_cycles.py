@@ -44,7 +44,11 @@ async def cycle(pid: int, until_samples: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    "cycles", [10, pytest.param(200, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
+    "cycles",
+    [
+        10,
+        pytest.param(200, marks=[pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(900)]),
+    ],
 )
 def test_many_sessions_leak_nothing(cycles: int, tmp_path: Path) -> None:
     # Use a private TMPDIR, because other kvtop processes create files in the shared one.

@@ -44,6 +44,7 @@ async def test_short_run_is_linearizable(faults: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release
 async def test_long_run_with_all_faults_is_linearizable() -> None:
     exit_code, output = await run_torture("--seconds", "60")
     assert exit_code == 0, output
