@@ -21,6 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from io import FileIO
+from pathlib import Path
 from typing import Self
 
 from kvtop.linux import scheduling, tracefs
@@ -82,6 +83,12 @@ def _prepare_child(
 def _confine(confinement: Confinement) -> None:
     lower_limit(resource.RLIMIT_AS, MAX_ADDRESS_SPACE_BYTES)
     os.chdir("/")
+    # The new user can stop this process before its exec. Popen would then block our event loop,
+    # because it waits until the exec closes a pipe. So close that now, along with all our others.
+    for descriptor in [int(link.name) for link in Path("/proc/self/fd").iterdir()]:
+        if descriptor not in (0, 1, 2, *confinement.descriptors):
+            with suppress(OSError):  # The one that listed the directory is closed already.
+                os.close(descriptor)
     drop_privileges(confinement.credentials)
 
 
@@ -136,8 +143,9 @@ class Child:
 
         A ``graceful`` program cleans up on SIGINT: it gets SIGINT when it is stopped or its parent
         dies, while others get SIGTERM or SIGKILL. With ``confinement`` the program runs under
-        other credentials and sees none of our environment. A program that ``is_punctual`` has to
-        wake up on time, and so does not share kvtop's low priority.
+        other credentials and sees none of our environment; if it cannot, the child exits with 255.
+        A program that ``is_punctual`` has to wake up on time, and so does not share kvtop's low
+        priority.
         """
         executable = None
         environment = {**(os.environ if environment is None else environment), "LC_ALL": "C"}
@@ -165,7 +173,7 @@ class Child:
                 env=environment,
             )
         except subprocess.SubprocessError as error:
-            raise OSError(errno.EPERM, "its privileges could not be dropped") from error
+            raise OSError(errno.EPERM, "its limits could not be set") from error
         _running_pids.add(process.pid)
         if not is_punctual:
             scheduling.add_helper(process.pid)
@@ -203,6 +211,7 @@ class Child:
         try:
             if self.returncode is None:
                 self.send(self._first_signal)
+                self.send(signal.SIGCONT)  # A stopped process would not act on that.
                 with suppress(TimeoutError):
                     await result_within(self._process.wait(), within)
         finally:

@@ -2,29 +2,39 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
+import signal
 import subprocess
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
 
-from kvtop.collectors.perf.annotate.source_lines import SampleRange, addr2line
+from kvtop.collectors.perf.annotate import resolver
+from kvtop.collectors.perf.annotate.source_lines import (
+    AnnotateError,
+    SampleRange,
+    addr2line,
+    run_tool,
+)
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.events import ON_CPU, WALL_CLOCK
+from kvtop.events import ON_CPU, WALL_CLOCK, CollectorStatus, Event
+from kvtop.linux import subprocesses
 from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY
 from kvtop.linux.procfs import proc_link, proc_text
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols import debuginfod
 from kvtop.symbols.elf import symbol_table
-from kvtop.symbols.objects import ObjectSymbols
+from kvtop.symbols.objects import CodeAddress, ObjectSymbols
 from tests.collectors.helpers import needs_perf, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
 from tests.security.attacker import ATTACKER, Sandbox
@@ -126,6 +136,38 @@ async def test_binutils_run_without_privileges(
     assert listing.instructions
     assert any("volatile" in line for line in listing.files[0].lines)
     assert set(log.read_text().split()) == {str(uid)}
+
+
+@pytest.mark.parametrize("before_exec", [True, False])
+async def test_a_tool_that_its_user_has_stopped_is_timed_out_and_ended(
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, before_exec: bool
+) -> None:
+    if before_exec:
+        monkeypatch.setattr(
+            subprocesses, "die_with_parent", lambda *_: signal.raise_signal(signal.SIGSTOP)
+        )
+    confinement = subprocesses.Confinement(NOBODY)
+    children = set(psutil.Process().children())
+
+    with pytest.raises(AnnotateError, match="took longer"):
+        await run_tool(["sh", "-c", "kill -STOP $$"], timeout=0.5, confinement=confinement)
+
+    assert set(psutil.Process().children()) <= children
+
+
+async def test_a_report_does_not_wait_for_every_stopped_lookup(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(resolver, "_MAX_WAIT_SECONDS", 0.01)
+    events = list[Event]()
+    lines = resolver.NativeLines(
+        lambda _: Mock(CodeAddress), lambda *_: asyncio.Future(), events.append
+    )
+    lines.request_hottest_line(Frame("work", "busy", FrameKind.NATIVE))
+
+    await lines.wait_until_idle()
+
+    assert isinstance(events[-1], CollectorStatus) and "lines are missing" in events[-1].reason
 
 
 def address_of_work(program: Path) -> int:

@@ -38,6 +38,9 @@ _REFRESH_SECONDS = 60.0
 _WAIT_SITE_REFRESH_SECONDS = 5.0
 """That costs nothing unless a thread was found blocked at a new address."""
 _SAMPLE_WINDOW_SECONDS = 10.0
+_MAX_WAIT_SECONDS = 10.0
+"""For all lookups together. A target's user can stop each helper, and so use up its time limit."""
+_TOO_SLOW = f"Some source lines are missing: their lookup took over {_MAX_WAIT_SECONDS:g} s."
 _NO_ADDR2LINE = "C, C++ and Rust have no source lines without addr2line: install binutils."
 
 
@@ -142,8 +145,13 @@ class NativeLines(StatusReporter):
                     self._emit(location)
 
     async def wait_until_idle(self) -> None:
-        """Wait until all pending lookups have finished."""
-        await asyncio.gather(*self._jobs)
+        """Wait until all pending lookups have finished, but for `_MAX_WAIT_SECONDS` at most."""
+        if not self._jobs:
+            return
+        done, pending = await asyncio.wait(self._jobs, timeout=_MAX_WAIT_SECONDS)
+        await asyncio.gather(*done)
+        if pending:
+            self._report(self._emit, Health.DEGRADED, _TOO_SLOW)
 
     def _start(self, job: Coroutine[None, None, None]) -> None:
         task = asyncio.create_task(job)
