@@ -131,10 +131,11 @@ def with_services_found(config: Config) -> Config:
     """Replace names and ports by PIDs, unless a remote host does that. Raises AttachError."""
     if config.ssh or not config.services:
         return config
-    from kvtop.collectors.targets.lookup import pids_of_services  # --help must not wait for it
+    from kvtop.collectors.targets.lookup import find_services  # --help must not wait for it
 
-    pids = dict.fromkeys((*config.attach, *pids_of_services(config.services, config.first_owners)))
-    return replace(config, attach=tuple(pids), services=())
+    found = find_services(config.services, config.first_owners)
+    pids = dict.fromkeys((*config.attach, *found.pids))
+    return replace(config, attach=tuple(pids), services=(), sockets=found.sockets)
 
 
 def require_services(config: Config, arguments: Namespace, commands: Iterable[str] = ()) -> Config:

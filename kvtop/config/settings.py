@@ -17,6 +17,7 @@ from typing import Annotated, Any
 from kvtop.config import values
 from kvtop.config.options import THEMES, Group, JoinWithCommas, Option, declared_options
 from kvtop.config.values import Address, ListenAddress
+from kvtop.linux.listeners import ListeningSocket
 from kvtop.linux.output_files import prepare_data_directory
 from kvtop.linux.owners import FirstOwners
 from kvtop.util import redact
@@ -62,6 +63,8 @@ class Config:
     """The command after ``--``. It is not an option."""
     services: tuple[str, ...] = ()
     """The names and ports among the values of ``--attach``, until they are replaced by PIDs."""
+    sockets: frozenset[ListeningSocket] = frozenset()
+    """The sockets that those ports have turned out to be."""
     keeps_rates: bool = False
     """Whether the sampling rates must stay: the user chose them, or wants a report or a file."""
     first_owners: FirstOwners = field(default_factory=FirstOwners, compare=False, repr=False)

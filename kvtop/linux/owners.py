@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvtop.linux.credentials import user_who_gained_privileges
-from kvtop.linux.procfs import live_task, proc_bytes, proc_link, proc_text
+from kvtop.linux.procfs import live_task, proc_bytes, proc_link, proc_text, read_stat
 
 ROOT = 0
 _USERS_PER_SEARCH = 4
@@ -90,16 +90,37 @@ class FirstOwners:
     """Ties each name or port to those who had it first. Anybody can take it during a restart."""
 
     _accounts: dict[str, set[_Account]] = field(default_factory=dict)
+    _matched_as_root: set[tuple[str, int, float]] = field(default_factory=set)
+    """The word, PID and start time of each process that may still give up root."""
 
-    def remember(self, word: str, pids: Iterable[int]) -> None:
+    def remember(self, word: str, pids: Collection[int]) -> None:
         """Note whose processes ``word`` stands for, unless that is known already."""
         if not self._accounts.get(word):
             self._accounts[word] = set(filter(None, map(_account_of, pids)))
+        if self._has_only_root(word):
+            stats = filter(None, map(read_stat, pids))
+            self._matched_as_root.update((word, *stat.identity) for stat in stats)
+
+    def follow_user_changes(self) -> None:
+        """Tie a word of root's also to the first user whom one of its processes becomes for good.
+
+        Call this regularly: nothing tells the user of a process after its exit.
+        """
+        for match in list(self._matched_as_root):
+            word, pid, started = match
+            uids, account, stat = _uids(pid), _account_of(pid), read_stat(pid)
+            if stat is None or stat.started != started or not self._has_only_root(word):
+                self._matched_as_root.remove(match)
+            elif account is not None and ROOT not in uids:
+                self._accounts[word].add(account)
 
     def allows(self, word: str, pid: int) -> bool:
         """Return whether ``word`` may stand for a process."""
         accounts = self._accounts.get(word)
         return not accounts or _account_of(pid) in accounts
+
+    def _has_only_root(self, word: str) -> bool:
+        return {account.user for account in self._accounts[word]} == {ROOT}
 
 
 def _account_of(pid: int) -> _Account | None:

@@ -19,7 +19,7 @@ from typing import Any
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
 from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.collectors.targets.attach import AttachError
-from kvtop.collectors.targets.lookup import UnclearService, pids_of_services
+from kvtop.collectors.targets.lookup import UnclearService, find_services
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.doctor.check import Check
 from kvtop.doctor.environment import all_checks
@@ -78,11 +78,11 @@ def _unpack_options(raw: dict[str, Any]) -> Config:
 def _with_services_found(config: Config) -> Config:
     """Replace names and ports by PIDs. Raises UsageError."""
     try:
-        pids = pids_of_services(config.services, config.first_owners)
+        found = find_services(config.services, config.first_owners)
     except AttachError as error:
         is_ambiguous = isinstance(error, UnclearService) and error.is_ambiguous
         raise (UsageError if is_ambiguous else NoTargetError)(f"{error}.") from None
-    return replace(config, attach=(*config.attach, *pids), services=())
+    return replace(config, attach=(*config.attach, *found.pids), services=(), sockets=found.sockets)
 
 
 class AgentSession(AttachedSession, SendingSession):

@@ -250,7 +250,7 @@ class AttachedSession(LocalSession):
         # A cgroup already includes the children of its processes.
         found = []
         if not criteria.is_group:
-            self._strangers = Strangers(matches.pids, self._warnings.append)
+            self._strangers = Strangers(matches.pids, self._warnings.append, criteria.sockets)
             own = (child for child in children(matches.pids) if child.pid not in self._strangers)
             found = list(islice(own, room + 1))
 
@@ -339,6 +339,7 @@ def selection(config: Config) -> Selection:
         config.cgroup,
         container=config.container,
         unit=config.unit,
+        sockets=config.sockets,
         first_owners=config.first_owners,
     )
 

@@ -19,7 +19,7 @@ from kvtop.collectors.proc.thread_sampler import ThreadSampler
 from kvtop.collectors.proc.thread_state import WaitClassifier
 from kvtop.collectors.targets import services
 from kvtop.collectors.targets.attach import AttachError, target_of
-from kvtop.collectors.targets.lookup import pids_of_services
+from kvtop.collectors.targets.lookup import find_services
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.events import CollectorStatus, Event
 from kvtop.linux import command_lines, owners, procfs, sock_diag
@@ -84,7 +84,7 @@ def test_a_port_that_was_not_searched_for_is_not_called_free(
 ) -> None:
     monkeypatch.setattr(services, "_CPU_SECONDS_FOR_FIRST_PORTS", 0.0)
     with pytest.raises(AttachError, match="too many files or sockets"):
-        pids_of_services([f":{listener.getsockname()[1]}"], owners.FirstOwners())
+        find_services([f":{listener.getsockname()[1]}"], owners.FirstOwners())
 
 
 @pytest.mark.e2e

@@ -12,13 +12,22 @@ from typing import Any
 import pytest
 
 from kvtop.collectors.cluster.external import _matching
-from kvtop.collectors.targets.attach import AttachError
-from kvtop.collectors.targets.lookup import pids_of_services
+from kvtop.collectors.targets.attach import AttachError, comm_of, resolve
+from kvtop.collectors.targets.lookup import find_services
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.collectors.targets.services import Strangers
+from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.linux.owners import FirstOwners, user_of
 from kvtop.linux.process_tree import children_of
-from tests.collectors.helpers import KVTOP, needs_perf, processes, read_line, send_line, until
+from tests.collectors.helpers import (
+    KVTOP,
+    needs_perf,
+    processes,
+    read_line,
+    running,
+    send_line,
+    until,
+)
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.test_followed_servers import text_so_far
 
@@ -43,6 +52,20 @@ for line in sys.stdin:
         signal.pause()
 """
 """For each line, it starts a worker of that user, or else the given program."""
+POOLS = """
+import os, signal, socket, sys
+listeners = [socket.create_server((host, {port})) for host in ("127.0.0.1", "127.0.0.2")]
+print()
+for line in sys.stdin:
+    uid, pool, *code = line.split()
+    if not os.fork():
+        listeners.pop(1 - int(pool)).close()
+        os.setuid(int(uid))
+        print(os.getpid())
+        exec(compile(open(code[0]).read(), code[0], "exec")) if code else signal.pause()
+"""
+"""Like PHP-FPM, it holds the sockets of both pools, and a worker keeps only that of its own."""
+DROPS_ROOT = SHOP.format(port=0) + f"import os; os.setuid({ATTACKER}); input('dropped\\n')"
 
 
 def free_port() -> int:
@@ -65,13 +88,38 @@ def test_a_name_or_port_does_not_move_to_a_stranger(sandbox: Sandbox, by_port: b
     port, owners = free_port(), FirstOwners()
     word = f":{port}" if by_port else NAME
     first = sandbox.start_python(SHOP.format(port=port), **AS_ROOT)
-    assert pids_of_services([word], owners) == (first.pid,)
+    assert find_services([word], owners).pids == (first.pid,)
     end(first)
 
     sandbox.start_python(SHOP.format(port=port))
 
     with pytest.raises(AttachError, match="another owner"):
-        pids_of_services([word], owners)
+        find_services([word], owners)
+
+
+def test_a_name_follows_its_process_from_root_to_one_user(sandbox: Sandbox) -> None:
+    first, owners = sandbox.start_python(DROPS_ROOT, **AS_ROOT), FirstOwners()
+    find_services([NAME], owners)
+    send_line(first, b"")
+    read_line(first)
+    owners.follow_user_changes()
+    end(first)
+
+    sandbox.start_python(SHOP.format(port=0), user=ATTACKER + 1)
+    second = sandbox.start_python(SHOP.format(port=0))
+
+    assert find_services([NAME], owners).pids == (second.pid,)
+
+
+def test_a_name_does_not_follow_a_process_that_only_acts_for_a_user(sandbox: Sandbox) -> None:
+    code = DROPS_ROOT.replace("setuid", "seteuid")
+    first, owners = sandbox.start_python(code, **AS_ROOT), FirstOwners()
+    find_services([NAME], owners)
+    send_line(first, b"")
+    read_line(first)
+    owners.follow_user_changes()
+
+    assert not owners.allows(NAME, sandbox.start("sleep", "100").pid)
 
 
 def test_a_pattern_does_not_come_to_match_a_stranger(sandbox: Sandbox) -> None:
@@ -122,6 +170,32 @@ def test_a_master_may_get_workers_of_one_user_after_kvtop_has_attached(sandbox: 
     assert len(warnings) == 1
 
 
+async def test_a_worker_counts_although_its_user_was_left_out_before(
+    sandbox: Sandbox,
+) -> None:
+    master = sandbox.start_python(MASTER, **AS_ROOT)
+    strangers = Strangers([master.pid], print)
+    helper = start_child(master, f"{ATTACKER} sleep 100")
+    await until(lambda: comm_of(helper) == "sleep")
+    assert helper in strangers
+
+    worker = start_child(master, f"{ATTACKER}")
+
+    await until(lambda: worker not in strangers)
+
+
+def test_a_port_stands_only_for_the_workers_that_hold_its_socket(sandbox: Sandbox) -> None:
+    port = free_port()
+    master = sandbox.start_python(POOLS.format(port=port), **AS_ROOT)
+    of_other_pool = start_child(master, f"{ATTACKER + 1} 1")
+    found = find_services([f"127.0.0.1:{port}"], FirstOwners())
+    strangers = Strangers(found.pids, print, found.sockets)
+
+    assert of_other_pool in strangers
+    assert start_child(master, f"{ATTACKER} 0") not in strangers
+    assert of_other_pool in strangers
+
+
 @pytest.mark.parametrize(("wrapper", "is_stranger"), [("timeout 100", False), ("setsid -fw", True)])
 def test_a_master_below_the_target_has_to_be_in_its_session(
     sandbox: Sandbox, wrapper: str, is_stranger: bool
@@ -154,6 +228,36 @@ async def test_a_recording_lacks_another_users_program_of_the_same_parent(sandbo
 
     assert b"are left out" in report
     assert "key of payroll" not in text_so_far(recording)
+
+
+@pytest.mark.e2e
+@needs_perf
+async def test_a_recording_of_a_port_lacks_the_other_pool(sandbox: Sandbox) -> None:
+    for name in "shop", "payroll":
+        (sandbox.directory / f"{name}.py").write_text(f"while True: hash('key of {name}')\n")
+    port, recording = free_port(), sandbox.root_only / "run.kvtop"
+    master = sandbox.start_python(POOLS.format(port=port), **AS_ROOT)
+    start_child(master, f"{ATTACKER + 1} 1 {sandbox.directory}/payroll.py")
+
+    options = ["--once", "--duration", "120", "--record", str(recording)]
+    with processes([*KVTOP, *options, f"127.0.0.1:{port}"]) as (kvtop,):
+        await until(lambda: "are left out" in text_so_far(recording))
+        start_child(master, f"{ATTACKER} 0 {sandbox.directory}/shop.py")
+        await until(lambda: "key of shop" in text_so_far(recording))
+        kvtop.terminate()
+        kvtop.communicate()
+
+    assert "key of payroll" not in text_so_far(recording)
+
+
+async def test_a_run_notes_that_its_target_has_given_up_root(sandbox: Sandbox) -> None:
+    first, selection = sandbox.start_python(DROPS_ROOT, **AS_ROOT), Selection()
+    found = find_services([NAME], selection.first_owners)
+    send_line(first, b"")
+
+    async with running(TargetWatch(resolve(found.pids), selection, print), print):
+        await until(lambda: user_of(first.pid) == ATTACKER)
+        await until(lambda: selection.first_owners.allows(NAME, first.pid))
 
 
 @pytest.mark.e2e

@@ -126,6 +126,7 @@ class EndpointsCollector(ClusterCollector):
         addresses = {name: endpoint.address for name, endpoint in self._endpoints.items()}
         pids = await asyncio.to_thread(find_listeners, addresses)
         targets: dict[int, Target] = {}
+        self._first_owners.follow_user_changes()
         before, self._unconfirmed = self._unconfirmed, set()
         for name, endpoint in self._endpoints.items():
             pid = pids.get(name)

@@ -129,6 +129,7 @@ def _matching(
     A wrapper is a matching parent of a matching process. If the pattern is that of ``one_node``, a
     child with an identical command line is only a fork, and does not make its parent a wrapper.
     """
+    owners.follow_user_changes()
     regex = re.compile(pattern)
     matches = (pid for pid, command in commands.items() if search(regex, command))
     stats = [read_stat(pid) for pid in matches if owners.allows(pattern, pid)]

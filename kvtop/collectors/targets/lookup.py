@@ -7,13 +7,15 @@ import re
 import socket
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import NamedTuple
 
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, user_name
+from kvtop.collectors.targets.rules import Selection
 from kvtop.collectors.targets.services import ServiceFinder, selection_of
 from kvtop.events import Service
 from kvtop.linux.listeners import ListeningSocket, listening_sockets
-from kvtop.linux.owners import FirstOwners
+from kvtop.linux.owners import ROOT, FirstOwners, user_of
 from kvtop.linux.procfs import proc_link, read_stat
 from kvtop.util.sanitize import safe_text
 
@@ -36,14 +38,27 @@ class UnclearService(AttachError):
         self.is_ambiguous = is_ambiguous
 
 
-def pids_of_services(words: Sequence[str], owners: FirstOwners) -> tuple[int, ...]:
-    """Return the PIDs that attach to the service of each name or port. Raises AttachError."""
+class _Port(NamedTuple):
+    number: int
+    addresses: set[IPv4Address | IPv6Address]
+    """Empty if any will do."""
+
+    def accepts(self, listening: ListeningSocket) -> bool:
+        is_any = not self.addresses or listening.address.is_unspecified
+        return listening.port == self.number and (is_any or listening.address in self.addresses)
+
+
+def find_services(words: Sequence[str], owners: FirstOwners) -> Selection:
+    """Return what attaches to the service of each name or port. Raises AttachError."""
     if not words:
-        return ()
+        return Selection()
     finder = ServiceFinder()
     services = [service for service in finder.scan() if service.pid != os.getpid()]
-    found = (_service_of(word, finder, services, owners) for word in words)
-    return tuple(pid for service in found for pid in selection_of(service).pids)
+    found = [_select(word, finder, services, owners) for word in words]
+    return Selection(
+        tuple(pid for each in found for pid in each.pids),
+        sockets=frozenset(listening for each in found for listening in each.sockets),
+    )
 
 
 def services_called(name: str) -> list[Service]:
@@ -64,12 +79,13 @@ def pid_list(service: Service) -> str:
     return ",".join(map(str, selection_of(service).pids))
 
 
-def _service_of(
+def _select(
     word: str, finder: ServiceFinder, services: Sequence[Service], owners: FirstOwners
-) -> Service:
+) -> Selection:
     shown = safe_text(word, _MAX_WORD_LENGTH)
     if address := _PORT.fullmatch(word):
-        matches = _listening_on(address["host"], int(address["port"]), finder, services)
+        port = _Port(int(address["port"]), _local_addresses(address["host"]))
+        matches = _listening_on(port, finder, services)
         if not matches:
             choices = [service for service in services if service.ports]
             raise UnclearService(word, f"nothing listens on {shown}", choices)
@@ -88,7 +104,16 @@ def _service_of(
             word, f"{len(allowed)} {several}", [*allowed.values()], is_ambiguous=True
         )
     owners.remember(word, allowed)
-    return next(iter(allowed.values()))
+    (service,) = allowed.values()
+    return _select_by_port(port, finder, service) if address else selection_of(service)
+
+
+def _select_by_port(port: _Port, finder: ServiceFinder, service: Service) -> Selection:
+    """Leave out a user who does not listen there: root's master also holds other pools' ports."""
+    held = [(pid, s) for pid in service.pids for s in finder.sockets_of(pid) if port.accepts(s)]
+    users = {ROOT, *(user_of(pid) for pid, _ in held)}
+    pids = tuple(pid for pid in selection_of(service).pids if user_of(pid) in users)
+    return Selection(pids or (held[0][0],), sockets=frozenset(listening for _, listening in held))
 
 
 def _called(name: str, finder: ServiceFinder, services: Iterable[Service]) -> Iterator[Service]:
@@ -111,42 +136,41 @@ def _called(name: str, finder: ServiceFinder, services: Iterable[Service]) -> It
 
 
 def _listening_on(
-    host: str, port: int, finder: ServiceFinder, services: Iterable[Service]
+    port: _Port, finder: ServiceFinder, services: Iterable[Service]
 ) -> dict[int, Service]:
     """Return the services on a port of ours, or else in containers, by their first listener."""
-    addresses = _local_addresses(host) if host not in ("", "*") else None
-
-    def accepts(listening: ListeningSocket) -> bool:
-        return listening.port == port and (
-            addresses is None or listening.address.is_unspecified or listening.address in addresses
-        )
-
     network = proc_link("self/ns/net")
     ours, in_containers = {}, {}
     for service in services:
-        holders = [pid for pid in service.pids if any(map(accepts, finder.sockets_of(pid)))]
+        holders = [pid for pid in service.pids if any(map(port.accepts, finder.sockets_of(pid)))]
         if any(proc_link(f"{pid}/ns/net") == network for pid in holders):
             ours[holders[0]] = service
-        elif holders and addresses is None:
+        elif holders and not port.addresses:
             in_containers[holders[0]] = service
     held = {
         each for service in ours.values() for pid in service.pids for each in finder.sockets_of(pid)
     }
-    hidden = [s for s in listening_sockets(os.getpid()).values() if accepts(s) and s not in held]
+    hidden = [
+        s for s in filter(port.accepts, listening_sockets(os.getpid()).values()) if s not in held
+    ]
     if finder.may_lack_ports and (hidden or not (ours or in_containers)):
         raise AttachError(
-            f"cannot tell who listens on port {port}: some processes have too many files or "
-            "sockets to search; give a PID instead"
+            f"cannot tell who listens on port {port.number}: some processes have too many files "
+            "or sockets to search; give a PID instead"
         )
     if not ours and hidden:
         fix = permission_hint() if os.geteuid() else "it may be outside this container"
         owner = user_name(hidden[0].uid)
-        raise AttachError(f"cannot see which process of user {owner} listens on port {port}: {fix}")
+        raise AttachError(
+            f"cannot see which process of user {owner} listens on port {port.number}: {fix}"
+        )
     return ours or in_containers
 
 
 def _local_addresses(host: str) -> set[IPv4Address | IPv6Address]:
-    """Return a host's addresses on this machine. Raises AttachError if it has none."""
+    """Return a host's addresses on this machine, or none for "any". Raises AttachError."""
+    if host in ("", "*"):
+        return set()
     shown = safe_text(host, _MAX_WORD_LENGTH)
     try:
         results = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)

@@ -20,6 +20,7 @@ from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, attachable
 from kvtop.collectors.targets.invocation import SHELLS
 from kvtop.linux.command_lines import read_command_lines
+from kvtop.linux.listeners import ListeningSocket
 from kvtop.linux.owners import FirstOwners
 from kvtop.linux.procfs import (
     MAX_COMM_LENGTH,
@@ -58,6 +59,8 @@ class Selection:
     cgroup: str = ""
     container: str = ""
     unit: str = ""
+    sockets: frozenset[ListeningSocket] = frozenset()
+    """Those by whose ports ``pids`` were found. They tell which of a master's workers are meant."""
     first_owners: FirstOwners = field(default_factory=FirstOwners, compare=False, repr=False)
     """``name`` goes on to match only the processes of those who had a match at first."""
 

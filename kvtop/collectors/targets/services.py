@@ -69,6 +69,9 @@ _MAX_ARGUMENT_LENGTH, _MAX_REDACTED_LENGTH = 512, 8192
 """Enough to reach Java's main class. Redacting a whole hostile command line takes 0.2 s."""
 _MAX_REMEMBERED_STRANGERS = 1024
 """The last samples of a process arrive a few seconds after its exit."""
+_OWNER_SEARCH_SECONDS = 0.5, 5.0
+"""The shortest and longest pause between searches for a worker of a user who is left out. A search
+for each new process would let that user keep kvtop busy."""
 _SHORT_ID_LENGTH = 12
 _CONTAINER = re.compile(r"(?<!conmon-)\b([0-9a-f]{64})\b|/lxc(?:\.payload\.|/)([^/]+)")
 _UNIT = re.compile(r".*/[^/]+\.(?:service|scope)(?=/|$)")
@@ -263,12 +266,22 @@ def as_it_is_now(service: Service) -> Service | None:
 class Strangers:
     """Tells which descendants of the selected processes are another user's, such as cron's jobs."""
 
-    def __init__(self, selected: Collection[int], warn: Callable[[str], None]) -> None:
-        """``warn`` is called once for each user who is left out."""
+    def __init__(
+        self,
+        selected: Collection[int],
+        warn: Callable[[str], None],
+        sockets: frozenset[ListeningSocket] = frozenset(),
+    ) -> None:
+        """``warn`` is called once for each user who is left out, and again if that ends.
+
+        Of a master that holds one of ``sockets``, only the workers that hold one too are meant.
+        """
+        self._sockets = sockets
         self._selected = frozenset(selected)
         self._warn = warn
         self._own_users = {ROOT, *filter(None, map(user_of, selected))}
-        self._other_users: set[int] = set()
+        self._left_out_users: set[int] = set()
+        self._search_job = Job(*_OWNER_SEARCH_SECONDS)
         self._recent: deque[int] = deque(maxlen=_MAX_REMEMBERED_STRANGERS)
 
     def __contains__(self, pid: object) -> bool:
@@ -277,7 +290,7 @@ class Strangers:
             return False
         if (user := user_of(pid)) is None:
             return pid in self._recent
-        if user not in self._own_users | self._other_users:
+        if user not in self._own_users:
             self._judge(user, pid)
         if user in self._own_users:
             return False
@@ -286,15 +299,25 @@ class Strangers:
         return True
 
     def _judge(self, user: int, pid: int) -> None:
-        # A master may start its first worker, or give up root, only after kvtop has attached.
-        if self._own_users == {ROOT} and self._users_of_services() == {user}:
-            self._own_users.add(user)
-        elif process_exists(pid):
-            self._other_users.add(user)
+        if user in self._left_out_users:
+            self._search_job.run_if_due(self._find_owner)
+            return
+        self._find_owner()
+        if user not in self._own_users and process_exists(pid):
+            self._left_out_users.add(user)
             self._warn(
                 f"Child processes of user {user_name(user)} are another service, and are left out: "
                 f"attach to PID {pid} to see it."
             )
+
+    def _find_owner(self) -> None:
+        # A master may start its first worker, or give up root, only after kvtop has attached.
+        if self._own_users != {ROOT} or len(users := self._users_of_services()) != 1:
+            return
+        (user,) = users
+        self._own_users.add(user)
+        if user in self._left_out_users:
+            self._warn(f"Processes of user {user_name(user)} were left out until one was a worker.")
 
     def _users_of_services(self) -> set[int]:
         """Return the users of the selected processes, and of the workers of root's among them.
@@ -306,8 +329,12 @@ class Strangers:
         sessions = {stat.session for pid, stat in stats.items() if pid in self._selected}
         near = {pid: stat for pid, stat in stats.items() if stat.session in sessions}
         pids = list(self._selected)
-        for service in ServiceFinder().scan(near):
-            if user_of(service.pid) == ROOT:
+        finder = ServiceFinder()
+        for service in finder.scan(near):
+            holders = [p for p in service.pids if self._sockets.intersection(finder.sockets_of(p))]
+            if holders:
+                pids += holders
+            elif user_of(service.pid) == ROOT:
                 pids += service.pids
         return set(filter(None, map(user_of, pids)))
 

@@ -154,6 +154,7 @@ class TargetWatch:
             await asyncio.sleep(_FIRST_POLL_DELAYS[polls] if is_early else job.delay)
             with job:
                 before = dict(self._alive)
+                self._selection.first_owners.follow_user_changes()
                 if creation.should_scan(time.monotonic()):
                     may_have_new_matches = self._selection.is_rule
                     self._add(self._new_descendants())
