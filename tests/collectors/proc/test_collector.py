@@ -23,7 +23,8 @@ from kvtop.events import (
     ThreadInterval,
     ThreadObservations,
 )
-from tests.collectors.helpers import SPIN, collect, processes, read_line
+from kvtop.util.async_tasks import cancel
+from tests.collectors.helpers import SPIN, collect, processes, read_line, send_line, until
 from tests.machine import on_machine
 
 pytestmark = pytest.mark.e2e
@@ -222,9 +223,17 @@ async def test_a_blocked_postgres_backend_waits_for_a_transaction() -> None:
 
 
 async def test_reading_the_output_of_a_child_is_a_wait_for_that_child() -> None:
-    source = "import os, subprocess; print('ready'); os.popen('sleep 60').read()"
+    source = "import os, subprocess; print('ready'); input(); os.popen('sleep 60').read()"
 
-    intervals = await watch_program(python(source))
+    with processes(python(source)) as (program,):
+        read_line(program)
+        events: list[Event] = []
+        watching = asyncio.create_task(ActivityCollector([target(program.pid)]).run(events.append))
+        await until(lambda: events)
+        send_line(program, b"")  # Only now: a child that is older than the run is no new start.
+        await until(lambda: len(activities(events)) >= 3)
+        await cancel(watching)
+    intervals = activities(events)
 
     assert main_channel(intervals) is KernelState.CHILD
     assert sum(interval.child_processes.started for interval in intervals) == 1
