@@ -50,7 +50,7 @@ lint: .venv/test.stamp
 	$(BIN)/lint-imports
 
 check: .venv/test.stamp
-	$(PYTEST) -m '$(GATE)' --hypothesis-profile gate $(PARALLEL) $(ARGS)
+	$(PYTEST) -m '$(GATE)' --hypothesis-profile gate -rfE $(PARALLEL) $(ARGS)
 
 # Live tests leave room for the programs that they watch, and those marked "alone" get all of it.
 test-all: .venv/test-all.stamp lint

@@ -136,7 +136,7 @@ if [ "$mode" = skipped ]; then
     [ "$(id -u)" = 0 ] || skipped_parts="$skipped_parts, all that needs root"
     [ -n "$skipped_parts" ] || exit 0
     unpackaged=${optional:+ (no package here:$optional)}
-    echo "Not tested:${skipped_parts#,}.${missing:+ To install them$unpackaged: sudo ${install:-install}$missing}"
+    echo "Not tested:${skipped_parts#,}.${missing:+ To install the programs$unpackaged: sudo ${install:-install}$missing}"
     exit 0
 fi
 
