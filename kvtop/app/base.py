@@ -19,6 +19,7 @@ from textual.app import App
 from textual.await_complete import AwaitComplete
 from textual.binding import Binding, BindingType
 from textual.command import CommandList, CommandPalette, DiscoveryHit, Hit, Hits, Provider
+from textual.dom import NoScreen
 from textual.driver import Driver
 from textual.drivers.linux_driver import LinuxDriver
 from textual.theme import ThemeProvider
@@ -111,8 +112,14 @@ class ScreenApp(SurvivesErrors, HasKeys, BaseApp[int]):
     @override
     async def on_event(self, event: events.Event) -> None:
         """Drop the keys and commands that still wait on exit: their screens would stay empty."""
-        if not (self._exit and isinstance(event, events.InputEvent | events.Callback)):
+        if self._exit and isinstance(event, events.InputEvent | events.Callback):
+            return
+        try:
             await super().on_event(event)
+        except NoScreen:
+            # Until the next layout, Textual finds a removed notification under the pointer.
+            if not isinstance(event, events.MouseEvent):
+                raise
 
     @override
     def _handle_exception(self, error: Exception) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from textual import events
 from textual.command import CommandList
+from textual.widgets._toast import Toast
 
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.profile.tree import ROOT
@@ -74,3 +75,20 @@ async def test_keys_that_still_wait_on_exit_are_dropped(tmp_path: Path) -> None:
         await until(lambda: not run.app.is_running)
 
         assert run.app.screen is run.app.first
+
+
+async def test_a_click_on_a_notification_that_has_just_gone_is_dropped(tmp_path: Path) -> None:
+    run = Run(tmp_path)
+    # Textual draws it only if it reaches beyond the top of the screen.
+    async with run.app.run_test(size=(20, 3), notifications=True) as run.pilot:
+        run.app.notify("Saved " * 9)
+        await until(lambda: any(toast.size for toast in run.app.screen.query(Toast)))
+        toast = run.app.screen.query_one(Toast)
+        x, y = toast.region.x + 2, 0
+        parent = toast.parent
+        toast._dirty_regions.add(toast.region)
+        toast._detach()  # as after its removal, until the screen is laid out again
+
+        await run.app.on_event(events.MouseDown(None, x, y, 0, 0, 1, False, False, False, x, y))
+
+        toast._attach(parent)
