@@ -198,6 +198,11 @@ class _Palette(DismissesOnce, CommandPalette):
     """Textual's list of commands, made safe for quick keys and small terminals."""
 
     @override
+    def _on_mount(self, event: events.Mount) -> None:
+        if self not in self.app.screen_stack:
+            event.prevent_default()  # It has been closed, so it has no screen below it.
+
+    @override
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
         """Do not move in a list that has no room: paging would look up lines that it lacks."""
         if action != "command_list":

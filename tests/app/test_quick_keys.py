@@ -92,3 +92,13 @@ async def test_a_click_on_a_notification_that_has_just_gone_is_dropped(tmp_path:
         await run.app.on_event(events.MouseDown(None, x, y, 0, 0, 1, False, False, False, x, y))
 
         toast._attach(parent)
+
+
+async def test_the_list_of_commands_may_be_closed_before_it_is_ready(tmp_path: Path) -> None:
+    run = Run(tmp_path)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        run.app.action_help()
+
+        await run.app.pop_screen()
+
+        assert run.app.screen is run.app.first
