@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, NamedTuple
 
-from kvtop.events import Event, KernelState, ProcessActivity, ThreadActivity
-from kvtop.recording.upgrade import with_polls
+from kvtop.events import (
+    Event,
+    KernelState,
+    OnSocket,
+    Precision,
+    ProcessActivity,
+    ThreadActivity,
+    ThreadInterval,
+    ThreadObservations,
+)
 
 _GROUPS = {
     field.name: field.default for field in fields(ProcessActivity) if is_dataclass(field.default)
@@ -49,4 +57,28 @@ class PolledThread(NamedTuple):
 def polled(activity: ProcessActivity, *threads: PolledThread) -> tuple[Event, ...]:
     """Return the sampled intervals of some threads, and the activity with their counters."""
     counters = tuple(ThreadActivity(*thread[:5], thread.thread_count) for thread in threads)
-    return with_polls(replace(activity, threads=counters), [dict(each.polls) for each in threads])
+    intervals: list[ThreadInterval] = []
+    blocked_polls = 0
+    for thread in threads:
+        polls = {state: count for state, count in thread.polls if count > 0}
+        intervals += _intervals(activity, thread, polls)
+        blocked_polls += polls.get(KernelState.PEER, 0)
+    outbound = replace(activity.outbound, blocked_polls=blocked_polls)
+    return (
+        ThreadObservations(activity.time, tuple(intervals)),
+        replace(activity, threads=counters, outbound=outbound),
+    )
+
+
+def _intervals(
+    activity: ProcessActivity, thread: PolledThread, polls: dict[KernelState, int]
+) -> Iterator[ThreadInterval]:
+    """Divide the time of a thread among the states in which the polls found it."""
+    start, end = activity.time - activity.interval, activity.time
+    peer = OnSocket(activity.outbound.peer) if activity.outbound.peer else None
+    for state, count in polls.items():
+        seconds = activity.interval * thread.thread_count * count / sum(polls.values())
+        waits_on = peer if state is KernelState.PEER else None
+        yield ThreadInterval(
+            activity.pid, thread.tid, start, end, seconds, state, Precision.SAMPLED, waits_on
+        )
