@@ -56,6 +56,8 @@ class Case:
     """Started in this order. kvtop attaches to the last one."""
     whole_machine: bool = False
     """kvtop runs with ``-a`` instead, and sees the processes of the case as the machine."""
+    options: str = ""
+    """More options for kvtop."""
     load: list[str] = field(default_factory=list)
     """Started afterwards: clients and noisy neighbors."""
     warm_up_seconds: float = 1

@@ -67,6 +67,7 @@ class LiveRun:
 
     def _kvtop(self, recording: Path, target: str) -> None:
         kvtop = f"{shlex.quote(sys.executable)} -P -m kvtop --once --json --full"
+        kvtop += f" {self.case.options}"
         command = f"{kvtop} --record {recording.name} {target} >{self.report.name}"
         with self._running(Program(command)) as process:
             if process.wait(MAX_SECONDS_TO_RECORD):
