@@ -15,7 +15,7 @@
 #include "common.h"
 #include "cursor.h"
 #include "frames.h"
-#include "scheduler.h"
+#include "threads.h"
 
 #define MSGHDR_IOV_OFFSET 16
 // Of one readv() or writev(), as far as they are examined.
@@ -32,8 +32,6 @@
 // Data that still arrives this long after the first read is a stream, or a long upload. Any longer,
 // and it would be reported as unanswered (MIN_UNANSWERED_SECONDS).
 #define MIN_STREAM_NS 500000000
-// A connection that closes sooner after its last message was saying goodbye (COM_QUIT).
-#define MIN_ABANDONED_NS 100000000
 // Enough for the status line and the first headers of an HTTP response.
 #define MAX_RESPONSE_HEAD_BYTES 384
 // The last bytes of a message tell whether it is complete.
@@ -42,9 +40,6 @@
 #define MIN_PAUSE_NS 250000000
 // With this much unsent data from earlier writes, the server is ahead of its client.
 #define MIN_BACKLOG_BYTES 16384
-// A response is forgotten once nothing has been added to it for this long.
-#define MAX_QUIET_NS 15000000000
-#define MAX_LISTED_EXCHANGES 2048
 // MySQL's COM_STMT_CLOSE, without the statement's ID. It gets no response.
 #define STATEMENT_CLOSE_BYTES 9
 #define STATEMENT_CLOSE_PREFIX 0x1900000005
@@ -202,6 +197,16 @@ static __always_inline struct connection *get_connection(struct sock *sk, bool c
 static __always_inline u64 inode_of(struct sock *sk)
 {
 	return BPF_CORE_READ(sk, sk_socket, file, f_inode, i_ino);
+}
+
+static __always_inline struct sock *socket_of_descriptor(u32 fd)
+{
+	struct file *file = file_of_descriptor(bpf_get_current_task_btf(), fd);
+
+	if ((BPF_CORE_READ(file, f_inode, i_mode) & S_IFMT) != S_IFSOCK)
+		return 0;
+	struct socket *socket = BPF_CORE_READ(file, private_data);
+	return BPF_CORE_READ(socket, sk);
 }
 
 // One read or write on a stream socket, by the current thread.
@@ -671,10 +676,6 @@ static __always_inline bool report_frames(struct exchange *framed, struct transf
 
 // ---- Exchanges ---------------------------------------------------------------------------------
 
-// These are in pipelines.h. The first returns false if it cannot follow the connection any further.
-static bool advance_pipeline(struct exchange *shared, struct transfer *transfer);
-static void list_commands(struct exchange *shared, u64 socket);
-
 // Returns FRAMED or PIPELINED if a connection has several exchanges at once, and they can be paired.
 static __always_inline u32 multiplexing_of(struct exchange *exchange, struct connection *connection)
 {
@@ -878,55 +879,6 @@ static __noinline void block_on_client(struct sock *sk, struct thread *thread, u
 	exchange->flags |= WRITE_BLOCKED;
 }
 
-static __always_inline void on_refused_write(struct sock *sk, struct settings *config)
-{
-	struct thread *thread = traced_thread(bpf_get_current_task_btf(), config);
-
-	if (thread)
-		block_on_client(sk, thread, bpf_ktime_get_ns());
-}
-
-static __always_inline u64 take_arrival(struct transfer *transfer, struct connection *connection,
-					struct settings *config)
-{
-	u64 arrived = connection->arrived;
-
-	connection->arrived = 0;
-	if (arrived < config->exchanges_since || arrived > transfer->now)
-		return transfer->now;
-	// A read that reaches a FIN advances the sequence number by one more than its bytes.
-	if (transfer->family != AF_UNIX && (u32)message_id(transfer) - connection->arrived_seq > 1)
-		return transfer->now;
-	return arrived;
-}
-
-// Starts watching the current process if it has just read a call of a watched one.
-static __always_inline u32 *follow_call(struct transfer *transfer)
-{
-	u64 id = message_id(transfer);
-	struct inheritance *caller = bpf_map_lookup_elem(&calls, &id);
-
-	if (!caller || !transfer->pid)
-		return 0;
-	bpf_map_update_elem(&watched, &transfer->pid, &caller->hop, BPF_NOEXIST);
-	return &caller->hop;
-}
-
-// Returns false unless the socket belongs to a server or to its client. That excludes socketpair().
-static __always_inline bool identify_socket(struct transfer *transfer)
-{
-	struct sock *sk = transfer->sk;
-	u16 family = BPF_CORE_READ(sk, __sk_common.skc_family);
-
-	if (family != AF_UNIX && family != AF_INET && family != AF_INET6)
-		return 0;
-	transfer->family = family;
-	transfer->is_server = is_accepted(sk, family);
-	if (family != AF_UNIX || transfer->is_server)
-		return 1;
-	return is_accepted(BPF_CORE_READ((struct unix_sock *)sk, peer), AF_UNIX);
-}
-
 // Otherwise the next query would seem to have begun with this message, and for the same request.
 static __always_inline bool expects_no_response(struct exchange *exchange)
 {
@@ -952,327 +904,4 @@ static __always_inline bool take_turn(struct exchange *exchange, struct transfer
 	if (exchange)
 		close_exchange(exchange, config);
 	return begin_exchange(transfer, exchange, connection, config);
-}
-
-static __always_inline void advance_exchange(struct transfer *transfer, struct settings *config)
-{
-	struct sock *sk = transfer->sk;
-
-	if (BPF_CORE_READ(sk, sk_socket, type) != SOCK_STREAM)
-		return;
-	struct connection *connection = get_connection(sk, 1);
-	if (!connection)
-		return;
-	u64 inode = inode_of(sk);
-	if (connection->inode != inode) {  // A new socket has the address of a closed one.
-		connection->inode = inode;
-		connection->connecting = connection->lost = connection->is_shared = 0;
-	}
-	transfer->now = bpf_ktime_get_ns();
-	transfer->arrived = transfer->now;
-	if (transfer->is_read)
-		transfer->arrived = take_arrival(transfer, connection, config);
-
-	struct exchange *exchange = bpf_map_lookup_elem(&latest, &sk);
-	if (exchange && (exchange->inode != inode || exchange->id < config->exchanges_since)) {
-		close_exchange(exchange, config);
-		bpf_map_delete_elem(&latest, &sk);
-		exchange = 0;
-	}
-	// A request's time does not begin while its own client holds up an earlier response.
-	if (exchange && exchange->client_ns && transfer->arrived < exchange->ended &&
-	    exchange->ended < transfer->now)
-		transfer->arrived = exchange->ended;
-	if (!exchange || !(exchange->flags & (FRAMED | PIPELINED))) {
-		if (!take_turn(exchange, transfer, connection, config))
-			return;
-		exchange = bpf_map_lookup_elem(&latest, &sk);
-	}
-	if (!exchange)
-		return;
-	bool is_followed = exchange->flags & FRAMED ? report_frames(exchange, transfer, config) :
-						      advance_pipeline(exchange, transfer);
-	if (!is_followed) {
-		connection->lost = transfer->now;
-		end_multiplexing(exchange, LOST);
-		bpf_map_delete_elem(&latest, &sk);
-	}
-}
-
-static __always_inline void on_transfer(struct sock *sk, u32 bytes, bool is_read,
-					struct settings *config)
-{
-	struct task_struct *task = bpf_get_current_task_btf();
-	struct transfer transfer = {
-		.sk = sk,
-		.bytes = bytes,
-		.is_read = is_read,
-		.pid = pid_of(task, config),
-	};
-	u32 *hop = bpf_map_lookup_elem(&watched, &transfer.pid);
-
-	// Any process may be the client of a watched one.
-	if (is_read && BPF_CORE_READ(sk, __sk_common.skc_family) == AF_UNIX)
-		look_for_room(BPF_CORE_READ((struct unix_sock *)sk, peer), AF_UNIX);
-	if (!hop && (!is_read || !config->max_hops))
-		return;
-	if (!identify_socket(&transfer))
-		return;
-	if (!hop && transfer.is_server)
-		hop = follow_call(&transfer);
-	if (!hop || *hop == LAUNCHER)
-		return;
-	transfer.hop = *hop;
-	struct thread *thread = traced_thread(task, config);
-	// A server that has just been followed must not wait for the next listing.
-	if (!thread && transfer.hop)
-		thread = start_tracing(task, config);
-	transfer.tid = thread ? thread->tid : tid_of(task, config);
-	transfer.thread = thread;
-	transfer.registers = user_registers(task);
-	transfer.goroutine.pid = transfer.pid;
-	transfer.goroutine.address = current_goroutine(thread, transfer.registers);
-	advance_exchange(&transfer, config);
-}
-
-// No tracepoint reports room in a TCP socket, and this one runs before its segment is processed.
-// But room is signaled when a third of the buffer is free, so more acknowledgments follow.
-// It is one lookup, and is not counted as a hook's call: the data of the segments is.
-SEC("raw_tp/tcp_probe")
-int acknowledged(struct bpf_raw_tracepoint_args *context)
-{
-	look_for_room((void *)context->args[0], AF_INET);
-	return 0;
-}
-
-// Linux 6.3 and later: tracepoints that only socket operations pass.
-
-// This also runs before accept(), so the time in the accept queue counts.
-SEC("raw_tp/sk_data_ready")
-int data_ready(struct bpf_raw_tracepoint_args *context)
-{
-	struct sock *sk = (void *)context->args[0];
-	struct settings *config = enter_hook();
-	u16 family = BPF_CORE_READ(sk, __sk_common.skc_family);
-
-	if (!config || (family != AF_UNIX && family != AF_INET && family != AF_INET6))
-		return 0;
-	if (BPF_CORE_READ(sk, sk_receive_queue.qlen) != 1)
-		return 0;  // Older data is still unread.
-	struct connection *connection = get_connection(sk, is_accepted(sk, family));
-	if (!connection)
-		return 0;
-	if (family != AF_UNIX) {
-		u32 seq = BPF_CORE_READ((struct tcp_sock *)sk, copied_seq);
-
-		if (connection->arrived > config->exchanges_since && connection->arrived_seq == seq)
-			return 0;  // TCP has appended the data to an unread buffer.
-		connection->arrived_seq = seq;
-	}
-	connection->arrived = bpf_ktime_get_ns();
-	return 0;
-}
-
-SEC("raw_tp/sock_recv_length")
-int received(struct bpf_raw_tracepoint_args *context)
-{
-	struct settings *config = enter_hook();
-	int bytes = context->args[1], flags = context->args[2];
-
-	if (config && bytes > 0 && !(flags & MSG_PEEK))
-		on_transfer((void *)context->args[0], bytes, 1, config);
-	return 0;
-}
-
-SEC("raw_tp/sock_send_length")
-int sent(struct bpf_raw_tracepoint_args *context)
-{
-	struct settings *config = enter_hook();
-	int bytes = context->args[1];
-
-	if (config && bytes > 0)
-		on_transfer((void *)context->args[0], bytes, 0, config);
-	else if (config && bytes == -EAGAIN)
-		on_refused_write((void *)context->args[0], config);
-	return 0;
-}
-
-// Older kernels: every system call is inspected, and Unix sockets have no arrival time.
-
-SEC("raw_tp/tcp_probe")
-int tcp_segment(struct bpf_raw_tracepoint_args *context)
-{
-	struct sock *sk = (void *)context->args[0];
-	u32 seq = BPF_CORE_READ((struct tcp_sock *)sk, copied_seq);
-
-	if (!enter_hook() || seq != BPF_CORE_READ((struct tcp_sock *)sk, rcv_nxt))
-		return 0;  // Older data is still unread.
-	// The segment may be a bare ACK. Then the next one overwrites the time.
-	struct connection *connection = get_connection(sk, is_accepted(sk, AF_INET));
-	if (connection) {
-		connection->arrived = bpf_ktime_get_ns();
-		connection->arrived_seq = seq;
-	}
-	return 0;
-}
-
-static __always_inline struct sock *socket_of_descriptor(u32 fd)
-{
-	struct file *file = file_of_descriptor(bpf_get_current_task_btf(), fd);
-
-	if ((BPF_CORE_READ(file, f_inode, i_mode) & S_IFMT) != S_IFSOCK)
-		return 0;
-	struct socket *socket = BPF_CORE_READ(file, private_data);
-	return BPF_CORE_READ(socket, sk);
-}
-
-SEC("raw_tp/sys_exit")
-int syscall_exit(struct bpf_raw_tracepoint_args *context)
-{
-	struct settings *config = enter_hook();
-	struct pt_regs *registers = (void *)context->args[0];
-	long bytes = context->args[1];
-	bool is_read = 1;
-
-	if (!config || (bytes <= 0 && bytes != -EAGAIN))
-		return 0;
-	switch (BPF_CORE_READ(registers, SYSCALL_NUMBER)) {
-	case __NR_recvfrom:
-		if (BPF_CORE_READ(registers, ARGUMENT_4) & MSG_PEEK)
-			return 0;
-		break;
-	case __NR_read:
-	case __NR_readv:
-	case __NR_recvmsg:
-		break;
-	case __NR_write:
-	case __NR_writev:
-	case __NR_sendto:
-	case __NR_sendmsg:
-	case __NR_sendfile:
-		is_read = 0;
-		break;
-	default:
-		return 0;
-	}
-	if (is_read && bytes == -EAGAIN)
-		return 0;
-	struct sock *sk = socket_of_descriptor(BPF_CORE_READ(registers, ARGUMENT_1));
-	if (sk && bytes > 0)
-		on_transfer(sk, bytes, is_read, config);
-	else if (sk)
-		on_refused_write(sk, config);
-	return 0;
-}
-
-// ---- Opening and closing -----------------------------------------------------------------------
-
-// An event loop sends the first call later, when it may be working on another request.
-static __always_inline void begin_connecting(struct sock *sk, struct settings *config)
-{
-	struct task_struct *task = bpf_get_current_task_btf();
-	struct transfer transfer = {.thread = traced_thread(task, config)};
-
-	if (!transfer.thread)
-		return;
-	struct connection *connection = get_connection(sk, 1);
-	if (!connection)
-		return;
-	transfer.goroutine.pid = transfer.thread->pid;
-	transfer.goroutine.address = current_goroutine(transfer.thread, user_registers(task));
-	connection->inode = inode_of(sk);
-	connection->connecting = connection->connected = bpf_ktime_get_ns();
-	connection->connector = current_errand(&transfer);
-}
-
-static __always_inline void close_socket(struct sock *sk, struct settings *config)
-{
-	struct exchange *exchange = bpf_map_lookup_elem(&latest, &sk);
-	u64 now = bpf_ktime_get_ns();
-
-	if (!exchange)
-		return;
-	bool is_unanswered = !exchange->responded && !(exchange->flags & FRAMED);
-	if (is_unanswered && now - exchange->completed >= MIN_ABANDONED_NS) {
-		exchange->responded = exchange->ended = now;
-		exchange->flags |= ABANDONED;
-	}
-	close_exchange(exchange, config);
-	bpf_map_delete_elem(&latest, &sk);
-}
-
-// A client that shuts down only its own direction (CLOSE_WAIT) may still get a response.
-SEC("raw_tp/inet_sock_set_state")
-int state_changed(struct bpf_raw_tracepoint_args *context)
-{
-	struct sock *sk = (void *)context->args[0];
-	struct settings *config = enter_hook();
-	int before = context->args[1], state = context->args[2];
-
-	if (!config)
-		return 0;
-	if (state == TCP_SYN_SENT) {
-		begin_connecting(sk, config);
-	} else if (before == TCP_SYN_SENT) {
-		struct connection *connection = get_connection(sk, 0);
-
-		if (connection)
-			connection->connected = bpf_ktime_get_ns();
-	} else if (state == TCP_FIN_WAIT1 || state == TCP_LAST_ACK || state == TCP_CLOSE) {
-		close_socket(sk, config);
-	}
-	return 0;
-}
-
-// ---- Listing -----------------------------------------------------------------------------------
-
-struct listing {
-	u64 now;
-	int left;
-};
-
-static long list_exchange(void *map, u64 *socket, struct exchange *exchange, struct listing *listing)
-{
-	struct settings *config = only_entry(&settings);
-
-	if (!config)
-		return 1;
-	struct sock *sk = (void *)*socket;
-	// No hook sees a Unix socket being closed.
-	bool is_closed = inode_of(sk) != exchange->inode;
-	bool is_forgotten = exchange->responded && exchange->ended + MAX_QUIET_NS < listing->now;
-	if (is_closed || is_forgotten || exchange->id < config->exchanges_since) {
-		close_exchange(exchange, config);
-		bpf_map_delete_elem(map, socket);
-		return 0;
-	}
-	if (exchange->flags & FRAMED) {
-		report_framing(exchange, OPEN);
-		return 0;
-	}
-	if (exchange->flags & PIPELINED) {
-		list_commands(exchange, *socket);
-		return 0;
-	}
-	if (exchange->responded && exchange->listed_parts == exchange->response.parts)
-		return 0;
-	if (!exchange->responded && listing->left-- <= 0)
-		return 0;
-	exchange->listed_parts = exchange->response.parts;
-	exchange->flags = (exchange->flags & ~UNREAD) | OPEN;
-	if (BPF_CORE_READ(sk, sk_receive_queue.qlen))
-		exchange->flags |= UNREAD;
-	report_exchange(exchange, config);
-	return 0;
-}
-
-// User space runs this at each reading. It reports the exchanges that have no response yet,
-// those whose response has grown since the last time, and the connections that are still FRAMED.
-SEC("raw_tp")
-int list_exchanges(void *context)
-{
-	struct listing listing = {bpf_ktime_get_ns(), MAX_LISTED_EXCHANGES};
-
-	bpf_for_each_map_elem(&latest, list_exchange, &listing, 0);
-	return 0;
 }

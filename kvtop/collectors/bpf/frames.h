@@ -9,7 +9,7 @@
 
 #include "common.h"
 #include "cursor.h"
-#include "scheduler.h"
+#include "threads.h"
 
 #define FRAME_HEADER_BYTES 9
 // Every peer accepts frames of this size. Only DATA is ever larger in practice.

@@ -412,7 +412,7 @@ __noinline int scan_values(void)
 	return 0;
 }
 
-// ---- What exchanges.h calls --------------------------------------------------------------------
+// ---- What sockets.h calls ----------------------------------------------------------------------
 
 static __always_inline struct errand newcomer_of(struct errand errand, struct thread *thread)
 {
@@ -467,7 +467,8 @@ static __noinline bool finish_values(struct exchange *shared, struct transfer *t
 	return 1;
 }
 
-// It is in parts for the same reason as `report_frames`.
+// Returns false if it cannot follow the connection any further. It is in parts for the same reason
+// as `report_frames`.
 static __always_inline bool advance_pipeline(struct exchange *shared, struct transfer *transfer)
 {
 	if (!prepare_values(shared, transfer))

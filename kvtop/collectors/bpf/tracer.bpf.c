@@ -2,10 +2,12 @@
 //
 // kvtop's BPF program. docs/internals/bpf.md explains the design; `make bpf` compiles this file.
 // It needs Linux 5.15 with BTF, on x86-64 or AArch64.
+//
+// Each header uses only those before it: architecture, kernel, common, waits, threads, cursor,
+// frames, exchanges, pipelines, and then the hooks in scheduler.h and sockets.h.
 
-#include "exchanges.h"
-#include "pipelines.h"
 #include "scheduler.h"
+#include "sockets.h"
 
 // The kernel offers its memory-reading helpers only to programs with a GPL-compatible licence.
 char LICENSE[] SEC("license") = "Dual MIT/GPL";

@@ -36,7 +36,7 @@ MAX_CONNECTIONS = 2000
 MAX_OPEN_STREAMS = 20_000
 """Of all connections together. Those with the most are given up."""
 MAX_UNANSWERED = 2048
-"""``MAX_LISTED_EXCHANGES`` in ``exchanges.h``."""
+"""``MAX_LISTED_EXCHANGES`` in ``sockets.h``."""
 MIN_ABANDONED_SECONDS = 0.1
 """A client that cancels sooner has changed its mind, and has not given up waiting."""
 MIN_SECONDS_WITHOUT_WINDOW = 0.025

@@ -1,4 +1,4 @@
-"""Decodes the records of ``scheduler.h``.
+"""Decodes the records of ``threads.h`` and ``scheduler.h``.
 
 A slice is a period in which a thread was active, and the wait that followed. Times are rounded to
 microseconds, as in a recording.
