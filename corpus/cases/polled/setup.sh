@@ -1,0 +1,1 @@
+# These programs need nothing but their interpreters.
