@@ -63,7 +63,7 @@ test_installation() {
     cd /home/admin/kvtop
     local kvtop_python=/usr/local/lib/kvtop/bin/python
     $kvtop_python -m pip install -q --disable-pip-version-check \
-        pytest pytest-asyncio pytest-timeout hypothesis textual-serve
+        pytest pytest-asyncio pytest-timeout hypothesis
     # Run these once per release, with its default Python, which the README's commands installed.
     if [ "$(readlink /usr/bin/python3)" = "$1" ]; then
         echo "-- the commands in the documentation"

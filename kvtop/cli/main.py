@@ -59,7 +59,6 @@ COMMANDS = {
     "kv": Command("store.kv", "query the store: get, put, append, delete, scan, status"),
     "bench": Command("store.bench", "benchmark the store and compare with a baseline"),
     "doctor": Command("doctor", "check this system's setup and suggest fixes"),
-    "serve": Command("serve", "serve the UI to a browser"),
     "schema": Command("schema", "print the JSON Schema of --json or diff --format json"),
     "completion": Command("completion", "print a completion script for bash, zsh or fish"),
     "man": Command("manpage", "print the man page"),
@@ -86,7 +85,7 @@ commands:
   record       run, watch           (as in perf: record, stat, top)
   analyze      view, replay, report, flame, diff
   Raft store   server, kv, stress, simple-stress, bench
-  set up       doctor, serve, schema, completion, man
+  set up       doctor, schema, completion, man
 
 More: kvtop help COMMAND, kvtop help all (every option), man kvtop.
 """
@@ -301,8 +300,6 @@ def _yielding_cpu() -> AbstractContextManager[None]:
 
 def _require_terminal() -> None:
     """Raise UsageError if the UI could not be drawn or would receive no keys."""
-    if os.environ.get("TEXTUAL_DRIVER"):
-        return  # `kvtop serve` draws it in a browser.
     hint = "use --batch for tables or --json for JSON lines"
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
         raise UsageError(f"the UI needs a terminal on standard input and standard error; {hint}.")

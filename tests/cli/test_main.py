@@ -212,15 +212,6 @@ def test_profiling_does_not_import_the_library_of_reports(module: str) -> None:
     assert result.stdout.strip() == "set()", result.stderr
 
 
-def test_serve_without_its_extra_says_how_to_install_it(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.delitem(sys.modules, "kvtop.cli.web_server", raising=False)
-    monkeypatch.setitem(sys.modules, "textual_serve.server", None)
-    assert main(["serve"]) == 2
-    assert "pip install '.[serve]'" in capsys.readouterr().err
-
-
 def test_the_options_of_perf_record_are_accepted() -> None:
     arguments = build_parser().parse_args(["-F", "99", "-g", "-p", "4211"])
 

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.cli.main import main
 from kvtop.config.values import InvalidValue, ListenAddress, listen_address
 from kvtop.fleet.prometheus import server as server_module
 from kvtop.fleet.prometheus.server import MAX_CONNECTIONS, MetricsServer
@@ -154,8 +153,3 @@ def test_metrics_need_no_extra() -> None:
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
 
     assert any(name.startswith("prometheus-client") for name in project["dependencies"])
-
-
-def test_serve_refuses_metrics(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["serve", "--", "--metrics", "9464"]) == 2
-    assert "remove --metrics" in capsys.readouterr().err
