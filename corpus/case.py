@@ -49,7 +49,7 @@ class Case:
     report: str = ""
     """The URL of a public report of this problem."""
 
-    # How it is recorded: either `start` or `command`.
+    # How it is recorded: `start`, `command` or `demo`.
     before: str = ""
     """A shell command that writes the input."""
     start: list[Program] = field(default_factory=list)
@@ -66,6 +66,8 @@ class Case:
     """Run by kvtop, to its end."""
     baseline: str = ""
     """The command without the problem. The headline of ``kvtop diff`` must match `answer.text`."""
+    demo: str = ""
+    """A command that stands for ``kvtop`` and gets no target, so that it runs its Raft cluster."""
 
     # What is right.
     healthy: bool = False

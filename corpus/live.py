@@ -41,6 +41,9 @@ class LiveRun:
         self.workspace.copy_programs()
         if self.case.before and not self._succeeds(self.case.before):
             raise RecordError(f"{self.case.before} failed")
+        if self.case.demo:
+            self._kvtop(self.case.recording, f"--duration {self.case.seconds}")
+            return
         clocks = self._run_command() if self.case.command else self._attach()
         if clocks:
             file = self.workspace.app / self.case.clocks.name
@@ -66,8 +69,8 @@ class LiveRun:
             return self._cpu_percent(cpu_before) | self._latencies(start, time.monotonic())
 
     def _kvtop(self, recording: Path, target: str) -> None:
-        kvtop = f"{shlex.quote(sys.executable)} -P -m kvtop --once --json --full"
-        kvtop += f" {self.case.options}"
+        kvtop = self.case.demo or f"{shlex.quote(sys.executable)} -P -m kvtop"
+        kvtop += f" --once --json --full {self.case.options}"
         command = f"{kvtop} --record {recording.name} {target} >{self.report.name}"
         with self._running(Program(command)) as process:
             if process.wait(MAX_SECONDS_TO_RECORD):

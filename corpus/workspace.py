@@ -33,6 +33,7 @@ class Workspace:
             "HOME": str(self.root),
             "LANG": "C.UTF-8",
             "NODE_ENV": "production",
+            "CHECKOUT": str(CORPUS.parent),
         }
 
     def copy_programs(self) -> None:
@@ -57,6 +58,7 @@ class Workspace:
         (self.root / "bin").mkdir()
         # pip and npm may need the user's settings, but caches must be filled as in a normal run.
         environment = os.environ | {"PATH": SYSTEM_PATH, "PYTHONDONTWRITEBYTECODE": ""}
+        environment["CHECKOUT"] = str(CORPUS.parent)
         with (self.root / "setup.log").open("w") as log:
             setup = subprocess.run(
                 ["sh", "-eux", "setup.sh"], cwd=self.app, env=environment, stdout=log, stderr=log
