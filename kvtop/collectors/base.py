@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
-from kvtop.collectors.perf.errors import kernel_profiling_denied, not_permitted, perf_missing
+from kvtop.collectors.perf.errors import PerfFailure
 from kvtop.events import CollectorStatus, Emit, Health
 from kvtop.linux.procfs import process_exists
 
@@ -26,10 +26,6 @@ class StatusReporter:
             emit(CollectorStatus(time.monotonic(), self.name, health, reason))
 
 
-class GiveUpError(Exception):
-    """Restarting the recording would not help. The message says why."""
-
-
 class RestartingCollector(StatusReporter):
     """Base class of collectors that restart their recording when it fails or the targets change."""
 
@@ -43,24 +39,19 @@ class RestartingCollector(StatusReporter):
             self._changed.set()
         self._pids = tuple(pids)
 
-    async def _until_changed(self) -> str:
-        """Wait until a restart is needed, and return "" as the reason: it is not a failure."""
+    async def _until_changed(self) -> None:
+        """Wait until a restart is needed."""
         await self._changed.wait()
-        return ""
-
-    def _is_permanent(self, reason: str) -> bool:
-        """Return whether this failure would only happen again."""
-        return reason in (perf_missing(), not_permitted(), kernel_profiling_denied())
 
     async def _keep_recording(
         self,
-        record: Callable[[tuple[int, ...]], Awaitable[str]],
+        record: Callable[[tuple[int, ...]], Awaitable[PerfFailure | None]],
         emit: Emit,
         system_wide: bool = False,
     ) -> None:
         """Call ``record`` with the live targets, and call it again whenever it returns.
 
-        ``record`` must return when `_until_changed` does, or with an error message when it fails.
+        ``record`` must return None when `_until_changed` returns, or else why it has stopped.
         This gives up after a permanent failure, or after several in a row.
         """
         failures = 0
@@ -71,13 +62,9 @@ class RestartingCollector(StatusReporter):
                 self._report(emit, Health.UNAVAILABLE, ALL_EXITED)
                 await self._changed.wait()
                 continue
-            try:
-                reason = await record(alive)
-            except GiveUpError as error:
-                self._report(emit, Health.UNAVAILABLE, str(error))
-                return
-            if self._changed.is_set() or not all(map(process_exists, alive)):
+            failure = await record(alive)
+            if failure is None or self._changed.is_set() or not all(map(process_exists, alive)):
                 failures = 0
                 continue
-            failures = MAX_FAILURES_IN_A_ROW if self._is_permanent(reason) else failures + 1
-            self._report(emit, Health.UNAVAILABLE, reason)
+            failures = MAX_FAILURES_IN_A_ROW if failure.is_permanent else failures + 1
+            self._report(emit, Health.UNAVAILABLE, failure.message)

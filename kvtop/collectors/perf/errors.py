@@ -12,6 +12,7 @@ import re
 import shutil
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import Enum, auto
 from errno import ENOSYS, EPERM
 from pathlib import Path
 
@@ -28,7 +29,8 @@ low-priority process on a saturated machine can need many seconds just to start.
 CONTAINER_OPTIONS = "--cap-add PERFMON --cap-add SYS_PTRACE --security-opt seccomp=unconfined"
 ON_HOST = "run kvtop on the host"
 _CONTAINER_HINT = f"start the container with {CONTAINER_OPTIONS}, or {ON_HOST}"
-THREAD_EXITED = "A thread exited while perf was attaching to it."
+_SILENT_ATTACH_FAILURE = 255
+"""The exit code of a perf that could not attach and printed nothing."""
 _UNSUPPORTED_EVENT = "This machine does not support the event: see perf list."
 _FIXED_EXPLANATIONS = {
     r"not supported|ENOENT|No supported events": _UNSUPPORTED_EVENT,
@@ -38,6 +40,29 @@ _FIXED_EXPLANATIONS = {
     r"No space left": "No space left on the disk: free some and start again.",
 }
 """Messages that do not depend on the environment, by a regex for perf's error output."""
+
+
+class FailureKind(Enum):
+    """The failures of perf that a collector treats in a way of their own."""
+
+    NOT_INSTALLED = auto()
+    NOT_PERMITTED = auto()
+    ATTACH_RACE = auto()
+    """A thread exited while perf was attaching, so the next attempt may work."""
+    OTHER = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class PerfFailure:
+    """Why perf has stopped. The message has one line, and includes the fix."""
+
+    message: str
+    kind: FailureKind = FailureKind.OTHER
+
+    @property
+    def is_permanent(self) -> bool:
+        """Whether the same command would only fail again."""
+        return self.kind in (FailureKind.NOT_INSTALLED, FailureKind.NOT_PERMITTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,14 +174,6 @@ def perf_too_old(version: str = "") -> str:
     return f"{name} is too old for kvtop, which needs {oldest} or newer: upgrade it."
 
 
-def kernel_profiling_denied() -> str:
-    """Return the message for a view that needs kernel samples, which this user may not take."""
-    return (
-        f"This view needs permission to profile the kernel (kernel.perf_event_paranoid is "
-        f"{read_paranoid()}): {permission_hint(1)}."
-    )
-
-
 def tracefs_access_command(directory: Path = tracefs.MOUNT_POINT) -> str:
     """Return the command that lets an ordinary user read and open tracepoints.
 
@@ -188,18 +205,20 @@ def tracepoints_unreadable(mounted: bool) -> str:
     )
 
 
-def explain(stderr: str, code: int | None = None) -> str:
-    """Translate perf's error output into a one-line message that includes the fix.
+def explain(stderr: str, code: int | None = None) -> PerfFailure:
+    """Translate perf's error output into a failure.
 
     ``code`` is perf's exit code, or a negated signal number. It is used if perf printed nothing.
     """
     text = _REPLY_TO_DISABLE.sub("", stderr).strip()
     if not text:
         return _explain_silent_exit(code)
-    if message := _explain_access_error(text) or _explain_other_error(text):
-        return message
+    if failure := _explain_access_error(text):
+        return failure
+    if message := _explain_other_error(text):
+        return PerfFailure(message)
     last_line = safe_text(text.splitlines()[-1], 120).rstrip(".")
-    return f"perf failed: {last_line}."
+    return PerfFailure(f"perf failed: {last_line}.")
 
 
 def unknown_event(event: str) -> str:
@@ -207,10 +226,10 @@ def unknown_event(event: str) -> str:
     return f"perf does not know the event {safe_text(event, 80)}: see perf list."
 
 
-def _explain_access_error(text: str) -> str:
-    """Explain why perf could not reach the kernel or the target, or return ""."""
+def _explain_access_error(text: str) -> PerfFailure | None:
+    """Explain why perf could not reach the kernel or the target, or return None."""
     if "perf not found for kernel" in text:
-        return (
+        return PerfFailure(
             "perf does not match the running kernel: "
             f"{as_root(f'apt-get install linux-tools-{platform.release()}')}."
         )
@@ -219,16 +238,18 @@ def _explain_access_error(text: str) -> str:
         r"|(not|don't) have permission|No permission to|Access to performance monitoring",
         text,
     ):
-        return not_permitted()
+        return PerfFailure(not_permitted(), FailureKind.NOT_PERMITTED)
     if re.search(r"maps: No such process|^Problems finding threads of monitor", text):
-        return "The process has exited."
+        return PerfFailure("The process has exited.")
     if "No such process" in text:
-        return THREAD_EXITED
+        return PerfFailure(
+            "A thread exited while perf was attaching to it.", FailureKind.ATTACH_RACE
+        )
     if re.search(r"can't access trace events|No permissions to read", text):
-        return tracepoints_unreadable(mounted=True)
+        return PerfFailure(tracepoints_unreadable(mounted=True))
     if "unknown tracepoint" in text and not tracefs.is_available():
-        return tracepoints_unreadable(mounted=False)
-    return ""
+        return PerfFailure(tracepoints_unreadable(mounted=False))
+    return None
 
 
 def _explain_other_error(text: str) -> str:
@@ -248,21 +269,17 @@ def _explain_other_error(text: str) -> str:
     return ""
 
 
-def _explain_silent_exit(code: int | None) -> str:
+def _explain_silent_exit(code: int | None) -> PerfFailure:
     if code is None or code == 0:
-        return "perf exited without an error message."
+        return PerfFailure("perf exited without an error message.")
     if code < 0:
-        return f"perf was killed by signal {-code}."
+        return PerfFailure(f"perf was killed by signal {-code}.")
     # perf lists the threads and then attaches to each. If one has exited in between, perf fails.
-    return (
+    return PerfFailure(
         f"perf exited with {code} and no error message, which can happen when a thread exits "
-        "while perf is attaching."
+        "while perf is attaching.",
+        FailureKind.ATTACH_RACE if code == _SILENT_ATTACH_FAILURE else FailureKind.OTHER,
     )
-
-
-def is_attach_race(reason: str) -> bool:
-    """Return whether perf failed as it does when a thread exits while it attaches."""
-    return reason in (THREAD_EXITED, explain("", code=255))
 
 
 async def count_once(events: str, within: float = PROBE_SECONDS) -> tuple[str, list[str]]:
@@ -295,7 +312,7 @@ async def probe() -> PerfSupport:
     match = re.search(r"((\d+)\.(\d+)[\w.-]*)", version_text)
     version = match[1] if match else ""
     if not version or stat_error:
-        return PerfSupport(version, explain(version_error + stat_error))
+        return PerfSupport(version, explain(version_error + stat_error).message)
     if match is not None and (int(match[2]), int(match[3])) < OLDEST_PERF:
         return PerfSupport(version, perf_too_old(version))
     return PerfSupport(version, hardware=not unsupported)

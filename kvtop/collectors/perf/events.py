@@ -65,7 +65,7 @@ async def _check(event: str | None, options: tuple[str, ...]) -> str:
         code, _, error = await record
         if code and "branch stack" in error:
             return NO_LBR
-        return explain(error) if code else ""
+        return explain(error).message if code else ""
     # perf record -e cycles silently samples cpu-clock where there are no cycles.
     counting = count_once(event, _TIMEOUT)
     (code, _, error), (stat_error, unsupported) = await asyncio.gather(record, counting)
@@ -92,7 +92,7 @@ def _explain(event: str, error: str) -> str:
         return unknown_event(event)
     if re.search(r"is not supported|sample_period|Invalid argument|sampling", error):
         return f"{shown} cannot be sampled on this machine: choose another event from perf list."
-    return explain(error)
+    return explain(error).message
 
 
 def _is_unknown_event(error: str) -> bool:

@@ -24,12 +24,7 @@ from kvtop.collectors.perf.annotate.wait_sites import WaitSiteFinder
 from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.control import Control
-from kvtop.collectors.perf.errors import (
-    is_attach_race,
-    not_permitted,
-    perf_missing,
-    permission_hint,
-)
+from kvtop.collectors.perf.errors import FailureKind, PerfFailure, permission_hint
 from kvtop.collectors.perf.go_callers import GoCallers, runs_go
 from kvtop.collectors.perf.life_events import LifeEvents
 from kvtop.collectors.perf.lost_mappings import LostMappings
@@ -218,36 +213,37 @@ class PerfRecord(StatusReporter):
                     continue
                 # perf does not follow children that started before it attached, so list them.
                 pids = tuple(dict.fromkeys((*alive, *started_since(alive, self._began_at))))
-                reason = await self._attach_and_stream(pids, emit)
+                failure = await self._attach_and_stream(pids, emit)
                 if self._finished_at < inf:
-                    if not self._parser.samples and reason not in ("", ENDED):
-                        self._report(emit, Health.DEGRADED, reason)
+                    if not self._parser.samples and failure is not None and failure is not ENDED:
+                        self._report(emit, Health.DEGRADED, failure.message)
                     return
-                if self._changed.is_set() or not any(map(process_exists, self.options.pids)):
+                has_targets = any(map(process_exists, self.options.pids))
+                if failure is None or self._changed.is_set() or not has_targets:
                     failures = 0
                     continue
-                if self._all_cpus and reason == not_permitted():
+                if self._all_cpus and failure.kind is FailureKind.NOT_PERMITTED:
                     # Root in a container can have the capabilities and still be refused.
                     self._all_cpus = self._may_sample_all_cpus = False
                     continue
                 failures = 0 if self.forwarded else failures + 1
-                if failures >= _MAX_FAILURES or reason == perf_missing():
-                    await self._give_up(emit, reason)
+                if failures >= _MAX_FAILURES or failure.kind is FailureKind.NOT_INSTALLED:
+                    await self._give_up(emit, failure.message)
                     failures = 0
                 else:
-                    await self._back_off(emit, reason, failures)
+                    await self._back_off(emit, failure.message, failures)
         finally:
             self.substitutes.close()
 
-    async def _attach_and_stream(self, pids: tuple[int, ...], emit: Emit) -> str:
+    async def _attach_and_stream(self, pids: tuple[int, ...], emit: Emit) -> PerfFailure | None:
         """Run `_stream_once`, and repeat it at once while exiting threads keep perf out."""
         for _ in range(_MAX_ATTACH_RACES):
-            reason = await self._stream_once(pids, emit)
-            if self.forwarded or not is_attach_race(reason):
+            failure = await self._stream_once(pids, emit)
+            if self.forwarded or failure is None or failure.kind is not FailureKind.ATTACH_RACE:
                 break
             if self._finished_at < inf or not all(map(process_exists, pids)):
                 break
-        return reason
+        return failure
 
     async def _back_off(self, emit: Emit, reason: str, failures: int) -> None:
         """Wait before the next attempt, with exponential backoff."""
@@ -295,8 +291,8 @@ class PerfRecord(StatusReporter):
         """Return samples per line and instruction of a native function. Raises AnnotateError."""
         return await disassembly.annotate(self.window, frame, self.code_address(frame), span)
 
-    async def _stream_once(self, pids: tuple[int, ...], emit: Emit) -> str:
-        """Run perf until it exits, and return a message that says why it did."""
+    async def _stream_once(self, pids: tuple[int, ...], emit: Emit) -> PerfFailure | None:
+        """Run perf until it exits, and return why it did. Return None if a restart is needed."""
         delay = max(0.0, self._delay_until - time.monotonic())
         all_cpus, self._coverage = self._all_cpus and self._samples_cpu_time, Coverage()
         # All CPUs of a large machine would produce too many stack copies for DWARF.
@@ -343,13 +339,12 @@ class PerfRecord(StatusReporter):
                 self._sampling_since = None
             self._parser.reset()
 
-    async def _until_changed(self) -> str:
+    async def _until_changed(self) -> None:
         await self._changed.wait()
-        return ""
 
     async def _stop_when_targets_exit(
         self, tree_filter: ProcessTreeFilter, pids: tuple[int, ...]
-    ) -> str:
+    ) -> None:
         """Stop perf when the targets have exited. When sampling CPUs, it does not notice that."""
         await first_completed(self.attached.wait(), self._changed.wait())
         # Add the children that started while perf was attaching.
@@ -357,7 +352,6 @@ class PerfRecord(StatusReporter):
         while not await set_within(self._changed, 2.0):
             if self._stream is not None and not tree_filter.forget_ended():
                 self._stream.finish()
-        return ""
 
     def _deliver(self, mappings: LostMappings, emit: Emit, samples: list[StackSample]) -> None:
         if waits := self.callchains.take_named():

@@ -362,7 +362,7 @@ class PerfStat(StatusReporter):
             finally:
                 reading.cancel()
             await child.wait()
-            return explain(child.stderr or output, child.returncode)
+            return explain(child.stderr or output, child.returncode).message
 
     async def _deliver(self, source: int, parser: StatParser, emit: Emit) -> str:
         """Emit readings until perf exits, and return the tail of its output."""

@@ -18,7 +18,7 @@ from mmap import mmap
 from typing import ClassVar
 
 from kvtop.collectors.perf.control import Control
-from kvtop.collectors.perf.errors import explain, perf_missing
+from kvtop.collectors.perf.errors import FailureKind, PerfFailure, explain, perf_missing
 from kvtop.collectors.perf.pipe import PIPE_HEADER, PipeFormatError, PipeReader, Record
 from kvtop.collectors.perf.rewriter import BYTES_HELD_BY_PERF_SCRIPT, Rewriter
 from kvtop.collectors.perf.script import FIELDS, ScriptParser
@@ -29,8 +29,8 @@ from kvtop.util.async_tasks import cancel, result_within
 
 _READ_BYTES = 1 << 20
 SCRIPT_OPTIONS = ("--ns", "--no-inline", "--max-stack", "1024", "-F", FIELDS)
-ENDED = "perf ended."
-"""The reason that `RecordStream.run` returns if nothing went wrong."""
+ENDED = PerfFailure("perf ended.")
+"""What `RecordStream.run` returns if perf exited normally. That may still be too early."""
 _NORMAL_EXIT_CODES = 0, None, -signal.SIGPIPE, -signal.SIGINT
 _SCRIPT_BATCH_SECONDS = 0.03
 """Once perf script starts printing, this is long enough for it to finish the batch."""
@@ -65,8 +65,8 @@ class RecordStream:
         """Wait until the stream has ended."""
         await asyncio.wait((pump,))
 
-    async def run(self) -> str:
-        """Stream until perf exits, and return a message that says why it did."""
+    async def run(self) -> PerfFailure:
+        """Stream until perf exits, and return why it did."""
         async with AsyncExitStack() as stack:
             # This runs last: the owner waits for the stream to end as long as it has `pids`.
             stack.callback(self._forget_children)
@@ -78,7 +78,7 @@ class RecordStream:
                     await self._control.spawn(self._command, sink.fileno())
                 )
             except FileNotFoundError:
-                return perf_missing()
+                return PerfFailure(perf_missing(), FailureKind.NOT_INSTALLED)
             sink.close()
             self._record, children = record, (record, *readers)
             self.pids = tuple(child.pid for child in children)
@@ -220,7 +220,7 @@ async def write_script_text(directory: OutputDirectory) -> None:
     with directory.new_file("perf.unfold") as file:
         async with await Child.spawn(command, stdout=file.fileno(), graceful=True) as child:
             if await child.wait():
-                raise OSError(explain(child.stderr))
+                raise OSError(explain(child.stderr).message)
 
 
 def open_pipe(stack: AsyncExitStack) -> tuple[FileIO, FileIO]:
@@ -229,13 +229,13 @@ def open_pipe(stack: AsyncExitStack) -> tuple[FileIO, FileIO]:
     return stack.enter_context(FileIO(source)), stack.enter_context(FileIO(sink, "w"))
 
 
-async def _explain_end(children: Sequence[Child], pump: asyncio.Task[None]) -> str:
+async def _explain_end(children: Sequence[Child], pump: asyncio.Task[None]) -> PerfFailure:
     for child in children:
         with suppress(TimeoutError):
             await result_within(child.wait(), 1.0)
     error = None if pump.cancelled() else pump.exception()
     if isinstance(error, PipeFormatError):
-        return f"Cannot parse the output of perf record: {error}."
+        return PerfFailure(f"Cannot parse the output of perf record: {error}.")
     if error is not None and not isinstance(error, BrokenPipeError):
         raise error
     failed = [child for child in children if child.returncode not in _NORMAL_EXIT_CODES]

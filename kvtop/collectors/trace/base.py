@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Generic, NoReturn, Protocol, TypeVar
 from kvtop.collectors.base import RestartingCollector
 from kvtop.collectors.perf.command import tracepoints_command
 from kvtop.collectors.perf.control import DutyCycleControl
+from kvtop.collectors.perf.errors import PerfFailure
 from kvtop.collectors.perf.trace import TraceEvent, TraceStream
 from kvtop.collectors.thread_names import ThreadNames
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
@@ -122,7 +123,7 @@ class RecordingStream(Protocol):
     def timer(self) -> DutyCycleControl:
         """The control that switches recording on and off."""
 
-    async def run(self) -> str:
+    async def run(self) -> PerfFailure:
         """Record until perf exits, and return why it did."""
 
 
@@ -176,7 +177,7 @@ class TraceCollector(RestartingCollector):
             lambda pids: self._record(pids, emit), emit, system_wide=self.WHOLE_MACHINE
         )
 
-    async def _record(self, pids: tuple[int, ...], emit: Emit) -> str:
+    async def _record(self, pids: tuple[int, ...], emit: Emit) -> PerfFailure | None:
         stream = self._stream = self.record(pids)
         try:
             return await first_completed(

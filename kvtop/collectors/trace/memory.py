@@ -71,14 +71,14 @@ class MemoryAccesses(RestartingCollector):
                 self._children = ()
         seconds = time.monotonic() - began
         if code:
-            return explain(child.stderr, code)
+            return explain(child.stderr, code).message
         report = ["perf", "mem", "-i", str(data), "report", "--stdio", "-n", f"--sort={SORT_KEYS}"]
         try:
             code, text, error = await output_of(report, 30.0)
         except TimeoutError:
             return "perf mem report timed out."
         if code:
-            return explain(error)
+            return explain(error).message
         rows = parse_report(text)
         samples = sum(row.samples for row in rows)
         now = time.monotonic()
@@ -109,7 +109,7 @@ def explain_list(code: int, output: str) -> str:
         )
     if code == 0 or re.search(r":\s*available", output):
         return ""
-    return explain(output)
+    return explain(output).message
 
 
 def parse_report(text: str) -> tuple[MemoryRow, ...]:

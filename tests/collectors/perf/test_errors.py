@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf.errors import explain, explain_refusal, perf_missing, probe
+from kvtop.collectors.perf.errors import FailureKind, explain, explain_refusal, perf_missing, probe
 from kvtop.linux.permissions import Permissions
 from tests.collectors.helpers import compiled
 from tests.machine import on_machine
@@ -37,7 +37,7 @@ from tests.machine import on_machine
     ],
 )
 def test_perf_errors_become_one_printable_line(stderr: str, expected: str) -> None:
-    message = explain(stderr)
+    message = explain(stderr).message
     assert expected in message
     assert "\n" not in message and message.isprintable() and message.endswith(".")
 
@@ -66,7 +66,7 @@ UNKNOWN_TRACEPOINT = "event syntax error: 'sched:sched_switch'\n \\___ unknown t
 
 
 def test_an_unknown_tracepoint_without_tracefs_is_blamed_on_tracefs(tmp_path: Path) -> None:
-    message = on_machine({"/sys/kernel": tmp_path}, lambda: explain(UNKNOWN_TRACEPOINT))
+    message = on_machine({"/sys/kernel": tmp_path}, lambda: explain(UNKNOWN_TRACEPOINT).message)
 
     assert "racepoints" in message
     assert "does not know" not in message
@@ -75,7 +75,7 @@ def test_an_unknown_tracepoint_without_tracefs_is_blamed_on_tracefs(tmp_path: Pa
 def test_an_unknown_tracepoint_with_tracefs_is_blamed_on_its_name(tmp_path: Path) -> None:
     (tmp_path / "tracing" / "events").mkdir(parents=True)
 
-    message = on_machine({"/sys/kernel": tmp_path}, lambda: explain(UNKNOWN_TRACEPOINT))
+    message = on_machine({"/sys/kernel": tmp_path}, lambda: explain(UNKNOWN_TRACEPOINT).message)
 
     assert "does not know the event sched:sched_switch" in message
 
@@ -89,8 +89,22 @@ def test_an_unknown_tracepoint_with_tracefs_is_blamed_on_its_name(tmp_path: Path
     ],
 )
 def test_a_silent_failure_is_explained_by_the_exit_code(code: int | None, expected: str) -> None:
-    assert expected in explain("", code)
-    assert "surprise" in explain("surprise", code)
+    assert expected in explain("", code).message
+    assert "surprise" in explain("surprise", code).message
+
+
+@pytest.mark.parametrize(
+    ("stderr", "code", "kind"),
+    [
+        ("", 255, FailureKind.ATTACH_RACE),
+        ("syscall returned with 3 (No such process)", 255, FailureKind.ATTACH_RACE),
+        ("Couldn't create thread/CPU maps: No such process", 255, FailureKind.OTHER),
+        ("", 1, FailureKind.OTHER),
+        ("Permission denied", 255, FailureKind.NOT_PERMITTED),
+    ],
+)
+def test_a_failure_has_a_kind(stderr: str, code: int, kind: FailureKind) -> None:
+    assert explain(stderr, code).kind is kind
 
 
 USER = Permissions(frozenset(), 0, 1000)
@@ -149,7 +163,7 @@ def test_root_in_a_container_is_not_told_to_use_sudo(container: list[str], hint:
 
 @given(st.text(max_size=200))
 def test_arbitrary_error_output_gives_a_printable_message(text: str) -> None:
-    assert explain(text).isprintable()
+    assert explain(text).message.isprintable()
 
 
 @pytest.mark.e2e
