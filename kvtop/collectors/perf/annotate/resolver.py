@@ -7,7 +7,6 @@ functions, the samples then show which line is the hottest (`NativeLines.request
 from __future__ import annotations
 
 import asyncio
-import shutil
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
@@ -23,6 +22,7 @@ from kvtop.collectors.perf.annotate.source_lines import (
     SampleRange,
     SourceLocation,
     addr2line,
+    has_addr2line,
     parse_inlined,
 )
 from kvtop.events import SOURCE_LINES, Emit, FunctionLocation, Health, WaitSite
@@ -124,7 +124,7 @@ class NativeLines(StatusReporter):
             return
         if self._code_address(frame) is None:
             return
-        if shutil.which("addr2line") is None:
+        if not has_addr2line():
             self._report(self._emit, Health.UNAVAILABLE, _NO_ADDR2LINE)
         self._hottest_requested_at[frame] = now
         self._hottest_pending.add(frame)
@@ -168,7 +168,7 @@ async def first_lines(codes: Sequence[CodeAddress]) -> dict[CodeAddress, SourceL
 
 
 async def _first_lines_in_dwarf(codes: Sequence[CodeAddress]) -> dict[CodeAddress, SourceLocation]:
-    if shutil.which("addr2line") is None:
+    if not has_addr2line():
         return {}
     pid, path = codes[0].pid, codes[0].path
     debug = await asyncio.to_thread(debug_file, codes[0])

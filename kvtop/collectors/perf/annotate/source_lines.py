@@ -420,6 +420,11 @@ def perf_command(subcommand: str, debug: Path | None, symbol: str, directory: Pa
     return ["perf", "--buildid-dir", str(directory), subcommand, *keep_mangled]
 
 
+def has_addr2line() -> bool:
+    """Return whether binutils' addr2line is installed."""
+    return shutil.which("addr2line") is not None
+
+
 async def addr2line(
     pid: int, path: str, debug: Path | None, addresses: Sequence[int], *options: str
 ) -> str:
@@ -428,7 +433,7 @@ async def addr2line(
     ``debug`` is the object's debug file from debuginfod, if there is one. The result is '' if
     addr2line is missing or the object cannot be opened. Raises AnnotateError on a timeout.
     """
-    if not addresses or shutil.which("addr2line") is None or not path.startswith("/"):
+    if not addresses or not has_addr2line() or not path.startswith("/"):
         return ""
     credentials = gateway.credentials_for_tools(pid)
     if credentials.uid != 0 and (debug is not None or is_held_by_kvtop(path)):
