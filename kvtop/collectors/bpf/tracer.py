@@ -10,7 +10,7 @@ from pathlib import Path
 from kvtop.collectors.bpf.program import EXCHANGE_LISTING, load_program, request_hooks
 from kvtop.collectors.requests import records
 from kvtop.collectors.requests.path_templates import PathTemplates
-from kvtop.collectors.requests.protocols.base import CpuBudget
+from kvtop.collectors.requests.protocols.base import DecodingBudget
 from kvtop.collectors.requests.protocols.connections import Connections
 from kvtop.collectors.requests.records import CERTAIN, NS, Exchange
 from kvtop.collectors.requests.responses import Responses
@@ -108,7 +108,7 @@ class Tracer:
         self._connections = Connections()
         self._responses = Responses()
         self._frames: list[bytes] = []
-        self._frames_budget = CpuBudget()
+        self._frames_budget = DecodingBudget()
         self._streams = Streams(self._frames_budget)
         self._templates = PathTemplates()
         self._reading = Reading()

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from kvtop.collectors.requests.protocols import http2
-from kvtop.collectors.requests.protocols.base import CONTROL, CpuBudget, Outcome, RequestLabel
+from kvtop.collectors.requests.protocols.base import CONTROL, DecodingBudget, Outcome, RequestLabel
 from kvtop.collectors.requests.protocols.http2 import Frame, GapError, Http2Reader
 from kvtop.collectors.requests.records import (
     CERTAIN,
@@ -337,7 +337,7 @@ def _read_response_fields(stream: _Stream, frame: Frame) -> None:
 class Streams:
     """Keeps the open streams of all connections."""
 
-    def __init__(self, budget: CpuBudget) -> None:
+    def __init__(self, budget: DecodingBudget) -> None:
         self._budget = budget
         self._connections: dict[bytes, _Connection] = {}
         """The least recently used first."""

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.requests.multiplexing import MultiplexingDetector
-from kvtop.collectors.requests.protocols.base import MAX_LABEL_LENGTH, CpuBudget, MessageKind
+from kvtop.collectors.requests.protocols.base import MAX_LABEL_LENGTH, DecodingBudget, MessageKind
 from kvtop.collectors.requests.protocols.http2 import (
     ACK,
     CONTINUATION,
@@ -78,7 +78,7 @@ class Peer:
 
     def __init__(self, flags: int = 0) -> None:
         self.records: list[bytes] = []
-        self.streams = Streams(CpuBudget())
+        self.streams = Streams(DecodingBudget())
         self.blocked_seconds = 0.0
         self._raw = RawFrames(flags=flags, inode=next(_INODES), family=socket.AF_INET, port=80)
 
@@ -350,7 +350,7 @@ def test_a_lost_connection_is_not_measurable() -> None:
 
 
 def test_no_name_is_guessed_after_the_budget_was_spent() -> None:
-    budget, peer = CpuBudget(), Peer()
+    budget, peer = DecodingBudget(), Peer()
     peer.streams = Streams(budget)
     peer.client(1, get(1, "/first"))
     peer.read()

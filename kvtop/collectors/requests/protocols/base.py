@@ -117,7 +117,7 @@ def database_outcome(is_error: bool, is_complete: bool | None) -> Outcome:
     return Outcome(DATABASE_ERROR if is_error else "OK", is_error, is_complete)
 
 
-class CpuBudget:
+class DecodingBudget:
     """Limits the time for decoding. A hostile query takes almost a millisecond to normalize."""
 
     def __init__(self) -> None:
@@ -156,7 +156,7 @@ class Decoder(ABC):
     needs_whole_request: ClassVar[bool] = False
     """Whether an unanswered request counts only if it is known to be complete, or has a call."""
 
-    def __init__(self, budget: CpuBudget) -> None:
+    def __init__(self, budget: DecodingBudget) -> None:
         self._budget = budget
 
     @abstractmethod

@@ -14,8 +14,8 @@ from typing import NamedTuple, TypeVar
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
     UNKNOWN,
-    CpuBudget,
     Decoder,
+    DecodingBudget,
     Message,
     MessageKind,
     Outcome,
@@ -99,7 +99,7 @@ class Connections:
     """Decodes exchanges. Those of one connection must come in order, but some may be missing."""
 
     def __init__(self) -> None:
-        self.budget = CpuBudget()
+        self.budget = DecodingBudget()
         self._connections = OrderedDict[int, _Connection]()
         self._listeners = OrderedDict[Listener, set[type[Decoder]]]()
 

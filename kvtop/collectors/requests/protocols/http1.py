@@ -7,8 +7,8 @@ from http import HTTPStatus
 
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
-    CpuBudget,
     Decoder,
+    DecodingBudget,
     Message,
     MessageKind,
     Outcome,
@@ -44,7 +44,7 @@ class Http1(Decoder):
     has_notifications = False
     needs_whole_request = True  # Anyone can send long headers, and withhold the rest.
 
-    def __init__(self, budget: CpuBudget) -> None:
+    def __init__(self, budget: DecodingBudget) -> None:
         super().__init__(budget)
         self._method = b""
         self._label: RequestLabel | None = None

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from kvtop.collectors.requests.protocols import hpack
 from kvtop.collectors.requests.protocols.base import (
-    CpuBudget,
     Decoder,
+    DecodingBudget,
     Message,
     MessageKind,
     Outcome,
@@ -73,7 +73,7 @@ Fields = Mapping[bytes, bytes]
 class Http2(Decoder):
     """Recognizes frames that the kernel has not followed, so that their turns are not timed."""
 
-    def __init__(self, budget: CpuBudget) -> None:
+    def __init__(self, budget: DecodingBudget) -> None:
         super().__init__(budget)
         self._is_confirmed = False
 

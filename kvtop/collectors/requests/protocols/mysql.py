@@ -7,8 +7,8 @@ import re
 from kvtop.collectors.requests.protocols import sql
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
-    CpuBudget,
     Decoder,
+    DecodingBudget,
     Message,
     Outcome,
     Request,
@@ -59,7 +59,7 @@ class MySql(Decoder):
     has_notifications = False
     needs_confirmation = True
 
-    def __init__(self, budget: CpuBudget) -> None:
+    def __init__(self, budget: DecodingBudget) -> None:
         super().__init__(budget)
         self._statements: dict[bytes, RequestLabel] = {}
         self._preparing: RequestLabel | None = None

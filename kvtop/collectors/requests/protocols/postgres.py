@@ -10,8 +10,8 @@ from typing import NamedTuple
 from kvtop.collectors.requests.protocols import sql
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
-    CpuBudget,
     Decoder,
+    DecodingBudget,
     Message,
     Outcome,
     Request,
@@ -57,7 +57,7 @@ class Postgres(Decoder):
 
     needs_confirmation = True
 
-    def __init__(self, budget: CpuBudget) -> None:
+    def __init__(self, budget: DecodingBudget) -> None:
         super().__init__(budget)
         self._statements: dict[bytes, RequestLabel] = {}
         self._reusable_names: set[bytes] = set()

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
-    CpuBudget,
     Decoder,
+    DecodingBudget,
     Message,
     MessageKind,
     Outcome,
@@ -45,7 +45,7 @@ class Redis(Decoder):
 
     needs_confirmation = True
 
-    def __init__(self, budget: CpuBudget) -> None:
+    def __init__(self, budget: DecodingBudget) -> None:
         super().__init__(budget)
         self._replies_due: int | None = None
 

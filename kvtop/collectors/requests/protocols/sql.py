@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import re
 
-from kvtop.collectors.requests.protocols.base import CpuBudget, MessageKind, RequestLabel, shortened
+from kvtop.collectors.requests.protocols.base import (
+    DecodingBudget,
+    MessageKind,
+    RequestLabel,
+    shortened,
+)
 from kvtop.util import redact
 
 MAX_LIST_LENGTH = 24
@@ -58,7 +63,7 @@ def preparation_of(query: RequestLabel) -> RequestLabel:
     return database_label(f"prepare {query.name}")
 
 
-def query_label(text: str, is_cut: bool, budget: CpuBudget) -> RequestLabel | None:
+def query_label(text: str, is_cut: bool, budget: DecodingBudget) -> RequestLabel | None:
     """Return the label of a query in PostgreSQL's syntax, or None if the text is not SQL.
 
     Once the budget is spent, only the queries that were seen before are named.
