@@ -136,7 +136,7 @@ class ActivityCollector(StatusReporter):
         """Return the seconds after which a reading is needed, whatever the scheduler says."""
         is_starting = self._activity_job.is_hurried
         rest = age * (_MAX_REST_PER_SECOND_OF_START if is_starting else _MAX_REST_PER_SECOND_OF_AGE)
-        rest = max(rest, self._activity_job.cost / _MAX_CPU_SHARE_OF_EARLY_READINGS)
+        rest = self._activity_job.shortened_interval(rest, _MAX_CPU_SHARE_OF_EARLY_READINGS)
         if not self._growth.is_growing:
             return rest
         during_growth = self._activity_job.shortened_interval(
