@@ -86,8 +86,9 @@ class MachineFilter:
                 sampled.add(pid)
             elif record.type == pipe.EXIT and pipe.is_process(record):
                 exited.add(pid)
-            # perf makes up a FORK record without a time for each process that is running already.
-            elif record.type == pipe.FORK and pipe.is_process(record) and attr.time_of(record):
+            elif (
+                record.type == pipe.FORK and pipe.is_process(record) and not attr.is_made_up(record)
+            ):
                 forks.append(Fork(attr.time_of(record), pid, pipe.parent_pid(record)))
         self._note(sorted(forks), sampled)
 
@@ -100,7 +101,7 @@ class MachineFilter:
         for record, pid in zip(records, pids, strict=True):
             if pid in unneeded or (record.type == pipe.SAMPLE and pid in self._own):
                 continue
-            if pid and (self._has_begun or attr.time_of(record)):
+            if pid and (self._has_begun or not attr.is_made_up(record)):
                 active.add(pid)
             elif pid and record.type == pipe.MMAP2:
                 self._old_mappings[pid].append(record)
@@ -140,7 +141,7 @@ def _before_timed_records(
         index
         for index, record in enumerate(records)
         if record.type == pipe.FINISHED_ROUND
-        or (record.type < pipe.FIRST_USER_TYPE and attr.time_of(record))
+        or (record.type < pipe.FIRST_USER_TYPE and not attr.is_made_up(record))
     )
     first = next(timed)
     return [*records[:first], *old, *records[first:]]

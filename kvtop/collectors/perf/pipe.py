@@ -213,6 +213,13 @@ class EventAttr:
             offset += len(record.data) - len(self.sample_id(0, 0, 0))
         return int.from_bytes(record.data[offset : offset + 8], "little")
 
+    def is_made_up(self, record: Record) -> bool:
+        """Return whether perf wrote a record itself, to describe what was running before it.
+
+        Such a FORK, COMM or MMAP2 record has no time.
+        """
+        return not self.time_of(record)
+
     def pid_and_time(self, sample: bytes) -> tuple[int, int]:
         """Return the PID and the time in nanoseconds of a SAMPLE record. Missing fields are 0."""
         start = self.pid_offset

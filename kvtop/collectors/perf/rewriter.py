@@ -321,7 +321,7 @@ class Rewriter:
         """
         pid, is_process = pipe.record_pid(fork.data), pipe.is_process(fork)
         time_ns = 0 if self.attr is None else self.attr.time_of(fork)
-        if time_ns:  # perf makes up records without a time for everything that runs already.
+        if self.attr is not None and not self.attr.is_made_up(fork):
             self.started[pipe.parent_pid(fork) if is_process else pid, is_process] += 1
         return is_process and time_ns < self._exec_time_ns.pop(pid, 0)
 
@@ -349,7 +349,7 @@ def _mappings_that_perf_misses(comm: Record, attr: EventAttr | None) -> Iterable
     """
     if comm.type != pipe.COMM or attr is None:
         return ()
-    if len(comm.data) < pipe.HEAD.size + _COMM_IDS.size or attr.time_of(comm):
+    if len(comm.data) < pipe.HEAD.size + _COMM_IDS.size or not attr.is_made_up(comm):
         return ()
     pid, tid = _COMM_IDS.unpack_from(comm.data, pipe.HEAD.size)
     if pid != tid or live_task(pid) == str(pid):

@@ -84,8 +84,7 @@ class ProcessTreeFilter:
         return forwarded
 
     def _add_child(self, fork: Record) -> None:
-        # perf synthesizes FORK records without a time for processes that are already running.
-        is_real = self._attr is not None and self._attr.time_of(fork) > 0
+        is_real = self._attr is not None and not self._attr.is_made_up(fork)
         if is_real and pipe.parent_pid(fork) in self._members:
             self._members.add(pipe.record_pid(fork.data))
 
