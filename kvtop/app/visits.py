@@ -17,7 +17,7 @@ from kvtop.session.base import Session
 from kvtop.util.sanitize import safe_text
 
 _INHERITED_OPTIONS = (
-    *("frequency", "call_graph", "python_frames", "no_requests", "no_bpf", "hops", "readonly"),
+    *("frequency", "call_graph", "runtime_frames", "no_requests", "no_bpf", "hops", "readonly"),
     *("window", "layers", "output_dir", "refresh", "theme", "no_redact"),
     *("ssh", "ssh_command", "ssh_sudo"),
 )

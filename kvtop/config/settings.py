@@ -33,7 +33,7 @@ DEFAULT_OTLP_PORT = 4318
 
 _DEFAULT_LOG = "auto"
 """The value of ``--debug`` that stands for `log_path`."""
-_PYTHON_FRAME_MODES = ("auto", "jit", "off")
+_RUNTIME_FRAME_MODES = ("auto", "jit", "off")
 _COMBINABLE_TARGETS = ("attach", "attach_name", "cgroup", "container", "unit")
 _TARGET_OPTIONS = (*_COMBINABLE_TARGETS, "endpoints", "all")
 _BUILT_IN_STORE_OPTIONS = ("nodes", "clients", "mix", "value_size", "keys", "rate")
@@ -176,9 +176,11 @@ class Config:
         Group.PROFILE, "stack unwinding: auto, fp, dwarf, dwarf,BYTES or lbr (default: {default})",
         "MODE", values.call_graph, choices=values.CALL_GRAPH_MODES,
     )] = "auto"
-    python_frames: Annotated[str, Option(
-        Group.PROFILE, "run the cluster with -X perf_jit: auto, jit or off (default: {default})",
-        "MODE", values.choice(*_PYTHON_FRAME_MODES), choices=_PYTHON_FRAME_MODES,
+    runtime_frames: Annotated[str, Option(
+        Group.PROFILE,
+        "name the functions of Python, Java, Node.js, PHP and Ruby: auto, off, or jit to insist "
+        "on -X perf_jit for the cluster (default: {default})",
+        "MODE", values.choice(*_RUNTIME_FRAME_MODES), choices=_RUNTIME_FRAME_MODES,
     )] = "auto"
     no_requests: Annotated[bool, Option(
         Group.PROFILE, "do not measure a server's requests (by default, root does so with BPF)",

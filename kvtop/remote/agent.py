@@ -55,7 +55,7 @@ _LOCAL_CHECK_AREAS = ("terminal", "python")
 """The checks of ``kvtop doctor`` that concern only the machine with the screen."""
 _FORWARDED_OPTIONS = (
     *("attach", "services", "attach_name", "cgroup", "container", "unit", "all"),
-    *("frequency", "event", "period", "delay", "call_graph", "python_frames", "refresh"),
+    *("frequency", "event", "period", "delay", "call_graph", "runtime_frames", "refresh"),
     *("cluster", "readonly", "no_redact", "no_bpf", "keeps_rates"),
 )
 

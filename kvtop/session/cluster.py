@@ -125,7 +125,7 @@ class ClusterSession(LocalSession):
                 LogLine(time.monotonic(), PYTHON_SAMPLER, "info", _PYTHON_IS_SAMPLED_SEPARATELY)
             )
         # Even where perf names Python functions, only the sampler knows their lines.
-        if config.cluster != "etcd" and config.python_frames != "off":
+        if config.cluster != "etcd" and config.runtime_frames != "off":
             self.collectors.launch_runtime_samplers()
         if config.hotspot:
             self.inject(PlantHotspot(cluster.leader))
@@ -292,7 +292,7 @@ class WatchedSession(LocalSession):
         self.collectors.launch_tracer(requests=False)
         self.collectors.launch_process_monitors()
         self._on_members_changed(targets)
-        if self._external_store is not None and self.config.python_frames != "off":
+        if self._external_store is not None and self.config.runtime_frames != "off":
             self.collectors.launch_runtime_samplers()
 
     def _make_status_collector(self) -> EndpointsCollector | ExternalClusterCollector:
@@ -334,7 +334,7 @@ class AttachedStoreSession(WatchedSession):
         self._perf, targets = await asyncio.gather(probe(), nodes.discover_targets())
         if not targets:
             raise NoTargetError(f"no node of this cluster may be profiled: {permission_hint()}.")
-        frames = "off" if self.config.python_frames == "off" else "sampled"
+        frames = "off" if self.config.runtime_frames == "off" else "sampled"
         self._create_state(nodes.title, self._perf, frames, has_cluster=True, watched=True)
         self.emit(TargetsChanged(time.monotonic(), targets))
         self.collectors.launch(nodes)

@@ -63,15 +63,15 @@ async def choose_kind(config: Config, external: ExternalStore | None = None) -> 
             jit=False,
         )
     has_jit = has_perf_jit()
-    if config.python_frames == "jit" and not has_jit:
+    if config.runtime_frames == "jit" and not has_jit:
         raise UsageError(
-            "--python-frames jit: Python frames of the cluster need Python 3.13 or newer, "
+            "--runtime-frames jit: Python frames of the cluster need Python 3.13 or newer, "
             "built with perf support."
         )
     if config.cluster == "etcd":
         return await _etcd(config)
     title = f"{config.nodes}-node Raft cluster"
-    if config.python_frames == "off":
+    if config.runtime_frames == "off":
         return ClusterKind(title, config, ClusterCollector(), "off", jit=False)
     frames = "on" if has_jit else "sampled"
     return ClusterKind(title, config, ClusterCollector(), frames, has_jit)
@@ -81,7 +81,7 @@ async def _etcd(config: Config) -> ClusterKind:
     version = await asyncio.to_thread(find_etcd_version)
     # Python frames need DWARF unwinding, which truncates etcd's stacks: Go has frame pointers but
     # no unwind tables. Only the stress clients are Python, so etcd wins unless the user insists.
-    jit = config.python_frames == "jit"
+    jit = config.runtime_frames == "jit"
     if config.call_graph == "auto" and not jit:
         config = replace(config, call_graph="fp")
     title = f"{config.nodes}-node etcd {version}"

@@ -450,7 +450,7 @@ class LocalCollectors(Collectors):
         # A function that did not run within the span still has its source shown.
         readers = span.pids or self._sources.readers_of(frame.file)
         if frame.kind is FrameKind.MANAGED:
-            if self._config.python_frames == "off":
+            if self._config.runtime_frames == "off":
                 return await function_source(frame, readers, SAMPLER_IS_OFF)
             return await self._runtime_sampling().listing(frame, span, readers)
         if frame.file:

@@ -33,4 +33,4 @@ async def head_start(config: Config) -> AsyncIterator[None]:
 
 def needs_sampler_at_once(config: Config) -> bool:
     """Return whether the command waits for the sampler. Otherwise a runtime has to appear first."""
-    return config.python_frames != "off" and may_run_runtime(config.command[0])
+    return config.runtime_frames != "off" and may_run_runtime(config.command[0])

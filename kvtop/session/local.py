@@ -188,7 +188,7 @@ class AttachedSession(LocalSession):
         command = self._command
         pids = tuple(target.pid for target in targets)
         first_graph, is_go = ("", False) if command is None else (command.call_graph, command.is_go)
-        samples_runtimes = config.python_frames != "off"
+        samples_runtimes = config.runtime_frames != "off"
         # What perf samples before the first runtime sample stays without function names. That
         # would skew a report on the whole run, whereas a live view soon moves past it.
         is_perf_second = samples_runtimes and command is None and config.once
@@ -264,7 +264,7 @@ class AttachedSession(LocalSession):
 
     def _python_frames(self, targets: tuple[Target, ...]) -> str:
         """Return where Python function names come from: "on" (perf), "sampled" or "off"."""
-        if self.config.python_frames == "off":
+        if self.config.runtime_frames == "off":
             return "off"
         if any(target.python_frames for target in targets):
             return "on"

@@ -33,7 +33,7 @@ class MachineSession(LocalSession):
         await check_options(self.config)
         machine, perf = MachineCollector(), await probe()
         self._samples_all = may_sample_machine()
-        samples_runtimes = self.config.python_frames != "off"
+        samples_runtimes = self.config.runtime_frames != "off"
         title = f"the whole machine, {plural(os.cpu_count() or 1, 'core')}"
         self._create_state(title, perf, "sampled" if samples_runtimes else "off", is_machine=True)
         self.emit(TargetsChanged(time.monotonic(), ()))

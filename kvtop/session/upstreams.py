@@ -85,7 +85,7 @@ class UpstreamProfiler:
         self._record = PerfRecord(table, self._pids, self._config.frequency)
         self._record.window.seconds = 0.0  # Nothing annotates these samples.
         self._launch(self._record, self._forward)
-        if self._config.python_frames != "off":
+        if self._config.runtime_frames != "off":
             self._runtimes = RuntimeDriver(table, self._pids)
             self._launch(self._runtimes, self._forward)
 

@@ -274,7 +274,7 @@ def test_a_real_service_is_watched_across_a_restart(tmp_path: Path) -> None:
         name,
     ]
     command = [sys.executable, "-m", "kvtop", "watch", "--attach-name", name, "--on", "exit"]
-    command += ["--output", str(tmp_path), "--python-frames", "off", "--frequency", "499"]
+    command += ["--output", str(tmp_path), "--runtime-frames", "off", "--frequency", "499"]
     service = subprocess.Popen(program)
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as kvtop:
         assert kvtop.stdout is not None

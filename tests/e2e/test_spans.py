@@ -37,6 +37,6 @@ def test_a_finding_names_the_span_that_makes_requests_slow(
     service.write_text(SERVICE)
     (port,) = free_ports(1)
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{port}")
-    options = ["--otlp", str(port), "--python-frames", "off"]
+    options = ["--otlp", str(port), "--runtime-frames", "off"]
 
     reports_until(names_the_render_span, *options, "--", sys.executable, str(service))

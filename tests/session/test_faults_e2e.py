@@ -97,7 +97,7 @@ def without_perf(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def running_cluster(*options: str) -> AsyncIterator[Observer]:
-    arguments = "--rate", str(RATE), "--python-frames", "off", *options
+    arguments = "--rate", str(RATE), "--runtime-frames", "off", *options
     async with started(make_session(config(*arguments))) as session:
         observer = Observer(session)
         await observer.wait_for_stats(lambda stats: stats.operations > 0 and stats.clients == 8)

@@ -17,7 +17,7 @@ from kvtop.symbols.source_text import SourceError, read_source
 from kvtop.util.sanitize import safe_text
 
 SAMPLER = "stack sampler"
-SAMPLER_IS_OFF = "Lines are not sampled with --python-frames off."
+SAMPLER_IS_OFF = "Lines are not sampled with --runtime-frames off."
 COLLECTING = "Collecting samples per line…"
 NOT_ON_CPU = "The function was not on a CPU in any sample."
 NO_PROCESS = "There are no samples per line, and no process that ran the function is left."
