@@ -25,7 +25,7 @@ mkdir "$scratch/empty"
     PATH="$scratch/use/bin:$PATH"
     kvtop --version
     kvtop man >/dev/null
-    kvtop run --duration 3 --record cluster.kvtop >/dev/null
+    kvtop --once --duration 3 --record cluster.kvtop >/dev/null
     kvtop report cluster.kvtop -o report.html
     printf 'main;work 3\n' | kvtop flame -o flamegraph.svg
 )

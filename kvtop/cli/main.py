@@ -14,8 +14,10 @@ import signal
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from enum import Enum
 from errno import EACCES, EDQUOT, ELOOP, ENAMETOOLONG, ENOSPC, EROFS
+from math import inf
 from types import ModuleType
 from typing import NamedTuple, NoReturn
 
@@ -50,7 +52,6 @@ COMMANDS = {
     "report": Command("report", "write HTML, Markdown, SVG, folded, speedscope, pprof ..."),
     "diff": Command("diff", "compare two runs, optionally as a CI gate"),
     "watch": Command("watch", "record continuously and save incidents", profiles=True),
-    "run": Command("run", "same as --once, without a default time limit", profiles=True),
     "replay": Command("replay", "same as view --replay"),
     "flame": Command("flame", "same as report, with SVG on standard output by default"),
     "server": Command("store.server", "run nodes of the Raft store"),
@@ -82,7 +83,7 @@ options (before a program to start; otherwise anywhere):
   --ssh [USER@]HOST            profile on another machine
 
 commands:
-  record       run, watch           (as in perf: record, stat, top)
+  record       watch                (as in perf: record, stat, top)
   analyze      view, replay, report, flame, diff
   Raft store   server, kv, stress, simple-stress, bench
   set up       doctor, schema, completion, man
@@ -249,7 +250,8 @@ def _dispatch(argv: Sequence[str]) -> int:
         return 0
     if argv[:1] == ["help"]:
         argv = [*argv[1:], "--help"]
-    if argv and argv[0] in targets.PERF_COMMANDS:
+    is_perf_command = bool(argv) and argv[0] in targets.PERF_COMMANDS
+    if is_perf_command:
         argv = targets.from_perf_command(build_parser(), argv[0], argv[1:])
     if not argv or argv[0] not in COMMANDS:
         parser = build_parser()
@@ -257,14 +259,16 @@ def _dispatch(argv: Sequence[str]) -> int:
         if file_command is None:
             arguments = targets.parse_with_target(parser, argv)
             with _yielding_cpu():
-                return _profile(arguments)
+                return _profile(arguments, is_perf_command)
         argv = file_command
         targets.reject_live_options(parser, command_parser(argv[0]), argv[1:])
     return _run_command(argv[0], argv[1:])
 
 
-def _profile(arguments: argparse.Namespace) -> int:
+def _profile(arguments: argparse.Namespace, is_perf_command: bool) -> int:
     config = load(arguments)
+    if is_perf_command and config.once:  # As in perf, record and stat have no default time limit.
+        config = replace(config, duration=config.duration or inf)
     apply_global_options(config)
     from kvtop.config.layer_rules import user_rules
 

@@ -10,7 +10,7 @@ from kvtop.formats.schemas import SCHEMAS
 _DESCRIPTION = """\
 Print the JSON Schema (draft 2020-12) of kvtop's JSON output. It covers --full too.
 
-  kvtop schema report       for kvtop --json, kvtop --once --json and kvtop run --json
+  kvtop schema report       for kvtop --json and kvtop --once --json
   kvtop schema diff         for kvtop diff --format json
 """
 

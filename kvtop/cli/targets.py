@@ -123,8 +123,9 @@ def from_perf_command(parser: ArgumentParser, name: str, argv: Sequence[str]) ->
         options = ["-a", *options]
     if name == "record" and given.record is None:
         options = ["-o", DEFAULT_RECORDING, *options]
-    subcommand = [] if name == "top" else ["run"]
-    return [*subcommand, *options, *(("--", *command) if command else ())]
+    if name != "top":
+        options = ["--once", *options]
+    return [*options, *(("--", *command) if command else ())]
 
 
 def with_services_found(config: Config) -> Config:

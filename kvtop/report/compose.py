@@ -136,7 +136,7 @@ def _caveats(source: ReportInput) -> list[str]:
     if source.recorded is None:
         caveats.append(
             "This file contains only stacks. For throughput, latency, counters, events and "
-            "off-CPU time, use kvtop run --record FILE."
+            "off-CPU time, use kvtop --once --record FILE."
         )
     elif not source.profile.counts:
         caveats.append("The recording has no samples, so it has no functions or flamegraphs.")

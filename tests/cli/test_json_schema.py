@@ -194,7 +194,9 @@ def test_the_published_schema_accepts_keys_of_a_later_release(empty_report: RunR
 
 
 @pytest.mark.parametrize(
-    "argv", [["--full"], ["run", "--full"], ["diff", "a.kvtop", "b.kvtop", "--full"]], ids=" ".join
+    "argv",
+    [["--full"], ["--once", "--full"], ["diff", "a.kvtop", "b.kvtop", "--full"]],
+    ids=" ".join,
 )
 def test_full_without_json_is_a_usage_error(argv: list[str], capsys: Capture) -> None:
     assert main(argv) == 2

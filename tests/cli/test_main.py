@@ -19,7 +19,7 @@ from kvtop.config.settings import OPTIONS
 from tests.collectors.helpers import KVTOP, kvtop
 
 
-@pytest.mark.parametrize("argv", [["--help"], ["--version"], ["-V"], ["help", "run"]])
+@pytest.mark.parametrize("argv", [["--help"], ["--version"], ["-V"], ["help", "watch"]])
 def test_help_and_version_go_to_stdout(argv: list[str]) -> None:
     result = kvtop(*argv)
     assert result.returncode == 0
@@ -58,7 +58,7 @@ def test_without_a_terminal_it_suggests_batch_mode() -> None:
         (["--mix", "1"], "READ:WRITE"),
         (["--colour"], "unrecognized arguments: --colour"),
         (["--onec"], "did you mean --once?"),
-        (["run", "--recrod", "x.kvtop"], "did you mean --record?"),
+        (["watch", "--lsit"], "did you mean --list?"),
         (["frobnicate"], "no running program is called frobnicate"),
         (["report", "x.kvtop", "-o", "x.pdf"], "must end in .html, .md, .svg"),
         (["diff", "a.kvtop", "b.kvtop", "-o", "x.sgv"], "must end in .json, .md, .svg, .txt"),
@@ -132,7 +132,9 @@ def test_closed_standard_descriptors_are_not_reused(tmp_path: Path) -> None:
 
 
 def test_headless_commands_do_not_import_textual() -> None:
-    code = "import sys, kvtop.cli.run, kvtop.cli.headless.printing; print('textual' in sys.modules)"
+    code = (
+        "import sys, kvtop.cli.start, kvtop.cli.headless.printing; print('textual' in sys.modules)"
+    )
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60
     )

@@ -72,7 +72,7 @@ def test_a_remote_host_looks_up_the_name(server: Server) -> None:
     assert _with_services_found(_unpack_options(pack_options(config))).attach == (server.pid,)
 
 
-@pytest.mark.parametrize("start", ["--once", "run", "watch"])
+@pytest.mark.parametrize("start", ["--once", "watch"])
 def test_an_ambiguous_name_lists_a_command_for_each_service(
     server: Server, start: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -149,9 +149,9 @@ def test_once_prints_the_report_of_a_file(capfd: pytest.CaptureFixture[str]) -> 
 @pytest.mark.parametrize(
     ("perf", "kvtop"),
     [
-        ("record -g ls -l", "run -o perf.kvtop -g -- ls -l"),
-        ("record -o a.kvtop -p 7 -- sleep 30", "run -o a.kvtop -p 7 --duration 30"),
-        ("stat ./prog", "run -- ./prog"),
+        ("record -g ls -l", "--once -o perf.kvtop -g -- ls -l"),
+        ("record -o a.kvtop -p 7 -- sleep 30", "--once -o a.kvtop -p 7 --duration 30"),
+        ("stat ./prog", "--once -- ./prog"),
         ("top", "-a"),
         ("top -p 7", "-p 7"),
     ],

@@ -23,7 +23,7 @@ pytestmark = [
 def recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Record a short run of the cluster, to stand in for any recording that a page mentions."""
     path = tmp_path_factory.mktemp("docs") / "out.kvtop"
-    kvtop("run", "--duration", "4", "--record", path, check=True)
+    kvtop("--once", "--duration", "4", "--record", path, check=True)
     return path
 
 

@@ -60,8 +60,6 @@ def parse_command_line(words: list[str]) -> None:
 
 def parse_subcommand(name: str, arguments: list[str]) -> None:
     assert name in COMMANDS, f"there is no command {name}"
-    if name == "run":
-        arguments = before_double_dash(arguments)
     try:
         command_parser(name).parse_args(arguments)
     except SystemExit as exit_request:

@@ -57,12 +57,11 @@ def test_json_is_alone_on_stdout_and_has_the_times_of_the_recording(tmp_path: Pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", [("--once",), ("run",)])
-def test_a_report_file_leaves_stdout_to_the_command(tmp_path: Path, mode: tuple[str]) -> None:
+def test_a_report_file_leaves_stdout_to_the_command(tmp_path: Path) -> None:
     file = tmp_path / "report.json"
     file.write_text("an earlier report")
 
-    result = kvtop(*mode, "--json", "--report", file, "--", "seq", "0", "4999")
+    result = kvtop("--once", "--json", "--report", file, "--", "seq", "0", "4999")
 
     assert (result.returncode, result.stdout) == (0, NUMBERS)
     assert json.loads(file.read_text())["command"]["exit_status"] == 0

@@ -51,7 +51,6 @@ in_every_headless_mode = pytest.mark.parametrize(
     [
         pytest.param(("--once", "--duration", "1", "--json"), id="once"),
         pytest.param(("--json", "-n", "1", "--refresh", "1"), id="batch", marks=pytest.mark.slow),
-        pytest.param(("run", "--duration", "1", "--json"), id="run", marks=pytest.mark.slow),
     ],
 )
 
@@ -156,7 +155,9 @@ def test_a_user_space_event_is_blamed_if_the_program_runs_only_in_the_kernel() -
 def test_the_totals_include_the_last_partial_interval_of_perf_stat() -> None:
     burn_500_ms = "from time import process_time as t\nstart = t()\nwhile t() - start < 0.5: pass\n"
 
-    code, report, _ = run_kvtop("run", "--json", "--full", "--", sys.executable, "-c", burn_500_ms)
+    code, report, _ = run_kvtop(
+        "--once", "--json", "--full", "--", sys.executable, "-c", burn_500_ms
+    )
 
     assert code == 0
     assert report["collectors"]["perf_record"] == {"health": "ok", "reason": ""}

@@ -119,7 +119,7 @@ def test_prometheus_computes_the_latency_of_a_watched_server(tmp_path: Path) -> 
 def test_prometheus_sees_the_state_of_a_cluster(tmp_path: Path) -> None:
     port, prometheus_port = free_ports(2)
     with (
-        running(*KVTOP, "run", "--rate", "100", "--metrics", str(port)),
+        running(*KVTOP, "--once", "--duration", "600", "--rate", "100", "--metrics", str(port)),
         prometheus(tmp_path, prometheus_port, port) as wait_for_query,
     ):
         wait_for_query('sum(kvtop_raft_node_up) == 3 and sum(kvtop_raft_role{role="leader"}) == 1')
@@ -172,7 +172,17 @@ def test_the_wall_time_of_an_ssh_host_is_exported(tmp_path: Path) -> None:
     with (
         sshd(tmp_path) as host,
         running(sys.executable, "-c", "while True: pass") as spin,
-        running(*KVTOP, "run", *host.options, "--attach", str(spin.pid), "--metrics", str(port)),
+        running(
+            *KVTOP,
+            "--once",
+            "--duration",
+            "600",
+            *host.options,
+            "--attach",
+            str(spin.pid),
+            "--metrics",
+            str(port),
+        ),
     ):
         scrape = scrape_until(port, lambda scrape: scrape.total(THREAD_SECONDS))
 

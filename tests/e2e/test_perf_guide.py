@@ -98,7 +98,7 @@ def draw_a_flamegraph(shell: Shell) -> None:
     shell.run("kvtop flame perf.folded -o perf.svg")
     assert "_PyEval_EvalFrameDefault" in shell.read("perf.svg")
 
-    shell.run("kvtop run -F 99 -g --record simple.kvtop -- simple_stress_test")
+    shell.run("kvtop --once -F 99 -g --record simple.kvtop -- simple_stress_test")
     shell.run("kvtop flame simple.kvtop -o simple.svg")
     assert "fill_random_list" in shell.read("simple.svg")
 
@@ -116,7 +116,7 @@ def profile_the_cluster(shell: Shell, operations_per_thread: int) -> None:
 
         with shell.background("./bin/kv_stress_test --operations=1000000"):
             shell.run(perf_command.replace("sleep 30", "sleep 3"))
-            shell.run(f"kvtop run -F 99 -g -p {server.pid} --duration 5 --record nodes.kvtop")
+            shell.run(f"kvtop --once -F 99 -g -p {server.pid} --duration 5 --record nodes.kvtop")
             shell.run(f"kvtop --batch -n 1 -p {server.pid}")
     assert shell.run("perf script -i perf.data -F pid").strip()
     assert "kvserver.py" in shell.run("kvtop flame nodes.kvtop --to speedscope")
@@ -124,7 +124,7 @@ def profile_the_cluster(shell: Shell, operations_per_thread: int) -> None:
 
 def diagnose_the_stress_test(shell: Shell) -> None:
     """Part 3, sections 6.1 and 6.3. Virtual machines lack the guide's hardware events."""
-    shell.run("kvtop run -e page-faults -g -- simple_stress_test")
+    shell.run("kvtop --once -e page-faults -g -- simple_stress_test")
     report = shell.run("kvtop --once -- simple_stress_test")
     assert re.search("fill_random_list|multiply_random_numbers", report)
     assert "mostly idle" not in report
@@ -134,7 +134,7 @@ def gate_a_regression(shell: Shell) -> None:
     """Part 5, and the analysis report of part 1."""
     # As long as docs/compare.md says. The checksum adds only a third to the cost of a slow cluster,
     # which then batches more, and shorter runs cannot tell that from the machine's own variation.
-    record = "kvtop run --duration 60 --rate 200 --mix 0:100 --record"
+    record = "kvtop --once --duration 60 --rate 200 --mix 0:100 --record"
     shell.run(f"{record} clean.kvtop")
     shell.run(f"{record} planted.kvtop --hotspot")
     shell.run("kvtop diff clean.kvtop planted.kvtop --fail-on 'cpu/op>5%'", expected_exit_code=1)

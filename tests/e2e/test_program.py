@@ -124,7 +124,7 @@ for (let order = 1; process.cpuUsage().user < 2e6; order++) priceOf(order);
 def test_nodejs_functions_have_names_and_lines(tmp_path: Path) -> None:
     script = tmp_path / "basket.mjs"
     script.write_text(BASKET)
-    result = kvtop("run", "--json", "--full", "--", "node", script, cwd=tmp_path)
+    result = kvtop("--once", "--json", "--full", "--", "node", script, cwd=tmp_path)
     report = json.loads(result.stdout)
     # On a saturated host, the hot function is part of the finding that says so.
     assert "priceOf (basket.mjs:1) uses " in report["findings"][0]["text"], result.stdout

@@ -63,7 +63,7 @@ META_OF_RUN: RecordingMeta = dataclasses.replace(
     META,
     cpu="Example CPU 3000",
     cpus=4,
-    command=("kvtop", "run", "--duration", "40"),
+    command=("kvtop", "--once", "--duration", "40"),
     run=dataclasses.replace(META.run, title=f"cluster {HOSTILE}"),
 )
 

@@ -264,7 +264,7 @@ def test_environment_and_reproduction_steps_are_listed(report: Report, path: Pat
     environment = next(b for b in blocks(report, "environment") if isinstance(b, Table))
     assert row(environment, "CPU")[1] == "Example CPU 3000, 4 CPUs"
     assert row(environment, "Kernel")[1] == "Linux 6.1.0"
-    assert row(environment, "Command")[1] == "kvtop run --duration 40"
+    assert row(environment, "Command")[1] == "kvtop --once --duration 40"
     commands = next(blocks(report, "reproduce"))
     assert f"kvtop report {path} -o report.html" in getattr(commands, "lines", ())
 

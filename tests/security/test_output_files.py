@@ -330,7 +330,7 @@ def test_command_log_refuses_a_planted_symlink(sandbox: Sandbox, victim: Path) -
     before = victim.read_bytes()
     sandbox.plant("symlink", sandbox.attacker_home / "log", victim)
 
-    result = kvtop("run", "--command-log", "log", "--", "echo", "x", cwd=sandbox.attacker_home)
+    result = kvtop("--once", "--command-log", "log", "--", "echo", "x", cwd=sandbox.attacker_home)
 
     assert result.returncode == 2
     assert victim.read_bytes() == before

@@ -113,7 +113,7 @@ def _profile(module: str, name: str, directory: Path) -> None:
     # Doubles the number of rounds until they take a second.
     calibration = ("--worker", "--calibrate-loops", "--warmups=0", "--min-time=1")
     worker = (*module_command(module), name, *calibration)
-    subprocess.run([*kvtop, "run", "--record", recording, "--", *worker], check=False)
+    subprocess.run([*kvtop, "--once", "--record", recording, "--", *worker], check=False)
     flame = subprocess.run([*kvtop, "flame", recording], stdout=subprocess.PIPE, check=False)
     if flame.returncode == 0:
         write_new_file(flamegraph, flame.stdout)

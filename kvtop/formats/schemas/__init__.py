@@ -41,7 +41,7 @@ class Schema:
 
 
 REPORT = Schema("report", 1)
-"""The output of ``kvtop --json``, with or without ``--once``, and of ``kvtop run --json``."""
+"""The output of ``kvtop --json``, with or without ``--once``."""
 DIFF = Schema("diff", 4)
 """The output of ``kvtop diff --format json``."""
 SCHEMAS = {schema.name: schema for schema in (REPORT, DIFF)}

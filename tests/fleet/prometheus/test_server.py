@@ -140,9 +140,8 @@ def test_a_bad_address_is_rejected(text: str) -> None:
         listen_address(text)
 
 
-@pytest.mark.parametrize("command", [["--once"], ["run"]])
-def test_a_port_in_use_is_one_error(server: MetricsServer, command: list[str]) -> None:
-    result = kvtop(*command, "--metrics", str(server.port))
+def test_a_port_in_use_is_one_error(server: MetricsServer) -> None:
+    result = kvtop("--once", "--metrics", str(server.port))
 
     assert result.returncode == 2
     (line,) = result.stderr.splitlines()

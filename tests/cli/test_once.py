@@ -1,4 +1,4 @@
-"""``kvtop run``: its summary and recording, for fake sessions and real processes."""
+"""``kvtop --once``: its summary and recording, for fake sessions and real processes."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def make_session(*argv: str) -> tuple[FakeSession, Config]:
 
 
 @pytest.mark.parametrize(("options", "seconds"), [((), inf), (("--duration", "3"), 3)])
-def test_run_is_once_without_a_default_time_limit(
+def test_stat_is_once_without_a_default_time_limit(
     options: tuple[str, ...], seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[Config] = []
     monkeypatch.setattr("kvtop.cli.start.run", lambda settings: started.append(settings) or 0)
 
-    assert main(["run", *options]) == 0
+    assert main(["stat", "-p", "1", *options]) == 0
 
     assert [(settings.once, settings.duration) for settings in started] == [(True, seconds)]
 
@@ -118,7 +118,7 @@ async def test_a_recording_that_fails_is_exit_code_1(capsys: pytest.CaptureFixtu
         (["--record", "taken.kvtop"], "exists and is not a recording: choose another name."),
         (["--duration", "x"], "must be a number"),
         (["--"], "expected a command after --"),
-        (["--theme", "dark"], "unrecognized arguments"),
+        (["--nonsense"], "unrecognized arguments"),
         (["word"], "no running program is called word"),
     ],
 )
@@ -131,7 +131,7 @@ def test_bad_usage_exits_with_2(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("taken.kvtop").write_text("a text")
-    assert main(["run", *arguments]) == 2
+    assert main(["--once", *arguments]) == 2
     assert message in capsys.readouterr().err
 
 
@@ -139,7 +139,7 @@ def test_bad_usage_exits_with_2(
 def test_a_command_is_recorded_from_start_to_end(tmp_path: Path) -> None:
     """The file and the summary have the same samples, and the command stops with kvtop."""
     file = tmp_path / "a.kvtop"
-    result = kvtop("run", "--duration", "3", "--json", "--record", file, "--", *SPIN)
+    result = kvtop("--once", "--duration", "3", "--json", "--record", file, "--", *SPIN)
     assert result.returncode == 0, result.stderr
     report: dict[str, Any] = json.loads(result.stdout)
     recording = Recording.open(file)
@@ -147,7 +147,7 @@ def test_a_command_is_recorded_from_start_to_end(tmp_path: Path) -> None:
     assert not recording.warning
     assert not recording.skipped
     assert report["run"]["recording"]["bytes"] == file.stat().st_size
-    assert recording.meta.command[:2] == ("kvtop", "run")
+    assert recording.meta.command[:2] == ("kvtop", "--once")
     assert any(sys.executable in target for target in recording.meta.targets)
     assert recording.meta.host == report["run"]["host"]
     assert state.counters.labels
@@ -160,7 +160,7 @@ def test_a_command_is_recorded_from_start_to_end(tmp_path: Path) -> None:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_leaves_a_complete_recording(number: signal.Signals, tmp_path: Path) -> None:
     file = tmp_path / "a.kvtop"
-    command = [*KVTOP, "run", "--json", "--record", str(file), "--attach", str(os.getpid())]
+    command = [*KVTOP, "record", "--json", "-o", str(file), "--attach", str(os.getpid())]
     running = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline and not (file.exists() and file.stat().st_size > 3000):
