@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 
 from kvtop.cli import report
-from kvtop.cli.inputs import accept_former_format_flag
 from kvtop.cli.streams import STDOUT
 from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.write import OutputFormat
@@ -24,5 +23,4 @@ run = report.run
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     report.add_arguments(parser, "--to", OutputFormat.SVG, STDOUT)
-    accept_former_format_flag(parser)
     parser.description = _DESCRIPTION

@@ -63,11 +63,6 @@ def add_input_arguments(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(**_FILTER_DEFAULTS)
 
 
-def accept_former_format_flag(parser: argparse.ArgumentParser) -> None:
-    """Accept ``--format`` for ``--input-format``, as ``view`` and ``flame`` did in kvtop 1.0."""
-    parser.add_argument("--format", dest="input_format", type=Format, help=argparse.SUPPRESS)
-
-
 def given_filters(arguments: argparse.Namespace) -> list[str]:
     """Return the flags on the command line that select or weigh samples."""
     defaults = _FILTER_DEFAULTS.items()

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from kvtop.cli.input_limits import with_input_limits
 from kvtop.cli.inputs import (
-    accept_former_format_flag,
     add_input_arguments,
     given_filters,
     load_input,
@@ -51,7 +50,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     parser.description = _DESCRIPTION
     add_input_arguments(parser)
-    accept_former_format_flag(parser)
     add = parser.add_argument_group("replay").add_argument
     add("--replay", action="store_true", help="play a recording in the dashboard, from --start")
     add("--at", type=time_of_day, metavar="TIME", help="replay from this time of day: 03:12")

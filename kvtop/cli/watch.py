@@ -146,7 +146,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="DIR",
         help="data directory (default: /var/lib/kvtop for root, else ~/.local/state/kvtop/watch)",
     )
-    add("--output", dest="directory", type=Path, help=argparse.SUPPRESS)  # its name in kvtop 1.0
     add("--list", action="store_true", help="print the incidents so far")
     add_push_arguments(parser)
     add_options(parser, without=_UNSUPPORTED_OPTIONS)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from argparse import SUPPRESS, Action, ArgumentParser, Namespace, _ArgumentGroup
+from argparse import Action, ArgumentParser, Namespace, _ArgumentGroup
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum
@@ -57,8 +57,6 @@ class Option:
     """The values that shell completion offers. Validation is left to ``parse``."""
     implicit_value: str | None = None
     """The value if the flag is given without one. If it is None, a value is required."""
-    former_name: str = ""
-    """The name in an earlier release. All sources still accept it, but the help omits it."""
     name: str = ""
     """The name of the annotated field, filled in by `declared_options`."""
 
@@ -77,11 +75,6 @@ class Option:
         """The environment variable, such as ``KVTOP_VALUE_SIZE``."""
         return f"KVTOP_{self.name.upper()}"
 
-    @property
-    def former(self) -> Option | None:
-        """The option under its former name, if it has one."""
-        return replace(self, name=self.former_name, former_name="") if self.former_name else None
-
     def add_to(self, group: _ArgumentGroup) -> None:
         """Register the flag with argparse. Its value stays a string until `parse` is called."""
         behaviour: dict[str, Any] = {"metavar": self.metavar}
@@ -92,8 +85,6 @@ class Option:
         elif "," in self.metavar:
             behaviour["action"] = JoinWithCommas
         group.add_argument(*self.flags, dest=self.name, help=self.help, **behaviour)
-        if former := self.former:
-            group.add_argument(former.flag, dest=self.name, help=SUPPRESS, **behaviour)
 
 
 def declared_options(settings: type) -> Iterator[Option]:

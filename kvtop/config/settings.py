@@ -89,7 +89,6 @@ class Config:
     )] = ""
     all: Annotated[bool, Option(
         Group.TARGET, "show the whole machine by service, and attach from there", short="-a",
-        former_name="pick",
     )] = False
     command_log: Annotated[Path | None, Option(
         Group.TARGET, "append the output of -- COMMAND to this file", "FILE", Path,
@@ -205,7 +204,6 @@ class Config:
     )] = None
     output_dir: Annotated[Path, Option(
         Group.PROFILE, "existing directory for saved files (default: the current one)", "DIR", Path,
-        former_name="output",
     )] = Path()
 
     refresh: Annotated[float, Option(
@@ -378,8 +376,6 @@ def read_options(
             continue
         elif option.variable in environ:
             settings[name] = _parse(option, environ[option.variable], option.variable)
-        elif (former := option.former) and former.variable in environ:
-            settings[name] = _parse(option, environ[former.variable], former.variable)
         elif name in from_file:
             settings[name] = _parse(option, from_file[name], f"{path}: {name}")
     return settings
@@ -440,8 +436,6 @@ def _read_config_file(path: Path) -> dict[str, str]:
         table = tomllib.loads(content.decode())
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise UsageError(f"{path} is not valid TOML: {error}.") from error
-    renamed = {option.former_name: option.name for option in OPTIONS if option.former_name}
-    table = {renamed.get(key, key): value for key, value in table.items()}
     for key in table:
         if key not in _FLAGS:
             raise UsageError(f"{path}: unknown option {key!r}; see kvtop help all.")

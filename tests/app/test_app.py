@@ -266,11 +266,8 @@ async def test_a_key_opens_its_screen_from_any_other_screen(run: Run) -> None:
         "w": FlamegraphScreen,
         "t": TimelineScreen,
         "r": RequestsScreen,
-        "o": FlamegraphScreen,
-        "T": TimelineScreen,
-        "W": RequestsScreen,
     }
-    # One application serves all 28 pairs, because starting one takes far longer than a key.
+    # One application serves all 16 pairs, because starting one takes far longer than a key.
     async with run.app.run_test(size=SIZE) as run.pilot:
         for first in "fwtr":
             for second, cls in screens.items():

@@ -125,7 +125,7 @@ def test_every_command_and_option_is_in_the_script(shell: str) -> None:
     for parser in every_parser():
         assert parser.prog.split()[-1] in text
         for option in parser._actions:
-            if option.option_strings and option.help != argparse.SUPPRESS:  # a former name
+            if option.option_strings:
                 long = option.option_strings[-1]
                 assert (f"-l {long[2:]}" if shell == "fish" else long) in text
 

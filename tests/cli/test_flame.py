@@ -119,7 +119,7 @@ def test_svg_options_are_applied(tmp_path: Path) -> None:
         (["-", "-o", "out.zip"], FOLDED, ".speedscope.json"),
         (["--only", "("], FOLDED, "regular expression"),
         (["--only", "nothing"], FOLDED, "leaves no stack"),
-        (["--format", "perf"], FOLDED, "--format"),
+        (["--input-format", "perf"], FOLDED, "--input-format"),
         (["--start", "soon"], FOLDED, "M:SS"),
         (["--start", "3", "--end", "2"], FOLDED, "before --end"),
     ],

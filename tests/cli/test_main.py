@@ -168,7 +168,7 @@ def test_an_unwritable_stderr_does_not_change_the_exit_code() -> None:
 
 
 @pytest.mark.parametrize(
-    "argv", [["--output", "\x1b[2J"], ["--\x1b[2J"], ["server", "--config", "\x1b[2J"]]
+    "argv", [["--output-dir", "\x1b[2J"], ["--\x1b[2J"], ["server", "--config", "\x1b[2J"]]
 )
 def test_error_messages_escape_terminal_sequences(
     argv: list[str], capsys: pytest.CaptureFixture[str]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import re
 import runpy
 import shutil
@@ -49,9 +48,6 @@ def test_groff_renders_every_option_command_and_key_without_warnings(source: str
     for action in build_parser()._actions:
         if action.dest == "help" or not action.option_strings:
             continue  # The synopsis covers PIDs.
-        if action.help == argparse.SUPPRESS:
-            assert action.option_strings in (["--output"], ["--pick"])  # former names
-            continue
         assert all(flag in rendered for flag in action.option_strings)
         assert (action.help or "").replace("%%", "%") in rendered
     for name in COMMANDS:

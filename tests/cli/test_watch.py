@@ -82,11 +82,11 @@ def test_an_incident_is_saved_with_its_cause(
     # The line and its report show the same diagnosis.
     assert f"<p>{line.partition('; meanwhile: ')[2].rpartition('  ')[0]}</p>" in report
     assert f", from {utc_text(minute.meta.run.wall_offset + minute.span[0])}" in report
-    assert main(["watch", "--list", "--output", str(tmp_path)]) == 0
+    assert main(["watch", "--list", "--output-dir", str(tmp_path)]) == 0
     assert capsys.readouterr().out.endswith(f" {line}\n")
     assert all(path.stat().st_mode & 0o077 == 0 for path in tmp_path.iterdir())
     (tmp_path / f"{match[1]}.html").unlink()
-    assert main(["watch", "--list", "--output", str(tmp_path)]) == 0
+    assert main(["watch", "--list", "--output-dir", str(tmp_path)]) == 0
     assert capsys.readouterr().out.endswith("  (its file was deleted)\n")
     assert len(recordings_in(tmp_path)) == 1
 
@@ -109,7 +109,7 @@ def test_it_waits_for_a_service_on_a_remote_host(tmp_path: Path) -> None:
     ssh.chmod(0o755)
     name = f"service-{os.getpid()}"
     command = [sys.executable, "-m", "kvtop", "watch", "--ssh", "db1", "--ssh-command", str(ssh)]
-    command += ["--attach-name", f"^{name}$", "--output", str(tmp_path / "kept")]
+    command += ["--attach-name", f"^{name}$", "--output-dir", str(tmp_path / "kept")]
     with processes(command) as (kvtop,):
         line = read_line(kvtop)
         assert line.startswith(b"On db1: no process has") and line.endswith(b" Waiting for it.\n")
@@ -123,7 +123,7 @@ def test_it_waits_for_a_service_on_a_remote_host(tmp_path: Path) -> None:
 def test_debug_starts_a_log(tmp_path: Path) -> None:
     log = tmp_path / "debug.log"
     command = [sys.executable, "-m", "kvtop", "watch", "--attach-name", f"^absent-{os.getpid()}$"]
-    command += ["--output", str(tmp_path / "kept"), "--debug", str(log)]
+    command += ["--output-dir", str(tmp_path / "kept"), "--debug", str(log)]
 
     with processes(command) as (kvtop,):
         assert read_line(kvtop).endswith(b" Waiting for it.\n")
@@ -143,8 +143,8 @@ def test_debug_starts_a_log(tmp_path: Path) -> None:
         (("--keep", "7"), "must be a number with its unit, as in 12h or 7d"),
         (("--max-size", "5 elephants"), "as in 500MB or 5GB"),
         (("--max-size", "400KB"), "must be at least 10MB"),
-        (("--output", "/dev/null"), "Not a directory"),
-        (("--attach", "1", "--output", "."), "another kvtop watch is recording into"),
+        (("--output-dir", "/dev/null"), "Not a directory"),
+        (("--attach", "1", "--output-dir", "."), "another kvtop watch is recording into"),
     ],
 )
 def test_bad_usage_exits_with_2(
@@ -193,9 +193,9 @@ def test_an_empty_list_points_to_the_incidents_of_systemd_units(
     (tmp_path / "redis-server").mkdir()
     (tmp_path / "redis-server" / "incidents.txt").touch()
 
-    assert main(["watch", "--list", "--output", str(tmp_path)]) == 0
+    assert main(["watch", "--list", "--output-dir", str(tmp_path)]) == 0
 
-    hints = [line for line in capsys.readouterr().out.splitlines() if "--output" in line]
+    hints = [line for line in capsys.readouterr().out.splitlines() if "--output-dir" in line]
     assert hints == [
         f"For those in a subdirectory: kvtop watch --list --output-dir {tmp_path}/redis-server"
     ]
@@ -209,7 +209,7 @@ def test_a_damaged_line_of_the_list_is_printed_safely(
 ) -> None:
     (tmp_path / "incidents.txt").write_text(f"{line}\n")
 
-    assert main(["watch", "--list", "--output", str(tmp_path)]) == 0
+    assert main(["watch", "--list", "--output-dir", str(tmp_path)]) == 0
 
     [printed] = capsys.readouterr().out.splitlines()
     assert printed.isprintable()
@@ -239,7 +239,15 @@ def test_the_systemd_unit_is_valid(tmp_path: Path) -> None:
 @pytest.mark.e2e
 def test_the_systemd_unit_accepts_the_exit_code_after_sigterm(tmp_path: Path) -> None:
     (accepted,) = re.findall(r"SuccessExitStatus=(\d+)", SYSTEMD_UNIT.read_text())
-    command = [sys.executable, "-m", "kvtop", "watch", "--output", str(tmp_path), str(os.getpid())]
+    command = [
+        sys.executable,
+        "-m",
+        "kvtop",
+        "watch",
+        "--output-dir",
+        str(tmp_path),
+        str(os.getpid()),
+    ]
 
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watch:
         assert watch.stdout is not None
@@ -274,7 +282,7 @@ def test_a_real_service_is_watched_across_a_restart(tmp_path: Path) -> None:
         name,
     ]
     command = [sys.executable, "-m", "kvtop", "watch", "--attach-name", name, "--on", "exit"]
-    command += ["--output", str(tmp_path), "--runtime-frames", "off", "--frequency", "499"]
+    command += ["--output-dir", str(tmp_path), "--runtime-frames", "off", "--frequency", "499"]
     service = subprocess.Popen(program)
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as kvtop:
         assert kvtop.stdout is not None

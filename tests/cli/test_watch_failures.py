@@ -120,7 +120,7 @@ def test_a_session_that_fails_starts_again(
     monkeypatch.setattr(watch, "_wait_for_targets", lambda targets: None)
     monkeypatch.setattr(watch, "_MAX_BACKOFF_SECONDS", 0)
 
-    assert main(["watch", "--attach-name", "shop", "--output", str(tmp_path)]) == 143
+    assert main(["watch", "--attach-name", "shop", "--output-dir", str(tmp_path)]) == 143
     assert "starts again: internal error: RecursionError" in capfd.readouterr().out
 
 
@@ -156,7 +156,7 @@ def test_a_failing_push_shows_in_the_metrics_after_a_bad_start(
     with other, fake_server(lambda request: (404, b"")) as server:
         options = ["--metrics", str(port), "--push", f"clickhouse://{server}?service=shop"]
 
-        assert main(["watch", "--output", str(tmp_path), *options]) == 0
+        assert main(["watch", "--output-dir", str(tmp_path), *options]) == 0
 
 
 LOG_A_MEGABYTE = """
@@ -167,7 +167,7 @@ def log(*arguments):
         watch._say("x" * 1000)
     return 0
 watch._watch_service, streams._MAX_LOG_WAIT_SECONDS = log, 0
-sys.exit(main.main(["watch", "--output", sys.argv[1]]))
+sys.exit(main.main(["watch", "--output-dir", sys.argv[1]]))
 """
 
 

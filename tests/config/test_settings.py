@@ -205,9 +205,9 @@ def test_a_data_directory_that_cannot_be_created_is_rejected() -> None:
 
 
 def test_the_output_directory_must_exist(home: dict[str, str], tmp_path: Path) -> None:
-    assert load(flags("--output", str(tmp_path)), home).output_dir == tmp_path
+    assert load(flags("--output-dir", str(tmp_path)), home).output_dir == tmp_path
     with pytest.raises(UsageError, match="no such directory"):
-        load(flags("--output", str(tmp_path / "typo")), home)
+        load(flags("--output-dir", str(tmp_path / "typo")), home)
 
 
 def test_a_recording_needs_its_suffix(home: dict[str, str]) -> None:
@@ -240,16 +240,3 @@ def test_valid_call_graph_modes_are_accepted(home: dict[str, str], mode: str) ->
 def test_invalid_call_graph_modes_are_rejected(home: dict[str, str], mode: str) -> None:
     with pytest.raises(UsageError, match="--call-graph"):
         load(flags("--call-graph", mode), home)
-
-
-def test_the_former_name_of_an_option_works_in_the_environment(tmp_path: Path) -> None:
-    environ = {"XDG_CONFIG_HOME": str(tmp_path), "KVTOP_OUTPUT": str(tmp_path)}
-
-    assert load(flags(), environ).output_dir == tmp_path
-
-
-def test_the_former_name_of_an_option_works_in_the_config_file(tmp_path: Path) -> None:
-    (tmp_path / "kvtop").mkdir()
-    (tmp_path / "kvtop" / "config.toml").write_text(f'output = "{tmp_path}"')
-
-    assert load(flags(), {"XDG_CONFIG_HOME": str(tmp_path)}).output_dir == tmp_path

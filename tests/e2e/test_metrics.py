@@ -97,7 +97,7 @@ def test_prometheus_computes_the_latency_of_a_watched_server(tmp_path: Path) -> 
     with ExitStack() as stack:
         pid, server_port = stack.enter_context(started(server))
         port, prometheus_port = free_ports(2)
-        watch = ("watch", str(pid), "--output", tmp_path / "watch", "--metrics", str(port))
+        watch = ("watch", str(pid), "--output-dir", tmp_path / "watch", "--metrics", str(port))
         stack.enter_context(running(*KVTOP, *watch))
         wait_for_query = stack.enter_context(prometheus(tmp_path, prometheus_port, port))
         stack.enter_context(started(client, server_port))
@@ -154,7 +154,7 @@ def test_counters_of_watch_continue_after_the_service_restarts(tmp_path: Path) -
     service = (sys.executable, "-c", "import time; time.sleep(300)", name)
     (port,) = free_ports(1)
     pattern = f"{name[:-1]}[{name[-1]}]"  # It does not match kvtop's own command line.
-    watch = ("watch", "--attach-name", pattern, "--output", tmp_path, "--metrics", str(port))
+    watch = ("watch", "--attach-name", pattern, "--output-dir", tmp_path, "--metrics", str(port))
     with running(*KVTOP, *watch):
         with running(*service):
             before = scrape_until(port, lambda scrape: (scrape.total(THREAD_SECONDS) or 0) > 6)

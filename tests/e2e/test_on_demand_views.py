@@ -52,7 +52,7 @@ def test_off_cpu_flamegraph_is_shown_and_saved_in_milliseconds(tmp_path: Path) -
         Terminal([*KVTOP, "--attach", str(program.pid)], 120, 40, tmp_path) as terminal,
     ):
         terminal.wait_for("task-clock")
-        terminal.keys("o")
+        terminal.keys("w")
         terminal.wait_for("Flamegraph · off-CPU")
         terminal.keys("a")  # adds the pane with native and kernel frames
         run_command(terminal, "idle waits")

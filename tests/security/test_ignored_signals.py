@@ -59,7 +59,7 @@ def test_a_command_under_nohup_outlives_a_hangup() -> None:
 def test_watch_ignores_them_also_while_it_waits_for_a_restart(tmp_path: Path) -> None:
     name = f"shop{os.getpid()}"
     (tmp_path / name).symlink_to("/bin/sleep")
-    watching = [*CALLER, *KVTOP, "watch", "--on", "cpu>90%", "--output", str(tmp_path), name]
+    watching = [*CALLER, *KVTOP, "watch", "--on", "cpu>90%", "--output-dir", str(tmp_path), name]
     with processes([str(tmp_path / name), "100"], watching) as (service, watch):
         assert read_line(watch).startswith(b"Watching")
         service.kill()

@@ -264,7 +264,7 @@ async def test_a_run_notes_that_its_target_has_given_up_root(sandbox: Sandbox) -
 @needs_perf
 def test_watch_passes_over_a_decoy_for_the_restarted_service(sandbox: Sandbox) -> None:
     first = sandbox.start_python(SHOP.format(port=0), **AS_ROOT)
-    options = ["--on", "cpu>90%", "--output", str(sandbox.root_only)]
+    options = ["--on", "cpu>90%", "--output-dir", str(sandbox.root_only)]
     with processes([*KVTOP, "watch", *options, NAME]) as (watch,):
         assert watch.stdout is not None and read_line(watch).startswith(b"Watching")
         news = (line for line in watch.stdout if line.startswith((b"Watching", b"Nothing")))

@@ -431,7 +431,7 @@ def test_key_does_not_follow_symlinks_under_the_coming_names(
             "symlink", sandbox.attacker_home / (name + suffix), sandbox.root_only / "made"
         )
     target = sandbox.start(compiled(sandbox.directory, "spin.c"))
-    command = [*KVTOP, "--output", str(sandbox.attacker_home), str(target.pid)]
+    command = [*KVTOP, "--output-dir", str(sandbox.attacker_home), str(target.pid)]
 
     with Terminal(command, 140, 40, sandbox.directory) as terminal:
         terminal.wait_for("leaf|by_three")
@@ -454,7 +454,7 @@ def save_raw_samples(sandbox: Sandbox, directory: Path) -> Path:
         str(compiled(sandbox.directory, "spin.c")),
     ]
     with processes(program) as (target,):
-        command = [*KVTOP, "--call-graph", "dwarf", "--output", str(directory), str(target.pid)]
+        command = [*KVTOP, "--call-graph", "dwarf", "--output-dir", str(directory), str(target.pid)]
         with Terminal(command, 140, 40, sandbox.directory) as terminal:
             terminal.wait_for("leaf|by_three")
             terminal.keys("S")
@@ -523,7 +523,7 @@ def test_data_directory_with_an_entry_of_the_attacker_is_refused(
 @pytest.mark.e2e
 @pytest.mark.parametrize(
     "arguments",
-    [["--once", "--dir"], ["watch", "--output"], ["server", "--config", "test.conf", "--dir"]],
+    [["--once", "--dir"], ["watch", "--output-dir"], ["server", "--config", "test.conf", "--dir"]],
     ids=["cluster", "watch", "server"],
 )
 def test_command_refuses_a_directory_of_the_attacker(
@@ -543,7 +543,7 @@ def test_watch_does_not_list_a_file_that_a_planted_index_leads_to(
 ) -> None:
     sandbox.plant("symlink", sandbox.attacker_home / "incidents.txt", victim)
 
-    result = kvtop("watch", "--list", "--output", sandbox.attacker_home)
+    result = kvtop("watch", "--list", "--output-dir", sandbox.attacker_home)
 
     assert result.returncode == 2
     assert sandbox.secret not in result.stdout

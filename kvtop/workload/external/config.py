@@ -52,8 +52,6 @@ _KEY_TYPES = {
 }
 _TYPE_NAMES = {int: "a number", str: "a string", dict: "a table", list: "a list"}
 _LOG_KEYS = ("file", *ROLES, METRICS_ONLY)
-_LOG_KEY_ALIASES = {"figures": METRICS_ONLY}
-"""Names that earlier versions of kvtop used."""
 _STATUS_KEYS = ("url", "role", *METRICS)
 _PATTERN_GROUPS = ("node", *METRICS)
 
@@ -187,13 +185,12 @@ def _parse_log_table(
     """Return the log file and the compiled patterns of ``[log]``."""
     patterns = {}
     for key, value in table.items():
-        name = _LOG_KEY_ALIASES.get(key, key)
-        if name not in _LOG_KEYS:
+        if key not in _LOG_KEYS:
             raise source.error(key, f"is an unknown key in [log]: use {', '.join(_LOG_KEYS)}")
         if not isinstance(value, str):
             raise source.error(key, "must be a string")
-        if name != "file":
-            patterns[name] = _compile_pattern(key, value, source)
+        if key != "file":
+            patterns[key] = _compile_pattern(key, value, source)
     return table.get("file", ""), patterns
 
 

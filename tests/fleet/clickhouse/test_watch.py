@@ -39,7 +39,16 @@ SPIN_FOR_CPU_SECONDS = "import sys, time\nwhile time.process_time() < int(sys.ar
 @contextmanager
 def watching(url: str, directory: Path, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run ``kvtop watch``, and require that it ends well when its command does."""
-    command = [sys.executable, "-m", "kvtop", "watch", "--output", str(directory), "--push", url]
+    command = [
+        sys.executable,
+        "-m",
+        "kvtop",
+        "watch",
+        "--output-dir",
+        str(directory),
+        "--push",
+        url,
+    ]
     environment = {**os.environ, USER_VARIABLE: USER, PASSWORD_VARIABLE: PASSWORD}
     with subprocess.Popen([*command, "--push-interval=1s", *arguments], env=environment) as kvtop:
         try:

@@ -70,9 +70,3 @@ def test_sudo_is_rejected_for_an_unprivileged_user(tmp_path: Path) -> None:
             load_store(Path("/mnt", file.name))
 
     on_machine({"/mnt": tmp_path}, expect_rejection, NOBODY)
-
-
-def test_figures_is_accepted_as_the_old_name_of_metrics(tmp_path: Path) -> None:
-    store = load(tmp_path, STARTED_NODES + LEADER_PATTERN + "figures = '(?P<commit>.)'")
-
-    assert store.log["metrics"].pattern == "(?P<commit>.)"
