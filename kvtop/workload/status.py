@@ -156,9 +156,7 @@ def _checked(expected: Any, value: Any) -> Any:
         return tuple(map(_checked, types, value))
     if isinstance(expected, type) and is_dataclass(expected):
         hints = _field_types(expected)
-        # An older node lacks the newest fields, which have defaults.
-        names = [name for name in hints if name in value]
-        return expected(**{name: _checked(hints[name], value[name]) for name in names})
+        return expected(**{name: _checked(hint, value[name]) for name, hint in hints.items()})
     if not isinstance(value, int | float if expected is float else expected):
         raise TypeError(f"expected {expected.__name__}")
     if isinstance(value, int | float) and not 0 <= value < _MAX_NUMBER:

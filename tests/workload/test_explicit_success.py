@@ -140,8 +140,8 @@ async def test_empty_result_is_an_error_for_a_redis_client(
         await client.set("key", "value")
 
 
-async def test_client_of_protocol_version_1_is_refused(node: Node) -> None:
-    request = Request(method="get", bodies=[kv.Get(key=b"key").SerializeToString()])
+async def test_client_of_another_protocol_version_is_refused(node: Node) -> None:
+    request = Request(method="v9/get", bodies=[kv.Get(key=b"key").SerializeToString()])
     reader, writer = await asyncio.open_connection("127.0.0.1", node.provider.port)
 
     writer.write(pack_frame(1, request.SerializeToString()))

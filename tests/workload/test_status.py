@@ -42,15 +42,6 @@ async def test_a_report_round_trips_through_json(node: Node) -> None:
     assert NodeReport.from_json(json.loads(json.dumps(report.to_json()))) == report
 
 
-async def test_a_report_of_an_older_node_is_accepted(node: Node) -> None:
-    data = node.report().to_json()
-    del data["fdatasync_seconds"], data["leader_seconds"]
-
-    report = NodeReport.from_json(data)
-
-    assert (report.fdatasync_seconds, report.leader_seconds) == (None, None)
-
-
 @pytest.mark.parametrize("data", [None, [], {}, {"name": "node0"}])
 def test_json_that_is_not_a_report_is_rejected(data: object) -> None:
     with pytest.raises(ValueError):

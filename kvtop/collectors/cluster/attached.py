@@ -27,7 +27,7 @@ from kvtop.util.http_client import HttpError
 from kvtop.util.scheduler import Job
 from kvtop.workload.status import RequestTotals, fetch_request_totals
 
-_NO_TOTALS = "No node reports its requests. Restart a raft_server of an older version of kvtop."
+_NO_TOTALS = "No node reports its requests. Check that the nodes respond: kvtop kv status."
 
 
 class AttachedStoreCollector(ClusterCollector):

@@ -18,7 +18,6 @@ from typing import ClassVar, NamedTuple
 from kvtop.workload.node.expiries import MAX_TIME, Expiries
 from kvtop.workload.node.limits import MAX_READ_BYTES, MAX_VALUE_BYTES, READ_TOO_LARGE, keys_of
 from kvtop.workload.rpc import kv_pb2 as kv
-from kvtop.workload.rpc.results import from_saved_result, to_saved_result
 from kvtop.workload.storage.pairs import decode_pairs, encode_pairs
 from kvtop.workload.storage.skiplist import SkipList
 
@@ -156,8 +155,7 @@ class StateMachine:
         pairs = decode_pairs(memoryview(data)[_SNAPSHOT_HEADER.size :])
         for client, session in islice(pairs, session_count):
             sequence = int.from_bytes(session[:_U64_BYTES])
-            result = from_saved_result(session[_U64_BYTES:])
-            machine._sessions[int.from_bytes(client)] = sequence, result
+            machine._sessions[int.from_bytes(client)] = sequence, session[_U64_BYTES:]
         machine._last_client_id = max(machine._sessions, default=0)
         times = {key: int.from_bytes(expires_at) for key, expires_at in islice(pairs, expiry_count)}
         machine.expiries = Expiries(times, log_time)
@@ -395,7 +393,7 @@ def _encode_snapshot(
         values.pop(key, None)
     yield _SNAPSHOT_HEADER.pack(log_time, len(sessions), len(expiry_times))
     session_pairs = (
-        (client.to_bytes(_U64_BYTES), sequence.to_bytes(_U64_BYTES) + to_saved_result(result))
+        (client.to_bytes(_U64_BYTES), sequence.to_bytes(_U64_BYTES) + result)
         for client, (sequence, result) in sessions
     )
     expiry_pairs = ((key, time.to_bytes(_U64_BYTES)) for key, time in expiry_times.items())

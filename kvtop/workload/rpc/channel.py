@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from google.protobuf.message import DecodeError
 
 from kvtop.util.async_tasks import set_within
-from kvtop.workload.rpc.envelope_pb2 import NONE, UNKNOWN_METHOD, Failure, Reply, Request
+from kvtop.workload.rpc.envelope_pb2 import NONE, Failure, Reply, Request
 from kvtop.workload.rpc.frames import (
     MAX_BATCH_BYTES,
     MAX_CALLS,
@@ -62,9 +62,6 @@ class CallFailed(RpcError):
     """The server replied with an error, whose code is ``failure``."""
 
     def __init__(self, failure: Failure, message: str) -> None:
-        if failure == UNKNOWN_METHOD and VERSION_PREFIX in message:
-            # Only a node of version 1 takes the prefix for a part of the name.
-            message += ": use the same version of kvtop for the client and the nodes"
         super().__init__(message)
         self.failure = failure
 

@@ -23,7 +23,7 @@ from kvtop.workload.rpc.flow import FlowControlled
 
 VERSION_PREFIX = "v2/"
 """Precedes the name of each method, so that no node executes a call whose result the client would
-misread. Version 1 had no prefix. The handshake has none either: it is the same in all versions."""
+misread. The handshake has none: it is the same in all versions."""
 ONE_WAY_ID = 0
 MAX_FRAME = 16 << 20
 """The largest value of the length field. A longer frame closes the connection."""

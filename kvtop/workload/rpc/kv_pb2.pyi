@@ -109,8 +109,7 @@ class Batch(_message.Message):
     def __init__(self, commands: _Optional[_Iterable[_Union[Command, _Mapping]]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("saved_error", "value", "leader", "message", "present", "number", "pairs", "more", "results", "client", "status")
-    SAVED_ERROR_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("value", "leader", "message", "present", "number", "pairs", "more", "results", "client", "status")
     VALUE_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
@@ -121,7 +120,6 @@ class Result(_message.Message):
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
-    saved_error: Status
     value: bytes
     leader: int
     message: str
@@ -132,7 +130,7 @@ class Result(_message.Message):
     results: _containers.RepeatedScalarFieldContainer[bytes]
     client: int
     status: Status
-    def __init__(self, saved_error: _Optional[_Union[Status, str]] = ..., value: _Optional[bytes] = ..., leader: _Optional[int] = ..., message: _Optional[str] = ..., present: bool = ..., number: _Optional[int] = ..., pairs: _Optional[_Iterable[_Union[Pair, _Mapping]]] = ..., more: bool = ..., results: _Optional[_Iterable[bytes]] = ..., client: _Optional[int] = ..., status: _Optional[_Union[Status, str]] = ...) -> None: ...
+    def __init__(self, value: _Optional[bytes] = ..., leader: _Optional[int] = ..., message: _Optional[str] = ..., present: bool = ..., number: _Optional[int] = ..., pairs: _Optional[_Iterable[_Union[Pair, _Mapping]]] = ..., more: bool = ..., results: _Optional[_Iterable[bytes]] = ..., client: _Optional[int] = ..., status: _Optional[_Union[Status, str]] = ...) -> None: ...
 
 class Pair(_message.Message):
     __slots__ = ("key", "value")

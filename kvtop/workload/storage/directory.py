@@ -15,7 +15,7 @@ REPLACE_NODE_HINT = (
 )
 """Ends every error message about data that cannot be trusted."""
 _IDENTITY_FILE = "identity.json"
-_VERSION = 2
+_VERSION = 3
 """The format version of the directory as a whole."""
 
 
@@ -55,7 +55,7 @@ def read_identity(directory: Path) -> Identity | None:
     path = directory / _IDENTITY_FILE
     try:
         fields = json.loads(path.read_text())
-        version = fields.pop("version", 1)
+        version = fields.pop("version")
         fields["voters"] = tuple(fields["voters"])
         identity = Identity(**fields)
     except FileNotFoundError:

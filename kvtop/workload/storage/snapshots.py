@@ -24,7 +24,7 @@ from kvtop.workload.storage.directory import REPLACE_NODE_HINT, sync_directory
 
 _HEADER = struct.Struct("<8sIII")
 _MAGIC = b"KVTOPSNP"
-_VERSION = 2
+_VERSION = 3
 _CRC = struct.Struct("<I")
 _BUFFER_BYTES = 1 << 20
 _MAX_UNSYNCED_BYTES = 8 << 20

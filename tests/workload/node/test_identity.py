@@ -119,8 +119,11 @@ def test_the_directory_of_another_node_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("content", "message"),
-    [('{"node": 1, "cluster": 77, "voters": []}', "data of another version"), ("{", "join again")],
-    ids=["old version", "damaged"],
+    [
+        ('{"node": 1, "cluster": 77, "voters": [], "version": 1}', "data of another version"),
+        ("{", "join again"),
+    ],
+    ids=["other version", "damaged"],
 )
 def test_an_unusable_identity_file_is_refused(tmp_path: Path, content: str, message: str) -> None:
     (tmp_path / "identity.json").write_text(content)
