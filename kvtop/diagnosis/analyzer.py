@@ -25,15 +25,10 @@ from kvtop.diagnosis.machine_snapshot import MachineSnapshot
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.ranking import rank
 from kvtop.diagnosis.rules.base import BottleneckRule, HostRule, Rule
-from kvtop.diagnosis.rules.cluster import SlowRequests
+from kvtop.diagnosis.rules.cluster_load import SlowRequests
 from kvtop.diagnosis.snapshot import StackQueries, take_snapshot
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events import (
-    WALL_CLOCK,
-    Health,
-    ProcessUsage,
-    ThreadState,
-)
+from kvtop.events import WALL_CLOCK, Health, ProcessUsage, ThreadState
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope
 from kvtop.state.run_state import RunState

@@ -15,10 +15,7 @@ from kvtop.analysis.client_load import (
     has_latency_problem,
     summarize_load,
 )
-from kvtop.analysis.cluster_health import (
-    ClusterHealth,
-    assess_cluster,
-)
+from kvtop.analysis.cluster_health import ClusterHealth, assess_cluster
 from kvtop.analysis.node_functions import NodeFunction
 from kvtop.events import MarkerKind
 from kvtop.state.run_state import RunState

@@ -11,13 +11,7 @@ from kvtop.analysis.app_frames import AppFunction, dominant_function
 from kvtop.analysis.extension_functions import ExtensionFunction, extension_weights
 from kvtop.analysis.hot_path import MIN_SELF_SHARE, HotPath
 from kvtop.analysis.wall_time.process_totals import most_common_name
-from kvtop.analysis.wall_time.slices import (
-    Slice,
-    main_state,
-    majority,
-    seconds_by,
-    total_seconds,
-)
+from kvtop.analysis.wall_time.slices import Slice, main_state, majority, seconds_by, total_seconds
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import ProgramMetrics, command_name
 from kvtop.diagnosis.snapshot import Snapshot

@@ -9,8 +9,8 @@ from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.diagnosis.context import Context
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import Rule, StandaloneRule
-from kvtop.diagnosis.rules.machine import ServiceRule
 from kvtop.diagnosis.rules.requests import FailingEndpoint
+from kvtop.diagnosis.rules.services import ServiceRule
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.profile.frames import Frame
 

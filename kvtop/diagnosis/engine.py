@@ -27,18 +27,12 @@ from kvtop.diagnosis.rules import (
 )
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.rules.busy_loop import BusyPolling
-from kvtop.diagnosis.rules.cluster import ClusterHotspot, Overloaded
-from kvtop.diagnosis.rules.cpu import PhpRecompiling
-from kvtop.diagnosis.rules.machine import (
-    CpusSaturated,
-    MachineLoad,
-    MachineRule,
-    ProcessStorm,
-    ServiceCpuBound,
-    ServiceRule,
-)
+from kvtop.diagnosis.rules.cluster import ClusterHealthy
+from kvtop.diagnosis.rules.cluster_load import ClusterHotspot, Overloaded
+from kvtop.diagnosis.rules.machine import CpusSaturated, MachineLoad, MachineRule
 from kvtop.diagnosis.rules.requests import FailingEndpoint, SlowEndpoint
-from kvtop.diagnosis.rules.summary import ClusterHealthy
+from kvtop.diagnosis.rules.runtimes import PhpRecompiling
+from kvtop.diagnosis.rules.services import ProcessStorm, ServiceCpuBound, ServiceRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.summary import MAX_MOSTLY_IDLE_SHARE, summarize
 from kvtop.diagnosis.thresholds import Evaluation

@@ -9,7 +9,6 @@ from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.messages import endpoints
-from kvtop.diagnosis.messages.advice import advice_for
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, Message
 from kvtop.diagnosis.messages.phrases import (
     context_sentences,
@@ -17,11 +16,11 @@ from kvtop.diagnosis.messages.phrases import (
     hot_path_sentences,
     steps_sentence,
 )
-from kvtop.diagnosis.messages.templates import message_for
 from kvtop.diagnosis.model import Finding, Kind
 from kvtop.diagnosis.rules.base import FallbackRule
-from kvtop.diagnosis.rules.cpu import InterpretedCode, SlowImport
+from kvtop.diagnosis.rules.cpu import SlowImport
 from kvtop.diagnosis.rules.requests import SlowEndpoint
+from kvtop.diagnosis.rules.runtimes import InterpretedCode
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.statement import Statement, Tables, make_statement
 from kvtop.events import ThreadState
@@ -41,7 +40,7 @@ def render(detection: Detection, tables: Tables, note: str = "", headline: str =
 
 
 def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> Finding:
-    message = message_for(detection.evidence)
+    message = detection.evidence.message()
     statement = make_statement(detection.context, tables) if detection.context else None
     if detection.route is not None:
         message, sentences = _lead_with_route(detection, detection.route, message, statement)
@@ -59,7 +58,7 @@ def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> F
     if statement is not None and statement.is_about(function):
         function = statement.function  # It has the current line and shares.
     path = detection.context.hot_path if detection.context else None
-    advice = advice_for(detection.evidence, function, path)
+    advice = detection.evidence.advice_in(function, path) if function else ""
     if detection.route is not None and detection.route.row.phase is Phase.SENDING:
         advice = ""  # The number of writes is the cause, whichever function makes them.
     return Finding(
@@ -201,7 +200,7 @@ def _evidence_sentences(
         yield from hot_path_sentences(detection.context.hot_path)
     yield message.detail
     if detection.cause is not None:
-        cause = message_for(detection.cause)
+        cause = detection.cause.message()
         if cause.headline:
             yield f"{cause.headline}."
         yield cause.detail

@@ -9,8 +9,8 @@ from typing_extensions import override
 
 from kvtop.analysis.cluster_health import ClusterCondition, assess_cluster
 from kvtop.diagnosis.model import Diagnosis, Kind, Severity
-from kvtop.diagnosis.rules.cluster import Overloaded
-from kvtop.diagnosis.rules.summary import ClusterHealthy
+from kvtop.diagnosis.rules.cluster import ClusterHealthy
+from kvtop.diagnosis.rules.cluster_load import Overloaded
 from kvtop.util.formatting import moment
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.time_labels import time_text

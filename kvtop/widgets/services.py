@@ -14,7 +14,8 @@ from typing_extensions import override
 from kvtop.analysis import services
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.diagnosis.model import Finding
-from kvtop.diagnosis.rules.machine import MachineRule, ServiceRule
+from kvtop.diagnosis.rules.machine import MachineRule
+from kvtop.diagnosis.rules.services import ServiceRule
 from kvtop.events import MACHINE_COLLECTOR, MachineActivity, ServiceActivity, pid_on_host
 from kvtop.util.formatting import MISSING, count, plural, size_text
 from kvtop.util.sanitize import safe_text

@@ -6,10 +6,8 @@ import pytest
 
 from kvtop.diagnosis.context import Blocker, Calls, Relation, Wait, Waiter
 from kvtop.diagnosis.model import Kind
-from kvtop.diagnosis.rules.cpu import (
-    JitSymbolsMissing,
-)
 from kvtop.diagnosis.rules.disk import FsyncWait
+from kvtop.diagnosis.rules.runtimes import JitSymbolsMissing
 from kvtop.events import (
     FunctionSource,
     KernelState,

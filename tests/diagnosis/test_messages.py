@@ -41,38 +41,28 @@ from kvtop.diagnosis.context import Blocker, Calls, Context, Relation, Wait, Wai
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.machine_snapshot import ServiceName
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
-from kvtop.diagnosis.messages.templates import TEMPLATES
 from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.render import render
-from kvtop.diagnosis.rules import ALL_RULES, BOTTLENECK_RULES, machine
+from kvtop.diagnosis.rules import ALL_RULES, BOTTLENECK_RULES, machine, services
 from kvtop.diagnosis.rules.base import (
     Rule,
 )
 from kvtop.diagnosis.rules.busy_loop import BusyPolling
 from kvtop.diagnosis.rules.cluster import (
-    ClusterHotspot,
+    ClusterHealthy,
     NewLeader,
     NodeRestarted,
     NodeRule,
     NoLeader,
     NoQuorum,
-    Overloaded,
-    SlowRequests,
 )
+from kvtop.diagnosis.rules.cluster_load import ClusterHotspot, Overloaded, SlowRequests
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
     FlatProfile,
-    InterpretedCode,
-    JitSymbolsMissing,
-    JvmOverhead,
     MemoryCopying,
-    PhpRecompiling,
     RegexMatching,
     SlowImport,
-    SmallIo,
-    SmallRequests,
-    SymbolsMissing,
-    SyscallOverhead,
     TracingOverhead,
     UnevenLoad,
     UnoptimizedBuild,
@@ -133,6 +123,13 @@ from kvtop.diagnosis.rules.resources import (
     ProcessStopped,
     ThreadLeak,
 )
+from kvtop.diagnosis.rules.runtimes import (
+    InterpretedCode,
+    JitSymbolsMissing,
+    JvmOverhead,
+    PhpRecompiling,
+    SymbolsMissing,
+)
 from kvtop.diagnosis.rules.subprocess import (
     ChildWait,
     ProcessChurn,
@@ -144,7 +141,6 @@ from kvtop.diagnosis.rules.subprocess import (
 from kvtop.diagnosis.rules.summary import (
     BriefChildren,
     Busy,
-    ClusterHealthy,
     CommandTime,
     EventHotspot,
     Idle,
@@ -154,6 +150,7 @@ from kvtop.diagnosis.rules.summary import (
     Sleeping,
     Unobserved,
 )
+from kvtop.diagnosis.rules.syscalls import SmallIo, SmallRequests, SyscallOverhead
 from kvtop.diagnosis.statement import Tables
 from kvtop.events import (
     Hop,
@@ -415,14 +412,14 @@ ROWS_OF_TAILS = [
 ]
 EXPORT = ServiceName("python3 export.py", 4211)
 MACHINE_EXAMPLES = [
-    machine.ServiceCpuBound(EXPORT, SELL, 1.0, 8, False),
-    machine.ServiceCpuBound(EXPORT, None, 1.7, 2, True),
-    machine.ServiceThrottled(EXPORT._replace(container="reports"), SELL, 0.8, 0.2),
-    machine.ProcessStorm(EXPORT, None, 0.9, 2, 432, True, ("basename",)),
-    machine.ProcessStorm(EXPORT, None, 0.9, 2, 432, False),
-    machine.ServiceMemoryGrowth(EXPORT, SELL, 700_000_000, 47e6, 540),
-    machine.ServiceMemoryGrowth(EXPORT, SELL, 700_000_000, 47e6, 540, fault_share=0.68),
-    machine.ServiceMemoryGrowth(EXPORT, None, 700_000_000, 47e6, 540),
+    services.ServiceCpuBound(EXPORT, SELL, 1.0, 8, False),
+    services.ServiceCpuBound(EXPORT, None, 1.7, 2, True),
+    services.ServiceThrottled(EXPORT._replace(container="reports"), SELL, 0.8, 0.2),
+    services.ProcessStorm(EXPORT, None, 0.9, 2, 432, True, ("basename",)),
+    services.ProcessStorm(EXPORT, None, 0.9, 2, 432, False),
+    services.ServiceMemoryGrowth(EXPORT, SELL, 700_000_000, 47e6, 540),
+    services.ServiceMemoryGrowth(EXPORT, SELL, 700_000_000, 47e6, 540, fault_share=0.68),
+    services.ServiceMemoryGrowth(EXPORT, None, 700_000_000, 47e6, 540),
     machine.DiskBusy(EXPORT, SELL, "vda", 0.82, 0, 450e6),
     machine.DiskBusy(None, None, "vda", 0.82, 90e6, 0),
     machine.MemoryFull(EXPORT, None, 7_800_000_000, 8_000_000_000, 6_000_000_000, 300),
@@ -534,8 +531,7 @@ def test_the_wording_matches_the_golden_file() -> None:
     golden.check(str(GOLDEN), "\n".join(entries))
 
 
-def test_every_rule_has_a_template_and_an_example() -> None:
-    assert set(TEMPLATES) == set(ALL_RULES)
+def test_every_rule_has_an_example() -> None:
     assert {type(detection.evidence) for detection in DETECTIONS} == set(ALL_RULES)
 
 

@@ -1,5 +1,5 @@
-"""The wording of all findings. Rules and analyses return data, and only this package has text.
+"""The phrases that several rules, or rules and screens, share. This package imports no rule.
 
-`templates` has one template for each rule, and delegates the longer ones to `cluster` and
-`requests`. `phrases` describes functions and thread states for all of them.
+`phrases` describes functions and thread states. The other modules describe a command's run, a
+route's table, a cluster's slow requests and a machine's services.
 """

@@ -105,11 +105,3 @@ def _fitted_command(command: str, width: int) -> str:
     while len(operands) > 1 and len(" ".join([program, "…", *operands])) > width:
         del operands[0]
     return safe_text(" ".join([program, "…", *operands]), max(width, 1))
-
-
-def cores_sentence(account: RunAccount) -> str:
-    """Return ``It used 1.1 of 2 cores.``, or "" for a single thread, whose parts show that."""
-    if not account.has_several_threads:
-        return ""
-    available = f" of {account.cores}" if account.cores > 1 else ""
-    return f"It used {account.cores_used:.1f}{available} cores."

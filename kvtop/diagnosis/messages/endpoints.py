@@ -58,7 +58,7 @@ def describe(route: SlowRoute, instead_of_row: tuple[str, ...] = ()) -> Message:
 
     ``instead_of_row`` are better ends for the headline, the longest first.
     """
-    subjects = _subject(route.name, route.latency), _subject(_shorten(route.name), route.latency)
+    subjects = _subject(route.name, route.latency), _subject(short_route(route.name), route.latency)
     ends = instead_of_row or [f"{percent(route.share)} {text}" for text in _predicates(route)]
     with_route = (f"{start}: {end}" for end in ends for start in subjects)
     unnamed = _subject("", route.latency, "Some requests" if route.name else "Requests")
@@ -66,17 +66,6 @@ def describe(route: SlowRoute, instead_of_row: tuple[str, ...] = ()) -> Message:
     headline = first_that_fits(*with_route, *without_route)
     sentences = _sentences(route, headline, explains_row=not instead_of_row)
     return Message(headline, " ".join(sentences), _recommendation(route))
-
-
-def describe_errors(route: str, share: float, responses: int, status: str) -> Message:
-    """Say that most responses of a route are errors."""
-    fails = f"fails: {percent(share)} of its {responses:,} responses are errors"
-    fails += f" ({status})" if status else ""
-    return Message(
-        first_that_fits(f"{route} {fails}", f"{_shorten(route)} {fails}"),
-        "Its latency includes these responses.",
-        "look for the error in the server's log",
-    )
 
 
 def largest_row_sentence(route: SlowRoute) -> str:
@@ -99,7 +88,8 @@ def _doing(route: SlowRoute, row: Row) -> str:
     return f"waiting for {calls}" + (f", from {place_text(row.function)}" if row.function else "")
 
 
-def _shorten(route: str) -> str:
+def short_route(route: str) -> str:
+    """Cut a route's name, so that a headline has room for more."""
     if len(route) <= _MAX_ROUTE_IN_HEADLINE:
         return route
     return route[: _MAX_ROUTE_IN_HEADLINE - 1] + "…"
@@ -141,7 +131,7 @@ def _is_inside_server(reason: Reason | None) -> bool:
 def _predicates(route: SlowRoute) -> Iterator[str]:
     """Yield what follows the share in the headline, from the most detailed to the shortest."""
     row, reason = route.row, _main_reason(route, route.row)
-    title = row_title(replace(row, span=_shorten(row.span)), route.table)
+    title = row_title(replace(row, span=short_route(row.span)), route.table)
     if row.phase is Phase.CALLING:
         yield from _call_predicates(route, row, reason)
         return

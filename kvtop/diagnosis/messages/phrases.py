@@ -22,6 +22,10 @@ _SUBJECT_OF_BLOCKER = {
 }
 MAX_HOT_PATH_FUNCTIONS = 4
 """The function to fix is rarely more than three calls above the one that uses the time."""
+MIN_UNNAMED_SHARE_TO_MENTION = 0.05
+"""Less is within the sampling error."""
+
+NAGLE_DETAIL = "The kernel holds back each small segment until a delayed ACK arrives."
 
 STATE_NAMES = {
     ThreadState.ON_CPU: "CPU time",
@@ -227,3 +231,18 @@ def rough_span(seconds: float) -> str:
         if seconds >= 2 * unit_seconds:
             return f"{significant(round(seconds / unit_seconds), 2):,.0f} {unit}"
     return f"{significant(max(1, round(seconds)), 2):.0f} s"
+
+
+def optional(prefix: str, value: str, suffix: str = "") -> str:
+    """Return a value between two texts, or nothing if the value is unknown."""
+    return f"{prefix}{value}{suffix}" if value else ""
+
+
+def query_sentence(query: str) -> str:
+    """Quote a query, if it is known."""
+    return optional('The query is "', query, '".')
+
+
+def join_sentences(*sentences: str) -> str:
+    """Join those that are not empty."""
+    return " ".join(filter(None, sentences))

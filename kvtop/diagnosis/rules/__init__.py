@@ -8,6 +8,7 @@ from itertools import chain
 from kvtop.diagnosis.rules import (
     busy_loop,
     cluster,
+    cluster_load,
     cpu,
     disk,
     event_loop,
@@ -20,8 +21,11 @@ from kvtop.diagnosis.rules import (
     postgres,
     requests,
     resources,
+    runtimes,
+    services,
     subprocess,
     summary,
+    syscalls,
 )
 from kvtop.diagnosis.rules.base import BottleneckRule, HostRule, ProcessRule, Rule
 from kvtop.events import ThreadState
@@ -35,8 +39,8 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
         postgres.ExpensiveQuery,
         network.LargeResult,
         gc.GarbageCollection,
-        cpu.SmallRequests,
-        cpu.SmallIo,
+        syscalls.SmallRequests,
+        syscalls.SmallIo,
         subprocess.ThreadChurn,
         subprocess.ProcessChurn,
         cpu.UnoptimizedBuild,
@@ -46,14 +50,14 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
         cpu.SlowImport,
         cpu.RegexMatching,
         cpu.MemoryCopying,
-        cpu.SyscallOverhead,
+        syscalls.SyscallOverhead,
         network.ConnectionChurn,
         cpu.UnevenLoad,
         locks.GilContention,
-        cpu.JvmOverhead,
-        cpu.JitSymbolsMissing,
-        cpu.InterpretedCode,
-        cpu.SymbolsMissing,
+        runtimes.JvmOverhead,
+        runtimes.JitSymbolsMissing,
+        runtimes.InterpretedCode,
+        runtimes.SymbolsMissing,
         cpu.FlatProfile,
         cpu.CpuHotspot,
     ),
@@ -122,7 +126,7 @@ The last one is the state's `FallbackRule`."""
 
 PROCESS_RULES: tuple[type[ProcessRule], ...] = (
     busy_loop.BusyPolling,
-    cpu.PhpRecompiling,
+    runtimes.PhpRecompiling,
     resources.CpuThrottled,
     resources.NagleOnResponses,
     resources.ListenBacklogFull,
@@ -140,11 +144,11 @@ HOST_RULES: tuple[type[HostRule], ...] = (
     host.PacketLoss,
 )
 
-SERVICE_RULES: tuple[type[machine.ServiceRule], ...] = (
-    machine.ServiceThrottled,
-    machine.ProcessStorm,
-    machine.ServiceCpuBound,
-    machine.ServiceMemoryGrowth,
+SERVICE_RULES: tuple[type[services.ServiceRule], ...] = (
+    services.ServiceThrottled,
+    services.ProcessStorm,
+    services.ServiceCpuBound,
+    services.ServiceMemoryGrowth,
 )
 """Of those about a service's CPU time, the first match wins."""
 
@@ -166,16 +170,16 @@ CLUSTER_RULES: tuple[type[cluster.ClusterRule], ...] = (
     cluster.NodeFailed,
     cluster.NodeRestarting,
     cluster.NodeSlowDisk,
-    cluster.ClusterHotspot,
+    cluster_load.ClusterHotspot,
     cluster.NodeLagging,
     cluster.NewLeader,
     cluster.NodeRestarted,
-    cluster.Overloaded,
+    cluster_load.Overloaded,
 )
 """All that match are reported, in this order and before any other finding."""
 
 SUMMARIES: tuple[type[summary.Summary], ...] = (
-    summary.ClusterHealthy,
+    cluster.ClusterHealthy,
     machine.MachineLoad,
     summary.EventHotspot,
     summary.CommandTime,
@@ -199,7 +203,7 @@ ALL_RULES: tuple[type[Rule], ...] = (
     *MACHINE_RULES,
     requests.SlowEndpoint,
     requests.FailingEndpoint,
-    cluster.SlowRequests,
+    cluster_load.SlowRequests,
     *CLUSTER_RULES,
     *SUMMARIES,
 )

@@ -6,16 +6,19 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Evaluation, Threshold
 
 
 @dataclass(frozen=True)
-class Rule:
-    """A class is a rule, and an instance is its evidence: measured values, but no wording.
+class Rule(ABC):
+    """A class is a rule, and an instance is its evidence: measured values, and no text.
 
     The first line of a rule's docstring and its thresholds are published in docs/rules.md.
     """
@@ -26,6 +29,18 @@ class Rule:
     has_own_headline: ClassVar[bool] = True
     """Whether the headline is the rule's own. Otherwise it says where the time goes."""
 
+    @abstractmethod
+    def message(self) -> Message:
+        """Put the evidence into words.
+
+        `render` adds the function, its source line and its share, so do not repeat them, and leave
+        room for a function's name in the headline.
+        """
+
+    def advice_in(self, function: AppFunction, path: HotPath | None) -> str:
+        """Return a recommendation for this function's language or package, to replace its own."""
+        return ""
+
     @property
     def severity(self) -> Severity:
         """How urgent the finding is."""
@@ -33,7 +48,7 @@ class Rule:
 
 
 @dataclass(frozen=True)
-class BottleneckRule(Rule, ABC):
+class BottleneckRule(Rule):
     """Explains why a bottleneck takes its time. The finding's cost is the bottleneck's share."""
 
     inherits_kind: ClassVar[bool] = False
@@ -63,7 +78,7 @@ class FallbackRule(BottleneckRule):
 
 
 @dataclass(frozen=True)
-class StandaloneRule(Rule, ABC):
+class StandaloneRule(Rule):
     """Reports a problem that belongs to no function."""
 
     view: ClassVar[View] = View.TIMELINE

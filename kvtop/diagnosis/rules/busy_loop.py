@@ -7,16 +7,39 @@ from dataclasses import dataclass, field
 from typing import Self
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.spinning import CpuUse, shares_by_use, stacks_above
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import microseconds_by_stack
+from kvtop.diagnosis.messages.advice import is_editable
+from kvtop.diagnosis.messages.base import Message, first_that_fits
+from kvtop.diagnosis.messages.phrases import function_location
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import ProcessRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Below, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 from kvtop.profile.code_origin import CodeOrigin, code_origin
+from kvtop.profile.languages import language_of
 from kvtop.profile.stacks import merge_counts
+from kvtop.util.formatting import percent_text, plural
+
+_FUTILE_CALLS = {
+    CpuUse.SLEEP: (
+        "The sleeps return at once",
+        "check the sleep's unit and rounding, or wait for the event itself",
+    ),
+    CpuUse.POLL: (
+        "The polls return at once, and next to no data is moved",
+        "poll with a timeout, and stop watching descriptors that are always ready",
+    ),
+    CpuUse.YIELD: (
+        "The CPU is yielded again and again",
+        "block until the event happens instead of yielding",
+    ),
+    CpuUse.CLOCK: ("Most of the time goes to reading the clock", "sleep until that time"),
+}
+"""The evidence and the recommendation."""
 
 
 @dataclass(frozen=True)
@@ -98,6 +121,22 @@ class BusyPolling(ProcessRule):
                 return None
             return max(CpuUse.POLL, CpuUse.YIELD, key=shares.__getitem__)
         return CpuUse.CLOCK if checks.passes(cls.MIN_CLOCK_SHARE, shares[CpuUse.CLOCK]) else None
+
+    def message(self) -> Message:
+        cost = f"{percent_text(self.cores, 0)} of a core"
+        place = f" in {function_location(self.function)}" if self.function else ""
+        spin = "spins" if len(self.tids) == 1 else "spin"
+        threads = f"{plural(len(self.tids), 'thread')} of {self.process} {spin}"
+        observation, advice = _FUTILE_CALLS[self.call]
+        return Message(
+            first_that_fits(f"Busy loop{place}: {cost}", f"Busy loop{place}"),
+            f"{threads} without blocking, on {cost}. {observation}.",
+            advice,
+        )
+
+    def advice_in(self, function: AppFunction, path: HotPath | None) -> str:
+        """Name the means of the function's language."""
+        return language_of(function.frame).advice.busy_polling if is_editable(function) else ""
 
     @property
     def cost(self) -> float:

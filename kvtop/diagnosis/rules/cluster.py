@@ -1,7 +1,7 @@
-"""Rules for a replicated store, and for requests whose latency was measured.
+"""Rules for the nodes and the leader of a replicated store.
 
-`kvtop.analysis.cluster_health` and `kvtop.analysis.client_load` assess the nodes and the load, and
-have the thresholds for that. These rules decide what is reported.
+`kvtop.analysis.cluster_health` assesses the nodes, and has the thresholds for that. These rules
+decide what is reported.
 """
 
 from __future__ import annotations
@@ -9,30 +9,46 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar, Self
+from typing import ClassVar, Self, assert_never
 
-from kvtop.analysis.app_frames import MIN_DOMINANT_SHARE
 from kvtop.analysis.client_load import LoadSummary
 from kvtop.analysis.cluster_health import (
     RECENT_RESTART_SECONDS,
     ClusterCondition,
     ClusterHealth,
+    Lag,
+    LagTrend,
     NodeProblem,
     ProblemKind,
 )
-from kvtop.analysis.hot_path import MIN_SELF_SHARE
-from kvtop.analysis.node_functions import NodeFunction
-from kvtop.analysis.requests.cluster_stalls import Explanation
-from kvtop.analysis.requests.evidence import Evidence
 from kvtop.diagnosis.cluster_state import ClusterState
-from kvtop.diagnosis.model import Kind, Severity, View
+from kvtop.diagnosis.messages.base import Message, first_that_fits
+from kvtop.diagnosis.messages.phrases import join_sentences
+from kvtop.diagnosis.model import Kind, Severity
 from kvtop.diagnosis.rules.base import StandaloneRule
-from kvtop.diagnosis.thresholds import AtLeast, AtMost, Evaluation
+from kvtop.diagnosis.rules.summary import Summary
+from kvtop.diagnosis.thresholds import AtMost, Evaluation
 from kvtop.diagnosis.units import Unit
-from kvtop.events import StallCause, StallKind
-from kvtop.state.leadership import Election
+from kvtop.state.leadership import Election, describe_election
+from kvtop.util.formatting import duration_text, significant
 
-_HAS_LEADER = "the cluster has a leader"
+HAS_LEADER = "the cluster has a leader"
+_REQUESTS_WAIT = "Requests wait until a majority of the nodes agrees on a leader."
+_STATES = {
+    ProblemKind.DOWN: "is down",
+    ProblemKind.PAUSED: "paused",
+    ProblemKind.PARTITIONED: "partitioned",
+    ProblemKind.UNREACHABLE: "is not responding",
+    ProblemKind.FAILED: "reports an error",
+    ProblemKind.RESTARTING: "restarted",
+    ProblemKind.SLOW_DISK: "has a slow disk",
+    ProblemKind.LAGGING: "is lagging",
+}
+_LAG_TRENDS = {
+    LagTrend.STUCK: "it commits no new entries",
+    LagTrend.GROWING: "it cannot keep up",
+    LagTrend.SHRINKING: "it is catching up",
+}
 
 
 @dataclass(frozen=True)
@@ -68,6 +84,24 @@ class NoQuorum(ClusterRule):
             return []
         return [cls(cluster.health)]
 
+    def message(self) -> Message:
+        """Describe the loss of the quorum, and the nodes that are missing from it."""
+        health = self.health
+        lost = [problem for problem in health.problems if problem.kind.loses_vote]
+        headline = first_that_fits(
+            "NO QUORUM: " + ", ".join(map(_what_happened, lost)),
+            "NO QUORUM: " + ", ".join(map(_state, lost)),
+            f"NO QUORUM: {len(lost)} of {health.total} nodes are unavailable",
+        )
+        count = (
+            f"Nothing can be committed: {health.available} of {health.total} nodes available, "
+            f"{health.majority} needed."
+        )
+        reasons = [_reason(problem) for problem in lost if problem.reason not in headline]
+        return Message(
+            headline, join_sentences(count, *reasons), ", or ".join(map(_recommend, lost))
+        )
+
     @property
     def severity(self) -> Severity:
         """No request is served."""
@@ -90,6 +124,14 @@ class NoLeader(ClusterRule):
         if not checks.holds("no node is missing", not has_cause):
             return []
         return [cls(health)]
+
+    def message(self) -> Message:
+        """Describe an election that has no known cause."""
+        return Message(
+            "No leader; election in progress",
+            _REQUESTS_WAIT,
+            "check the network between the nodes if this lasts",
+        )
 
     @property
     def severity(self) -> Severity:
@@ -116,6 +158,21 @@ class NodeRule(ClusterRule):
         if not checks.holds("the cluster has a quorum", has_quorum):
             return []
         return [cls(health, problem) for problem in problems]
+
+    def message(self) -> Message:
+        """Describe a node's problem, and the election that it caused."""
+        problem, health = self.problem, self.health
+        role = _role(problem.is_leader, health)
+        consequence = _consequence(problem, health)
+        headline = first_that_fits(
+            f"{role} {_what_happened(problem)}{consequence}",
+            f"{role} {_state(problem)}{consequence}",
+            f"{role} {_state(problem)}",
+        )
+        reason = "" if problem.reason in headline else _reason(problem)
+        return Message(
+            headline, join_sentences(reason, _impact(problem, health)), _recommend(problem)
+        )
 
     @property
     def severity(self) -> Severity:
@@ -204,7 +261,7 @@ class NewLeader(ClusterRule):
     def detect(cls, cluster: ClusterState, checks: Evaluation) -> Sequence[Self]:
         """Leave an election that a restart has caused to the finding about that restart."""
         health = cluster.health
-        if not checks.exists(health.leader, _HAS_LEADER):
+        if not checks.exists(health.leader, HAS_LEADER):
             return []
         election = _unexplained_recent_election(health, checks)
         if election is None:
@@ -213,6 +270,17 @@ class NewLeader(ClusterRule):
         if not checks.holds("the previous leader was not restarted", not was_restarted):
             return []
         return [cls(health, election)]
+
+    def message(self) -> Message:
+        """Describe a recent election that no current problem accounts for."""
+        election = self.election
+        headline = first_that_fits(describe_election(election), f"{election.leader} elected")
+        return Message(
+            headline,
+            join_sentences(
+                f"The previous leader was {election.previous_leader}.", _availability(self.health)
+            ),
+        )
 
 
 @dataclass(frozen=True)
@@ -229,7 +297,7 @@ class NodeRestarted(ClusterRule):
     def detect(cls, cluster: ClusterState, checks: Evaluation) -> Sequence[Self]:
         """Match each such node."""
         health = cluster.health
-        if not checks.exists(health.leader, _HAS_LEADER):
+        if not checks.exists(health.leader, HAS_LEADER):
             return []
         if not checks.holds("a node was restarted recently", bool(health.restarted)):
             return []
@@ -239,69 +307,59 @@ class NodeRestarted(ClusterRule):
             cls(health, node, election if node == replaced else None) for node in health.restarted
         ]
 
-
-@dataclass(frozen=True)
-class Overloaded(ClusterRule):
-    """The cluster serves fewer requests than kvtop's stress clients are set to send."""
-
-    id = "overloaded"
-
-    load: LoadSummary
-    hottest: NodeFunction | None = None
-    is_host_saturated: bool = False
-
-    @classmethod
-    def detect(cls, cluster: ClusterState, checks: Evaluation) -> Sequence[Self]:
-        """Check the rate of the stress clients."""
-        load = cluster.load
-        if not checks.exists(cluster.health.leader, _HAS_LEADER):
-            return []
-        if not checks.exists(load, "kvtop generates the load"):
-            return []
-        if not checks.holds("the target rate is missed", load.is_overloaded):
-            return []
-        hottest = cluster.hottest
-        if cluster.is_host_saturated and hottest and hottest.function.self_share < MIN_SELF_SHARE:
-            hottest = None  # The lack of CPUs explains more than a small function does.
-        return [cls(cluster.health, load, hottest, cluster.is_host_saturated)]
+    def message(self) -> Message:
+        """Describe a recent restart, and the election that it caused."""
+        node, health = self.node, self.health
+        if self.election is None:
+            # A node that leads now was elected after its restart.
+            event = f"{node} restarted" if node == health.leader else f"Follower {node} restarted"
+            headline = first_that_fits(f"{event} and rejoined the cluster", event)
+        else:
+            event = f"Leader {node} restarted"
+            headline = first_that_fits(f"{event}; {describe_election(self.election)}", event)
+        return Message(headline, _availability(health))
 
 
 @dataclass(frozen=True)
-class ClusterHotspot(ClusterRule):
-    """One function uses much of a node's CPU time. A live run is judged by its last seconds."""
+class ClusterHealthy(Summary):
+    """A cluster has a leader and all of its nodes, and keeps up with its load."""
 
-    id = "cluster-hotspot"
-    kind = Kind.CPU
-    view = View.FLAMEGRAPH
+    id = "cluster-healthy"
+    has_own_headline = True
 
-    hottest: NodeFunction
-    is_harmless: bool = False
-    """Whether the stress clients get their rate and a low latency all the same."""
-
-    MIN_SELF_SHARE = AtLeast(0.5, Unit.SHARE, "It then costs more than the node's other work.")
-    MIN_SELF_SHARE_AT_FULL_LOAD = AtLeast(
-        MIN_DOMINANT_SHARE,
-        Unit.SHARE,
-        "A store spreads its time over network, log and state machine.",
-    )
-
-    @classmethod
-    def detect(cls, cluster: ClusterState, checks: Evaluation) -> Sequence[Self]:
-        """Judge by the share, because nodes that wait for each other never look saturated."""
-        load, hottest = cluster.load, cluster.hottest
-        if not checks.exists(hottest, "there are enough samples"):
-            return []
-        is_full_load = load is not None and not load.target_rate
-        threshold = cls.MIN_SELF_SHARE_AT_FULL_LOAD if is_full_load else cls.MIN_SELF_SHARE
-        if not checks.passes(threshold, hottest.function.self_share):
-            return []
-        may_suffer = load is None or is_full_load or load.is_slow or load.is_overloaded
-        return [cls(cluster.health, hottest, is_harmless=not may_suffer)]
+    health: ClusterHealth = field(compare=False)
+    load: LoadSummary | None
+    has_new_load: bool = False
+    """Whether the load has changed too recently to say that."""
+    was_below_target: bool = False
 
     @property
-    def severity(self) -> Severity:
-        """A warning, unless the clients are known to be served well."""
-        return Severity.INFO if self.is_harmless else Severity.WARNING
+    def is_slow(self) -> bool:
+        """Whether it keeps up only with a high latency."""
+        return self.load is not None and self.load.is_slow
+
+    def message(self) -> Message:
+        """Describe a healthy cluster, with its load if kvtop generates that."""
+        health, load = self.health, self.load
+        if self.has_new_load:
+            return Message("The load has changed: measuring", _availability(health))
+        if self.was_below_target:
+            return Message("Below the target rate: measuring again", _availability(health))
+        term = "" if health.term is None else f" in term {health.term}"
+        leads = f"{health.leader} leads{term}"
+        if load is None:
+            headline = first_that_fits(f"Healthy: {leads}", "Healthy: the cluster has a leader")
+            return Message(headline, _availability(health))
+        verdict = "Slow" if load.is_slow else "Healthy"
+        if load.target_rate:
+            headline = f"{verdict}: keeping up with {load.target_rate:,.0f} ops/s"
+        else:
+            headline = f"{verdict} at full load: about {load.rate:,.0f} ops/s"
+        if load.is_slow:
+            headline += f", but p99 is typically over {duration_text(load.p99_floor)}"
+        elif load.p99_bound is not None:
+            headline += f", p99 typically under {duration_text(load.p99_bound)}"
+        return Message(headline, join_sentences(f"{leads}.", _availability(health)))
 
 
 def _is_electing(health: ClusterHealth) -> bool:
@@ -320,31 +378,101 @@ def _unexplained_recent_election(health: ClusterHealth, checks: Evaluation) -> E
     return election if checks.holds("no current problem explains it", not is_explained) else None
 
 
-@dataclass(frozen=True)
-class SlowRequests(StandaloneRule):
-    """The slowest requests to kvtop's own Raft cluster have a common cause."""
+def _role(is_leader: bool, health: ClusterHealth) -> str:
+    if is_leader:
+        return "Leader"
+    has_had_leader = health.election is not None or health.leader is not None
+    return "Follower" if has_had_leader else "Node"
 
-    id = "slow-requests"
-    kind = Kind.REQUESTS
-    view = View.SLOW_REQUESTS
 
-    cause: StallKind
-    details: Evidence
-    explained_share: float = field(compare=False)
-    """The share of the slow requests' latency."""
+def _state(problem: NodeProblem) -> str:
+    return f"{problem.node} {_STATES[problem.kind]}"
 
-    @classmethod
-    def detect(cls, explanation: Explanation, checks: Evaluation) -> Self | None:
-        """Adopt the explanation from the cluster's traces."""
-        cause, details = explanation.kind, explanation.evidence
-        if not checks.exists(details, "the slow requests have something in common"):
-            return None
-        if not checks.exists(cause, "its cause is known"):
-            return None
-        return cls(cause, details, explanation.share)
 
-    @property
-    def cost(self) -> float:
-        """The share of latency that is explained. A queue leads, and other findings explain it."""
-        bonus = 1.0 if self.cause is StallCause.QUEUE else 0.0
-        return self.explained_share + bonus
+def _what_happened(problem: NodeProblem) -> str:
+    if problem.kind is ProblemKind.DOWN and problem.reason:
+        return problem.reason
+    return _state(problem)
+
+
+def _reason(problem: NodeProblem) -> str:
+    reason = problem.reason.rstrip(".")
+    return f"{reason}." if problem.kind is ProblemKind.DOWN else f"{problem.node}: {reason}."
+
+
+def _consequence(problem: NodeProblem, health: ClusterHealth) -> str:
+    """Return the second half of a headline, with its punctuation."""
+    if problem.fdatasync_seconds is not None:
+        return f": fdatasync takes about {duration_text(significant(problem.fdatasync_seconds, 1))}"
+    if problem.lag is not None:
+        return f": {_LAG_TRENDS[problem.lag.trend]}"
+    if not problem.kind.loses_vote:
+        return ""
+    if health.condition is ClusterCondition.ELECTING:
+        return "; election in progress"
+    if election := health.election_that_replaced(problem):
+        return f"; {describe_election(election)}"
+    if health.available < health.majority:
+        return ""
+    return f"; quorum holds with {health.available} of {health.total} nodes"
+
+
+def _impact(problem: NodeProblem, health: ClusterHealth) -> str:
+    if problem.lag is not None:
+        return _lag(problem.lag)
+    if problem.kind is ProblemKind.SLOW_DISK:
+        return _slow_disk_impact(health)
+    if health.condition is ClusterCondition.ELECTING:
+        return _REQUESTS_WAIT
+    if health.available < health.majority:
+        return "The cluster still makes progress, so kvtop may be unable to reach working nodes."
+    return _availability(health)
+
+
+def _lag(lag: Lag) -> str:
+    return f"It is {lag.entries:,} entries and at least {lag.seconds:.0f} s behind the leader."
+
+
+def _slow_disk_impact(health: ClusterHealth) -> str:
+    if health.total - len(health.problems) >= health.majority:
+        return "The other nodes form a majority, so writes can commit without this disk."
+    return "Every majority includes a slow node, so every write waits."
+
+
+def _availability(health: ClusterHealth) -> str:
+    spare = health.available - health.majority
+    count = f"{health.available} of {health.total} nodes available"
+    if spare > 0:
+        return f"{count}; the cluster can lose {spare}."
+    return f"{count}; the cluster cannot lose another."
+
+
+def _recommend(problem: NodeProblem) -> str:
+    node = problem.node
+    match problem.kind:
+        case ProblemKind.DOWN:
+            return f"restart {node}"
+        case ProblemKind.PAUSED if problem.injected:
+            return f"resume {node}"
+        case ProblemKind.PAUSED:
+            return f"resume {node} with kill -CONT {problem.pid}"
+        case ProblemKind.PARTITIONED if problem.injected:
+            return f"heal the partition of {node}"
+        case ProblemKind.PARTITIONED:
+            return f"check the network between {node} and the leader"
+        case ProblemKind.UNREACHABLE:
+            return f"check that {node} runs and can be reached"
+        case ProblemKind.FAILED:
+            return f"read the log of {node}"
+        case ProblemKind.RESTARTING:
+            return f"wait for {node} to recover"
+        case ProblemKind.SLOW_DISK if problem.injected:
+            return f"restore the disk of {node}"
+        case ProblemKind.SLOW_DISK:
+            return f"find out what else writes to the disk of {node}, or use a faster one"
+        case ProblemKind.LAGGING:
+            is_catching_up = problem.lag is not None and problem.lag.trend is LagTrend.SHRINKING
+            check = f"check the log, disk and CPU of {node}"
+            return f"wait for {node} to catch up" if is_catching_up else check
+        case _:
+            assert_never(problem.kind)

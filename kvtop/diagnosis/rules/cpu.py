@@ -3,35 +3,36 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import ClassVar, Self
 
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import HotPath
-from kvtop.analysis.native_work import (
-    COMPILING_PHP,
-    REGEX_MATCHING,
-    NativeWork,
-    recognize,
-    share_of,
-)
-from kvtop.analysis.wall_time.process_totals import ProcessTotals
-from kvtop.analysis.wall_time.slices import seconds_by, total_seconds
+from kvtop.analysis.native_work import REGEX_MATCHING, share_of
+from kvtop.analysis.wall_time.slices import seconds_by
 from kvtop.diagnosis.bottleneck import Bottleneck
-from kvtop.diagnosis.metrics import command_name
-from kvtop.diagnosis.model import Kind, View
-from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, ProcessRule
+from kvtop.diagnosis.messages.advice import is_editable
+from kvtop.diagnosis.messages.base import Message, first_that_fits
+from kvtop.diagnosis.messages.phrases import function_location
+from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.thresholds import AtLeast, AtMost, Evaluation, ratio
-from kvtop.diagnosis.units import Unit
-from kvtop.diagnosis.unnamed_code import busiest_own_threads, identify_unnamed_code
-from kvtop.events import ThreadState
+from kvtop.diagnosis.thresholds import AtLeast, Evaluation
+from kvtop.diagnosis.units import Unit, percent
 from kvtop.profile.code_origin import is_in_extension_module, is_in_runtime
-from kvtop.profile.frames import Frame
-from kvtop.profile.hotspots import leaves_of, share_with, system_calls
-from kvtop.profile.interpreters import Interpreter
+from kvtop.profile.hotspots import leaves_of, share_with
+from kvtop.profile.languages import language_of
 from kvtop.profile.model import Profile
-from kvtop.profile.modules import module_name
-from kvtop.symbols.runtimes import JitRuntime
+from kvtop.profile.modules import installed_package, module_name
+
+_COPYING_BY_FILE_SUFFIX = {
+    (".c", ".h"): "reuse buffers, and pass pointers instead of copying the data",
+    (".cc", ".cpp", ".cxx", ".hpp"): (
+        "pass references instead of copies, call reserve(), and reuse buffers"
+    ),
+    (".rs",): "borrow instead of cloning, use with_capacity(), and reuse buffers",
+}
+"""The frames of these languages do not say which one they are in."""
 
 
 @dataclass(frozen=True)
@@ -40,6 +41,13 @@ class CpuHotspot(FallbackRule):
 
     id = "cpu-hotspot"
     kind = Kind.CPU
+
+    def message(self) -> Message:
+        return Message()
+
+    def advice_in(self, function: AppFunction, path: HotPath | None) -> str:
+        """Point to the caller or the release of a package, if the function is in one."""
+        return "" if is_editable(function) else _package_advice(function, path)
 
 
 @dataclass(frozen=True)
@@ -72,6 +80,13 @@ class SlowImport(BottleneckRule):
         has_hot_function = is_callee and end.total_share > imported.total_share / 2
         return cls(module_name(imported.frame), imported.total_share, has_hot_function)
 
+    def message(self) -> Message:
+        subject, share = f"Slow import of {self.module}", percent(self.cpu_share)
+        return Message(
+            first_that_fits(f"{subject}: {share} of CPU time", f"{subject}: {share}"),
+            recommendation="import it only where it is needed, or do that work on first use",
+        )
+
 
 @dataclass(frozen=True)
 class FlatProfile(BottleneckRule):
@@ -88,106 +103,12 @@ class FlatProfile(BottleneckRule):
         is_flat = bottleneck.hot_path is not None and bottleneck.hot_path.is_flat
         return cls() if checks.holds("no function stands out", is_flat) else None
 
-
-@dataclass(frozen=True)
-class SmallIo(BottleneckRule):
-    """Unbuffered I/O: the kernel's cost per call dwarfs the data that is moved.
-
-    Typical cause: read(1) or an unbuffered write per record, inside a loop.
-    """
-
-    id = "small-io"
-    kind = Kind.SYSCALLS
-
-    calls_per_second: float
-    mean_bytes_per_call: float
-
-    MIN_CALLS_PER_CPU_SECOND = AtLeast(
-        100_000, Unit.PER_SECOND, "This leaves at most 10 µs of CPU time between two calls."
-    )
-    MAX_MEAN_BYTES = AtMost(512, Unit.BYTES, "Library buffers hold 4 KiB or more.")
-    MIN_KERNEL_SHARE = AtLeast(0.3, Unit.SHARE, "Below this, a buffer would save too little.")
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Compare the rate and the size of read and write calls."""
-        program = bottleneck.program
-        calls = program.io_calls_per_second
-        if not checks.holds("the program uses CPU time", program.cpu_cores > 0):
-            return None
-        if not checks.passes(cls.MIN_CALLS_PER_CPU_SECOND, calls / program.cpu_cores):
-            return None
-        mean_bytes = program.io_bytes_per_second / calls
-        if not checks.passes(cls.MAX_MEAN_BYTES, mean_bytes):
-            return None
-        if not checks.passes(cls.MIN_KERNEL_SHARE, program.kernel_cores / program.cpu_cores):
-            return None
-        return cls(calls, mean_bytes)
-
-
-@dataclass(frozen=True)
-class SmallRequests(BottleneckRule):
-    """A server makes many small reads and writes because its clients send many small requests.
-
-    The thresholds of `small-io` apply too. A buffer cannot help, because each response must be sent
-    before its client sends the next request.
-    """
-
-    id = "small-requests"
-    kind = Kind.SYSCALLS
-
-    calls_per_second: float
-    mean_bytes_per_call: float
-    calls_per_request: float
-
-    MAX_CALLS_PER_REQUEST = AtMost(
-        4, Unit.COUNT, "A request needs a read and a write, and twice that in a proxy."
-    )
-    MAX_BYTES_PER_REQUEST = AtMost(
-        1024, Unit.BYTES, "Larger requests, such as bulk uploads, gain little from batching."
-    )
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Compare the number of small reads and writes with the number of requests."""
-        program = bottleneck.program
-        requests_per_second = snapshot.requests_to(program).rate
-        if not checks.holds("the program serves requests", requests_per_second > 0):
-            return None
-        io = SmallIo.detect(snapshot, bottleneck, checks)
-        if io is None:
-            return None
-        calls_per_request = io.calls_per_second / requests_per_second
-        if not checks.passes(cls.MAX_CALLS_PER_REQUEST, calls_per_request):
-            return None
-        if not checks.passes(cls.MAX_BYTES_PER_REQUEST, calls_per_request * io.mean_bytes_per_call):
-            return None
-        return cls(io.calls_per_second, io.mean_bytes_per_call, calls_per_request)
-
-
-@dataclass(frozen=True)
-class SyscallOverhead(BottleneckRule):
-    """System calls use most of the CPU time."""
-
-    id = "syscall-overhead"
-    kind = Kind.SYSCALLS
-
-    cpu_share: float
-    syscalls: tuple[str, ...]
-
-    SYSCALL_ENTRY = "do_syscall_64|el0_svc"  # x86-64 and arm64
-    MIN_CPU_SHARE = AtLeast(0.5, Unit.SHARE, "The kernel then costs more than the application.")
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Measure the samples below the kernel's system call entry."""
-        share = share_with(snapshot.profile, cls.SYSCALL_ENTRY)
-        if not checks.passes(cls.MIN_CPU_SHARE, share):
-            return None
-        syscalls = tuple(system_calls(snapshot.profile))
-        if not checks.holds("the system calls have names", bool(syscalls)):
-            return None
-        return cls(share, syscalls)
+    def message(self) -> Message:
+        return Message(
+            "Flat profile",
+            "No function has more self time.",
+            "compare it with a faster run (kvtop diff)",
+        )
 
 
 @dataclass(frozen=True)
@@ -233,6 +154,13 @@ class UnoptimizedBuild(BottleneckRule):
         names = (frame.symbol.lstrip("<") for frame in trivial)
         return cls(len(trivial), any(name.startswith(("core::", "alloc::")) for name in names))
 
+    def message(self) -> Message:
+        return Message(
+            "Debug build: compiled without optimization",
+            f"{self.trivial_functions} trivial standard library functions were not inlined.",
+            "build with cargo build --release" if self.is_rust else "build with -O2",
+        )
+
 
 @dataclass(frozen=True)
 class DominantWorkRule(BottleneckRule):
@@ -266,6 +194,13 @@ class TracingOverhead(DominantWorkRule):
     id = "tracing-overhead"
     FUNCTIONS = r"tracemalloc_.*|traceback_new|\w*trace_trampoline"
 
+    def message(self) -> Message:
+        share = percent(self.cpu_share)
+        return Message(
+            detail=f"{share} of all samples are in tracing hooks (tracemalloc, sys.settrace).",
+            recommendation="turn tracing off",
+        )
+
 
 @dataclass(frozen=True)
 class RegexMatching(DominantWorkRule):
@@ -276,6 +211,13 @@ class RegexMatching(DominantWorkRule):
     @classmethod
     def _share(cls, profile: Profile) -> float:
         return share_of(profile, REGEX_MATCHING)
+
+    def message(self) -> Message:
+        share = percent(self.cpu_share)
+        return Message(
+            detail=f"{share} of all samples are in a regular expression (regex) engine.",
+            recommendation="check the pattern for catastrophic backtracking",
+        )
 
 
 @dataclass(frozen=True)
@@ -288,6 +230,18 @@ class MemoryCopying(DominantWorkRule):
         r"|operator (new|delete).*|runtime\.(mallocgc|memmove|growslice)"
         r"|asm_exc_page_fault|el0_da"
     )
+
+    def message(self) -> Message:
+        share = percent(self.cpu_share)
+        return Message(
+            detail=f"{share} of all samples are in copying and allocating memory (memcpy, malloc).",
+        )
+
+    def advice_in(self, function: AppFunction, path: HotPath | None) -> str:
+        """Name the means of the function's language."""
+        if not is_editable(function):
+            return _package_advice(function, path)
+        return _copying_advice_for_file(function.file) or language_of(function.frame).advice.copying
 
 
 @dataclass(frozen=True)
@@ -325,142 +279,26 @@ class UnevenLoad(BottleneckRule):
             return None
         return cls(len(workers), busiest_share)
 
-
-@dataclass(frozen=True)
-class JvmOverhead(BottleneckRule):
-    """The JVM's own threads, such as its compilers, use more CPU time than Java code does."""
-
-    id = "jvm-overhead"
-    kind = Kind.CPU
-    has_own_headline = False
-
-    busiest: Frame
-    """The frame that stands for the busiest kind of these threads."""
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Check whether the time outside of the application is that of the JVM's threads."""
-        if not checks.holds("the time has no function names", bottleneck.is_outside_application):
-            return None
-        busiest = busiest_own_threads(snapshot, bottleneck.slices)
-        if not checks.exists(busiest, "most of it is in the JVM's own threads"):
-            return None
-        return cls(busiest)
+    def message(self) -> Message:
+        share = percent(self.busiest_share)
+        return Message(
+            f"Uneven load: one of {self.processes} processes does {share} of the work",
+            recommendation="hand each task to a free worker instead of partitioning by key",
+        )
 
 
-@dataclass(frozen=True)
-class JitSymbolsMissing(BottleneckRule):
-    """The hot code was compiled by a JIT that wrote no perf map, so it has no function names."""
-
-    id = "jit-symbols-missing"
-    kind = Kind.CPU
-    has_own_headline = False
-
-    runtime: JitRuntime
-    pid: str
-    """Not a number, because hysteresis lets numbers differ a little."""
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Check whether the unnamed code belongs to a known runtime."""
-        if not checks.holds("the time has no function names", bottleneck.is_outside_application):
-            return None
-        code = identify_unnamed_code(snapshot)
-        if not checks.exists(code.runtime, "the code is JIT-compiled"):
-            return None
-        return cls(code.runtime, str(code.pid))
+def _copying_advice_for_file(file: str) -> str:
+    choices = _COPYING_BY_FILE_SUFFIX.items()
+    return next((advice for suffixes, advice in choices if file.endswith(suffixes)), "")
 
 
-@dataclass(frozen=True)
-class InterpretedCode(BottleneckRule):
-    """The hot code is Perl, R, or a version of PHP or Ruby whose functions kvtop cannot name."""
-
-    id = "interpreted-code"
-    kind = Kind.CPU
-    has_own_headline = False
-
-    interpreter: Interpreter
-    work: NativeWork | None
-    """The interpreter's activity, if its own functions reveal it."""
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Check whether the samples are in a known interpreter."""
-        if not checks.holds("no function stands out", bottleneck.function is None):
-            return None
-        code = identify_unnamed_code(snapshot)
-        if not checks.exists(code.interpreter, "the code is an interpreter"):
-            return None
-        if not checks.holds("its functions have no names", not code.has_named_functions):
-            return None
-        return cls(code.interpreter, recognize(snapshot.profile))
-
-
-@dataclass(frozen=True)
-class SymbolsMissing(BottleneckRule):
-    """The hot code is in a stripped executable or library."""
-
-    id = "symbols-missing"
-    kind = Kind.CPU
-    has_own_headline = False
-
-    is_shared_library: bool
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Check whether the unnamed code is in a file without symbols."""
-        if not checks.holds("the time has no function names", bottleneck.is_outside_application):
-            return None
-        code = identify_unnamed_code(snapshot)
-        if not checks.holds("the hottest file has no symbols", code.is_stripped):
-            return None
-        return cls(".so" in code.name)
-
-
-@dataclass(frozen=True)
-class PhpRecompiling(ProcessRule):
-    """PHP compiles its source files again and again, because OPcache is off or full.
-
-    Every request pays for this, so it is reported even if the server has capacity left.
-    """
-
-    id = "php-recompiling"
-    kind = Kind.CPU
-    view = View.FLAMEGRAPH
-
-    cpu_share: float
-    work_share: float = field(default=1.0, compare=False)
-    """The share of the workers' active time, which includes their waits for a database."""
-
-    MIN_CORES = AtLeast(
-        0.05, Unit.CORES, "A server that hardly runs may be compiling each file for the first time."
-    )
-    MIN_CPU_SHARE = AtLeast(0.3, Unit.SHARE, "With a warm OPcache, PHP compiles next to nothing.")
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
-        """Measure the samples of all workers in PHP's compiler, and match only their parent."""
-        is_first = process is cls._first_process_of_busiest_command(snapshot)
-        if not checks.holds("the process stands for all workers", is_first):
-            return None
-        if not checks.passes(cls.MIN_CORES, snapshot.program.cpu_cores):
-            return None
-        share = share_of(snapshot.profile, COMPILING_PHP)
-        if not checks.passes(cls.MIN_CPU_SHARE, share):
-            return None
-        # The parent's wait for its workers is the same time once more.
-        work = [piece for piece in snapshot.work if piece.state is not ThreadState.CHILD]
-        on_cpu = (piece for piece in work if piece.state is ThreadState.ON_CPU)
-        return cls(share, share * ratio(total_seconds(on_cpu), total_seconds(work)))
-
-    @staticmethod
-    def _first_process_of_busiest_command(snapshot: Snapshot) -> ProcessTotals:
-        processes = snapshot.program.processes
-        command = command_name(max(processes, key=lambda process: process.cpu_cores).label)
-        family = (process for process in processes if command_name(process.label) == command)
-        return min(family, key=lambda process: process.pid)
-
-    @property
-    def cost(self) -> float:
-        """From a third of the time on, it outranks the finding that the interpreter is busy."""
-        return 3 * self.work_share
+def _package_advice(function: AppFunction, path: HotPath | None) -> str:
+    """Users do not edit a package, but they choose its release and what they ask of it."""
+    package = installed_package(function.frame)
+    if not package:
+        return ""
+    upgrade = f"compare with another release of {package} (kvtop diff)"
+    caller = path.application_caller if path else None
+    if caller is None:
+        return upgrade
+    return f"check what {function_location(caller)} passes to it, or {upgrade}"

@@ -6,12 +6,14 @@ from dataclasses import dataclass
 from typing import Self
 
 from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 from kvtop.events import KernelState
+from kvtop.util.formatting import size_text
 
 
 @dataclass(frozen=True)
@@ -21,6 +23,9 @@ class DiskWait(FallbackRule):
     id = "disk-wait"
     kind = Kind.DISK
 
+    def message(self) -> Message:
+        return Message(recommendation="batch writes, cache frequent reads, or use a faster disk")
+
 
 @dataclass(frozen=True)
 class OutputBlocked(FallbackRule):
@@ -28,6 +33,12 @@ class OutputBlocked(FallbackRule):
 
     id = "output-blocked"
     kind = Kind.OUTPUT
+
+    def message(self) -> Message:
+        return Message(
+            detail="The pipe, socket or terminal is full.",
+            recommendation="speed up the reader, or write less",
+        )
 
 
 @dataclass(frozen=True)
@@ -50,6 +61,13 @@ class FsyncWait(BottleneckRule):
             return None
         return cls()
 
+    def message(self) -> Message:
+        return Message(
+            "Disk flushes (fsync) limit throughput",
+            "It flushes what it writes, as every commit does.",
+            "commit or flush less often: write a batch, then flush once",
+        )
+
 
 @dataclass(frozen=True)
 class DiskReads(BottleneckRule):
@@ -71,3 +89,11 @@ class DiskReads(BottleneckRule):
         if not checks.passes(cls.MIN_BYTES_PER_SECOND, rate):
             return None
         return cls(rate)
+
+    def message(self) -> Message:
+        return Message(
+            f"Uncached disk reads: {size_text(self.bytes_per_second)}/s",
+            recommendation=(
+                "keep hot data in memory, or check the disk's I/O limits (cgroup, cloud)"
+            ),
+        )

@@ -6,11 +6,15 @@ from dataclasses import dataclass
 from typing import Self
 
 from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
+from kvtop.util.formatting import duration_text
+
+_USE_ASYNC = "move the call to a thread or process, or use its asynchronous version"
 
 
 @dataclass(frozen=True)
@@ -20,6 +24,9 @@ class SleepWait(FallbackRule):
     id = "sleep"
     kind = Kind.SLEEP
 
+    def message(self) -> Message:
+        return Message(recommendation="wait for the event itself, or shorten the delay")
+
 
 @dataclass(frozen=True)
 class TaskWait(FallbackRule):
@@ -28,6 +35,11 @@ class TaskWait(FallbackRule):
     id = "task-wait"
     kind = Kind.SLEEP
 
+    def message(self) -> Message:
+        return Message(
+            recommendation="check what each request awaits: a delay, a lock or a slow task"
+        )
+
 
 @dataclass(frozen=True)
 class SlowClientBlocksServer(FallbackRule):
@@ -35,6 +47,9 @@ class SlowClientBlocksServer(FallbackRule):
 
     id = "head-of-line-blocking"
     kind = Kind.QUEUE
+
+    def message(self) -> Message:
+        return Message(recommendation="serve clients concurrently, or close idle connections")
 
 
 @dataclass(frozen=True)
@@ -55,6 +70,14 @@ class EventLoopBlocked(BottleneckRule):
         if not checks.holds("an event loop called the function", bottleneck.blocks_event_loop):
             return None
         return cls(snapshot.program.share_of_thread_time(bottleneck.slices))
+
+    def message(self) -> Message:
+        blocked = duration_text(min(1.0, self.blocked_share))
+        return Message(
+            "The event loop is blocked",
+            f"This stalls all other tasks for {blocked} per second.",
+            _USE_ASYNC,
+        )
 
 
 @dataclass(frozen=True)
@@ -111,6 +134,15 @@ class WorkersBusy(BottleneckRule):
         if program.is_server:
             return checks.passes(cls.MIN_UNREAD_REQUEST_SHARE, program.unread_request_share)
         return checks.holds("it is the worker of a job queue", bottleneck.stack.in_worker)
+
+    def message(self) -> Message:
+        headline = f"All {self.workers} workers of the pool are busy"
+        if self.workers == 1:
+            headline = "The only worker handles one task at a time"
+        detail = ""
+        if self.queued_requests:
+            detail = f"{self.queued_requests:.0f} more requests wait for a free thread."
+        return Message(headline, detail, "add workers, or speed up what they wait for")
 
 
 def _concurrent_demand(snapshot: Snapshot) -> float:

@@ -8,11 +8,12 @@ from typing import Self
 from kvtop.analysis.native_work import GARBAGE_COLLECTION, share_of
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
 from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation
-from kvtop.diagnosis.units import Unit
+from kvtop.diagnosis.units import Unit, percent
 from kvtop.events import ThreadState
 from kvtop.profile.runtime_frames import COLLECTOR_THREADS
 
@@ -50,3 +51,9 @@ class GarbageCollection(BottleneckRule):
         if not checks.passes(cls.MIN_CPU_SHARE, share):
             return None
         return cls(share)
+
+    def message(self) -> Message:
+        return Message(
+            f"Garbage collection uses {percent(self.cpu_share)} of CPU time",
+            recommendation="allocate or retain fewer objects, or collect less often",
+        )

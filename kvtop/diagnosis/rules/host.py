@@ -6,15 +6,19 @@ from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
+from kvtop.diagnosis.messages.base import Message
+from kvtop.diagnosis.messages.phrases import optional
 from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import HostRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation, ratio
-from kvtop.diagnosis.units import Unit
+from kvtop.diagnosis.units import Unit, percent
+from kvtop.util.formatting import rounded_number
 
 CPU_SHORTAGE_WEIGHT = 1.2
 """From 83% of the time on, a CPU shortage outranks a function that has all of the CPU time."""
+_ADD_CPUS = "stop or move the other workloads, or give the host more CPUs"
 
 
 @dataclass(frozen=True)
@@ -56,6 +60,15 @@ class HostCpuSaturated(HostRule):
         if not checks.passes(cls.MIN_NEIGHBOR_SHARE, neighbor_share):
             neighbor, neighbor_share = "", 0.0
         return cls(run_queue_share, neighbor, neighbor_share)
+
+    def message(self) -> Message:
+        delay = percent(self.run_queue_share)
+        neighbor_share = f", uses {percent(self.neighbor_share)} of the machine's CPUs."
+        return Message(
+            f"Host CPUs are saturated: the program waits for a CPU {delay} of the time",
+            optional("Another program, ", self.neighbor, neighbor_share),
+            _ADD_CPUS,
+        )
 
     @property
     def cost(self) -> float:
@@ -116,6 +129,13 @@ class CpuSteal(HostRule):
             return None
         return cls(share)
 
+    def message(self) -> Message:
+        return Message(
+            f"CPU steal time is {percent(self.steal_share)}",
+            "The hypervisor withholds CPU time from this virtual machine.",
+            "check whether its CPU credits are used up, or choose a larger instance",
+        )
+
     @property
     def cost(self) -> float:
         """The weighted share of steal time."""
@@ -143,6 +163,13 @@ class Swapping(HostRule):
         if not checks.passes(cls.MIN_SWAP_INS, rate):
             return None
         return cls(rate)
+
+    def message(self) -> Message:
+        return Message(
+            "The host is out of memory and swapping",
+            f"It reads {rounded_number(self.pages_per_second)} pages per second back from swap.",
+            "stop what is not needed, or give the host more memory",
+        )
 
     @property
     def cost(self) -> float:
@@ -179,6 +206,13 @@ class PacketLoss(HostRule):
         if not checks.holds("the program uses the network", uses_network):
             return None
         return cls(host.retransmits_per_second, share)
+
+    def message(self) -> Message:
+        return Message(
+            f"Packet loss: TCP retransmits {percent(self.retransmit_share)} of all segments",
+            f"The network loses {rounded_number(self.retransmits_per_second)} packets per second.",
+            "check the interfaces for errors (ip -s link) and for saturated links",
+        )
 
     @property
     def cost(self) -> float:

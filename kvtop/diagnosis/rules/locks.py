@@ -10,12 +10,17 @@ from kvtop.analysis.wall_time.slices import waiter_count
 from kvtop.analysis.wall_time.sqlite_backoff import is_sqlite_backoff
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.context import find_calls
+from kvtop.diagnosis.messages.advice import COMMIT_SOONER
+from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
 from kvtop.events import ThreadState
+from kvtop.util.formatting import duration_text
+
+_AVOID_GIL = "move CPU-bound work from threads to processes"
 
 
 @dataclass(frozen=True)
@@ -25,6 +30,11 @@ class LockContention(FallbackRule):
     id = "lock-contention"
     kind = Kind.LOCK
 
+    def message(self) -> Message:
+        return Message(
+            recommendation="hold the lock for less time, or give each thread its own data"
+        )
+
 
 @dataclass(frozen=True)
 class PoolExhausted(FallbackRule):
@@ -32,6 +42,11 @@ class PoolExhausted(FallbackRule):
 
     id = "pool-exhausted"
     kind = Kind.LOCK
+
+    def message(self) -> Message:
+        return Message(
+            recommendation="return connections before doing other work, or enlarge the pool"
+        )
 
 
 @dataclass(frozen=True)
@@ -41,6 +56,9 @@ class FileLockWait(FallbackRule):
     id = "file-lock"
     kind = Kind.LOCK
 
+    def message(self) -> Message:
+        return Message(recommendation="make the holder release the lock sooner")
+
 
 @dataclass(frozen=True)
 class QueueFull(FallbackRule):
@@ -48,6 +66,9 @@ class QueueFull(FallbackRule):
 
     id = "queue-full"
     kind = Kind.OUTPUT
+
+    def message(self) -> Message:
+        return Message(recommendation="speed up the queue's consumer, or add consumers")
 
 
 @dataclass(frozen=True)
@@ -57,6 +78,9 @@ class ThreadWait(FallbackRule):
     id = "thread-wait"
     kind = Kind.LOCK
 
+    def message(self) -> Message:
+        return Message(recommendation="have that thread take up the work at once")
+
 
 @dataclass(frozen=True)
 class GilWait(FallbackRule):
@@ -64,6 +88,9 @@ class GilWait(FallbackRule):
 
     id = "gil-wait"
     kind = Kind.GIL
+
+    def message(self) -> Message:
+        return Message(recommendation=_AVOID_GIL)
 
 
 @dataclass(frozen=True)
@@ -94,6 +121,13 @@ class GilContention(BottleneckRule):
             return None
         return cls(threads, share)
 
+    def message(self) -> Message:
+        return Message(
+            f"GIL contention: {self.threads} threads wait for the GIL",
+            f"Each waiting thread loses {duration_text(self.wait_share)} per second.",
+            _AVOID_GIL,
+        )
+
 
 @dataclass(frozen=True)
 class SqliteBusy(BottleneckRule):
@@ -116,3 +150,10 @@ class SqliteBusy(BottleneckRule):
         if not checks.holds("the sleep is inside execute() or commit()", is_busy_handler):
             return None
         return cls()
+
+    def message(self) -> Message:
+        return Message(
+            "A database call sleeps while it waits for a lock",
+            "SQLite does this while another connection is writing (database is locked).",
+            COMMIT_SOONER,
+        )

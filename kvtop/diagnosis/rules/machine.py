@@ -7,26 +7,28 @@ from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.memory_trend import memory_trend
-from kvtop.analysis.services import private_memory_over_time
 from kvtop.diagnosis.machine_snapshot import MachineSnapshot, ServiceName
+from kvtop.diagnosis.messages.base import Message, first_that_fits
+from kvtop.diagnosis.messages.phrases import join_sentences
+from kvtop.diagnosis.messages.services import (
+    rate_text,
+    service_headline,
+    service_label,
+    share_sentence,
+)
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import StandaloneRule
 from kvtop.diagnosis.rules.host import CpuSteal, Swapping
-from kvtop.diagnosis.rules.memory import MemoryGrowth, find_allocators
-from kvtop.diagnosis.rules.resources import CpuThrottled
+from kvtop.diagnosis.rules.services import COST_OF_LEAK, ServiceCpuBound, utilization_by_others
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.thresholds import AtLeast, Below, Evaluation, ratio
-from kvtop.diagnosis.units import Unit
-from kvtop.events import MachineActivity, ServiceActivity
+from kvtop.diagnosis.units import Unit, percent
+from kvtop.events import MachineActivity
+from kvtop.util.formatting import rounded_number, size_text
 
-SATURATED_SHARE = 0.9
-MIN_CORES_OF_BUSY_SERVICE = 0.25
 MIN_SHARE_OF_MAIN_USER = 0.5
 """A service is named as the user of a disk or a link if it moves this share of the bytes."""
 MIN_CORES_WORTH_NAMING = 0.02
-COST_OF_LEAK = 0.1
-"""Anything that is slow now comes first."""
 
 
 @dataclass(frozen=True)
@@ -41,216 +43,6 @@ class MachineRule(StandaloneRule):
     @abstractmethod
     def detect(cls, snapshot: MachineSnapshot, checks: Evaluation) -> Self | None:
         """Return the evidence, or None if the rule does not match."""
-
-
-@dataclass(frozen=True)
-class ServiceRule(StandaloneRule):
-    """Applied to every service that did anything."""
-
-    view = View.FLAMEGRAPH
-
-    service: ServiceName
-    function: AppFunction | None
-    """Its shares are of the service's own time."""
-
-    @classmethod
-    @abstractmethod
-    def detect(
-        cls, snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation
-    ) -> Self | None:
-        """Return the evidence, or None if the rule does not match."""
-
-
-@dataclass(frozen=True)
-class ServiceThrottled(ServiceRule):
-    """The cgroup of a service has used up its CPU quota."""
-
-    id = "service-throttled"
-    kind = Kind.CPU_LIMIT
-
-    throttled_share: float
-    quota_cores: float
-
-    MIN_THROTTLED_SHARE = CpuThrottled.MIN_THROTTLED_SHARE
-
-    @classmethod
-    def detect(
-        cls, snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation
-    ) -> Self | None:
-        """Measure the time in which the cgroup was throttled."""
-        if not checks.passes(cls.MIN_THROTTLED_SHARE, activity.throttled_share):
-            return None
-        function = snapshot.hottest_function(activity)
-        return cls(
-            ServiceName.of(activity), function, activity.throttled_share, activity.quota_cores
-        )
-
-    @property
-    def cost(self) -> float:
-        """The share of the time in which it could not run."""
-        return self.throttled_share
-
-
-@dataclass(frozen=True)
-class ProcessStorm(ServiceRule):
-    """A service spends its CPU time on many short-lived processes."""
-
-    id = "process-storm"
-    kind = Kind.PROCESSES
-
-    cores: float
-    cpus: int
-    starts_per_second: float
-    is_own_rate: bool
-    """Without perf, only the rate of the whole machine is known, which includes threads."""
-    programs: tuple[str, ...] = ()
-
-    MIN_CORES = AtLeast(MIN_CORES_OF_BUSY_SERVICE, Unit.CORES, "Less slows nothing else down.")
-    MIN_EXITED_SHARE = AtLeast(0.5, Unit.SHARE, "Otherwise its lasting processes do the work.")
-    MIN_STARTS = AtLeast(50, Unit.PER_SECOND, "A build starts fewer, and they do real work.")
-
-    @classmethod
-    def detect(
-        cls, snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation
-    ) -> Self | None:
-        """Measure the CPU time of the processes that have exited, and how many start."""
-        machine, cores = snapshot.machine, activity.cpu_cores
-        if not checks.passes(cls.MIN_CORES, cores):
-            return None
-        if not checks.passes(cls.MIN_EXITED_SHARE, activity.exited_cores / cores):
-            return None
-        is_own_rate = any(each.start_rate for each in machine.services)
-        rate = activity.start_rate if is_own_rate else machine.fork_rate
-        if not checks.passes(cls.MIN_STARTS, rate):
-            return None
-        name, programs = ServiceName.of(activity), snapshot.brief_programs(activity)
-        function = snapshot.hottest_function(activity)
-        return cls(name, function, cores, machine.cpus, rate, is_own_rate, programs)
-
-    @property
-    def cost(self) -> float:
-        """Its share of the machine's CPUs."""
-        return ratio(self.cores, self.cpus)
-
-
-@dataclass(frozen=True)
-class ServiceCpuBound(ServiceRule):
-    """A service keeps a thread busy all the time, or has a large part of saturated CPUs.
-
-    Using several cores of a machine that has more to spare is no problem.
-    """
-
-    id = "service-cpu-bound"
-    kind = Kind.CPU
-
-    cores: float
-    cpus: int
-    is_saturated: bool
-    """Whether the machine has no CPU time to spare."""
-
-    MIN_CORES = AtLeast(MIN_CORES_OF_BUSY_SERVICE, Unit.CORES, "Less slows nothing else down.")
-    MIN_UTILIZATION = AtLeast(SATURATED_SHARE, Unit.SHARE, "From here on, threads queue for a CPU.")
-    MIN_SHARE_OF_CPUS = AtLeast(0.3, Unit.SHARE, "Stopping a smaller service would not help much.")
-    MIN_THREAD_SHARE = AtLeast(
-        0.8, Unit.SHARE, "Work queues up behind a thread that is runnable for this long."
-    )
-
-    @classmethod
-    def detect(
-        cls, snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation
-    ) -> Self | None:
-        """Check whether the machine's CPUs, or one thread, are at their limit."""
-        machine, cores = snapshot.machine, activity.cpu_cores
-        if not checks.passes(cls.MIN_CORES, cores):
-            return None
-        is_saturated = checks.passes(cls.MIN_UTILIZATION, _utilization_by_others(machine))
-        is_main_user = is_saturated and checks.passes(
-            cls.MIN_SHARE_OF_CPUS, ratio(cores, machine.cpus)
-        )
-        if not (is_main_user or checks.passes(cls.MIN_THREAD_SHARE, activity.busiest_thread_share)):
-            return None
-        function = snapshot.hottest_function(activity)
-        return cls(ServiceName.of(activity), function, cores, machine.cpus, is_saturated)
-
-    @property
-    def cost(self) -> float:
-        """Its share of the machine's CPUs."""
-        return ratio(self.cores, self.cpus)
-
-
-@dataclass(frozen=True)
-class ServiceMemoryGrowth(ServiceRule):
-    """The private memory of a service grows steadily, by the thresholds of `memory-growth`."""
-
-    id = "service-memory-growth"
-    kind = Kind.MEMORY
-    view = View.TIMELINE
-
-    memory: int
-    growth_per_second: float
-    seconds_left: float
-    """Until the machine has no memory available, at this rate."""
-    fault_share: float = 0.0
-    """The CPU time in page faults, if the function was found by its CPU time instead of by them."""
-
-    @classmethod
-    def detect(
-        cls, snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation
-    ) -> Self | None:
-        """Look for fast growth in the last seconds, and then for slow growth in the window."""
-        growth = cls._growth(snapshot, activity, checks)
-        if not growth:
-            return None
-        no_heap = "it has no heap that fills up first, as a JVM has"
-        if not checks.holds(no_heap, not snapshot.fills_heap(activity)):
-            return None
-        machine = snapshot.machine
-        seconds_left = max(0, machine.memory_total - machine.memory_used) / growth
-        function, fault_share = cls._allocator(snapshot, activity)
-        name = ServiceName.of(activity)
-        return cls(name, function, activity.memory, growth, seconds_left, fault_share)
-
-    @staticmethod
-    def _allocator(
-        snapshot: MachineSnapshot, activity: ServiceActivity
-    ) -> tuple[AppFunction | None, float]:
-        """Return the function with most page faults, and the value for ``fault_share``."""
-        faults = snapshot.page_faults(activity)
-        allocators = find_allocators(snapshot.stacks, faults)
-        if allocators.functions:
-            return allocators.functions[0], 0.0
-        # A runtime's stacks are read too rarely here to match them to single faults. But if all
-        # other functions together have less than half the time of the faults, this one has most.
-        hottest, fault_share = (
-            snapshot.hottest_function(activity),
-            snapshot.fault_share(activity, faults),
-        )
-        if hottest and allocators.samples and 1 - hottest.total_share < fault_share / 2:
-            return hottest, fault_share
-        return None, 0.0
-
-    @staticmethod
-    def _growth(snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation) -> float:
-        ranges = [snapshot.intervals]
-        if len(snapshot.longer_intervals) > len(snapshot.intervals):
-            ranges.append(snapshot.longer_intervals)
-        for intervals in ranges:
-            points = private_memory_over_time(intervals, activity.service.pid)
-            trend = memory_trend(points)
-            if MemoryGrowth.is_steady(trend, checks) and MemoryGrowth.is_significant(
-                trend.bytes_per_second,
-                activity.private_memory,
-                seconds=points[-1][0] - points[0][0],
-                is_server=bool(activity.service.ports),
-                checks=checks,
-            ):
-                return trend.bytes_per_second
-        return 0.0
-
-    @property
-    def cost(self) -> float:
-        """A leak leads only if memory is about to run out."""
-        return max(COST_OF_LEAK, MemoryGrowth.cost_with(self.seconds_left))
 
 
 @dataclass(frozen=True)
@@ -283,6 +75,27 @@ class DiskBusy(MachineRule):
             return cls(None, None, *disk, machine.disk_read_rate, machine.disk_write_rate)
         function = snapshot.disk_function(user)
         return cls(ServiceName.of(user), function, *disk, user.disk_read_rate, user.disk_write_rate)
+
+    def message(self) -> Message:
+        """Describe a busy disk."""
+        writes = self.write_rate >= self.read_rate
+        traffic = (
+            f"writes {rate_text(self.write_rate)}"
+            if writes
+            else f"reads {rate_text(self.read_rate)}"
+        )
+        busy = f"The disk {self.disk} is busy {percent(self.busy_share)} of the time"
+        if self.service is None:
+            return Message(
+                first_that_fits(busy),
+                f"The machine {traffic}. No service that kvtop can see moves most of that.",
+                "compare the services' disk column, or move some of them to another disk",
+            )
+        return Message(
+            service_headline(self.service, traffic, self.function),
+            join_sentences(f"{busy}.", share_sentence(self.function, "its disk waits")),
+            f"{'write or sync' if writes else 'read'} less, or limit its I/O (ionice, io.max)",
+        )
 
     @property
     def cost(self) -> float:
@@ -323,6 +136,26 @@ class MemoryFull(MachineRule):
         name, size = (ServiceName.of(largest), largest.memory) if largest else (None, 0)
         return cls(name, None, machine.memory_used, machine.memory_total, size, swap_ins)
 
+    def message(self) -> Message:
+        """Describe a machine that is out of memory, or that reads back what it has swapped out."""
+        # Pages also come back from swap long after a shortage, or because of one cgroup's limit.
+        is_full = self.used >= self.MIN_USED_SHARE.limit * self.total
+        headline = "The machine is out of memory" if is_full else "The machine reads from swap"
+        used = f"{size_text(self.used)} of {size_text(self.total)} are in use."
+        if is_full and self.service is not None:
+            size = size_text(self.service_memory)
+            headline = service_headline(self.service, f"has {size}, and memory is full")
+            used += " No service has more."
+        pages = rounded_number(self.swap_ins_per_second)
+        swapping = f"{pages} pages per second are read back from swap."
+        return Message(
+            headline,
+            join_sentences(used, swapping if self.swap_ins_per_second else ""),
+            "stop what is not needed, or give the machine more memory"
+            if is_full
+            else "if that goes on, look for a container or service at its memory limit",
+        )
+
     @property
     def cost(self) -> float:
         """It causes disk waits and CPU time, so it ranks above them."""
@@ -357,6 +190,15 @@ class LinkSaturated(MachineRule):
             return cls(None, None, share, machine.link_rate, 0.0)
         return cls(ServiceName.of(user), None, share, machine.link_rate, user.tcp_rate)
 
+    def message(self) -> Message:
+        """Describe a saturated network."""
+        load = f"The network is at {percent(self.link_share)} of {size_text(self.link_rate)}/s"
+        advice = "compress or limit the traffic, or use a faster link"
+        if self.service is None:
+            return Message(load, "No service that kvtop can see moves most of that.", advice)
+        predicate = f"moves {rate_text(self.service_rate)} over the network"
+        return Message(service_headline(self.service, predicate), f"{load}.", advice)
+
     @property
     def cost(self) -> float:
         """The utilization of the links."""
@@ -389,7 +231,7 @@ class CpusSaturated(MachineRule):
     def detect(cls, snapshot: MachineSnapshot, checks: Evaluation) -> Self | None:
         """Measure the CPU time of everything but kvtop."""
         machine = snapshot.machine
-        if not checks.passes(cls.MIN_UTILIZATION, _utilization_by_others(machine)):
+        if not checks.passes(cls.MIN_UTILIZATION, utilization_by_others(machine)):
             return None
         cores = [each.cpu_cores for each in machine.services]
         busiest = max(cores, default=0.0)
@@ -399,6 +241,23 @@ class CpusSaturated(MachineRule):
         name = ServiceName.of(machine.services[cores.index(busiest)]) if cores else None
         utilization = ratio(machine.busy_cores, machine.cpus)
         return cls(None, None, utilization, busiest, unlisted, name, machine.own_cores)
+
+    def message(self) -> Message:
+        """Describe saturated CPUs that no single service is to blame for."""
+        name = "" if self.busiest is None else f", {service_label(self.busiest)},"
+        detail = f"The busiest{name or ' service'} uses {self.service_cores:.1f} cores."
+        if self.unlisted_cores > self.service_cores:
+            detail += (
+                f" {self.unlisted_cores:.1f} cores go to interrupts, steal time, "
+                "or processes that are hidden or have exited."
+            )
+        if round(self.own_cores, 1):
+            detail += f" kvtop itself uses another {self.own_cores:.1f} cores."
+        return Message(
+            f"The CPUs are {percent(self.utilization)} busy, and no one service uses most of that",
+            detail,
+            "stop or move some of the work, or give the machine more CPUs",
+        )
 
     @property
     def cost(self) -> float:
@@ -428,6 +287,9 @@ class MachineSteal(MachineRule):
         if not checks.passes(cls.MIN_STOLEN_CORES, machine.steal_cores):
             return None
         return cls(None, None, share)
+
+    def message(self) -> Message:
+        return CpuSteal(self.steal_share).message()
 
     @property
     def cost(self) -> float:
@@ -463,7 +325,14 @@ class MachineLoad(Summary):
             is_within_limits,
         )
 
-
-def _utilization_by_others(machine: MachineActivity) -> float:
-    """Return the share of the CPU time that kvtop leaves, which is in use."""
-    return ratio(machine.busy_cores - machine.own_cores, machine.cpus - machine.own_cores)
+    def message(self) -> Message:
+        """Say how much of the machine is in use."""
+        parts = [f"CPU {percent(self.cpu_share)}", f"memory {percent(self.memory_share)}"]
+        if self.disk_share is not None:
+            parts.append(f"disk {percent(self.disk_share)}")
+        lead = "Nothing is scarce" if self.is_within_limits else "In use"
+        detail = ""
+        if self.busiest is not None:
+            share = f"{self.busiest_cores:.0%} of a core"
+            detail = f"The busiest service is {service_label(self.busiest)}, with {share}."
+        return Message(f"{lead}: {', '.join(parts)}", detail)

@@ -9,14 +9,22 @@ from kvtop.analysis.app_frames import AppFunction, with_application_names
 from kvtop.analysis.memory_trend import MemoryTrend, memory_trend
 from kvtop.analysis.page_faults import FaultStacks
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.diagnosis.messages.base import Message
+from kvtop.diagnosis.messages.phrases import (
+    MIN_UNNAMED_SHARE_TO_MENTION,
+    function_location,
+    optional,
+    rough_span,
+)
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import ProcessRule
 from kvtop.diagnosis.snapshot import Snapshot, StackQueries
 from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
-from kvtop.diagnosis.units import Unit
+from kvtop.diagnosis.units import Unit, percent
 from kvtop.events import MemoryLimit
-from kvtop.profile.languages import language_run_by
+from kvtop.profile.languages import LANGUAGES, NO_LANGUAGE, language_run_by
 from kvtop.profile.stacks import merge_counts
+from kvtop.util.formatting import listing, significant, size_text
 
 MIN_FAULT_SAMPLES = 20
 """With fewer, one stray sample moves a function's share by more than five points."""
@@ -30,6 +38,11 @@ COST_IF_URGENT = 1.3
 """It outranks a function that has all of the time, even if that one is shown already."""
 COST_OF_FUTURE_PROBLEM = 0.01
 """Less than the smallest share of time that is reported."""
+_MEMORY_LIMITS = {
+    MemoryLimit.HOST: "the host's free memory",
+    MemoryLimit.CGROUP: "its cgroup's limit",
+    MemoryLimit.ADDRESS_SPACE: "its RLIMIT_AS",
+}
 
 
 class Allocators(NamedTuple):
@@ -150,6 +163,24 @@ class MemoryGrowth(ProcessRule):
         """Return the cost of a leak that uses up the memory in this time."""
         return COST_IF_URGENT if seconds_left < URGENT_SECONDS else COST_OF_FUTURE_PROBLEM
 
+    def message(self) -> Message:
+        headline = f"Memory grows by {size_text(significant(self.growth_per_second, 2))}/s"
+        if self.seconds_left is not None:
+            time_left = rough_span(self.seconds_left)
+            headline += f": {_MEMORY_LIMITS[self.limit]} lasts about {time_left}"
+        detail = f"RSS has reached {size_text(self.rss)}. This may be a leak."
+        advice = "release what is no longer needed, and bound caches and queues"
+        allocators = self.allocators
+        if allocators.functions:
+            detail += f" {_allocator_sentences(allocators)}"
+        if allocators.unmatched_share >= MIN_UNNAMED_SHARE_TO_MENTION:
+            detail += f" {_unmatched_faults_sentence(allocators)}"
+            language = LANGUAGES.get(allocators.language, NO_LANGUAGE)
+            advice += optional("; ", language.advice.finding_allocations)
+        elif not allocators.functions:
+            advice += "; -e page-faults shows what touches new memory"
+        return Message(headline, detail, advice)
+
 
 def find_allocators(stacks: StackQueries, faults: FaultStacks) -> Allocators:
     """Return the functions in which page faults were sampled."""
@@ -174,3 +205,25 @@ def find_allocators(stacks: StackQueries, faults: FaultStacks) -> Allocators:
     located = stacks.locator.locate(functions[:MAX_ALLOCATORS], counts)
     is_matched_by_time = faults.matched_by_time > 0
     return Allocators(tuple(located), samples, is_matched_by_time, unmatched_share, faults.language)
+
+
+def _unmatched_faults_sentence(allocators: Allocators) -> str:
+    reason = "the runtime's stack samples are too far apart"
+    if not allocators.functions:
+        return f"Which function touches new memory is unknown: {reason}."
+    share = percent(allocators.unmatched_share)
+    return f"The function is unknown for {share} of the samples: {reason}."
+
+
+def _allocator_sentences(allocators: Allocators) -> str:
+    shares = [
+        f"{function_location(function)} at {percent(function.self_share)}"
+        for function in allocators.functions
+    ]
+    method = ""
+    if allocators.is_matched_by_time:
+        method = " matched to functions by time, which can miss a brief call nearby"
+    return (
+        f"New memory is touched in {listing(shares)}, by {allocators.samples:,} page-fault samples"
+        f"{method}. That is allocation, not retention: it includes memory that is freed again."
+    )

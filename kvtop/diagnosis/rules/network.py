@@ -10,18 +10,23 @@ from kvtop.analysis.requests.table import MIN_CALLS_OF_CHATTY_ROW
 from kvtop.analysis.wall_time.slices import majority
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.calls import CallCount, calling_row, counted_calls, estimated_calls
+from kvtop.diagnosis.messages.advice import SET_NODELAY
+from kvtop.diagnosis.messages.base import Message
+from kvtop.diagnosis.messages.phrases import NAGLE_DETAIL, optional, query_sentence
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
-from kvtop.diagnosis.units import Unit
+from kvtop.diagnosis.units import Unit, percent
 from kvtop.events import ThreadState
 from kvtop.linux.sock_diag import DNS_PORT_SUFFIX
 from kvtop.profile.hotspots import share_with
+from kvtop.util.formatting import plural, size_text
 
 _CALLS_UPSTREAM = "the program waits for another server"
 _LOOP_NOT_BLOCKED = "no blocked event loop is what limits the concurrency"
 _ONLY_POLLS = "no route's table shows this directly"
+_REUSE_CONNECTIONS = "keep connections open, for example in a pool"
 
 
 def _calls_of(snapshot: Snapshot, bottleneck: Bottleneck) -> CallCount | None:
@@ -38,6 +43,9 @@ class UpstreamWait(FallbackRule):
     id = "upstream-wait"
     kind = Kind.NETWORK
 
+    def message(self) -> Message:
+        return Message(recommendation="send several requests at once, or profile that server")
+
 
 @dataclass(frozen=True)
 class NagleOnRequests(BottleneckRule):
@@ -53,6 +61,11 @@ class NagleOnRequests(BottleneckRule):
         if not checks.holds("small segments mostly wait for an ACK", is_delayed):
             return None
         return cls()
+
+    def message(self) -> Message:
+        return Message(
+            "Nagle's algorithm delays requests by up to 40 ms", NAGLE_DETAIL, SET_NODELAY
+        )
 
 
 @dataclass(frozen=True)
@@ -71,6 +84,12 @@ class SlowDns(BottleneckRule):
         if not checks.holds("the peer's port is 53", peer.endswith(DNS_PORT_SUFFIX)):
             return None
         return cls(peer)
+
+    def message(self) -> Message:
+        return Message(
+            f"Slow DNS: name server {self.server} responds late",
+            recommendation="check /etc/resolv.conf, or cache lookups",
+        )
 
 
 @dataclass(frozen=True)
@@ -96,12 +115,22 @@ class UpstreamTimeout(BottleneckRule):
         cannot_connect = any(interval.outbound.cannot_connect for interval in program.intervals)
         return cls(program.peer, cannot_connect)
 
+    def message(self) -> Message:
+        fix = "find out why that server does not respond, or back off from it"
+        if self.cannot_connect:
+            detail = "That server is down, or its listen backlog is full."
+            return Message(f"{self.server} does not accept connections", detail, fix)
+        detail = "No response arrives, so each call waits until its timeout."
+        return Message(f"Calls to {self.server} time out", detail, fix)
+
 
 @dataclass(frozen=True)
 class ChattyCallsRule(BottleneckRule):
     """Base class: the program makes many small calls to one server."""
 
     kind = Kind.NETWORK
+    TITLE: ClassVar[str]
+    ADVICE: ClassVar[str]
     MIN_CALLS_PER_REQUEST: ClassVar[AtLeast]
     MIN_CALLS_PER_SECOND: ClassVar[AtLeast]
 
@@ -115,6 +144,28 @@ class ChattyCallsRule(BottleneckRule):
         threshold = cls.MIN_CALLS_PER_REQUEST if count.is_per_request else cls.MIN_CALLS_PER_SECOND
         return cls(count) if checks.passes(threshold, count.calls) else None
 
+    def message(self) -> Message:
+        count = self.count
+        if (
+            not count.is_estimate
+        ):  # The route's own sentences have the server, the call and the count.
+            headline = f"{self.TITLE}, one after the other" if count.are_sequential else self.TITLE
+            return Message(headline, recommendation=self.ADVICE)
+        calls = f"{'at least' if count.reconnects else 'about'} {count.calls:,.0f}"
+        period = "request" if count.is_per_request else "second"
+        manner = "one after the other"
+        if count.connection_limit:
+            manner = f"over only {count.connection_limit} connections"
+        if count.reconnects:
+            manner += ", each over a new connection"
+        example = optional(', such as "', count.query, '"')
+        return Message(
+            f"{self.TITLE}: {calls} round trips per {period}",
+            f"The calls go to {count.server} {manner}{example}. "
+            "Their number is an estimate from TCP packets.",
+            self.ADVICE,
+        )
+
 
 @dataclass(frozen=True)
 class NPlusOneQueries(ChattyCallsRule):
@@ -124,6 +175,8 @@ class NPlusOneQueries(ChattyCallsRule):
     """
 
     id = "n-plus-one"
+    TITLE = "N+1 queries"
+    ADVICE = "batch them: ask for all items in one query or call"
 
     MIN_CALLS_PER_REQUEST = AtLeast(
         MIN_CALLS_OF_CHATTY_ROW, Unit.COUNT, "Ordinary request handlers make a handful of calls."
@@ -158,6 +211,8 @@ class SequentialCalls(ChattyCallsRule):
     """
 
     id = "sequential-calls"
+    TITLE = "Sequential calls"
+    ADVICE = "send those that do not depend on each other at once, or batch them"
 
     MIN_CALLS_PER_REQUEST = AtLeast(
         4, Unit.COUNT, "Batching them would save at least three round trips."
@@ -221,6 +276,14 @@ class LargeResult(BottleneckRule):
         )
         return max(results, key=lambda result: result.bytes_per_request, default=None)
 
+    def message(self) -> Message:
+        source = optional("The data comes from ", self.server, ". ")
+        return Message(
+            f"Large results: each request fetches {size_text(self.bytes_per_request)}",
+            (source + query_sentence(self.query)).strip(),
+            "fetch only what the response needs: filter and aggregate on the server",
+        )
+
 
 @dataclass(frozen=True)
 class BusyUpstream(BottleneckRule):
@@ -246,6 +309,13 @@ class BusyUpstream(BottleneckRule):
             return None
         return cls(program.peer, program.peer_cpu_share)
 
+    def message(self) -> Message:
+        return Message(
+            f"The server at {self.server} is busy",
+            f"That server uses {percent(self.cpu_share)} of a CPU.",
+            "profile that server; its other clients may cause the load",
+        )
+
 
 @dataclass(frozen=True)
 class ConnectStorm(BottleneckRule):
@@ -269,6 +339,14 @@ class ConnectStorm(BottleneckRule):
         if not checks.passes(cls.MIN_CONNECT_SHARE, share_with(snapshot.profile, "__sys_connect")):
             return None
         return cls(checks.passes(cls.MIN_RESET_SHARE, share_with(snapshot.profile, "tcp_reset")))
+
+    def message(self) -> Message:
+        if self.are_refused:
+            return Message(
+                "New connections are refused and retried in a tight loop",
+                recommendation="check that the server is running, and back off between attempts",
+            )
+        return Message("New connections are opened all the time", recommendation=_REUSE_CONNECTIONS)
 
 
 @dataclass(frozen=True)
@@ -296,6 +374,9 @@ class ConnectionChurn(BottleneckRule):
         if not checks.passes(cls.MIN_CONNECTIONS_PER_SECOND, rate):
             return None
         return cls()
+
+    def message(self) -> Message:
+        return Message("New connections are opened all the time", recommendation=_REUSE_CONNECTIONS)
 
 
 @dataclass(frozen=True)
@@ -330,6 +411,14 @@ class TooFewConnections(BottleneckRule):
             return None
         return cls(upstream.concurrency, upstream.waiting_clients)
 
+    def message(self) -> Message:
+        calls = plural(self.concurrency, "upstream call")
+        return Message(
+            f"Only {calls} at a time, while {self.waiting_clients:.0f} requests wait",
+            f"The requests queue for {plural(self.concurrency, 'connection')}.",
+            "allow more concurrent calls: enlarge the pool, or remove the lock around them",
+        )
+
 
 @dataclass(frozen=True)
 class FixedConcurrency(BottleneckRule):
@@ -359,3 +448,10 @@ class FixedConcurrency(BottleneckRule):
         if not checks.passes(cls.MIN_STEADY_SHARE, upstream.steady_share):
             return None
         return cls(upstream.concurrency)
+
+    def message(self) -> Message:
+        count = "one" if self.concurrency == 1 else f"only {self.concurrency}"
+        return Message(
+            f"Upstream calls are made {count} at a time",
+            recommendation="send more requests concurrently, or batch them",
+        )

@@ -10,6 +10,9 @@ from typing import Self
 
 from kvtop.analysis.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES, share_of
 from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.messages.advice import COMMIT_SOONER
+from kvtop.diagnosis.messages.base import Message
+from kvtop.diagnosis.messages.phrases import optional, query_sentence
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
@@ -18,6 +21,7 @@ from kvtop.diagnosis.units import Unit
 from kvtop.profile.hotspots import share_with
 
 _EXECUTES_QUERY = "the program is a database that executes a query"
+_EXPLAIN_QUERY = "check its plan with EXPLAIN ANALYZE"
 
 
 @dataclass(frozen=True)
@@ -55,6 +59,13 @@ class CorrelatedSubquery(BottleneckRule):
             return None
         return cls(query)
 
+    def message(self) -> Message:
+        return Message(
+            "A subquery runs again for each row",
+            query_sentence(self.query),
+            "rewrite it as a join or with (NOT) EXISTS, or raise work_mem",
+        )
+
 
 @dataclass(frozen=True)
 class QuerySort(BottleneckRule):
@@ -76,6 +87,13 @@ class QuerySort(BottleneckRule):
         if not checks.passes(cls.MIN_SORT_SHARE, share_of(snapshot.profile, SORTING_ROWS)):
             return None
         return cls(query)
+
+    def message(self) -> Message:
+        return Message(
+            "A query spends its time sorting rows",
+            query_sentence(self.query),
+            "create an index in that order, or raise work_mem",
+        )
 
 
 @dataclass(frozen=True)
@@ -100,6 +118,13 @@ class QueryTempFiles(BottleneckRule):
         if not checks.passes(cls.MIN_TEMP_FILE_SHARE, share_of(snapshot.profile, TEMPORARY_FILES)):
             return None
         return cls(query)
+
+    def message(self) -> Message:
+        return Message(
+            "A query spills rows to temporary files",
+            query_sentence(self.query),
+            "raise work_mem",
+        )
 
 
 @dataclass(frozen=True)
@@ -131,6 +156,15 @@ class SequentialScan(BottleneckRule):
         trigger_share = share_with(profile, cls.FOREIGN_KEY_TRIGGER)
         return cls(query, checks.passes(cls.MIN_FOREIGN_KEY_SHARE, trigger_share))
 
+    def message(self) -> Message:
+        reader = "a foreign key check" if self.checks_foreign_key else "a query"
+        columns = "referencing" if self.checks_foreign_key else "filtered"
+        return Message(
+            f"Sequential scan: {reader} reads the whole table",
+            f'No index is used for "{self.query}".',
+            f"create an index on the {columns} columns, and confirm with EXPLAIN ANALYZE",
+        )
+
 
 @dataclass(frozen=True)
 class ExpensiveQuery(BottleneckRule):
@@ -149,6 +183,11 @@ class ExpensiveQuery(BottleneckRule):
             return None
         return cls(query)
 
+    def message(self) -> Message:
+        return Message(
+            "A query keeps the database busy", query_sentence(self.query), _EXPLAIN_QUERY
+        )
+
 
 @dataclass(frozen=True)
 class TransactionLockWait(FallbackRule):
@@ -164,6 +203,9 @@ class TransactionLockWait(FallbackRule):
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Match any such wait, with the holder and the query as far as they are known."""
         return cls(bottleneck.program.lock_holder, bottleneck.program.blocked_query)
+
+    def message(self) -> Message:
+        return _lock_wait_message("", self.holder, self.query)
 
 
 @dataclass(frozen=True)
@@ -188,6 +230,10 @@ class QueryBlocked(BottleneckRule):
             return None
         return cls(program.lock_holder, program.blocked_query)
 
+    def message(self) -> Message:
+        headline = "A query waits for another transaction's lock"
+        return _lock_wait_message(headline, self.holder, self.query)
+
 
 @dataclass(frozen=True)
 class SlowQuery(BottleneckRule):
@@ -205,3 +251,15 @@ class SlowQuery(BottleneckRule):
         if not checks.holds("the awaited query is known", bool(query)):
             return None
         return cls(query)
+
+    def message(self) -> Message:
+        return Message("Slow database query", query_sentence(self.query), _EXPLAIN_QUERY)
+
+
+def _lock_wait_message(headline: str, holder: str, query: str) -> Message:
+    sentences = optional("The lock is held by ", holder, ". ")
+    sentences += optional('The blocked query is "', query, '".')
+    # The collector marks a holder that in turn waits for the blocked transaction.
+    is_deadlock = "deadlock" in holder
+    fix = "lock rows in the same order everywhere" if is_deadlock else COMMIT_SOONER
+    return Message(headline, sentences.strip(), fix)

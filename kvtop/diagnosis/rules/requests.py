@@ -11,10 +11,12 @@ from typing import Self
 from kvtop.analysis.requests.routes import SLOW_SECONDS, Route
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Request
+from kvtop.diagnosis.messages import endpoints
+from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import StandaloneRule
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
-from kvtop.diagnosis.units import Unit
+from kvtop.diagnosis.units import Unit, percent
 from kvtop.events.exchanges import DATABASE_ERROR
 
 
@@ -72,6 +74,9 @@ class SlowEndpoint(StandaloneRule):
             return cls(route)
         return None
 
+    def message(self) -> Message:
+        return endpoints.describe(self.route)
+
     @property
     def cost(self) -> float:
         """Clients are known to wait, which outranks any share of time that may not matter."""
@@ -116,6 +121,18 @@ class FailingEndpoint(StandaloneRule):
             return None
         codes = (status for status, _ in statuses.most_common() if re.fullmatch(r"5\d\d", status))
         return cls(route.name, route.error_share, route.count, next(codes, ""))
+
+    def message(self) -> Message:
+        """Say that most responses of a route are errors."""
+        fails = f"fails: {percent(self.error_share)} of its {self.responses:,} responses are errors"
+        fails += f" ({self.status})" if self.status else ""
+        return Message(
+            first_that_fits(
+                f"{self.route} {fails}", f"{endpoints.short_route(self.route)} {fails}"
+            ),
+            "Its latency includes these responses.",
+            "look for the error in the server's log",
+        )
 
     @property
     def cost(self) -> float:

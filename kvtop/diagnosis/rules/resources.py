@@ -6,11 +6,17 @@ from dataclasses import dataclass
 from typing import ClassVar, Self
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.diagnosis.messages.advice import SET_NODELAY
+from kvtop.diagnosis.messages.base import Message
+from kvtop.diagnosis.messages.phrases import NAGLE_DETAIL
 from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.rules.base import ProcessRule, StandaloneRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation
-from kvtop.diagnosis.units import Unit
+from kvtop.diagnosis.units import Unit, percent
+from kvtop.util.formatting import rounded_number, size_text
+
+_RAISE_CGROUP_LIMIT = "raise the limit of its container or service (cgroup)"
 
 
 @dataclass(frozen=True)
@@ -38,6 +44,13 @@ class ProcessStopped(StandaloneRule):
         """It takes all of that process's time."""
         return 1.0
 
+    def message(self) -> Message:
+        return Message(
+            f"{self.label} is stopped",
+            "A signal such as SIGSTOP or Ctrl-Z has suspended it.",
+            f"resume it with kill -CONT {self.pid}",
+        )
+
 
 @dataclass(frozen=True)
 class CpuThrottled(ProcessRule):
@@ -62,6 +75,13 @@ class CpuThrottled(ProcessRule):
             return None
         return cls(share, process.intervals[-1].cpu.quota_cores)
 
+    def message(self) -> Message:
+        return Message(
+            f"CPU throttled {percent(self.throttled_share)} of the time",
+            f"Its cgroup has used up its CPU limit of {rounded_number(self.quota_cores)} cores.",
+            f"{_RAISE_CGROUP_LIMIT}, or use less CPU",
+        )
+
     @property
     def cost(self) -> float:
         """From a third of the time on, it outranks a function that has all of the CPU time."""
@@ -84,6 +104,11 @@ class NagleOnResponses(ProcessRule):
         if not checks.holds("small segments mostly wait for an ACK", process.is_delayed_by_nagle):
             return None
         return cls()
+
+    def message(self) -> Message:
+        return Message(
+            "Nagle's algorithm delays responses by up to 40 ms", NAGLE_DETAIL, SET_NODELAY
+        )
 
     @property
     def cost(self) -> float:
@@ -111,6 +136,14 @@ class ListenBacklogFull(ProcessRule):
         if not checks.passes(cls.MIN_DROPS_PER_SECOND, rate):
             return None
         return cls(rate)
+
+    def message(self) -> Message:
+        return Message(
+            f"Listen backlog full: {rounded_number(self.drops_per_second)} "
+            "connections dropped per second",
+            "Each of these clients retries after 1 s.",
+            "raise the backlog of listen(), or accept connections sooner",
+        )
 
     @property
     def cost(self) -> float:
@@ -143,6 +176,14 @@ class MemoryLimitReached(ProcessRule):
             return None
         return cls(max(interval.memory.reached_limit for interval in process.intervals), rate)
 
+    def message(self) -> Message:
+        pages = rounded_number(self.major_faults_per_second)
+        return Message(
+            f"Memory limit of {size_text(self.limit_bytes)} reached",
+            f"Its cgroup is full, so it rereads {pages} pages per second from disk (major faults).",
+            f"{_RAISE_CGROUP_LIMIT}, or use less memory",
+        )
+
     @property
     def cost(self) -> float:
         """It is the cause of the disk waits, so it ranks at least as high as they do."""
@@ -172,6 +213,13 @@ class FileLimitReached(ProcessRule):
         if not checks.passes(cls.MIN_SHARE_OF_LIMIT, (latest.io.open_files or 0) / limit):
             return None
         return cls(limit)
+
+    def message(self) -> Message:
+        return Message(
+            f"Limit of {self.limit:,} open files reached",
+            "It has no file descriptors left for new files or connections.",
+            "close unused files, or raise the limit (ulimit -n, LimitNOFILE=)",
+        )
 
     @property
     def severity(self) -> Severity:
@@ -224,6 +272,13 @@ class ThreadLeak(GrowthRule):
             return None
         return cls._from_process(process, process.intervals[-1].thread_count, growth)
 
+    def message(self) -> Message:
+        return Message(
+            f"Thread leak: {rounded_number(self.growth_per_second)} more threads every second",
+            f"It has {self.current:,.0f} threads now.",
+            "let finished threads exit, or use a thread pool",
+        )
+
 
 @dataclass(frozen=True)
 class FileLeak(GrowthRule):
@@ -248,3 +303,11 @@ class FileLeak(GrowthRule):
         if not checks.passes(cls.MIN_SECONDS, process.seconds):
             return None
         return cls._from_process(process, process.intervals[-1].io.open_files or 0, growth)
+
+    def message(self) -> Message:
+        return Message(
+            f"File descriptor leak: {rounded_number(self.growth_per_second)} "
+            "more open files every second",
+            f"It has {self.current:,.0f} open files now.",
+            "close files and sockets after use",
+        )

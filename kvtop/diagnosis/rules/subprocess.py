@@ -8,16 +8,21 @@ from typing import Self
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.wall_time.thread_state import MIN_SPAWNS_PER_SECOND
 from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.messages.base import Message
+from kvtop.diagnosis.messages.phrases import function_location, function_name, optional
 from kvtop.diagnosis.metrics import ProgramMetrics, command_name
 from kvtop.diagnosis.model import Kind, Severity
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, StandaloneRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
-from kvtop.diagnosis.units import Unit
+from kvtop.diagnosis.units import Unit, percent
 from kvtop.events import KernelState
 from kvtop.profile.hotspots import share_with
 from kvtop.profile.model import Profile
 from kvtop.profile.stacks import merge_counts
+from kvtop.util.formatting import duration_text, listing, rounded_number
+
+_SPEED_UP_CHILD = "speed up that process, or do other work while it runs"
 
 
 @dataclass(frozen=True)
@@ -26,6 +31,9 @@ class ChildWait(FallbackRule):
 
     id = "child-wait"
     kind = Kind.CHILD
+
+    def message(self) -> Message:
+        return Message(recommendation=_SPEED_UP_CHILD)
 
 
 @dataclass(frozen=True)
@@ -59,6 +67,17 @@ class SlowChild(BottleneckRule):
             cls.MIN_STARTS, starts
         )
         return cls(commands, children.function, rate if restarts else 0.0)
+
+    def message(self) -> Message:
+        sentences = []
+        if self.function is not None:
+            sentences.append(f"The child spends its time in {function_location(self.function)}.")
+        if self.starts_per_second:
+            sentences.append(f"A new one is started {_per_minute(self.starts_per_second)}.")
+        headline = f"Slow child process: {', '.join(self.commands)}"
+        if self.function is not None:
+            headline += f" runs {function_name(self.function)}"
+        return Message(headline, " ".join(sentences), _SPEED_UP_CHILD)
 
 
 def _busiest_leaf_command(program: ProgramMetrics) -> tuple[str, ...]:
@@ -103,6 +122,14 @@ class SlowImports(BottleneckRule):
         rate = bottleneck.program.processes_started_per_second
         return cls(share, snapshot.children.commands, rate)
 
+    def message(self) -> Message:
+        started = f" is started {_per_minute(self.starts_per_second)}."
+        return Message(
+            f"Python imports use {percent(self.cpu_share)} of CPU time",
+            optional("A new ", " or ".join(self.commands), f" process{started}"),
+            "import less at start-up, or handle many tasks in one process",
+        )
+
 
 @dataclass(frozen=True)
 class ProcessChurn(BottleneckRule):
@@ -136,6 +163,13 @@ class ProcessChurn(BottleneckRule):
         if not checks.holds("no application function dominates the children", has_no_hot_function):
             return None
         return cls(rate, snapshot.children.most_started)
+
+    def message(self) -> Message:
+        return Message(
+            f"At least {rounded_number(self.starts_per_second)} processes are started per second",
+            optional("The program often starts ", listing(self.commands), "."),
+            "do the work in-process, or give each child many tasks",
+        )
 
 
 @dataclass(frozen=True)
@@ -178,6 +212,12 @@ class ThreadChurn(BottleneckRule):
             return None
         return cls(rate)
 
+    def message(self) -> Message:
+        return Message(
+            f"{rounded_number(self.starts_per_second)} threads are started per second",
+            recommendation="reuse threads from a pool",
+        )
+
 
 @dataclass(frozen=True)
 class ProcessCrashed(StandaloneRule):
@@ -200,3 +240,17 @@ class ProcessCrashed(StandaloneRule):
     def cost(self) -> float:
         """It outranks any slowness."""
         return 4.0
+
+    def message(self) -> Message:
+        detail = f"That was seen {duration_text(self.seconds_into_run)} into the run."
+        if self.crashes > 1:
+            detail += f" It is the latest of {self.crashes:,} such exits."
+        if self.signal == "SIGKILL":
+            advice = "check dmesg for the OOM killer, and the parent's log for a timeout"
+            return Message(f"{self.label} was killed by SIGKILL", detail, advice)
+        advice = "read its error output, or open its core dump (ulimit -c, coredumpctl)"
+        return Message(f"{self.label} crashed with {self.signal}", detail, advice)
+
+
+def _per_minute(per_second: float) -> str:
+    return f"{rounded_number(60 * per_second)} times per minute"

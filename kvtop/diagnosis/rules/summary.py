@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.app_frames import AppFunction, with_application_names
-from kvtop.analysis.client_load import LoadSummary
-from kvtop.analysis.cluster_health import ClusterHealth
 from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.requests.slow_route import SlowRoute
+from kvtop.diagnosis.messages import endpoints
+from kvtop.diagnosis.messages.base import Message
+from kvtop.diagnosis.messages.command import run_headline
+from kvtop.diagnosis.messages.phrases import MIN_UNNAMED_SHARE_TO_MENTION, function_location
 from kvtop.diagnosis.model import Kind, Severity
 from kvtop.diagnosis.rules.base import Rule
+from kvtop.diagnosis.units import percent
+from kvtop.util.formatting import duration_text, listing, rounded_number
+from kvtop.util.sanitize import safe_text
 
 
 @dataclass(frozen=True)
@@ -29,25 +34,6 @@ class Summary(Rule):
 
 
 @dataclass(frozen=True)
-class ClusterHealthy(Summary):
-    """A cluster has a leader and all of its nodes, and keeps up with its load."""
-
-    id = "cluster-healthy"
-    has_own_headline = True
-
-    health: ClusterHealth = field(compare=False)
-    load: LoadSummary | None
-    has_new_load: bool = False
-    """Whether the load has changed too recently to say that."""
-    was_below_target: bool = False
-
-    @property
-    def is_slow(self) -> bool:
-        """Whether it keeps up only with a high latency."""
-        return self.load is not None and self.load.is_slow
-
-
-@dataclass(frozen=True)
 class CommandTime(Summary):
     """A command ran to its end, and this is the main part of its run time."""
 
@@ -55,6 +41,9 @@ class CommandTime(Summary):
     has_own_headline = True
 
     account: RunAccount
+
+    def message(self) -> Message:
+        return Message(run_headline(self.account), _cores_sentence(self.account))
 
 
 @dataclass(frozen=True)
@@ -71,6 +60,14 @@ class Serving(Summary):
     main_route: SlowRoute | None = None
     """The route that takes the most time in total, if one row has most of that."""
 
+    def message(self) -> Message:
+        latencies = f"p50 {duration_text(self.p50)}, p99 {duration_text(self.p99)}"
+        headline = f"Serving {rounded_number(self.rate)} req/s: {latencies}"
+        busiest = f"The busiest thread is busy {percent(self.busy_share)}."
+        if self.main_route is None:
+            return Message(headline, busiest)
+        return Message(headline, f"{endpoints.largest_row_sentence(self.main_route)} {busiest}")
+
 
 @dataclass(frozen=True)
 class RequestsUnknown(Summary):
@@ -84,6 +81,17 @@ class RequestsUnknown(Summary):
     """The request tracer's status message, if it cannot run."""
     multiplexed: tuple[str, ...] = ()
 
+    def message(self) -> Message:
+        if self.multiplexed:
+            return Message(
+                f"Busy {percent(self.busy_share)}; request latency is not measurable",
+                f"Requests on {listing(self.multiplexed)} are multiplexed.",
+                "send the server's OpenTelemetry spans to kvtop --otlp",
+            )
+        reason, _, fix = self.reason.removesuffix(".").partition("; ")
+        headline = f"Busy {percent(self.busy_share)}; requests are not measured"
+        return Message(headline, f"{reason}.", fix)
+
 
 @dataclass(frozen=True)
 class LongPolling(Summary):
@@ -95,6 +103,14 @@ class LongPolling(Summary):
     latency_seconds: float | None
     function: AppFunction | None
 
+    def message(self) -> Message:
+        detail = ""
+        if self.function is not None:
+            detail += f"They wait in {function_location(self.function)}. "
+        if self.latency_seconds is not None:
+            detail += f"Each request takes about {duration_text(self.latency_seconds)}."
+        return Message("Clients wait for events (long polling) or for a timer", detail.strip())
+
 
 @dataclass(frozen=True)
 class Sleeping(Summary):
@@ -105,6 +121,10 @@ class Sleeping(Summary):
 
     sleep_share: float
     function: AppFunction
+
+    def message(self) -> Message:
+        location = function_location(self.function)
+        return Message(f"Idle {percent(self.sleep_share)}: {location} sleeps")
 
 
 @dataclass(frozen=True)
@@ -119,6 +139,13 @@ class BriefChildren(Summary):
     """Their share of the program's CPU samples."""
     function: AppFunction | None
 
+    def message(self) -> Message:
+        headline = f"Short-lived child processes use {percent(self.cpu_share)} of CPU time"
+        detail = f"They run {listing([safe_text(command) for command in self.commands])}."
+        if self.function is not None:
+            detail += f" The hottest function is {function_location(self.function)}."
+        return Message(headline, detail)
+
 
 @dataclass(frozen=True)
 class Idle(Summary):
@@ -129,6 +156,11 @@ class Idle(Summary):
     has_left_out_processes: bool = False
     """Whether there are processes that kvtop does not watch, and that may do the work."""
 
+    def message(self) -> Message:
+        if self.has_left_out_processes:
+            return Message("Unknown: the watched processes are idle, but others are left out")
+        return Message("Idle: all threads are waiting for work")
+
 
 @dataclass(frozen=True)
 class Unobserved(Summary):
@@ -137,6 +169,9 @@ class Unobserved(Summary):
     id = "unobserved"
 
     share: float
+
+    def message(self) -> Message:
+        return Message(f"Unknown: {percent(self.share)} of a thread's time was not observed")
 
 
 @dataclass(frozen=True)
@@ -151,6 +186,16 @@ class Busy(Summary):
     """Whether there are enough samples to say that no function stands out."""
     is_mostly_waiting: bool = False
     """Whether most of the busy time is other waits, of which no function is named."""
+
+    def message(self) -> Message:
+        headline = f"Busy {percent(self.busy_share)}"
+        if self.is_mostly_waiting:
+            headline += ", mostly in waits"
+        if self.is_mostly_runnable:
+            headline += ", mostly waiting for a CPU"
+        if self.is_spread_out:
+            headline += ". No single function stands out"
+        return Message(headline)
 
 
 @dataclass(frozen=True)
@@ -173,3 +218,26 @@ class EventHotspot(Summary):
             return cls(event, functions[0], functions[0].self_share, unnamed_share=1.0)
         unnamed_share = 1 - sum(function.self_share for function in named)
         return cls(event, named[0], named[0].self_share, unnamed_share)
+
+    def message(self) -> Message:
+        location = function_location(self.function)
+        share = f"{percent(self.share)} of {self.event}"
+        if self.unnamed_share < MIN_UNNAMED_SHARE_TO_MENTION:
+            return Message(f"{location} causes {share}")
+        if self.unnamed_share == 1:
+            return Message(
+                f"Which function of the program causes {self.event} is unknown",
+                f"{location} has {percent(self.share)} of the samples.",
+            )
+        return Message(
+            f"{location} causes at least {share}",
+            f"No function of the program is known for {percent(self.unnamed_share)} of them.",
+        )
+
+
+def _cores_sentence(account: RunAccount) -> str:
+    """Return ``It used 1.1 of 2 cores.``, or "" for a single thread, whose parts show that."""
+    if not account.has_several_threads:
+        return ""
+    available = f" of {account.cores}" if account.cores > 1 else ""
+    return f"It used {account.cores_used:.1f}{available} cores."

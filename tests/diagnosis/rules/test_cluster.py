@@ -8,7 +8,8 @@ from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.requests.evidence import DiskBoundWrites
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Severity
-from kvtop.diagnosis.rules.cluster import NewLeader, NodeDown, NoQuorum, Overloaded, SlowRequests
+from kvtop.diagnosis.rules.cluster import NewLeader, NodeDown, NoQuorum
+from kvtop.diagnosis.rules.cluster_load import Overloaded, SlowRequests
 from kvtop.diagnosis.rules.cpu import CpuHotspot
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.events import (

@@ -9,20 +9,20 @@ from kvtop.diagnosis.context import Calls
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
     DominantWorkRule,
-    InterpretedCode,
-    JitSymbolsMissing,
-    JvmOverhead,
     MemoryCopying,
-    PhpRecompiling,
     RegexMatching,
-    SmallIo,
-    SmallRequests,
-    SymbolsMissing,
-    SyscallOverhead,
     TracingOverhead,
     UnevenLoad,
     UnoptimizedBuild,
 )
+from kvtop.diagnosis.rules.runtimes import (
+    InterpretedCode,
+    JitSymbolsMissing,
+    JvmOverhead,
+    PhpRecompiling,
+    SymbolsMissing,
+)
+from kvtop.diagnosis.rules.syscalls import SmallIo, SmallRequests, SyscallOverhead
 from kvtop.events import (
     PipelineStats,
     StackIssue,

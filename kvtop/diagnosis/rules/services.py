@@ -1,0 +1,317 @@
+"""Rules for each service of a machine (`kvtop -a`): what it uses too much of."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from dataclasses import dataclass
+from typing import Self
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.memory_trend import memory_trend
+from kvtop.analysis.services import private_memory_over_time
+from kvtop.diagnosis.machine_snapshot import MachineSnapshot, ServiceName
+from kvtop.diagnosis.messages.base import Message
+from kvtop.diagnosis.messages.phrases import join_sentences, rough_span
+from kvtop.diagnosis.messages.services import rate_text, service_headline, share_sentence
+from kvtop.diagnosis.model import Kind, View
+from kvtop.diagnosis.rules.base import StandaloneRule
+from kvtop.diagnosis.rules.memory import MemoryGrowth, find_allocators
+from kvtop.diagnosis.rules.resources import CpuThrottled
+from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
+from kvtop.diagnosis.units import Unit, percent
+from kvtop.events import MachineActivity, ServiceActivity, pid_on_host
+from kvtop.util.formatting import listing, plural, rounded_number, significant, size_text
+
+SATURATED_SHARE = 0.9
+MIN_CORES_OF_BUSY_SERVICE = 0.25
+COST_OF_LEAK = 0.1
+"""Anything that is slow now comes first."""
+
+
+@dataclass(frozen=True)
+class ServiceRule(StandaloneRule):
+    """Applied to every service that did anything."""
+
+    view = View.FLAMEGRAPH
+
+    service: ServiceName
+    function: AppFunction | None
+    """Its shares are of the service's own time."""
+
+    @classmethod
+    @abstractmethod
+    def detect(
+        cls, snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation
+    ) -> Self | None:
+        """Return the evidence, or None if the rule does not match."""
+
+
+@dataclass(frozen=True)
+class ServiceThrottled(ServiceRule):
+    """The cgroup of a service has used up its CPU quota."""
+
+    id = "service-throttled"
+    kind = Kind.CPU_LIMIT
+
+    throttled_share: float
+    quota_cores: float
+
+    MIN_THROTTLED_SHARE = CpuThrottled.MIN_THROTTLED_SHARE
+
+    @classmethod
+    def detect(
+        cls, snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation
+    ) -> Self | None:
+        """Measure the time in which the cgroup was throttled."""
+        if not checks.passes(cls.MIN_THROTTLED_SHARE, activity.throttled_share):
+            return None
+        function = snapshot.hottest_function(activity)
+        return cls(
+            ServiceName.of(activity), function, activity.throttled_share, activity.quota_cores
+        )
+
+    def message(self) -> Message:
+        """Describe a service that is limited by its CPU quota."""
+        service = self.service
+        owner = f"Its container {service.container}" if service.container else "Its cgroup"
+        cores = f"{rounded_number(self.quota_cores)} core{'' if self.quota_cores == 1 else 's'}"
+        return Message(
+            service_headline(service, f"is throttled {percent(self.throttled_share)} of the time"),
+            join_sentences(
+                f"{owner} has used up its CPU limit of {cores}.",
+                share_sentence(self.function, "its CPU time"),
+            ),
+            "raise the limit of its container or service (cgroup), or use less CPU",
+        )
+
+    @property
+    def cost(self) -> float:
+        """The share of the time in which it could not run."""
+        return self.throttled_share
+
+
+@dataclass(frozen=True)
+class ProcessStorm(ServiceRule):
+    """A service spends its CPU time on many short-lived processes."""
+
+    id = "process-storm"
+    kind = Kind.PROCESSES
+
+    cores: float
+    cpus: int
+    starts_per_second: float
+    is_own_rate: bool
+    """Without perf, only the rate of the whole machine is known, which includes threads."""
+    programs: tuple[str, ...] = ()
+
+    MIN_CORES = AtLeast(MIN_CORES_OF_BUSY_SERVICE, Unit.CORES, "Less slows nothing else down.")
+    MIN_EXITED_SHARE = AtLeast(0.5, Unit.SHARE, "Otherwise its lasting processes do the work.")
+    MIN_STARTS = AtLeast(50, Unit.PER_SECOND, "A build starts fewer, and they do real work.")
+
+    @classmethod
+    def detect(
+        cls, snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation
+    ) -> Self | None:
+        """Measure the CPU time of the processes that have exited, and how many start."""
+        machine, cores = snapshot.machine, activity.cpu_cores
+        if not checks.passes(cls.MIN_CORES, cores):
+            return None
+        if not checks.passes(cls.MIN_EXITED_SHARE, activity.exited_cores / cores):
+            return None
+        is_own_rate = any(each.start_rate for each in machine.services)
+        rate = activity.start_rate if is_own_rate else machine.fork_rate
+        if not checks.passes(cls.MIN_STARTS, rate):
+            return None
+        name, programs = ServiceName.of(activity), snapshot.brief_programs(activity)
+        function = snapshot.hottest_function(activity)
+        return cls(name, function, cores, machine.cpus, rate, is_own_rate, programs)
+
+    def message(self) -> Message:
+        """Describe a service that starts many short-lived processes."""
+        rate = rounded_number(significant(self.starts_per_second, 2))
+        cores = _cores(self.cores, self.cpus)
+        if self.is_own_rate:
+            predicate, detail = f"starts {rate} processes per second", f"With them it uses {cores}."
+        else:
+            predicate = f"uses {cores} on short-lived processes"
+            detail = f"The machine starts {rate} processes and threads per second."
+        programs = f"They run {listing(self.programs)}." if self.programs else ""
+        return Message(
+            service_headline(self.service, predicate),
+            join_sentences(detail, programs, share_sentence(self.function, "its own CPU time")),
+            "handle many items in one process, instead of starting one for each",
+        )
+
+    @property
+    def cost(self) -> float:
+        """Its share of the machine's CPUs."""
+        return ratio(self.cores, self.cpus)
+
+
+@dataclass(frozen=True)
+class ServiceCpuBound(ServiceRule):
+    """A service keeps a thread busy all the time, or has a large part of saturated CPUs.
+
+    Using several cores of a machine that has more to spare is no problem.
+    """
+
+    id = "service-cpu-bound"
+    kind = Kind.CPU
+
+    cores: float
+    cpus: int
+    is_saturated: bool
+    """Whether the machine has no CPU time to spare."""
+
+    MIN_CORES = AtLeast(MIN_CORES_OF_BUSY_SERVICE, Unit.CORES, "Less slows nothing else down.")
+    MIN_UTILIZATION = AtLeast(SATURATED_SHARE, Unit.SHARE, "From here on, threads queue for a CPU.")
+    MIN_SHARE_OF_CPUS = AtLeast(0.3, Unit.SHARE, "Stopping a smaller service would not help much.")
+    MIN_THREAD_SHARE = AtLeast(
+        0.8, Unit.SHARE, "Work queues up behind a thread that is runnable for this long."
+    )
+
+    @classmethod
+    def detect(
+        cls, snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation
+    ) -> Self | None:
+        """Check whether the machine's CPUs, or one thread, are at their limit."""
+        machine, cores = snapshot.machine, activity.cpu_cores
+        if not checks.passes(cls.MIN_CORES, cores):
+            return None
+        is_saturated = checks.passes(cls.MIN_UTILIZATION, utilization_by_others(machine))
+        is_main_user = is_saturated and checks.passes(
+            cls.MIN_SHARE_OF_CPUS, ratio(cores, machine.cpus)
+        )
+        if not (is_main_user or checks.passes(cls.MIN_THREAD_SHARE, activity.busiest_thread_share)):
+            return None
+        function = snapshot.hottest_function(activity)
+        return cls(ServiceName.of(activity), function, cores, machine.cpus, is_saturated)
+
+    def message(self) -> Message:
+        """Describe a service that is limited by CPU time."""
+        service, function = self.service, self.function
+        limit = "The CPUs are saturated." if self.is_saturated else "One thread hardly ever rests."
+        advice = f"find out what it computes ({_attach_to(service)} that)"
+        if function is not None:
+            advice = "make that function cheaper"
+        if self.is_saturated:
+            advice += ", or lower the service's priority with renice"
+        return Message(
+            service_headline(service, f"uses {_cores(self.cores, self.cpus)}", function),
+            join_sentences(limit, share_sentence(function, "its CPU time")),
+            advice,
+        )
+
+    @property
+    def cost(self) -> float:
+        """Its share of the machine's CPUs."""
+        return ratio(self.cores, self.cpus)
+
+
+@dataclass(frozen=True)
+class ServiceMemoryGrowth(ServiceRule):
+    """The private memory of a service grows steadily, by the thresholds of `memory-growth`."""
+
+    id = "service-memory-growth"
+    kind = Kind.MEMORY
+    view = View.TIMELINE
+
+    memory: int
+    growth_per_second: float
+    seconds_left: float
+    """Until the machine has no memory available, at this rate."""
+    fault_share: float = 0.0
+    """The CPU time in page faults, if the function was found by its CPU time instead of by them."""
+
+    @classmethod
+    def detect(
+        cls, snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation
+    ) -> Self | None:
+        """Look for fast growth in the last seconds, and then for slow growth in the window."""
+        growth = cls._growth(snapshot, activity, checks)
+        if not growth:
+            return None
+        no_heap = "it has no heap that fills up first, as a JVM has"
+        if not checks.holds(no_heap, not snapshot.fills_heap(activity)):
+            return None
+        machine = snapshot.machine
+        seconds_left = max(0, machine.memory_total - machine.memory_used) / growth
+        function, fault_share = cls._allocator(snapshot, activity)
+        name = ServiceName.of(activity)
+        return cls(name, function, activity.memory, growth, seconds_left, fault_share)
+
+    @staticmethod
+    def _allocator(
+        snapshot: MachineSnapshot, activity: ServiceActivity
+    ) -> tuple[AppFunction | None, float]:
+        """Return the function with most page faults, and the value for ``fault_share``."""
+        faults = snapshot.page_faults(activity)
+        allocators = find_allocators(snapshot.stacks, faults)
+        if allocators.functions:
+            return allocators.functions[0], 0.0
+        # A runtime's stacks are read too rarely here to match them to single faults. But if all
+        # other functions together have less than half the time of the faults, this one has most.
+        hottest, fault_share = (
+            snapshot.hottest_function(activity),
+            snapshot.fault_share(activity, faults),
+        )
+        if hottest and allocators.samples and 1 - hottest.total_share < fault_share / 2:
+            return hottest, fault_share
+        return None, 0.0
+
+    @staticmethod
+    def _growth(snapshot: MachineSnapshot, activity: ServiceActivity, checks: Evaluation) -> float:
+        ranges = [snapshot.intervals]
+        if len(snapshot.longer_intervals) > len(snapshot.intervals):
+            ranges.append(snapshot.longer_intervals)
+        for intervals in ranges:
+            points = private_memory_over_time(intervals, activity.service.pid)
+            trend = memory_trend(points)
+            if MemoryGrowth.is_steady(trend, checks) and MemoryGrowth.is_significant(
+                trend.bytes_per_second,
+                activity.private_memory,
+                seconds=points[-1][0] - points[0][0],
+                is_server=bool(activity.service.ports),
+                checks=checks,
+            ):
+                return trend.bytes_per_second
+        return 0.0
+
+    def message(self) -> Message:
+        """Describe a service that may leak memory."""
+        growth = f"grows by {rate_text(self.growth_per_second)}"
+        origin = share_sentence(self.function, "its sampled page faults")
+        if self.fault_share:
+            whole = f"its CPU time, and page faults take {percent(self.fault_share)}"
+            origin = share_sentence(self.function, whole)
+        advice = "release what is no longer needed, and bound caches and queues"
+        if self.function is None:
+            pid = pid_on_host(self.service.pid)
+            advice = f"attach to it (enter, or kvtop {pid}) to look for the function that allocates"
+        return Message(
+            service_headline(self.service, growth, self.function),
+            join_sentences(
+                f"Its memory has reached {size_text(self.memory)}, which may be a leak.",
+                f"The machine's free memory lasts about {rough_span(self.seconds_left)}.",
+                origin,
+            ),
+            advice,
+        )
+
+    @property
+    def cost(self) -> float:
+        """A leak leads only if memory is about to run out."""
+        return max(COST_OF_LEAK, MemoryGrowth.cost_with(self.seconds_left))
+
+
+def utilization_by_others(machine: MachineActivity) -> float:
+    """Return the share of the CPU time that kvtop leaves, which is in use."""
+    return ratio(machine.busy_cores - machine.own_cores, machine.cpus - machine.own_cores)
+
+
+def _cores(cores: float, cpus: int) -> str:
+    return f"{cores:.1f} of {plural(cpus, 'core')}"
+
+
+def _attach_to(service: ServiceName) -> str:
+    return f"kvtop {pid_on_host(service.pid)} shows"
