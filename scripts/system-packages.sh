@@ -85,7 +85,6 @@ if [ "$mode" = test-all ]; then
     want strace strace strace strace
     want chromium chromium chromium chromium
     want npm npm npm npm
-    want ssh openssh-client openssh-clients openssh
     want debuginfod-find debuginfod elfutils-debuginfod-client debuginfod
     want redis-cli redis-tools redis redis
     want etcd etcd-server etcd etcd
@@ -94,10 +93,8 @@ if [ "$mode" = test-all ]; then
     want tc iproute2 iproute-tc iproute2
     want zsh zsh zsh zsh
     want fish fish fish fish
-    want tcsh tcsh tcsh tcsh
     want_if_packaged puma puma
     if may_install_servers; then
-        want sshd openssh-server openssh-server openssh
         want redis-server redis-server redis redis
         want_if_packaged prometheus prometheus
         want nginx nginx nginx nginx

@@ -17,7 +17,6 @@ ABOVE_ANALYSIS = (
     "diagnosis",
     "fleet",
     "formats",
-    "remote",
     "report",
     "widgets",
 )

@@ -12,7 +12,7 @@ from enum import StrEnum
 from itertools import pairwise
 from statistics import median
 
-from kvtop.events import Marker, MarkerKind, NodeState, NodeStatus, Role, pid_on_host
+from kvtop.events import Marker, MarkerKind, NodeState, NodeStatus, Role
 from kvtop.state.history import ClusterHistory
 from kvtop.state.leadership import Election
 from kvtop.state.run_state import RunState
@@ -102,7 +102,7 @@ class NodeProblem:
     reason: str = ""
     """DOWN: how the process ended, if known. UNREACHABLE and FAILED: the error."""
     pid: int | None = None
-    """PAUSED: the PID on the node's own host."""
+    """PAUSED: the node's PID."""
     fdatasync_seconds: float | None = None
     """SLOW_DISK: the typical duration; None until the slowdown has been measured."""
     lag: Lag | None = None
@@ -283,8 +283,7 @@ def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
         return NodeProblem(name, ProblemKind.DOWN, reason=ended.text if ended else "")
     injected_pause = node.state is NodeState.PAUSED
     if injected_pause or _is_stopped(state, node):
-        pid = node.pid and pid_on_host(node.pid)
-        return NodeProblem(name, ProblemKind.PAUSED, injected=injected_pause, pid=pid)
+        return NodeProblem(name, ProblemKind.PAUSED, injected=injected_pause, pid=node.pid)
     if node.partitioned:
         return NodeProblem(name, ProblemKind.PARTITIONED, injected=True)
     if node.state is NodeState.STARTING:

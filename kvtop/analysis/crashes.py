@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kvtop.events import Marker
-from kvtop.state.run_state import RunState
+from kvtop.state.run_state import RunState, default_label
 from kvtop.state.threads import ObservedThread
 from kvtop.util.sanitize import safe_text
 
@@ -24,7 +24,7 @@ def as_at_exit(state: RunState, marker: Marker) -> Marker:
     exited_at = max(thread.end for thread in threads if thread.end <= marker.time)
     label = marker.label
     if main.command and main.name:
-        label = state.info.name_process(safe_text(main.name), main.pid)
+        label = default_label(safe_text(main.name), main.pid)
     text = marker.text.replace(marker.label, label, 1)
     return replace(marker, time=exited_at, label=label, text=text)
 
@@ -36,6 +36,6 @@ def _exited_main_thread(state: RunState, marker: Marker) -> ObservedThread | Non
             continue
         # A process that lived too briefly to be a target is labeled by its name.
         is_target = (marker.label, pid) in state.all_targets
-        if is_target or marker.label == state.info.name_process(main.name, pid):
+        if is_target or marker.label == default_label(main.name, pid):
             return main
     return None

@@ -37,7 +37,7 @@ class FunctionTrends:
 
         Args:
             scope: The time to divide.
-            label: One process or host, or None for all.
+            label: One process, or None for all.
             raw: Whether a sample counts for its innermost frame, or for the application's.
         """
         state = self._state

@@ -31,20 +31,14 @@ _SERVICE_RATES = (
 )
 
 
-def intervals_between(
-    state: RunState, start: float, end: float, host: str = ""
-) -> list[MachineActivity]:
-    """Return the intervals of one host that end after ``start`` and up to ``end``, oldest first."""
+def intervals_between(state: RunState, start: float, end: float) -> list[MachineActivity]:
+    """Return the intervals that end after ``start`` and up to ``end``, oldest first."""
     recent = takewhile(lambda interval: interval.time > start, reversed(state.activity.machine))
-    return [
-        interval
-        for interval in recent
-        if interval.time <= end and interval.host == host and interval.interval > 0
-    ][::-1]
+    return [interval for interval in recent if interval.time <= end and interval.interval > 0][::-1]
 
 
 def mean_activity(state: RunState, intervals: Sequence[MachineActivity]) -> MachineActivity:
-    """Return one interval for several of one host, with all services, the busiest first.
+    """Return one interval for several, with all services, the busiest first.
 
     Rates are means, and sizes are the latest. A service's mean is over the time since it started.
     """
@@ -59,11 +53,10 @@ def mean_activity(state: RunState, intervals: Sequence[MachineActivity]) -> Mach
     )
 
 
-def machine_means(state: RunState, start: float = -inf) -> list[MachineActivity]:
-    """Return the `mean_activity` of each host since a time; nothing unless it is the target."""
-    hosts = (state.info.hosts or ("",)) if state.info.is_machine else ()
-    by_host = (intervals_between(state, start, inf, host) for host in hosts)
-    return [mean_activity(state, intervals) for intervals in by_host if intervals]
+def machine_means(state: RunState, start: float = -inf) -> MachineActivity | None:
+    """Return the `mean_activity` since a time; None unless the machine is the target."""
+    intervals = intervals_between(state, start, inf) if state.info.is_machine else []
+    return mean_activity(state, intervals) if intervals else None
 
 
 def seconds_measured(state: RunState, machine: MachineActivity, pid: int) -> float:
@@ -80,9 +73,7 @@ def _mean_services(
     for interval in intervals:
         for activity in interval.services:
             readings[activity.service.pid].append((activity, interval.interval))
-    running = state.services.latest.get(last.host, {}) | {
-        activity.service.pid: activity for activity in last.services
-    }
+    running = state.services.latest | {activity.service.pid: activity for activity in last.services}
     whole = replace(last, interval=seconds)
     services = []
     for pid, latest in running.items():

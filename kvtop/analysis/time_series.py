@@ -2,7 +2,7 @@
 
 Every pane takes a metric from here, so that a table, a chart and the timeline show the same
 number for it. All functions return `Points` since ``start`` (monotonic seconds). ``label`` limits
-the result to one process or host; None means the whole target.
+the result to one process; None means the whole target.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from operator import itemgetter, sub
 from typing import TypeVar
 
 from kvtop.events import TASK_CLOCK, MachineActivity, ProcessActivity, Role
-from kvtop.profile.ring import host_of
 from kvtop.profile.series import Points, Series
 from kvtop.state.run_state import RunState
 
@@ -86,7 +85,7 @@ def latest(points: Points, now: float) -> float | None:
 def shown_labels(state: RunState, labels: Iterable[str], label: str | None) -> list[str]:
     """Return the labels that a view includes. A cluster's stress clients are not its target."""
     if label is not None:
-        return [candidate for candidate in labels if label in (candidate, host_of(candidate))]
+        return [candidate for candidate in labels if candidate == label]
     if not state.info.has_cluster:
         return list(labels)
     clients = {target.label for target in state.all_targets.values() if target.role is Role.CLIENT}
@@ -150,12 +149,8 @@ def activity_metric(
 def machine_metric(
     state: RunState, metric: Callable[[MachineActivity], float], start: float
 ) -> Points:
-    """Return the sum of a metric over all hosts."""
-    intervals = _since(state.activity.machine, start)
-    return sum_points(
-        [(interval.time, metric(interval)) for interval in intervals if interval.host == host]
-        for host in state.info.hosts or ("",)
-    )
+    """Return a metric of the whole machine."""
+    return [(interval.time, metric(interval)) for interval in _since(state.activity.machine, start)]
 
 
 def fdatasync_rate(state: RunState, start: float, label: str | None = None) -> Points:

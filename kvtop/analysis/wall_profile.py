@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import Slice
-from kvtop.events import WALL_CLOCK, ThreadState, pid_on_host
+from kvtop.events import WALL_CLOCK, ThreadState
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.model import CountsByThread, Profile, ProfileMeta
 from kvtop.profile.ring import Origin, SampleFilter
@@ -54,7 +54,7 @@ def _shown_stack(state: RunState, piece: Slice, options: WaitOptions) -> int:
     if options.shows_wakers and piece.waker:
         waker = state.threads.by_tid.get(piece.waker)
         name = waker.name if waker and waker.name else "thread"
-        added.append(Frame(f"woken by {name} ({pid_on_host(piece.waker)})", "", FrameKind.GROUP))
+        added.append(Frame(f"woken by {name} ({piece.waker})", "", FrameKind.GROUP))
     if piece.stack is not None and not added:
         return piece.stack
     frames = () if piece.stack is None else table.frames(piece.stack)

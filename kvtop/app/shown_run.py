@@ -314,13 +314,13 @@ class ShownRun:
             return ""
         return "machine" if self.origin.state.info.is_machine else "back"
 
-    def attach(self, service: Service, host: str) -> None:
+    def attach(self, service: Service) -> None:
         """Open the dashboard of one of the machine's services, until the user goes back."""
         from kvtop.app.visits import service_session
 
         if self.offers("attach"):
             notice = f"Attaching to {safe_text(service.name)} …"
-            self.visit(partial(service_session, self.session, service, host), notice)
+            self.visit(partial(service_session, self.session, service), notice)
 
     def visit(self, make_session: Callable[[], Session], notice: str) -> None:
         """Show ``notice`` while another session starts, and then that session."""

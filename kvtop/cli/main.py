@@ -80,7 +80,6 @@ options (before a program to start; otherwise anywhere):
   -o FILE.kvtop                record the run
   -F HZ                        sampling frequency (default: 99)
   --unit NAME, --container ID  profile a systemd unit or a container
-  --ssh [USER@]HOST            profile on another machine
 
 commands:
   record       watch                (as in perf: record, stat, top)

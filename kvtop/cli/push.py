@@ -80,7 +80,5 @@ def pushing(
 
 
 def _reject_unpushable(config: Config) -> None:
-    if len(config.ssh) > 1:
-        raise UsageError("--push labels all data with one host; run one kvtop watch for each.")
     if config.event and not is_cpu_time(config.event.lstrip("{").split(",")[0]):
         raise UsageError("--push stores CPU time, which that event does not measure; omit --event.")

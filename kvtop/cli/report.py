@@ -95,11 +95,6 @@ def add_arguments(
 @with_input_limits
 def run(arguments: argparse.Namespace) -> int:
     """Write the files and return the exit code. Raises UsageError for bad input."""
-    if arguments.split is Split.HOST and is_clickhouse_url(arguments.file):
-        raise UsageError(
-            "--split host does not apply to ClickHouse, which merges the hosts; select one with "
-            "&host=NAME in the URL. kvtop report lists the busiest."
-        )
     paths = arguments.output or [arguments.default_output or _named_after_input(arguments)]
     formats = {path: _format_of(path, arguments) for path in paths}
     # Render everything first, so that bad input overwrites nothing.

@@ -21,7 +21,7 @@ from kvtop.cli.metrics import serving_metrics
 from kvtop.cli.shutdown import Shutdown, print_saved_paths, run_event_loop, stop_recording
 from kvtop.cli.streams import open_stdout_substitute
 from kvtop.config.settings import Config, UsageError
-from kvtop.session import load_external_store, make_session
+from kvtop.session import make_session
 from kvtop.session.errors import StartError
 from kvtop.session.head_start import head_start
 from kvtop.util.async_tasks import cancel, first_completed
@@ -45,15 +45,10 @@ def run(config: Config) -> int:
         return run_session(config, None, exporter)
 
 
-def run_session(
-    config: Config, reporter: Reporter | None, exporter: Exporter | None, reconnect: bool = False
-) -> int:
-    """Run a session to its end, while ``exporter`` publishes its metrics. Returns the exit code.
-
-    A headless run restores a broken ssh connection only if ``reconnect`` is set.
-    """
+def run_session(config: Config, reporter: Reporter | None, exporter: Exporter | None) -> int:
+    """Run a session to its end, while ``exporter`` publishes its metrics. Returns the exit code."""
     with _printing_reports(config):
-        return run_event_loop(_run(config, reporter, exporter, reconnect))
+        return run_event_loop(_run(config, reporter, exporter))
 
 
 @contextmanager
@@ -91,14 +86,12 @@ async def show(session: Session, make_app: Callable[[Session], KvtopApp]) -> int
         print_saved_paths(session.saved_paths)
 
 
-async def _run(
-    config: Config, reporter: Reporter | None, exporter: Exporter | None, reconnect: bool
-) -> int:
+async def _run(config: Config, reporter: Reporter | None, exporter: Exporter | None) -> int:
     shutdown = Shutdown()
     async with head_start(config):
         if reporter is None and config.headless:
             reporter = _headless_reporter(config)
-        session = _make_session(config, reconnect=reconnect or reporter is None)
+        session = make_session(config)
         return await _run_to_end(session, reporter, exporter, shutdown)
 
 
@@ -188,9 +181,8 @@ async def _import_ui(session: Session, start: asyncio.Task[None]) -> None:
     sys.setswitchinterval(_SWITCH_INTERVAL)
     # The garbage collector would spend 15 ms scanning the new modules in vain.
     gc.disable()
-    if not session.config.ssh:
-        # The import takes 0.3 s. Start perf first, so that it can attach meanwhile.
-        await _wait_until_opened(session, start)
+    # The import takes 0.3 s. Start perf first, so that it can attach meanwhile.
+    await _wait_until_opened(session, start)
     await asyncio.to_thread(importlib.import_module, "kvtop.app.app")
     await _wait_until_opened(session, start)
 
@@ -206,16 +198,6 @@ async def _print_slow_start(session: Session, has_ui: bool) -> None:
             break
     if sys.stderr.isatty():
         print(f"kvtop: starting {session.waiting_for or 'up'} ...", file=sys.stderr)
-
-
-def _make_session(config: Config, reconnect: bool) -> Session:
-    external = load_external_store(config)
-    if not config.ssh and (external is None or not external.hosts):
-        return make_session(config)
-    from kvtop.remote.session import RemoteSession  # slow to import
-
-    # By default, a script gets an error if a connection breaks, rather than data with a gap.
-    return RemoteSession(config, reconnect=reconnect, own=external)
 
 
 async def _run_ui(

@@ -72,7 +72,7 @@ def parse_with_target(parser: ArgumentParser, argv: Sequence[str]) -> Namespace:
     if index is not None and (url := _LOCAL_SERVER_URL.fullmatch(argv[index])):
         argv = [*argv[:index], url["address"], *argv[index + 1 :]]
     options, command = split_command(argv)
-    if index is not None and not _is_remote(argv):
+    if index is not None:
         before, word, after = argv[:index], argv[index], argv[index + 1 :]
         if "/" in word:
             _check_program([*parser.prog.split(), *before], word, after)
@@ -87,7 +87,7 @@ def parse_with_target(parser: ArgumentParser, argv: Sequence[str]) -> Namespace:
 def as_file_command(parser: ArgumentParser, argv: Sequence[str]) -> list[str] | None:
     """Return the subcommand that opens the target, if that is a recording or a profile."""
     index = next(_operands(parser, argv), None)
-    if index is None or _is_remote(argv) or not _is_profile(argv[index]):
+    if index is None or not _is_profile(argv[index]):
         return None
     if "--once" in argv:
         others = [word for word in argv if word != "--once"]
@@ -129,8 +129,8 @@ def from_perf_command(parser: ArgumentParser, name: str, argv: Sequence[str]) ->
 
 
 def with_services_found(config: Config) -> Config:
-    """Replace names and ports by PIDs, unless a remote host does that. Raises AttachError."""
-    if config.ssh or not config.services:
+    """Replace names and ports by PIDs. Raises AttachError."""
+    if not config.services:
         return config
     from kvtop.collectors.targets.lookup import find_services  # --help must not wait for it
 
@@ -187,10 +187,6 @@ def _operands(parser: ArgumentParser, argv: Sequence[str]) -> Iterator[int]:
         # An optional value is never a program: --debug ./app must not write its log into ./app.
         if option is None or option.nargs == 0 or (option.nargs == "?" and _is_program_path(word)):
             yield index
-
-
-def _is_remote(argv: Sequence[str]) -> bool:
-    return any(word.partition("=")[0] == "--ssh" for word in split_command(argv)[0])
 
 
 def _is_program_path(word: str) -> bool:

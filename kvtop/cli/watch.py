@@ -219,7 +219,7 @@ def _why_traffic_is_unknown(config: Config) -> str:
     if config.no_bpf or config.no_requests:
         option = "--no-bpf" if config.no_bpf else "--no-requests"
         return f"requests are not measured with {option}; remove that option"
-    obstacle = None if config.ssh else why_unavailable()
+    obstacle = why_unavailable()
     if obstacle is None:
         return ""
     reason, fix = obstacle
@@ -284,15 +284,15 @@ def _watch_service(config: Config, watch: Watch, exporter: Exporter | None) -> i
     backoff, exit_code, last_error = 0.0, None, ""
     while True:
         time.sleep(backoff)
-        found = _wait_for_targets(config) if can_return and not config.ssh else config
+        found = _wait_for_targets(config) if can_return else config
         started_at = time.monotonic()
         try:
-            exit_code = run_session(found, watch.run, exporter, reconnect=True)
+            exit_code = run_session(found, watch.run, exporter)
         except UsageError as error:
             is_bad_usage = exit_code is None and not isinstance(error, NoTargetError)
             if is_bad_usage or not can_return:
                 raise
-            # The service exited before perf attached, or is not running yet on the remote host.
+            # The service exited before perf attached.
             if str(error) != last_error:
                 last_error = str(error)
                 _say(f"{last_error} Waiting for it.")
@@ -305,9 +305,8 @@ def _watch_service(config: Config, watch: Watch, exporter: Exporter | None) -> i
         if exit_code or watch.is_finished or not can_return:
             return exit_code or 0
         _restore_signal_handlers()
-        if not config.ssh:
-            # A PID that comes back is somebody else's.
-            config = replace(config, attach=tuple(filter(process_exists, config.attach)))
+        # A PID that comes back is somebody else's.
+        config = replace(config, attach=tuple(filter(process_exists, config.attach)))
         # Attaching costs a second of CPU time, so back off from a service in a crash loop.
         ended_soon = time.monotonic() - started_at < _MAX_BACKOFF_SECONDS
         backoff = min(2 * backoff + 1, _MAX_BACKOFF_SECONDS) if ended_soon else 0.0

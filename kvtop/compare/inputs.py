@@ -299,6 +299,6 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
 
 
 def _has_gap(state: RunState, start: float, end: float) -> bool:
-    """Return whether sampling of all targets was interrupted in this time."""
+    """Return whether sampling was interrupted in this time."""
     gaps = (marker for marker in state.markers.items if marker.kind is MarkerKind.GAP)
-    return any(start <= gap.time <= end for gap in gaps if not gap.label)
+    return any(start <= gap.time <= end for gap in gaps)

@@ -16,7 +16,7 @@ from typing import Annotated, Any
 
 from kvtop.config import values
 from kvtop.config.options import THEMES, Group, JoinWithCommas, Option, declared_options
-from kvtop.config.values import Address, ListenAddress
+from kvtop.config.values import ListenAddress
 from kvtop.linux.listeners import ListeningSocket
 from kvtop.linux.output_files import prepare_data_directory
 from kvtop.linux.owners import FirstOwners
@@ -101,17 +101,6 @@ class Config:
         f"receive OpenTelemetry spans to explain slow requests (default port: {DEFAULT_OTLP_PORT})",
         "PORT", values.integer(1024, values.MAX_PORT), implicit_value=str(DEFAULT_OTLP_PORT),
     )] = None
-    ssh: Annotated[tuple[Address, ...], Option(
-        Group.TARGET, "profile on remote hosts, which need perf and Python 3.11",
-        "[USER@]HOST[:PORT],...", values.hosts,
-    )] = ()
-    ssh_command: Annotated[tuple[str, ...], Option(
-        Group.TARGET, "ssh command and its options (default: {default[0]})",
-        "COMMAND", values.command_line,
-    )] = ("ssh",)
-    ssh_sudo: Annotated[bool, Option(
-        Group.TARGET, "use passwordless sudo on the remote hosts",
-    )] = False
 
     cluster: Annotated[str, Option(
         Group.CLUSTER,
@@ -468,27 +457,6 @@ def _check_targets(config: Config) -> None:
         raise UsageError("--command-log needs a command: kvtop --command-log FILE -- COMMAND.")
     if config.otlp is not None and not config.attaches:
         raise UsageError("--otlp needs a program: kvtop --otlp -- COMMAND, or --attach PID.")
-    if config.ssh:
-        _check_remote_targets(config)
-
-
-def _check_remote_targets(config: Config) -> None:
-    hosts = " or ".join(map(str, config.ssh))
-    if config.command:
-        raise UsageError(
-            f"--ssh cannot start a -- COMMAND; start it on {hosts}, then use --attach NAME."
-        )
-    if local_only := _flags_set(config, ("endpoints", "otlp")):
-        raise _conflict("--ssh", local_only[0])
-    if len(config.ssh) > 1 and config.attach:
-        raise UsageError(
-            "--attach PID works with one host, because PIDs differ: use --attach NAME."
-        )
-    if not config.attaches:
-        raise UsageError(
-            f"--ssh needs a target on {hosts}, for example a PID, a name, :PORT or "
-            "-a; the built-in cluster only runs locally."
-        )
 
 
 def _check_applies(option: Option, config: Config, has_target: bool) -> None:

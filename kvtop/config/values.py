@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import argparse
 import re
-import shlex
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
 from datetime import datetime, time, timedelta
 from ipaddress import ip_address
 from math import isfinite
@@ -26,9 +24,6 @@ UNIT_BYTES = {"KB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12, "MiB": 2.0**20, "GiB"
 _DWARF_STACK_SIZES = range(8, 65528 + 1, 8)
 """The kernel copies at most 64 KiB of a stack, in whole words."""
 _MIN_STORAGE_BYTES = 10e6
-_HOST_OR_USER = re.compile(r"[A-Za-z0-9_.][A-Za-z0-9_.+%-]*")
-"""It cannot start with "-", which ssh would take for an option."""
-_IPV6 = re.compile(r"[0-9A-Fa-f:]*:[0-9A-Fa-f:.]*(%[A-Za-z0-9_.-]+)?")
 _BRACKETED_HOST = re.compile(r"\[(?P<host>[^\[\]]*)\](?::(?P<port>[0-9]{1,5}))?")
 _PORT = re.compile(r"[0-9]{1,5}")
 _QUANTITY = re.compile(r"(?P<number>[0-9]{1,9}(?:\.[0-9]{1,9})?) ?(?P<unit>[A-Za-zµ]+)")
@@ -184,17 +179,6 @@ def _is_port(text: str) -> bool:
     return _PORT.fullmatch(text) is not None and 1 <= int(text) <= MAX_PORT
 
 
-def command_line(text: str) -> tuple[str, ...]:
-    """Split a command into arguments, as a shell would."""
-    try:
-        arguments = tuple(shlex.split(text))
-    except ValueError as error:
-        raise InvalidValue(f"must be a command: {str(error).lower()}") from None
-    if not arguments:
-        raise InvalidValue("must be a command, for example 'ssh -i key'")
-    return arguments
-
-
 def cluster(text: str) -> str:
     """Accept the name of a built-in store, or the path of a store description."""
     if text not in BUILT_IN_STORES and not text.endswith(".toml"):
@@ -290,31 +274,6 @@ def time_of_day(text: str) -> TimeOfDay:
     return last_occurrence
 
 
-@dataclass(frozen=True, slots=True)
-class Address:
-    """An ssh destination. A user or port that is None is left to ssh's configuration."""
-
-    host: str
-    user: str | None = None
-    port: int | None = None
-
-    def __str__(self) -> str:
-        return self.host if self.user is None else f"{self.user}@{self.host}"
-
-    @classmethod
-    def parse(cls, text: str) -> Address:
-        """Parse ``[user@]host[:port]``. IPv6 with a port needs brackets: ``[::1]:2222``."""
-        user, at_sign, location = text.rpartition("@")
-        host, port = _split_port(location)
-        if port is not None and not _is_port(port):
-            raise InvalidValue(f"must have a port from 1 to {MAX_PORT} after the colon")
-        is_valid_host = (_IPV6 if ":" in host else _HOST_OR_USER).fullmatch(host)
-        is_valid_user = not at_sign or _HOST_OR_USER.fullmatch(user)
-        if not (is_valid_host and is_valid_user):
-            raise InvalidValue("must be [user@]host[:port], for example root@db1 or db1:2222")
-        return cls(host, user if at_sign else None, None if port is None else int(port))
-
-
 def _split_port(location: str) -> tuple[str, str | None]:
     if match := _BRACKETED_HOST.fullmatch(location):
         return match["host"], match["port"]
@@ -343,23 +302,3 @@ def listen_address(text: str) -> ListenAddress:
         return ListenAddress(str(ip_address(host)), int(port))
     except ValueError:
         raise InvalidValue("must have an IP address before the colon; 0.0.0.0 means all") from None
-
-
-def hosts(text: str) -> tuple[Address, ...]:
-    """Parse comma-separated ssh destinations."""
-    addresses = tuple(Address.parse(part.strip()) for part in text.split(","))
-    if len(set(addresses)) < len(addresses):
-        raise InvalidValue("must name each host once")
-    return addresses
-
-
-def host_labels(addresses: Sequence[Address]) -> tuple[str, ...]:
-    """Return the shortest distinct labels: ``host``, else ``user@host``, else with the port too."""
-    labels = tuple(address.host for address in addresses)
-    if len(set(labels)) < len(labels):
-        labels = tuple(map(str, addresses))
-    if len(set(labels)) < len(labels):
-        labels = tuple(
-            f"{address}:{address.port}" if address.port else str(address) for address in addresses
-        )
-    return labels

@@ -1,4 +1,4 @@
-"""Applies the rules to all hosts of a run, once enough has been measured.
+"""Applies the rules to a run, once enough has been measured.
 
 This is the expensive part of a diagnosis. Its result has no text and no function percentages.
 """
@@ -6,7 +6,7 @@ This is the expensive part of a diagnosis. Its result has no text and no functio
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from math import inf
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
@@ -14,8 +14,6 @@ from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.requests.routes import Traffic, measure_traffic
 from kvtop.analysis.services import intervals_between
 from kvtop.analysis.wall_time.breakdown import Breakdown
-from kvtop.analysis.wall_time.process_totals import ProcessTotals
-from kvtop.analysis.wall_time.slices import Slice
 from kvtop.collectors.runtimes.registry import RUNTIMES
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.detection import Detection, standalone_detection
@@ -60,8 +58,7 @@ class Analysis:
 
     problems: list[Detection] = field(default_factory=list)
     summary: Detection | None = None
-    breakdowns: list[Breakdown] = field(default_factory=list)
-    """One for each host."""
+    breakdown: Breakdown = field(default_factory=Breakdown)
     requests: Explanation = field(default_factory=Explanation)
     traffic: Traffic | None = None
     evaluations: list[Evaluation] = field(default_factory=list)
@@ -72,16 +69,6 @@ class Analysis:
     def shown(self) -> list[Detection]:
         """The problems, or else the summary."""
         return self.problems or ([self.summary] if self.summary else [])
-
-    @property
-    def slices(self) -> list[Slice]:
-        """The thread time of all hosts."""
-        return [piece for breakdown in self.breakdowns for piece in breakdown.slices]
-
-    @property
-    def breakdown(self) -> Breakdown:
-        """The breakdown of the host with the most thread time."""
-        return max(self.breakdowns, key=lambda breakdown: breakdown.seconds, default=Breakdown())
 
 
 @dataclass(frozen=True)
@@ -107,27 +94,21 @@ class Analyzer:
         if not state.activity.machine:
             return analysis
         if state.info.is_machine:
-            return self._analyze_machines(scope, previous)
+            return self._analyze_machine(scope, previous)
         start, end = self.time_range(scope)
         analysis.traffic = measure_traffic(state, start, self._requests_end(scope, end))
-        summaries: list[tuple[float, Detection]] = []
-        for host in state.info.hosts or ("",):
-            shown = [detection for detection in previous.shown if detection.host == host]
-            summary = self._analyze_host(analysis, host, scope, _headline_of(shown))
-            if summary is not None:
-                summaries.append((analysis.breakdowns[-1].seconds, summary))
+        summary = self._analyze_program(analysis, scope, _headline_of(previous.shown))
 
         analysis.requests = explain_slow_requests(state, start, self._requests_end(scope, end))
         # A live diagnosis leaves out what led up to the last fault, which may have been undone.
         recent = start if self.is_complete(scope) else max(start, self.cluster.settled_at())
-        if summaries:
+        if summary is not None:
             requests = (
                 analysis.requests if recent == start else explain_slow_requests(state, recent, end)
             )
             _add_slow_requests(analysis, requests)
-            _, busiest = max(summaries, key=lambda pair: pair[0])
             [analysis.summary] = stabilize(
-                [previous.summary] if previous.summary else [], [busiest]
+                [previous.summary] if previous.summary else [], [summary]
             )
         if scope.range is None:
             _drop_what_clients_do_not_notice(analysis, self.cluster.client_impact(recent, end))
@@ -136,29 +117,21 @@ class Analyzer:
         analysis.problems = stabilize(previous.problems, rank(analysis.problems))
         return analysis
 
-    def _analyze_machines(self, scope: Scope, previous: Analysis) -> Analysis:
-        """Apply the rules for a whole machine to each host."""
-        state, analysis, summaries = self.state, Analysis(), []
+    def _analyze_machine(self, scope: Scope, previous: Analysis) -> Analysis:
+        """Apply the rules for a whole machine."""
+        state, analysis = self.state, Analysis()
         start, end = self.time_range(scope)
-        is_complete = self.is_complete(scope)
         is_present = scope.range is None and scope.window < inf
         recent = max(start, end - SECONDS_OF_MACHINE_MEANS) if is_present else start
-        for host in state.info.hosts or ("",):
-            if not (intervals := intervals_between(state, recent, end, host)):
-                continue
-            longer = intervals_between(state, start, end, host)
+        if intervals := intervals_between(state, recent, end):
+            longer = intervals_between(state, start, end)
             snapshot = MachineSnapshot(state, self.stacks, intervals, longer)
-            seconds = snapshot.machine.interval
-            analysis.seconds = max(analysis.seconds, seconds)
-            if seconds < SECONDS_FOR_PROBLEMS and not is_complete:
-                continue
-            result = diagnose_machine(snapshot)
-            assert result.summary is not None
-            analysis.evaluations += result.evaluations
-            analysis.problems += [replace(problem, host=host) for problem in result.problems]
-            summaries.append((snapshot.machine.busy_cores, replace(result.summary, host=host)))
-        if summaries:
-            _, analysis.summary = max(summaries, key=lambda pair: pair[0])
+            analysis.seconds = snapshot.machine.interval
+            if analysis.seconds >= SECONDS_FOR_PROBLEMS or self.is_complete(scope):
+                result = diagnose_machine(snapshot)
+                analysis.evaluations += result.evaluations
+                analysis.problems += result.problems
+                analysis.summary = result.summary
         by_cost = sorted(analysis.problems, key=lambda problem: problem.cost, reverse=True)
         analysis.problems = stabilize(previous.problems, by_cost)
         return analysis
@@ -183,14 +156,15 @@ class Analyzer:
             start = max(start, state.info.started + warm_up)
         return start, end
 
-    def _analyze_host(
-        self, analysis: Analysis, host: str, scope: Scope, previous: Detection | None
+    def _analyze_program(
+        self, analysis: Analysis, scope: Scope, previous: Detection | None
     ) -> Detection | None:
-        """Add one host's results to the analysis, and return its summary if it has one yet."""
-        start, end = self.time_range(scope)
-        measured = self._processes(host, start, end)
-        seconds = max((process.seconds for process in measured), default=0.0)
-        analysis.seconds = max(analysis.seconds, seconds)
+        """Add the program's results to the analysis, and return its summary if it has one yet."""
+        span = SampleFilter(*self.time_range(scope))
+        measured = [
+            process for process in self.stacks.timeline.processes(span) if process.intervals
+        ]
+        analysis.seconds = max((process.seconds for process in measured), default=0.0)
         stopped = stopped_targets(self.state)
         running = [process for process in measured if process.label not in stopped]
         if not running:
@@ -200,32 +174,18 @@ class Analyzer:
         mature = [
             process for process in running if is_complete or process.seconds >= SECONDS_FOR_PROBLEMS
         ]
-        snapshot = take_snapshot(
-            self.state,
-            self.stacks,
-            mature or running,
-            host,
-            SampleFilter(start, end),
-            analysis.traffic,
-        )
-        analysis.breakdowns.append(snapshot.whole_breakdown)
+        snapshot = take_snapshot(self.state, self.stacks, mature or running, span, analysis.traffic)
+        analysis.breakdown = snapshot.whole_breakdown
         if not is_complete and not self._has_enough_data(snapshot.program.seconds):
             return None
 
         result = diagnose(snapshot, previous, self.exhaustive)
-        for evaluation in result.evaluations:
-            evaluation.subject = evaluation.subject or host
         analysis.evaluations += result.evaluations
-        problems = [replace(problem, host=host) for problem in result.problems]
         if not mature:
-            _reject(problems, "too little has been measured yet")
+            _reject(result.problems, "too little has been measured yet")
         else:
-            analysis.problems += self._without_replication_waits(problems)
-        return result.summary and replace(result.summary, host=host)
-
-    def _processes(self, host: str, start: float, end: float) -> list[ProcessTotals]:
-        on_host = SampleFilter(start, end, labels=frozenset([host]) if host else None)
-        return [each for each in self.stacks.timeline.processes(on_host) if each.intervals]
+            analysis.problems += self._without_replication_waits(result.problems)
+        return result.summary
 
     def _has_enough_data(self, seconds: float) -> bool:
         if seconds < SECONDS_FOR_SUMMARY:

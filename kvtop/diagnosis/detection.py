@@ -41,10 +41,7 @@ class Detection:
     process: str = ""
     """The process that a `ProcessRule` matched, if the program has several."""
     pid: int = field(default=0, compare=False)
-    """The process that it is mostly about; 0 for a host or a cluster."""
-    host: str = ""
-    other_hosts: tuple[str, ...] = ()
-    """Hosts with the same problem, at a lower cost."""
+    """The process that it is mostly about; 0 for the host or a cluster."""
     companion: Detection | None = None
     """A second detection that is reported in the same finding."""
     evaluation: Evaluation = field(default_factory=lambda: Evaluation(""), compare=False)

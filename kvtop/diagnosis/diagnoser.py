@@ -40,9 +40,9 @@ from kvtop.diagnosis.rules.subprocess import ProcessCrashed
 from kvtop.diagnosis.snapshot import StackQueries
 from kvtop.diagnosis.statement import Tables
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events import ThreadState, pid_on_host
+from kvtop.events import ThreadState
 from kvtop.profile.frames import Frame
-from kvtop.profile.ring import SampleFilter, host_of
+from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope, shown_event_other_than_time
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import duration_text, plural
@@ -132,7 +132,7 @@ class Diagnoser:
         return cache.diagnosis if is_recent and cache.diagnosed_event == state.perf.event else None
 
     def cpu_functions(self, scope: Scope, label: str | None = None) -> CpuFunctions:
-        """Return the application's functions by CPU time, for one target or host, or for all."""
+        """Return the application's functions by CPU time, for one target or for all."""
         state, cache = self._state, self._cache(scope)
         samples = scope.filter(state.sampled_until, label)
         revision = (
@@ -150,7 +150,7 @@ class Diagnoser:
         return cache.cpu_tables[label]
 
     def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[WaitFunction, ...]:
-        """Return where threads are blocked, for one target or host, or for all."""
+        """Return where threads are blocked, for one target or for all."""
         self.diagnosis(scope)
         cache = self._cache(scope.of_threads(None))
         cache.slices_job.hurry(_SECONDS_SHOWN)
@@ -169,7 +169,7 @@ class Diagnoser:
     def _pids(self, label: str | None) -> set[int]:
         timeline = self._stacks.timeline
         labels = {pid: timeline.origin(pid, pid).label for pid in self._state.threads.processes}
-        return {pid for pid, name in labels.items() if label in (None, name, host_of(name))}
+        return {pid for pid, name in labels.items() if label in (None, name)}
 
     def _cache(self, scope: Scope) -> _ScopeCache:
         scope = replace(scope, all_frames=False)  # It changes only how stacks are drawn.
@@ -197,7 +197,7 @@ class Diagnoser:
                 cache.analysis = self._analyzer.analyze(scope, cache.analysis)
                 self._update_onset(scope, cache, is_due=True)
             cache.analysis_revision = revision
-            self._set_slices(cache, cache.analysis.slices)
+            self._set_slices(cache, cache.analysis.breakdown.slices)
         else:
             self._update_shown_waits(scope, cache)
             self._update_onset(scope, cache, is_due=False)
@@ -371,7 +371,7 @@ class Diagnoser:
             return []
         label, usage = next(iter(stopped.items()))
         is_whole_program = len(stopped) == len(self._state.targets)
-        evidence = ProcessStopped(label, pid_on_host(usage.pid), is_whole_program)
+        evidence = ProcessStopped(label, usage.pid, is_whole_program)
         return [standalone_detection(evidence, Evaluation(evidence.id))]
 
     def _why_pending(self, scope: Scope, analysis: Analysis) -> str:

@@ -56,7 +56,7 @@ _CAUSES_OF_RUN_QUEUE_DELAY = Kind.CPU_LIMIT, Kind.CPU_WAIT, Kind.STEAL
 
 @dataclass(frozen=True)
 class Result:
-    """What the rules found on one host, or in a cluster. The detections are not ranked yet."""
+    """What the rules found. The detections are not ranked yet."""
 
     problems: tuple[Detection, ...]
     summary: Detection | None
@@ -182,7 +182,7 @@ class _RuleRunner:
 def diagnose(
     snapshot: Snapshot, previous: Detection | None = None, exhaustive: bool = False
 ) -> Result:
-    """Find the problems of the program on one host.
+    """Find the problems of the program.
 
     ``previous`` is what was shown first last time; it stays unless the evidence clearly changes.
     ``exhaustive`` also runs the rules whose result cannot be reported, for ``--explain``.

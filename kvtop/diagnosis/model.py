@@ -94,8 +94,6 @@ class Finding:
     view: View = View.FLAMEGRAPH
     cost: float = 0.0
     """The ranking score: about the share of time that is lost, and above 1 if it is urgent."""
-    host: str = ""
-    """The host's name if several are profiled."""
     evidence: object = None
     """The instance of the rule that matched."""
     hot_path: tuple[AppFunction, ...] = ()
@@ -124,7 +122,7 @@ class Diagnosis:
     account: RunAccount | None = None
     """Where the run time went, if the program is a command that ran to its end."""
     breakdown: Breakdown = field(default=Breakdown(), compare=False)
-    """The wall-time breakdown; of the busiest host if there are several."""
+    """The wall-time breakdown."""
     requests: Explanation = field(default=Explanation(), compare=False)
     evaluations: tuple[Evaluation, ...] = field(default=(), compare=False)
     """Every check that was made, for ``--explain``."""

@@ -52,7 +52,7 @@ class Onset:
         state, locator = self._analyzer.state, self._analyzer.stacks.locator
         tables = Tables(
             lambda: cpu_functions(profile_of(state, scope.filter(state.sampled_until)), locator),
-            lambda: wait_functions(self._analysis.slices, locator),
+            lambda: wait_functions(self._analysis.breakdown.slices, locator),
         )
         finding = render(self._analysis.problems[0], tables)
         # Its numbers differ from those of the panes, which show the whole window.

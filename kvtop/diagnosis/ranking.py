@@ -35,8 +35,7 @@ def rank(detections: Iterable[Detection]) -> list[Detection]:
 def _merge(worst: Detection, *others: Detection) -> Detection:
     for other in others:
         other.evaluation.reject(f"merged into a costlier {worst.evidence.id}")
-    hosts = dict.fromkeys(other.host for other in others if other.host != worst.host)
-    return replace(worst, other_hosts=tuple(hosts))
+    return worst
 
 
 def pair_with_cpu_saturation(problems: Sequence[Detection]) -> Sequence[Detection]:
@@ -47,12 +46,11 @@ def pair_with_cpu_saturation(problems: Sequence[Detection]) -> Sequence[Detectio
     """
     match problems:
         case [first, second, *rest] if Kind.CPU_WAIT in (first.kind, second.kind):
-            # The requests screen shows that finding by itself, and hosts may differ.
+            # The requests screen shows that finding by itself.
             if (
                 Kind.REQUESTS in (first.kind, second.kind)
                 or first.route_name is not None
                 or second.route_name is not None
-                or first.host
             ):
                 return problems
             if Kind.MEMORY in (first.kind, second.kind):

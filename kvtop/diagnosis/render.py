@@ -24,7 +24,7 @@ from kvtop.diagnosis.rules.runtimes import InterpretedCode
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.statement import Statement, Tables, make_statement
 from kvtop.events import ThreadState
-from kvtop.util.formatting import duration_text, listing, significant
+from kvtop.util.formatting import duration_text, significant
 from kvtop.util.sanitize import safe_text
 
 
@@ -71,7 +71,6 @@ def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> F
         function=function,
         view=detection.view,
         cost=detection.cost,
-        host=detection.host,
         evidence=detection.evidence,
         hot_path=(*path.functions[:-1], function) if path and function else (),
         hot_path_sentence=safe_text(steps_sentence(path)) if path and function else "",
@@ -180,9 +179,7 @@ def _lead_with_statement(
 
 
 def _prefix(detection: Detection) -> str:
-    # A process's label starts with its host.
-    where = detection.process or detection.host
-    return f"{where}: " if where else ""
+    return f"{detection.process}: " if detection.process else ""
 
 
 def _fits(headline: str) -> bool:
@@ -206,8 +203,6 @@ def _evidence_sentences(
         yield cause.detail
     if detection.slow_clients is not None:
         yield _slow_clients_sentence(detection.slow_clients)
-    if detection.other_hosts:
-        yield f"Also on {listing(detection.other_hosts)}."
 
 
 def _slow_clients_sentence(slow_clients: SlowClients) -> str:

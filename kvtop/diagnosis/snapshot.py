@@ -1,4 +1,4 @@
-"""Everything that rules may read about one host during one time range."""
+"""Everything that rules may read about one time range."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ class EventSamples:
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The measurements of one host during one time range."""
+    """The measurements of one time range."""
 
     program: ProgramMetrics
     host: HostMetrics
@@ -251,24 +251,18 @@ def take_snapshot(
     state: RunState,
     stacks: StackQueries,
     processes: Sequence[ProcessTotals],
-    host: str,
     span: SampleFilter,
     traffic: Traffic | None = None,
 ) -> Snapshot:
-    """Collect the measurements of some processes of one host.
-
-    ``host`` is empty unless several are profiled. ``span`` must have a start and an end.
-    """
+    """Collect the measurements of some processes. ``span`` must have a start and an end."""
     start, end = span.start, span.end
     assert start is not None and end is not None
     program = ProgramMetrics(tuple(processes))
     pids = frozenset(process.pid for process in processes)
-    host_intervals = [interval for interval in state.activity.machine if interval.host == host]
     children = ShortLivedChildren((), None, Profile(state.table))
     event = shown_event_other_than_time(state.perf)
     if program.processes_started_per_second and not event:
-        on_host = replace(span, labels=frozenset([host]) if host else None)
-        children = _find_children(state, stacks, on_host, pids)
+        children = _find_children(state, stacks, span, pids)
     tracer = state.health(REQUEST_TRACER)
     own_samples = replace(span, pids=pids)
     profile, other_event = profile_of(state, own_samples, Measure.NATIVE), None
@@ -284,14 +278,13 @@ def take_snapshot(
     def page_faults(pid: int) -> FaultStacks:
         return fault_stacks(state, replace(span, pids=frozenset([pid])))
 
-    everything = replace(span, labels=frozenset([host]) if host else None)
-    slices = stacks.timeline.slices(everything)
+    slices = stacks.timeline.slices(span)
     own_slices = tuple(piece for piece in slices if piece.pid in pids)
-    forks = (thread for thread in stacks.timeline.threads(everything) if thread.tid == thread.pid)
+    forks = (thread for thread in stacks.timeline.threads(span) if thread.tid == thread.pid)
     return Snapshot(
         program=program,
         host=HostMetrics(
-            [interval for interval in host_intervals if start <= interval.time <= end]
+            [interval for interval in state.activity.machine if start <= interval.time <= end]
         ),
         breakdown=Breakdown(total_seconds(own_slices), own_slices),
         other_slices=[piece for piece in slices if piece.pid not in pids],

@@ -110,7 +110,7 @@ class Evaluation:
 
     rule_id: str
     subject: str = ""
-    """The function, process or host that the rule was applied to."""
+    """The function or process that the rule was applied to."""
     checks: list[Comparison | Condition] = field(default_factory=list)
     evidence: object | None = None
     """What the rule returned; None if it did not match."""

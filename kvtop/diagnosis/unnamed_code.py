@@ -11,7 +11,6 @@ from kvtop.analysis.native_work import recognize
 from kvtop.analysis.runtime_threads import OWN_THREADS
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.events import pid_on_host
 from kvtop.profile.code_origin import library_name
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.hotspots import leaves_of, share_with
@@ -52,7 +51,7 @@ class UnnamedCode:
 def identify_unnamed_code(snapshot: Snapshot) -> UnnamedCode:
     """Return whose code most CPU samples are in."""
     profile = snapshot.profile
-    pid = pid_on_host(max(snapshot.program.processes, key=lambda process: process.cpu_cores).pid)
+    pid = max(snapshot.program.processes, key=lambda process: process.cpu_cores).pid
     runtime = _find_runtime(snapshot, pid)
     if runtime is not None and share_with(profile, JIT_FRAMES) >= MIN_JIT_SHARE:
         return UnnamedCode(runtime.name, pid, runtime=runtime)

@@ -1,1 +1,1 @@
-"""The checks of ``kvtop doctor``. They also run on ``--ssh`` hosts: standard library only."""
+"""The checks of ``kvtop doctor``."""

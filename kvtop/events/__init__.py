@@ -1,6 +1,6 @@
 """The events that collectors emit and the run state consumes, as frozen dataclasses.
 
-Events are plain data, so they can be recorded, replayed and sent over ssh. There is one module per
+Events are plain data, so they can be recorded and replayed. There is one module per
 subject; this package re-exports all of them except `kvtop.events.trace`.
 
 Durations are in seconds and sizes in bytes. A value that could not be measured is None, never 0.
@@ -29,14 +29,6 @@ from kvtop.events.activity import (
 )
 from kvtop.events.cluster import NodeState, NodeStatus, StressStats
 from kvtop.events.exchanges import NamedThread, ObservedExchange, RequestObservations
-from kvtop.events.field_types import (
-    PIDS_PER_HOST,
-    HostName,
-    Label,
-    ProcessId,
-    Timestamp,
-    pid_on_host,
-)
 from kvtop.events.requests import (
     OTHER_ROUTES,
     PORT_PREFIX,
@@ -91,7 +83,6 @@ from kvtop.events.status import (
     TARGETS,
     CollectorStatus,
     Health,
-    HostStatus,
     LogLine,
     Marker,
     MarkerKind,
@@ -125,7 +116,6 @@ __all__ = [
     "ON_CPU",
     "OTHER_ROUTES",
     "OTHER_THREADS",
-    "PIDS_PER_HOST",
     "PORT_PREFIX",
     "PYTHON_SAMPLER",
     "REQUEST_TRACER",
@@ -150,13 +140,10 @@ __all__ = [
     "FunctionSource",
     "Health",
     "Hop",
-    "HostName",
-    "HostStatus",
     "InboundActivity",
     "InlinedPath",
     "IoActivity",
     "KernelState",
-    "Label",
     "LeaderBatch",
     "LifeEvent",
     "LogLine",
@@ -179,7 +166,6 @@ __all__ = [
     "PipelineStats",
     "Precision",
     "ProcessActivity",
-    "ProcessId",
     "ProcessUsage",
     "RequestObservations",
     "RequestTrace",
@@ -210,13 +196,11 @@ __all__ = [
     "ThreadStart",
     "ThreadState",
     "TimedRequest",
-    "Timestamp",
     "UpstreamBatch",
     "WaitBatch",
     "WaitObject",
     "WaitSite",
     "is_cpu_time",
-    "pid_on_host",
 ]
 
 Event = (
@@ -243,7 +227,6 @@ Event = (
     | Marker
     | LogLine
     | CollectorStatus
-    | HostStatus
 )
 Emit = Callable[[Event], None]
 """The callback through which a collector delivers its events."""

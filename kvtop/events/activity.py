@@ -8,7 +8,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from kvtop.events.field_types import HostName, Label, ProcessId, Timestamp
 from kvtop.events.services import ServiceActivity
 
 
@@ -16,9 +15,9 @@ from kvtop.events.services import ServiceActivity
 class ProcessUsage:
     """The CPU and memory usage of a target, as top(1) would show it."""
 
-    time: Timestamp
-    label: Label
-    pid: ProcessId
+    time: float
+    label: str
+    pid: int
     cpu_percent: float | None
     """Percent of one core since the previous reading, or None for the first reading."""
     rss: int
@@ -34,7 +33,7 @@ class ThreadActivity:
     exited during the interval, and the least busy ones beyond a limit.
     """
 
-    tid: ProcessId
+    tid: int
     name: str
     cpu_seconds: float
     run_queue_seconds: float
@@ -170,10 +169,10 @@ class OutboundActivity:
 class ProcessActivity:
     """Everything that one process did in the ``interval`` seconds before ``time``."""
 
-    time: Timestamp
+    time: float
     interval: float
-    label: Label
-    pid: ProcessId
+    label: str
+    pid: int
     threads: tuple[ThreadActivity, ...] = ()
     """The busiest threads, followed by one entry for all others."""
     thread_count: int = 1
@@ -205,7 +204,7 @@ class MachineActivity:
     The fields from ``memory_total`` on are measured only if the machine itself is the target.
     """
 
-    time: Timestamp
+    time: float
     interval: float
     busy_cores: float
     """The mean number of CPUs in use."""
@@ -216,7 +215,6 @@ class MachineActivity:
     It is looked up only while the CPUs are saturated.
     """
     top_program_cores: float = 0.0
-    host: HostName = ""
     steal_cores: float = 0.0
     """CPUs that this virtual machine wanted but did not get from the hypervisor."""
     swap_in_rate: float = 0.0
@@ -253,7 +251,7 @@ class MachineActivity:
     """The part of ``busy_cores`` that kvtop and its helpers use. They belong to no service."""
     services: tuple[ServiceActivity, ...] = ()
     """Those that were active, are new or have changed. All others were idle."""
-    ended_services: tuple[ProcessId, ...] = ()
+    ended_services: tuple[int, ...] = ()
     lists_all_services: bool = False
 
     @property
@@ -266,7 +264,7 @@ class MachineActivity:
 class Overhead:
     """The resources that kvtop itself uses. Percentages are of one core."""
 
-    time: Timestamp
+    time: float
     cpu_percent: float
     """The total, including perf and the runtime sampler."""
     rss: int

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from kvtop.events.field_types import ProcessId, Timestamp
 from kvtop.events.targets import Role
 
 
@@ -24,9 +23,9 @@ class NodeState(StrEnum):
 class NodeStatus:
     """The status that a Raft node reports, or what kvtop knows about one that is down or paused."""
 
-    time: Timestamp
+    time: float
     name: str
-    pid: ProcessId | None
+    pid: int | None
     state: NodeState
     role: Role = Role.UNKNOWN
     term: int | None = None
@@ -64,7 +63,7 @@ class StressStats:
     With no ``clients``, the load is somebody else's, and it was measured at the server.
     """
 
-    time: Timestamp
+    time: float
     interval: float
     operations: int
     errors: int

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
-from kvtop.events.field_types import ProcessId, Timestamp
 from kvtop.events.threads import ThreadInterval
 
 MIN_SECONDS_TO_FOLLOW = 0.0005
@@ -29,18 +28,18 @@ class ObservedExchange(NamedTuple):
     id: int
     """Positive, and unique within its report."""
     is_call: bool
-    pid: ProcessId
-    first_thread: ProcessId
+    pid: int
+    first_thread: int
     """The thread that read the request, or sent the call."""
-    last_thread: ProcessId
+    last_thread: int
     """The thread that sent or read the end of the response."""
-    began: Timestamp
+    began: float
     """When the request had arrived in full, or when the call was sent."""
-    read: Timestamp
+    read: float
     """When the process began to read the request, or the response to its call."""
-    responded: Timestamp
+    responded: float
     """When the first byte of the response was sent, or arrived."""
-    ended: Timestamp
+    ended: float
     """The same for its last byte."""
     endpoint: str
     """For a request "port 80", for a call "10.0.0.5:80", and for either "Unix socket"."""
@@ -52,8 +51,8 @@ class ObservedExchange(NamedTuple):
     """The call whose response the thread had read last, when it sent this call or this response."""
     messages: int = 1
     """For a call: how many pipelined commands or queries it carries."""
-    connecting: Timestamp | None = None
-    connected: Timestamp | None = None
+    connecting: float | None = None
+    connected: float | None = None
     """Both are None unless the call was the first on a new TCP connection."""
     is_handshake: bool = False
     """Whether it only sets up a connection, as TLS and the login to a database do."""
@@ -78,7 +77,7 @@ class ObservedExchange(NamedTuple):
 class NamedThread(NamedTuple):
     """A thread and its name. A process has the name of its main thread."""
 
-    tid: ProcessId
+    tid: int
     name: str
 
 
@@ -86,7 +85,7 @@ class NamedThread(NamedTuple):
 class RequestObservations:
     """All that was seen of the slowest requests of one interval, and of some typical ones."""
 
-    time: Timestamp
+    time: float
     requests: tuple[int, ...]
     """The IDs of those requests. The other exchanges are there because these depended on them."""
     exchanges: tuple[ObservedExchange, ...]

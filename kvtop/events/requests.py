@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal
 
-from kvtop.events.field_types import Label, ProcessId, Timestamp
 from kvtop.events.threads import ThreadState
 from kvtop.util.histogram import Histogram
 
@@ -96,8 +95,8 @@ class Stall:
     """A period in which a thread could not make progress. Stalls under 2 ms are not reported."""
 
     kind: StallKind
-    began: Timestamp
-    ended: Timestamp
+    began: float
+    ended: float
     on_event_loop: bool
     """Whether the event loop's thread stalled, which delays every request.
 
@@ -109,14 +108,14 @@ class Stall:
 class ClientRequest:
     """A request as its client saw it, including retries."""
 
-    began: Timestamp
-    ended: Timestamp
+    began: float
+    ended: float
     write: bool
     port: int
     """The client's local port in the last attempt."""
     number: int
     """The sequence number of the last attempt on its connection."""
-    sent_at: Timestamp
+    sent_at: float
     """When the last attempt was sent."""
     retry_reason: str = ""
     """Why the previous attempt failed, or "" if there was only one."""
@@ -131,10 +130,10 @@ class ClientRequest:
 class LeaderBatch:
     """The writes or reads that the leader accepted in one iteration of its event loop."""
 
-    received_at: Timestamp
-    quorum_at: Timestamp
+    received_at: float
+    quorum_at: float
     """When a majority had the writes on disk or, for reads, had confirmed the leadership."""
-    answered_at: Timestamp
+    answered_at: float
     completed_by: str
     """The node whose acknowledgement completed the majority."""
     write: bool
@@ -148,7 +147,7 @@ class Hop:
 
     server: str
     """The name of its process, or its address if the process is unknown."""
-    pid: ProcessId
+    pid: int
     """0 if it is on another machine, or was not followed."""
     request: str = ""
     """The route, command or query of the call; empty if the protocol is unknown."""
@@ -161,9 +160,9 @@ class Step:
     """A part of a request that the program has named."""
 
     name: str
-    began: Timestamp
-    ended: Timestamp
-    thread: ProcessId = 0
+    began: float
+    ended: float
+    thread: int = 0
     """The kernel's ID of the thread that executed it, or 0 if unknown."""
     activity: StepState | None = None
     """This and the following fields are set only in recordings of kvtop 1.0, for measured steps."""
@@ -189,8 +188,8 @@ class TimedRequest:
     """A request that the program timed. Its steps do not overlap."""
 
     name: str
-    began: Timestamp
-    ended: Timestamp
+    began: float
+    ended: float
     steps: tuple[Step, ...] = ()
     is_unanswered: bool = False
     """Whether it was still waiting at ``ended``. It is then reported again later."""
@@ -207,8 +206,8 @@ class TimedRequest:
 class RequestTrace:
     """The slowest requests of one second, plus a few typical ones, as one process saw them."""
 
-    time: Timestamp
-    label: Label
+    time: float
+    label: str
     requests: tuple[ClientRequest, ...] = ()
     batches: tuple[LeaderBatch, ...] = ()
     stalls: tuple[Stall, ...] = ()
@@ -247,7 +246,7 @@ class RouteStats:
 class ServedRequests:
     """The requests that the targets served in one interval."""
 
-    time: Timestamp
+    time: float
     interval: float
     traced_seconds: float
     """The part of the interval that the counts cover. It is shorter on a busy machine."""

@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
-from kvtop.events.field_types import Label, ProcessId, Timestamp
-
 ENOUGH_SAMPLES = 200
 """The fewest samples to draw conclusions from: 30% of 200 has a 95% interval of ±6 points."""
 
@@ -48,9 +46,9 @@ class StackSample(NamedTuple):
     times as long to construct.
     """
 
-    time: Timestamp
-    pid: ProcessId
-    tid: ProcessId
+    time: float
+    pid: int
+    tid: int
     comm: str
     event: str
     period: int
@@ -136,7 +134,7 @@ class StackIssue:
 class PipelineStats:
     """The state of perf's sample stream. Counts are cumulative since the stream started."""
 
-    time: Timestamp
+    time: float
     samples: int
     lost: int
     truncated: int
@@ -174,9 +172,9 @@ class PipelineStats:
 class CounterReading:
     """How often a perf event occurred for one target in one interval."""
 
-    time: Timestamp
+    time: float
     interval: float
-    label: Label
+    label: str
     event: str
     value: float | None
     """The count (milliseconds for task-clock), or None if the event was not counted."""

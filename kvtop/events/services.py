@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvtop.events.field_types import ProcessId
-
 MACHINE_COLLECTOR = "machine"
 """The collector that measures services. Its status says what this user may not see."""
 
@@ -19,9 +17,9 @@ class Service:
 
     name: str
     """The program, and the script or module that it runs: "postgres", "python3 export.py"."""
-    pid: ProcessId
+    pid: int
     """The main process. It identifies the service."""
-    pids: tuple[ProcessId, ...]
+    pids: tuple[int, ...]
     """All of its processes, the main one first."""
     command: str = ""
     """The command line of the main process."""
@@ -62,7 +60,7 @@ class ServiceActivity:
     throttled_share: float = 0.0
     """The time in which its cgroup had used up its quota, if it is the busiest service there."""
     quota_cores: float = 0.0
-    brief_pids: tuple[ProcessId, ...] = ()
+    brief_pids: tuple[int, ...] = ()
     """Its processes that perf has sampled, but that have exited."""
 
     @property

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvtop.events.field_types import Timestamp
-
 
 @dataclass(frozen=True, slots=True)
 class InlinedPath:
@@ -25,7 +23,7 @@ class InlinedPath:
 class FunctionLocation:
     """The hottest line of a native function, or its first line until the hottest is known."""
 
-    time: Timestamp
+    time: float
     symbol: str
     object: str
     file: str
@@ -39,7 +37,7 @@ class FunctionLocation:
 class WaitSite:
     """The line at which a native function calls another, on the stack of a blocked thread."""
 
-    time: Timestamp
+    time: float
     symbol: str
     object: str
     callee: str
@@ -54,7 +52,7 @@ class WaitSite:
 class FunctionSource:
     """The source text of a function at the time of recording."""
 
-    time: Timestamp
+    time: float
     symbol: str
     file: str
     first_line: int
@@ -66,7 +64,7 @@ class FunctionSource:
 class SourceExcerpt:
     """The parts of a source file that sampled stacks refer to."""
 
-    time: Timestamp
+    time: float
     file: str
     lines: tuple[tuple[int, str], ...]
     """The number and text of each line."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from kvtop.events.field_types import HostName, Timestamp
-
 TARGETS = "targets"
 """The name of the collector that follows the targets. It is degraded if some are left out."""
 
@@ -36,11 +34,11 @@ class MarkerKind(StrEnum):
 class Marker:
     """Something that happened at one moment, shown on charts and in the timeline."""
 
-    time: Timestamp
+    time: float
     kind: MarkerKind
     text: str
     label: str = ""
-    """The target or host concerned, or "" for the whole run."""
+    """The target concerned, or "" for the whole run."""
     signal: str = ""
     """The name of the fatal signal, if this is the unexpected exit of a child process."""
 
@@ -49,7 +47,7 @@ class Marker:
 class LogLine:
     """A line of output from a target or from kvtop."""
 
-    time: Timestamp
+    time: float
     source: str
     level: str
     """One of "debug", "info", "warning" and "error"."""
@@ -69,21 +67,8 @@ class Health(StrEnum):
 class CollectorStatus:
     """The health of a collector."""
 
-    time: Timestamp
+    time: float
     collector: str
     health: Health
     reason: str = ""
     """What is wrong and how to fix it, unless the collector is healthy."""
-
-
-@dataclass(frozen=True, slots=True)
-class HostStatus:
-    """The state of the connection to one of several remote hosts."""
-
-    time: Timestamp
-    host: HostName
-    connected: bool
-    clock_error: float
-    """The upper bound, in seconds, of the error in the timestamps of the host's events."""
-    reason: str = ""
-    """Why the host is not connected."""

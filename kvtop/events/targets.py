@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from kvtop.events.field_types import Label, ProcessId, Timestamp
-
 
 class Role(StrEnum):
     """The current role of a profiled process. Processes outside a cluster are ``OTHER``."""
@@ -23,13 +21,13 @@ class Role(StrEnum):
 class Target:
     """A profiled process."""
 
-    label: Label
+    label: str
     """A node's name ("node0"), a stress client's name ("client0") or "comm(pid)"."""
-    pid: ProcessId
+    pid: int
     role: Role
     command: str = ""
     python_frames: bool = False
-    parent: ProcessId | None = None
+    parent: int | None = None
     """The target that this one descends from, and whose counters therefore include it."""
     executable: str = ""
     """The program's file name, if it was started through a link with a different name."""
@@ -43,7 +41,7 @@ class Target:
 class TargetsChanged:
     """The complete set of live targets, sent after a start, exit, restart or election."""
 
-    time: Timestamp
+    time: float
     targets: tuple[Target, ...]
 
     @property
@@ -61,8 +59,8 @@ class CommandExit:
     waited for (wait4(2)).
     """
 
-    time: Timestamp
-    started_at: Timestamp
+    time: float
+    started_at: float
     """When execve(2) was called, which is after kvtop's own start-up."""
     exit_status: int
     """As a shell reports it: the exit code, or 128 plus the number of the fatal signal."""

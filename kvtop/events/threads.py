@@ -8,8 +8,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from kvtop.events.field_types import ProcessId, Timestamp
-
 OTHER_THREADS = 0
 """The pseudo TID that stands for those threads of a process that are not told apart."""
 
@@ -125,7 +123,7 @@ class OnFile:
 class OnChild:
     """A wait for a child process."""
 
-    pid: ProcessId
+    pid: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,16 +146,16 @@ class ThreadInterval:
     wait is reported in consecutive parts, so that it is known before it ends.
     """
 
-    pid: ProcessId
-    tid: ProcessId
-    start: Timestamp
-    end: Timestamp
+    pid: int
+    tid: int
+    start: float
+    end: float
     seconds: float
     state: KernelState
     precision: Precision
     waits_on: WaitObject | None = None
     """None unless it was seen for this very wait."""
-    waker: ProcessId = 0
+    waker: int = 0
     """The thread that ended the wait; 0 for a timer or a device, or if it was not seen."""
     longest_delay: float = 0.0
     """The longest single wait for a CPU, in a traced, runnable interval."""
@@ -167,11 +165,11 @@ class ThreadInterval:
 class ThreadStart:
     """A thread was created, or was found alive. It is a process if ``tid`` equals ``pid``."""
 
-    time: Timestamp
-    pid: ProcessId
-    tid: ProcessId
+    time: float
+    pid: int
+    tid: int
     name: str
-    creator: ProcessId = 0
+    creator: int = 0
     """The thread that called clone(2), or 0 if that was not seen."""
 
 
@@ -179,9 +177,9 @@ class ThreadStart:
 class ThreadRename:
     """A thread changed its name, or its process called execve(2)."""
 
-    time: Timestamp
-    pid: ProcessId
-    tid: ProcessId
+    time: float
+    pid: int
+    tid: int
     name: str
     command: str = ""
     """The redacted command line after execve(2), if it could be read."""
@@ -191,9 +189,9 @@ class ThreadRename:
 class ThreadExit:
     """A thread ended."""
 
-    time: Timestamp
-    pid: ProcessId
-    tid: ProcessId
+    time: float
+    pid: int
+    tid: int
     wait_status: int | None = None
     """As in waitpid(2), or None if it is unknown."""
 
@@ -205,6 +203,6 @@ LifeEvent = ThreadStart | ThreadRename | ThreadExit
 class ThreadObservations:
     """What one collector has seen of some threads since its previous report."""
 
-    time: Timestamp
+    time: float
     intervals: tuple[ThreadInterval, ...] = ()
     life_events: tuple[LifeEvent, ...] = ()

@@ -9,8 +9,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from kvtop.events.field_types import Label, ProcessId, Timestamp
-
 
 class TraceView(StrEnum):
     """The subject of a trace. The value is also the name of its collector."""
@@ -31,7 +29,7 @@ class TraceView(StrEnum):
 class TraceCoverage:
     """How much was traced for a reading. To limit its overhead, perf traces intermittently."""
 
-    time: Timestamp
+    time: float
     seconds: float
     """The traced time that the rows summarize."""
     share: float
@@ -62,8 +60,8 @@ class Latency:
 class SyscallRow:
     """The calls of one thread to one system call on one file."""
 
-    pid: ProcessId
-    tid: ProcessId
+    pid: int
+    tid: int
     comm: str
     call: str
     file: str
@@ -81,7 +79,7 @@ class LockRow:
     """For example "futex", "mutex", "rwsem read" or "spinlock"."""
     caller: str
     object: str
-    pid: ProcessId
+    pid: int
     comm: str
     waits: Latency
 
@@ -90,8 +88,8 @@ class LockRow:
 class QueueRow:
     """The time that one thread spent on the run queue."""
 
-    pid: ProcessId
-    tid: ProcessId
+    pid: int
+    tid: int
     comm: str
     timeslices: int
     """How many times the thread was put on a CPU."""
@@ -108,7 +106,7 @@ class QueueRow:
 class BlockRow:
     """The requests of one kind to one block device, timed from issue to completion."""
 
-    device: Label
+    device: str
     operation: str
     comm: str
     """The thread that issued the request: the writer, or a kernel thread on its behalf."""

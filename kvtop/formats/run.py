@@ -21,7 +21,7 @@ from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, Weight
 from kvtop.profile.scope import shown_event
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
-from kvtop.state.run_state import RunState
+from kvtop.state.run_state import RunState, default_label
 
 
 def read_run(path: str, options: ReadOptions) -> RecordedProfile:
@@ -74,7 +74,7 @@ def without_default_labels(state: RunState, threads: CountsByThread) -> CountsBy
     """Let the processes that are not targets be grouped by their command, as in perf's files."""
     result: CountsByThread = {}
     for origin, counts in threads.items():
-        has_default_label = origin.label == state.info.name_process(origin.comm, origin.pid)
+        has_default_label = origin.label == default_label(origin.comm, origin.pid)
         result[origin._replace(label="") if has_default_label else origin] = counts
     return result
 

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvtop.events import pid_on_host
 from kvtop.events.trace import (
     BlockRow,
     Latency,
@@ -92,7 +91,7 @@ def merged(rows: Iterable[Row], keys: Iterable[str], name_process: ProcessNamer)
 def _texts(row: Row, name_process: ProcessNamer) -> dict[str, str]:
     match row:
         case SyscallRow():
-            thread = f"{row.comm} {pid_on_host(row.tid)}" if row.tid else row.comm
+            thread = f"{row.comm} {row.tid}" if row.tid else row.comm
             owner = {"who": name_process(row.pid, row.comm), "thread": thread}
             return {**owner, "call": row.call, "file": row.file}
         case LockRow():
@@ -101,7 +100,7 @@ def _texts(row: Row, name_process: ProcessNamer) -> dict[str, str]:
         case QueueRow():
             return {
                 "who": name_process(row.pid, row.comm),
-                "thread": f"{row.comm} {pid_on_host(row.tid)}",
+                "thread": f"{row.comm} {row.tid}",
             }
         case BlockRow():
             return {"device": row.device, "operation": row.operation, "comm": row.comm}

@@ -367,7 +367,7 @@ def _timeout_error() -> TimeoutError:
 def isolated_python_command(module: str) -> list[str]:
     """Return a command line that runs ``main()`` of a kvtop module in a bare interpreter.
 
-    It loads no site-packages, and also works on an ``--ssh`` host, where kvtop is not installed.
+    It loads no site-packages.
     """
     location = str(Path(kvtop.__file__).parents[1])
     code = f"import sys; sys.path.append({location!r}); from {module} import main; main()"

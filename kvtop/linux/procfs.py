@@ -1,7 +1,6 @@
 """Reads process information from /proc (proc(5)).
 
-Only the standard library is used, because ``--ssh`` hosts have nothing else installed. A process
-can exit at any moment, so most functions return an empty result instead of raising.
+A process can exit at any moment, so most functions return an empty result instead of raising.
 """
 
 from __future__ import annotations

@@ -8,9 +8,8 @@ from enum import StrEnum
 from functools import cached_property
 from typing import Self
 
-from kvtop.events import pid_on_host
 from kvtop.profile.differences import is_difference, split_by_sign
-from kvtop.profile.ring import HOST_SEPARATOR, Origin, host_of
+from kvtop.profile.ring import Origin
 from kvtop.profile.stacks import StackTable, merge_counts, remap_counts
 from kvtop.profile.tree import Groups
 from kvtop.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
@@ -47,28 +46,21 @@ class Split(StrEnum):
     COMMAND = "command"
     PROCESS = "process"
     THREAD = "thread"
-    HOST = "host"
     ROLE = "role"
     NONE = "none"
 
     def group_of(self, thread: Origin) -> str:
         """Return the display name of the group that a thread belongs to."""
-        pid, tid = pid_on_host(thread.pid), pid_on_host(thread.tid)
-        is_remote = pid != thread.pid
-        host = host_of(thread.label) if is_remote else ""
         program = thread.label or thread.comm
         match self:
-            case Split.HOST:
-                return host
             case Split.ROLE:
                 return thread.role.value
             case Split.COMMAND:
                 return program
             case Split.PROCESS:
-                return f"{program} ({pid})" if pid else program
+                return f"{program} ({thread.pid})" if thread.pid else program
             case Split.THREAD:
-                name = f"{host}{HOST_SEPARATOR}{thread.comm}" if host else thread.comm
-                return f"{name} ({tid})" if tid else name
+                return f"{thread.comm} ({thread.tid})" if thread.tid else thread.comm
             case Split.NONE:
                 return ""
 

@@ -21,8 +21,6 @@ from kvtop.profile.stacks import StackTable
 
 Weight = Literal["samples", "period"]
 """Whether a sample counts as 1, or as its period: the number of events that it stands for."""
-HOST_SEPARATOR = ": "
-"""The label of a remote target is ``HOST: TARGET``."""
 
 _Number = TypeVar("_Number", int, float)
 _MAX_EVICTED_SLOTS = 65536
@@ -30,11 +28,6 @@ _MAX_EVICTED_SLOTS = 65536
 _APPENDS_PER_COMPACTION_CHECK = 256
 _MAX_CACHED_FILTERS = 16
 """One profile asks several times with each of a few filters."""
-
-
-def host_of(label: str) -> str:
-    """Return the host in the label of a remote target. Other labels are returned unchanged."""
-    return label.partition(HOST_SEPARATOR)[0]
 
 
 class Origin(NamedTuple):
@@ -55,8 +48,7 @@ class Origin(NamedTuple):
 class SampleFilter:
     """Selects samples. A field that is None accepts everything.
 
-    ``start`` and ``end`` are monotonic seconds, and both are inclusive. A host name in ``labels``
-    selects all targets on that host.
+    ``start`` and ``end`` are monotonic seconds, and both are inclusive.
     """
 
     start: float | None = None
@@ -70,9 +62,8 @@ class SampleFilter:
 
     def accepts(self, origin: Origin) -> bool:
         """Return whether samples from an origin pass the filter, regardless of their time."""
-        labels = self.labels
         return (
-            (labels is None or origin.label in labels or host_of(origin.label) in labels)
+            (self.labels is None or origin.label in self.labels)
             and (self.roles is None or origin.role in self.roles)
             and (self.pids is None or origin.pid in self.pids)
             and (self.tids is None or origin.tid in self.tids)

@@ -59,7 +59,7 @@ class Scope:
         return newest - self.window, newest
 
     def filter(self, newest: float | None, label: str | None = None) -> SampleFilter:
-        """Return a filter for the samples in scope, optionally of only one target or host."""
+        """Return a filter for the samples in scope, optionally of only one target."""
         start, end = self.bounds(newest)
         labels = None if label is None else frozenset((label,))
         return SampleFilter(start, end, labels, tids=self.tids)

@@ -26,7 +26,6 @@ from kvtop.events import (
     CollectorStatus,
     Event,
     FunctionLocation,
-    HostStatus,
     LogLine,
     Marker,
     NodeStatus,
@@ -47,7 +46,7 @@ from kvtop.events import (
 from kvtop.events.trace import TraceReading, TraceView
 from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.recording.past_threads import observations_since
-from kvtop.state.run_state import RunInfo, RunState
+from kvtop.state.run_state import RunInfo, RunState, default_label
 
 _MAX_EVENTS = 60_000
 """Ten minutes at 100 events per second."""
@@ -177,8 +176,6 @@ def _sticky_key(event: Event) -> object:
             return NodeStatus, event.name
         case CollectorStatus():
             return CollectorStatus, event.collector
-        case HostStatus():
-            return HostStatus, event.host
         case WaitSite():
             return WaitSite, event.symbol, event.object, event.callee
         case FunctionLocation():
@@ -195,7 +192,7 @@ def _sampled_targets(info: RunInfo, rings: _Rings) -> tuple[Target, ...]:
         origin.pid: Target(origin.label, origin.pid, origin.role)
         for ring in rings.values()
         for origin in ring.origins
-        if origin.label != info.name_process(origin.comm, origin.pid)
+        if origin.label != default_label(origin.comm, origin.pid)
     }
     return tuple(targets.values())
 

@@ -1,4 +1,4 @@
-"""Chooses the encoding of each event, for recordings and for ``--ssh`` alike."""
+"""Chooses the encoding of each event in a recording."""
 
 from __future__ import annotations
 

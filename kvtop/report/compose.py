@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain
 
 from kvtop import __version__
 from kvtop.analysis.services import machine_means
@@ -63,8 +62,8 @@ def _sections(
     if recorded is not None:
         endpoints = requests.endpoints(recorded, diagnosis.findings)
         yield Section("endpoints", "Endpoints", endpoints, collapsed=False)
-        machines = [*chain.from_iterable(map(machine_blocks, machine_means(recorded.state)))]
-        yield Section("services", "Services", machines, collapsed=False)
+        if (machine := machine_means(recorded.state)) is not None:
+            yield Section("services", "Services", [*machine_blocks(machine)], collapsed=False)
     if source.fleet is not None:
         yield Section("hosts", "Hosts", fleet.hosts(source.fleet), collapsed=False)
         yield Section("endpoints", "Endpoints", fleet.endpoints(source.fleet), collapsed=False)

@@ -3,9 +3,7 @@
 A session finds or starts its targets, launches the collectors, and feeds their events into the run
 state. Screens and commands use it only through the interface in `base`.
 
-This package is also shipped to other hosts by ``--ssh``, where only the standard library is
-available. Imports inside functions are deliberate: they either keep such dependencies out, or
-shorten the time to the first sample.
+Imports inside functions are deliberate: they shorten the time to the first sample.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ def make_session(config: Config) -> LocalSession:
 
     from kvtop.session.cluster import ClusterSession, WatchedSession
 
-    store = load_external_store(config)
+    store = _load_external_store(config)
     is_running_already = config.endpoints or (store is not None and store.find)
     if is_running_already:
         return WatchedSession(config, store)
@@ -59,9 +57,9 @@ def _attach(config: Config) -> LocalSession:
     return AttachedStoreSession(config, store)
 
 
-def load_external_store(config: Config) -> ExternalStore | None:
+def _load_external_store(config: Config) -> ExternalStore | None:
     """Load the description of the user's store from ``--cluster FILE.toml``, if that was given."""
-    if config.attaches or config.endpoints or not config.cluster.endswith(".toml"):
+    if config.endpoints or not config.cluster.endswith(".toml"):
         return None
     from kvtop.session.cluster_kinds import read_store_description
 

@@ -1,4 +1,4 @@
-"""The interface that screens and commands use, whether a run is local, remote or replayed."""
+"""The interface that screens and commands use, whether a run is live or replayed."""
 
 from __future__ import annotations
 
@@ -122,15 +122,13 @@ class Session(ABC):
     command_started_at = -inf
     """When the command began to run, which is after perf began to sample; -inf without one."""
     command_exited: asyncio.Event | None = None
-    """Set when a command on this machine has ended the run. None if the run has to be polled."""
+    """Set when a command has ended the run. None if the run has to be polled."""
     nodes_share_launcher = False
     """Whether one program starts all nodes, so that none can be restarted alone."""
     is_live = False
     """Whether the targets run now, so that views have to share the CPU with them."""
     is_example = False
     """Whether the targets are the store that plain ``kvtop`` starts, and not the user's."""
-    failed = False
-    """Whether the run cannot continue for any other reason. `epilogue` then explains it."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -208,7 +206,7 @@ class Session(ABC):
 
     def _request_lines(self, diagnosis: Diagnosis) -> None:
         """Look up the lines of the functions that lead the table of wall time."""
-        # Imported late: --ssh ships this module to other hosts, but not that one.
+        # Imported late, so that a command starts sooner.
         from kvtop.analysis.wall_time.rows import breakdown_rows
 
         for row in breakdown_rows(diagnosis.breakdown.active):
@@ -234,7 +232,7 @@ class Session(ABC):
         return self._new_diagnoser(is_final=False)
 
     def _new_diagnoser(self, is_final: bool) -> Diagnoser:
-        # Imported late: --ssh ships this module to other hosts, but not these.
+        # Imported late, so that a command starts sooner.
         from kvtop.analysis.app_frames import app_stacks
         from kvtop.diagnosis.diagnoser import Diagnoser
 
@@ -256,11 +254,6 @@ class Session(ABC):
         """The recording or replay status for the title bar; empty if there is none."""
         current = self.recorder.current if self.recorder is not None else None
         return "" if current is None else f" ● REC {current.size_text} "
-
-    @property
-    def incomplete(self) -> bool:
-        """Whether some requested data will never arrive, so that kvtop exits with an error."""
-        return self.failed
 
     @property
     def epilogue(self) -> str:

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from kvtop.collectors.cluster.status import ClusterCollector, EtcdCollector, LogStatusCollector
 from kvtop.config.settings import Config, UsageError
-from kvtop.config.values import Address
 from kvtop.doctor.environment import has_perf_jit
 from kvtop.util.sanitize import safe_text
 
@@ -120,15 +119,9 @@ def read_store_description(config: Config) -> ExternalStore:
     from kvtop.workload.supervisor.cluster_config import ConfigError
 
     try:
-        store = load_store(Path(config.cluster), _store_directory(config))
+        return load_store(Path(config.cluster), _store_directory(config))
     except ConfigError as error:
         raise UsageError(f"{error}.") from None
-    try:
-        for host in store.hosts:
-            Address.parse(host)
-    except ValueError as error:
-        raise UsageError(f"{config.cluster}: each entry of hosts {error}.") from None
-    return store
 
 
 def _store_directory(config: Config) -> Path:

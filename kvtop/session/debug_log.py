@@ -18,7 +18,7 @@ from pathlib import Path
 
 from kvtop import __version__
 from kvtop.config.settings import UsageError
-from kvtop.events import CollectorStatus, Event, LogLine, Marker, TargetsChanged, pid_on_host
+from kvtop.events import CollectorStatus, Event, LogLine, Marker, TargetsChanged
 from kvtop.linux.output_files import open_for_append, open_own_file, rename_file
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
@@ -133,7 +133,7 @@ def log_event(event: Event) -> None:
         case CollectorStatus():
             _log.info("%s: %s %s", event.collector, event.health, event.reason)
         case TargetsChanged():
-            names = ", ".join(f"{t.label} (PID {pid_on_host(t.pid)})" for t in event.targets)
+            names = ", ".join(f"{t.label} (PID {t.pid})" for t in event.targets)
             _log.info("targets: %s", names or "none")
         case Marker():
             _log.info("%s: %s", event.kind, event.text)

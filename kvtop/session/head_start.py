@@ -20,7 +20,7 @@ from kvtop.linux import gateway
 async def head_start(config: Config) -> AsyncIterator[None]:
     """Start helpers for the session within the block. It starts any that are missing itself."""
     async with AsyncExitStack() as stack:
-        if config.command and not config.ssh:
+        if config.command:
             gateway.start_worker()
             stack.callback(gateway.stop_worker)
             if needs_sampler_at_once(config):

@@ -157,8 +157,6 @@ class AttachedSession(LocalSession):
     attached, so that perf sees the program from its first instruction.
     """
 
-    TRACES_REQUESTS = True
-
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         self._command: Command | None = None
@@ -200,7 +198,7 @@ class AttachedSession(LocalSession):
             self.collectors.launch_runtime_samplers()
         await self._report_opened()
         launcher = 0 if command is None else command.pid
-        self.collectors.launch_tracer(requests=self.TRACES_REQUESTS, launcher=launcher)
+        self.collectors.launch_tracer(requests=True, launcher=launcher)
         if command is not None:
             if samples_runtimes:
                 await self.collectors.prepare_runtime_samplers(

@@ -189,7 +189,7 @@ async def _write_in_batches(writer: RecordingWriter, events: Iterator[Event]) ->
 
 def _hot_function_sources(state: RunState) -> Iterator[FunctionSource]:
     """Yield the source of the functions that run or wait most, so that a replay can show it."""
-    # Imported here, because --ssh ships this module but not these.
+    # Imported late, so that a command starts sooner.
     from kvtop.analysis.function_tables import listed_functions
     from kvtop.analysis.profiles import profile_of
 
@@ -291,8 +291,8 @@ def recording_meta(state: RunState, config: Config) -> RecordingMeta:
         host=state.info.host,
         kernel=state.info.kernel,
         perf=state.info.perf_version,
-        cpu=state.info.cpu or cpu_model(),
-        cpus=state.info.cpus or os.cpu_count() or 0,
+        cpu=cpu_model(),
+        cpus=os.cpu_count() or 0,
         event=config.event or "",
         frequency=0 if config.period else config.frequency,
         period=config.period,

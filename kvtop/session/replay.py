@@ -112,13 +112,11 @@ class ReplaySession(Session):
 
     @property
     def banner(self) -> str:
-        """The playback state, position and time of day, and any hosts without data."""
+        """The playback state, position and time of day."""
         state = f"▶ {self.speed:g}x" if self.playing else "⏸"
         position, length = (moment(t - self.player.start)[1:] for t in (self.now, self.player.end))
-        hosts = safe_text(", ".join(self.state.disconnected_hosts))
-        missing = f"MISSING {hosts} " if hosts else ""
         time_of_day = clock(self.state.wall_time(self.now))
-        return f" REPLAY {state} {position}/{length} · {time_of_day} {missing}"
+        return f" REPLAY {state} {position}/{length} · {time_of_day} "
 
     def advance(self, seconds: float) -> None:
         """Play for ``seconds`` of real time, and pause at the end of the recording."""

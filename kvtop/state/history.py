@@ -36,7 +36,7 @@ MAX_ROLE_CHANGES = 500
 _MAX_FDATASYNC_TOTALS = 40
 """Per node: 20 seconds of status polls."""
 _MAX_EXITED_PROCESSES = 50
-_MAX_PROCESSES_PER_HOST = 50
+_MAX_ACTIVE_PROCESSES = 50
 _MAX_TIME_SPANS = 100
 _MIN_RELATIVE_COVERAGE = 0.9
 """A newer trace reading is preferred to an older one even if it covers slightly less time."""
@@ -283,10 +283,9 @@ class TraceReadings:
 class ActivityHistory:
     """The most recent intervals of machine and process activity, oldest first."""
 
-    def __init__(self, hosts: int, intervals: int) -> None:
-        self._max_processes = _MAX_PROCESSES_PER_HOST * hosts
+    def __init__(self, intervals: int) -> None:
         self._max_intervals = intervals
-        self.machine: deque[MachineActivity] = deque(maxlen=intervals * hosts)
+        self.machine: deque[MachineActivity] = deque(maxlen=intervals)
         self.processes: dict[int, deque[ProcessActivity]] = {}
         """By PID."""
 
@@ -298,7 +297,7 @@ class ActivityHistory:
     def add(self, activity: ProcessActivity) -> None:
         """Add an interval. A new process may evict the one that has been silent for longest."""
         if activity.pid not in self.processes:
-            if len(self.processes) > self._max_processes:
+            if len(self.processes) > _MAX_ACTIVE_PROCESSES:
                 stalest = min(self.processes, key=lambda pid: self.processes[pid][-1].time)
                 del self.processes[stalest]
             self.processes[activity.pid] = deque(maxlen=self._max_intervals)

@@ -13,7 +13,6 @@ from math import inf
 
 from kvtop.events import (
     ON_CPU,
-    PIDS_PER_HOST,
     CollectorStatus,
     CommandExit,
     CounterReading,
@@ -22,7 +21,6 @@ from kvtop.events import (
     FunctionLocation,
     FunctionSource,
     Health,
-    HostStatus,
     LogLine,
     MachineActivity,
     Marker,
@@ -49,11 +47,10 @@ from kvtop.events import (
     UpstreamBatch,
     WaitBatch,
     WaitSite,
-    pid_on_host,
 )
 from kvtop.events.trace import TraceReading
 from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.ring import HOST_SEPARATOR, SampleIndex, SampleRing
+from kvtop.profile.ring import SampleIndex, SampleRing
 from kvtop.profile.series import Series
 from kvtop.profile.stacks import StackTable
 from kvtop.state.history import (
@@ -98,7 +95,7 @@ _ProfileEvent = (
     | FunctionSource
     | SourceExcerpt
 )
-_StatusEvent = TargetsChanged | CommandExit | Marker | LogLine | CollectorStatus | HostStatus
+_StatusEvent = TargetsChanged | CommandExit | Marker | LogLine | CollectorStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,24 +116,13 @@ class RunInfo:
     readonly: bool = False
     watched: bool = False
     """Whether the cluster was already running, so that kvtop only observes it."""
-    remote: str = ""
-    """The ``--ssh`` hosts, for display. Empty for a local run."""
-    hosts: tuple[str, ...] = ()
-    """The ``--ssh`` hosts if there are several, in the order of their numbers (from 1)."""
-    cpus: int | None = None
-    """The number of CPUs of the remote host, or None for a local run."""
-    cpu: str = ""
-    """The model of those CPUs."""
     is_machine: bool = False
     """Whether the whole machine is measured by service. Its busiest processes are the targets."""
 
-    def name_process(self, comm: str, pid: int) -> str:
-        """Return the label for a process that is not a target: "comm(pid)", after its host."""
-        label = f"{comm}({pid_on_host(pid)})"
-        host_number = pid // PIDS_PER_HOST
-        if 0 < host_number <= len(self.hosts):
-            return f"{self.hosts[host_number - 1]}{HOST_SEPARATOR}{label}"
-        return label
+
+def default_label(comm: str, pid: int) -> str:
+    """Return the label for a process that is not a target."""
+    return f"{comm}({pid})"
 
 
 class RunState:
@@ -152,7 +138,7 @@ class RunState:
         self.event_count = 0
         """How many events have been applied."""
         self.revision = 0
-        """Covers ``collectors``, ``hosts``, ``pipeline``, ``overhead`` and ``targets``."""
+        """Covers ``collectors``, ``pipeline``, ``overhead`` and ``targets``."""
 
         self.ring = ring
         """The on-CPU samples from perf."""
@@ -185,7 +171,7 @@ class RunState:
         self.observed_requests = ObservedRequests(ring.seconds)
         self.requests = EventList[RequestTrace](2 * points)
         """Enough for ten minutes of a cluster with two client processes."""
-        self.activity = ActivityHistory(hosts=max(1, len(info.hosts)), intervals=points // 4)
+        self.activity = ActivityHistory(intervals=points // 4)
         self.services = ServiceDirectory()
         self.threads = ThreadHistory(ring.seconds)
         self.traces = TraceReadings()
@@ -198,8 +184,6 @@ class RunState:
         self.logs = EventList[LogLine](_MAX_LOG_LINES)
         self.collectors: dict[str, CollectorStatus] = {}
         self.collector_log: deque[CollectorStatus] = deque(maxlen=_MAX_COLLECTOR_STATUSES)
-        self.hosts: dict[str, HostStatus] = {}
-        """The ``--ssh`` hosts, if there are several."""
 
         self.locations: dict[tuple[str, str], FunctionLocation] = {}
         """The source locations of native functions, by symbol and object."""
@@ -270,7 +254,7 @@ class RunState:
 
     def label_and_role(self, pid: int, name: str) -> tuple[str, Role]:
         """Return those of a target, or else make them up from the name of the process."""
-        return self._labels.get(pid) or (self.info.name_process(name, pid), Role.OTHER)
+        return self._labels.get(pid) or (default_label(name, pid), Role.OTHER)
 
     def health(self, collector: str) -> CollectorStatus:
         """Return the latest status of a collector, or ``STARTING`` if it has not reported yet."""
@@ -319,11 +303,6 @@ class RunState:
         """Changes whenever the CPU samples, their names or the IDs of derived stacks may have."""
         names = self.table.generation, tuple(self.table.inlined.values())
         return self.ring.revision, self.runtime_samples.revision, names
-
-    @property
-    def disconnected_hosts(self) -> list[str]:
-        """The names of the ``--ssh`` hosts that kvtop has no connection to."""
-        return [status.host for status in self.hosts.values() if not status.connected]
 
     @property
     def samples_and_lost(self) -> tuple[int, int]:
@@ -386,9 +365,6 @@ class RunState:
             case CollectorStatus():
                 self.collectors[event.collector] = event
                 self.collector_log.append(event)
-                self.revision += 1
-            case HostStatus():
-                self.hosts[event.host] = event
                 self.revision += 1
 
     def _add_requests(self, event: ServedRequests | RequestObservations | RequestTrace) -> None:
@@ -468,7 +444,7 @@ class RunState:
             self.table.inlined.pop(Frame(*oldest, FrameKind.NATIVE), None)
 
     def _add_marker(self, marker: Marker) -> None:
-        if marker.kind is MarkerKind.GAP and not marker.label:
+        if marker.kind is MarkerKind.GAP:
             self._last_gap_at = max(marker.time, self.sample_rate.last_time or marker.time)
             self.sample_rate.append(self._last_gap_at, None)
         self.cluster.leadership.add_marker(marker)

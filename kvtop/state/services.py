@@ -15,25 +15,24 @@ class ServiceDirectory:
     """The running services, and the service of every process that has been seen."""
 
     def __init__(self) -> None:
-        self.latest: dict[str, dict[int, ServiceActivity]] = {}
-        """By host, and by the PID of the main process."""
+        self.latest: dict[int, ServiceActivity] = {}
+        """By the PID of the main process."""
         self.first_seen: dict[int, float] = {}
         """The start of the first interval of each running service."""
         self._names: dict[int, str] = {}
 
     def add(self, interval: MachineActivity) -> None:
         """Take in the changes of one interval."""
-        latest = self.latest.setdefault(interval.host, {})
         ended = set(interval.ended_services)
         if interval.lists_all_services:
-            ended |= latest.keys() - {activity.service.pid for activity in interval.services}
+            ended |= self.latest.keys() - {activity.service.pid for activity in interval.services}
         for pid in ended:
-            latest.pop(pid, None)
+            self.latest.pop(pid, None)
             self.first_seen.pop(pid, None)
         for activity in interval.services:
             service = activity.service
-            if service.pid in latest or len(self.first_seen) < _MAX_SERVICES:
-                latest[service.pid] = activity
+            if service.pid in self.latest or len(self.first_seen) < _MAX_SERVICES:
+                self.latest[service.pid] = activity
                 self.first_seen.setdefault(service.pid, interval.time - interval.interval)
             for pid in (*service.pids, *activity.brief_pids):
                 self._names.pop(pid, None)  # The most recently listed one is last.

@@ -4,7 +4,7 @@ The format is Source Map version 3 (ECMA-426). A map is a list of segments, each
 the script's text at one position came from. It knows nothing of functions, so a name is found by
 looking at the text around the function's start.
 
-This is our own code because maps are hostile input, and because ``--ssh`` ships it.
+This is our own code because maps are hostile input.
 """
 
 from __future__ import annotations

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvtop.util.bounded import load_json
-
-if TYPE_CHECKING:
-    from kvtop.util.http_stream import ClientStream
+from kvtop.util.http_stream import ClientStream
 
 MAX_BODY_BYTES = 8 << 20
 """etcd's metrics are about 150 kB, and its largest value is 2 MB in base64."""
@@ -98,9 +96,6 @@ class HttpConnection:
         return stream, await stream.read_status()
 
     async def _connect(self) -> ClientStream:
-        # The --ssh agent imports this module but sends no requests, and its hosts lack h11.
-        from kvtop.util.http_stream import ClientStream
-
         try:
             return ClientStream(*await asyncio.open_connection(self.host, self.port))
         except OSError as error:

@@ -11,7 +11,7 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis.cluster_health import ClusterCondition, ClusterHealth, assess_cluster
-from kvtop.events import NodeState, NodeStatus, Role, pid_on_host
+from kvtop.events import NodeState, NodeStatus, Role
 from kvtop.state.history import RoleChange
 from kvtop.util.formatting import MISSING, duration_text, integer_text, span_text
 from kvtop.util.sanitize import safe_text
@@ -312,7 +312,7 @@ class ClusterPane(TargetTable):
                     duration_text, node.fdatasync_p99, "warn bold" if node.disk_delay else ""
                 ),
                 "keys": value_cell(integer_text, node.keys, "dim"),
-                "pid": Cell(MISSING if node.pid is None else str(pid_on_host(node.pid)), "dim"),
+                "pid": Cell(MISSING if node.pid is None else str(node.pid), "dim"),
                 "history": Cell("", draw=history),
             }
         )

@@ -6,7 +6,6 @@ counters come a few rates from /proc, which show where time off the CPU goes.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -16,7 +15,6 @@ from typing_extensions import override
 
 from kvtop.analysis import time_series
 from kvtop.events import Health, MachineActivity, ProcessActivity
-from kvtop.profile.ring import host_of
 from kvtop.profile.series import Points
 from kvtop.state.history import MIN_SHARE_NOT_MULTIPLEXED
 from kvtop.state.run_state import RunState
@@ -82,7 +80,7 @@ _MACHINE_METRICS: Mapping[
 
 
 def counter_tracks(state: RunState, start: float, label: str | None) -> Iterator[Track]:
-    """Yield the rows of the pane since ``start``, for one process or host or for all."""
+    """Yield the rows of the pane since ``start``, for one process or for all."""
     unsupported = state.counters.unsupported
     rates = {
         event: time_series.counter_rate(state, event, start, label)
@@ -133,7 +131,7 @@ def _divided(numerators: Points, denominators: Points) -> Points:
 
 
 class PerfStatPane(LiveTable[Track]):
-    """A row for each counter. A wide pane also has a column for each process or host."""
+    """A row for each counter. A wide pane also has a column for each process."""
 
     NAME = "perf stat"
     COLLECTORS = ("perf_stat",)
@@ -203,12 +201,9 @@ class PerfStatPane(LiveTable[Track]):
         labels = [label for label in labels if label in state.targets]
         if not 2 <= len(labels) <= self.inner_width // _VALUE_WIDTH:
             return []
-        targets_per_host = Counter(map(host_of, labels))
         columns = []
         for label in labels:
-            is_alone_on_host = state.info.hosts and targets_per_host[host_of(label)] == 1
-            name = host_of(label) if is_alone_on_host else label
-            title = clip_middle(safe_text(name), _MAX_TARGET_WIDTH)
+            title = clip_middle(safe_text(label), _MAX_TARGET_WIDTH)
             columns.append(Column(f"target {label}", title, max(_VALUE_WIDTH, len(title)), rank=2))
         wanted = [
             *self._fixed_columns(),

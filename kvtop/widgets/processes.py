@@ -11,7 +11,6 @@ from typing_extensions import override
 
 from kvtop.analysis import time_series
 from kvtop.events import ProcessUsage
-from kvtop.profile.ring import host_of
 from kvtop.profile.series import Points
 from kvtop.util.formatting import integer_text, plural, size_text
 from kvtop.util.sanitize import safe_text
@@ -25,7 +24,7 @@ _MIN_TREND_TOP_CORES = 0.25
 """A minimum for the sparklines' scale, so that idle processes do not look busy."""
 _MIN_CORES_OF_RUNNING_PROCESS = 0.5
 """From this on, a process runs more often than not."""
-_ALARMING_STATES = frozenset(("stopped", "zombie", "dead", "tracing-stop", "exited", "no host"))
+_ALARMING_STATES = frozenset(("stopped", "zombie", "dead", "tracing-stop", "exited"))
 
 
 class TargetTable(LiveTable[str]):
@@ -53,7 +52,7 @@ class TargetTable(LiveTable[str]):
         usage, target = self.state.processes.usage.get(label), self.state.targets.get(label)
         if usage is None or target is None or usage.pid != target.pid:
             return None
-        return None if host_of(label) in self.state.disconnected_hosts else usage
+        return usage
 
     def read_cpu_usage(self, labels: Iterable[str]) -> None:
         """Read the CPU usage of these processes for `cpu_cores` and `usage_cells`."""
@@ -169,8 +168,6 @@ class ProcessesPane(TargetTable):
         }
 
     def _state(self, label: str, usage: ProcessUsage | None) -> str:
-        if host_of(label) in self.state.disconnected_hosts:
-            return "no host"
         if label not in self.state.targets:
             return "exited"
         if usage is None:

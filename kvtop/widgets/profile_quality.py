@@ -91,9 +91,6 @@ class ProfileQuality:
             unsymbolized_share: The share (0..1) of the time spent in unsymbolized functions.
         """
         state = self._state
-        for host in state.hosts.values():
-            if not host.connected:
-                return safe_text(f"{host.host} is missing: {host.reason}", 300)
         status = state.health("perf_record")
         ended_with_samples = state.ended is not None and state.perf.last_time is not None
         if (
@@ -150,9 +147,9 @@ class ProfileQuality:
         return "\n".join(lines)
 
     def _cost_lines(self) -> list[str]:
-        lines, info = [], self._state.info
+        lines = []
         if (own := self._state.overhead) is not None:
-            cores = info.cpus or os.cpu_count() or 1
+            cores = os.cpu_count() or 1
             lines.append(
                 f"kvtop itself uses {own.cpu_percent:.0f}% of a core, of {cores} (perf "
                 f"{own.perf_cpu_percent:.0f}%, runtime sampler {own.sampler_cpu_percent:.0f}%)"

@@ -76,11 +76,11 @@ class ResourceChart(Chart):
     @override
     def data_revision(self) -> object:
         self._services.refresh_data()
-        return self.machine.time, self.machine.host, self.viewer.scope
+        return self.machine.time, self.viewer.scope
 
     @override
     def read_tracks(self, start: float) -> list[Track]:
-        intervals = intervals_between(self.state, start, self.state.newest, self.machine.host)
+        intervals = intervals_between(self.state, start, self.state.newest)
         if intervals:  # The first reading stands for the time before it, too.
             intervals = [intervals[0], *intervals]
         times = [interval.time for interval in intervals]

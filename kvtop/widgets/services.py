@@ -16,7 +16,7 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.diagnosis.model import Finding
 from kvtop.diagnosis.rules.machine import MachineRule
 from kvtop.diagnosis.rules.services import ServiceRule
-from kvtop.events import MACHINE_COLLECTOR, MachineActivity, ServiceActivity, pid_on_host
+from kvtop.events import MACHINE_COLLECTOR, MachineActivity, ServiceActivity
 from kvtop.util.formatting import MISSING, count, plural, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern
@@ -84,16 +84,14 @@ class ServicesPane(LiveTable[ServiceActivity]):
         super().__init__(viewer.state)
         self._viewer = viewer
         self.machine = MachineActivity(0.0, 0.0, 0.0, 0)
-        """The means of the host whose resources are shown. Its interval is 0 at first."""
-        self._machines: list[MachineActivity] = []
-        self._hosts: dict[int, str] = {}
+        """The means of the whole machine. Their interval is 0 at first."""
         self._accused: list[int] = []
         self._seen_columns: set[str] = set()
         """The optional columns that have had a value. They stay, so that nothing jumps."""
         self._stacks: Mapping[int, list[Mapping[int, int]]] = {}
         self._functions: dict[int, AppFunction | None] = {}
         self._cpu_points: dict[int, dict[float, float]] = {}
-        self._times: dict[str, list[float]] = {}
+        self._times: list[float] = []
         self._painted_choice: ServiceActivity | None = None
         """What the user saw under the cursor; None if they have chosen another row since."""
 
@@ -101,46 +99,36 @@ class ServicesPane(LiveTable[ServiceActivity]):
     def data_revision(self) -> object:
         viewer, intervals = self._viewer, self.state.activity.machine
         self._accused = _accused_pids(viewer.session.diagnosis(viewer.scope).findings)
-        host = self._hosts.get(self.chosen.service.pid) if self.chosen else None
-        return intervals[-1].time if intervals else None, viewer.scope, self._accused, host
+        return intervals[-1].time if intervals else None, viewer.scope, self._accused
 
     @override
     def update_data(self) -> None:
         start, end = tracks.shown_time(self._viewer)
-        self._read_intervals(start, end)
-        activities = [activity for machine in self._machines for activity in machine.services]
-        if self.state.info.hosts:
-            self._hosts = {
-                each.service.pid: machine.host
-                for machine in self._machines
-                for each in machine.services
-            }
-            activities.sort(key=lambda activity: -round(activity.cpu_cores, 2))
+        activities = self._read_intervals(start, end)
         rank = {pid: index for index, pid in reversed(list(enumerate(self._accused)))}
         activities.sort(key=lambda activity: rank.get(activity.service.pid, len(rank)))
         self._note_columns(activities)
         self._stacks = services.stacks_by_process(shown_profile(self._viewer))
         self._functions = {}
         self.update_items(activities)
-        host = self._hosts.get(self.chosen.service.pid, "") if self.chosen else ""
-        of_host = (machine for machine in self._machines if machine.host == host)
-        self.machine = next(of_host, self.machine)
 
-    def _read_intervals(self, start: float, end: float) -> None:
-        self._machines, self._cpu_points, self._times = [], {}, {}
-        for host in self.state.info.hosts or ("",):
-            intervals = services.intervals_between(self.state, start, end, host)
-            self._times[host] = [interval.time for interval in intervals]
-            for interval in intervals:
-                for activity in interval.services:
-                    if activity.cpu_cores:
-                        points = self._cpu_points.setdefault(activity.service.pid, {})
-                        points[interval.time] = activity.cpu_cores
-            if intervals and tracks.is_live(self._viewer):
-                since = intervals[-1].time - _SECONDS_OF_MEANS
-                intervals = [each for each in intervals if each.time - each.interval / 2 > since]
-            if intervals:
-                self._machines.append(services.mean_activity(self.state, intervals))
+    def _read_intervals(self, start: float, end: float) -> list[ServiceActivity]:
+        """Update the trends and `machine`, and return the means of the services."""
+        intervals = services.intervals_between(self.state, start, end)
+        self._times = [interval.time for interval in intervals]
+        self._cpu_points = {}
+        for interval in intervals:
+            for activity in interval.services:
+                if activity.cpu_cores:
+                    points = self._cpu_points.setdefault(activity.service.pid, {})
+                    points[interval.time] = activity.cpu_cores
+        if intervals and tracks.is_live(self._viewer):
+            since = intervals[-1].time - _SECONDS_OF_MEANS
+            intervals = [each for each in intervals if each.time - each.interval / 2 > since]
+        if not intervals:
+            return []
+        self.machine = services.mean_activity(self.state, intervals)
+        return list(self.machine.services)
 
     def _note_columns(self, activities: Sequence[ServiceActivity]) -> None:
         has_value = {
@@ -171,7 +159,7 @@ class ServicesPane(LiveTable[ServiceActivity]):
         service = item.service
         ports = " ".join(f":{port}" for port in service.ports)
         words = service.name, service.command, service.user, service.unit, service.container, ports
-        return f"{' '.join(words)} {pid_on_host(service.pid)}"
+        return f"{' '.join(words)} {service.pid}"
 
     @override
     def sort_value(self, item: ServiceActivity, key: str) -> float | str | None:
@@ -182,12 +170,11 @@ class ServicesPane(LiveTable[ServiceActivity]):
         service = item.service
         is_accused = service.pid in self._accused
         is_busy = item.cpu_cores >= _MIN_SHOWN_CORES
-        host = f"{self._hosts[service.pid]}: " if service.pid in self._hosts else ""
-        name = f"{'▲' if is_accused else ' '} {safe_text(host + service.name)}"
+        name = f"{'▲' if is_accused else ' '} {safe_text(service.name)}"
         starts, throttled = item.start_rate, item.throttled_share
         return {
             "name": Cell(name, "warn bold" if is_accused else "bold" if is_busy else ""),
-            "pid": Cell(str(pid_on_host(service.pid)), "dim"),
+            "pid": Cell(str(service.pid), "dim"),
             "processes": Cell(f"{len(service.pids):,}", "" if len(service.pids) > 1 else "dim"),
             "ports": Cell(" ".join(map(str, service.ports)), "counter"),
             "cpu": Cell(tracks.cpu_text(item.cpu_cores), "bold" if is_busy else "dim"),
@@ -207,8 +194,7 @@ class ServicesPane(LiveTable[ServiceActivity]):
         cores = self._cpu_points.get(pid)
         if cores is None:
             return [(" " * width, "")]
-        times = self._times[self._hosts.get(pid, "")]
-        points = [(time, cores.get(time, 0.0)) for time in times]
+        points = [(time, cores.get(time, 0.0)) for time in self._times]
         return trend(points, *tracks.shown_time(self._viewer), "first", width, _MIN_TREND_TOP_CORES)
 
     def _function_spans(self, item: ServiceActivity, width: int) -> list[Span]:
@@ -286,8 +272,7 @@ class ServicesPane(LiveTable[ServiceActivity]):
     def open_selection(self) -> None:
         """Attach to the row that was on the screen: new data may have reordered them since."""
         if (choice := self._painted_choice or self.chosen) is not None:
-            service = choice.service
-            self._viewer.attach(service, self._hosts.get(service.pid, ""))
+            self._viewer.attach(choice.service)
 
 
 def _accused_pids(findings: Sequence[Finding]) -> list[int]:

@@ -15,7 +15,7 @@ from typing_extensions import override
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.thread_groups import MainActivity, ThreadGroup, ThreadOverview
 from kvtop.diagnosis.messages.phrases import function_location, function_name
-from kvtop.events import ThreadState, pid_on_host
+from kvtop.events import ThreadState
 from kvtop.profile.scope import TimeRange
 from kvtop.util.formatting import clock, span_text
 from kvtop.util.sanitize import safe_text
@@ -214,7 +214,7 @@ class ThreadsPane(LiveTable[ThreadRow]):
         if len(group.tids) > 1:
             suffix = f" ({len(group.tids):,})"
         if item.is_member:
-            prefix, suffix = "  ", suffix or f" {pid_on_host(group.tids[0])}"
+            prefix, suffix = "  ", suffix or f" {group.tids[0]}"
         elif _is_expandable(item):
             prefix = "▾ " if item.key in self._expanded else "▸ "
         name = prefix + shorten(safe_text(group.name), width - len(prefix + suffix))

@@ -84,7 +84,7 @@ class RunViewer(Viewer, Protocol):
     def open_kept(self, kind: Callable[[RunViewer], Opened]) -> Opened:
         """Like `open_screen`, but build the screen only once: that takes longer than filling it."""
 
-    def attach(self, service: Service, host: str) -> None:
+    def attach(self, service: Service) -> None:
         """Open the dashboard of one of the machine's services, until the user goes back."""
 
     def show_route(self, name: str) -> None:

@@ -20,7 +20,7 @@ from kvtop.cli.main import main
 from kvtop.diagnosis.detection import Detection
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.render import render
-from kvtop.events import REQUEST_TRACER, CollectorStatus, CommandExit, Health, HostStatus
+from kvtop.events import REQUEST_TRACER, CollectorStatus, CommandExit, Health
 from kvtop.formats.schemas import DIFF, REPORT, SCHEMAS, Schema
 from kvtop.recording.reader import Recording
 from kvtop.session.replay import ReplaySession
@@ -118,12 +118,6 @@ def without_request_tracer() -> RunState:
     return state
 
 
-def with_lost_host() -> RunState:
-    state = filled(has_cluster=False)
-    state.apply(HostStatus(state.newest, "web1", False, inf, "ssh exited"))
-    return state
-
-
 def with_killed_command() -> RunState:
     state = filled(has_cluster=False)
     state.apply(CommandExit(state.newest, state.info.started, 143, 1.0, 0.5, "SIGTERM"))
@@ -138,7 +132,6 @@ def with_killed_command() -> RunState:
         filled,
         with_all_kinds_of_routes,
         without_request_tracer,
-        with_lost_host,
         with_killed_command,
     ],
 )

@@ -16,7 +16,7 @@ from kvtop.app.screens.timeline import TimelineScreen
 from kvtop.cli.main import main
 from kvtop.config.settings import UsageError
 from kvtop.config.values import time_of_day
-from kvtop.events import HostStatus, LogLine, TargetsChanged
+from kvtop.events import LogLine, TargetsChanged
 from kvtop.loader import locate
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.reader import Recording
@@ -201,21 +201,6 @@ async def test_it_starts_at_a_time_of_day(file: Path, tmp_path: Path) -> None:
     assert "1:00/2:00 · 22:31:00" in await opened_at("2023-11-14 22:31")
     with pytest.raises(UsageError, match=r"^nothing was recorded at 23:00:00: a\.kvtop is from 22"):
         await opened_at("23:00")
-
-
-async def test_a_disconnected_host_is_shown_during_its_outage(tmp_path: Path) -> None:
-    events = [
-        HostStatus(START + at, "db2", connected, 0.0)
-        for at, connected in ((0, True), (10, False), (20, True))
-    ]
-    file = write(tmp_path / "a.kvtop", events, StackTable())
-    session = ReplaySession(config(output=tmp_path), Recording.open(file))
-    await session.start()
-    shown = []
-    for second in (5, 15, 20):
-        session.seek(START + second)
-        shown.append("MISSING db2" in session.banner)
-    assert shown == [False, True, False]
 
 
 def test_a_directory_opens_the_recording_that_covers_the_time(tmp_path: Path) -> None:

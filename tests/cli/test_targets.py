@@ -17,7 +17,6 @@ from kvtop.cli import targets
 from kvtop.cli.main import build_parser, main
 from kvtop.collectors.targets.lookup import services_called
 from kvtop.config.settings import Config, UsageError, load
-from kvtop.remote.agent import _unpack_options, _with_services_found, pack_options
 from tests.collectors.helpers import processes, read_line
 from tests.collectors.targets.test_services import SERVER
 from tests.machine import NOBODY, on_machine
@@ -66,12 +65,6 @@ def test_a_name_or_port_selects_the_main_process(server: Server, line: str) -> N
     assert config_of(line.format(**server._asdict())).attach == (server.pid,)
 
 
-def test_a_remote_host_looks_up_the_name(server: Server) -> None:
-    config = config_of(f"--ssh db1,db2 {server.name}")
-    assert config.attach == ()
-    assert _with_services_found(_unpack_options(pack_options(config))).attach == (server.pid,)
-
-
 @pytest.mark.parametrize("start", ["--once", "watch"])
 def test_an_ambiguous_name_lists_a_command_for_each_service(
     server: Server, start: str, capsys: pytest.CaptureFixture[str]
@@ -95,8 +88,8 @@ def test_the_port_of_another_user_needs_root(server: Server) -> None:
     assert f"which process of user root listens on port {server.port}" in message
 
 
-def test_a_port_on_another_machine_needs_ssh() -> None:
-    assert "use --ssh 203.0.113.9" in refusal("203.0.113.9:80")
+def test_a_port_on_another_machine_is_refused() -> None:
+    assert "203.0.113.9 is not this machine: run kvtop there" in refusal("203.0.113.9:80")
 
 
 @pytest.mark.parametrize(

@@ -100,26 +100,6 @@ def test_incidents_over_the_hourly_limit_are_logged_but_not_saved(
     assert not list(tmp_path.glob("incident-*"))
 
 
-@pytest.mark.e2e
-@pytest.mark.slow
-def test_it_waits_for_a_service_on_a_remote_host(tmp_path: Path) -> None:
-    """A fake ssh runs the remote command line locally."""
-    ssh = tmp_path / "ssh"
-    ssh.write_text('#!/bin/sh\nfor command; do :; done\nexec sh -c "$command"\n')
-    ssh.chmod(0o755)
-    name = f"service-{os.getpid()}"
-    command = [sys.executable, "-m", "kvtop", "watch", "--ssh", "db1", "--ssh-command", str(ssh)]
-    command += ["--attach-name", f"^{name}$", "--output-dir", str(tmp_path / "kept")]
-    with processes(command) as (kvtop,):
-        line = read_line(kvtop)
-        assert line.startswith(b"On db1: no process has") and line.endswith(b" Waiting for it.\n")
-        program = shutil.copy(shutil.which("sleep") or "", tmp_path / name)
-        with processes([program, "60"]):
-            assert read_line(kvtop).startswith(b"Watching db1: ")
-            kvtop.terminate()
-            assert kvtop.wait() == 143
-
-
 def test_debug_starts_a_log(tmp_path: Path) -> None:
     log = tmp_path / "debug.log"
     command = [sys.executable, "-m", "kvtop", "watch", "--attach-name", f"^absent-{os.getpid()}$"]

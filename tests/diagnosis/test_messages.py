@@ -463,7 +463,6 @@ DETECTIONS = [
     on_path(SlowImport("schema.zones", 0.45), in_package("<module>", "schema/zones.py")),
     on_path(FlatProfile(), IN_PACKAGES[0]._replace(self_share=0.08, total_share=0.08)),
     about(CpuHotspot(), Context(ON_CPU), slow_clients=SlowClients(None)),
-    about(CpuHotspot(), Context(ON_CPU, SELL), host="web1", other_hosts=("web2", "web3")),
     about(CpuHotspot(), Context(ON_CPU, SELL), companion=about(HostCpuSaturated(0.6, "", 0), None)),
     about(
         UpstreamWait(),

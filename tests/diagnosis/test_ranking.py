@@ -56,9 +56,9 @@ def test_a_more_specific_finding_replaces_the_cpu_finding_of_its_function() -> N
     assert [item.kind for item in ranked] == [GC]
 
 
-def test_the_same_problem_on_several_hosts_is_one_finding() -> None:
-    [merged] = rank([detection(CPU, 0.5, host="web1"), detection(CPU, 0.9, host="web2")])
-    assert (merged.host, merged.other_hosts) == ("web2", ("web1",))
+def test_the_same_problem_twice_is_one_finding() -> None:
+    [merged] = rank([detection(CPU, 0.5), detection(CPU, 0.9)])
+    assert merged.cost == 0.9
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,6 @@ from tests.e2e.terminal import Terminal
 from tests.e2e.test_request_chain import CLIENT, SERVER, started
 from tests.environment import needs_bpf
 from tests.fleet.prometheus.helpers import Scrape, needs_promtool, promtool
-from tests.remote.sshd import sshd
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300), needs_perf]
 needs_prometheus = pytest.mark.skipif(
@@ -164,28 +163,3 @@ def test_counters_of_watch_continue_after_the_service_restarts(tmp_path: Path) -
 
     assert meanwhile.total(THREAD_SECONDS) is None
     assert after.total(THREAD_SECONDS) >= before.total(THREAD_SECONDS)
-
-
-@pytest.mark.slow
-def test_the_wall_time_of_an_ssh_host_is_exported(tmp_path: Path) -> None:
-    (port,) = free_ports(1)
-    with (
-        sshd(tmp_path) as host,
-        running(sys.executable, "-c", "while True: pass") as spin,
-        running(
-            *KVTOP,
-            "--once",
-            "--duration",
-            "600",
-            *host.options,
-            "--attach",
-            str(spin.pid),
-            "--metrics",
-            str(port),
-        ),
-    ):
-        scrape = scrape_until(port, lambda scrape: scrape.total(THREAD_SECONDS))
-
-    seconds = scrape.by("state", THREAD_SECONDS)
-    assert max(seconds, key=lambda state: seconds[state]) == "on_cpu"
-    assert scrape.total("kvtop_targets") == 1

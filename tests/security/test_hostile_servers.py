@@ -1,11 +1,9 @@
-"""An --ssh host or a status endpoint that sends garbage gets an error, and costs little."""
+"""A status endpoint that sends garbage gets an error, and costs little."""
 
 from __future__ import annotations
 
 import json
-import shlex
 import socket
-import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -16,68 +14,13 @@ from typing import Any
 
 import pytest
 
-from kvtop.recording.codec import dump_line
 from kvtop.util.http_client import HttpError
 from kvtop.util.http_fetch import fetch_json
 from kvtop.workload.etcd.api import MemberStatus
 from kvtop.workload.etcd.prometheus import parse
 from kvtop.workload.status import NodeReport, fetch_status
-from tests.factories.recordings import RUN
-from tests.security.measured import MB, run_kvtop
+from tests.security.measured import MB
 from tests.workload.conftest import start_node
-
-_FAKE_SSH = """
-import json, sys, time
-def send(message):
-    print(json.dumps(message), flush=True)
-print()
-send(["hello", {{"cpus": 1, "cpu": ""}}])
-for line in sys.stdin.buffer:
-    if b'["ping",' in line:
-        send(["pong", time.monotonic(), time.monotonic()])
-    elif line.startswith(b'["call",1,"start"'):
-        break
-send(["result", 1, [json.loads({run!r}), []]])
-time.sleep(0.5)
-send(["frames", ["f", "app", "native", "", 0]])
-send(["origins", [7, 7, "app", "cycles"]])
-now = time.monotonic_ns()
-{attack}
-sys.stdin.buffer.read()
-"""
-SSH_ATTACKS = {
-    "more than 1,048,576 JSON values": "send(['x'] + [[]] * 3_000_000)",
-    "a line is longer": "while True: sys.stdout.write('x' * 100_000)",
-    "MB of memory": "while True: send(['frames', ['f' * 16_000, '', 'glue', '', 0]])",
-    "too many and too deep": (
-        "n = 16_000; send(['stacks', [1] * n, [1] * n])\n"
-        "send(['SampleBatch', [now] + [1] * (n - 1), [1] * n, [1], list(range(1, n + 1))])"
-    ),
-    "takes too long to store": (
-        "n = 200_000; send(['stacks', [1], [1]])\n"
-        "send(['SampleBatch', [now] + [-1] * (n - 1), [1] * n, [1], [1] * n])"
-    ),
-}
-"""By the error that each must cause."""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("error", SSH_ATTACKS)
-def test_a_hostile_ssh_host_is_disconnected(error: str, tmp_path: Path) -> None:
-    script = tmp_path / "ssh.py"
-    script.write_text(_FAKE_SSH.format(run=dump_line(RUN), attack=SSH_ATTACKS[error]))
-    ssh = "--ssh", "host", "--ssh-command", shlex.join((sys.executable, str(script)))
-    lower_limits = (
-        "from kvtop.remote import host, memory_ceiling\n"
-        f"memory_ceiling.BASE_BYTES, memory_ceiling.BYTES_PER_HOST = {200 * MB}, 0\n"
-        "host._MAX_CPU_SECONDS_PER_BATCH = 0.2"
-    )
-
-    result = run_kvtop(*ssh, "--attach", "7", "--once", "--duration", "60", setup=lower_limits)
-
-    assert result.code == 1
-    assert error in result.stderr
-    assert result.peak_bytes < 300 * MB
 
 
 @contextmanager

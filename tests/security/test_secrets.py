@@ -22,7 +22,6 @@ from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor import protocol
 from tests.collectors.helpers import KVTOP, kvtop, needs_perf, processes, running, until
 from tests.e2e.terminal import Terminal
-from tests.remote.test_agent import fake_ssh, python_wrapper
 
 SECRET = "FAKE_0a1b2c3d4e5f"
 URL = f"postgres://app:{SECRET}@db/shop"
@@ -137,21 +136,6 @@ def test_captured_output_of_a_command_is_redacted(tmp_path: Path) -> None:
 @needs_perf
 def test_no_redact_keeps_the_command_line(tmp_path: Path, pid: int) -> None:
     assert " ".join(ARGUMENTS) in record(tmp_path, "--no-redact", str(pid))["recording"]
-
-
-@pytest.mark.e2e
-@needs_perf
-@pytest.mark.parametrize(
-    ("options", "expected"), [([], SHOWN), (["--no-redact"], " ".join(ARGUMENTS))]
-)
-def test_ssh_agent_redacts_unless_told_not_to(
-    tmp_path: Path, pid: int, options: list[str], expected: str
-) -> None:
-    ssh = shlex.join(fake_ssh(tmp_path, python_wrapper(sys.executable)))
-
-    outputs = record(tmp_path, "--ssh", "there", "--ssh-command", ssh, *options, str(pid))
-
-    assert expected in outputs["recording"]
 
 
 @pytest.mark.e2e

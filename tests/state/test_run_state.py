@@ -249,3 +249,13 @@ def test_counters_of_processes_that_exited_long_ago_are_dropped(state: RunState)
     # The processes of the last ten minutes remain, plus a bounded number of older ones.
     assert 10 < len(state.counters.labels) < 100
     assert state.counters.total("worker(299)", "task-clock") is not None
+
+
+def test_no_sample_rate_is_computed_during_or_across_a_gap(state: RunState) -> None:
+    state.apply(pipeline(1.0, 10))
+    state.apply(pipeline(2.0, 30))
+    state.apply(Marker(2.5, MarkerKind.GAP, "sampling stopped"))
+    state.apply(pipeline(60.0, 40))
+    state.apply(pipeline(61.0, 55))
+
+    assert state.sample_rate.since(2.0) == [(2.0, 20), (2.5, None), (61.0, 15)]

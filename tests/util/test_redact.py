@@ -71,7 +71,7 @@ ORDINARY = [
     "ssh -p2222 anna@host",
     "redis-cli -p 6379 get key",
     "kvtop -a --keys 100 --port 8000",
-    "kvtop --ssh one:22,anna@two:22",
+    "app --hosts one:22,anna@two:22",
     "app --token-file /run/token --password-file=/run/pw --token-ttl 60",
     "app --max-tokens 100 --tokenizer bert --bypass cache --passes 3",
     "app --key server.key --key=/etc/tls/private sort --key=2",

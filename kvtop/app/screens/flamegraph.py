@@ -65,7 +65,6 @@ _GROUPING_NAMES = {
     Split.NONE: "",
     Split.COMMAND: "by process",
     Split.THREAD: "by thread",
-    Split.HOST: "by host",
     Split.ROLE: "by role",
 }
 _MIN_NEW_SHARE_OF_WINDOW = 1 / 200
@@ -393,8 +392,6 @@ class FlamegraphScreen(GraphScreen):
     def action_group(self) -> None:
         """Switch to the next way of grouping the stacks."""
         groupings = list(_GROUPING_NAMES)
-        if not self.state.info.hosts:
-            groupings.remove(Split.HOST)
         if not self.state.info.has_cluster:
             groupings.remove(Split.ROLE)
         self.grouping = groupings[(groupings.index(self.grouping) + 1) % len(groupings)]

@@ -16,6 +16,7 @@ from kvtop.app.screens.base import PaneScreen
 from kvtop.events import Health
 from kvtop.events.trace import TraceCoverage, TraceReading, TraceView
 from kvtop.formats.trace_tables import LAYOUTS, METRICS, TEXT_COLUMNS, TraceLine, merged
+from kvtop.state.run_state import default_label
 from kvtop.util.formatting import count, duration_text, percent_text, size_text, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
@@ -62,7 +63,7 @@ class TraceTable(LiveTable[TraceLine]):
         labels = {target.pid: target.label for target in self.state.targets.values()}
 
         def name_process(pid: int, comm: str) -> str:
-            return safe_text(labels.get(pid) or self.state.info.name_process(comm, pid), 60)
+            return safe_text(labels.get(pid) or default_label(comm, pid), 60)
 
         self._coverage = None if reading is None else reading.coverage
         self.update_items(

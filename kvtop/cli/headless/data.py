@@ -31,7 +31,7 @@ from kvtop.cli.headless.model import (
 from kvtop.diagnosis.analyzer import SECONDS_OF_MACHINE_MEANS
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
-from kvtop.events import REQUEST_TRACER, Health, pid_on_host
+from kvtop.events import REQUEST_TRACER, Health
 from kvtop.formats.route_table import estimate_title, route_title, shown_table
 from kvtop.formats.routes import main_routes, route_row, total_row
 from kvtop.profile.ring import SampleFilter
@@ -59,14 +59,8 @@ def make_report(session: Session, window: float, diagnosis: Diagnosis | None = N
         diagnosis=diagnosis,
         command=state.command_exit,
         leader=state.cluster.leader,
-        nodes=[
-            replace(node, pid=node.pid and pid_on_host(node.pid))
-            for _, node in sorted(state.cluster.nodes.items())
-        ],
-        hosts=list(state.hosts.values()),
-        usage=[
-            replace(usage, pid=pid_on_host(usage.pid)) for usage in state.processes.usage.values()
-        ],
+        nodes=[node for _, node in sorted(state.cluster.nodes.items())],
+        usage=list(state.processes.usage.values()),
         stress=None if state.serves_requests else state.throughput.last,
         requests=_requests(state, diagnosis, start=session.measured_until - window),
         counters=[
@@ -80,7 +74,7 @@ def make_report(session: Session, window: float, diagnosis: Diagnosis | None = N
         wall_time=located_rows(diagnosis.breakdown.active, SourceLocator(state)),
         overhead=state.overhead,
         collectors=dict(state.collectors),
-        machines=machine_means(state, state.newest - seconds_of_means),
+        machine=machine_means(state, state.newest - seconds_of_means),
     )
 
 

@@ -31,7 +31,6 @@ from kvtop.events import (
     ServiceActivity,
     StressStats,
     ThreadState,
-    pid_on_host,
 )
 from kvtop.formats.route_table import ShownTable, TableLine
 from kvtop.formats.routes import RouteRow
@@ -62,11 +61,10 @@ def format_json(report: RunReport, is_full: bool) -> str:
             name: {"health": status.health, "reason": status.reason}
             for name, status in report.collectors.items()
         },
-        "hosts": [asdict(host) for host in report.hosts],
         "explain": report.explain,
     }
-    if report.machines:
-        content["machines"] = [_machine(machine, is_full) for machine in report.machines]
+    if report.machine is not None:
+        content["machine"] = _machine(report.machine, is_full)
     if report.outcome is not None:
         content["run"] = _run(report.outcome)
     if is_full:
@@ -134,7 +132,6 @@ def _finding(finding: Finding, is_full: bool) -> dict[str, Any]:
     content = finding_keys(finding) | {
         "kind": finding.kind,
         "severity": finding.severity.name.lower(),
-        "host": finding.host or None,
         "cost": finding.cost,
     }
     if is_full:  # The hot path can take several kB, and the evidence names its last calls.
@@ -147,7 +144,6 @@ def _finding(finding: Finding, is_full: bool) -> dict[str, Any]:
 
 def _machine(machine: MachineActivity, is_full: bool) -> dict[str, Any]:
     content = {name: getattr(machine, name) for name in _MACHINE_KEYS} | {
-        "host": machine.host or None,
         "seconds": machine.interval,
         "disk": machine.disk or None,
         "link_rate": machine.link_rate or None,
@@ -161,8 +157,6 @@ def _service(activity: ServiceActivity) -> dict[str, Any]:
     service = activity.service
     return {
         **asdict(service),
-        "pid": pid_on_host(service.pid),
-        "pids": [pid_on_host(pid) for pid in service.pids],
         **{name: getattr(activity, name) for name in _SERVICE_KEYS},
         **{name: getattr(activity, name) if activity.has_io else None for name in _IO_KEYS},
     }

@@ -58,12 +58,12 @@ async def ticks(
 ) -> AsyncIterator[Tick]:
     """Yield after each interval, until the duration or the session is over. Both are seconds."""
     started_at = session.now
-    number, is_last = 0, _is_over(session)
+    number, is_last = 0, session.ended
     while not is_last:
         await sleep(min(interval, started_at + duration - session.now))
         number += 1
         elapsed_seconds = session.now - started_at
-        is_last = _is_over(session) or elapsed_seconds >= duration
+        is_last = session.ended or elapsed_seconds >= duration
         yield Tick(number, elapsed_seconds, is_last)
 
 
@@ -79,7 +79,7 @@ async def print_reports(session: Session, config: Config) -> int:
     A run cannot be resumed, so ``--once`` also reports if a signal cancels it.
     """
     await (_print_once if config.once else _print_batches)(session, config)
-    failures = await stop_recording(session), report_missing_samples(session), session.incomplete
+    failures = await stop_recording(session), report_missing_samples(session)
     return 1 if any(failures) else 0
 
 
@@ -172,7 +172,7 @@ def _report_ticks(session: Session, config: Config, duration: float) -> AsyncIte
 
 async def _wait_for_first_data(session: Session) -> None:
     deadline = time.monotonic() + START_TIMEOUT_SECONDS
-    while not _is_over(session) and time.monotonic() < deadline:
+    while not session.ended and time.monotonic() < deadline:
         if _has_started(session.state):
             return
         await asyncio.sleep(_POLL_SECONDS)
@@ -196,7 +196,3 @@ def _has_recording_failed(session: Session) -> bool:
     if session.recorder is None or session.config.command:
         return False
     return bool(session.recorder.problem)
-
-
-def _is_over(session: Session) -> bool:
-    return bool(session.ended or session.failed)

@@ -11,7 +11,6 @@ from kvtop.events import (
     CollectorStatus,
     CommandExit,
     CounterReading,
-    HostStatus,
     MachineActivity,
     NodeStatus,
     Overhead,
@@ -129,7 +128,7 @@ class RunOutcome:
 
 @dataclass(frozen=True, slots=True)
 class RunReport:
-    """What the UI would show at one moment. PIDs are those on each process's own host."""
+    """What the UI would show at one moment."""
 
     unix_time: float
     target: str
@@ -137,7 +136,6 @@ class RunReport:
     command: CommandExit | None
     leader: str | None
     nodes: Sequence[NodeStatus]
-    hosts: Sequence[HostStatus]
     usage: Sequence[ProcessUsage]
     stress: StressStats | None
     requests: RequestSummary | None
@@ -148,8 +146,8 @@ class RunReport:
     overhead: Overhead | None
     collectors: Mapping[str, CollectorStatus]
     outcome: RunOutcome | None = None
-    machines: Sequence[MachineActivity] = ()
-    """With ``--all``: the means of each host, with all of its services."""
+    machine: MachineActivity | None = None
+    """With ``--all``: the means of the machine, with all of its services."""
 
     @property
     def no_findings(self) -> str | None:

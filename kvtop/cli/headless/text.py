@@ -20,7 +20,6 @@ from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
 from kvtop.events import (
     CommandExit,
     Health,
-    HostStatus,
     NodeStatus,
     StackIssue,
     StressStats,
@@ -96,9 +95,8 @@ def report_blocks(report: RunReport, is_full: bool) -> Iterator[Block]:
         yield from _run_time(report.diagnosis, account)
     if report.command is not None:
         yield _command(report.command)
-    yield from map(_host, report.hosts)
-    for machine in report.machines:
-        yield from machine_blocks(machine)
+    if report.machine is not None:
+        yield from machine_blocks(report.machine)
     if report.stress is not None:
         yield _stress(report.stress)
     yield _node_table(report.nodes)
@@ -156,12 +154,6 @@ def _command(command: CommandExit) -> Text:
     status = f"exit status {command.exit_status}{cause}"
     memory = f"; peak RSS: {size_text(command.peak_rss)}" if command.peak_rss else ""
     return Text(f"ran {wall}, {status}; CPU time: {user} user, {system} system{memory}")
-
-
-def _host(host: HostStatus) -> Text:
-    if not host.connected:
-        return Text(f"{host.host} IS DISCONNECTED: {host.reason}")
-    return Text(f"{host.host}: clock error at most {duration_text(host.clock_error)}")
 
 
 def _node_table(nodes: Sequence[NodeStatus]) -> Table:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pkgutil
 import platform
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -97,7 +96,6 @@ def program_loaded_ahead(hooks: tuple[str, ...]) -> Iterator[None]:
 
 
 def _load(hooks: tuple[str, ...]) -> BpfObject:
-    # With --ssh, the object is inside an archive.
-    code = pkgutil.get_data(__name__, OBJECT_BY_MACHINE[platform.machine()]) or b""
+    code = Path(__file__).with_name(OBJECT_BY_MACHINE[platform.machine()]).read_bytes()
     optional = {*SOCKET_HOOKS, *SYSCALL_HOOKS, *_TCP_HOOKS, EXCHANGE_LISTING}
     return BpfObject(code, without=optional.difference(hooks, [EXCHANGE_LISTING] if hooks else []))

@@ -25,13 +25,12 @@ from kvtop.workload.external.monitor import ExternalStore, RoleTracker, why_no_l
 class ExternalClusterCollector(LogStatusCollector):
     """Emits a NodeStatus per node, and TargetsChanged when the nodes' processes change."""
 
+    warn_after_seconds = 2.0
+    """The existing log lines are read at once, so a leader should show up quickly."""
+
     def __init__(
         self, store: ExternalStore, path: Path, on_change: TargetsCallback, interval: float = 0.5
     ) -> None:
-        # The existing log lines are read at once, so a leader should show up quickly.
-        self.warn_after_seconds = 2.0
-        self.may_be_down = False
-        """Whether it is acceptable that no node is running at the start."""
         super().__init__(partial(why_no_leader, store, path.parent), interval)
         self.title = f"{len(store.nodes)} nodes of {path.name}"
         self._store = store
@@ -46,7 +45,7 @@ class ExternalClusterCollector(LogStatusCollector):
         targets = await self._find()
         if not targets and (pids := [node.pid for node in self._nodes.values() if node.pid]):
             resolve(pids)  # raises an error that says why they cannot be profiled
-        if not targets and not self.may_be_down:
+        if not targets:
             pattern = safe_text(self._store.find, 60)
             raise AttachError(f"no process has a command line that matches {pattern!r}")
         return targets

@@ -185,5 +185,5 @@ def _local_addresses(host: str) -> set[IPv4Address | IPv6Address]:
             continue
         addresses.add(ip_address(str(address[0]).partition("%")[0]))
     if not addresses:
-        raise AttachError(f"{shown} is not this machine: use --ssh {shown} with :PORT")
+        raise AttachError(f"{shown} is not this machine: run kvtop there, with :PORT")
     return addresses

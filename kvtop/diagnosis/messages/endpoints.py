@@ -380,12 +380,12 @@ def _recommendation_for(route: SlowRoute, row: Row, reason: Reason) -> str:
         if last.pid and reason.state in (ThreadState.ON_CPU, ThreadState.UPSTREAM):
             return f"profile that server: kvtop --attach {last.pid}"
         if not last.pid and ":" in last.server and " " not in last.server:
-            return _remote_command(last.server)
+            return _how_to_profile(last.server)
     return _RECOMMENDATIONS.get(reason.state, "")
 
 
-def _remote_command(address: str) -> str:
+def _how_to_profile(address: str) -> str:
     host, _, port = address.rpartition(":")
     if host.startswith("127.") or host == "[::1]":
         return f"find that server with ss -ltnp 'sport = :{port}', and attach to it"
-    return f"run kvtop --ssh {host} --ssh-sudo --attach-name NAME, for the server on port {port}"
+    return f"run kvtop :{port} on {host}"

@@ -7,14 +7,13 @@ from kvtop.diagnosis.machine_snapshot import ServiceName
 from kvtop.diagnosis.messages.base import first_that_fits
 from kvtop.diagnosis.messages.phrases import function_location, function_name
 from kvtop.diagnosis.units import percent
-from kvtop.events import pid_on_host
 from kvtop.profile.frames import FrameKind
 from kvtop.util.formatting import significant, size_text
 
 
 def service_label(service: ServiceName, name: str = "") -> str:
     """Return ``nginx (PID 80)``. ``name`` replaces the service's own."""
-    return f"{name or service.name} (PID {pid_on_host(service.pid)})"
+    return f"{name or service.name} (PID {service.pid})"
 
 
 def service_headline(

@@ -101,7 +101,7 @@ class ProcessRule(StandaloneRule):
 
 @dataclass(frozen=True)
 class HostRule(StandaloneRule):
-    """Applied to every host. It is reported only if somebody waits for the program."""
+    """Applied to the host. It is reported only if somebody waits for the program."""
 
     @classmethod
     @abstractmethod

@@ -31,7 +31,6 @@ class ProcessStopped(StandaloneRule):
 
     label: str
     pid: int
-    """On the process's own host."""
     is_whole_program: bool
 
     @property

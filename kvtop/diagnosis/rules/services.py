@@ -19,7 +19,7 @@ from kvtop.diagnosis.rules.memory import MemoryGrowth, find_allocators
 from kvtop.diagnosis.rules.resources import CpuThrottled
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit, percent
-from kvtop.events import MachineActivity, ServiceActivity, pid_on_host
+from kvtop.events import MachineActivity, ServiceActivity
 from kvtop.util.formatting import listing, plural, rounded_number, significant, size_text
 
 SATURATED_SHARE = 0.9
@@ -286,7 +286,7 @@ class ServiceMemoryGrowth(ServiceRule):
             origin = share_sentence(self.function, whole)
         advice = "release what is no longer needed, and bound caches and queues"
         if self.function is None:
-            pid = pid_on_host(self.service.pid)
+            pid = self.service.pid
             advice = f"attach to it (enter, or kvtop {pid}) to look for the function that allocates"
         return Message(
             service_headline(self.service, growth, self.function),
@@ -314,4 +314,4 @@ def _cores(cores: float, cpus: int) -> str:
 
 
 def _attach_to(service: ServiceName) -> str:
-    return f"kvtop {pid_on_host(service.pid)} shows"
+    return f"kvtop {service.pid} shows"

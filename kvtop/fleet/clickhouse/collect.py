@@ -11,7 +11,7 @@ from math import floor, inf, nextafter
 from kvtop.analysis.cpu_profile import cpu_profile
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.routes import Route, measure_traffic
-from kvtop.events import OTHER_ROUTES, TASK_CLOCK, WALL_CLOCK, pid_on_host
+from kvtop.events import OTHER_ROUTES, TASK_CLOCK, WALL_CLOCK
 from kvtop.fleet.clickhouse.address import Destination
 from kvtop.fleet.clickhouse.batch import CPU_EVENT, OFF_CPU_EVENT, WALL_EVENT, Batch, frame_text
 from kvtop.fleet.clickhouse.client import Row
@@ -148,7 +148,7 @@ def _profile_row(batch: Batch, state: RunState, profile: Profile) -> Row:
     def by_hash(weights: CountsByThread) -> Counter[int]:
         totals = Counter[int]()
         for origin, counts in weights.items():
-            program = origin.label.removesuffix(f"({pid_on_host(origin.pid)})")
+            program = origin.label.removesuffix(f"({origin.pid})")
             for stack, weight in counts.items():
                 totals[hash_of(program, stack)] += weight
         return totals

@@ -10,7 +10,7 @@ from kvtop.fleet.prometheus.snapshot import Raft
 from kvtop.util.sanitize import safe_text
 
 MAX_NODES = 64
-"""Far more than any Raft group has. An ``--ssh`` host could report any number of names."""
+"""Far more than any Raft group has."""
 _MAX_NAME_LENGTH = 80
 
 

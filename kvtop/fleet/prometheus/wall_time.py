@@ -18,7 +18,7 @@ class BreakdownReader:
     def __init__(self, state: RunState) -> None:
         self._state = state
         self._read_until: dict[int, float] = {}
-        """By PID, because the intervals of ``--ssh`` hosts arrive with different delays."""
+        """By PID, because the processes take turns to be read."""
 
     def read(self, end: float) -> Breakdown:
         """Return the breakdown of the unread intervals that were over at ``end``."""

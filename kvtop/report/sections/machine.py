@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvtop.events import MachineActivity, ServiceActivity, pid_on_host
+from kvtop.events import MachineActivity, ServiceActivity
 from kvtop.report.blocks import Block, Table, Text, number_columns, text_columns
 from kvtop.util.formatting import MISSING, percent_text, plural, size_text
 from kvtop.util.sanitize import safe_text
@@ -16,8 +16,7 @@ _MAX_PORTS = 3
 
 def machine_blocks(machine: MachineActivity) -> Iterator[Block]:
     """Yield a line for each resource, and a table of the services that use the most of them."""
-    host = f"{machine.host}: " if machine.host else ""
-    yield from (Text(host + line) for line in _resource_lines(machine))
+    yield from map(Text, _resource_lines(machine))
     services = machine.services
     shown = list(services[:_MAX_BUSIEST])
     if services:
@@ -63,7 +62,7 @@ def _row(activity: ServiceActivity) -> list[str]:
     service = activity.service
     return [
         safe_text(service.name, _MAX_NAME_LENGTH),
-        str(pid_on_host(service.pid)),
+        str(service.pid),
         str(len(service.pids)),
         percent_text(activity.cpu_cores, 0),
         size_text(activity.memory),

@@ -117,8 +117,8 @@ def _request_tiles(state: RunState) -> list[Tile]:
 
 def _cpu_tiles(state: RunState) -> list[Tile]:
     cores = cpu_cores(state, _server_labels(state))
-    if machines := machine_means(state):
-        cores = sum(machine.busy_cores for machine in machines)
+    if (machine := machine_means(state)) is not None:
+        cores = machine.busy_cores
     return [] if cores is None else [Tile("CPU", number(cores), "cores on average")]
 
 

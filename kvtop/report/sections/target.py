@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvtop.analysis.crashes import as_at_exit
 from kvtop.analysis.run_metrics import client_totals
-from kvtop.events import Marker, MarkerKind, NodeState, Role, pid_on_host
+from kvtop.events import Marker, MarkerKind, NodeState, Role
 from kvtop.report.blocks import Block, Mark, Table, Text, code_columns, number_columns, text_columns
 from kvtop.report.source import RecordedRun
 from kvtop.state.run_state import RunState
@@ -116,7 +116,7 @@ def _processes(state: RunState) -> list[Block]:
     rows = [
         [
             target.label,
-            str(pid_on_host(target.pid)),
+            str(target.pid),
             "via perf" if target.python_frames else MISSING,
         ]
         for target in shown

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from kvtop.analysis.run_queue import run_queue_table
-from kvtop.events import pid_on_host
 from kvtop.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
 from kvtop.formats.trace_tables import (
     LAYOUTS,
@@ -17,6 +16,7 @@ from kvtop.formats.trace_tables import (
 )
 from kvtop.report.blocks import Section, Table, Text, code_columns, number_columns
 from kvtop.report.source import RecordedRun
+from kvtop.state.run_state import default_label
 from kvtop.util.formatting import (
     duration_text,
     moment,
@@ -77,7 +77,7 @@ def _describe_coverage(coverage: TraceCoverage, start: float) -> str:
 
 def _table(reading: TraceReading, labels: Mapping[int, str], layout: TraceLayout) -> Table:
     def process_name(pid: int, comm: str) -> str:
-        return labels.get(pid) or f"{comm}({pid_on_host(pid)})"
+        return labels.get(pid) or default_label(comm, pid)
 
     keys = max(layout.groupings, key=len)  # the most detailed grouping
     lines = merged(reading.rows, keys, process_name)

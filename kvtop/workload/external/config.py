@@ -44,13 +44,12 @@ _KEY_TYPES = {
     "first": int,
     "start": str,
     "find": str,
-    "hosts": list,
     "client": str,
     "clients": int,
     "log": dict,
     "status": dict,
 }
-_TYPE_NAMES = {int: "a number", str: "a string", dict: "a table", list: "a list"}
+_TYPE_NAMES = {int: "a number", str: "a string", dict: "a table"}
 _LOG_KEYS = ("file", *ROLES, METRICS_ONLY)
 _STATUS_KEYS = ("url", "role", *METRICS)
 _PATTERN_GROUPS = ("node", *METRICS)
@@ -89,7 +88,6 @@ def load_store(path: Path, directory: Path | None = None) -> ExternalStore:
     first = data.get("first", 0)
     store = ExternalStore(
         nodes=tuple(f"node{number}" for number in range(first, first + data["nodes"])),
-        hosts=tuple(map(str, data.get("hosts", ()))),
         start=data.get("start", ""),
         find=data.get("find", ""),
         client=data.get("client", ""),
@@ -98,8 +96,6 @@ def load_store(path: Path, directory: Path | None = None) -> ExternalStore:
         file=log_file,
         status=status,
     )
-    if store.hosts:
-        _check_hosts(store, source)
     _check_nodes_are_distinguishable(store, source)
     if store.find and store.log and not store.file:
         raise source.error("log", "needs a file: kvtop sees the output only of nodes it starts")
@@ -223,26 +219,14 @@ def _check_status_table(table: dict[str, Any], has_leader_pattern: bool, source:
         raise source.error(key, "needs an address that begins with http://")
 
 
-def _check_hosts(store: ExternalStore, source: _Source) -> None:
-    if not store.find:
-        raise source.error("hosts", "requires nodes that already run: use find instead of start")
-    if len(store.hosts) != len(store.nodes):
-        raise source.error("hosts", f"must name {len(store.nodes)} hosts, one for each node")
-    if store.file and not store.file.startswith("/"):
-        raise source.error("file", "must be an absolute path, because it is on another host")
-    if "leader" in store.log and "term" not in store.log["leader"].groupindex:
-        raise source.error("leader", "needs a group (?P<term>...) to identify the newest leader")
-
-
 def _check_nodes_are_distinguishable(store: ExternalStore, source: _Source) -> None:
     """Check that each log line and each status page can be attributed to one node."""
-    host_count = len(set(store.hosts)) if store.hosts else 1
-    nodes_share_a_host = host_count < len(store.nodes)
+    has_several_nodes = len(store.nodes) > 1
     url = store.status.get("url")
-    if nodes_share_a_host and url is not None and NODE_NUMBER not in url:
+    if has_several_nodes and url is not None and NODE_NUMBER not in url:
         raise source.error("url", f"must contain {NODE_NUMBER}, the number of the node")
     if store.file:
-        nodes_share_a_log = nodes_share_a_host and NODE_NUMBER not in store.file
+        nodes_share_a_log = has_several_nodes and NODE_NUMBER not in store.file
     else:
         nodes_share_a_log = store.has_launcher
     for key, pattern in store.log.items():

@@ -1,7 +1,4 @@
-"""Tracks the roles and Raft metrics of an external store's nodes, from logs and status pages.
-
-This module is shipped to other hosts by ``--ssh``, so it may use only the standard library.
-"""
+"""Tracks the roles and Raft metrics of an external store's nodes, from logs and status pages."""
 
 from __future__ import annotations
 
@@ -44,8 +41,6 @@ class ExternalStore:
 
     nodes: tuple[str, ...]
     """The node names, such as node0 and node1."""
-    hosts: tuple[str, ...] = ()
-    """The host of each node. Empty if all nodes are local."""
     start: str = ""
     """The command that starts one node or, without ``{n}``, all of them (see `has_launcher`)."""
     find: str = ""

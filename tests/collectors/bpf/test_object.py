@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import hashlib
-import io
 import re
 import shutil
 import subprocess
-import zipfile
 from pathlib import Path
 
 import pytest
 
 from kvtop.collectors.bpf.program import OBJECT_BY_MACHINE
-from kvtop.remote.ssh import make_bundle
 
 REPOSITORY = Path(__file__).parents[3]
 DIRECTORY = REPOSITORY / "kvtop/collectors/bpf"
@@ -65,11 +62,3 @@ def test_the_object_has_no_path_of_the_machine_that_built_it(name: str) -> None:
     paths = re.findall(rb"(?<![\w.])(?:/[a-z][\w.-]+){2,}", (DIRECTORY / name).read_bytes())
 
     assert paths == []
-
-
-@for_each_object
-def test_the_object_is_sent_over_ssh(name: str) -> None:
-    _, upload = make_bundle()
-
-    with zipfile.ZipFile(io.BytesIO(upload)) as archive:
-        assert archive.read(f"kvtop/collectors/bpf/{name}") == (DIRECTORY / name).read_bytes()

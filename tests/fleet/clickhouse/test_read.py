@@ -407,8 +407,3 @@ def test_asking_python_for_off_cpu_stacks_suggests_the_wall_clock(url: str) -> N
 
     with pytest.raises(StoreError, match="an interpreter or VM, use --event wall"):
         open_fleet(url, ReadOptions(event="off-cpu"))
-
-
-def test_splitting_by_host_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["flame", "clickhouse://db1?service=shop", "--split", "host"]) == 2
-    assert "--split host does not apply" in capsys.readouterr().err

@@ -25,12 +25,10 @@ from kvtop.recording.files import RecordingFiles, recordings_in
 from kvtop.recording.reader import Recording
 from kvtop.session.incidents import parse_condition
 from tests.cli.test_watch import PlayedSession
-from tests.collectors.helpers import compiled, processes
 from tests.factories.run import make_state
 from tests.factories.session import config
 from tests.fleet.clickhouse.hosts import NS_PER_SECOND, total_samples
 from tests.fleet.clickhouse.servers import PASSWORD, TIMEOUT_SECONDS, USER, Server, wait_until
-from tests.remote.sshd import sshd
 
 SPIN_UNTIL_FILE_EXISTS = 'while [ ! -e "$0" ]; do :; done'
 SPIN_FOR_CPU_SECONDS = "import sys, time\nwhile time.process_time() < int(sys.argv[1]): 9**9999"
@@ -135,25 +133,6 @@ def test_real_hosts_at_99_and_19_hz_count_by_their_cpu_time(url: str, tmp_path: 
         for profile in (fast, slow, both)
     ]
     assert seconds == pytest.approx([cpu_seconds, cpu_seconds, 2 * cpu_seconds], rel=0.25)
-
-
-@pytest.mark.e2e
-@pytest.mark.slow
-@pytest.mark.alone
-def test_every_sample_from_an_ssh_host_is_pushed(url: str, tmp_path: Path) -> None:
-    program, directory = compiled(tmp_path, "spin.c"), tmp_path / "watch"
-
-    with (
-        sshd(tmp_path) as host,
-        processes([str(program), "600"]) as (spin,),
-        watching(url, directory, *host.options, "--attach", str(spin.pid)),
-    ):
-        wait_until(lambda: has_data(url))
-        spin.kill()
-
-    [recording] = recordings_in(directory)
-    recorded = Recording.open(recording).load_state().ring
-    assert total_samples(open_fleet(url).profile()) == len(recorded)
 
 
 @pytest.mark.e2e

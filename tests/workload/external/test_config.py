@@ -12,7 +12,6 @@ from tests.machine import NOBODY, on_machine
 from tests.workload.external.store_files import STARTED_NODES, load, write_store_file
 
 FOUND_NODES = "nodes = 2\nfind = 'x'\n"
-REMOTE_NODES = FOUND_NODES + "hosts = ['a', 'b']\n"
 LEADER_PATTERN = "[log]\nleader = 'a'\n"
 
 
@@ -47,11 +46,6 @@ LEADER_PATTERN = "[log]\nleader = 'a'\n"
         (STARTED_NODES + "[status]\nurl = 'localhost:80{n}'\nrole = 'a'", "url needs an address"),
         (STARTED_NODES + "[status]\nurl = 'http://a'\nrole = 'a'", "url must contain {n}"),
         (STARTED_NODES + "[status]\nport = 3", "my.toml:4: port is an unknown key in [status]"),
-        # Hosts
-        ("hosts = ['a']\n" + STARTED_NODES + LEADER_PATTERN, "my.toml:1: hosts requires nodes"),
-        (FOUND_NODES + "hosts = ['a']\n" + LEADER_PATTERN, "hosts must name 2 hosts"),
-        (REMOTE_NODES + LEADER_PATTERN + "file = 'a'", "file must be an absolute path"),
-        (REMOTE_NODES + LEADER_PATTERN + "file = '/a'", "leader needs a group (?P<term>"),
     ],
 )
 def test_invalid_file_is_rejected_with_a_reason(text: str, message: str, tmp_path: Path) -> None:

@@ -84,14 +84,6 @@ async def test_finding_no_node_is_an_error(tmp_path: Path) -> None:
         await discover(make_collector(tmp_path, text))
 
 
-async def test_finding_no_node_is_allowed_if_the_cluster_may_be_down(tmp_path: Path) -> None:
-    text = "nodes = 2\nfind = '^sleep 42119{n}'\n" + UNREACHABLE_STATUS_PAGE
-    collector = make_collector(tmp_path, text)
-    collector.may_be_down = True
-
-    assert await discover(collector) == {}
-
-
 async def test_identical_command_lines_are_numbered_by_start_order(tmp_path: Path) -> None:
     text = "nodes = 2\nfind = '^sleep 421173'\n" + UNREACHABLE_STATUS_PAGE
     collector = make_collector(tmp_path, text)

@@ -4,5 +4,5 @@ To add a protocol, write a `base.Decoder` and list it in `connections.PROTOCOLS`
 
 The bytes come from any client on the network. Only a short, printable label and a status leave this
 package: no query string, ID, key, literal or header value, even with ``--no-redact``. It uses no
-library, because ``--ssh`` ships it, and because it sees only the ends of each message.
+library, because it sees only the ends of each message.
 """

@@ -1,7 +1,7 @@
 """Reads the few header fields that name a request and its outcome from HPACK (RFC 7541).
 
-This is not the ``hpack`` package, because ``--ssh`` ships it, and because that package rejects a
-block that refers to an entry from before the attachment. It would also decode every cookie.
+This is not the ``hpack`` package, because that rejects a block that refers to an entry from before
+the attachment. It would also decode every cookie.
 """
 
 from __future__ import annotations
