@@ -34,6 +34,7 @@ sys.exit(main())
 NEEDED_ONLY_LATER = (
     *("kvtop.analysis", "kvtop.diagnosis", "kvtop.formats", "kvtop.report", "kvtop.widgets"),
     *("kvtop.workload.status", "textual", "rich", "pygments", "google.protobuf", "http."),
+    "psutil",
 )
 STARTS_PYTHON_UNSEEN = """
 #include <sys/syscall.h>

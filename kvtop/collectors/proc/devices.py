@@ -8,14 +8,12 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
+
 from kvtop.events import MachineActivity
-from kvtop.linux.procfs import proc_bytes, proc_text
 from kvtop.util.sanitize import safe_text
 
-_SECTOR_BYTES = 512
 _BYTES_PER_MEGABIT = 125_000
-_DISKSTATS_COLUMNS = 13
-"""Up to the milliseconds spent doing I/O (the kernel's iostats.rst)."""
 
 
 class _Disk(NamedTuple):
@@ -74,36 +72,43 @@ class DeviceMonitor:
 
 
 def _with_memory(activity: MachineActivity) -> MachineActivity:
-    rows = (line.split() for line in proc_bytes("meminfo").splitlines())
-    sizes = {row[0]: 1024 * int(row[1]) for row in rows if len(row) > 1}
-    total = sizes.get(b"MemTotal:", 0)
+    try:
+        memory, swap = psutil.virtual_memory(), psutil.swap_memory()
+    except OSError:
+        return activity  # A sandbox hides the files.
     return replace(
         activity,
-        memory_total=total,
-        memory_used=total - sizes.get(b"MemAvailable:", total),
-        memory_cached=sum(sizes.get(key, 0) for key in (b"Buffers:", b"Cached:", b"SReclaimable:")),
-        swap_used=sizes.get(b"SwapTotal:", 0) - sizes.get(b"SwapFree:", 0),
+        memory_total=memory.total,
+        memory_used=memory.total - memory.available,
+        memory_cached=memory.buffers + memory.cached,
+        swap_used=swap.used,
     )
 
 
 def _read_disks() -> dict[str, _Disk]:
     """Return the real disks. Partitions and mapped devices would count their bytes again."""
-    rows = (line.split() for line in proc_text("diskstats").splitlines())
+    try:
+        disks = psutil.disk_io_counters(perdisk=True, nowrap=False)
+    except (OSError, NotImplementedError):
+        return {}
     return {
-        row[2]: _Disk(int(row[5]) * _SECTOR_BYTES, int(row[9]) * _SECTOR_BYTES, int(row[12]) / 1000)
-        for row in rows
-        if len(row) >= _DISKSTATS_COLUMNS and _is_hardware("block", row[2].replace("/", "!"))
+        name: _Disk(disk.read_bytes, disk.write_bytes, disk.busy_time / 1000)
+        for name, disk in disks.items()
+        if _is_hardware("block", name.replace("/", "!"))
     }
 
 
 def _read_interfaces() -> dict[str, _Interface]:
     """Return the real interfaces; in a container, which has none, all but the loopback."""
-    interfaces = {}
-    for line in proc_text("net/dev").splitlines()[2:]:
-        name, _, counters = line.strip().partition(":")
-        if name != "lo":
-            columns = counters.split()
-            interfaces[name] = _Interface(int(columns[0]), int(columns[8]))
+    try:
+        counters = psutil.net_io_counters(pernic=True, nowrap=False)
+    except OSError:
+        return {}
+    interfaces = {
+        name: _Interface(each.bytes_recv, each.bytes_sent)
+        for name, each in counters.items()
+        if name != "lo"
+    }
     real = {name: each for name, each in interfaces.items() if _is_hardware("class/net", name)}
     return real or interfaces
 

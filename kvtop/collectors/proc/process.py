@@ -6,7 +6,6 @@ The rest are tallied from the polls between two readings, such as the servers th
 
 from __future__ import annotations
 
-import re
 import resource
 from collections.abc import Callable
 from contextlib import suppress
@@ -64,7 +63,6 @@ _MIN_GROWTH_TO_READ_HEADROOM = 500_000
 """Bytes per reading. Slower growth is never reported, and the limits take several files to read."""
 _MAX_LOCKS_BYTES = 512 << 10
 """About 10,000 locks. Anybody can take more, and the kernel starts over for each page of them."""
-_AVAILABLE_MEMORY = re.compile(rb"MemAvailable: +(\d+) kB")
 _NS_PER_SECOND = 1e9
 _NO_TIME = ThreadTimes()
 
@@ -330,9 +328,11 @@ class ChildMonitor:
 
 def memory_headrooms(pid: int) -> dict[MemoryLimit, int]:
     """Return by how many bytes a process can grow until each limit that it has."""
+    import psutil  # This takes 20 ms, which would delay the start of a command.
+
     headrooms = {}
-    if available := _AVAILABLE_MEMORY.search(proc_bytes("meminfo")):
-        headrooms[MemoryLimit.HOST] = int(available[1]) << 10
+    with suppress(OSError):
+        headrooms[MemoryLimit.HOST] = psutil.virtual_memory().available
     if (in_cgroup := read_memory_headroom(pid)) is not None:
         headrooms[MemoryLimit.CGROUP] = in_cgroup
     with suppress(OSError, IndexError):  # It may belong to another user, or have exited.

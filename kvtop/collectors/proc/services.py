@@ -236,6 +236,7 @@ def disk_writes(work: Mapping[int, ResourceUse], machine_bytes: float) -> dict[i
 
 
 def _unwritten_bytes() -> int:
+    """Return the size of the dirty pages and of those under writeback, which psutil lacks."""
     return 1024 * sum(map(int, _UNWRITTEN_KIB.findall(proc_text("meminfo"))))
 
 
