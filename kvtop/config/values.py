@@ -15,6 +15,8 @@ from math import isfinite
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+from kvtop.util.user_regex import PatternError, UserPattern
+
 BUILT_IN_STORES = ("raft", "etcd")
 CALL_GRAPH_MODES = ("auto", "fp", "dwarf", "lbr")
 MAX_PORT = 65535
@@ -98,8 +100,8 @@ def non_empty(text: str) -> str:
 def regex(text: str) -> str:
     """Check that the string is a regular expression, and return it uncompiled."""
     try:
-        re.compile(text)
-    except re.error as error:
+        UserPattern(text)
+    except PatternError as error:
         raise InvalidValue(f"must be a regular expression: {error}") from None
     return non_empty(text)
 

@@ -3,13 +3,12 @@
 They run on RE2, which matches in linear time. No pattern can hang kvtop, whatever names the target
 chooses. RE2 has no lookaround and no backreferences; the rest of its syntax is close to Python's
 (https://github.com/google/re2/wiki/Syntax).
-
-The few patterns that the ``--ssh`` agent matches use `kvtop.util.timed_regex` instead.
 """
 
 from __future__ import annotations
 
 import re
+from typing import Protocol
 
 _ESCAPE_SEQUENCE = re.compile(r"\\.")
 _MAX_MEMORY_BYTES = 1 << 20
@@ -20,12 +19,21 @@ class PatternError(ValueError):
     """RE2 cannot compile a pattern. The message says why."""
 
 
+class Match(Protocol):
+    """The part of RE2's match object that kvtop uses."""
+
+    def start(self) -> int:
+        """Return the index of the match's first character."""
+
+    def groupdict(self) -> dict[str, str | None]:
+        """Return the text of each named group, or None for one that took no part."""
+
+
 class UserPattern:
     """A regular expression compiled by RE2. Raises PatternError if it is invalid."""
 
     def __init__(self, pattern: str, ignore_case: bool = False) -> None:
-        # The --ssh agent imports this module on hosts that have only the standard library.
-        import re2
+        import re2  # Most runs have no pattern, and the import would delay their start by 7 ms.
 
         options = re2.Options()
         options.case_sensitive = not ignore_case
@@ -37,9 +45,14 @@ class UserPattern:
         except re2.error as error:
             raise PatternError(error.args[0].decode(errors="replace")) from None
 
-    def search(self, text: str) -> object | None:
-        """Return RE2's match object for the first match in the text, or None."""
-        match: object | None = self._regex.search(_encodable(text))
+    @property
+    def group_names(self) -> set[str]:
+        """The names of the groups such as ``(?P<name>...)``."""
+        return set(self._regex.groupindex)
+
+    def search(self, text: str) -> Match | None:
+        """Return the first match in the text, or None."""
+        match: Match | None = self._regex.search(_encodable(text))
         return match
 
     def matches_whole(self, text: str) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -13,12 +12,12 @@ from pathlib import Path
 
 from kvtop.collectors.cluster.status import LogStatusCollector, TargetsCallback, follow
 from kvtop.collectors.targets.attach import AttachError, resolve
-from kvtop.events import Emit, LogLine, NodeState, Role, Target
+from kvtop.events import Emit, NodeState, Role, Target
 from kvtop.linux.command_lines import read_command_lines
 from kvtop.linux.owners import FirstOwners
 from kvtop.linux.procfs import all_pids, read_stat
 from kvtop.util.sanitize import safe_text
-from kvtop.util.timed_regex import SIMPLIFY, search
+from kvtop.util.user_regex import UserPattern
 from kvtop.workload.external.monitor import ExternalStore, RoleTracker, why_no_leader
 
 
@@ -66,9 +65,6 @@ class ExternalClusterCollector(LogStatusCollector):
     async def _read(self, emit: Emit) -> None:
         for name, text in self._roles.lines():
             self._roles.read(name, text)
-            if self._roles.problem:
-                emit(LogLine(time.monotonic(), self.name, "error", self._roles.problem))
-                self._roles.problem = ""
             await asyncio.sleep(0)  # a long log must not freeze the screen
         statuses = self._roles.statuses(time.monotonic())
         self.status_by_node = {status.name: status for status in statuses}
@@ -76,10 +72,7 @@ class ExternalClusterCollector(LogStatusCollector):
     async def _find(self) -> tuple[Target, ...]:
         words = await asyncio.to_thread(read_command_lines, all_pids())
         commands = {pid: " ".join(command) for pid, command in words.items()}
-        try:
-            pids = self._assign_pids(commands)
-        except TimeoutError:
-            raise AttachError(f"find takes too long: {SIMPLIFY}") from None
+        pids = self._assign_pids(commands)
         targets = []
         for name in self._store.nodes:
             pid = pids.get(name)
@@ -110,9 +103,9 @@ class ExternalClusterCollector(LogStatusCollector):
                 "start the others, or put the node number {n} in find"
             )
         # Keep earlier assignments, because a node that forks has a child with its command line.
-        regex = re.compile(find)
+        regex = UserPattern(find)
         self._pid_by_node = {
-            n: p for n, p in self._pid_by_node.items() if search(regex, commands.get(p, ""))
+            n: p for n, p in self._pid_by_node.items() if regex.search(commands.get(p, ""))
         }
         missing = (name for name in names if name not in self._pid_by_node)
         new = (pid for pid in pids if pid not in self._pid_by_node.values())
@@ -129,8 +122,8 @@ def _matching(
     child with an identical command line is only a fork, and does not make its parent a wrapper.
     """
     owners.follow_user_changes()
-    regex = re.compile(pattern)
-    matches = (pid for pid, command in commands.items() if search(regex, command))
+    regex = UserPattern(pattern)
+    matches = (pid for pid, command in commands.items() if regex.search(command))
     stats = [read_stat(pid) for pid in matches if owners.allows(pattern, pid)]
     alive = [stat for stat in stats if stat is not None and not stat.ended]
     parents = {

@@ -30,7 +30,7 @@ from kvtop.linux.procfs import (
     read_stat,
 )
 from kvtop.util.sanitize import safe_text
-from kvtop.util.timed_regex import SIMPLIFY, search
+from kvtop.util.user_regex import UserPattern
 
 MAX_TARGETS = 64
 """The most processes to attach to at once. perf needs a descriptor per thread and CPU."""
@@ -122,7 +122,7 @@ def _matches(selection: Selection) -> Iterator[tuple[str, list[int]]]:
 
 
 def _by_name(pattern: str, owners: FirstOwners) -> list[int]:
-    regex = re.compile(pattern)
+    regex = UserPattern(pattern)
     commands = {pid: words for pid, words in read_command_lines(all_pids()).items() if words}
     kvtops = {os.getpid(), *(pid for pid, command in commands.items() if _is_kvtop(command))}
     # kvtop's ancestors, such as sudo or a shell, may have the pattern in their command lines.
@@ -134,14 +134,10 @@ def _by_name(pattern: str, owners: FirstOwners) -> list[int]:
             continue
         if stat.parent in kvtops and stat.comm in _PROFILERS:
             continue
-        try:
-            if search(regex, _full_name(stat.comm, command)):
-                named.append(pid)
-            elif _command_line_matches(regex, command):
-                mentioned.append(pid)
-        except TimeoutError:
-            text = f"{safe_text(pattern, 60)!r} takes too long: {SIMPLIFY}"
-            raise AttachError(text) from None
+        if regex.search(_full_name(stat.comm, command)):
+            named.append(pid)
+        elif _command_line_matches(regex, command):
+            mentioned.append(pid)
     if not (named or mentioned):
         raise AttachError(
             f"no process has a name or command line that matches {safe_text(pattern, 60)!r}; "
@@ -157,8 +153,8 @@ def _by_name(pattern: str, owners: FirstOwners) -> list[int]:
     return pids
 
 
-def _command_line_matches(regex: re.Pattern[str], command: Sequence[str]) -> bool:
-    match = search(regex, " ".join(command))
+def _command_line_matches(regex: UserPattern, command: Sequence[str]) -> bool:
+    match = regex.search(" ".join(command))
     if match is None:
         return False
     is_in_program_path = match.start() < len(command[0])

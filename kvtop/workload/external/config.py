@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from kvtop.util.user_regex import PatternError, UserPattern
 from kvtop.workload.external.monitor import (
     METRICS,
     METRICS_ONLY,
@@ -175,9 +176,7 @@ def _command_problem(command: str, directory: Path) -> str:
     return ""
 
 
-def _parse_log_table(
-    table: dict[str, Any], source: _Source
-) -> tuple[str, dict[str, re.Pattern[str]]]:
+def _parse_log_table(table: dict[str, Any], source: _Source) -> tuple[str, dict[str, UserPattern]]:
     """Return the log file and the compiled patterns of ``[log]``."""
     patterns = {}
     for key, value in table.items():
@@ -190,12 +189,12 @@ def _parse_log_table(
     return table.get("file", ""), patterns
 
 
-def _compile_pattern(key: str, text: str, source: _Source) -> re.Pattern[str]:
+def _compile_pattern(key: str, text: str, source: _Source) -> UserPattern:
     try:
-        pattern = re.compile(text)
-    except re.error as error:
+        pattern = UserPattern(text)
+    except PatternError as error:
         raise source.error(key, f"is not a valid regular expression: {error}") from None
-    unknown_groups = pattern.groupindex.keys() - _PATTERN_GROUPS
+    unknown_groups = pattern.group_names.difference(_PATTERN_GROUPS)
     if unknown_groups:
         known = ", ".join(_PATTERN_GROUPS)
         raise source.error(key, f"has an unknown group {min(unknown_groups)}: use {known}")
@@ -230,5 +229,5 @@ def _check_nodes_are_distinguishable(store: ExternalStore, source: _Source) -> N
     else:
         nodes_share_a_log = store.has_launcher
     for key, pattern in store.log.items():
-        if nodes_share_a_log and "node" not in pattern.groupindex:
+        if nodes_share_a_log and "node" not in pattern.group_names:
             raise source.error(key, "needs a group (?P<node>...), because all nodes share one log")

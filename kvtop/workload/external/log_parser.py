@@ -10,7 +10,7 @@ from pathlib import Path
 from kvtop.workload.external.monitor import ExternalStore, RoleTracker, decode_line
 from kvtop.workload.supervisor.child_output import INTERVAL
 from kvtop.workload.supervisor.plan import LAUNCHER
-from kvtop.workload.supervisor.protocol import Error, Event, Log, Serving, Stress
+from kvtop.workload.supervisor.protocol import Event, Log, Serving, Stress
 
 _ERROR_WORDS = re.compile(r"\b(error|fatal|panic|assert\w*|abort\w*|exception)\b", re.IGNORECASE)
 _MAX_ERROR_LINES_PER_SECOND = 5
@@ -69,9 +69,6 @@ class ExternalStoreLines:
 
     def _handle_line(self, source: str, text: str, now: float) -> None:
         changed_node = "" if _is_client(source) else self._roles.read(source, text)
-        if self._roles.problem:
-            self._emit(Error(now, self._roles.problem))
-            self._roles.problem = ""
         if changed_node:
             self._emit_statuses(now)
             self._emit(Log(now, changed_node, "info", text))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import queue
-import re
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -15,7 +14,7 @@ from typing import Any, NamedTuple
 
 from kvtop.util.bounded import to_counter
 from kvtop.util.http_fetch import fetch_json
-from kvtop.util.timed_regex import SIMPLIFY, search
+from kvtop.util.user_regex import UserPattern
 from kvtop.workload.process import start_thread
 from kvtop.workload.supervisor.protocol import Status
 
@@ -28,7 +27,7 @@ NODE_NUMBER = "{n}"
 
 _POLL_SECONDS = 0.25
 _MAX_LINE_BYTES = 4096
-"""Longer log lines are truncated, because a user's pattern can take minutes on a megabyte."""
+"""Longer log lines are truncated, which bounds the time for matching them."""
 _MAX_LOG_TAIL_BYTES = 1 << 20
 """The most that is read from a log at once, and how far back the last election is searched for."""
 _MAX_QUOTED_ROLE_LENGTH = 40
@@ -48,7 +47,7 @@ class ExternalStore:
     client: str = ""
     """The command that starts a load generator."""
     clients: int = 1
-    log: Mapping[str, re.Pattern[str]] = field(default_factory=dict)
+    log: Mapping[str, UserPattern] = field(default_factory=dict)
     """Patterns for log lines, by role or `METRICS_ONLY`, with the groups ``node`` and `METRICS`."""
     file: str = ""
     """The log file, if the nodes do not log to their standard output or error."""
@@ -63,7 +62,7 @@ class ExternalStore:
     @property
     def reports_commits(self) -> bool:
         """Whether the commit index is available, from which the throughput is derived."""
-        in_log = any("commit" in pattern.groupindex for pattern in self.log.values())
+        in_log = any("commit" in pattern.group_names for pattern in self.log.values())
         return in_log or "commit" in self.status
 
     def for_node(self, template: str, name: str) -> str:
@@ -96,12 +95,9 @@ class RoleTracker:
 
     def __init__(self, store: ExternalStore, directory: Path | None = None) -> None:
         """Track ``store``. Log files and status pages are read only if ``directory`` is given."""
-        self.problem = ""
-        """A message for the user, set when a pattern is disabled. The caller clears it."""
         self._store = store
         self._files = LogFiles(store, directory) if directory and store.file else None
         self._pages = StatusPages(store) if directory and store.status else None
-        self._patterns = dict(store.log)
         self._nodes: dict[str, _NodeState] = {}
         self._leader_term = 0
 
@@ -136,14 +132,8 @@ class RoleTracker:
 
     def read(self, source: str, line: str) -> str:
         """Apply a log line from ``source``. Return the node whose role it changed, or ""."""
-        for key, pattern in self._patterns.items():
-            try:
-                match = search(pattern, line)
-            except TimeoutError:
-                del self._patterns[key]
-                self.problem = f"{key} in [log] takes too long and is now ignored: {SIMPLIFY}."
-                return ""
-            if match is not None:
+        for key, pattern in self._store.log.items():
+            if match := pattern.search(line):
                 return self._apply_match(source, key, match.groupdict())
         return ""
 

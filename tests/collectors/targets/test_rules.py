@@ -135,11 +135,11 @@ def test_a_name_skips_kvtop_and_tools_that_only_mention_the_program(tmp_path: Pa
     assert named("redis-server") == (30,)
 
 
-def test_a_pattern_that_takes_too_long_is_refused() -> None:
-    with processes(["sh", "-c", "echo; read _", "a" * 26 + "!"]) as (slow,):
-        read_line(slow)  # Until then, it may have no command line.
-        with pytest.raises(AttachError, match=r"takes too long: simplify"):
-            find(Selection(name="(a+)+$"))
+def test_a_pattern_does_not_backtrack(tmp_path: Path) -> None:
+    make_process(tmp_path, 10, 1, f"worker {'a' * 80}!")
+    make_process(tmp_path, 11, 1, f"worker {'a' * 80}")
+    selected = on_machine({"/proc": tmp_path}, lambda: find(Selection(name="(a+)+$")))
+    assert selected.pids == (11,)
 
 
 def test_too_many_matches_are_capped_with_a_note(tmp_path: Path) -> None:

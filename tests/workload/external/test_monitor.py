@@ -108,14 +108,12 @@ def test_leader_of_an_older_term_is_ignored(tracker: RoleTracker) -> None:
     assert tracker.leader == "node2"
 
 
-def test_pattern_that_takes_exponential_time_is_disabled_and_reported(tmp_path: Path) -> None:
+def test_log_patterns_do_not_backtrack(tmp_path: Path) -> None:
     patterns = "[log]\ncandidate = '^(a+)+$'\nleader = 'leads'"
     tracker = RoleTracker(load(tmp_path, STARTED_NODES + patterns))
 
-    assert tracker.read("node0", "a" * 26 + "!") == ""
-
-    assert tracker.problem.startswith("candidate in [log] takes too long and is now ignored")
-    assert tracker.read("node0", "leads") == "node0"
+    assert tracker.read("node0", "a" * 80 + "!") == ""
+    assert tracker.read("node0", "a" * 80) == "node0"
 
 
 def test_example_file_matches_the_log_of_its_store(tmp_path: Path) -> None:
