@@ -192,12 +192,13 @@ async def _wait_until_opened(session: Session, start: asyncio.Task[None]) -> Non
 
 
 async def _print_slow_start(session: Session, has_ui: bool) -> None:
-    while not session.waiting_for:
+    while not session.is_waiting_for_perf:
         await asyncio.sleep(1.0)
         if has_ui:
             break
     if sys.stderr.isatty():
-        print(f"kvtop: starting {session.waiting_for or 'up'} ...", file=sys.stderr)
+        step = "perf" if session.is_waiting_for_perf else "up"
+        print(f"kvtop: starting {step} ...", file=sys.stderr)
 
 
 async def _run_ui(

@@ -284,18 +284,16 @@ class StackTable:
         else:
             del self._retain_counts[stack_id]
 
-    def maybe_compact(self) -> bool:
-        """Compact if the table has grown by about a quarter. Return whether it was compacted."""
+    def maybe_compact(self) -> None:
+        """Compact if the table has grown by about a quarter."""
         first_new_stack, first_new_frame = self._next_ids_at_last_compaction
         new_ids = max(
             self._next_stack_id - first_new_stack,
             self._next_frame_id - first_new_frame + self._refused_frames,
             len(self._frame_ids_by_raw_name),
         )
-        if new_ids <= self._new_ids_until_compaction:
-            return False
-        self.compact()
-        return True
+        if new_ids > self._new_ids_until_compaction:
+            self.compact()
 
     def compact(self) -> None:
         """Drop what is not retained and was not interned since the last compaction."""

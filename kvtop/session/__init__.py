@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def make_session(config: Config) -> LocalSession:
-    """Return the kind of local session that the options ask for. It has not been started yet."""
+    """Return the kind of live session that the options ask for. It has not been started yet."""
     if config.all:
         from kvtop.session.machine import MachineSession
 

@@ -113,8 +113,8 @@ class Session(ABC):
     collectors: Collectors
     recorder: Recorder | None = None
     """None if nothing can be recorded, as in a replay."""
-    waiting_for = ""
-    """What `start` is currently waiting for, to be shown to the user."""
+    is_waiting_for_perf = False
+    """Whether `start` is holding a new target back until perf has attached."""
     ended = False
     """Whether every target has exited, or a command that runs without the UI has."""
     has_run_command = False

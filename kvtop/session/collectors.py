@@ -1,4 +1,4 @@
-"""Starts, controls and stops the collectors of a run on this machine.
+"""Starts, controls and stops the collectors of a live run.
 
 A session launches four groups of collectors, which then run until it stops:
 
@@ -48,7 +48,6 @@ from kvtop.linux import gateway
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.linux.permissions import buffer_size
 from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.ring import SampleFilter
 from kvtop.session.base import Collectors
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
 from kvtop.session.sampling_hints import pids_with_event_loop
@@ -76,7 +75,7 @@ _HURRIED_SECONDS_AT_FULL_RATES = 30.0
 
 
 class LocalCollectors(Collectors):
-    """The collectors of a run on this machine. `stop` leaves no child process behind."""
+    """The collectors of a live run. `stop` leaves no child process behind."""
 
     def __init__(self, config: Config, state: RunState, emit: Emit) -> None:
         self._config = config
@@ -433,8 +432,8 @@ class LocalCollectors(Collectors):
         from kvtop.collectors.perf.annotate.source_lines import SampleRange
 
         sampled = self._state.sampled_as(frame)
-        pids = pids_to_annotate(self._state, sampled, start, end, label)
-        listing = await self.annotate_processes(sampled, SampleRange(start, end, pids))
+        pids = _pids_to_annotate(self._state, sampled, start, end, label)
+        listing = await self._annotate_processes(sampled, SampleRange(start, end, pids))
         if sampled == frame:
             return listing
         place = self._state.locations[frame.symbol, frame.object]
@@ -442,7 +441,7 @@ class LocalCollectors(Collectors):
         remark = f"It is inlined, so shares are of {sampled.symbol}'s own code. {listing.remark}"
         return replace(listing, files=tuple(files), line=place.line, remark=remark.rstrip())
 
-    async def annotate_processes(self, frame: Frame, span: SampleRange) -> Listing:
+    async def _annotate_processes(self, frame: Frame, span: SampleRange) -> Listing:
         """Annotate a function for the given processes and time range."""
         from kvtop.collectors.perf.annotate.source_lines import AnnotateError
         from kvtop.collectors.runtimes.lines import SAMPLER_IS_OFF, function_source
@@ -488,7 +487,7 @@ class LocalCollectors(Collectors):
         await write_script_text(directory)
 
 
-def pids_to_annotate(
+def _pids_to_annotate(
     state: RunState, frame: Frame, start: float, end: float, label: str | None
 ) -> frozenset[int] | None:
     """Return the processes whose samples make up a function's annotation; None means all."""
@@ -498,5 +497,4 @@ def pids_to_annotate(
         return pids_with_function((state.ring, state.runtime_samples), frame, start, end, label)
     if label is None:
         return None
-    by_label = SampleFilter(labels=frozenset((label,)))
-    return frozenset(origin.pid for origin in state.ring.origins if by_label.accepts(origin))
+    return frozenset(origin.pid for origin in state.ring.origins if origin.label == label)

@@ -1,4 +1,4 @@
-"""Sessions that profile selected processes or a command on this machine."""
+"""What all live sessions share, and the one that profiles selected processes or a command."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ _MAX_TITLE_LENGTH = 60
 
 
 class LocalSession(Session):
-    """The base class of sessions on this machine. Subclasses find their targets in `start`."""
+    """The base class of sessions that run collectors. Subclasses find their targets in `start`."""
 
     collectors: LocalCollectors
     is_live = True
@@ -138,11 +138,11 @@ class LocalSession(Session):
         record = self.collectors.record
         if record is None:
             return
-        self.waiting_for = "perf"
+        self.is_waiting_for_perf = True
         await first_completed(
             record.attached.wait(), record.given_up.wait(), asyncio.sleep(ATTACH_SECONDS)
         )
-        self.waiting_for = ""
+        self.is_waiting_for_perf = False
         if not record.attached.is_set():
             timed_out = f"perf did not attach within {ATTACH_SECONDS:g} s"
             reason = self.state.health(record.name).reason or timed_out

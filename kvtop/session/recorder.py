@@ -291,7 +291,7 @@ def recording_meta(state: RunState, config: Config) -> RecordingMeta:
         host=state.info.host,
         kernel=state.info.kernel,
         perf=state.info.perf_version,
-        cpu=cpu_model(),
+        cpu=_cpu_model(),
         cpus=os.cpu_count() or 0,
         event=config.event or "",
         frequency=0 if config.period else config.frequency,
@@ -304,7 +304,7 @@ def recording_meta(state: RunState, config: Config) -> RecordingMeta:
     )
 
 
-def cpu_model() -> str:
+def _cpu_model() -> str:
     """Return the CPU's model name from /proc/cpuinfo, or else its architecture."""
     with suppress(OSError):
         for line in Path("/proc/cpuinfo").read_text(errors="replace").splitlines():

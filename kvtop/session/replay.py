@@ -172,9 +172,6 @@ class ReplayCollectors(Collectors):
         """Raise ValueError, because recordings hold no raw samples."""
         raise ValueError("a recording has no raw samples to write perf.data from")
 
-    def follow_waits(self, on: bool) -> None:
-        """Do nothing: waits are recorded throughout a run."""
-
     def follow_tool(self, tool: TraceView | None) -> None:
         """If a trace view has no data at this position, report when it has some."""
         if tool is not None and self._player.state.traces.reading(tool) is None:

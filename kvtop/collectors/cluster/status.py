@@ -124,7 +124,7 @@ class ClusterCollector(StatusReporter):
             self._changed.clear()
             nodes = sorted(self._nodes.values(), key=lambda node: node.name)
             results = await asyncio.gather(*map(self._read_status, nodes))
-            statuses = with_lag([status for status in results if status is not None])
+            statuses = _with_lag([status for status in results if status is not None])
             for status in statuses:
                 # Skip the result if the supervisor reported a change during the poll.
                 if self._nodes[status.name] in nodes:
@@ -254,7 +254,7 @@ def from_report(name: str, report: NodeReport) -> NodeStatus:
     )
 
 
-def with_lag(statuses: list[NodeStatus]) -> list[NodeStatus]:
+def _with_lag(statuses: list[NodeStatus]) -> list[NodeStatus]:
     """Set each ``lag`` to the entries behind the commit index of the leader of the highest term."""
     leaders = [s for s in statuses if s.role is Role.LEADER and s.commit is not None]
     leaders = [leader for leader in leaders if not leader.partitioned]
