@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from kvtop.config.settings import Config
-    from kvtop.session.local import LocalSession
+    from kvtop.session.live import LiveSession
     from kvtop.workload.external.monitor import ExternalStore
 
 
-def make_session(config: Config) -> LocalSession:
+def make_session(config: Config) -> LiveSession:
     """Return the kind of live session that the options ask for. It has not been started yet."""
     if config.all:
         from kvtop.session.machine import MachineSession
 
         return MachineSession(config)
     if config.command and not config.endpoints:
-        from kvtop.session.local import AttachedSession
+        from kvtop.session.live import AttachedSession
 
         return AttachedSession(config)
     if config.attaches and not config.endpoints:
@@ -39,12 +39,12 @@ def make_session(config: Config) -> LocalSession:
     return ClusterSession(config, store)
 
 
-def _attach(config: Config) -> LocalSession:
+def _attach(config: Config) -> LiveSession:
     """Return the session for the user's processes, which may be those of kvtop's own store."""
     from kvtop.collectors.cluster.store_processes import store_of
     from kvtop.collectors.targets.attach import AttachError
     from kvtop.collectors.targets.rules import find
-    from kvtop.session.local import AttachedSession, selection
+    from kvtop.session.live import AttachedSession, selection
 
     criteria, store = selection(config), None
     if not criteria.is_group and config.otlp is None:

@@ -26,7 +26,7 @@ from kvtop.linux.procfs import process_exists
 from kvtop.session.cluster_kinds import choose_kind
 from kvtop.session.errors import FaultError, StartError
 from kvtop.session.jobs import check_options
-from kvtop.session.local import LocalSession
+from kvtop.session.live import LiveSession
 from kvtop.session.supervisor import Member, SupervisorProcess
 from kvtop.util.async_tasks import first_completed
 from kvtop.util.formatting import plural
@@ -75,7 +75,7 @@ def next_load(load: int, faster: bool) -> int:
     return max((step for step in LOAD_STEPS if step < load), default=load)
 
 
-class ClusterSession(LocalSession):
+class ClusterSession(LiveSession):
     """A cluster that kvtop starts.
 
     The supervisor starts first, and perf attaches to it. Only then does it start the nodes as its
@@ -266,7 +266,7 @@ def _why_not_applicable(fault: Fault, member: Member) -> str:
             return ""
 
 
-class WatchedSession(LocalSession):
+class WatchedSession(LiveSession):
     """A cluster that is already running. Its members on this machine are profiled."""
 
     _perf: PerfSupport

@@ -2,10 +2,10 @@
 
 A session launches four groups of collectors, which then run until it stops:
 
-- `LocalCollectors.launch_perf` samples stacks and counts events.
-- `LocalCollectors.launch_process_monitors` reads /proc, logs and source files.
-- `LocalCollectors.launch_runtime_samplers` supplies the function names that perf cannot see.
-- `LocalCollectors.launch_tracer` traces threads, and the requests of a server, with BPF.
+- `LiveCollectors.launch_perf` samples stacks and counts events.
+- `LiveCollectors.launch_process_monitors` reads /proc, logs and source files.
+- `LiveCollectors.launch_runtime_samplers` supplies the function names that perf cannot see.
+- `LiveCollectors.launch_tracer` traces threads, and the requests of a server, with BPF.
 
 Trace views cost more, so they are recorded only while they are on the screen.
 """
@@ -74,7 +74,7 @@ _HURRIED_SECONDS_AT_FULL_RATES = 30.0
 """A report cannot wait for later samples, as a live view does."""
 
 
-class LocalCollectors(Collectors):
+class LiveCollectors(Collectors):
     """The collectors of a live run. `stop` leaves no child process behind."""
 
     def __init__(self, config: Config, state: RunState, emit: Emit) -> None:

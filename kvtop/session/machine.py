@@ -14,13 +14,13 @@ from kvtop.linux.permissions import may_sample_machine
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import EVERY_PID
 from kvtop.session.jobs import check_options
-from kvtop.session.local import LocalSession
+from kvtop.session.live import LiveSession
 from kvtop.util.formatting import plural
 
 WHOLE_MACHINE = Target("machine", EVERY_PID, Role.OTHER, "every process")
 
 
-class MachineSession(LocalSession):
+class MachineSession(LiveSession):
     """Measures every service, and reads the stacks of runtimes in the few busiest processes.
 
     Those are its targets. If perf may not sample the whole machine, it samples only them.

@@ -17,7 +17,7 @@ from kvtop.profile.listing import Listing
 from kvtop.profile.ring import SampleFilter
 from kvtop.session.base import Session
 from kvtop.session.cluster import next_load
-from kvtop.session.collectors import LocalCollectors
+from kvtop.session.collectors import LiveCollectors
 from kvtop.session.recorder import Recorder
 from kvtop.state.run_state import RunState
 from kvtop.workload.supervisor.protocol import Fault
@@ -29,7 +29,7 @@ def config(*argv: str, output: Path = Path()) -> Config:
     return replace(load(build_parser().parse_args(argv)), output_dir=output)
 
 
-class FakeCollectors(LocalCollectors):
+class FakeCollectors(LiveCollectors):
     """Logs the calls that it receives, and leaves the synthetic data unchanged."""
 
     oldest_raw_sample_time: float | None = None

@@ -14,7 +14,7 @@ import pytest
 from kvtop.analysis.cpu_profile import native_profile
 from kvtop.session import make_session
 from kvtop.session.base import Session
-from kvtop.session.local import LocalSession
+from kvtop.session.live import LiveSession
 from tests.factories.session import config
 from tests.programs import write_python_program
 
@@ -31,16 +31,16 @@ async def started(session: AnySession) -> AsyncIterator[AnySession]:
         await session.stop()
 
 
-def attached(*pids: int, options: Sequence[str] = ()) -> AbstractAsyncContextManager[LocalSession]:
+def attached(*pids: int, options: Sequence[str] = ()) -> AbstractAsyncContextManager[LiveSession]:
     return started(make_session(config("--attach", ",".join(map(str, pids)), *options)))
 
 
-def samples_of(session: LocalSession) -> int:
+def samples_of(session: LiveSession) -> int:
     """Return the number of samples in the last 30 seconds."""
     return sum(native_profile(session.state).counts.values())
 
 
-def symbols_of(session: LocalSession) -> set[str]:
+def symbols_of(session: LiveSession) -> set[str]:
     """Return the functions that were sampled in the last 30 seconds."""
     table = session.state.ring.table
     return {

@@ -99,7 +99,7 @@ def test_an_unwritable_path_is_a_usage_error() -> None:
 
 def test_without_debug_a_failure_does_not_reach_the_terminal() -> None:
     script = (
-        "import logging, kvtop.session.local\n"
+        "import logging, kvtop.session.live\n"
         "logging.getLogger('kvtop.session').error('not to be seen')"
     )
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)

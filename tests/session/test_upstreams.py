@@ -11,7 +11,7 @@ from kvtop.collectors.targets.attach import target_of
 from kvtop.config.settings import Config
 from kvtop.events import Event, RuntimeSampleBatch, StackSample, TargetsChanged
 from kvtop.profile.frames import managed_frame
-from kvtop.session.collectors import LocalCollectors
+from kvtop.session.collectors import LiveCollectors
 from kvtop.session.upstreams import UpstreamProfiler
 from tests.collectors.helpers import processes, running
 from tests.factories.run import make_state
@@ -21,7 +21,7 @@ from tests.factories.run import make_state
 async def test_source_text_is_read_only_from_an_own_server(has_targets_owner: bool) -> None:
     state = make_state(has_cluster=False)
     state.apply(TargetsChanged(1.0, (target_of(os.getpid()),) if has_targets_owner else ()))
-    collectors = LocalCollectors(Config(), state, state.apply)
+    collectors = LiveCollectors(Config(), state, state.apply)
     sources: SourceCollector = collectors._sources
 
     def emit(event: Event) -> None:

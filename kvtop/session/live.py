@@ -35,7 +35,7 @@ from kvtop.linux.procfs import descendants
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import MAX_LIVE_FRAMES, MAX_LIVE_NAME_BYTES, MAX_STACK_BYTES, StackTable
 from kvtop.session.base import Session
-from kvtop.session.collectors import LocalCollectors
+from kvtop.session.collectors import LiveCollectors
 from kvtop.session.head_start import needs_sampler_at_once
 from kvtop.session.jobs import check_options
 from kvtop.session.recorder import open_recorder
@@ -59,10 +59,10 @@ _MAX_LABELS_IN_TITLE = 3
 _MAX_TITLE_LENGTH = 60
 
 
-class LocalSession(Session):
+class LiveSession(Session):
     """The base class of sessions that run collectors. Subclasses find their targets in `start`."""
 
-    collectors: LocalCollectors
+    collectors: LiveCollectors
     is_live = True
 
     def __init__(self, config: Config) -> None:
@@ -122,7 +122,7 @@ class LocalSession(Session):
         )
         points = round(DEFAULT_POINTS * self._ring.seconds / _SECONDS_KEPT)
         self.state = RunState(info, self._ring, points)
-        self.collectors = LocalCollectors(self.config, self.state, self.emit)
+        self.collectors = LiveCollectors(self.config, self.state, self.emit)
         self.recorder = open_recorder(self.state, self.config)
 
     async def _report_opened(self) -> None:
@@ -150,7 +150,7 @@ class LocalSession(Session):
             self.emit(LogLine(time.monotonic(), record.name, "warning", warning))
 
 
-class AttachedSession(LocalSession):
+class AttachedSession(LiveSession):
     """Profiles running processes or a command.
 
     A command is started as a child process that waits. It executes the program only once perf is

@@ -1,4 +1,4 @@
-"""Local sessions: with real perf, without perf, and when a collector or the supervisor fails."""
+"""Live sessions: with real perf, without perf, and when a collector or the supervisor fails."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ from kvtop.events import (
 from kvtop.profile.ring import SampleFilter
 from kvtop.session import make_session
 from kvtop.session.cluster import ClusterSession
-from kvtop.session.collectors import LocalCollectors
+from kvtop.session.collectors import LiveCollectors
 from kvtop.session.errors import FaultError
-from kvtop.session.local import AttachedSession
+from kvtop.session.live import AttachedSession
 from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
 from tests.collectors.helpers import needs_perf, processes, until
@@ -212,7 +212,7 @@ class Flaky:
 
 async def test_a_failing_collector_is_restarted_and_the_gap_is_marked() -> None:
     state = make_state()
-    collectors = LocalCollectors(config(), state, state.apply)
+    collectors = LiveCollectors(config(), state, state.apply)
     flaky = Flaky()
     collectors.launch(flaky)
     await until(lambda: flaky.runs == 3)
