@@ -11,12 +11,17 @@ from kvtop.analysis.app_frames import AppFunction, with_application_names
 from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.source_locations import SourceLocator
+from kvtop.events import ON_CPU
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.stacks import merge_counts
 from kvtop.state.run_state import RunState
 
 MIN_SAMPLES_OF_NODE = 50
 """They give a share to within about 15 points. A busy machine yields few more in five seconds."""
+MIN_RUNTIME_SAMPLES_OF_NODE = 20
+"""Where a runtime's sampler names the functions, the shares rest on its samples. Of twenty, a
+function with a fifth of the time gets half in fewer than 1% of the cases."""
+_MOSTLY = 0.5
 
 
 class NodeFunction(NamedTuple):
@@ -36,9 +41,14 @@ def hottest_node_function(
     candidates = []
     for node in sorted(state.cluster.nodes):
         counts = merge_counts(stacks for origin, stacks in threads if origin.label == node)
-        if sum(counts.values()) >= MIN_SAMPLES_OF_NODE:
-            functions = with_application_names(listed_functions(profile.table, counts))
-            candidates += [(function, node, counts) for function in functions[:1]]
+        if sum(counts.values()) < MIN_SAMPLES_OF_NODE:
+            continue
+        if profile.runtime.share > _MOSTLY:
+            running = SampleFilter(start, end, labels=frozenset([node]), events=frozenset([ON_CPU]))
+            if len(state.runtimes.times(running)) < MIN_RUNTIME_SAMPLES_OF_NODE:
+                continue
+        functions = with_application_names(listed_functions(profile.table, counts))
+        candidates += [(function, node, counts) for function in functions[:1]]
     if not candidates:
         return None
     function, node, counts = max(candidates, key=lambda candidate: candidate[0].samples)
