@@ -26,6 +26,8 @@ DISK_HISTORY_SECONDS = 10.0
 """Covers several readings of etcd's metrics, which are two seconds apart."""
 MIN_LAG_SECONDS = 5.0
 """A follower is always a little behind, and a store's log may report its commit index late."""
+MIN_TREND_SECONDS = 2.0
+"""A follower that has just rejoined needs about this long to show its pace."""
 LAG_HISTORY_SECONDS = 60.0
 """Bounds the work per call. A longer lag is reported as this long."""
 MIN_ISOLATION_SECONDS = 1.5
@@ -376,13 +378,19 @@ def _measure_lag(cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus) 
         return None
     history = cluster.commits[leader.name].since(node.time - LAG_HISTORY_SECONDS)
     ahead_at = (time for time, commit in history if commit is not None and commit > node.commit)
-    entries = leader.commit - node.commit
-    if cluster.role_history[node.name][-1].time > earlier:
-        trend = LagTrend.SHRINKING  # It has just rejoined. Its pace before that says nothing.
-    elif node.commit == node_earlier:
-        trend = LagTrend.STUCK
-    elif entries < leader_earlier - node_earlier:
-        trend = LagTrend.SHRINKING
-    else:
-        trend = LagTrend.GROWING
-    return Lag(entries, node.time - next(ahead_at, earlier), trend)
+    trend = _lag_trend(cluster, node, leader)
+    return Lag(leader.commit - node.commit, node.time - next(ahead_at, earlier), trend)
+
+
+def _lag_trend(cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus) -> LagTrend:
+    """Compare the progress of the two. A follower's pace before it rejoined says nothing."""
+    since = max(node.time - MIN_LAG_SECONDS, cluster.role_history[node.name][-1].time)
+    if node.time - since < MIN_TREND_SECONDS:
+        return LagTrend.SHRINKING
+    progress, leader_progress = (
+        (each.commit or 0) - (cluster.commits[each.name].value_at(since) or 0)
+        for each in (node, leader)
+    )
+    if not progress:
+        return LagTrend.STUCK
+    return LagTrend.SHRINKING if progress > leader_progress else LagTrend.GROWING

@@ -341,6 +341,19 @@ def test_a_follower_whose_partition_was_just_healed_is_catching_up() -> None:
     assert problem.lag is not None and problem.lag.trend is LagTrend.SHRINKING
 
 
+def test_a_follower_that_stays_slow_after_its_partition_is_not_catching_up() -> None:
+    cluster = FakeCluster()
+    cluster.partition("node1")
+    cluster.run(20)
+    commit = cluster.overrides["node1"]["commit"]
+
+    cluster.overrides["node1"] = {"commit": commit}
+    follow_at(cluster, ENTRIES_PER_POLL // 2, seconds=4)
+
+    (problem,) = cluster.health.problems
+    assert problem.lag is not None and problem.lag.trend is LagTrend.GROWING
+
+
 def test_a_follower_that_is_always_a_moment_late_is_not_lagging() -> None:
     cluster = FakeCluster()
     follow_at(cluster, 0, seconds=MIN_LAG_SECONDS - 1)
