@@ -67,5 +67,12 @@ class Detection:
 
 
 def standalone_detection(evidence: StandaloneRule, evaluation: Evaluation) -> Detection:
-    """Return the detection for a rule that is not about a function."""
-    return Detection(evidence, evidence.kind, evidence.view, evidence.cost, evaluation=evaluation)
+    """Return the detection for a rule that explains no bottleneck."""
+    return Detection(
+        evidence,
+        evidence.kind,
+        evidence.view,
+        evidence.cost,
+        evidence.blamed,
+        evaluation=evaluation,
+    )

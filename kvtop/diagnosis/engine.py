@@ -25,14 +25,13 @@ from kvtop.diagnosis.rules import (
     PROCESS_RULES,
     SERVICE_RULES,
 )
-from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, HostRule, StandaloneRule
 from kvtop.diagnosis.rules.busy_loop import BusyPolling
 from kvtop.diagnosis.rules.cluster import ClusterHealthy
-from kvtop.diagnosis.rules.cluster_load import ClusterHotspot, Overloaded
-from kvtop.diagnosis.rules.machine import CpusSaturated, MachineLoad, MachineRule
+from kvtop.diagnosis.rules.machine import CpusSaturated, MachineLoad
 from kvtop.diagnosis.rules.requests import FailingEndpoint, SlowEndpoint
 from kvtop.diagnosis.rules.runtimes import PhpRecompiling
-from kvtop.diagnosis.rules.services import ProcessStorm, ServiceCpuBound, ServiceRule
+from kvtop.diagnosis.rules.services import ProcessStorm, ServiceCpuBound
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.summary import MAX_MOSTLY_IDLE_SHARE, summarize
 from kvtop.diagnosis.thresholds import Evaluation
@@ -167,7 +166,7 @@ class _RuleRunner:
                     continue
                 detection = replace(standalone_detection(evidence, checks), pid=process.pid)
                 if isinstance(evidence, BusyPolling):  # Its headline names the function instead.
-                    yield replace(detection, function=evidence.function)
+                    yield detection
                 else:
                     yield replace(detection, process=label)
 
@@ -241,10 +240,7 @@ def diagnose_cluster(cluster: ClusterState) -> Result:
         evaluations.append(checks)
         for evidence in rule.detect(cluster, checks):
             checks.evidence = evidence
-            problem = standalone_detection(evidence, checks)
-            if isinstance(evidence, Overloaded | ClusterHotspot) and evidence.hottest is not None:
-                problem = replace(problem, function=evidence.hottest.function)
-            problems.append(problem)
+            problems.append(standalone_detection(evidence, checks))
 
     summary = None
     is_overloaded = cluster.load is not None and cluster.load.is_overloaded
@@ -259,7 +255,7 @@ def diagnose_cluster(cluster: ClusterState) -> Result:
 
 def diagnose_machine(snapshot: MachineSnapshot) -> Result:
     """Find which resources of a machine are scarce, and which services use them."""
-    matches: list[tuple[ServiceRule | MachineRule, Evaluation]] = []
+    matches: list[tuple[StandaloneRule, Evaluation]] = []
     evaluations = []
     for activity in snapshot.machine.services:
         is_candidate = (
@@ -284,12 +280,15 @@ def diagnose_machine(snapshot: MachineSnapshot) -> Result:
             checks.reject("a service that uses the CPUs is reported")
         elif of_machine is not None:
             matches.append((of_machine, checks))
-    problems = tuple(
-        replace(standalone_detection(evidence, checks), function=evidence.function)
-        for evidence, checks in matches
-    )
+    problems = tuple(_on_machine(evidence, checks) for evidence, checks in matches)
     load = MachineLoad.of(snapshot.machine, is_within_limits=not problems)
     return Result(problems, Detection(load, Kind.SUMMARY, View.FLAMEGRAPH, 0.0), tuple(evaluations))
+
+
+def _on_machine(evidence: StandaloneRule, checks: Evaluation) -> Detection:
+    detection = standalone_detection(evidence, checks)
+    # The view of a host rule traces a program, and none is attached here.
+    return replace(detection, view=View.TIMELINE) if isinstance(evidence, HostRule) else detection
 
 
 def _with_failure(problems: Sequence[Detection], failure: Detection) -> list[Detection]:

@@ -12,6 +12,7 @@ from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.rules import (
     ALL_RULES,
     BOTTLENECK_RULES,
+    HOST_RULES,
     MACHINE_RULES,
     SERVICE_RULES,
     SUMMARIES,
@@ -35,7 +36,7 @@ def explain(diagnosis: Diagnosis) -> list[str]:
     evaluations = [evaluation for rule in rules for evaluation in by_rule[rule.id]]
     for evaluation in sorted(evaluations, key=_interest):
         lines += _describe(evaluation)
-    is_machine = any(by_rule[rule.id] for rule in MACHINE_RULES)
+    is_machine = any(by_rule[rule.id] for rule in MACHINE_RULES if rule not in HOST_RULES)
     lines += [
         f"{rule.id}: not evaluated, {_why_skipped(rule)}"
         for rule in rules

@@ -13,6 +13,7 @@ from kvtop.analysis.app_frames import AppFunction, dominant_function, with_appli
 from kvtop.analysis.page_faults import FaultStacks, fault_stacks
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.wall_time.slices import total_seconds
+from kvtop.diagnosis.metrics import HostMetrics
 from kvtop.diagnosis.snapshot import MAX_CHILD_COMMANDS, MIN_SHARE_OF_CHILD_COMMAND, StackQueries
 from kvtop.events import MachineActivity, ServiceActivity, ThreadState
 from kvtop.profile.languages import language_run_by
@@ -53,6 +54,11 @@ class MachineSnapshot:
     def machine(self) -> MachineActivity:
         """The means, with all services, the busiest first."""
         return services.mean_activity(self.state, self.intervals)
+
+    @property
+    def host(self) -> HostMetrics:
+        """The same means, as the rules for a program's host read them."""
+        return HostMetrics([self.machine])
 
     @property
     def span(self) -> SampleFilter:

@@ -142,8 +142,6 @@ class Snapshot:
     span: SampleFilter
     profile: Profile
     """The CPU samples, with native and kernel frames."""
-    profile_of: Callable[[Collection[int]], Profile]
-    """Selects the part of ``profile`` that belongs to some PIDs."""
     named_profile: Callable[[], Profile]
     """Returns the samples with a runtime's function names. It has some even without perf."""
     children: ShortLivedChildren
@@ -270,11 +268,6 @@ def take_snapshot(
         other_event = EventSamples(event, profile, profile_of(state, own_samples))
         profile = Profile(state.table)
 
-    def profile_of_pids(selected: Collection[int]) -> Profile:
-        if event or not selected:
-            return Profile(state.table)
-        return profile_of(state, replace(span, pids=frozenset(selected)), Measure.NATIVE)
-
     def page_faults(pid: int) -> FaultStacks:
         return fault_stacks(state, replace(span, pids=frozenset([pid])))
 
@@ -293,7 +286,6 @@ def take_snapshot(
         ),
         span=span,
         profile=profile,
-        profile_of=profile_of_pids,
         named_profile=lambda: profile_of(state, own_samples),
         children=children,
         stack_issues=state.pipeline.stack_issues if state.pipeline else (),

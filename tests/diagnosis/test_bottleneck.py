@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvtop.analysis.native_work import TEMPORARY_FILES
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.wall_time.rows import breakdown_rows
 from kvtop.analysis.wall_time.slices import total_seconds
@@ -23,7 +24,7 @@ from kvtop.diagnosis.rules.locks import (
     LockContention,
 )
 from kvtop.diagnosis.rules.postgres import (
-    QueryTempFiles,
+    ExpensiveQuery,
 )
 from kvtop.events import (
     FunctionLocation,
@@ -106,7 +107,8 @@ def test_slow_clients_get_a_finding_even_if_no_function_stands_out() -> None:
     scenario.cpu_samples(100, "step_0 shop", "BufFileRead shop")
     for step in range(1, 10):
         scenario.cpu_samples(100, f"step_{step} shop")
-    assert (scenario.first.rule_id, scenario.first.function) == (QueryTempFiles.id, None)
+    assert scenario.first.evidence == ExpensiveQuery("select 1", TEMPORARY_FILES)
+    assert scenario.first.function is None
 
 
 def test_a_function_without_source_is_named_with_the_command_that_it_dominates() -> None:

@@ -43,7 +43,8 @@ STORM = {"cpu_cores": 1.0, "exited_cores": 0.9}
         ({"link_rate": 100, "send_rate": 90}, {}, ["link-saturated"]),
         ({"link_rate": 100, "send_rate": 50}, {}, []),
         ({"send_rate": 1e9}, {}, []),
-        ({"busy_cores": 2, "steal_cores": 1}, {}, ["machine-steal"]),
+        ({"busy_cores": 2, "steal_cores": 1}, {}, ["cpu-steal"]),
+        ({"busy_cores": 2, "steal_cores": 0.15}, {}, []),
     ],
 )
 def test_what_is_reported(machine: Fields, service: Fields, rules: list[str]) -> None:

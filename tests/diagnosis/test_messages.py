@@ -24,7 +24,7 @@ from kvtop.analysis.cluster_health import (
 from kvtop.analysis.command.parts import InChildren, RunAccount
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
 from kvtop.analysis.hot_path import HotPath
-from kvtop.analysis.native_work import NativeWork
+from kvtop.analysis.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES, NativeWork
 from kvtop.analysis.node_functions import NodeFunction
 from kvtop.analysis.requests.evidence import (
     Affected,
@@ -91,7 +91,6 @@ from kvtop.diagnosis.rules.memory import Allocators, MemoryGrowth
 from kvtop.diagnosis.rules.network import (
     BusyUpstream,
     ConnectionChurn,
-    ConnectStorm,
     FixedConcurrency,
     LargeResult,
     NagleOnRequests,
@@ -106,9 +105,6 @@ from kvtop.diagnosis.rules.postgres import (
     CorrelatedSubquery,
     ExpensiveQuery,
     QueryBlocked,
-    QuerySort,
-    QueryTempFiles,
-    SequentialScan,
     SlowQuery,
     TransactionLockWait,
 )
@@ -135,7 +131,6 @@ from kvtop.diagnosis.rules.subprocess import (
     ProcessChurn,
     ProcessCrashed,
     SlowChild,
-    SlowImports,
     ThreadChurn,
 )
 from kvtop.diagnosis.rules.summary import (
@@ -238,10 +233,9 @@ EXAMPLES: list[Rule] = [
     GilContention(3, 0.65),
     SqliteBusy(),
     CorrelatedSubquery(QUERY),
-    QuerySort(QUERY),
-    QueryTempFiles(QUERY),
-    SequentialScan(QUERY, checks_foreign_key=False),
-    SequentialScan(QUERY, checks_foreign_key=True),
+    ExpensiveQuery(QUERY, SORTING_ROWS),
+    ExpensiveQuery(QUERY, TEMPORARY_FILES),
+    ExpensiveQuery(QUERY, TABLE_SCAN),
     ExpensiveQuery(QUERY),
     TransactionLockWait("PID 9", QUERY),
     TransactionLockWait("", ""),
@@ -257,8 +251,6 @@ EXAMPLES: list[Rule] = [
     SequentialCalls(CallCount(PEER, "", 8, True, is_estimate=True, reconnects=True)),
     LargeResult(PEER, QUERY, 2.4e6),
     BusyUpstream(PEER, 0.9),
-    ConnectStorm(are_refused=False),
-    ConnectStorm(are_refused=True),
     ConnectionChurn(),
     TooFewConnections(1, 12),
     FixedConcurrency(1),
@@ -270,7 +262,6 @@ EXAMPLES: list[Rule] = [
     ChildWait(),
     SlowChild(("gzip",), None, 0.0),
     SlowChild(("python",), REFRESH, 1.0),
-    SlowImports(0.7, ("python",), 2.0),
     ProcessChurn(280, ("cut", "tr")),
     ThreadChurn(4000),
     SleepWait(),
@@ -426,7 +417,6 @@ MACHINE_EXAMPLES = [
     machine.MemoryFull(EXPORT, None, 2_000_000_000, 8_000_000_000, 900_000_000, 300),
     machine.LinkSaturated(EXPORT, None, 0.95, 125e6, 110e6),
     machine.CpusSaturated(None, None, 0.98, 0.4, 1.2, EXPORT, 0.3),
-    machine.MachineSteal(None, None, 0.3),
     machine.MachineLoad(0.1, 0.3, 0.02, EXPORT, 0.08),
 ]
 

@@ -33,9 +33,6 @@ from kvtop.events import ThreadState
 BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
     ThreadState.ON_CPU: (
         postgres.CorrelatedSubquery,
-        postgres.QuerySort,
-        postgres.QueryTempFiles,
-        postgres.SequentialScan,
         postgres.ExpensiveQuery,
         network.LargeResult,
         gc.GarbageCollection,
@@ -45,7 +42,6 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
         subprocess.ProcessChurn,
         cpu.UnoptimizedBuild,
         network.NPlusOneQueries,
-        network.ConnectStorm,
         cpu.TracingOverhead,
         cpu.SlowImport,
         cpu.RegexMatching,
@@ -87,7 +83,6 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
     ),
     ThreadState.CHILD: (
         event_loop.EventLoopBlocked,
-        subprocess.SlowImports,
         subprocess.ProcessChurn,
         subprocess.SlowChild,
         event_loop.WorkersBusy,
@@ -152,11 +147,11 @@ SERVICE_RULES: tuple[type[services.ServiceRule], ...] = (
 )
 """Of those about a service's CPU time, the first match wins."""
 
-MACHINE_RULES: tuple[type[machine.MachineRule], ...] = (
+MACHINE_RULES: tuple[type[machine.MachineRule | host.CpuSteal], ...] = (
     machine.MemoryFull,
     machine.DiskBusy,
     machine.LinkSaturated,
-    machine.MachineSteal,
+    host.CpuSteal,
     machine.CpusSaturated,
 )
 
@@ -200,7 +195,7 @@ ALL_RULES: tuple[type[Rule], ...] = (
     *PROCESS_RULES,
     *HOST_RULES,
     *SERVICE_RULES,
-    *MACHINE_RULES,
+    *(rule for rule in MACHINE_RULES if rule not in HOST_RULES),
     requests.SlowEndpoint,
     requests.FailingEndpoint,
     cluster_load.SlowRequests,

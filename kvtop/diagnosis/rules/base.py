@@ -79,9 +79,14 @@ class FallbackRule(BottleneckRule):
 
 @dataclass(frozen=True)
 class StandaloneRule(Rule):
-    """Reports a problem that belongs to no function."""
+    """Reports a problem that it finds by itself, and not by explaining a bottleneck."""
 
     view: ClassVar[View] = View.TIMELINE
+
+    @property
+    def blamed(self) -> AppFunction | None:
+        """The function that its finding points to, if it has found one."""
+        return None
 
     @property
     @abstractmethod

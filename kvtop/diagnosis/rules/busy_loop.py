@@ -143,6 +143,10 @@ class BusyPolling(ProcessRule):
         """Its share of the CPU time, but below requests that are known to be slow."""
         return 0.75 * self.cpu_share
 
+    @property
+    def blamed(self) -> AppFunction | None:
+        return self.function
+
 
 def _demand(thread: ThreadTotals) -> float:
     return ratio(thread.cpu_demand_seconds, thread.seconds)

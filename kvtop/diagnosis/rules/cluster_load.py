@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Self
 
-from kvtop.analysis.app_frames import MIN_DOMINANT_SHARE
+from kvtop.analysis.app_frames import MIN_DOMINANT_SHARE, AppFunction
 from kvtop.analysis.client_load import LoadSummary
 from kvtop.analysis.hot_path import MIN_SELF_SHARE
 from kvtop.analysis.node_functions import NodeFunction
@@ -77,6 +77,10 @@ class Overloaded(ClusterRule):
             f"{advice}; if the CPUs are not busy, add clients with --clients",
         )
 
+    @property
+    def blamed(self) -> AppFunction | None:
+        return self.hottest.function if self.hottest else None
+
 
 @dataclass(frozen=True)
 class ClusterHotspot(ClusterRule):
@@ -127,6 +131,10 @@ class ClusterHotspot(ClusterRule):
     def severity(self) -> Severity:
         """A warning, unless the clients are known to be served well."""
         return Severity.INFO if self.is_harmless else Severity.WARNING
+
+    @property
+    def blamed(self) -> AppFunction | None:
+        return self.hottest.function
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
+from kvtop.diagnosis.machine_snapshot import MachineSnapshot
 from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.messages.phrases import optional
 from kvtop.diagnosis.metrics import ProgramMetrics
@@ -102,7 +103,10 @@ def _worst_run_queue_share(program: ProgramMetrics) -> float:
 
 @dataclass(frozen=True)
 class CpuSteal(HostRule):
-    """The hypervisor withholds CPU time from this virtual machine."""
+    """The hypervisor withholds CPU time from this virtual machine.
+
+    It is also applied to the whole machine (`kvtop -a`), where any program may suffer.
+    """
 
     id = "cpu-steal"
     kind = Kind.STEAL
@@ -117,7 +121,7 @@ class CpuSteal(HostRule):
     )
 
     @classmethod
-    def detect(cls, snapshot: Snapshot, checks: Evaluation) -> Self | None:
+    def detect(cls, snapshot: Snapshot | MachineSnapshot, checks: Evaluation) -> Self | None:
         """Compare steal time with the CPU time that the host asked for."""
         host = snapshot.host
         share = host.stolen_cores / host.busy_cores if host.busy_cores else 0.0
@@ -125,6 +129,8 @@ class CpuSteal(HostRule):
             return None
         if not checks.passes(cls.MIN_STOLEN_CORES, host.stolen_cores):
             return None
+        if isinstance(snapshot, MachineSnapshot):
+            return cls(share)
         if not checks.passes(cls.MIN_PROGRAM_CORES, snapshot.program.cpu_cores):
             return None
         return cls(share)

@@ -18,7 +18,7 @@ from kvtop.diagnosis.messages.services import (
 )
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import StandaloneRule
-from kvtop.diagnosis.rules.host import CpuSteal, Swapping
+from kvtop.diagnosis.rules.host import Swapping
 from kvtop.diagnosis.rules.services import COST_OF_LEAK, ServiceCpuBound, utilization_by_others
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.thresholds import AtLeast, Below, Evaluation, ratio
@@ -43,6 +43,10 @@ class MachineRule(StandaloneRule):
     @abstractmethod
     def detect(cls, snapshot: MachineSnapshot, checks: Evaluation) -> Self | None:
         """Return the evidence, or None if the rule does not match."""
+
+    @property
+    def blamed(self) -> AppFunction | None:
+        return self.function
 
 
 @dataclass(frozen=True)
@@ -263,38 +267,6 @@ class CpusSaturated(MachineRule):
     def cost(self) -> float:
         """It names nobody, so it comes last."""
         return COST_OF_LEAK / 2
-
-
-@dataclass(frozen=True)
-class MachineSteal(MachineRule):
-    """The hypervisor withholds CPU time from this virtual machine."""
-
-    id = "machine-steal"
-    kind = Kind.STEAL
-
-    steal_share: float
-
-    MIN_STEAL_SHARE = CpuSteal.MIN_STEAL_SHARE
-    MIN_STOLEN_CORES = CpuSteal.MIN_STOLEN_CORES
-
-    @classmethod
-    def detect(cls, snapshot: MachineSnapshot, checks: Evaluation) -> Self | None:
-        """Compare steal time with the CPU time that the machine asked for."""
-        machine = snapshot.machine
-        share = ratio(machine.steal_cores, machine.busy_cores)
-        if not checks.passes(cls.MIN_STEAL_SHARE, share):
-            return None
-        if not checks.passes(cls.MIN_STOLEN_CORES, machine.steal_cores):
-            return None
-        return cls(None, None, share)
-
-    def message(self) -> Message:
-        return CpuSteal(self.steal_share).message()
-
-    @property
-    def cost(self) -> float:
-        """The share of steal time."""
-        return self.steal_share
 
 
 @dataclass(frozen=True)

@@ -20,13 +20,11 @@ from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
 from kvtop.diagnosis.units import Unit, percent
 from kvtop.events import ThreadState
 from kvtop.linux.sock_diag import DNS_PORT_SUFFIX
-from kvtop.profile.hotspots import share_with
 from kvtop.util.formatting import plural, size_text
 
 _CALLS_UPSTREAM = "the program waits for another server"
 _LOOP_NOT_BLOCKED = "no blocked event loop is what limits the concurrency"
 _ONLY_POLLS = "no route's table shows this directly"
-_REUSE_CONNECTIONS = "keep connections open, for example in a pool"
 
 
 def _calls_of(snapshot: Snapshot, bottleneck: Bottleneck) -> CallCount | None:
@@ -318,38 +316,6 @@ class BusyUpstream(BottleneckRule):
 
 
 @dataclass(frozen=True)
-class ConnectStorm(BottleneckRule):
-    """The kernel spends CPU time on hundreds of connection attempts per second."""
-
-    id = "connect-storm"
-    kind = Kind.CPU
-
-    are_refused: bool
-
-    MIN_CONNECT_SHARE = AtLeast(
-        0.03, Unit.SHARE, "A connect() costs about 0.1 ms, so this is hundreds per second."
-    )
-    MIN_RESET_SHARE = AtLeast(
-        0.003, Unit.SHARE, "Handling a reset costs about a tenth of the attempt."
-    )
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Measure the samples in connect(), and in the handling of TCP resets."""
-        if not checks.passes(cls.MIN_CONNECT_SHARE, share_with(snapshot.profile, "__sys_connect")):
-            return None
-        return cls(checks.passes(cls.MIN_RESET_SHARE, share_with(snapshot.profile, "tcp_reset")))
-
-    def message(self) -> Message:
-        if self.are_refused:
-            return Message(
-                "New connections are refused and retried in a tight loop",
-                recommendation="check that the server is running, and back off between attempts",
-            )
-        return Message("New connections are opened all the time", recommendation=_REUSE_CONNECTIONS)
-
-
-@dataclass(frozen=True)
 class ConnectionChurn(BottleneckRule):
     """A function spends most of its time opening connections instead of reusing them."""
 
@@ -376,7 +342,10 @@ class ConnectionChurn(BottleneckRule):
         return cls()
 
     def message(self) -> Message:
-        return Message("New connections are opened all the time", recommendation=_REUSE_CONNECTIONS)
+        return Message(
+            "New connections are opened all the time",
+            recommendation="keep connections open, for example in a pool",
+        )
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Self
 
-from kvtop.analysis.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES, share_of
+from kvtop.analysis.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES, Activity, share_of
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.messages.advice import COMMIT_SOONER
 from kvtop.diagnosis.messages.base import Message
@@ -68,112 +68,23 @@ class CorrelatedSubquery(BottleneckRule):
 
 
 @dataclass(frozen=True)
-class QuerySort(BottleneckRule):
-    """A query spends most of its time sorting rows."""
-
-    id = "query-sort"
-    kind = Kind.CPU
-
-    query: str
-
-    MIN_SORT_SHARE = Above(0.5, Unit.SHARE, "Sorting then costs more than the rest.")
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Measure the samples in the tuple sorter."""
-        query = bottleneck.program.executing_query
-        if not checks.holds(_EXECUTES_QUERY, bool(query)):
-            return None
-        if not checks.passes(cls.MIN_SORT_SHARE, share_of(snapshot.profile, SORTING_ROWS)):
-            return None
-        return cls(query)
-
-    def message(self) -> Message:
-        return Message(
-            "A query spends its time sorting rows",
-            query_sentence(self.query),
-            "create an index in that order, or raise work_mem",
-        )
-
-
-@dataclass(frozen=True)
-class QueryTempFiles(BottleneckRule):
-    """A query spills rows to temporary files."""
-
-    id = "query-temp-files"
-    kind = Kind.CPU
-
-    query: str
-
-    MIN_TEMP_FILE_SHARE = AtLeast(
-        0.1, Unit.SHARE, "The I/O itself is only a small part of what spilling costs."
-    )
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Measure the samples in temporary file I/O."""
-        query = bottleneck.program.executing_query
-        if not checks.holds(_EXECUTES_QUERY, bool(query)):
-            return None
-        if not checks.passes(cls.MIN_TEMP_FILE_SHARE, share_of(snapshot.profile, TEMPORARY_FILES)):
-            return None
-        return cls(query)
-
-    def message(self) -> Message:
-        return Message(
-            "A query spills rows to temporary files",
-            query_sentence(self.query),
-            "raise work_mem",
-        )
-
-
-@dataclass(frozen=True)
-class SequentialScan(BottleneckRule):
-    """A query reads a whole table, because it has no index to use."""
-
-    id = "sequential-scan"
-    kind = Kind.CPU
-
-    query: str
-    checks_foreign_key: bool
-
-    FOREIGN_KEY_TRIGGER = ".*RI_FKey_.*"
-    MIN_SCAN_SHARE = AtLeast(
-        0.1, Unit.SHARE, "Fetching the next row is cheap compared with filtering it."
-    )
-    MIN_FOREIGN_KEY_SHARE = Above(
-        0.5, Unit.SHARE, "The scan is then of the referencing table, not of the queried one."
-    )
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Measure the samples in heap scans."""
-        query, profile = bottleneck.program.executing_query, snapshot.profile
-        if not checks.holds(_EXECUTES_QUERY, bool(query)):
-            return None
-        if not checks.passes(cls.MIN_SCAN_SHARE, share_of(profile, TABLE_SCAN)):
-            return None
-        trigger_share = share_with(profile, cls.FOREIGN_KEY_TRIGGER)
-        return cls(query, checks.passes(cls.MIN_FOREIGN_KEY_SHARE, trigger_share))
-
-    def message(self) -> Message:
-        reader = "a foreign key check" if self.checks_foreign_key else "a query"
-        columns = "referencing" if self.checks_foreign_key else "filtered"
-        return Message(
-            f"Sequential scan: {reader} reads the whole table",
-            f'No index is used for "{self.query}".',
-            f"create an index on the {columns} columns, and confirm with EXPLAIN ANALYZE",
-        )
-
-
-@dataclass(frozen=True)
 class ExpensiveQuery(BottleneckRule):
-    """A database spends its CPU time on one query."""
+    """A database spends its CPU time on one query, for example to scan a table or to sort rows."""
 
     id = "expensive-query"
     kind = Kind.CPU
 
     query: str
+    work: Activity | None = None
+    """What the database does for it, if its functions reveal that."""
+
+    MIN_SORT_SHARE = Above(0.5, Unit.SHARE, "Sorting then costs more than the rest.")
+    MIN_TEMP_FILE_SHARE = AtLeast(
+        0.1, Unit.SHARE, "The I/O itself is only a small part of what spilling costs."
+    )
+    MIN_SCAN_SHARE = AtLeast(
+        0.1, Unit.SHARE, "Fetching the next row is cheap compared with filtering it."
+    )
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
@@ -181,12 +92,20 @@ class ExpensiveQuery(BottleneckRule):
         query = bottleneck.program.executing_query
         if not checks.holds(_EXECUTES_QUERY, bool(query)):
             return None
+        for work, threshold in (
+            (SORTING_ROWS, cls.MIN_SORT_SHARE),
+            (TEMPORARY_FILES, cls.MIN_TEMP_FILE_SHARE),
+            (TABLE_SCAN, cls.MIN_SCAN_SHARE),
+        ):
+            if checks.passes(threshold, share_of(snapshot.profile, work)):
+                return cls(query, work)
         return cls(query)
 
     def message(self) -> Message:
-        return Message(
-            "A query keeps the database busy", query_sentence(self.query), _EXPLAIN_QUERY
-        )
+        detail = query_sentence(self.query)
+        if self.work is None:
+            return Message("A query keeps the database busy", detail, _EXPLAIN_QUERY)
+        return Message(f"A query is {self.work.description}", detail, self.work.recommendation)
 
 
 @dataclass(frozen=True)

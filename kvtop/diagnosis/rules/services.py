@@ -45,6 +45,10 @@ class ServiceRule(StandaloneRule):
     ) -> Self | None:
         """Return the evidence, or None if the rule does not match."""
 
+    @property
+    def blamed(self) -> AppFunction | None:
+        return self.function
+
 
 @dataclass(frozen=True)
 class ServiceThrottled(ServiceRule):

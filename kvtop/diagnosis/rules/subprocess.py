@@ -15,11 +15,9 @@ from kvtop.diagnosis.model import Kind, Severity
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, StandaloneRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
-from kvtop.diagnosis.units import Unit, percent
+from kvtop.diagnosis.units import Unit
 from kvtop.events import KernelState
 from kvtop.profile.hotspots import share_with
-from kvtop.profile.model import Profile
-from kvtop.profile.stacks import merge_counts
 from kvtop.util.formatting import duration_text, listing, rounded_number
 
 _SPEED_UP_CHILD = "speed up that process, or do other work while it runs"
@@ -73,7 +71,8 @@ class SlowChild(BottleneckRule):
         if self.function is not None:
             sentences.append(f"The child spends its time in {function_location(self.function)}.")
         if self.starts_per_second:
-            sentences.append(f"A new one is started {_per_minute(self.starts_per_second)}.")
+            per_minute = rounded_number(60 * self.starts_per_second)
+            sentences.append(f"A new one is started {per_minute} times per minute.")
         headline = f"Slow child process: {', '.join(self.commands)}"
         if self.function is not None:
             headline += f" runs {function_name(self.function)}"
@@ -91,44 +90,6 @@ def _busiest_leaf_command(program: ProgramMetrics) -> tuple[str, ...]:
     if not leaves:
         return ()
     return (command_name(max(leaves, key=lambda process: process.cpu_cores).label),)
-
-
-@dataclass(frozen=True)
-class SlowImports(BottleneckRule):
-    """Python child processes spend much of their CPU time importing modules."""
-
-    id = "slow-imports"
-    kind = Kind.CPU
-
-    cpu_share: float
-    commands: tuple[str, ...]
-    starts_per_second: float
-
-    IMPORT_FUNCTIONS = "_find_and_load|PyImport_ImportModuleLevelObject"
-    MIN_CPU_SHARE = AtLeast(
-        0.3, Unit.SHARE, "Below this, a long-lived process would save too little."
-    )
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Measure the samples in Python's import machinery, except in the processes that wait."""
-        others = {process.pid for process in snapshot.program.processes} - bottleneck.pids
-        profiles = snapshot.profile_of(others), snapshot.children.profile
-        counts = (profile.counts for profile in profiles)
-        children = Profile.from_counts(snapshot.stacks.app_stacks.table, merge_counts(counts))
-        share = share_with(children, cls.IMPORT_FUNCTIONS)
-        if not checks.passes(cls.MIN_CPU_SHARE, share):
-            return None
-        rate = bottleneck.program.processes_started_per_second
-        return cls(share, snapshot.children.commands, rate)
-
-    def message(self) -> Message:
-        started = f" is started {_per_minute(self.starts_per_second)}."
-        return Message(
-            f"Python imports use {percent(self.cpu_share)} of CPU time",
-            optional("A new ", " or ".join(self.commands), f" process{started}"),
-            "import less at start-up, or handle many tasks in one process",
-        )
 
 
 @dataclass(frozen=True)
@@ -250,7 +211,3 @@ class ProcessCrashed(StandaloneRule):
             return Message(f"{self.label} was killed by SIGKILL", detail, advice)
         advice = "read its error output, or open its core dump (ulimit -c, coredumpctl)"
         return Message(f"{self.label} crashed with {self.signal}", detail, advice)
-
-
-def _per_minute(per_second: float) -> str:
-    return f"{rounded_number(60 * per_second)} times per minute"

@@ -18,7 +18,6 @@ from kvtop.diagnosis.rules.event_loop import (
 from kvtop.diagnosis.rules.network import (
     BusyUpstream,
     ConnectionChurn,
-    ConnectStorm,
     FixedConcurrency,
     LargeResult,
     NagleOnRequests,
@@ -44,7 +43,6 @@ from tests.diagnosis.scenario import (
     blocked,
     cpu_bound,
     proxy,
-    with_share,
 )
 from tests.diagnosis.stacks import (
     CELERY_WORKER,
@@ -232,21 +230,6 @@ def test_a_large_result_has_a_megabyte_per_request(size: int, expected: bool) ->
 def test_a_busy_upstream_server_computes_most_of_the_time(cpu: float, expected: bool) -> None:
     evidence = BusyUpstream(PEER, cpu) if expected else UpstreamWait()
     assert blocked(KernelState.PEER, peer_cpu_seconds=cpu).first.evidence == evidence
-
-
-@pytest.mark.parametrize(("share", "expected"), [(0.031, True), (0.029, False)])
-def test_a_connect_storm_needs_samples_in_connect(share: float, expected: bool) -> None:
-    scenario = with_share(share, "__sys_connect [kernel.kallsyms]")
-    assert scenario.first.evidence == (
-        ConnectStorm(are_refused=False) if expected else CpuHotspot()
-    )
-
-
-@pytest.mark.parametrize(("resets", "expected"), [(4, True), (2, False)])
-def test_connections_are_refused_if_resets_are_sampled(resets: int, expected: bool) -> None:
-    scenario = with_share(0.5, "__sys_connect [kernel.kallsyms]")
-    scenario.cpu_samples(resets, "main shop", "tcp_reset [kernel.kallsyms]")
-    assert scenario.first.evidence == ConnectStorm(are_refused=expected)
 
 
 @pytest.mark.parametrize(("rate", "expected"), [(0.51, True), (0.49, False)])

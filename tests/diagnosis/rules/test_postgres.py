@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvtop.analysis.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES
 from kvtop.diagnosis.rules.base import (
     Rule,
 )
@@ -14,9 +15,6 @@ from kvtop.diagnosis.rules.postgres import (
     CorrelatedSubquery,
     ExpensiveQuery,
     QueryBlocked,
-    QuerySort,
-    QueryTempFiles,
-    SequentialScan,
     SlowQuery,
     TransactionLockWait,
 )
@@ -55,12 +53,12 @@ def backend(*stacks: tuple[int, str]) -> Scenario:
 @pytest.mark.parametrize(
     ("stack", "evidence"),
     [
-        ("ExecSeqScan", SequentialScan(QUERY, checks_foreign_key=False)),
-        ("ExecSubPlan ExecSeqScan", SequentialScan(QUERY, checks_foreign_key=False)),
-        ("RI_FKey_cascade_del SeqNext", SequentialScan(QUERY, checks_foreign_key=True)),
+        ("ExecSeqScan", ExpensiveQuery(QUERY, TABLE_SCAN)),
+        ("ExecSubPlan ExecSeqScan", ExpensiveQuery(QUERY, TABLE_SCAN)),
+        ("RI_FKey_cascade_del SeqNext", ExpensiveQuery(QUERY, TABLE_SCAN)),
         ("ExecSubPlan ExecMaterial", CorrelatedSubquery(QUERY)),
-        ("tuplesort_performsort", QuerySort(QUERY)),
-        ("BufFileRead", QueryTempFiles(QUERY)),
+        ("tuplesort_performsort", ExpensiveQuery(QUERY, SORTING_ROWS)),
+        ("BufFileRead", ExpensiveQuery(QUERY, TEMPORARY_FILES)),
         ("ExecHashJoin", ExpensiveQuery(QUERY)),
     ],
 )
@@ -91,23 +89,20 @@ def test_a_hashed_subquery_runs_only_once(lookups: int, expected: bool) -> None:
 
 @pytest.mark.parametrize(("samples", "expected"), [(510, True), (490, False)])
 def test_a_sort_must_take_half_of_the_time(samples: int, expected: bool) -> None:
-    assert backend((samples, "tuplesort_performsort")).matches(QuerySort) is expected
+    evidence = backend((samples, "tuplesort_performsort")).first.evidence
+    assert evidence == ExpensiveQuery(QUERY, SORTING_ROWS if expected else None)
 
 
 @pytest.mark.parametrize(("samples", "expected"), [(110, True), (90, False)])
 def test_temporary_files_must_take_a_tenth_of_the_time(samples: int, expected: bool) -> None:
-    assert backend((samples, "BufFileRead")).matches(QueryTempFiles) is expected
+    evidence = backend((samples, "BufFileRead")).first.evidence
+    assert evidence == ExpensiveQuery(QUERY, TEMPORARY_FILES if expected else None)
 
 
 @pytest.mark.parametrize(("samples", "expected"), [(110, True), (90, False)])
 def test_a_scan_must_take_a_tenth_of_the_time(samples: int, expected: bool) -> None:
-    assert backend((samples, "SeqNext")).matches(SequentialScan) is expected
-
-
-@pytest.mark.parametrize(("samples", "expected"), [(510, True), (490, False)])
-def test_a_foreign_key_check_must_take_half_of_the_time(samples: int, expected: bool) -> None:
-    scenario = backend((samples, "RI_FKey_cascade_del SeqNext"))
-    assert scenario.evidence(SequentialScan) == SequentialScan(QUERY, checks_foreign_key=expected)
+    evidence = backend((samples, "SeqNext")).first.evidence
+    assert evidence == ExpensiveQuery(QUERY, TABLE_SCAN if expected else None)
 
 
 def test_a_transaction_lock_is_a_problem_even_if_its_holder_is_unknown() -> None:

@@ -14,7 +14,6 @@ from kvtop.diagnosis.rules.subprocess import (
     ChildWait,
     ProcessChurn,
     SlowChild,
-    SlowImports,
     ThreadChurn,
 )
 from kvtop.events import (
@@ -84,21 +83,6 @@ def test_restarts_are_stated_from_a_minimum_rate(rate: float, expected: bool) ->
     assert scenario.first.evidence == SlowChild(
         ("xz",), None, pytest.approx(rate if expected else 0)
     )
-
-
-@pytest.mark.parametrize(("samples", "expected"), [(31, True), (29, False)])
-def test_imports_must_take_a_large_share(samples: int, expected: bool) -> None:
-    scenario = blocked(KernelState.CHILD, child_processes_cpu_seconds=1)
-    scenario.process(IN_EPOLL, pid=9, label="python(9)")
-    scenario.cpu_samples(100 - samples, "main sh", pid=9)
-    scenario.cpu_samples(samples, "PyImport_ImportModuleLevelObject sh", pid=9)
-    assert (scenario.first.rule_id == SlowImports.id) is expected
-
-
-def test_the_imports_of_short_lived_children_explain_a_wait() -> None:
-    scenario = blocked(KernelState.CHILD, child_processes_started=2)
-    scenario.cpu_samples(90, "PyImport_ImportModuleLevelObject python", pid=99, comm="python")
-    assert scenario.first.evidence == SlowImports(1.0, ("python",), 2.0)
 
 
 def test_the_imports_of_the_waiting_process_do_not_explain_its_wait() -> None:
