@@ -98,7 +98,6 @@ condition is met, save the minute around it with a report, and print its cause o
 Metrics: {", ".join(METRICS)}. Events: {", ".join(EVENTS)}.
 A service selected by name, port, cgroup, container or unit is watched again after a restart.
 """
-_USE_SPANS = "send the server's OpenTelemetry spans to --otlp"
 INDEX = "incidents.txt"
 _LOCK_FILE = ".lock"
 _MAX_INCIDENTS_IN_INDEX = 1000
@@ -207,12 +206,10 @@ def _reject_unmeasurable(conditions: Iterable[Condition], config: Config) -> Non
 
 
 def _why_traffic_is_unknown(config: Config) -> str:
-    """Return why no stress clients, spans or kernel would time requests, and the fix."""
+    """Return why neither stress clients nor the kernel would time requests, and the fix."""
     if not config.attaches:
         if config.endpoints or config.no_stress:
             return "for a cluster, this needs kvtop's stress clients; use --on 'request>50ms'"
-        return ""
-    if config.otlp is not None:
         return ""
     if config.all:
         return "requests are not measured with --all; choose a server, as with --attach PID"
@@ -223,7 +220,7 @@ def _why_traffic_is_unknown(config: Config) -> str:
     if obstacle is None:
         return ""
     reason, fix = obstacle
-    return f"{reason}; {fix or _USE_SPANS}"
+    return f"{reason}; {fix or 'choose another trigger'}"
 
 
 def _default_directory() -> Path:

@@ -29,7 +29,6 @@ DEFAULT_RATE_ON_ONE_CPU = 200
 DEFAULT_ONCE_SECONDS = 12.0
 DEFAULT_WATCH_FREQUENCY = 19
 """``kvtop watch`` runs for days, so it samples less often."""
-DEFAULT_OTLP_PORT = 4318
 
 _DEFAULT_LOG = "auto"
 """The value of ``--debug`` that stands for `log_path`."""
@@ -96,11 +95,6 @@ class Config:
     endpoints: Annotated[tuple[tuple[str, int], ...], Option(
         Group.TARGET, "monitor a running etcd or kvtop cluster", "HOST:PORT,...", values.endpoints,
     )] = ()
-    otlp: Annotated[int | None, Option(
-        Group.TARGET,
-        f"receive OpenTelemetry spans to explain slow requests (default port: {DEFAULT_OTLP_PORT})",
-        "PORT", values.integer(1024, values.MAX_PORT), implicit_value=str(DEFAULT_OTLP_PORT),
-    )] = None
 
     cluster: Annotated[str, Option(
         Group.CLUSTER,
@@ -264,8 +258,8 @@ class Config:
 
     @property
     def traces_requests(self) -> bool:
-        """Whether BPF is to measure requests. With ``--otlp``, the program's spans time them."""
-        return not self.no_bpf and not self.no_requests and self.otlp is None
+        """Whether BPF is to measure requests."""
+        return not self.no_bpf and not self.no_requests
 
     @property
     def attaches(self) -> bool:
@@ -455,8 +449,6 @@ def _check_targets(config: Config) -> None:
         raise _conflict(targets[0], targets[1])
     if config.command_log is not None and not config.command:
         raise UsageError("--command-log needs a command: kvtop --command-log FILE -- COMMAND.")
-    if config.otlp is not None and not config.attaches:
-        raise UsageError("--otlp needs a program: kvtop --otlp -- COMMAND, or --attach PID.")
 
 
 def _check_applies(option: Option, config: Config, has_target: bool) -> None:

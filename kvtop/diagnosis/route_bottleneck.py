@@ -10,7 +10,6 @@ from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row
 from kvtop.diagnosis.bottleneck import Bottleneck, bottleneck_in
-from kvtop.diagnosis.rules import BOTTLENECK_RULES
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.events import ThreadState
 
@@ -33,8 +32,6 @@ _ON_TIMELINE = {
     ThreadState.IDLE: _OF_TASKS,
 }
 """The timeline also reads stacks, and so can tell more about these states."""
-_OF_SPANS = tuple(state for state, rules in BOTTLENECK_RULES.items() if rules)
-"""A span does not say what its thread does, so the timeline decides among all that have a rule."""
 
 
 def route_bottleneck(
@@ -52,8 +49,6 @@ def route_bottleneck(
     elif function is not None or row.phase is Phase.CALLING:
         bottleneck = bottleneck_in(snapshot, states, function)
     else:
-        return None
-    if row.phase is Phase.SPAN and not bottleneck.slices:
         return None
     # Counters describe the whole program, and so not what only a few of its requests wait for.
     is_primary = not route.is_tail or any(bottleneck is each for each in of_threads[:1])
@@ -73,8 +68,6 @@ def explained_row(route: SlowRoute) -> Row:
 
 def _wanted(row: Row, is_tail: bool) -> tuple[Sequence[ThreadState], AppFunction | None]:
     """Return the states and the function that the targets' threads have during a row."""
-    if row.phase is Phase.SPAN:
-        return _OF_SPANS if row.function else (), row.function
     reason = row.main_reason(is_tail)
     if row.phase in (Phase.CALLING, Phase.CONNECTING) or row.hops:
         return [ThreadState.UPSTREAM], row.function if len(row.hops) == 1 else None

@@ -45,9 +45,7 @@ from kvtop.events.requests import (
     Stall,
     StallCause,
     StallKind,
-    Step,
     StepState,
-    TimedRequest,
 )
 from kvtop.events.samples import (
     BLOCKED,
@@ -183,7 +181,6 @@ __all__ = [
     "Stall",
     "StallCause",
     "StallKind",
-    "Step",
     "StepState",
     "StressStats",
     "Target",
@@ -195,7 +192,6 @@ __all__ = [
     "ThreadRename",
     "ThreadStart",
     "ThreadState",
-    "TimedRequest",
     "UpstreamBatch",
     "WaitBatch",
     "WaitObject",

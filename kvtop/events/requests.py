@@ -156,53 +156,6 @@ class Hop:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
-    """A part of a request that the program has named."""
-
-    name: str
-    began: float
-    ended: float
-    thread: int = 0
-    """The kernel's ID of the thread that executed it, or 0 if unknown."""
-    activity: StepState | None = None
-    """This and the following fields are set only in recordings of kvtop 1.0, for measured steps."""
-    hops: tuple[Hop, ...] = ()
-    """The chain of servers that leads to the thread; empty for the target's own threads."""
-    queued_at: str = ""
-    """The server that had not read the request yet, if any."""
-    behind: str = ""
-    """The other request that the thread served. For `ThreadState.CONNECTION`: the server."""
-    other_thread: str = ""
-    """The thread's name, if the request's own thread was waiting for this one."""
-    connection_limit: int = 0
-    """For `ThreadState.CONNECTION`: how many calls were in flight."""
-
-    @property
-    def seconds(self) -> float:
-        """The duration."""
-        return self.ended - self.began
-
-
-@dataclass(frozen=True, slots=True)
-class TimedRequest:
-    """A request that the program timed. Its steps do not overlap."""
-
-    name: str
-    began: float
-    ended: float
-    steps: tuple[Step, ...] = ()
-    is_unanswered: bool = False
-    """Whether it was still waiting at ``ended``. It is then reported again later."""
-    span_counts: tuple[tuple[str, int], ...] = ()
-    """How many child spans it has with each name."""
-
-    @property
-    def seconds(self) -> float:
-        """The latency."""
-        return self.ended - self.began
-
-
-@dataclass(frozen=True, slots=True)
 class RequestTrace:
     """The slowest requests of one second, plus a few typical ones, as one process saw them."""
 
@@ -211,7 +164,6 @@ class RequestTrace:
     requests: tuple[ClientRequest, ...] = ()
     batches: tuple[LeaderBatch, ...] = ()
     stalls: tuple[Stall, ...] = ()
-    timed: tuple[TimedRequest, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,8 +208,6 @@ class ServedRequests:
     lost_records: int = 0
     renamed_routes: tuple[tuple[str, str], ...] = ()
     """Names from earlier intervals, each with the path template that it has turned out to have."""
-    is_from_spans: bool = False
-    """Whether the program timed them, and not the kernel. A run has only one of the two."""
 
     @property
     def scale(self) -> float:

@@ -174,8 +174,6 @@ def _key_of(row: Row) -> Hashable:
     hops = tuple((hop.server, hop.request) for hop in row.hops)
     if row.phase is Phase.WORKING:
         return row.phase, row.state
-    if row.phase is Phase.SPAN:
-        return row.phase, row.span
     is_collection = row.phase is Phase.BLOCKED and row.reasons[0].is_garbage_collection
     return row.phase, hops, is_collection
 
@@ -191,7 +189,7 @@ def _parts_by_function(row: Row) -> list[TableLine]:
 
 def _parts_by_reason(row: Row) -> list[TableLine]:
     """Return what the threads behind a row did, unless that only repeats the row's title."""
-    if row.phase in (Phase.SPAN, Phase.AWAITING_THREAD):
+    if row.phase is Phase.AWAITING_THREAD:
         return []
     if all(reason.state is ThreadState.UPSTREAM and not reason.hops for reason in row.reasons):
         return []

@@ -124,10 +124,8 @@ def errors_text(share: float | None) -> str:
     return percent_text(share, 1 if share and share < 0.01 else 0)
 
 
-def method_text(traced_share: float, is_from_spans: bool) -> str:
+def method_text(traced_share: float) -> str:
     """Say how requests were measured, given the share (0..1) of the time that was traced."""
-    if is_from_spans:
-        return "from OpenTelemetry spans"
     if traced_share >= _MIN_SHARE_OF_FULL_TRACING:
         return "measured in the kernel"
     places = 1 if traced_share < 0.01 else 0

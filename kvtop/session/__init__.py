@@ -47,7 +47,7 @@ def _attach(config: Config) -> LiveSession:
     from kvtop.session.live import AttachedSession, selection
 
     criteria, store = selection(config), None
-    if not criteria.is_group and config.otlp is None:
+    if not criteria.is_group:
         with suppress(AttachError):  # The session will report it.
             store = store_of(find(criteria).pids)
     if store is None:

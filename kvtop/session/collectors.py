@@ -57,7 +57,6 @@ from kvtop.util.scheduler import CPU_BUDGET, SCHEDULER, STARTUP_SECONDS
 
 if TYPE_CHECKING:
     from kvtop.collectors.bpf.collector import BpfCollector
-    from kvtop.collectors.otlp import SpanListener
     from kvtop.collectors.perf.annotate.source_lines import SampleRange
     from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
     from kvtop.collectors.trace.base import TraceCollector
@@ -100,7 +99,6 @@ class LiveCollectors(Collectors):
         self._activity.threads.is_gil = self._is_gil
         self._activity_task: asyncio.Task[None] | None = None
         self._tracer_task: asyncio.Task[None] | None = None
-        self._spans: SpanListener | None = None
         self._sources = SourceCollector(state.table, state.sources)
         self._tracer: BpfCollector | None = None
         self._upstreams: UpstreamProfiler | None = None
@@ -170,26 +168,19 @@ class LiveCollectors(Collectors):
             self._emit(CollectorStatus(time.monotonic(), name, health, reason))
 
     def launch_process_monitors(self) -> None:
-        """Start reading /proc and source files, and receiving spans if asked to."""
+        """Start reading /proc and source files."""
         self._activity_task = self.launch(self._activity)
         self.launch(self._sources)
-        if self._config.otlp is not None:
-            from kvtop.collectors.otlp import SpanListener
-
-            self._spans = SpanListener(self._config.otlp, tuple(self._state.targets.values()))
-            self.launch(self._spans)
 
     def launch_tracer(self, *, requests: bool, launcher: int = 0) -> None:
         """Start tracing the targets' threads, and those that the process ``launcher`` leads to.
 
-        With ``requests``, also measure those, and profile the servers that they wait for. With
-        ``--otlp`` the program's spans time them instead, so that none is counted twice.
+        With ``requests``, also measure those, and profile the servers that they wait for.
         """
         # Imported only now, so that perf starts sooner.
         from kvtop.collectors.bpf.collector import BpfCollector
 
         config, targets = self._config, tuple(self._state.targets.values())
-        requests = requests and config.otlp is None
         if requests and (config.no_bpf or config.no_requests):
             option = "--no-bpf" if config.no_bpf else "--no-requests"
             reason = f"Requests are not measured: {option} is set."
@@ -357,7 +348,7 @@ class LiveCollectors(Collectors):
     def retarget(self, targets: tuple[Target, ...], counted: tuple[Target, ...]) -> None:
         """Follow these targets from now on. Those in ``counted`` get their own perf stat."""
         self._stat.retarget(counted, {target.parent for target in targets})
-        for collector in (self._activity, self._trace, self._spans, self._tracer):
+        for collector in (self._activity, self._trace, self._tracer):
             if collector is not None:
                 collector.retarget(targets)
         if self._runtimes is not None:

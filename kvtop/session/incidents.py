@@ -76,7 +76,6 @@ def _slowest_request(state: RunState, since: float) -> Reading | None:
         if trace.time < since:
             break
         durations = [request.seconds for request in trace.requests]
-        durations += [request.seconds for request in trace.timed]
         slowest = max([slowest, *durations])
     return Reading(slowest, duration_text(slowest)) if slowest else None
 

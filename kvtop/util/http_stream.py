@@ -6,7 +6,7 @@ The peer is untrusted, so headers and bodies are limited in size. Callers set th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from http import HTTPStatus
 
 import h11
@@ -46,69 +46,18 @@ def encode_response(status: HTTPStatus, content_type: str, body: bytes = b"") ->
     return head + connection.send(h11.Data(data=body)) + connection.send(h11.EndOfMessage())
 
 
-class _Stream:
-    """One end of a connection. Malformed or oversized messages raise ValueError."""
+class ClientStream:
+    """Sends requests to a server, one at a time.
 
-    def __init__(self, connection: h11.Connection, reader: asyncio.StreamReader) -> None:
-        self._connection = connection
-        self._reader = reader
-        self._message_has_begun = False
-        self._event_count = 0
-
-    async def read_body(self, max_bytes: int) -> bytes:
-        """Read the body of the current message."""
-        return b"".join([chunk async for chunk in self._body_chunks(max_bytes)])
-
-    async def discard_body(self, max_bytes: int) -> None:
-        """Read the body of the current message without keeping it in memory."""
-        async for _ in self._body_chunks(max_bytes):
-            pass
-
-    async def _body_chunks(self, max_bytes: int) -> AsyncIterator[bytes]:
-        size = 0
-        while isinstance(event := await self._next_event(), h11.Data):
-            size += len(event.data)
-            if size > max_bytes:
-                raise LimitError("the HTTP body is too large")
-            yield bytes(event.data)
-
-    async def _next_event(self) -> object:
-        self._event_count += 1
-        if self._event_count > _MAX_EVENTS_PER_MESSAGE:
-            raise LimitError("the HTTP message has too many chunks")
-        try:
-            while (event := self._connection.next_event()) is h11.NEED_DATA:
-                data = await self._reader.read(_READ_BYTES)
-                if not data and not self._message_has_begun:
-                    raise ConnectionClosedError("connection closed")
-                self._message_has_begun = True
-                self._connection.receive_data(data)
-        except h11.RemoteProtocolError:
-            # h11's message would quote the peer's bytes.
-            raise ValueError("malformed or incomplete HTTP message") from None
-        return event
-
-
-class ServerStream(_Stream):
-    """Reads one request from a client."""
-
-    def __init__(self, reader: asyncio.StreamReader) -> None:
-        super().__init__(h11.Connection(h11.SERVER, _MAX_HEADER_BYTES), reader)
-
-    async def read_request(self) -> h11.Request:
-        """Read the request line and the headers."""
-        event = await self._next_event()
-        if not isinstance(event, h11.Request):
-            raise ValueError("expected an HTTP request")
-        return event
-
-
-class ClientStream(_Stream):
-    """Sends requests to a server, one at a time."""
+    A malformed or oversized response raises ValueError.
+    """
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        super().__init__(h11.Connection(h11.CLIENT, _MAX_HEADER_BYTES), reader)
+        self._connection = h11.Connection(h11.CLIENT, _MAX_HEADER_BYTES)
+        self._reader = reader
         self._writer = writer
+        self._message_has_begun = False
+        self._event_count = 0
 
     @property
     def response_has_begun(self) -> bool:
@@ -135,6 +84,15 @@ class ClientStream(_Stream):
             raise ValueError("expected an HTTP response")
         return event.status_code
 
+    async def read_body(self, max_bytes: int) -> bytes:
+        """Read the body of the current response."""
+        body = bytearray()
+        while isinstance(event := await self._next_event(), h11.Data):
+            if len(body) + len(event.data) > max_bytes:
+                raise LimitError("the HTTP body is too large")
+            body += event.data
+        return bytes(body)
+
     def prepare_next_request(self) -> bool:
         """Reset the stream after a complete response, and return whether it can be reused."""
         unexpected_bytes, _ = self._connection.trailing_data
@@ -148,3 +106,19 @@ class ClientStream(_Stream):
     def close(self) -> None:
         """Close the connection."""
         self._writer.close()
+
+    async def _next_event(self) -> object:
+        self._event_count += 1
+        if self._event_count > _MAX_EVENTS_PER_MESSAGE:
+            raise LimitError("the HTTP message has too many chunks")
+        try:
+            while (event := self._connection.next_event()) is h11.NEED_DATA:
+                data = await self._reader.read(_READ_BYTES)
+                if not data and not self._message_has_begun:
+                    raise ConnectionClosedError("connection closed")
+                self._message_has_begun = True
+                self._connection.receive_data(data)
+        except h11.RemoteProtocolError:
+            # h11's message would quote the peer's bytes.
+            raise ValueError("malformed or incomplete HTTP message") from None
+        return event

@@ -28,8 +28,8 @@ from kvtop.widgets.tracks import shown_time
 from kvtop.widgets.viewer import RunViewer
 
 _NO_REQUESTS = (
-    "No requests were traced. kvtop traces servers (as root, with BPF), its own cluster, and "
-    "services that send OpenTelemetry spans (--otlp). An estimate needs clients that keep their "
+    "No requests were traced. kvtop traces servers (as root, with BPF) and its own cluster. "
+    "An estimate needs clients that keep their "
     "connections open. Press w to see what threads wait for."
 )
 _NO_SLOW_REQUESTS = "No slow request was traced in this time window."

@@ -196,7 +196,7 @@ class RoutesPane(LiveTable[RouteRow]):
                 labels.append(text_label(f"{unanswered:,} unanswered", "bad bold"))
             if traffic.multiplexed and traffic.routes:
                 labels.append(text_label("partly not measurable", "warn"))
-            labels.append(text_label(method_text(traffic.traced_share, traffic.is_from_spans)))
+            labels.append(text_label(method_text(traffic.traced_share)))
         if self._viewer.label is not None:
             labels.append(text_label("all processes"))
         labels.append(key_label("P", "processes", "screen.toggle_processes"))

@@ -10,7 +10,7 @@ from kvtop.analysis.requests.blocking_thread import (
     functions_during_stalls,
 )
 from kvtop.analysis.requests.cluster_stalls import Explanation, explain
-from kvtop.analysis.requests.stages import Cause, from_timed_request
+from kvtop.analysis.requests.stages import Cause, Request, Stage
 from kvtop.diagnosis.messages.requests import describe_explanation
 from kvtop.events import (
     ClientRequest,
@@ -24,13 +24,11 @@ from kvtop.events import (
     Stall,
     StallCause,
     StallKind,
-    Step,
     StressStats,
     Target,
     TargetsChanged,
     ThreadActivity,
     ThreadState,
-    TimedRequest,
 )
 from kvtop.formats.waterfall import lines
 from tests.factories.activity import process_activity
@@ -387,8 +385,7 @@ def test_stages_add_up_to_the_latency_and_get_no_invented_cause() -> None:
 
 def test_a_long_step_name_has_its_own_line_only_in_a_narrow_waterfall() -> None:
     name = "agreement among raft nodes before linearized reading"
-    timed = TimedRequest("range", 1.0, 1.2, (Step(name, 1.0, 1.2),))
-    request = from_timed_request("node0", timed)
+    request = Request("node0", False, (Stage(name, "node0", 1.0, 1.2),), "range")
     assert lines(request, 160)[1].startswith(f"{name} node0 ")
     assert lines(request, 78)[1] == f"{name}  node0"
 

@@ -21,30 +21,29 @@ from kvtop.events import (
     WALL_CLOCK,
     CommandExit,
     Event,
+    Hop,
     KernelState,
     Precision,
-    RequestTrace,
     Role,
     RuntimeSampleBatch,
     SampleBatch,
     ServedRequests,
     StackSample,
-    Step,
     Target,
     TargetsChanged,
     ThreadInterval,
     ThreadObservations,
-    ThreadState,
 )
 from kvtop.formats.schemas import DIFF
 from kvtop.profile.frames import managed_frame
 from kvtop.profile.stacks import StackTable
-from tests.diagnosis.served import route, timed
+from tests.diagnosis.served import route
+from tests.factories.observed import OTHER_THREAD as WORKER
+from tests.factories.observed import PID, Doing, WaitingFor, observed
 from tests.factories.recordings import META, STARTED, write
 from tests.schemas import parse_valid
 
 PERIOD = 0.01
-PID, WORKER = 100, 101
 LINE = 7
 JOIN = "join;threading.Thread.join"
 TARGET = TargetsChanged(STARTED, (Target("app", PID, Role.OTHER),))
@@ -145,10 +144,10 @@ class Command:
         if not self.acceptor:
             return []
         seconds = sum(self.waits.values())
-        step = Step("idle", 0.0, seconds, WORKER, ThreadState.IDLE, other_thread="python")
-        request = timed("GET /", [step], STARTED + sum(self.cpu.values()))
+        wait = WaitingFor("python", Doing(KernelState.EVENTS, seconds))
+        began = STARTED + sum(self.cpu.values())
         return [
-            RequestTrace(end, "python", timed=(request,)),
+            observed("GET /", [wait], began, time=end, server=Hop("python", PID)),
             ServedRequests(end, seconds, seconds, (route("GET /", seconds, 1),)),
         ]
 

@@ -95,7 +95,6 @@ def test_a_config_file_in_an_inaccessible_home_is_ignored(tmp_path: Path) -> Non
         (["--refresh", "0.01"], "must be from 0.1 to 10"),
         (["--theme", "pink"], "must be one of auto, dark, light, ansi"),
         (["--refresh", "nan"], "must be from 0.1 to 10"),
-        (["--otlp"], "--otlp needs a program"),
         (["--attach", "1", "--rate", "50"], "--rate only applies to a cluster that kvtop starts"),
     ],
 )

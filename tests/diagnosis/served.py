@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from collections.abc import Iterable
 from typing import Any
 
 from kvtop.events import (
-    STEP_NAMES,
     RouteStats,
     ServedRequests,
-    Step,
-    StepState,
-    TimedRequest,
 )
 from kvtop.util.histogram import Histogram
-from tests.diagnosis.scenario import IN_EPOLL, PID, SERVER, Scenario
+from tests.diagnosis.scenario import IN_EPOLL, SERVER, Scenario
 from tests.factories.observed import Part, observed
 
 SLOW_ROUTE = "GET /orders"
@@ -25,23 +20,10 @@ def light_server(**fields: Any) -> Scenario:
     return Scenario().process(IN_EPOLL, cpu=0.05, **{**SERVER, **fields})
 
 
-def part(activity: StepState, seconds: float, **fields: Any) -> Step:
-    """Return a step as kvtop 1.0 recorded it. It starts at 0, and `timed` moves it into place."""
-    return Step(STEP_NAMES[activity], 0.0, seconds, PID, activity, **fields)
-
-
 def route(name: str, seconds: float, count: int, **fields: Any) -> RouteStats:
     histogram = Histogram()
     histogram.add(seconds, count)
     return RouteStats(name, tuple(histogram.buckets.items()), seconds, **fields)
-
-
-def timed(name: str, parts: Sequence[Step], began: float, **fields: Any) -> TimedRequest:
-    steps, position = [], began
-    for step in parts:
-        steps.append(replace(step, began=position, ended=position + step.seconds))
-        position += step.seconds
-    return TimedRequest(name, began, position, tuple(steps), **fields)
 
 
 def serve(

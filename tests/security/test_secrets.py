@@ -11,9 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
-from kvtop.collectors.otlp import TraceSpan
 from kvtop.collectors.proc.machine_collector import MachineCollector
 from kvtop.collectors.targets.attach import target_of
 from kvtop.config.crash_log import report_crash
@@ -169,17 +167,6 @@ async def test_the_services_of_the_whole_machine_are_redacted(pid: int) -> None:
         await until(lambda: bool(events))
 
     assert str(pid) in repr(events) and SECRET not in repr(events)
-
-
-@pytest.mark.parametrize(
-    ("name", "expected"),
-    [
-        (f"GET /login?token={SECRET}&page=2", "GET /login?token=***&page=2"),
-        (f"SELECT * FROM users WHERE pin = '{SECRET * 20}'", "SELECT * FROM users WHERE pin = ?…"),
-    ],
-)
-def test_span_name_is_redacted(name: str, expected: str) -> None:
-    assert TraceSpan.from_proto(Span(name=name)).name == expected
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """Explains where the time of requests goes. Each is a `stages.Request`, whoever timed it.
 
-For a server, whose requests the kernel or its own OpenTelemetry spans have timed:
+For a server, whose requests the kernel has timed:
 
 1. `attribution` divides each request into stages. `observed` is its index of the kernel's report.
 2. `routes` adds up the latencies by route, and `table` divides them into rows.

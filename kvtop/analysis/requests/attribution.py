@@ -32,7 +32,6 @@ from kvtop.analysis.requests.stages import (
     Request,
     Stage,
     Work,
-    from_timed_request,
     measured_stage,
 )
 from kvtop.collectors.requests.activities import activity_of
@@ -561,13 +560,6 @@ def measured_requests(state: RunState, start: float, end: float) -> list[Request
     # An unanswered request is reported every second, and once more when it ends.
     newest = max((each.time for each in state.served.items if each.time <= end), default=end)
     dated = [(report.time, request) for report in reports for request in known[id(report)][1]]
-    dated += [
-        (trace.time, from_timed_request(trace.label, timed))
-        for trace in state.requests.items
-        if start <= trace.time <= end
-        for timed in trace.timed
-        if timed.began < timed.ended
-    ]
     names = renamed_routes(each for each in state.served.items if start <= each.time <= end)
     return [
         replace(request, name=names[request.name]) if request.name in names else request

@@ -34,9 +34,8 @@ from kvtop.analysis.wall_time.slices import (
     seconds_by,
     total_seconds,
 )
-from kvtop.analysis.wall_time.stack_traits import inspect_stack
 from kvtop.events import ON_CPU, WALL_CLOCK, Hop, KernelState, OnSocket, ThreadState, is_cpu_time
-from kvtop.profile.code_origin import CodeOrigin, code_origin, is_event_loop, is_package_code
+from kvtop.profile.code_origin import CodeOrigin, code_origin, is_package_code
 from kvtop.profile.frames import Frame
 from kvtop.profile.model import Profile
 from kvtop.profile.ring import SampleFilter, SampleRing
@@ -54,8 +53,6 @@ MIN_SHARE_OF_WAITING_FUNCTION = 0.7
 """The timeline does not tell routes apart, so a function must have most of a thread's waits."""
 MAX_WAITERS = 3
 """A sentence that lists more functions no longer says where to look."""
-MIN_SHARE_OF_SPAN = 0.7
-"""Of a span's samples or time. On an event loop, a part of them belongs to other requests."""
 MAX_SECONDS_TO_START_CHILD = 0.02
 """From a fork until the parent waits. An older child was not started for that wait."""
 SECONDS_PER_ROUND = 0.01
@@ -107,27 +104,12 @@ class _Samples:
         """Return how often each stack was seen, counting no sample twice."""
         counts = Counter[int]()
         for pid, thread, began, ended in _merged(periods):
-            threads = self._of_process(pid or self._pid_by_thread.get(thread, 0))
+            threads = self._of_process(pid)
             times, seconds, stacks = threads.get(thread) or ((), (), ())
             for index in range(bisect_left(times, began), bisect_right(times, ended)):
                 rounds = min(seconds[index], ended - began) / SECONDS_PER_ROUND
                 counts[stacks[index]] += max(1, int(rounds)) if counts_rounds else 1
         return counts
-
-    def covered_share(self, periods: Sequence[_Period]) -> float:
-        """Return the share of some periods that their samples stand for."""
-        covered = total = 0.0
-        for pid, thread, began, ended in _merged(periods):
-            threads = self._of_process(pid or self._pid_by_thread.get(thread, 0))
-            times, seconds, _ = threads.get(thread) or ((), (), ())
-            covered += sum(seconds[bisect_left(times, began) : bisect_right(times, ended)])
-            total += ended - began
-        return covered / total if total else 0.0
-
-    @cached_property
-    def _pid_by_thread(self) -> dict[int, int]:
-        """Spans, and the steps in a recording of kvtop 1.0, have a thread, but no process."""
-        return {origin.tid: origin.pid for ring in self._rings for origin in ring.origins}
 
     def _of_process(self, pid: int) -> dict[int, _ThreadSamples]:
         if pid not in self._by_pid:
@@ -285,8 +267,6 @@ class FunctionFinder:
             stacks = self._on_cpu(periods)
             functions = () if reason.unnamed_runtime else self._cpu_functions(row, stacks)
             return replace(row, function=reason.function, functions=functions, stacks=stacks)
-        if row.phase is Phase.SPAN:
-            return self._named_span(row)
         if row.phase is Phase.BLOCKED:
             return self._named_wait(row, _WAITS_FOR_THREAD)
         if row.phase in (Phase.CALLING, Phase.CONNECTING):
@@ -305,42 +285,6 @@ class FunctionFinder:
     @cached_property
     def _go_processes(self) -> Mapping[int, bool]:
         return go_processes(self._state)
-
-    def _named_span(self, row: Row) -> Row:
-        """Find the function that the requests' threads are in for most of a span."""
-        processes = {stage.process for stage in row.telling_stages if not stage.thread}
-        loops = {label: self._event_loop_thread(label) for label in processes}
-        periods = [
-            _Period(0, stage.thread or loops[stage.process], stage.began, stage.ended)
-            for stage in row.telling_stages
-        ]
-        samples = self._wall_clock.during(periods, counts_rounds=True)
-        # Samples on a CPU say nothing about a span that mostly waits.
-        if not samples and self._perf.covered_share(periods) >= MIN_SHARE_OF_SPAN:
-            samples = self._on_cpu(periods)
-        # Nor does the stack of an idle event loop say what its tasks wait for.
-        stacks = Counter(
-            {stack: n for stack, n in samples.items() if not self._is_idle_loop(stack)}
-        )
-        function = self._dominant(stacks)
-        shares = {each.frame: each.total_share for each in self._stacks.functions(stacks)}
-        inside = shares.get(function.frame, 0.0) * stacks.total() if function else 0.0
-        is_most = inside >= MIN_SHARE_OF_SPAN * samples.total()
-        return replace(row, function=function if is_most else None, stacks=stacks)
-
-    def _event_loop_thread(self, label: str) -> int:
-        """Return a process's main thread if it runs an event loop, and so all spans; or else 0."""
-        pid = dict(self._state.all_targets.keys()).get(label, 0)
-        main_thread = [_Period(pid, pid, -inf, inf)]
-        stacks = self._wall_clock.during(main_thread) or self._perf.during(main_thread)
-        table = self._state.table
-        frames = (table.frame(frame) for stack in stacks for frame in table.frames(stack))
-        return pid if any(map(is_event_loop, frames)) else 0
-
-    def _is_idle_loop(self, stack: int) -> bool:
-        table = self._state.table
-        traits = inspect_stack(list(map(table.frame, table.frames(stack))), lambda _: None)
-        return traits.in_event_loop and traits.awaits_work
 
     def _sleeps(self, periods: Sequence[_Period]) -> bool:
         """Return whether most samples end in a sleep. To the kernel, Ruby's is a timed wait."""

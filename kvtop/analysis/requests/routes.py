@@ -37,8 +37,7 @@ MIN_SHARE_OF_MEDIAN = 0.9
 """If the median itself is slow, requests just below it belong to the same problem."""
 FOR_CPU, FOR_WORKER, FOR_TURN = "waiting for a CPU", "waiting for a worker", "waiting for its turn"
 CPU, DISK, WAITING = "CPU", "disk", "waiting"
-"""These six are the categories of `Route.time_shares`. Any other names a server or a span."""
-OUTSIDE_OF_SPANS = "outside of child spans"
+"""These six are the categories of `Route.time_shares`. Any other names a server."""
 QUEUES = FOR_CPU, FOR_WORKER, FOR_TURN
 _MIN_LONG_POLL_SECONDS = 0.1
 """The collector counts faster requests as ordinary ones, whatever their route."""
@@ -121,7 +120,6 @@ class Traffic:
     traced_seconds: float
     traced_share: float
     explain: Callable[[], Sequence[Request]] = field(default=tuple, compare=False, repr=False)
-    is_from_spans: bool = False
 
     @property
     def requests(self) -> Sequence[Request]:
@@ -198,7 +196,6 @@ def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None
         traced_seconds,
         traced_share=min(1.0, traced_seconds / seconds) if seconds > 0 else 0.0,
         explain=explain,
-        is_from_spans=intervals[-1].is_from_spans,
     )
 
 
@@ -293,8 +290,6 @@ def _add_up(
 
 
 def _category(row: Row, reason: Reason) -> str:
-    if row.phase is Phase.SPAN:
-        return row.span or OUTSIDE_OF_SPANS
     if row.hops and not reason.is_between_calls:
         return row.hops[-1].server
     if row.phase is Phase.QUEUED:

@@ -1,8 +1,7 @@
-"""A request as a sequence of stages, whether the kernel, the program or our cluster timed it.
+"""A request as a sequence of stages, whether the kernel or our cluster timed it.
 
 The kernel says for each stage which `Phase` the request was in, and which `Work` it depended on.
-The program names the span that it was in. A stage of the cluster has the stalls that delayed it
-instead, each as a `Cause`.
+A stage of the cluster has the stalls that delayed it instead, each as a `Cause`.
 """
 
 from __future__ import annotations
@@ -17,10 +16,8 @@ from kvtop.events import (
     Hop,
     KernelState,
     StallKind,
-    Step,
     StepState,
     ThreadState,
-    TimedRequest,
 )
 
 QUEUED = "queued"
@@ -49,8 +46,6 @@ class Phase(StrEnum):
     """Its thread is between the first byte of the response and the last."""
     CLIENT = "client"
     """The client does not take the response."""
-    SPAN = "span"
-    """The program has timed it as a span, and does not say what it depended on."""
     UNKNOWN = "not attributed"
 
     @property
@@ -137,7 +132,7 @@ class Stage:
     thread: int = 0
     """The TID of the thread that had the request; 0 if none had, or if that is unknown."""
     work: Work | None = None
-    """Set if the kernel or a span timed it. Only then do the following fields say anything."""
+    """Set if the kernel timed it. Only then do the following fields say anything."""
     phase: Phase = Phase.WORKING
     hops: tuple[Hop, ...] = ()
     """The request's own calls that were in progress, outermost first."""
@@ -159,7 +154,7 @@ class Request:
     is_write: bool
     stages: tuple[Stage, ...]
     name: str = ""
-    """Its route, or the name of its entry span; empty for a request to the cluster."""
+    """Its route; empty for a request to the cluster."""
     is_unanswered: bool = False
     calls: tuple[Call, ...] | None = None
     """None if they were not counted."""
@@ -170,12 +165,10 @@ class Request:
     response_bytes: int = 0
     client_seconds: float = 0.0
     """The part of its time that is not counted as latency, because the client was slow."""
-    span_counts: tuple[tuple[str, int], ...] = ()
-    """How many child spans it has with each name."""
 
     @property
     def is_measured(self) -> bool:
-        """Whether the kernel or spans timed it, and not the clients of our cluster."""
+        """Whether the kernel timed it, and not the clients of our cluster."""
         return bool(self.name) or any(stage.work is not None for stage in self.stages)
 
     @property
@@ -222,33 +215,6 @@ def total_duration(periods: Iterable[Cause | Stage | Request]) -> float:
     return sum(period.seconds for period in periods)
 
 
-def from_timed_request(process: str, timed: TimedRequest) -> Request:
-    """Convert a request that the program timed, such as an OpenTelemetry trace, or kvtop 1.0.
-
-    Steps are clipped so that they do not overlap. Gaps between them are not attributed.
-    """
-    stages = []
-    position = timed.began
-    for step in timed.steps:
-        began = min(max(position, step.began), timed.ended)
-        ended = min(max(began, step.ended), timed.ended)
-        if began > position:
-            stages.append(Stage(timed.name, process, position, began))
-        if ended > began:
-            stages.append(_stage_of(step, process, began, ended))
-        position = ended
-    if timed.ended > position:
-        stages.append(Stage(timed.name, process, position, timed.ended))
-    return Request(
-        process,
-        False,
-        tuple(stages),
-        timed.name,
-        timed.is_unanswered,
-        span_counts=timed.span_counts,
-    )
-
-
 def measured_stage(
     phase: Phase, hops: tuple[Hop, ...], work: Work, times: tuple[float, float], owner: Owner
 ) -> Stage:
@@ -281,34 +247,3 @@ def _stage_name(phase: Phase, hops: tuple[Hop, ...], work: Work) -> str:
         case Phase.CONNECTING:
             return phase.value
     return doing
-
-
-def _stage_of(step: Step, process: str, began: float, ended: float) -> Stage:
-    if step.activity is None:
-        unknown = Work(ThreadState.UNOBSERVED, process, thread=step.thread)
-        return Stage(step.name, process, began, ended, (), step.thread, unknown, Phase.SPAN)
-    phase = _phase_of(step)
-    last = step.hops[-1] if step.hops else Hop(process, 0)
-    work = Work(step.activity, last.server, last.pid, step.thread, thread_name=step.other_thread)
-    if phase is Phase.AWAITING_TURN:
-        work = Work(ThreadState.UPSTREAM, step.behind, hops=(Hop(step.behind, 0),))
-    elif phase is Phase.QUEUED and step.queued_at != last.server:
-        return measured_stage(
-            phase, (), work._replace(behind=step.behind, hops=step.hops), (began, ended), NO_OWNER
-        )
-    else:
-        work = work._replace(behind=step.behind)
-    owner = Owner(last.pid, step.thread) if phase is Phase.WORKING else NO_OWNER
-    return measured_stage(phase, step.hops, work, (began, ended), owner)
-
-
-def _phase_of(step: Step) -> Phase:
-    if step.activity is ThreadState.CONNECTION:
-        return Phase.AWAITING_TURN
-    if step.activity is ThreadState.UNOBSERVED:
-        return Phase.UNKNOWN
-    if step.queued_at:
-        return Phase.QUEUED
-    if step.other_thread:
-        return Phase.BLOCKED
-    return Phase.CALLING if step.hops else Phase.WORKING

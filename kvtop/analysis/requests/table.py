@@ -93,7 +93,7 @@ class Row:
     state: ThreadState | None = None
     """That of the requests' own thread, in the phases `Phase.WORKING` and `Phase.BLOCKED`."""
     calls: float | None = field(default=None, compare=False)
-    """Per request; None unless it is a call or a child span, and those were counted."""
+    """Per request; None unless it is a call, and those were counted."""
     slowest_calls: float | None = field(default=None, compare=False)
     """The same for the slowest requests. On an encrypted port, these may have another route."""
     call_seconds: float = field(default=0.0, compare=False)
@@ -117,8 +117,6 @@ class Row:
     """The weight of each stack of the requests' own thread: samples, or time in an estimate."""
     stages: Sequence[Stage] = field(default=(), compare=False, repr=False)
     slowest_stages: Sequence[Stage] = field(default=(), compare=False, repr=False)
-    span: str = ""
-    """In `Phase.SPAN`: the child span whose self time it is; empty for that of the entry span."""
     is_of_goroutines: bool = False
     """In `Phase.UNKNOWN`: whether the requests may have run on any thread meanwhile."""
     threads: frozenset[int] = field(default=frozenset(), compare=False, repr=False)
@@ -216,7 +214,6 @@ class _RowKey(NamedTuple):
     hops: tuple[tuple[str, str], ...] = ()
     state: ThreadState | None = None
     is_garbage_collection: bool = False
-    span: str = ""
 
 
 class _ReasonKey(NamedTuple):
@@ -382,8 +379,6 @@ def _row_key(request: Request, stage: Stage, work: Work) -> _RowKey:
             return _RowKey(phase, _names(stage.hops), ThreadState.THREAD, _is_collector(work))
         case Phase.QUEUED | Phase.AWAITING_TURN:
             return _RowKey(phase, _names(stage.hops))
-        case Phase.SPAN if stage.name != request.name:
-            return _RowKey(phase, span=stage.name)
     return _RowKey(phase)
 
 
@@ -454,25 +449,19 @@ def _row(
         answered = [(request, weight) for request, weight in requests if not request.is_unanswered]
         return _mean(answered, of_request) or _mean(requests, of_request)
 
-    def count(requests: _Weighted) -> float | None:
-        if key.span:
-            return _mean(requests, lambda request: dict(request.span_counts).get(key.span, 0))
-        return per_request(lambda call: call.messages, requests)
-
     return Row(
         key.phase,
         times,
         hops,
         key.state,
-        calls=count(counted) or None,
-        slowest_calls=count(counted_slowest) or None,
+        calls=per_request(lambda call: call.messages) or None,
+        slowest_calls=per_request(lambda call: call.messages, counted_slowest) or None,
         call_seconds=per_request(lambda call: call.seconds) or 0.0,
         call_bytes=per_request(lambda call: call.response_bytes) or 0.0,
         behind=_mostly(telling, lambda work: work.behind),
         reasons=tuple(sorted(reasons, key=lambda reason: reason.times, reverse=True)),
         stages=stages,
         slowest_stages=slowest_stages,
-        span=key.span,
         threads=frozenset(thread for each in sums.values() for thread in each.threads if thread),
     )
 

@@ -123,7 +123,6 @@ def _requests(state: RunState, diagnosis: Diagnosis, start: float) -> RequestSum
                 _table_of(route, functions)
                 for route in main_routes(traffic, diagnosis.findings, _MAX_TABLES)
             ],
-            is_from_spans=traffic.is_from_spans,
         )
     status = state.health(REQUEST_TRACER)
     reason = status.reason if status.health is Health.UNAVAILABLE else None

@@ -79,7 +79,6 @@ class RequestSummary:
     traced_share: float | None = None
     not_measured: str | None = None
     tables: Sequence[TableOfRoute] = ()
-    is_from_spans: bool = False
 
 
 @dataclass(frozen=True, slots=True)

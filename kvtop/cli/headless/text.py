@@ -195,7 +195,7 @@ def _requests(requests: RequestSummary) -> Iterator[Block]:
         rate, p50, p99, longest = _route_numbers(total)
         errors = f"errors {errors_text(total.error_share)}" if total.errors else ""
         parts = f"{rate} req/s  p50 {p50}  p99 {p99}  max {longest}", errors, total.remark
-        method = method_text(requests.traced_share, requests.is_from_spans)
+        method = method_text(requests.traced_share)
         yield Text(f"requests: {'  '.join(filter(None, parts))}  ({method})")
     for port in requests.not_measurable:
         yield Text(f"requests on {port} are {NOT_MEASURABLE}")

@@ -23,7 +23,7 @@ class Message:
 def first_that_fits(*headlines: str) -> str:
     """Return the first headline that is short enough, or else the last one, truncated.
 
-    Names of endpoints, hosts and spans can have any length.
+    Names of endpoints and hosts can have any length.
     """
     for headline in headlines:
         if len(headline) <= MAX_HEADLINE_LENGTH:

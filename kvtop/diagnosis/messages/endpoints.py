@@ -131,7 +131,7 @@ def _is_inside_server(reason: Reason | None) -> bool:
 def _predicates(route: SlowRoute) -> Iterator[str]:
     """Yield what follows the share in the headline, from the most detailed to the shortest."""
     row, reason = route.row, _main_reason(route, route.row)
-    title = row_title(replace(row, span=short_route(row.span)), route.table)
+    title = row_title(row, route.table)
     if row.phase is Phase.CALLING:
         yield from _call_predicates(route, row, reason)
         return
@@ -221,8 +221,6 @@ def _row_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
     reason = _main_reason(route, row)
     if row.phase is Phase.CALLING:
         yield from _call_sentences(route, row, headline)
-    elif row.phase is Phase.SPAN:
-        yield from _span_sentences(row, headline)
     elif row.phase.is_for_others:
         yield from _waiting_sentences(route, row, reason)
     elif row.is_of_goroutines:
@@ -237,15 +235,6 @@ def _row_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
         yield "Their thread is idle meanwhile, as it is for a rate limit, a delay or a queue."
     elif reason.function is not None and place_text(reason.function) not in headline:
         yield f"Their thread is {work_text(reason)}."
-
-
-def _span_sentences(row: Row, headline: str) -> Iterator[str]:
-    if row.span and row.span not in headline:
-        yield f'The span is "{row.span}".'
-    if _is_repeated(row):
-        yield f"Each request has {plural(round(row.calls or 0), 'such span')}."
-    if row.function is not None:
-        yield f"Meanwhile, most samples of their thread are in {place_text(row.function)}."
 
 
 def _call_sentences(route: SlowRoute, row: Row, headline: str) -> Iterator[str]:
@@ -341,15 +330,11 @@ def _recommendation(route: SlowRoute) -> str:
     reason = _main_reason(route, row)
     match row.phase:
         case Phase.UNKNOWN if row.is_of_goroutines:
-            return "look for their handler in the flamegraph, or send spans to kvtop --otlp"
+            return "look for their handler in the flamegraph"
         case Phase.UNKNOWN:
             return "keep kvtop running, so that it examines more of these requests"
         case Phase.SENDING if reason is None or reason.native is None:
             return "send the response in fewer, larger parts"
-        case Phase.SPAN if row.is_chatty:
-            return "repeat that step less often: do all that a request needs at once"
-        case Phase.SPAN if row.function is None:
-            return "divide that time with more spans, or run kvtop as root without --otlp"
         case phase if phase in _RECOMMENDATIONS_BY_PHASE:
             return _RECOMMENDATIONS_BY_PHASE[phase]
         case Phase.CALLING if row.is_chatty:

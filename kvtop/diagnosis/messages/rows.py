@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.requests.routes import OUTSIDE_OF_SPANS
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, RouteTable, Row
 from kvtop.diagnosis.messages.phrases import function_location, function_name
@@ -34,8 +33,6 @@ def row_title(row: Row, table: RouteTable) -> str:
             return f"calls, mostly waiting for {server}" if server else "calls to other servers"
         case Phase.CALLING:
             return row.hops[-1].request or f"calls to {server}"
-        case Phase.SPAN:
-            return f'in span "{row.span}"' if row.span else OUTSIDE_OF_SPANS
         case Phase.CONNECTING:
             return f"connecting to {server}"
         case Phase.SENDING:

@@ -1,4 +1,4 @@
-"""The rules for requests that the kernel or the program's spans have timed."""
+"""The rules for requests that the kernel has timed."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from kvtop.events.exchanges import DATABASE_ERROR
 class SlowEndpoint(StandaloneRule):
     """A server's requests are slow, all of them or the tail, and this is where their time goes.
 
-    It needs the request tracer, and so root, or OpenTelemetry spans. Requests of 20 ms and five
-    times the median are the tail, and a median of 50 ms is slow in itself. If another rule explains
-    the largest row of the route's table, the finding has that rule's ID.
+    It needs the request tracer, and so root. Requests of 20 ms and five times the median are the
+    tail, and a median of 50 ms is slow in itself. If another rule explains the largest row of the
+    route's table, the finding has that rule's ID.
     """
 
     id = "slow-endpoint"

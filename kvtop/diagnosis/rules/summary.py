@@ -86,7 +86,7 @@ class RequestsUnknown(Summary):
             return Message(
                 f"Busy {percent(self.busy_share)}; request latency is not measurable",
                 f"Requests on {listing(self.multiplexed)} are multiplexed.",
-                "send the server's OpenTelemetry spans to kvtop --otlp",
+                "look up their latency in the server's access log or traces",
             )
         reason, _, fix = self.reason.removesuffix(".").partition("; ")
         headline = f"Busy {percent(self.busy_share)}; requests are not measured"

@@ -107,7 +107,7 @@ def _findings(severity_by_rule: Mapping[str, Severity]) -> Iterator[Metric]:
 def _requests(requests: Requests) -> Iterator[Metric]:
     durations = HistogramMetricFamily(
         "kvtop_request_duration_seconds",
-        "Latency of the requests that the targets served, from the kernel or from their spans.",
+        "Latency of the requests that the targets served, as the kernel measured it.",
         labels=["route"],
     )
     abandoned = CounterMetricFamily(

@@ -91,8 +91,6 @@ def _describe_sampling(source: ReportInput, state: RunState) -> Iterator[str]:
 
 
 def _describe_request_tracing(traffic: Traffic) -> str:
-    if traffic.is_from_spans:
-        return "Requests were timed by the program's OpenTelemetry spans."
     return (
         f"Requests were traced in the kernel for {percent_text(traffic.traced_share, 0)} of the "
         "time. Latency runs from a request's arrival at the socket to the last byte of the "

@@ -68,7 +68,7 @@ def endpoints(recorded: RecordedRun, findings: Sequence[Finding]) -> list[Block]
         *number_columns("req/s", "p50", "p99", "Max", "Errors"),
         *text_columns("Where its slowest requests spend time"),
     ]
-    caption = f"Requests ({method_text(traffic.traced_share, traffic.is_from_spans)})"
+    caption = f"Requests ({method_text(traffic.traced_share)})"
     blocks: list[Block] = [Table(columns, [_cells(row) for row in rows], caption)]
     if omitted:
         blocks.append(Text(f"Further endpoints not shown: {len(omitted):,}.", muted=True))

@@ -21,12 +21,10 @@ from kvtop.events import (
     Health,
     Hop,
     KernelState,
-    RequestTrace,
     RouteStats,
     RuntimeSampleBatch,
     ServedRequests,
     StackSample,
-    ThreadState,
     UpstreamBatch,
 )
 from kvtop.profile.frames import Frame, make_frame
@@ -40,7 +38,7 @@ from tests.diagnosis.scenario import (
     async_server,
     blocked,
 )
-from tests.diagnosis.served import SLOW_ROUTE, light_server, part, route, serve, timed
+from tests.diagnosis.served import SLOW_ROUTE, light_server, route, serve
 from tests.diagnosis.stacks import (
     AIOHTTP,
     EVENT_LOOP,
@@ -361,20 +359,6 @@ def test_a_caller_of_the_programs_own_server_is_neither_the_cause_nor_a_worker(
     caller = blocked(KernelState.PEER, SOCKET_READ, polls=5, polls_with_backlog=backlog)
     finding = held_by_idle_thread(caller, *POLLING).first
     assert "next_connection" in finding.headline and "worker" not in finding.detail
-
-
-def test_a_recording_of_version_1_0_is_still_diagnosed() -> None:
-    scenario = light_server()
-    steps = [part(ThreadState.DISK, 0.25, hops=(PHP, DATABASE))]
-    for second in range(1, scenario.seconds + 1):
-        request = timed(SLOW_ROUTE, steps, second - 1.0)
-        scenario.event(RequestTrace(second, "shop", timed=(request,)))
-        scenario.event(ServedRequests(second, 1.0, 1.0, (route(SLOW_ROUTE, 0.25, 1),)))
-
-    row = slow_route(scenario).row
-
-    assert (row.hops, row.calls) == ((PHP, DATABASE), None)
-    assert reason_of(scenario).state is ThreadState.DISK
 
 
 QUERY = Hop("10.0.0.5:5432", 0, "SELECT * FROM author WHERE id = ?")
