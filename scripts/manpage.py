@@ -51,7 +51,6 @@ _FILES = (
         "~/.config/kvtop/config.toml",
         "Options, such as clients = 16. The environment and the command line override them.",
     ),
-    ("~/.config/kvtop/layers.toml", "Your layer rules, which precede the built-in ones."),
     ("~/.local/state/kvtop/debug.log", "The default file of --debug."),
 )
 _EXIT_STATUS = (

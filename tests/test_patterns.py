@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.config.layer_rules import user_rules
-from kvtop.profile.layers import Layers
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import TreeOptions
 from kvtop.util.user_regex import PatternError, UserPattern, smart_case_pattern
@@ -43,16 +41,6 @@ def test_flamegraph_search_does_not_backtrack() -> None:
     state.search(compile_pattern(EXPONENTIAL))
 
     assert state.matched_weight() == 3
-
-
-@pytest.mark.parametrize(("symbol", "layer"), [(MATCHING, "mine"), (ALMOST_MATCHING, "other")])
-def test_layer_rules_do_not_backtrack(symbol: str, layer: str, tmp_path: Path) -> None:
-    rules = tmp_path / "layers.toml"
-    rules.write_text(f"[[rule]]\nlayer = 'mine'\nsymbol = '{EXPONENTIAL}'\n")
-    table = StackTable()
-    stack = table.stack_id([table.frame_id(symbol, "")])
-
-    assert Layers(table, user_rules(rules)).layer(stack) == layer
 
 
 def test_flame_exclude_does_not_backtrack(profile: Path) -> None:

@@ -18,7 +18,7 @@ from kvtop.util.sanitize import safe_text
 
 _INHERITED_OPTIONS = (
     *("frequency", "call_graph", "runtime_frames", "no_requests", "no_bpf", "hops", "readonly"),
-    *("window", "layers", "output_dir", "refresh", "theme", "no_redact"),
+    *("window", "output_dir", "refresh", "theme", "no_redact"),
 )
 """Those that say how to look. The target, recording and load belong to one run."""
 _NEEDED_AT_START = (

@@ -15,7 +15,6 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from kvtop.config.layer_rules import load_rules
 from kvtop.config.safeguard import describe_failure
 from kvtop.config.settings import UsageError
 from kvtop.diagnosis.model import Diagnosis
@@ -60,7 +59,7 @@ def _main() -> str | None:
     out_of_memory = f"it needs more than {heap_mb} MB of memory; use kvtop report."
     lower_limit(resource.RLIMIT_DATA, heap_mb << 20)
     try:
-        source = open_input(str(recording), load_rules(None))
+        source = open_input(str(recording))
         page = b""
         with suppress(MemoryError):  # A target with huge names can blow up the flamegraphs.
             page = write_html(compose(source, title, diagnosis=diagnosis)).encode()

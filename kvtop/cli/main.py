@@ -269,9 +269,6 @@ def _profile(arguments: argparse.Namespace, is_perf_command: bool) -> int:
     if is_perf_command and config.once:  # As in perf, record and stat have no default time limit.
         config = replace(config, duration=config.duration or inf)
     apply_global_options(config)
-    from kvtop.config.layer_rules import user_rules
-
-    user_rules(config.layers)  # Report an invalid file before anything starts.
     config = targets.require_services(config, arguments, (*COMMANDS, *targets.PERF_COMMANDS))
     if not config.headless:
         _require_terminal()

@@ -11,7 +11,6 @@ from pathlib import Path
 from kvtop.cli.input_limits import with_input_limits
 from kvtop.cli.inputs import add_input_arguments, given_filters, load_input, read_options
 from kvtop.cli.streams import STDOUT, write_output
-from kvtop.config.layer_rules import load_rules
 from kvtop.config.settings import UsageError
 from kvtop.events import Role, StackSample
 from kvtop.formats.detect import INPUT_FORMATS_HELP
@@ -78,7 +77,6 @@ def add_arguments(
         metavar="FORMAT",
         help=f"output format: {', '.join(OutputFormat)} (default: from -o, or {default_format})",
     )
-    add("--layers", type=Path, metavar="FILE", help="HTML, Markdown: layer rules for your code")
     add(
         "--split",
         type=Split,
@@ -173,7 +171,7 @@ def _render_document(
             f"the report of a recording covers all of it; remove {filters[0]}, or use -o out.svg."
         )
     is_html = output_format is OutputFormat.HTML
-    source = report_input(arguments.file, profile, load_rules(arguments.layers))
+    source = report_input(arguments.file, profile)
     report = compose(source, arguments.title or "", with_flamegraphs=is_html)
     return (write_html(report) if is_html else write_markdown(report)).encode()
 

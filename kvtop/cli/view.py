@@ -29,7 +29,7 @@ from kvtop.util.sanitize import safe_text
 if TYPE_CHECKING:
     from kvtop.app.view_app import ViewApp
 
-_UI_OPTIONS = ("theme", "no_mouse", "refresh", "window", "layers", "output_dir")
+_UI_OPTIONS = ("theme", "no_mouse", "refresh", "window", "output_dir")
 _SLOW_FILE_BYTES = 1_000_000
 """Reading a larger recording takes long enough to deserve a message."""
 _DESCRIPTION = f"""\

@@ -80,7 +80,7 @@ if TYPE_CHECKING:
 
 TAKES_TARGET = True
 _UNSUPPORTED_OPTIONS = (
-    "theme", "no_mouse", "layers", "output_dir", "window", "refresh",
+    "theme", "no_mouse", "output_dir", "window", "refresh",
     "batch", "json", "full", "once", "explain", "count", "record", "report",
 )  # fmt: skip
 DEFAULT_CONDITIONS = ("election", "exit", "errors>1", "cpu-wait>50%")

@@ -181,10 +181,6 @@ class Config:
         Group.PROFILE, "length of the profile's time window (default: {default:g})",
         "SECONDS", values.number(1, 600),
     )] = 30.0
-    layers: Annotated[Path | None, Option(
-        Group.PROFILE, "layer rules for your code (default: ~/.config/kvtop/layers.toml)",
-        "FILE", Path,
-    )] = None
     output_dir: Annotated[Path, Option(
         Group.PROFILE, "existing directory for saved files (default: the current one)", "DIR", Path,
     )] = Path()
@@ -376,7 +372,7 @@ def log_path(environ: Mapping[str, str]) -> Path:
     return Path(base, "kvtop", "debug.log")
 
 
-def is_in_inaccessible_directory(path: Path) -> bool:
+def _is_in_inaccessible_directory(path: Path) -> bool:
     """Return whether we may not enter the file's directory.
 
     That is normal after ``runuser -u nobody``, which leaves HOME set to the caller's.
@@ -410,7 +406,7 @@ def _read_config_file(path: Path) -> dict[str, str]:
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except OSError as error:
-        if is_in_inaccessible_directory(path):
+        if _is_in_inaccessible_directory(path):
             return {}
         raise UsageError(f"cannot read {path}: {error.strerror}.") from error
     import tomllib  # The import takes 10 ms, and most users have no config file.

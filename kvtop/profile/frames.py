@@ -40,7 +40,7 @@ FRAME_KINDS_BY_NAME = {kind.name.lower(): kind for kind in FrameKind} | {
     "python": FrameKind.MANAGED,
     "glue": FrameKind.INTERPRETER,
 }
-"""The kinds as files spell them, including the names in older recordings and rules files."""
+"""The kinds as files spell them, including the names in older recordings."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,7 +74,6 @@ def _sections(
         yield Section("metrics", "Metrics", metrics.metric_blocks(recorded), collapsed=False)
     if source.profile.counts:
         yield Section("functions", "Hot functions", functions.hot_functions(source))
-        yield Section("layers", "Layers", functions.layer_breakdown(source))
     if recorded is not None:
         yield Section("requests", "Slowest request", requests.slowest_request(recorded))
     if with_flamegraphs:

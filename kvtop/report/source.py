@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -13,7 +12,6 @@ from kvtop.formats.model import RecordedProfile, measures_cpu_time
 from kvtop.formats.read import public_name, short_name
 from kvtop.formats.run import without_default_labels
 from kvtop.loader import load_profile
-from kvtop.profile.layers import Rule
 from kvtop.profile.model import Profile
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.units import SAMPLES_UNIT
@@ -54,8 +52,6 @@ class ReportInput:
     path: str
     name: str
     profile: Profile
-    rules: Sequence[Rule]
-    """The rules that assign frames to layers."""
     recorded: RecordedRun | None = None
     fleet: FleetDetails | None = None
 
@@ -112,18 +108,18 @@ class ReportInput:
         return self.recorded.profile(Measure.NATIVE)
 
 
-def open_input(path: str, rules: Sequence[Rule]) -> ReportInput:
+def open_input(path: str) -> ReportInput:
     """Read the file. Raises ProfileError if it is not a usable profile."""
-    return report_input(path, load_profile(path, needs_samples=False), rules)
+    return report_input(path, load_profile(path, needs_samples=False))
 
 
-def report_input(path: str, profile: Profile, rules: Sequence[Rule]) -> ReportInput:
+def report_input(path: str, profile: Profile) -> ReportInput:
     """Add what a recording or a fleet has besides the profile that was loaded from ``path``."""
     if isinstance(profile, FleetProfile):
         # The URL can be shown, because one with credentials is refused.
         reader = profile.reader
-        return ReportInput(path, reader.query.title, profile, rules, fleet=reader.details())
-    source = ReportInput(public_name(path), short_name(path), profile, rules)
+        return ReportInput(path, reader.query.title, profile, fleet=reader.details())
+    source = ReportInput(public_name(path), short_name(path), profile)
     if isinstance(profile, RecordedProfile):
         state, recording = profile.state, profile.recording
         # Include the targets that exited before the recording ended.

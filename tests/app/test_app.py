@@ -456,14 +456,11 @@ async def test_waits_are_recorded_only_while_a_flamegraph_shows_them(run: Run) -
         assert run.session.collectors.followed == [True, False, True, False]
 
 
-async def test_the_flamegraph_can_be_grouped_by_process_and_by_layer(run: Run) -> None:
+async def test_the_flamegraph_can_be_grouped_by_process(run: Run) -> None:
     async with run.app.run_test(size=(200, 50)) as run.pilot:
         assert "ext4_sync_file" in await run.press("f")
         text = await run.press("g")
         assert "by process" in text and all(f"node{n}" in text for n in range(3))
-        text = await run.press("c")
-        assert "by layer" in text and "log I/O" in text and "network" in text
-        assert "by process" in await run.press("c")
 
 
 async def test_d_steps_through_comparisons_and_escape_ends_them(run: Run) -> None:

@@ -26,7 +26,6 @@ from kvtop.config.options import THEMES
 from kvtop.linux.procfs import schedstat
 from kvtop.profile.categories import LEGEND
 from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.layers import BUILT_IN_LAYERS, OTHER
 from kvtop.widgets.flamegraph.palette import FrameStyle
 from kvtop.widgets.toolkit.contrast import contrast
 from tests.app.python_program import python_program
@@ -264,7 +263,6 @@ async def test_flamegraph_colours_are_distinct_with_colour_blindness(run: Run, v
 
         matrix = VISION_MATRICES[vision]
         assert_distinct(map(palette.category_style, LEGEND), matrix)
-        assert_distinct(map(palette.layer_style, (*BUILT_IN_LAYERS, OTHER)), matrix)
 
 
 def assert_text_is_legible(run: Run) -> None:
@@ -302,6 +300,6 @@ async def test_highlighted_source_is_legible(tmp_path: Path, pid: int, theme: st
 async def test_text_is_legible_on_a_tour_of_the_screens(tmp_path: Path, theme: str) -> None:
     run = Run(tmp_path, "--theme", theme)
     async with run.app.run_test(size=(120, 40)) as run.pilot:
-        for keys in ([], ["f"], ["c"], ["d"], ["escape", "escape", "t"], ["escape", "r"]):
+        for keys in ([], ["f"], ["d"], ["escape", "escape", "t"], ["escape", "r"]):
             await run.press(*keys)
             assert_text_is_legible(run)

@@ -56,14 +56,6 @@ def test_a_dash_writes_to_standard_output(
     assert b"39,800 operations" in capsysbinary.readouterr().out
 
 
-def test_custom_layer_rules_are_applied(recording: Path, tmp_path: Path) -> None:
-    rules = tmp_path / "layers.toml"
-    rules.write_text("[[rule]]\nlayer = 'wire'\nsymbol = '^tcp_sendmsg$'\n")
-    out = tmp_path / "out.md"
-    assert main(["report", str(recording), "-o", str(out), "--layers", str(rules)]) == 0
-    assert "| wire | 51.5%" in out.read_text()
-
-
 def test_unusable_input_exits_with_2_and_writes_nothing(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -101,12 +93,11 @@ def test_a_plain_profile_gets_fewer_sections(tmp_path: Path) -> None:
     counts = {stack(table, "_start", "main", "hot"): 300, stack(table, "_start", "main"): 100}
     file = tmp_path / "a.folded"
     file.write_text(write_folded(counts, table))
-    report = compose(open_input(str(file), ()))
+    report = compose(open_input(str(file)))
     sections = {section.id for section in report.sections}
     assert sections == {
         "flamegraph",
         "functions",
-        "layers",
         "more-flamegraphs",
         "environment",
         "methodology",
@@ -121,7 +112,7 @@ def test_a_plain_profile_gets_fewer_sections(tmp_path: Path) -> None:
 def test_an_empty_recording_gets_a_report(tmp_path: Path) -> None:
     table = StackTable()
     empty = write(tmp_path / "empty.kvtop", [], table)
-    report = compose(open_input(str(empty), ()))
+    report = compose(open_input(str(empty)))
     assert {section.id for section in report.sections} == {
         "environment",
         "target",
@@ -146,7 +137,7 @@ def test_a_recording_of_one_process_gets_a_cpu_tile_and_a_finding(tmp_path: Path
         ProcessUsage(STARTED + 2, "prog(7)", 7, 50.0, 1 << 20, 1, "S"),
     ]
     path = write(tmp_path / "one.kvtop", events, table)
-    report = compose(open_input(str(path), ()))
+    report = compose(open_input(str(path)))
     assert report.diagnosis.findings[0].text == "hot uses 100% of CPU time"
     tiles = [(tile.name, tile.value) for tile in report.tiles]
     assert tiles == [("CPU", "0.5"), ("Samples", "300")]
@@ -163,7 +154,7 @@ def test_idle_time_counts_towards_the_duration(tmp_path: Path) -> None:
         for n in range(11)
     ]
     events.insert(6, SampleBatch((sample, sample._replace(time=STARTED + 5))))
-    assert open_input(str(write(tmp_path / "a.kvtop", events, table)), ()).seconds == 10
+    assert open_input(str(write(tmp_path / "a.kvtop", events, table))).seconds == 10
 
 
 def test_sample_counts_continue_across_perf_restarts() -> None:
@@ -194,7 +185,7 @@ def test_an_interpreter_without_python_frames_shows_native_functions(tmp_path: P
     file.write_text(
         f"{nameless};_PyEval_EvalFrameDefault 300\n{nameless} 50\nother;_start;tiny 4\n"
     )
-    report = compose(open_input(str(file), ()))
+    report = compose(open_input(str(file)))
     hot = next(section for section in report.sections if section.id == "functions").blocks
     functions = hot[1]
     assert isinstance(functions, Table)

@@ -108,7 +108,7 @@ async def test_the_source_view_with_a_single_sample_count(path: Path, tmp_path: 
 
 
 def test_the_report(path: Path) -> None:
-    table = hot_functions(open_input(str(path), ()))[1]
+    table = hot_functions(open_input(str(path)))[1]
 
     assert isinstance(table, Table)
     rows = [(symbol, own, total) for own, _, total, _, symbol, _ in table.rows]

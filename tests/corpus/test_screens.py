@@ -75,7 +75,7 @@ async def test_a_native_graph_of_unnamed_code_needs_all_frames(
 
 
 def test_the_flamegraphs_of_a_report_merge_the_workers() -> None:
-    source = open_input(str(RECORDINGS / "ok-django.kvtop"), ())
+    source = open_input(str(RECORDINGS / "ok-django.kvtop"))
     workers = "gunicorn(46)", "gunicorn(52)"
 
     blocks = [*flamegraphs.application(source), *flamegraphs.others(source)]

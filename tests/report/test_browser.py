@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from kvtop.config.layer_rules import load_rules
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html
 from kvtop.report.source import open_input
@@ -28,7 +27,7 @@ def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("report")
     path = factory.record(folder / "run.kvtop")
     page = folder / "report.html"
-    page.write_text(write_html(compose(open_input(str(path), load_rules(None, {})))), "utf-8")
+    page.write_text(write_html(compose(open_input(str(path)))), "utf-8")
     return page
 
 

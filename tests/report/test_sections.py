@@ -11,7 +11,6 @@ from statistics import median
 
 import pytest
 
-from kvtop.config.layer_rules import load_rules
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import (
     TASK_CLOCK,
@@ -45,7 +44,7 @@ def path(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def report(path: Path) -> Report:
-    return compose(open_input(str(path), load_rules(None, {})))
+    return compose(open_input(str(path)))
 
 
 def blocks(report: Report, section_id: str) -> Iterator[Block]:
@@ -163,19 +162,6 @@ def test_each_role_has_a_table_of_hot_functions(report: Report) -> None:
     assert table(report, "functions", f"clients: {clients:,} samples")
 
 
-def test_layer_shares_add_up(report: Report) -> None:
-    counts = samples_of(*NODES)
-    total = sum(counts.values())
-    layers = table(report, "layers", "Share of CPU time")
-    assert row(layers, "network")[1] == f"{100 * counts['send'] / total:.1f}%"
-    assert row(layers, "serialisation")[1] == f"{100 * counts['encode'] / total:.1f}%"
-    assert row(layers, "total samples")[1] == f"{total:,}"
-    shares = [float(text.rstrip(" %")) for text in column(layers, "nodes")[:-1]]
-    assert sum(shares) == pytest.approx(100, abs=0.3)
-    # node0 is among them although it was dead when the recording ended.
-    assert headings(layers)[1:] == ["nodes", "leader", "followers", "clients"]
-
-
 def test_findings_equal_those_of_the_live_ui(report: Report, tmp_path: Path) -> None:
     state = make_state(has_cluster=False)
     events = list(play(state, START, START + 30))
@@ -184,7 +170,7 @@ def test_findings_equal_those_of_the_live_ui(report: Report, tmp_path: Path) -> 
         state.apply(event)
     whole = Scope(range=TimeRange(START - 1, START + 31))
     live = Diagnoser(state).diagnosis(whole)
-    reported = compose(open_input(str(path), ()), with_flamegraphs=False).diagnosis
+    reported = compose(open_input(str(path)), with_flamegraphs=False).diagnosis
     assert reported.summary is not None and live.summary is not None
     assert (reported.findings, reported.summary.text) == (live.findings, live.summary.text)
     # Older recordings lack process activity, but their samples still name the function.
@@ -277,7 +263,7 @@ def test_the_mean_cpu_of_a_process_leaves_out_its_children_as_its_peak_does(tmp_
         events.append(CounterReading(now + second, 1.0, "parent", TASK_CLOCK, 500.0, "msec"))
     path = write(tmp_path / "parent.kvtop", events, StackTable(), META)
 
-    usage = table(compose(open_input(str(path), load_rules(None, {}))), "metrics", "CPU")
+    usage = table(compose(open_input(str(path))), "metrics", "CPU")
 
     assert row(usage, "parent")[1:3] == ["2.0%", "2.0%"]
 
@@ -287,7 +273,7 @@ def test_the_table_of_stack_quality_has_the_lost_share_of_the_tile(tmp_path: Pat
     stats = PipelineStats(factory.STARTED + 1, 100, 50, 0, 0, 0.1, "cpu-clock", 99, "fp", (issue,))
     path = write(tmp_path / "lost.kvtop", [stats], StackTable(), META)
 
-    report = compose(open_input(str(path), load_rules(None, {})))
+    report = compose(open_input(str(path)))
 
     share = table(report, "methodology", "Stack quality").rows[0][0]
     assert report.tiles[-1].note == f"{share} lost"

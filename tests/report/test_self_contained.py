@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from kvtop.config.layer_rules import load_rules
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html
 from kvtop.report.source import open_input
@@ -17,7 +16,7 @@ XML_NAMESPACES = {"http://www.w3.org/2000/svg", "http://www.w3.org/1999/xhtml"}
 def test_page_refers_to_no_external_resource(tmp_path: Path) -> None:
     recording = factory.record(tmp_path / "run.kvtop")
 
-    page = write_html(compose(open_input(str(recording), load_rules(None, {}))))
+    page = write_html(compose(open_input(str(recording))))
 
     assert set(re.findall(r"https?://[^\s\"'&<]+", page)) <= XML_NAMESPACES
     assert "@import" not in page

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.config.layer_rules import load_rules
 from kvtop.events import KernelState
 from kvtop.profile.stacks import StackTable
 from kvtop.report.blocks import Block, Code, Report, Table, Text
@@ -26,7 +25,7 @@ RUN = SyntheticRun(1, seconds=10, noise=0.0, labels=("shop",), seconds_between_r
 
 
 def report_of(path: Path) -> Report:
-    return compose(open_input(str(path), load_rules(None, {})), with_flamegraphs=False)
+    return compose(open_input(str(path)), with_flamegraphs=False)
 
 
 @pytest.fixture(scope="module")

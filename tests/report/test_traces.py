@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.config.layer_rules import load_rules
 from kvtop.events import Role, Target, TargetsChanged
 from kvtop.events.trace import MemoryRow, QueueRow, TraceCoverage, TraceReading, TraceView
 from kvtop.profile.stacks import StackTable
@@ -20,7 +19,7 @@ from tests.factories.recordings import STARTED, write
 @pytest.fixture(scope="module")
 def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
     path = factory.record(tmp_path_factory.mktemp("report") / "run.kvtop")
-    return compose(open_input(str(path), load_rules(None, {})), with_flamegraphs=False)
+    return compose(open_input(str(path)), with_flamegraphs=False)
 
 
 def plain(text: str) -> str:
@@ -95,7 +94,7 @@ def test_memory_accesses_of_one_reading(tmp_path: Path) -> None:
         TraceView.RUN_QUEUE, TraceCoverage(STARTED + 6, 0.0, 1.0, 0.0, 0), (untimed,)
     )
     path = write(tmp_path / "a.kvtop", [target, reading, other], StackTable())
-    report = compose(open_input(str(path), load_rules(None, {})))
+    report = compose(open_input(str(path)))
     description, table = section(report, "memory")
     assert description == "Covers the 2 s up to +0:05, at 134 events/s."
     assert rows(table) == [
@@ -109,7 +108,7 @@ def test_memory_accesses_of_one_reading(tmp_path: Path) -> None:
 def test_without_readings_there_is_no_section(tmp_path: Path) -> None:
     target = TargetsChanged(STARTED, (Target("a", 7, Role.OTHER),))
     path = write(tmp_path / "a.kvtop", [target], StackTable())
-    report = compose(open_input(str(path), load_rules(None, {})))
+    report = compose(open_input(str(path)))
     assert not {"syscalls", "locks", "runqueue", "blockio", "memory"} & {
         candidate.id for candidate in report.sections
     }

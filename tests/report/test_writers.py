@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from markdown_it import MarkdownIt
 
-from kvtop.config.layer_rules import load_rules
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
 from kvtop.report.blocks import (
     Chart,
@@ -81,7 +80,7 @@ class Page(HTMLParser):
 @pytest.fixture(scope="module")
 def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
     path = factory.record(tmp_path_factory.mktemp("report") / "run.kvtop")
-    return compose(open_input(str(path), load_rules(None, {})))
+    return compose(open_input(str(path)))
 
 
 def hostile_report() -> Report:
@@ -187,7 +186,7 @@ def test_markdown_keeps_hostile_names_readable() -> None:
 def test_empty_frame_names_do_not_break_the_page(tmp_path: Path) -> None:
     file = tmp_path / "a.folded"
     file.write_text("main;;work 300\nmain 5\n")
-    report = compose(open_input(str(file), load_rules(None, {})))
+    report = compose(open_input(str(file)))
     check_page(write_html(report))
 
 
@@ -226,5 +225,5 @@ def test_a_healthy_program_is_pointed_to_its_hottest_function(tmp_path: Path) ->
     file = tmp_path / "a.folded"
     file.write_text("main;checksum 300\nmain;parse 50\n")
     healthy = Diagnosis(summary=Finding("busy", Kind.SUMMARY, Severity.INFO, "Busy"))
-    report = compose(open_input(str(file), ()), diagnosis=healthy)
+    report = compose(open_input(str(file)), diagnosis=healthy)
     assert "start here: checksum uses" in write_markdown(report).partition("## Recommendations")[2]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import StrEnum
-from functools import cached_property, partial
+from functools import partial
 from typing import ClassVar
 
 from typing_extensions import override
@@ -20,11 +20,9 @@ from kvtop.analysis.services import default_split, grouped
 from kvtop.analysis.wall_profile import WaitOptions, with_pools_merged
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.graph import GraphScreen
-from kvtop.config.layer_rules import load_rules
 from kvtop.events import Health
 from kvtop.profile.code_origin import is_placeholder
 from kvtop.profile.frames import Frame
-from kvtop.profile.layers import Layers
 from kvtop.profile.model import Profile, Split
 from kvtop.profile.scope import to_milliseconds
 from kvtop.profile.stacks import merge_counts
@@ -98,8 +96,6 @@ class FlamegraphScreen(GraphScreen):
         Key("d", "compare", "Compare with the baseline, an earlier time or another process",
             "compare", rank=5),
         Key("b", "set_baseline", "Use these samples as the baseline for comparisons"),
-        Key("c", "toggle_layers", "Group the stacks by layer: network, locks, memory and so on",
-            "layers", rank=8),
         Key("", "idle", "Include or exclude idle waits, such as event loops without work"),
         Key("", "wakers", "Show which thread ended each wait (needs root)"),
     )  # fmt: skip
@@ -243,19 +239,15 @@ class FlamegraphScreen(GraphScreen):
 
     def _groups(self) -> tuple[Groups, Groups]:
         """Return the raw stacks of the main graph and of the native graph."""
-        by_layer = self.flamegraph.color_by_layer
-        grouping = Split.NONE if by_layer else self.grouping
         if self.clock is Clock.CPU:
             cpu, native = self.snapshot.cpu, self.snapshot.profile(Measure.NATIVE)
-            groups = grouped(self.state, cpu, grouping)
+            groups = grouped(self.state, cpu, self.grouping)
             native_groups: Groups = {}
             if cpu.runtime.share and (self.viewer.scope.all_frames or _has_named_code(native)):
-                native_groups = grouped(self.state, native, grouping)
+                native_groups = grouped(self.state, native, self.grouping)
         else:
-            groups = self._wait_groups(grouping, native=False)
-            native_groups = self._native_wait_groups(groups, grouping)
-        if by_layer:
-            return self._by_layer(groups), self._by_layer(native_groups)
+            groups = self._wait_groups(self.grouping, native=False)
+            native_groups = self._native_wait_groups(groups, self.grouping)
         return groups, native_groups
 
     def _wait_groups(self, grouping: Split, native: bool) -> Groups:
@@ -283,17 +275,6 @@ class FlamegraphScreen(GraphScreen):
             for name, counts in self._wait_groups(grouping, native=True).items()
         }
 
-    @cached_property
-    def _layers(self) -> Layers:
-        return Layers(self.state.table, load_rules(self.viewer.session.config.layers))
-
-    def _by_layer(self, groups: Groups) -> Groups:
-        layers: dict[str, dict[int, int]] = {}
-        for stack, weight in merge_counts(groups.values()).items():
-            layer = self._layers.layer(stack, self.clock is Clock.OFF_CPU)
-            layers.setdefault(layer, {})[stack] = weight
-        return layers
-
     def counts(self) -> Mapping[int, int]:
         """Return the untrimmed, ungrouped stacks of the main graph."""
         if self.clock is Clock.CPU:
@@ -318,7 +299,7 @@ class FlamegraphScreen(GraphScreen):
         return [
             self.snapshot.window_text,
             "" if label is None else f"only {label}",
-            "by layer" if self.flamegraph.color_by_layer else grouping,
+            grouping,
             "including idle waits" if shows_idle else "",
             "" if self.clock is Clock.CPU else self._unobserved_note(),
         ]
@@ -366,7 +347,7 @@ class FlamegraphScreen(GraphScreen):
             return self.clock is Clock.CPU
         if action == "toggle_live":
             return self.comparison is None and self.viewer.scope.range is None
-        if action in ("group", "toggle_layers"):
+        if action == "group":
             return self.comparison is None and bool(self.graph.state.tree.total[ROOT])
         return True
 
@@ -395,13 +376,6 @@ class FlamegraphScreen(GraphScreen):
         if not self.state.info.has_cluster:
             groupings.remove(Split.ROLE)
         self.grouping = groupings[(groupings.index(self.grouping) + 1) % len(groupings)]
-        self.flamegraph.color_by_layer = self.native.color_by_layer = False
-        self.rebuild()
-
-    def action_toggle_layers(self) -> None:
-        """Colour frames by layer or by kind of code."""
-        by_layer = not self.flamegraph.color_by_layer
-        self.flamegraph.color_by_layer = self.native.color_by_layer = by_layer
         self.rebuild()
 
     def action_idle(self) -> None:

@@ -1,4 +1,4 @@
-"""The sections on where CPU time goes: by function, and by layer."""
+"""The section on the functions that use the CPU time."""
 
 from __future__ import annotations
 
@@ -11,12 +11,11 @@ from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.events import Role
 from kvtop.profile.frames import Frame
-from kvtop.profile.layers import Layers
 from kvtop.profile.model import Split
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.stacks import merge_counts
 from kvtop.profile.tree import Groups
-from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns, text_columns
+from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns
 from kvtop.report.source import ReportInput
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import amount, integer_text, percent_text
@@ -54,32 +53,6 @@ def hot_functions(source: ReportInput) -> list[Block]:
     symbols = listed_symbols(source.table, counts)
     blocks.append(_function_table(source, name, symbols, sum(counts.values())))
     return blocks
-
-
-def layer_breakdown(source: ReportInput) -> list[Block]:
-    """Return the share of each layer, such as network or serialisation."""
-    layers = Layers(source.table, source.rules)
-    groups = _groups_to_show(source)
-    splits = {name: layers.split(counts) for name, counts in groups.items() if counts}
-    if not splits:
-        return []
-    first_split = next(iter(splits.values()))
-    rows = []
-    for layer in sorted(layers.names, key=first_split.share, reverse=True):
-        shares = [split.share(layer) for split in splits.values()]
-        if any(shares):
-            rows.append([layer, *map(percent_text, shares)])
-    totals = [split.total for split in splits.values()]
-    if source.profile.is_time:
-        rows.append(["total", *(amount(total, source.unit) for total in totals)])
-    else:
-        rows.append([f"total {source.unit}", *(f"{total:,}" for total in totals)])
-    caption = f"Share of {source.measure}"
-    note = (
-        "Each stack counts for one layer: that of the frame nearest the leaf that a rule matches."
-    )
-    columns = text_columns("Layer") + number_columns(*splits)
-    return [Text(note, muted=True), Table(columns, rows, caption)]
 
 
 def _groups_to_show(source: ReportInput) -> Groups:

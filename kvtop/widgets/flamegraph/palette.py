@@ -13,7 +13,6 @@ from textual.color import Color
 
 from kvtop.profile.categories import Category, category
 from kvtop.profile.frames import Frame
-from kvtop.profile.layers import BUILT_IN_LAYERS, OTHER
 from kvtop.widgets.toolkit.contrast import black_or_white
 
 COMPONENT_OF_CATEGORY = {
@@ -39,11 +38,6 @@ _MONO_STYLES = {
     Category.APPLICATION: Style(bold=True),
     Category.KERNEL: Style(italic=True),
 }
-_LAYER_COLORS = (
-    "#88ccee", "#117733", "#cc6677", "#44aa99", "#ddcc77", "#999933", "#aa4499", "#332288",
-    "#882255", "#dddddd", "#8866ff",
-)  # fmt: skip
-"""One for each built-in layer and OTHER, from Paul Tol's colorblind-safe "muted" scheme."""
 _MIN_LIGHTNESS_TO_DARKEN = 0.605
 """Darker shades of a dark color would need white labels among the black ones."""
 FADED_OPACITY = 0.4
@@ -77,7 +71,6 @@ class Palette:
         self._colors = colors
         self._background = background
         self._frame_styles: dict[tuple[Category, int, Emphasis], FrameStyle] = {}
-        self._layer_styles: dict[tuple[str, Emphasis], FrameStyle] = {}
 
     def frame_style(self, frame: Frame, emphasis: Emphasis = Emphasis.NORMAL) -> FrameStyle:
         """Return the style of a frame. A function has the same shade wherever it appears."""
@@ -106,17 +99,6 @@ class Palette:
             style = Style(color="black", bgcolor=fill, bold=emphasis is Emphasis.HOVERED)
             return FrameStyle(style, fill)
         return self._emphasized(_shaded(color, shade), emphasis)
-
-    def layer_style(self, layer: str, emphasis: Emphasis = Emphasis.NORMAL) -> FrameStyle:
-        """Return the style of all frames in a layer, such as "network"."""
-        if self.mono or self._background.ansi is not None:
-            return FrameStyle(Style(underline=True), None)
-        if (layer, emphasis) not in self._layer_styles:
-            layers = (*BUILT_IN_LAYERS, OTHER)
-            index = layers.index(layer) if layer in layers else crc32(layer.encode()) % len(layers)
-            color = Color.parse(_LAYER_COLORS[index])
-            self._layer_styles[layer, emphasis] = self._emphasized(color, emphasis)
-        return self._layer_styles[layer, emphasis]
 
     def _emphasized(self, color: Color, emphasis: Emphasis) -> FrameStyle:
         if emphasis is Emphasis.FADED:

@@ -117,7 +117,6 @@ class Flamegraph(LineWidget):
         self.empty_message = ""
         """Replaces the default message of a graph without samples."""
         self.root_at_bottom = False
-        self.color_by_layer = False
         self.is_linked = False
         """Whether a table drives the selection, which then stays visible without the focus."""
         self._mouse: Offset | None = None
@@ -149,7 +148,7 @@ class Flamegraph(LineWidget):
         super().forget()
         self.state.release_stacks()
         self.state = type(self.state)(self.state.table, TreeOptions())
-        self.root_at_bottom = self.color_by_layer = self.is_linked = False
+        self.root_at_bottom = self.is_linked = False
         self._mouse = None
         self._row_cache.clear()
 
@@ -240,7 +239,7 @@ class Flamegraph(LineWidget):
             for box in boxes
             if box.node == self._hovered or state.is_selected_function(box.node)
         ]
-        key = state.revision, state.zoom, width, state.pattern, self.color_by_layer, marked
+        key = state.revision, state.zoom, width, state.pattern, marked
         cached = self._row_cache.get(row)
         if cached is None or cached[0] != key or row == 0:  # Subclasses vary the root's label.
             strip = draw_row(boxes, width, self._frame_style, self._label, self.plain)
@@ -281,11 +280,7 @@ class Flamegraph(LineWidget):
         return Emphasis.NORMAL
 
     def _unselected_style(self, node: int, emphasis: Emphasis) -> FrameStyle:
-        tree = self.state.tree
-        if self.color_by_layer and node != ROOT:
-            layer = tree.frame_at(tree.path(node)[1]).symbol
-            return self.palette.layer_style(layer, emphasis)
-        return self.palette.frame_style(tree.frame_at(node), emphasis)
+        return self.palette.frame_style(self.state.tree.frame_at(node), emphasis)
 
     def _component_style(self, component: str) -> FrameStyle:
         style = self._style_of_component(component)
@@ -383,8 +378,6 @@ class Flamegraph(LineWidget):
         return self.line([*pieces, (" " + " · ".join(notes), self.style("dim"))])
 
     def _legend_pieces(self) -> list[Piece]:
-        if self.color_by_layer:
-            return [("one color per layer ", self.style("dim"))]
         tree, rows = self.state.tree, self.state.layout.rows
         present = {category(tree.frame_at(box.node)) for row in rows for box in row}
         pieces: list[Piece] = []
