@@ -1,7 +1,6 @@
 """Opens what ``view``, ``report`` and ``diff`` are given.
 
-That is a file in any format, standard input, a directory of ``kvtop watch``, or the URL of a pprof
-endpoint or of ClickHouse.
+That is a file in any format, standard input, a directory of ``kvtop watch``, or a ClickHouse URL.
 """
 
 from __future__ import annotations
@@ -39,11 +38,15 @@ def load_profile(
     needs_samples: bool = True,
 ) -> Profile:
     """Read any input, with the arguments of `open_profile`. Raises UsageError."""
-    if not is_clickhouse_url(name):
-        return open_profile(locate(name).name, options, sink, needs_samples)
-    from kvtop.fleet.clickhouse.read import open_fleet  # slower to import than most files to read
+    if is_clickhouse_url(name):
+        from kvtop.fleet.clickhouse.read import open_fleet  # slower than reading most files
 
-    return open_fleet(name, options).profile()
+        return open_fleet(name, options).profile()
+    if is_url(name):
+        raise ProfileError(
+            "kvtop does not download profiles; pipe one in: curl -fsS URL | kvtop view -"
+        )
+    return open_profile(locate(name).name, options, sink, needs_samples)
 
 
 def open_recording(location: LocatedInput, purpose: str) -> Recording:

@@ -9,7 +9,7 @@ from functools import lru_cache
 
 from kvtop.analysis.cpu_profile import cpu_profile, native_profile
 from kvtop.analysis.wall_profile import WaitOptions, wall_profile
-from kvtop.events import WALL_CLOCK, StackSample
+from kvtop.events import WALL_CLOCK
 from kvtop.profile.model import Profile
 from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, Weight
 from kvtop.state.run_state import RunState
@@ -42,11 +42,6 @@ def profile_of(
     if measure in (Measure.WALL, Measure.WAIT):
         return wall_profile(state, samples, waits or WaitOptions(), measure is Measure.WAIT)
     return _sampled_profile(state, samples, measure, weight, state.sample_revision)
-
-
-def timed_samples(state: RunState, samples: SampleFilter) -> list[StackSample]:
-    """Return perf's individual samples of all events, for formats that store their times."""
-    return [sample for sample, _, _ in state.ring.iter_samples(samples)]
 
 
 def upstream_counts(state: RunState, samples: SampleFilter) -> Mapping[int, int]:

@@ -24,7 +24,7 @@ from kvtop.compare.text import comparison_blocks, rate_unit, verdict_text
 from kvtop.config.settings import UsageError
 from kvtop.config.values import InvalidValue, integer, number
 from kvtop.formats.detect import INPUT_FORMATS_HELP
-from kvtop.formats.read import STDIN, public_name
+from kvtop.formats.read import STDIN
 from kvtop.formats.svg.diff import DiffMeta, Rates, write_svg_diff
 from kvtop.formats.url import URL_SCHEME, is_url
 from kvtop.profile.model import ProfileMeta
@@ -184,7 +184,7 @@ def _split_paths(argument: str) -> list[str]:
     paths: list[str] = []
     for part in re.split(f"(?i),(?={URL_SCHEME.pattern})", argument):
         paths += [part] if is_url(part) else part.split(",")
-    shown = ",".join(map(public_name, paths))
+    shown = ",".join("URL" if is_url(path) else path for path in paths)  # It may hold a password.
     if not all(paths):
         raise UsageError(f"{shown!r} contains an empty file name; remove the extra comma.")
     if len(set(paths)) < len(paths):

@@ -11,7 +11,7 @@ from kvtop.cli.input_limits import add_limit_argument
 from kvtop.config.settings import UsageError
 from kvtop.config.values import InvalidValue, time_offset
 from kvtop.formats.detect import Format
-from kvtop.formats.model import ReadOptions, SampleSink
+from kvtop.formats.model import ReadOptions
 from kvtop.formats.read import STDIN
 from kvtop.loader import load_profile
 from kvtop.profile.model import Profile
@@ -35,7 +35,7 @@ def add_input_arguments(parser: argparse.ArgumentParser) -> None:
         nargs="?",
         default=STDIN,
         metavar="FILE",
-        help="file, directory of kvtop watch, or URL (default: stdin)",
+        help="file, directory of kvtop watch, or ClickHouse URL (default: stdin)",
     )
     add(
         "--input-format",
@@ -69,9 +69,7 @@ def given_filters(arguments: argparse.Namespace) -> list[str]:
     return [f"--{name}" for name, default in defaults if getattr(arguments, name) != default]
 
 
-def load_input(
-    arguments: argparse.Namespace, sink: SampleSink | None = None, needs_samples: bool = True
-) -> Profile:
+def load_input(arguments: argparse.Namespace, needs_samples: bool = True) -> Profile:
     """Open and filter the profile, as `add_input_arguments` specifies. Raises UsageError."""
     if arguments.file == STDIN and sys.stdin.isatty():
         raise UsageError(
@@ -79,7 +77,7 @@ def load_input(
         )
     if arguments.start >= arguments.end:
         raise UsageError("--start must be before --end.")
-    profile = load_profile(arguments.file, read_options(arguments), sink, needs_samples)
+    profile = load_profile(arguments.file, read_options(arguments), needs_samples=needs_samples)
     if arguments.title:
         profile.meta = replace(profile.meta, title=arguments.title)
     if arguments.only is not None:

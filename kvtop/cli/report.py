@@ -5,20 +5,17 @@ from __future__ import annotations
 import argparse
 import sys
 from dataclasses import replace
-from math import inf
 from pathlib import Path
 
 from kvtop.cli.input_limits import with_input_limits
-from kvtop.cli.inputs import add_input_arguments, given_filters, load_input, read_options
+from kvtop.cli.inputs import add_input_arguments, given_filters, load_input
 from kvtop.cli.streams import STDOUT, write_output
 from kvtop.config.settings import UsageError
-from kvtop.events import Role, StackSample
 from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.model import RecordedProfile, WriteOptions
 from kvtop.formats.read import STDIN
-from kvtop.formats.run import recorded_samples
 from kvtop.formats.svg.write import SvgView
-from kvtop.formats.url import endpoint_name, is_clickhouse_url, is_url
+from kvtop.formats.url import is_clickhouse_url
 from kvtop.formats.write import (
     KNOWN_SUFFIXES,
     OutputFormat,
@@ -29,7 +26,6 @@ from kvtop.formats.write import (
 from kvtop.linux.output_files import unused_path
 from kvtop.loader import is_directory, locate, open_recording
 from kvtop.profile.model import Profile, Split
-from kvtop.profile.ring import SampleRing
 from kvtop.profile.units import SAMPLES_UNIT, parse_unit, split_unit
 from kvtop.util.sanitize import safe_text
 
@@ -112,8 +108,6 @@ def _named_after_input(arguments: argparse.Namespace) -> str:
         return STDOUT
     if is_clickhouse_url(name):
         stem = "fleet"
-    elif is_url(name):
-        stem = endpoint_name(name)
     elif is_directory(name):
         stem = Path(locate(name).name).stem
     else:
@@ -179,13 +173,7 @@ def _render_document(
 def _load(
     arguments: argparse.Namespace, formats: set[OutputFormat]
 ) -> tuple[Profile, WriteOptions]:
-    samples: list[StackSample] = []
-    needs_timestamps = OutputFormat.FIREFOX in formats
-    profile = load_input(
-        arguments, samples.extend if needs_timestamps else None, needs_samples=bool(formats)
-    )
-    if needs_timestamps and isinstance(profile, RecordedProfile):
-        samples = recorded_samples(profile, read_options(arguments))
+    profile = load_input(arguments, needs_samples=bool(formats))
     if arguments.count_name:
         unit, factor = parse_unit(arguments.count_name)
         profile.meta = replace(profile.meta, unit=unit if factor == 1 else arguments.count_name)
@@ -196,7 +184,7 @@ def _load(
         show_interpreter=arguments.all_frames,
         show_runtime=arguments.all_frames,
     )
-    return profile, WriteOptions(arguments.split, view, _timed_samples(profile, samples))
+    return profile, WriteOptions(arguments.split, view)
 
 
 def _print_notes(profile: Profile, formats: set[OutputFormat]) -> None:
@@ -213,15 +201,3 @@ def _print_notes(profile: Profile, formats: set[OutputFormat]) -> None:
         notes.append(f"the folded stacks count {unit}")  # Other tools assume samples.
     for note in notes:
         print(f"kvtop: {note}.", file=sys.stderr)
-
-
-def _timed_samples(profile: Profile, samples: list[StackSample]) -> SampleRing | None:
-    """Return the samples that passed the filters, or None if the input has no timestamps."""
-    if not samples:
-        return None
-    ring = SampleRing(profile.table, inf, len(samples))
-    names, kept = profile.process_names, profile.stacks
-    for sample in samples:
-        if sample.event == profile.meta.event and sample.stack in kept:
-            ring.append(sample, f"{names[sample.pid]} ({sample.pid})", Role.OTHER)
-    return ring

@@ -41,7 +41,7 @@ With --replay, play a recording in the dashboard.
   kvtop view out.kvtop --start 0:20 --end 0:40
   kvtop view out.kvtop --replay
   kvtop view /var/lib/kvtop --at 03:12           a directory of kvtop watch
-  kvtop view 'http://localhost:6060/debug/pprof/profile?seconds=10'
+  curl -fsS 'http://localhost:6060/debug/pprof/profile?seconds=10' | kvtop view -
   perf script | kvtop view -
 """
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from math import inf
+from pathlib import Path
 
 from kvtop.analysis.function_tables import shown_stacks
 from kvtop.analysis.hot_path import HotPathFinder, hot_paths_for
@@ -28,7 +29,6 @@ from kvtop.config.settings import UsageError
 from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.events import MarkerKind, SampleBatch, StackSample
 from kvtop.formats.model import ReadOptions, RecordedProfile
-from kvtop.formats.read import public_name, short_name
 from kvtop.formats.url import is_clickhouse_url
 from kvtop.loader import load_profile
 from kvtop.profile.code_origin import is_compiled_python, is_package_code
@@ -178,7 +178,7 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     profile = load_profile(
         path, ReadOptions(event=selection.event), samples.extend, needs_samples=False
     )
-    shown_path = safe_text(public_name(path), 200)
+    shown_path = safe_text(path, 200)
     if profile.is_difference:
         raise UsageError(f"{shown_path} is a differential profile; compare the original ones.")
     if selection.targets and not isinstance(profile, RecordedProfile):
@@ -197,7 +197,7 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     else:
         whole = Block(profile.duration, profile)
         whole.samples_per_weight = profile.sample_count / (whole.samples or 1)
-        run = Run(short_name(path), whole, [whole], [replace(whole)], notes=profile.notes)
+        run = Run(Path(path).name, whole, [whole], [replace(whole)], notes=profile.notes)
 
     meta = profile.meta
     run.unit, run.event, run.period = meta.unit, meta.event, profile.period
@@ -222,7 +222,7 @@ def _timing(profile: Profile, selection: Selection) -> Timing | None:
         return None
     if isinstance(profile, RecordedProfile):
         return command_timing(profile.state, native_stacks_only=selection.everything)
-    if selection.per_run or profile.is_whole_run:
+    if selection.per_run:
         return profile_timing(profile)
     return None
 
@@ -259,7 +259,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
     start, run_start = start + selection.skip, run_start + selection.skip
     if max(start, run_start) >= min(end, run_end):
         advice = "reduce --skip" if selection.skip else "record for longer"
-        raise UsageError(f"{safe_text(public_name(path), 200)} has no data to compare; {advice}.")
+        raise UsageError(f"{safe_text(path, 200)} has no data to compare; {advice}.")
 
     reader = BlockReader(state, selection, profile.meta.event)
     ranges = list(pairwise(block_boundaries(start, end)))
@@ -272,9 +272,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
     blocks = [complete[time_range] for time_range in ranges if time_range in complete]
     stack_blocks = [complete[time_range] for time_range in stack_ranges if time_range in complete]
     if not blocks or not stack_blocks:
-        raise UsageError(
-            f"every block of {safe_text(public_name(path), 200)} has a gap; record it again."
-        )
+        raise UsageError(f"every block of {safe_text(path, 200)} has a gap; record it again.")
 
     notes = list(profile.notes if recording is None else recording.notes)
     if evidence := explain_slow_requests(state, start, end).evidence:
@@ -285,7 +283,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
         notes.append(f"{dropped} of {len(ranges)} blocks have gaps in their samples")
     whole = reader.whole(run_start, run_end)
     return Run(
-        short_name(path),
+        Path(path).name,
         whole,
         blocks,
         stack_blocks,

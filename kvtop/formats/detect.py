@@ -22,13 +22,12 @@ MALFORMED_DATA_ERRORS = (
 
 _SUPPORTED_FORMATS = (
     "kvtop recordings and SVGs, folded stacks (including py-spy's and austin's), perf.data, "
-    "perf script output, speedscope and Firefox Profiler JSON, pprof, cProfile, Node.js's "
-    "cpuprofile files, and SVGs from flamegraph.pl, inferno and py-spy"
+    "perf script output, speedscope and pprof"
 )
 INPUT_FORMATS_HELP = fill(
     f"Reads {_SUPPORTED_FORMATS}. The format is detected from the content, which may be gzipped. "
-    "FILE may also be the http(s) URL of a Go program's /debug/pprof/ endpoint, or "
-    "clickhouse://HOST/DB?service=NAME&from=1h for the hosts of kvtop watch --push.",
+    "FILE may also be clickhouse://HOST/DB?service=NAME&from=1h for the hosts of "
+    "kvtop watch --push.",
     96,
 )
 """A paragraph for the ``--help`` of the commands that read profiles."""
@@ -54,14 +53,8 @@ class Format(StrEnum):
     PERF_SCRIPT = "perf-script"
     SVG = "svg"
     """kvtop's own flamegraph, which embeds the whole profile."""
-    FLAMEGRAPH = "flamegraph.pl"
-    """A flamegraph from flamegraph.pl, inferno or py-spy."""
     SPEEDSCOPE = "speedscope"
     PPROF = "pprof"
-    FIREFOX = "firefox"
-    CPROFILE = "cprofile"
-    CPUPROFILE = "cpuprofile"
-    """V8's format, from Node.js or Chrome."""
     RECORDING = "recording"
 
 
@@ -80,7 +73,11 @@ _UNSUPPORTED_MAGIC = {
     ),
     rb"go 1\.\d+ trace\0": "it is a Go execution trace: convert it with go tool trace -pprof",
     rb"Nettrace": "it is a .NET trace: convert it with dotnet-trace convert --format speedscope",
-    rb"v8-version,\d": "it is the log of node --prof: record with node --cpu-prof instead",
+    rb"v8-version,\d": "it is the log of node --prof: read it with node --prof-process",
+    # A marshalled dictionary that is empty, or whose first key is a tuple of three.
+    rb"[{\xfb]([()\xa8\xa9]\x03|0\Z)": (
+        "it is a cProfile file: open it with snakeviz or python -m pstats"
+    ),
     rb"\xfd7zXZ\0": "it is compressed: decompress it with xzcat first",
     rb"\x28\xb5\x2f\xfd": "it is compressed: decompress it with zstdcat first",
     rb"BZh\d1AY&SY": "it is compressed: decompress it with bzcat first",
@@ -90,13 +87,10 @@ _UNSUPPORTED_MAGIC = {
 # These two are strict, because a folded stack can start with <module>, {lambda} or [unknown].
 _MARKUP_START = re.compile(rb"(?i)<(\?xml|!doctype|!--|(svg|html)[\s>])")
 _JSON_START = re.compile(rb'\{\s*("[^"]*"\s*:|\}\s*\Z)|\[\s*(\{\s*"|\]\s*\Z)')
-_CHROME_JSON_KEY = re.compile(rb'"traceEvents"|"nodes"|"ph"\s*:\s*"')
-_CHROME_TRACE_KEY = re.compile(rb'"(traceEvents|ph)"\s*:')
 _CPUPROFILE_KEYS = re.compile(rb'"nodes"\s*:'), re.compile(rb'"callFrame"\s*:')
+_CHROME_JSON_KEY = re.compile(rb'"traceEvents"|"nodes"|"ph"\s*:\s*"')
 # In Firefox's unprocessed format, megabytes of markers can precede the first stack table.
-_FIREFOX_KEY = re.compile(rb'"(stackTable|markerSchema|stackwalk)"')
-# A marshalled dictionary that is empty, or whose first key is a tuple of three.
-_CPROFILE_START = re.compile(rb"[{\xfb]([()\xa8\xa9]\x03|0\Z)")
+_FIREFOX_KEY = re.compile(rb'"(preprocessedProfileVersion|stackTable|markerSchema|stackwalk)"\s*:')
 _ASYNC_PROFILER_HTML = re.compile(rb"async-profiler|const cpool = |<canvas id='canvas'")
 _PPROF_INDEX_TITLE = b"<title>/debug/pprof/</title>"
 # The tags of the fields of pprof's Profile message: the field's number, then its wire type.
@@ -146,8 +140,6 @@ def detect(head: bytes, was_gzipped: bool = False) -> Format:
     for magic, advice in _UNSUPPORTED_MAGIC.items():
         if re.match(magic, head):
             raise UnknownFormatError(advice)
-    if _CPROFILE_START.match(head):
-        return Format.CPROFILE
     text = head.lstrip()
     if _MARKUP_START.match(text):
         return _detect_markup(text)
@@ -205,19 +197,22 @@ def _detect_markup(text: bytes) -> Format:
             "it is async-profiler's HTML: convert it with jfrconv -o collapsed first"
         )
     if b"<svg" in text:
-        return Format.FLAMEGRAPH
+        raise UnknownFormatError(
+            "it is an SVG from another program: open it in a browser, or give kvtop the folded "
+            "stacks that it was drawn from"
+        )
     raise UnknownFormatError("it is a report from another program: open the profile it was made of")
 
 
 def _detect_json(text: bytes) -> Format:
-    if b'"preprocessedProfileVersion"' in text:
-        return Format.FIREFOX
-    if all(key.search(text) for key in _CPUPROFILE_KEYS) and not _CHROME_TRACE_KEY.search(text):
-        return Format.CPUPROFILE
+    if _FIREFOX_KEY.search(text):
+        raise UnknownFormatError("it is a Firefox Profiler file: open it in profiler.firefox.com")
+    if all(key.search(text) for key in _CPUPROFILE_KEYS):
+        raise UnknownFormatError(
+            "it is a profile of Node.js or Chrome: open it in Chrome's DevTools or speedscope.app"
+        )
     if b"speedscope" in text or b'"shared"' in text:
         return Format.SPEEDSCOPE
-    if _FIREFOX_KEY.search(text):
-        return Format.FIREFOX
     if _CHROME_JSON_KEY.search(text):
         raise UnknownFormatError(UNSUPPORTED_JSON_MESSAGE)
     if text.startswith(_RECORDING_START):

@@ -12,7 +12,6 @@ from kvtop.events import ON_CPU, StackSample, is_cpu_time
 from kvtop.formats.detect import Format
 from kvtop.formats.svg.write import DEFAULT_VIEW, SvgView
 from kvtop.profile.model import Profile, Split
-from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import MAX_STACK_BYTES
 
 if TYPE_CHECKING:
@@ -46,8 +45,6 @@ class WriteOptions:
 
     split: Split = Split.COMMAND
     view: SvgView = DEFAULT_VIEW
-    timed_samples: SampleRing | None = None
-    """The individual samples, for formats that can store their times."""
 
 
 @dataclass(frozen=True, slots=True)

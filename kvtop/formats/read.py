@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import os
 import shutil
 import sys
@@ -14,9 +13,6 @@ from pathlib import Path
 from typing import IO
 
 from kvtop import __version__
-from kvtop.formats import url
-from kvtop.formats.cprofile import read_cprofile
-from kvtop.formats.cpuprofile import read_cpuprofile
 from kvtop.formats.detect import (
     GZIP_MAGIC,
     HEAD_SIZE,
@@ -25,7 +21,6 @@ from kvtop.formats.detect import (
     detect,
     is_recording,
 )
-from kvtop.formats.firefox import read_firefox
 from kvtop.formats.folded import (
     read_folded,
     sample_count_of,
@@ -37,7 +32,6 @@ from kvtop.formats.model import ProfileError, ReadOptions, RecordedProfile, Samp
 from kvtop.formats.pprof import read_pprof
 from kvtop.formats.speedscope import read_speedscope
 from kvtop.formats.streams import as_utf8, gunzipped, metered
-from kvtop.formats.svg.read import read_flamegraph_svg
 from kvtop.formats.svg.write import read_svg
 from kvtop.profile.differences import decreases_and_increases
 from kvtop.profile.model import Profile, ProfileMeta
@@ -60,7 +54,7 @@ def open_profile(
     sink: SampleSink | None = None,
     needs_samples: bool = True,
 ) -> Profile:
-    """Read a profile from a file or a pprof URL, or from standard input if the name is "-".
+    """Read a profile from a file, or from standard input if the name is "-".
 
     Raises ProfileError if it cannot be read or has no samples. Unless the caller ``needs_samples``,
     a recording may lack them: it still has other metrics.
@@ -83,34 +77,19 @@ def open_profile(
         _require_samples(profile, name, options)
     if profile.is_difference:
         profile.notes.append(_difference_note(profile))
-    title = profile.meta.title or ("" if name == STDIN else short_name(name))
+    title = profile.meta.title or ("" if name == STDIN else Path(name).name)
     profile.meta = replace(profile.meta, title=title, version=profile.meta.version or __version__)
     return profile
 
 
-def public_name(name: str) -> str:
-    """Return an input's path, or its URL without credentials."""
-    return url.public_url(name) if url.is_url(name) else name
-
-
-def short_name(name: str) -> str:
-    """Return what titles call an input: a file's base name, or a URL without credentials."""
-    return url.public_url(name) if url.is_url(name) else Path(name).name
-
-
 def _display_name(name: str) -> str:
-    return "standard input" if name == STDIN else safe_text(public_name(name), 200)
+    return "standard input" if name == STDIN else safe_text(name, 200)
 
 
 def _open(name: str) -> AbstractContextManager[IO[bytes]]:
     if name == STDIN:
         return nullcontext(sys.stdin.buffer)
-    if not url.is_url(name):
-        return Path(name).open("rb")
-    seconds = url.recording_seconds(name)
-    if seconds and sys.stderr.isatty():
-        print(f"kvtop: recording {_display_name(name)} for {seconds} s.", file=sys.stderr)
-    return io.BytesIO(url.download(name))
+    return Path(name).open("rb")
 
 
 def _require_samples(profile: Profile, name: str, options: ReadOptions) -> None:
@@ -174,11 +153,6 @@ def _prepare_input(name: str, file: IO[bytes], forced_format: Format | None) -> 
         )
     head, rest = as_utf8(head, rest)
     input_format = forced_format or detect(head, is_gzipped)
-    if url.is_url(name):
-        # Some other readers run perf or open further files, which a server must not bring about.
-        if input_format is not Format.PPROF:
-            raise ValueError("only pprof is read from a URL; download the file and open that")
-        return _Input(name, input_format, head, rest, file, can_reopen=False)
     can_reopen = name != STDIN and Path(name).is_file() and not is_gzipped
     return _Input(name, input_format, head, rest, file, can_reopen)
 
@@ -262,16 +236,9 @@ def _read_folded_difference(
     return deltas
 
 
-def _read_kvtop_svg(source: _Input, table: StackTable) -> Profile:
+def _read_svg(source: _Input, table: StackTable) -> Profile:
     counts, meta = read_svg(source.read_text(), table)
     return Profile(table, meta, {Origin(): counts})
-
-
-def _read_other_svg(source: _Input, table: StackTable) -> Profile:
-    counts, unit, title = read_flamegraph_svg(source.read_text(), table)
-    groups, unit = integer_weights({"": counts}, unit)
-    notes = ["frames that were too narrow to draw are missing, and count toward their callers"]
-    return Profile(table, ProfileMeta(title, unit=unit), {Origin(): groups[""]}, notes)
 
 
 def _read_speedscope(source: _Input, table: StackTable) -> Profile:
@@ -284,27 +251,8 @@ def _read_speedscope(source: _Input, table: StackTable) -> Profile:
     return Profile(table, ProfileMeta("", unit=unit), counts_by_thread, notes)
 
 
-def _read_firefox(source: _Input, table: StackTable) -> Profile:
-    text = source.read_text()
-    counts_by_thread, unit, notes = read_firefox(text, table, _read_samply_symbols(source.name))
-    return Profile(table, ProfileMeta("", unit=unit), counts_by_thread, notes)
-
-
-def _read_samply_symbols(profile_name: str) -> str:
-    """Return the symbol file that samply writes next to a profile, or '' if there is none."""
-    for path in Path(profile_name).with_suffix(".syms.json"), Path(f"{profile_name}.syms.json"):
-        if path.is_file():
-            with path.open("rb") as file:
-                return metered(b"", file, compressed=False).read().decode(errors="replace")
-    return ""
-
-
 _SINGLE_EVENT_READERS: dict[Format, Callable[[_Input, StackTable], Profile]] = {
     Format.FOLDED: _read_folded,
-    Format.SVG: _read_kvtop_svg,
-    Format.FLAMEGRAPH: _read_other_svg,
+    Format.SVG: _read_svg,
     Format.SPEEDSCOPE: _read_speedscope,
-    Format.FIREFOX: _read_firefox,
-    Format.CPROFILE: lambda source, table: read_cprofile(source.read_bytes(), table),
-    Format.CPUPROFILE: lambda source, table: read_cpuprofile(source.read_text(), table),
 }

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from math import inf, nextafter
 
-from kvtop.analysis.profiles import Measure, profile_of, timed_samples
-from kvtop.events import TASKS, WALL_CLOCK, StackSample
+from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.events import TASKS, WALL_CLOCK
 from kvtop.formats.model import ProfileError, ReadOptions, RecordedProfile
 from kvtop.formats.perf.samples import other_events_note, unit_of_event, unknown_event_error
 from kvtop.profile.model import CountsByThread, ProfileMeta
@@ -77,11 +77,6 @@ def without_default_labels(state: RunState, threads: CountsByThread) -> CountsBy
         has_default_label = origin.label == default_label(origin.comm, origin.pid)
         result[origin._replace(label="") if has_default_label else origin] = counts
     return result
-
-
-def recorded_samples(profile: RecordedProfile, options: ReadOptions) -> list[StackSample]:
-    """Return perf's samples of all events in the selected time range of a recording."""
-    return timed_samples(profile.state, _time_filter(profile.recording, options))
 
 
 def _time_filter(recording: Recording, options: ReadOptions) -> SampleFilter:

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from enum import StrEnum
 
-from kvtop.formats.firefox import write_firefox, write_firefox_counts
 from kvtop.formats.folded import time_header, write_folded_diff, write_folded_groups
 from kvtop.formats.model import WriteOptions
-from kvtop.formats.perf.samples import unit_of_event
 from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
 from kvtop.formats.svg.diff import write_svg_delta
 from kvtop.formats.svg.write import write_svg
 from kvtop.profile.differences import decreases_and_increases
 from kvtop.profile.model import Profile, total_weight
-from kvtop.profile.ring import SampleRing
 from kvtop.profile.units import split_unit
 
 
@@ -28,7 +25,6 @@ class OutputFormat(StrEnum):
     FOLDED = "folded"
     SPEEDSCOPE = "speedscope"
     PPROF = "pprof"
-    FIREFOX = "firefox"
     TRACE = "trace"
     """For recordings only. It is written by `kvtop.formats.chrome_trace`, not by `render`."""
 
@@ -46,10 +42,9 @@ _FORMAT_BY_SUFFIX = {
     ".speedscope": OutputFormat.SPEEDSCOPE,
     ".pb.gz": OutputFormat.PPROF,
     ".pprof": OutputFormat.PPROF,
-    ".firefox.json": OutputFormat.FIREFOX,
     ".trace.json": OutputFormat.TRACE,
 }
-KNOWN_SUFFIXES = ".html, .md, .svg, .folded, .speedscope.json, .pb.gz, .firefox.json, .trace.json"
+KNOWN_SUFFIXES = ".html, .md, .svg, .folded, .speedscope.json, .pb.gz, .trace.json"
 """The preferred suffix of each format, for help and error messages."""
 
 
@@ -77,9 +72,7 @@ def render(
         return _render_folded(profile, options).encode()
     if output_format is OutputFormat.SPEEDSCOPE:
         return _render_speedscope(profile, options).encode()
-    if output_format is OutputFormat.PPROF:
-        return write_pprof(profile, options.split)
-    return _render_firefox(profile, options).encode()
+    return write_pprof(profile, options.split)
 
 
 def _render_svg(profile: Profile, options: WriteOptions) -> str:
@@ -102,25 +95,3 @@ def _render_speedscope(profile: Profile, options: WriteOptions) -> str:
     groups = profile.positive_groups(options.split)
     exporter = f"kvtop {profile.meta.version}".strip()
     return write_speedscope(groups, profile.table, profile.meta.title, profile.meta.unit, exporter)
-
-
-def _render_firefox(profile: Profile, options: WriteOptions) -> str:
-    """Write individual samples if they add up to the exported weights, else only the counts."""
-    ring = options.timed_samples
-    if ring is not None:
-        if profile.total == len(ring):
-            # The counts differ if they were weighted, because the sampling rate has changed.
-            unit = unit_of_event(profile.meta.event, by_period=True)
-            is_weighted = profile.counts != ring.stack_counts()
-            return _render_firefox_samples(profile, ring, unit if is_weighted else "")
-        if profile.total == sum(sample.period for sample, _, _ in ring.iter_samples()):
-            return _render_firefox_samples(profile, ring, period_unit=profile.meta.unit)
-    return write_firefox_counts(
-        profile.groups(options.split), profile.table, profile.meta.title, profile.meta.unit
-    )
-
-
-def _render_firefox_samples(profile: Profile, ring: SampleRing, period_unit: str) -> str:
-    wall_offset = profile.start - (ring.first_time or 0.0) if profile.start else 0.0
-    interval = profile.duration / max(len(ring), 1)
-    return write_firefox(ring, profile.meta.title, wall_offset, interval, period_unit)

@@ -100,8 +100,6 @@ class Profile:
     """The seconds that the samples cover, or 0 if unknown."""
     period: float = 0.0
     """The mean number of events per sample (nanoseconds for cpu-clock), or 0 if unknown."""
-    is_whole_run: bool = False
-    """Whether the format covers a program from its start to its end, so that totals compare."""
     samples_by_thread: CountsByThread = field(default_factory=dict)
     """The number of samples behind each weight, if the weights are times and it is known."""
     nanoseconds_by_thread: CountsByThread = field(default_factory=dict)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cached_property
+from pathlib import Path
 
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.events import WALL_CLOCK
 from kvtop.fleet.clickhouse.read import FleetDetails, FleetProfile
 from kvtop.formats.model import RecordedProfile, measures_cpu_time
-from kvtop.formats.read import public_name, short_name
 from kvtop.formats.run import without_default_labels
 from kvtop.loader import load_profile
 from kvtop.profile.model import Profile
@@ -119,7 +119,7 @@ def report_input(path: str, profile: Profile) -> ReportInput:
         # The URL can be shown, because one with credentials is refused.
         reader = profile.reader
         return ReportInput(path, reader.query.title, profile, fleet=reader.details())
-    source = ReportInput(public_name(path), short_name(path), profile)
+    source = ReportInput(path, Path(path).name, profile)
     if isinstance(profile, RecordedProfile):
         state, recording = profile.state, profile.recording
         # Include the targets that exited before the recording ended.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import marshal
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -481,24 +480,6 @@ def test_all_formats_have_the_same_headline(diff: Diff, output_format: str) -> N
 
 def test_the_flamegraph_compares_absolute_time(diff: Diff) -> None:
     assert "200.00 ms → 1800.00 ms" in diff(GOOD, SLOW, "--format", "svg")[1]
-
-
-def test_cprofile_files_are_compared_in_seconds_without_a_sampling_error(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def cprofile(name: str, **seconds: float) -> str:
-        stats: dict[object, object] = {
-            ("/srv/app.py", LINE, function): (1, 1, time, time, {})
-            for function, time in seconds.items()
-        }
-        (tmp_path / name).write_bytes(marshal.dumps(stats))
-        return str(tmp_path / name)
-
-    main(["diff", cprofile("a", load=1.0, parse=0.5), cprofile("b", load=1.0, parse=2.5)])
-
-    output = capsys.readouterr().out
-    assert output.startswith("3.5 s instead of 1.5 s; parse (app.py:7) added 2.0 s.")
-    assert "p =" not in output and "p <" not in output
 
 
 def test_compiled_python_is_not_taken_for_unsymbolized_code(tmp_path: Path) -> None:

@@ -66,7 +66,7 @@ def test_perf_script_through_a_pipe_becomes_an_svg() -> None:
 
 
 def test_one_input_gives_several_outputs(tmp_path: Path) -> None:
-    names = ["a.svg", "a.folded", "a.speedscope.json", "a.pb.gz", "a.firefox.json"]
+    names = ["a.svg", "a.folded", "a.speedscope.json", "a.pb.gz"]
     outputs = [part for name in names for part in ("-o", tmp_path / name)]
     result = flame(write_input(tmp_path), *outputs)
     assert (result.returncode, result.stdout, result.stderr) == (0, b"", b"")
@@ -74,18 +74,6 @@ def test_one_input_gives_several_outputs(tmp_path: Path) -> None:
     for name in ("a.svg", "a.speedscope.json", "a.pb.gz"):
         round_trip = flame(tmp_path / name, "--to", "folded")
         assert round_trip.stdout.decode().splitlines() == sorted(FOLDED.splitlines()), name
-    firefox = json.loads((tmp_path / "a.firefox.json").read_text())
-    assert sum(firefox["threads"][0]["samples"]["weight"]) == 45
-
-
-def test_firefox_output_honours_the_weight_option(tmp_path: Path) -> None:
-    text = b"".join(b"p 7/8 %d.5: 2000000 cpu-clock: \n" % n + FRAMES for n in (100, 101))
-    path = tmp_path / "in.txt"
-    path.write_bytes(text)
-    out = tmp_path / "a.firefox.json"
-    assert main(["flame", str(path), "--weight", "period", "-o", str(out)]) == 0
-    (thread,) = json.loads(out.read_text())["threads"]
-    assert (thread["samples"]["weight"], thread["samples"]["weightType"]) == ([2, 2], "tracing-ms")
 
 
 def test_only_and_exclude_choose_stacks(tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 
@@ -12,19 +11,6 @@ from kvtop.cli.main import main
 from kvtop.events import SampleBatch, StackSample
 from kvtop.profile.stacks import StackTable
 from tests.factories.recordings import STARTED, write
-
-PERF_FRAMES = "\t4005d0 leaf+0x10 (/bin/x)\n\t4004b0 main+0x3 (/bin/x)\n\n"
-
-
-def test_firefox_profile_has_the_times_that_perf_recorded(tmp_path: Path) -> None:
-    source, output = tmp_path / "perf.txt", tmp_path / "a.firefox.json"
-    source.write_text("".join(f"p 7/8 {at}.5: 1 cycles: \n{PERF_FRAMES}" for at in (100, 101, 103)))
-
-    assert main(["flame", str(source), "-o", str(output)]) == 0
-
-    (thread,) = json.loads(output.read_text())["threads"]
-    assert thread["samples"]["time"] == [0, 1000, 3000]
-    assert (thread["pid"], thread["tid"]) == ("7", 8)
 
 
 def test_equal_times_in_different_units_are_no_change(tmp_path: Path) -> None:

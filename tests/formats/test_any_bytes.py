@@ -29,10 +29,9 @@ from tests.factories.recordings import STARTED, write
 from tests.factories.stacks import stack
 from tests.formats.test_chrome_trace import events
 from tests.formats.test_foreign_profiles import CASES, evented, speedscope
-from tests.formats.test_svg_read import PICTURE, drawn
 from tests.profiles import profile_from
 
-SEEDS = [data for data, _, _ in CASES.values()] + [drawn(PICTURE).encode()]
+SEEDS = [data for data, _, _ in CASES.values()]
 SPECIAL_BYTES = [
     b"\0", b"\n", b"\n\n", b"\t", b" ", b";", b":", b"1", b"9" * 30, b"-",
     b"(", b")", b"[", b"{", b'"',

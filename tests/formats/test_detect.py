@@ -42,9 +42,7 @@ def test_every_format_that_kvtop_writes_is_detected(stacks: Stacks) -> None:
         (b"x 1 [000] 1.5:  100 cycles:u: \n\t 4005 main+0x3 (/bin/x)\n\n", Format.PERF_SCRIPT),
         (b"x 1/2 1.5: cycles:  4005 main (/bin/x)\n", Format.PERF_SCRIPT),
         (b"# ========\n# hostname : h\n", Format.PERF_SCRIPT),
-        (b"<?xml version='1.0'?><!DOCTYPE svg><svg width='1200'>", Format.FLAMEGRAPH),
         (b'  {"$schema": "https://www.speedscope.app/x"}', Format.SPEEDSCOPE),
-        (b'{"meta":{"preprocessedProfileVersion":47}}', Format.FIREFOX),
     ],
 )
 def test_formats_of_other_programs_are_detected(head: bytes, expected: Format) -> None:

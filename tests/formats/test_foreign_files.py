@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
@@ -15,11 +14,10 @@ from kvtop.formats.model import ProfileError, ReadOptions
 from kvtop.formats.read import open_profile
 from kvtop.profile.model import Profile, Split
 from tests.formats.test_any_bytes import assert_read_or_rejected, damaged, try_open
-from tests.formats.test_foreign_profiles import firefox, pprof, sampled, speedscope
+from tests.formats.test_foreign_profiles import pprof, sampled, speedscope
 from tests.formats.test_pprof import PROFILE
 
 FILES = Path(__file__).parent.parent / "fixtures" / "foreign"
-GECKO = (FILES / "firefox-raw.json").read_bytes()
 SAMPLES = {"samples": "count"}
 
 
@@ -38,7 +36,6 @@ def folded(profile: Profile, split: Split = Split.NONE) -> list[str]:
     [
         ("last-type-empty.pb.gz", ["main;serve;parse 30000000", "main;serve;send 10000000"]),
         ("period-first.pb", ["main;parse 30000000", "main;send 10000000"]),
-        ("firefox-raw.json", ["(root);main 1", "(root);main;parse 2"]),
         ("half-named.pb.gz", ["main;[libalpha.so] 6", "main;[libbeta.so] 4", "main;named 2"]),
         (
             "bcc-java.folded",
@@ -88,7 +85,7 @@ def test_a_file_is_refused_with_the_way_out(name: str, way_out: str) -> None:
         (b"<!DOCTYPE html><!-- async-profiler --><svg></svg><canvas></canvas>", "jfrconv"),
         (b"go 1.19 trace\0\0\0A\0", "go tool trace"),
         (b"Nettrace\x14\0\0\0!FastSerialization.1", "dotnet-trace convert"),
-        (b"v8-version,11,3,244,8,-node.33,0\n", "--cpu-prof"),
+        (b"v8-version,11,3,244,8,-node.33,0\n", "--prof-process"),
     ],
 )
 def test_other_outputs_of_profilers_are_refused_with_the_way_out(head: bytes, way_out: str) -> None:
@@ -169,34 +166,6 @@ def test_a_function_in_the_global_namespace_is_its_own_frame() -> None:
     assert folded(read(b"main;::parse 3\n")) == ["main;::parse 3"]
 
 
-def test_child_processes_of_a_gecko_profile_are_read() -> None:
-    parent, child = json.loads(GECKO), json.loads(GECKO)
-    child["threads"][0] |= {"pid": 400, "tid": 400}
-    profile = read(json.dumps(parent | {"processes": [child]}).encode())
-
-    assert list(profile.groups(Split.PROCESS)) == ["GeckoMain (321)", "GeckoMain (400)"]
-
-
-def test_gecko_locations_are_split_into_name_and_place() -> None:
-    data = GECKO.replace(b'"main"', b'"main (in libxul.so) + 12"')
-    profile = read(data.replace(b'"parse"', b'"parse (https://x.test/a.js:3:9)"'))
-    frames = map(profile.table.frame, range(profile.table.frame_count))
-
-    assert {(frame.symbol, frame.object, frame.file) for frame in frames} >= {
-        ("main", "libxul.so", ""),
-        ("parse", "", "https://x.test/a.js"),
-    }
-
-
-def test_a_gecko_profile_with_a_long_start_is_detected() -> None:
-    assert detect(GECKO[: GECKO.index(b'"samples"')]) is Format.FIREFOX
-
-
-def test_a_processed_profile_with_a_string_table_is_read() -> None:
-    data = firefox({"stack": [1]}, shared=False).replace(b"stringArray", b"stringTable")
-    assert folded(read(data)) == ["a;b 1"]
-
-
-@given(damaged(GECKO, (FILES / "period-first.pb").read_bytes()))
+@given(damaged((FILES / "period-first.pb").read_bytes()))
 def test_a_damaged_file_is_read_or_rejected(data: bytes) -> None:
     assert_read_or_rejected(data)

@@ -82,31 +82,6 @@ def evented(text: str, end: float = 0) -> dict[str, object]:
     return {"type": "evented", "events": events, "endValue": end}
 
 
-def firefox(samples: Mapping[str, object], *, shared: bool) -> bytes:
-    """Build a Firefox profile with the stacks ``a``, ``a;b`` and ``a;f (c.py:7)``.
-
-    With ``shared`` the threads share their tables, as in newer versions of the format.
-    """
-    strings = ["a", "b", "f", "/x/c.py", "libx.so"]
-    functions = {"name": [0, 1, 2], "resource": [0, -1, -1]}
-    tables: dict[str, object] = {
-        "stringArray": strings,
-        "resourceTable": {"name": [4]},
-        "frameTable": {"func": [0, 1, 2], "line": [None, None, 7]},
-        "stackTable": {"frame": [0, 1, 2], "prefix": [None, 0, 0]},
-        "funcTable": functions | {"fileName": [None, None, 3]},
-    }
-    if shared:
-        tables["stackTable"] = {"frame": [0, 1, 2], "prefixOffset": [0, 1, 2]}
-        tables["funcTable"] = functions | {"source": [None, None, 0]}
-        tables["sources"] = {"filename": [3]}
-    thread = {"name": "t", "pid": "12.1", "tid": 13, "samples": samples}
-    data = {"meta": {"preprocessedProfileVersion": 70 if shared else 47}}
-    if shared:
-        return json.dumps(data | {"shared": tables, "threads": [thread]}).encode()
-    return json.dumps(data | {"threads": [thread | tables]}).encode()
-
-
 def perf(*samples: str) -> bytes:
     """Build ``perf script`` output from samples of the form ``comm pid/tid event;root;leaf``."""
     text = ""
@@ -248,16 +223,6 @@ CASES: dict[str, tuple[bytes, list[Stack], str]] = {
         [("a", 8)],
         "ms",
     ),
-    "Firefox samples without a stack": (
-        firefox({"stack": [1, None, 2, 1], "weight": None}, shared=False),
-        [("t", 1), ("t;a;b", 2), ("t;a;f (/x/c.py:7)", 1)],
-        "samples",
-    ),
-    "Firefox times with shared tables": (
-        firefox({"stack": [0, 1], "weight": [1.5, 3], "weightType": "tracing-ms"}, shared=True),
-        [("t;a", 1_500_000), ("t;a;b", 3_000_000)],
-        "ns",
-    ),
     # pprof's drop_frames, keep_frames and labels.
     "dropped functions": (
         pprof([("a;malloc;b", [4]), ("a;c", [1])], INUSE, drop="malloc|free"),
@@ -315,7 +280,7 @@ def test_stacks_and_unit_are_read_correctly(case: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize(
     "output_format",
-    [OutputFormat.SVG, OutputFormat.PPROF, OutputFormat.SPEEDSCOPE, OutputFormat.FIREFOX],
+    [OutputFormat.SVG, OutputFormat.PPROF, OutputFormat.SPEEDSCOPE],
 )
 def test_every_output_format_keeps_the_total_weight(
     case: str, output_format: OutputFormat, tmp_path: Path
@@ -330,7 +295,7 @@ def test_every_output_format_keeps_the_total_weight(
     assert sum(weight for _, weight in stacks_of(read_back)) == pytest.approx(total)
 
 
-# speedscope and Firefox support only times and bytes.
+# speedscope supports only times and bytes.
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("output_format", [OutputFormat.SVG, OutputFormat.PPROF])
 def test_svg_and_pprof_keep_the_unit(
@@ -338,14 +303,6 @@ def test_svg_and_pprof_keep_the_unit(
 ) -> None:
     data, _, unit = CASES[case]
     assert open_bytes(export(open_bytes(data, tmp_path), output_format), tmp_path).meta.unit == unit
-
-
-@pytest.mark.parametrize("case", CASES)
-def test_every_firefox_sample_has_a_stack(case: str, tmp_path: Path) -> None:
-    """The viewer would leave a sample without one out of its totals."""
-    data, _, _ = CASES[case]
-    threads = json.loads(export(open_bytes(data, tmp_path), OutputFormat.FIREFOX))["threads"]
-    assert not any(None in thread["samples"]["stack"] for thread in threads)
 
 
 DIFFERENCES = {

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from kvtop.formats.detect import UnknownFormatError, detect
 from kvtop.formats.pprof import InvalidPprofError, read_pprof, write_pprof
 from kvtop.formats.speedscope import read_speedscope
-from kvtop.formats.svg.read import read_flamegraph_svg
 from kvtop.formats.svg.write import InvalidSvgError, read_svg
 from kvtop.profile.model import ProfileMeta
 from kvtop.profile.stacks import StackTable
@@ -67,12 +66,6 @@ def test_invalid_speedscope_file_is_rejected(text: str) -> None:
 def test_svg_without_a_valid_embedded_profile_is_rejected(text: str) -> None:
     with pytest.raises(InvalidSvgError):
         read_svg(text, StackTable())
-
-
-@given(st.text(max_size=200))
-def test_svg_without_frames_is_not_a_flamegraph(text: str) -> None:
-    with pytest.raises(ValueError, match="not a flamegraph"):
-        read_flamegraph_svg(f"<svg>{text}", StackTable())
 
 
 @pytest.mark.parametrize("prefix", [b"", b"\x1f\x8b"], ids=["plain", "gzip magic"])

@@ -19,7 +19,6 @@ from tests.factories.stacks import symbols_of
 from tests.formats.test_foreign_profiles import perf, pprof
 from tests.formats.test_perf_text import FRAMES, HEADER, HEADS
 from tests.formats.test_pprof import PROFILE
-from tests.formats.test_svg_read import PICTURE, drawn
 from tests.profiles import profile_from
 
 FOLDED = "_start;main;work 3\n_start;main;rest 1\n"
@@ -205,7 +204,7 @@ def test_the_advice_for_truncated_stacks_depends_on_the_call_graph_mode(
         (b'{"shared": {"frames": []}, "profiles": [3]}', "speedscope"),
         (b'{"meta": {"preprocessedProfileVersion": 47}}', "Firefox Profiler"),
         (b'<svg class="kvtop"></svg>', "no embedded profile"),
-        (b"<svg><circle/></svg>", "not a flamegraph"),
+        (b"<svg><circle/></svg>", "in a browser"),
         (b"\x1f\x8b\x08 broken", "damaged"),
         (b"\xfd7zXZ\0\0\4", "xzcat"),
         (b"\x0a\x04\x08\x01\x10\x02\0", "pprof"),
@@ -254,13 +253,6 @@ def test_two_weights_per_line_are_read_as_a_difference(tmp_path: Path) -> None:
 def test_a_difference_of_equal_weights_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ProfileError, match="nothing differs"):
         open_profile(write_file(tmp_path, "a", "a;b 10 10\na;c 1 1\n"))
-
-
-def test_a_foreign_flamegraph_opens_with_a_note_about_narrow_frames(tmp_path: Path) -> None:
-    profile = open_profile(write_file(tmp_path, "x.svg", drawn(PICTURE)))
-    assert symbols(profile)[""] == {("main", "f&<int>"): 60, ("main",): 30, ("idle",): 10}
-    assert (profile.meta.title, profile.meta.unit) == ("Flame Graph", "samples")
-    assert any("too narrow" in note for note in profile.notes)
 
 
 def test_a_process_has_the_name_of_its_main_thread(tmp_path: Path) -> None:

@@ -26,7 +26,6 @@ from kvtop.events import (
 from kvtop.formats.detect import Format, UnknownFormatError, detect
 from kvtop.formats.model import ProfileError, ReadOptions
 from kvtop.formats.read import open_profile
-from kvtop.formats.run import recorded_samples
 from kvtop.profile.model import Split
 from kvtop.profile.stacks import StackTable
 from tests.factories.recordings import META, RUN, STARTED, write
@@ -107,9 +106,7 @@ def test_a_time_range_selects_samples(file: Path) -> None:
     assert symbols(open_profile(str(file), ReadOptions(start=4, end=7))) == {
         "": {APPLY: 1, SEND: 1}
     }
-    late = ReadOptions(start=7.5)
-    samples = recorded_samples(open_profile(str(file), late), late)
-    assert [sample.time - STARTED for sample in samples] == [8, 9]
+    assert open_profile(str(file), ReadOptions(start=7.5)).total == 1
     with pytest.raises(ProfileError, match="no samples in that time"):
         open_profile(str(file), ReadOptions(start=60))
 

@@ -15,7 +15,6 @@ from kvtop.formats.write import OutputFormat, format_for_filename
         ("x/a.folded", OutputFormat.FOLDED),
         ("a.speedscope.json", OutputFormat.SPEEDSCOPE),
         ("a.pb.gz", OutputFormat.PPROF),
-        ("a.firefox.json", OutputFormat.FIREFOX),
         ("a.json", None),
         ("svg", None),
     ],

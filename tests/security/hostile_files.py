@@ -13,7 +13,6 @@ from tests.factories.recordings import META, STARTED
 
 MB = 1 << 20
 START_NS = int(STARTED * 1e9)
-SVG_HEAD = b'<?xml version="1.0"?><svg xmlns="http://www.w3.org/2000/svg">'
 SPEEDSCOPE_HEAD = b'{"$schema": "https://www.speedscope.app/file-format-schema.json", "shared": '
 
 
@@ -50,22 +49,6 @@ def _staircase_speedscope() -> bytes:
     profile = {"type": "evented", "startValue": 0, "events": events}
     text = json.dumps({"shared": {"frames": [{"name": "f"}]}, "profiles": [profile]})
     return gzip.compress(text.encode())
-
-
-def _firefox_with_one_deep_stack() -> bytes:
-    depth = 30_000
-    thread = {
-        "name": "t",
-        "pid": 1,
-        "tid": 1,
-        "samples": {"stack": list(range(depth))},
-        "stackTable": {"prefixOffset": [0] + [1] * (depth - 1), "frame": [0] * depth},
-        "frameTable": {"func": [0], "line": [None]},
-        "funcTable": {"name": [0], "resource": [-1], "fileName": [None]},
-        "stringArray": ["f"],
-    }
-    profile = {"meta": {"preprocessedProfileVersion": 47}, "threads": [thread]}
-    return gzip.compress(json.dumps(profile).encode())
 
 
 def proto_field(number: int, payload: bytes) -> bytes:
@@ -129,7 +112,6 @@ CAUGHT_BY_READERS: Files = {
     "digits.folded": lambda: b"a;b 1\n" + b"1 " * 150_000 + b"x\n",
     "spaces.perf.txt": lambda: b"app 7/7 1.0: 1 cycles: \n\t1 f (/a)\n\n" + b"a " * 150_000 + b"\n",
     "frame.perf.txt": lambda: b"app 7/7 1.0: 1 cycles: \n\t1 " + b" (/" * 100_000 + b"x\n\n",
-    "titles.svg": lambda: SVG_HEAD + b"<title>" + b" (1 a, %" * 40_000 + b"</title><rect>",
 }
 """Files that a reader's own checks refuse, or that are cheap to read."""
 
@@ -142,18 +124,12 @@ CAUGHT_BY_BUDGET: Files = {
     "objects.speedscope.json.gz": lambda: gzip.compress(
         SPEEDSCOPE_HEAD + b"[" + b"[[[]]]," * (2 * MB) + b"0]}"
     ),
-    "staircase.firefox.json.gz": _firefox_with_one_deep_stack,
     "inlined.pb.gz": lambda: gzip.compress(_pprof(inlined=30_000, depth=30_000)),
     "empty-samples.pb.gz": lambda: gzip.compress(_pprof() + b"\x12\0" * (7 * MB)),
     "clones.folded": lambda: b"a;a" + b".cold" * 60_000 + b"x 1\n",
     "javascript.folded": lambda: b"a;JS:" + b" /" * 150_000 + b" 1\n",
     "long-brackets.perf.txt.gz": lambda: gzip.compress(
         b"app 7/7 1.0: 1 cycles: \n\t1 f (/a)\n\t1 f" + b" [clone " * 120_000 + b"\n\n"
-    ),
-    "long-title.svg.gz": lambda: gzip.compress(
-        SVG_HEAD
-        + b'<title>all (1 samples, 100%)</title><rect x="0" y="0" width="9"/></svg><text '
-        + b'id="title"' * MB
     ),
     "brackets.perf.txt": lambda: b"app 7/7 1.0: 1 cycles: \n\t1 f" + b" [clone " * 40_000 + b"\n\n",
 }
