@@ -22,8 +22,8 @@ from kvtop.diagnosis.hysteresis import stabilize
 from kvtop.diagnosis.machine_snapshot import MachineSnapshot
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.ranking import rank
-from kvtop.diagnosis.rules.base import BottleneckRule, HostRule, Rule
-from kvtop.diagnosis.rules.cluster_load import SlowRequests
+from kvtop.diagnosis.rules import CLUSTER_REQUESTS_RULE
+from kvtop.diagnosis.rules.base import BottleneckRule, Rule
 from kvtop.diagnosis.snapshot import StackQueries, take_snapshot
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.events import WALL_CLOCK, Health, ProcessUsage, ThreadState
@@ -45,11 +45,6 @@ SECONDS_FOR_CLUSTER_PROBLEMS = 10.0
 """Until then, the slowest requests are still those that waited for the nodes to start."""
 SECONDS_OF_MACHINE_MEANS = 12.0
 """A live diagnosis of a machine is about the present. A longer mean would hide a new cause."""
-_HARMLESS_RULES: dict[ClientImpact, tuple[type[Rule], ...]] = {
-    ClientImpact.NONE: (BottleneckRule, HostRule, SlowRequests),
-    ClientImpact.SPIKES: (BottleneckRule,),
-    ClientImpact.THROUGHPUT: (),
-}
 
 
 @dataclass
@@ -228,25 +223,30 @@ def _headline_of(shown: Sequence[Detection]) -> Detection | None:
 
 
 def _add_slow_requests(analysis: Analysis, requests: Explanation) -> None:
-    checks = Evaluation(SlowRequests.id)
+    checks = Evaluation(CLUSTER_REQUESTS_RULE.id)
     analysis.evaluations.append(checks)
-    checks.evidence = evidence = SlowRequests.detect(requests, checks)
+    checks.evidence = evidence = CLUSTER_REQUESTS_RULE.detect(requests, checks)
     if evidence is None:
         return
-    host_is_saturated = any(problem.kind is Kind.CPU_WAIT for problem in analysis.problems)
-    if evidence.cause is ThreadState.RUNNABLE and host_is_saturated:
-        checks.reject("superseded by host-cpu-saturated")
+    saturation = [problem for problem in analysis.problems if problem.kind is Kind.CPU_WAIT]
+    if evidence.cause is ThreadState.RUNNABLE and saturation:
+        checks.reject(f"superseded by {saturation[0].evidence.id}")
     else:
         analysis.problems.append(standalone_detection(evidence, checks))
 
 
 def _drop_what_clients_do_not_notice(analysis: Analysis, impact: ClientImpact) -> None:
     """Apply what kvtop's own stress clients measured, which beats any estimate from sockets."""
-    harmless = _HARMLESS_RULES[impact]
     problems = analysis.problems
-    dropped = [problem for problem in problems if isinstance(problem.evidence, harmless)]
+    dropped = [problem for problem in problems if _is_harmless(problem.evidence, impact)]
     _reject(dropped, "the stress clients do not suffer from it")
     analysis.problems = [problem for problem in problems if problem not in dropped]
+
+
+def _is_harmless(evidence: Rule, impact: ClientImpact) -> bool:
+    if impact is ClientImpact.SPIKES:
+        return isinstance(evidence, BottleneckRule)
+    return impact is ClientImpact.NONE and evidence.needs_impact
 
 
 def _drop_during_cluster_start(analysis: Analysis, scope: Scope) -> None:

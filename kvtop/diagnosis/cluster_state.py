@@ -17,6 +17,7 @@ from kvtop.analysis.client_load import (
 )
 from kvtop.analysis.cluster_health import ClusterHealth, assess_cluster
 from kvtop.analysis.node_functions import NodeFunction
+from kvtop.diagnosis.model import LoadVerdict
 from kvtop.events import MarkerKind
 from kvtop.state.run_state import RunState
 
@@ -55,6 +56,15 @@ class ClusterState:
     """Whether `load` is missing, and the stress clients have missed their rate in every recent
     report."""
     is_host_saturated: bool = False
+
+    @property
+    def load_verdict(self) -> LoadVerdict | None:
+        """Why the cluster cannot be said to cope with its load; None if it can."""
+        if self.load is not None and self.load.is_overloaded:
+            return LoadVerdict.OVERLOADED
+        if self.has_new_load or self.was_below_target:
+            return LoadVerdict.MEASURING
+        return LoadVerdict.SLOW if self.load is not None and self.load.is_slow else None
 
 
 class ClusterMonitor:

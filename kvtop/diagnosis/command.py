@@ -22,11 +22,8 @@ from kvtop.diagnosis.messages.command import part_headline, run_headline
 from kvtop.diagnosis.model import Finding, Kind, Severity, View
 from kvtop.diagnosis.render import render
 from kvtop.diagnosis.rules import BOTTLENECK_RULES
-from kvtop.diagnosis.rules.base import FallbackRule
-from kvtop.diagnosis.rules.busy_loop import BusyPolling
 from kvtop.diagnosis.rules.cpu import SlowImport
-from kvtop.diagnosis.rules.host import HostCpuSaturated
-from kvtop.diagnosis.rules.subprocess import ChildWait, SlowChild
+from kvtop.diagnosis.rules.subprocess import ChildWait
 from kvtop.diagnosis.rules.summary import CommandTime
 from kvtop.diagnosis.statement import Tables
 from kvtop.events import ThreadState
@@ -69,14 +66,11 @@ def command_findings(
     # Whoever profiles a command asks where its own time went, however busy the host was.
     for problem in sorted(others, key=lambda problem: problem.kind is Kind.CPU_WAIT):
         is_minor = _only_says_where(problem) or _is_about_negligible_cpu_time(problem, account)
-        if isinstance(problem.evidence, HostCpuSaturated):
-            share = account.run_queue_seconds / account.seconds
-            is_minor = not problem.evaluation.passes(HostCpuSaturated.MIN_RUN_QUEUE_SHARE, share)
-            problem = replace(problem, evidence=replace(problem.evidence, run_queue_share=share))
-        if is_minor:
+        evidence = problem.evidence.over_whole_run(account, problem.evaluation)
+        if is_minor or evidence is None:
             problem.evaluation.reject("the run hardly waited for it")
         else:
-            findings.append(render(problem, tables))
+            findings.append(render(replace(problem, evidence=evidence), tables))
     return sorted(findings, key=lambda finding: finding.severity is not Severity.CRITICAL)
 
 
@@ -105,7 +99,7 @@ def _only_says_where(problem: Detection) -> bool:
         return False
     if problem.kind in (Kind.LOCK, Kind.GIL):
         return False  # Contention also slows down the threads that are not on the critical path.
-    return isinstance(problem.evidence, FallbackRule | SlowChild)
+    return problem.evidence.only_says_where
 
 
 def _is_about_negligible_cpu_time(problem: Detection, account: RunAccount) -> bool:
@@ -115,7 +109,7 @@ def _is_about_negligible_cpu_time(problem: Detection, account: RunAccount) -> bo
 
 def _explains(problem: Detection, part: RunPart) -> bool:
     state = problem.context.wait.state if problem.context else None
-    if isinstance(problem.evidence, BusyPolling):
+    if problem.evidence.spinning_tids:
         state = ThreadState.ON_CPU
     if state is None or state is not part.state:
         return False

@@ -9,7 +9,6 @@ from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.diagnosis.context import Context
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import Rule, StandaloneRule
-from kvtop.diagnosis.rules.requests import FailingEndpoint
 from kvtop.diagnosis.rules.services import ServiceRule
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.profile.frames import Frame
@@ -54,9 +53,7 @@ class Detection:
     @property
     def route_name(self) -> str | None:
         """The route that it is about; empty if that is several, and None if it is about none."""
-        if isinstance(self.evidence, FailingEndpoint):
-            return self.evidence.route
-        return None if self.route is None else self.route.name
+        return self.evidence.route_name if self.route is None else self.route.name
 
     @property
     def identity(self) -> tuple[Kind, Frame | int | None]:

@@ -335,6 +335,7 @@ class Diagnoser:
             findings=tuple(findings),
             summary=summary,
             pending="" if findings or summary else pending,
+            load_verdict=cluster.load_verdict if cluster else None,
             breakdown=analysis.breakdown,
             requests=analysis.requests,
             evaluations=tuple(evaluations),

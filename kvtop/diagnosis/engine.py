@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
 
-from kvtop.analysis.cluster_health import ClusterCondition
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.wall_time.slices import majority, seconds_by
 from kvtop.diagnosis.bottleneck import Bottleneck, find_hot_functions, select_bottlenecks
@@ -20,20 +19,27 @@ from kvtop.diagnosis.route_bottleneck import route_bottleneck
 from kvtop.diagnosis.rules import (
     BOTTLENECK_RULES,
     CLUSTER_RULES,
+    FAILING_ROUTE_RULE,
     HOST_RULES,
     MACHINE_RULES,
     PROCESS_RULES,
     SERVICE_RULES,
+    SLOW_ROUTE_RULE,
 )
-from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, HostRule, StandaloneRule
-from kvtop.diagnosis.rules.busy_loop import BusyPolling
-from kvtop.diagnosis.rules.cluster import ClusterHealthy
-from kvtop.diagnosis.rules.machine import CpusSaturated, MachineLoad
-from kvtop.diagnosis.rules.requests import FailingEndpoint, SlowEndpoint
-from kvtop.diagnosis.rules.runtimes import PhpRecompiling
-from kvtop.diagnosis.rules.services import ProcessStorm, ServiceCpuBound
+from kvtop.diagnosis.rules.base import (
+    BottleneckRule,
+    FallbackRule,
+    HostRule,
+    ProcessRule,
+    StandaloneRule,
+)
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.summary import MAX_MOSTLY_IDLE_SHARE, summarize
+from kvtop.diagnosis.summary import (
+    MAX_MOSTLY_IDLE_SHARE,
+    summarize,
+    summarize_cluster,
+    summarize_machine,
+)
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.events import ThreadState
 
@@ -49,7 +55,6 @@ MIN_SECONDS_OF_SERVICE = 3.5
 """Every program is busy while it starts."""
 MIN_CORES_OF_ANY_CAUSE = 0.001
 """Touching a megabyte of new memory per second takes about this much."""
-_CPU_USERS = ServiceCpuBound, ProcessStorm
 _CAUSES_OF_RUN_QUEUE_DELAY = Kind.CPU_LIMIT, Kind.CPU_WAIT, Kind.STEAL
 
 
@@ -114,8 +119,8 @@ class _RuleRunner:
         route = self.snapshot.slow_route
         if route is None:
             return None
-        checks = self.start(SlowEndpoint.id)
-        checks.evidence = evidence = SlowEndpoint.detect(route, checks)
+        checks = self.start(SLOW_ROUTE_RULE.id)
+        checks.evidence = evidence = SLOW_ROUTE_RULE.detect(route, checks)
         if evidence is None:
             return None
         return replace(standalone_detection(evidence, checks), function=route.function, route=route)
@@ -136,7 +141,7 @@ class _RuleRunner:
             cause = self.explain(bottleneck)
             adds_nothing = bottleneck.state is ThreadState.UPSTREAM or not bottleneck.slices
             if adds_nothing and isinstance(cause.evidence, FallbackRule):
-                cause.evaluation.reject(f"superseded by {SlowEndpoint.id}")
+                cause.evaluation.reject(f"superseded by {SLOW_ROUTE_RULE.id}")
                 cause = replace(alarm, function=cause.function, context=cause.context)
         if cause is None:
             return [alarm, *rest]
@@ -150,8 +155,10 @@ class _RuleRunner:
             return
         for route in traffic.routes:
             if route.errors and not route.is_long_poll:
-                checks = self.start(FailingEndpoint.id, route.name)
-                checks.evidence = evidence = FailingEndpoint.detect(route, traffic.requests, checks)
+                checks = self.start(FAILING_ROUTE_RULE.id, route.name)
+                checks.evidence = evidence = FAILING_ROUTE_RULE.detect(
+                    route, traffic.requests, checks
+                )
                 if evidence is not None:
                     yield standalone_detection(evidence, checks)
 
@@ -165,10 +172,7 @@ class _RuleRunner:
                 if evidence is None:
                     continue
                 detection = replace(standalone_detection(evidence, checks), pid=process.pid)
-                if isinstance(evidence, BusyPolling):  # Its headline names the function instead.
-                    yield detection
-                else:
-                    yield replace(detection, process=label)
+                yield detection if evidence.names_process else replace(detection, process=label)
 
     def check_host(self) -> Iterator[Detection]:
         for rule in HOST_RULES:
@@ -241,16 +245,7 @@ def diagnose_cluster(cluster: ClusterState) -> Result:
         for evidence in rule.detect(cluster, checks):
             checks.evidence = evidence
             problems.append(standalone_detection(evidence, checks))
-
-    summary = None
-    is_overloaded = cluster.load is not None and cluster.load.is_overloaded
-    if cluster.health.condition is ClusterCondition.HEALTHY and not is_overloaded:
-        view = View.TIMELINE if cluster.load is None else View.SLOW_REQUESTS
-        healthy = ClusterHealthy(
-            cluster.health, cluster.load, cluster.has_new_load, cluster.was_below_target
-        )
-        summary = Detection(healthy, Kind.SUMMARY, view, 0.0)
-    return Result(tuple(problems), summary, tuple(evaluations))
+    return Result(tuple(problems), summarize_cluster(cluster), tuple(evaluations))
 
 
 def diagnose_machine(snapshot: MachineSnapshot) -> Result:
@@ -275,14 +270,16 @@ def diagnose_machine(snapshot: MachineSnapshot) -> Result:
         checks = Evaluation(machine_rule.id)
         evaluations.append(checks)
         checks.evidence = of_machine = machine_rule.detect(snapshot, checks)
-        names_cpu_user = any(type(evidence) in _CPU_USERS for evidence, _ in matches)
-        if isinstance(of_machine, CpusSaturated) and names_cpu_user:
-            checks.reject("a service that uses the CPUs is reported")
-        elif of_machine is not None:
+        if of_machine is None:
+            continue
+        better = [each.id for each, _ in matches if isinstance(each, of_machine.superseded_by)]
+        if better:
+            checks.reject(f"superseded by {better[0]}")
+        else:
             matches.append((of_machine, checks))
     problems = tuple(_on_machine(evidence, checks) for evidence, checks in matches)
-    load = MachineLoad.of(snapshot.machine, is_within_limits=not problems)
-    return Result(problems, Detection(load, Kind.SUMMARY, View.FLAMEGRAPH, 0.0), tuple(evaluations))
+    summary = summarize_machine(snapshot, is_within_limits=not problems)
+    return Result(problems, summary, tuple(evaluations))
 
 
 def _on_machine(evidence: StandaloneRule, checks: Evaluation) -> Detection:
@@ -305,15 +302,15 @@ def _may_cause(problem: Detection, route: SlowRoute) -> bool:
         return route.waits_for_cpu
     reason = route.reason
     is_own_cpu_time = reason is not None and reason.state is ThreadState.ON_CPU
-    return isinstance(problem.evidence, PhpRecompiling) and is_own_cpu_time
+    evidence = problem.evidence
+    return is_own_cpu_time and isinstance(evidence, ProcessRule) and evidence.slows_every_request
 
 
 def _without_busy_loops(
     bottlenecks: Sequence[Bottleneck], problems: Sequence[Detection]
 ) -> list[Bottleneck]:
     """Drop the hot functions of spinning threads: making them faster would save nothing."""
-    loops = (problem.evidence for problem in problems if isinstance(problem.evidence, BusyPolling))
-    tids = {tid for loop in loops for tid in loop.tids}
+    tids = {tid for problem in problems for tid in problem.evidence.spinning_tids}
     return [
         bottleneck
         for bottleneck in bottlenecks

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from enum import IntEnum, StrEnum
+from enum import Enum, IntEnum, StrEnum, auto
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.command.parts import RunAccount
@@ -77,6 +77,16 @@ class View(StrEnum):
     MEMORY = TraceView.MEMORY.value
 
 
+class LoadVerdict(Enum):
+    """Why a cluster cannot be said to cope with its load."""
+
+    OVERLOADED = auto()
+    SLOW = auto()
+    """It keeps up, but with a high latency."""
+    MEASURING = auto()
+    """Its load, or a fault, has changed too recently to tell."""
+
+
 @dataclass(frozen=True)
 class Finding:
     """One statement about a program. Each of its three texts is a single printable line."""
@@ -121,6 +131,8 @@ class Diagnosis:
     """Why there are neither findings nor a summary; otherwise empty."""
     account: RunAccount | None = None
     """Where the run time went, if the program is a command that ran to its end."""
+    load_verdict: LoadVerdict | None = None
+    """None if a cluster copes with its load, or if there is none."""
     breakdown: Breakdown = field(default=Breakdown(), compare=False)
     """The wall-time breakdown."""
     requests: Explanation = field(default=Explanation(), compare=False)

@@ -18,9 +18,6 @@ from kvtop.diagnosis.messages.phrases import (
 )
 from kvtop.diagnosis.model import Finding, Kind
 from kvtop.diagnosis.rules.base import FallbackRule
-from kvtop.diagnosis.rules.cpu import SlowImport
-from kvtop.diagnosis.rules.requests import SlowEndpoint
-from kvtop.diagnosis.rules.runtimes import InterpretedCode
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.statement import Statement, Tables, make_statement
 from kvtop.events import ThreadState
@@ -43,7 +40,7 @@ def _render_alone(detection: Detection, tables: Tables, headline: str = "") -> F
     message = detection.evidence.message()
     statement = make_statement(detection.context, tables) if detection.context else None
     if detection.route is not None:
-        message, sentences = _lead_with_route(detection, detection.route, message, statement)
+        message, sentences = _lead_with_route(detection, detection.route, statement)
         headline = message.headline
     elif headline:
         sentences = _what_statement_adds(detection, statement)
@@ -108,7 +105,7 @@ def _what_statement_adds(detection: Detection, statement: Statement | None) -> l
 
 
 def _lead_with_route(
-    detection: Detection, route: SlowRoute, of_rule: Message, statement: Statement | None
+    detection: Detection, route: SlowRoute, statement: Statement | None
 ) -> tuple[Message, list[str]]:
     """Return the route's headline with the better recommendation, and all of the evidence."""
     context, evidence = detection.context, detection.evidence
@@ -116,10 +113,7 @@ def _lead_with_route(
     names_task = route.is_parked and statement is not None and statement.function is not None
     ends = (statement.without_share, statement.shortest) if statement and names_task else ()
     of_route = endpoints.describe(route, ends)
-    if isinstance(evidence, SlowEndpoint):
-        of_rule = Message()
-    elif isinstance(evidence, InterpretedCode):  # The route says the same, of its own time.
-        of_rule = replace(of_rule, detail="")
+    of_rule = evidence.message_beside_route()
     sentences = [f"{of_rule.headline}." if of_rule.headline else "", of_route.detail]
 
     function = statement.function if statement else None
@@ -147,9 +141,7 @@ def _lead_with_own_headline(
     sentences = [f"{statement.full}."] if statement else []
     if not _fits(headline):
         return headline, [f"{headline}.", *sentences]
-    if isinstance(detection.evidence, Summary):
-        return headline, sentences  # The hottest function need not be the cause.
-    if isinstance(detection.evidence, SlowImport) and not detection.evidence.has_hot_function:
+    if not detection.evidence.blames_hottest_function:
         return headline, sentences
     if detection.function and statement and statement.is_about(detection.function):
         with_name = f"{headline} (in {function_name(detection.function)})"

@@ -1,4 +1,4 @@
-"""Chooses the informational finding that says where a program's time goes."""
+"""Chooses the informational finding that says where a program's time goes, or how things stand."""
 
 from __future__ import annotations
 
@@ -6,13 +6,18 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from kvtop.analysis.app_frames import MAX_SELF_SHARE_OF_DISPATCHER, AppFunction, dominant_function
+from kvtop.analysis.cluster_health import ClusterCondition
 from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.wall_time.slices import main_state, majority
 from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.context import Context, describe
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.impact import busiest_thread_share
-from kvtop.diagnosis.model import Kind, View
+from kvtop.diagnosis.machine_snapshot import MachineSnapshot
+from kvtop.diagnosis.model import Kind, LoadVerdict, View
+from kvtop.diagnosis.rules.cluster import ClusterHealthy
+from kvtop.diagnosis.rules.machine import MachineLoad
 from kvtop.diagnosis.rules.summary import (
     BriefChildren,
     Busy,
@@ -50,6 +55,24 @@ def summarize(
     if hotspot is None:
         return _summarize_time(snapshot, hot_functions, long_polls)
     return Detection(hotspot, Kind.SUMMARY, View.FLAMEGRAPH, hotspot.share, hotspot.function)
+
+
+def summarize_cluster(cluster: ClusterState) -> Detection | None:
+    """Return the summary of a cluster, if it is healthy and keeps up with its load."""
+    is_overloaded = cluster.load_verdict is LoadVerdict.OVERLOADED
+    if cluster.health.condition is not ClusterCondition.HEALTHY or is_overloaded:
+        return None
+    view = View.TIMELINE if cluster.load is None else View.SLOW_REQUESTS
+    healthy = ClusterHealthy(
+        cluster.health, cluster.load, cluster.has_new_load, cluster.was_below_target
+    )
+    return Detection(healthy, Kind.SUMMARY, view, 0.0)
+
+
+def summarize_machine(snapshot: MachineSnapshot, is_within_limits: bool) -> Detection:
+    """Return the summary of how much of a machine is in use."""
+    load = MachineLoad.of(snapshot.machine, is_within_limits)
+    return Detection(load, Kind.SUMMARY, View.FLAMEGRAPH, 0.0)
 
 
 def _summarize_time(

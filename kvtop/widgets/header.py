@@ -8,9 +8,7 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis.cluster_health import ClusterCondition, assess_cluster
-from kvtop.diagnosis.model import Diagnosis, Kind, Severity
-from kvtop.diagnosis.rules.cluster import ClusterHealthy
-from kvtop.diagnosis.rules.cluster_load import Overloaded
+from kvtop.diagnosis.model import Diagnosis, Kind, LoadVerdict, Severity
 from kvtop.util.formatting import moment
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.time_labels import time_text
@@ -20,7 +18,11 @@ from kvtop.widgets.viewer import RunViewer
 
 _BRAND = " kvtop "
 _GAP = 3
-_SLOW_BADGE = "▲ slow", "warn bold"
+_LOAD_BADGES = {
+    LoadVerdict.OVERLOADED: ("▲ overloaded", "warn bold"),
+    LoadVerdict.SLOW: ("▲ slow", "warn bold"),
+    LoadVerdict.MEASURING: ("○ measuring", "dim"),
+}
 _CLUSTER_BADGES = {
     ClusterCondition.STARTING: ("○ starting", "dim"),
     ClusterCondition.HEALTHY: ("● healthy", "good bold"),
@@ -91,7 +93,7 @@ class Header(Pane, can_focus=False):
         if any(finding.kind is Kind.CRASH for finding in diagnosis.findings):
             return [_Item(" CRASH ", "loud")]
         if any(finding.severity is not Severity.INFO for finding in diagnosis.findings):
-            return [_Item(*_SLOW_BADGE)]
+            return [_Item(*_LOAD_BADGES[LoadVerdict.SLOW])]
         return []
 
     @override
@@ -118,17 +120,8 @@ class Header(Pane, can_focus=False):
 
 def cluster_badge(condition: ClusterCondition, diagnosis: Diagnosis) -> tuple[str, str]:
     """Return the text and style of a cluster's badge, which agrees with the diagnosis's verdict."""
-    if condition is not ClusterCondition.HEALTHY:
-        return _CLUSTER_BADGES[condition]
-    if any(finding.rule_id == Overloaded.id for finding in diagnosis.findings):
-        return "▲ overloaded", "warn bold"
-    evidence = diagnosis.summary.evidence if diagnosis.summary else None
-    if isinstance(evidence, ClusterHealthy) and (
-        evidence.has_new_load or evidence.was_below_target
-    ):
-        return "○ measuring", "dim"
-    if isinstance(evidence, ClusterHealthy) and evidence.is_slow:
-        return _SLOW_BADGE
+    if condition is ClusterCondition.HEALTHY and diagnosis.load_verdict is not None:
+        return _LOAD_BADGES[diagnosis.load_verdict]
     return _CLUSTER_BADGES[condition]
 
 

@@ -173,6 +173,11 @@ CLUSTER_RULES: tuple[type[cluster.ClusterRule], ...] = (
 )
 """All that match are reported, in this order and before any other finding."""
 
+# Each of these is the only rule for its kind of input.
+SLOW_ROUTE_RULE = requests.SlowEndpoint
+FAILING_ROUTE_RULE = requests.FailingEndpoint
+CLUSTER_REQUESTS_RULE = cluster_load.SlowRequests
+
 SUMMARIES: tuple[type[summary.Summary], ...] = (
     cluster.ClusterHealthy,
     machine.MachineLoad,
@@ -196,9 +201,9 @@ ALL_RULES: tuple[type[Rule], ...] = (
     *HOST_RULES,
     *SERVICE_RULES,
     *(rule for rule in MACHINE_RULES if rule not in HOST_RULES),
-    requests.SlowEndpoint,
-    requests.FailingEndpoint,
-    cluster_load.SlowRequests,
+    SLOW_ROUTE_RULE,
+    FAILING_ROUTE_RULE,
+    CLUSTER_REQUESTS_RULE,
     *CLUSTER_RULES,
     *SUMMARIES,
 )

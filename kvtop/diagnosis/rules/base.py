@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Self
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.bottleneck import Bottleneck
@@ -28,6 +29,10 @@ class Rule(ABC):
     kind: ClassVar[Kind]
     has_own_headline: ClassVar[bool] = True
     """Whether the headline is the rule's own. Otherwise it says where the time goes."""
+    only_says_where: ClassVar[bool] = False
+    """Whether it names no cause, and so adds nothing to the parts of a command's run."""
+    needs_impact: ClassVar[bool] = False
+    """Whether it is no problem while the clients are known to be served well."""
 
     @abstractmethod
     def message(self) -> Message:
@@ -37,19 +42,44 @@ class Rule(ABC):
         room for a function's name in the headline.
         """
 
+    def message_beside_route(self) -> Message:
+        """Return what it adds to the description of a slow route that it explains."""
+        return self.message()
+
     def advice_in(self, function: AppFunction, path: HotPath | None) -> str:
         """Return a recommendation for this function's language or package, to replace its own."""
         return ""
+
+    def over_whole_run(self, account: RunAccount, checks: Evaluation) -> Self | None:
+        """Return the evidence for a command that has ended; None if it hardly waited for this."""
+        return self
 
     @property
     def severity(self) -> Severity:
         """How urgent the finding is."""
         return Severity.WARNING
 
+    @property
+    def blames_hottest_function(self) -> bool:
+        """Whether the function with the most time is the cause, so that a headline may name it."""
+        return True
+
+    @property
+    def route_name(self) -> str | None:
+        """The route that it is about, if it has picked one by itself."""
+        return None
+
+    @property
+    def spinning_tids(self) -> frozenset[int]:
+        """The threads whose CPU time it has found to be wasted, in whichever function."""
+        return frozenset()
+
 
 @dataclass(frozen=True)
 class BottleneckRule(Rule):
     """Explains why a bottleneck takes its time. The finding's cost is the bottleneck's share."""
+
+    needs_impact = True
 
     inherits_kind: ClassVar[bool] = False
     """Whether it has no kind of its own, and takes that of the thread state."""
@@ -69,6 +99,7 @@ class FallbackRule(BottleneckRule):
     """Reports a bottleneck that no other rule explains. Every thread state has one."""
 
     has_own_headline = False
+    only_says_where = True
     needs_counters = False
 
     @classmethod
@@ -82,6 +113,8 @@ class StandaloneRule(Rule):
     """Reports a problem that it finds by itself, and not by explaining a bottleneck."""
 
     view: ClassVar[View] = View.TIMELINE
+    superseded_by: ClassVar[tuple[type[Rule], ...]] = ()
+    """On a machine, it is left out if one of these earlier rules is reported."""
 
     @property
     def blamed(self) -> AppFunction | None:
@@ -98,6 +131,11 @@ class StandaloneRule(Rule):
 class ProcessRule(StandaloneRule):
     """Applied to every process, whether or not anybody waits for it."""
 
+    names_process: ClassVar[bool] = False
+    """Whether its message says which process it is, so that the headline need not."""
+    slows_every_request: ClassVar[bool] = False
+    """Whether it explains a slow route that spends its time on the CPU."""
+
     @classmethod
     @abstractmethod
     def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
@@ -107,6 +145,8 @@ class ProcessRule(StandaloneRule):
 @dataclass(frozen=True)
 class HostRule(StandaloneRule):
     """Applied to the host. It is reported only if somebody waits for the program."""
+
+    needs_impact = True
 
     @classmethod
     @abstractmethod

@@ -52,6 +52,7 @@ class BusyPolling(ProcessRule):
     id = "busy-polling"
     kind = Kind.CPU
     view = View.FLAMEGRAPH
+    names_process = True
 
     call: CpuUse
     cores: float
@@ -146,6 +147,10 @@ class BusyPolling(ProcessRule):
     @property
     def blamed(self) -> AppFunction | None:
         return self.function
+
+    @property
+    def spinning_tids(self) -> frozenset[int]:
+        return self.tids
 
 
 def _demand(thread: ThreadTotals) -> float:

@@ -333,11 +333,6 @@ class ClusterHealthy(Summary):
     """Whether the load has changed too recently to say that."""
     was_below_target: bool = False
 
-    @property
-    def is_slow(self) -> bool:
-        """Whether it keeps up only with a high latency."""
-        return self.load is not None and self.load.is_slow
-
     def message(self) -> Message:
         """Describe a healthy cluster, with its load if kvtop generates that."""
         health, load = self.health, self.load

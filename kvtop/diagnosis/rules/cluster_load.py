@@ -144,6 +144,7 @@ class SlowRequests(StandaloneRule):
     id = "slow-requests"
     kind = Kind.REQUESTS
     view = View.SLOW_REQUESTS
+    needs_impact = True
 
     cause: StallKind
     details: Evidence

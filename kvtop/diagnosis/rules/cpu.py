@@ -87,6 +87,10 @@ class SlowImport(BottleneckRule):
             recommendation="import it only where it is needed, or do that work on first use",
         )
 
+    @property
+    def blames_hottest_function(self) -> bool:
+        return self.has_hot_function
+
 
 @dataclass(frozen=True)
 class FlatProfile(BottleneckRule):

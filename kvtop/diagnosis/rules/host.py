@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self
 
+from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
 from kvtop.diagnosis.machine_snapshot import MachineSnapshot
 from kvtop.diagnosis.messages.base import Message
@@ -70,6 +71,13 @@ class HostCpuSaturated(HostRule):
             optional("Another program, ", self.neighbor, neighbor_share),
             _ADD_CPUS,
         )
+
+    def over_whole_run(self, account: RunAccount, checks: Evaluation) -> Self | None:
+        """Measure the run-queue delay that made the run longer."""
+        share = account.run_queue_seconds / account.seconds
+        if not checks.passes(self.MIN_RUN_QUEUE_SHARE, share):
+            return None
+        return replace(self, run_queue_share=share)
 
     @property
     def cost(self) -> float:

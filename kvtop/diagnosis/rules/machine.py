@@ -19,7 +19,12 @@ from kvtop.diagnosis.messages.services import (
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import StandaloneRule
 from kvtop.diagnosis.rules.host import Swapping
-from kvtop.diagnosis.rules.services import COST_OF_LEAK, ServiceCpuBound, utilization_by_others
+from kvtop.diagnosis.rules.services import (
+    COST_OF_LEAK,
+    ProcessStorm,
+    ServiceCpuBound,
+    utilization_by_others,
+)
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.thresholds import AtLeast, Below, Evaluation, ratio
 from kvtop.diagnosis.units import Unit, percent
@@ -216,6 +221,7 @@ class CpusSaturated(MachineRule):
     id = "cpus-saturated"
     kind = Kind.CPU_WAIT
     view = View.FLAMEGRAPH
+    superseded_by = ServiceCpuBound, ProcessStorm
 
     utilization: float
     service_cores: float

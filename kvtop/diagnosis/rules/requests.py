@@ -77,6 +77,10 @@ class SlowEndpoint(StandaloneRule):
     def message(self) -> Message:
         return endpoints.describe(self.route)
 
+    def message_beside_route(self) -> Message:
+        """Add nothing: its message is that description."""
+        return Message()
+
     @property
     def cost(self) -> float:
         """Clients are known to wait, which outranks any share of time that may not matter."""
@@ -138,3 +142,7 @@ class FailingEndpoint(StandaloneRule):
     def cost(self) -> float:
         """At most that of slow requests. Among failing routes, the worst comes first."""
         return self.error_share
+
+    @property
+    def route_name(self) -> str:
+        return self.route

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Self
 
 from kvtop.analysis.native_work import COMPILING_PHP, NativeWork, recognize, share_of
@@ -116,6 +116,10 @@ class InterpretedCode(BottleneckRule):
             recommendation=work.recommendation,
         )
 
+    def message_beside_route(self) -> Message:
+        """Leave out the detail: the route says the same, of its own time."""
+        return replace(self.message(), detail="")
+
 
 @dataclass(frozen=True)
 class SymbolsMissing(BottleneckRule):
@@ -158,6 +162,7 @@ class PhpRecompiling(ProcessRule):
     id = "php-recompiling"
     kind = Kind.CPU
     view = View.FLAMEGRAPH
+    slows_every_request = True
 
     cpu_share: float
     work_share: float = field(default=1.0, compare=False)

@@ -40,6 +40,7 @@ class SlowChild(BottleneckRule):
 
     id = "slow-child"
     kind = Kind.CHILD
+    only_says_where = True
 
     commands: tuple[str, ...]
     function: AppFunction | None

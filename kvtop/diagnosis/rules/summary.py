@@ -32,6 +32,11 @@ class Summary(Rule):
         """A summary is never a problem."""
         return Severity.INFO
 
+    @property
+    def blames_hottest_function(self) -> bool:
+        """The hottest function need not be the cause of anything."""
+        return False
+
 
 @dataclass(frozen=True)
 class CommandTime(Summary):
