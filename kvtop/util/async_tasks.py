@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable
 from typing import Any, TypeVar
 
@@ -23,32 +22,6 @@ async def first_completed(*work: Awaitable[T]) -> T:
     finally:
         await cancel(*tasks)
     return winner.result()
-
-
-class CpuThrottle:
-    """Keeps one source of input from using more than about half of the event loop's time.
-
-    Do the work inside ``with throttle:``, and ``await throttle.pause()`` between pieces of it.
-    """
-
-    BURST_SECONDS = 0.05
-    """Work of up to this length is never delayed, so ordinary traffic does not notice."""
-
-    def __init__(self) -> None:
-        self._paid_off_at = 0.0
-        self._work_began_at = 0.0
-
-    def __enter__(self) -> None:
-        self._work_began_at = time.monotonic()
-
-    def __exit__(self, *exception: object) -> None:
-        worked = time.monotonic() - self._work_began_at
-        self._paid_off_at = max(self._paid_off_at, self._work_began_at) + 2 * worked
-
-    async def pause(self) -> None:
-        """Sleep for about as long as the recent work took, unless that was very short."""
-        while (debt := self._paid_off_at - time.monotonic()) > self.BURST_SECONDS:  # noqa: ASYNC110
-            await asyncio.sleep(debt)
 
 
 async def cancel(*tasks: asyncio.Future[Any]) -> None:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 
-from kvtop.util.async_tasks import CpuThrottle, cancel, first_completed, set_within
+from kvtop.util.async_tasks import cancel, first_completed, set_within
 
 
 async def test_first_completed_waits_until_the_other_tasks_have_been_cancelled() -> None:
@@ -41,25 +40,6 @@ async def test_first_completed_does_not_cancel_a_shielded_future() -> None:
     lost = asyncio.get_running_loop().create_future()
     assert await first_completed(asyncio.shield(lost), asyncio.sleep(0, "slept")) == "slept"
     assert not lost.done()
-
-
-async def test_throttle_rests_about_as_long_as_the_work_took(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    clock = SimpleNamespace(now=100.0)
-
-    async def advance(seconds: float) -> None:
-        clock.now += seconds
-
-    monkeypatch.setattr("kvtop.util.async_tasks.time", SimpleNamespace(monotonic=lambda: clock.now))
-    monkeypatch.setattr("kvtop.util.async_tasks.asyncio", SimpleNamespace(sleep=advance))
-    throttle = CpuThrottle()
-
-    with throttle:
-        clock.now += 3.0
-    await throttle.pause()
-
-    assert clock.now == 100.0 + 2 * 3.0
 
 
 async def test_a_cancellation_is_not_lost_when_the_event_is_set_at_the_same_time() -> None:
