@@ -224,16 +224,6 @@ class ProgramMetrics:
         return most_common_name(interval.outbound.peer for interval in self.intervals)
 
     @property
-    def peer_cpu_share(self) -> float:
-        """The median CPU utilization of `peer`; 0 unless it runs on the same host."""
-        shares = [
-            interval.outbound.peer_cpu_seconds / interval.interval
-            for interval in self.intervals
-            if interval.outbound.peer
-        ]
-        return median(shares) if shares else 0.0
-
-    @property
     def intervals_with_timeouts(self) -> int:
         """The number of intervals in which a call to `peer` got no response."""
         if not self.peer:

@@ -143,8 +143,6 @@ class OutboundActivity:
 
     peer: str = ""
     """The server that the process waited for most, or else the one that sent it the most data."""
-    peer_cpu_seconds: float = 0.0
-    """The CPU time of ``peer``, if it runs on this host."""
     upstream: str = ""
     """The server that the process waited for while its own slow clients were waiting.
 

@@ -89,7 +89,6 @@ _FORMAT_1 = Aliases(
             "requests": "inbound.packets_received",
             "dropped": "inbound.dropped_connections",
             "peer": "outbound.peer",
-            "peer_ran": "outbound.peer_cpu_seconds",
             "upstream": "outbound.upstream",
             "asked": "outbound.pending_calls",
             "questions": "outbound.packets_sent",

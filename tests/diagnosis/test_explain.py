@@ -50,9 +50,10 @@ def test_a_rule_that_lost_names_the_winner() -> None:
 
 
 def test_a_healthy_programs_rules_are_evaluated_but_not_reported() -> None:
-    lines = explanation(with_share(0.9, "sre_ucs1_match python3", cpu=0.1))
+    lines = explanation(with_share(0.9, "_int_malloc libc.so.6", cpu=0.1))
     assert lines[0] == "impact: nobody waits for this program"
-    assert "regex [main]: matched, but not reported: nobody waits for this program" in lines
+    reason = "nobody waits for this program"
+    assert f"memory-copying [main]: matched, but not reported: {reason}" in lines
     assert not any("REPORTED" in line for line in lines)
 
 

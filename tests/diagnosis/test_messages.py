@@ -61,10 +61,7 @@ from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
     FlatProfile,
     MemoryCopying,
-    RegexMatching,
     SlowImport,
-    TracingOverhead,
-    UnevenLoad,
     UnoptimizedBuild,
 )
 from kvtop.diagnosis.rules.disk import DiskReads, DiskWait, FsyncWait, OutputBlocked
@@ -89,7 +86,6 @@ from kvtop.diagnosis.rules.locks import (
 )
 from kvtop.diagnosis.rules.memory import Allocators, MemoryGrowth
 from kvtop.diagnosis.rules.network import (
-    BusyUpstream,
     ConnectionChurn,
     FixedConcurrency,
     LargeResult,
@@ -102,7 +98,6 @@ from kvtop.diagnosis.rules.network import (
     UpstreamWait,
 )
 from kvtop.diagnosis.rules.postgres import (
-    CorrelatedSubquery,
     ExpensiveQuery,
     QueryBlocked,
     SlowQuery,
@@ -219,10 +214,7 @@ EXAMPLES: list[Rule] = [
     UnoptimizedBuild(7, is_rust=True),
     ProcessCrashed("shop(8)", "SIGABRT", 12.0),
     ProcessCrashed("shop(8)", "SIGKILL", 12.0, crashes=3),
-    TracingOverhead(0.8),
-    RegexMatching(0.92),
     MemoryCopying(0.55),
-    UnevenLoad(4, 0.97),
     GarbageCollection(0.8),
     LockContention(),
     PoolExhausted(),
@@ -232,7 +224,6 @@ EXAMPLES: list[Rule] = [
     GilWait(),
     GilContention(3, 0.65),
     SqliteBusy(),
-    CorrelatedSubquery(QUERY),
     ExpensiveQuery(QUERY, SORTING_ROWS),
     ExpensiveQuery(QUERY, TEMPORARY_FILES),
     ExpensiveQuery(QUERY, TABLE_SCAN),
@@ -250,7 +241,6 @@ EXAMPLES: list[Rule] = [
     NPlusOneQueries(CallCount(PEER, "", 300, False, is_estimate=True, connection_limit=9)),
     SequentialCalls(CallCount(PEER, "", 8, True, is_estimate=True, reconnects=True)),
     LargeResult(PEER, QUERY, 2.4e6),
-    BusyUpstream(PEER, 0.9),
     ConnectionChurn(),
     TooFewConnections(1, 12),
     FixedConcurrency(1),

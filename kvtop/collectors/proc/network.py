@@ -95,8 +95,6 @@ class NetworkMonitor:
         self._completed_waits = _ClientWaits([], [], NO_UPSTREAM)
         self._clients_checked_at = 0.0
 
-        self._peer = ""
-        self._peer_cpu_total = 0.0
         self._long_pending: list[Connection] = []
         self._abandoned: list[Connection] = []
 
@@ -163,11 +161,10 @@ class NetworkMonitor:
         )
 
     def _read_outbound(self, tally: _Tally, peer: str, upstream: Upstream) -> OutboundActivity:
-        peer_cpu_seconds = self._read_peer_cpu_seconds(peer)
+        self._sockets.forget_server_if_exited(peer)
         unresponsive = self._find_unresponsive_connection()
         return OutboundActivity(
             peer=self._describe(peer),
-            peer_cpu_seconds=peer_cpu_seconds,
             upstream=self._describe(upstream.address),
             pending_calls=upstream.connections,
             packets_sent=tally.packets_to_servers,
@@ -180,13 +177,6 @@ class NetworkMonitor:
 
     def _describe(self, address: str) -> str:
         return self._sockets.describe_server(self._pid, address)
-
-    def _read_peer_cpu_seconds(self, peer: str) -> float:
-        previous_peer, previous_total = self._peer, self._peer_cpu_total
-        self._peer, self._peer_cpu_total = peer, self._sockets.server_cpu_seconds(peer)
-        if peer != previous_peer or not previous_total:
-            return 0.0
-        return max(0.0, self._peer_cpu_total - previous_total)
 
     def _find_unresponsive_connection(self) -> Connection | None:
         """Return a connection that its server does not accept, or whose request it ignores.

@@ -353,15 +353,14 @@ class Sockets:
         cost = (time.thread_time() - cpu_before) / _HIGH_CPU_BUDGET
         self._searches_paid_at = max(now, self._searches_paid_at) + cost
 
-    def server_cpu_seconds(self, address: str) -> float:
-        """Return the total CPU time of a server that `describe_server` has identified, or 0."""
+    def forget_server_if_exited(self, address: str) -> None:
+        """Let `describe_server` search again: another process may have the address or the PID."""
         server = self._programs_by_address.get(address, _Program())
+        if not server.pid:
+            return
         stat = read_stat(server.pid)
-        if stat is not None and stat.started == server.started:
-            return stat.cpu
-        if server.pid:  # It has exited, and another process may have its address or its PID.
+        if stat is None or stat.started != server.started:
             del self._programs_by_address[address]
-        return 0.0
 
     def pending_query(self, pid: int, inodes: Iterable[int], address: str) -> tuple[str, str]:
         """Return the query that a process awaits from PostgreSQL, and the transaction blocking it.

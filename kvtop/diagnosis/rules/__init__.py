@@ -32,7 +32,6 @@ from kvtop.events import ThreadState
 
 BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
     ThreadState.ON_CPU: (
-        postgres.CorrelatedSubquery,
         postgres.ExpensiveQuery,
         network.LargeResult,
         gc.GarbageCollection,
@@ -42,13 +41,10 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
         subprocess.ProcessChurn,
         cpu.UnoptimizedBuild,
         network.NPlusOneQueries,
-        cpu.TracingOverhead,
         cpu.SlowImport,
-        cpu.RegexMatching,
         cpu.MemoryCopying,
         syscalls.SyscallOverhead,
         network.ConnectionChurn,
-        cpu.UnevenLoad,
         locks.GilContention,
         runtimes.JvmOverhead,
         runtimes.JitSymbolsMissing,
@@ -66,7 +62,6 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
         network.NPlusOneQueries,
         network.LargeResult,
         postgres.SlowQuery,
-        network.BusyUpstream,
         network.ConnectionChurn,
         event_loop.WorkersBusy,
         network.TooFewConnections,

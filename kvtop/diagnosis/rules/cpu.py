@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import ClassVar, Self
+from typing import Self
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import HotPath
-from kvtop.analysis.native_work import REGEX_MATCHING, share_of
-from kvtop.analysis.wall_time.slices import seconds_by
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.messages.advice import is_editable
 from kvtop.diagnosis.messages.base import Message, first_that_fits
@@ -22,7 +20,6 @@ from kvtop.diagnosis.units import Unit, percent
 from kvtop.profile.code_origin import is_in_extension_module, is_in_runtime
 from kvtop.profile.hotspots import leaves_of, share_with
 from kvtop.profile.languages import language_of
-from kvtop.profile.model import Profile
 from kvtop.profile.modules import installed_package, module_name
 
 _COPYING_BY_FILE_SUFFIX = {
@@ -167,73 +164,29 @@ class UnoptimizedBuild(BottleneckRule):
 
 
 @dataclass(frozen=True)
-class DominantWorkRule(BottleneckRule):
-    """Base class: one kind of work, known by its native functions, uses most of the CPU time."""
-
-    kind = Kind.CPU
-    has_own_headline = False
-    FUNCTIONS: ClassVar[str]
-
-    cpu_share: float
-
-    MIN_CPU_SHARE = AtLeast(0.5, Unit.SHARE, "It then costs more than all other work together.")
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Measure the samples in that kind of work."""
-        share = cls._share(snapshot.profile)
-        if not checks.passes(cls.MIN_CPU_SHARE, share):
-            return None
-        return cls(share)
-
-    @classmethod
-    def _share(cls, profile: Profile) -> float:
-        return share_with(profile, cls.FUNCTIONS)
-
-
-@dataclass(frozen=True)
-class TracingOverhead(DominantWorkRule):
-    """A Python tracing hook, such as tracemalloc or sys.settrace, uses most of the CPU time."""
-
-    id = "tracing-overhead"
-    FUNCTIONS = r"tracemalloc_.*|traceback_new|\w*trace_trampoline"
-
-    def message(self) -> Message:
-        share = percent(self.cpu_share)
-        return Message(
-            detail=f"{share} of all samples are in tracing hooks (tracemalloc, sys.settrace).",
-            recommendation="turn tracing off",
-        )
-
-
-@dataclass(frozen=True)
-class RegexMatching(DominantWorkRule):
-    """A regular expression engine uses most of the CPU time."""
-
-    id = "regex"
-
-    @classmethod
-    def _share(cls, profile: Profile) -> float:
-        return share_of(profile, REGEX_MATCHING)
-
-    def message(self) -> Message:
-        share = percent(self.cpu_share)
-        return Message(
-            detail=f"{share} of all samples are in a regular expression (regex) engine.",
-            recommendation="check the pattern for catastrophic backtracking",
-        )
-
-
-@dataclass(frozen=True)
-class MemoryCopying(DominantWorkRule):
+class MemoryCopying(BottleneckRule):
     """Copying and allocating memory use most of the CPU time."""
 
     id = "memory-copying"
+    kind = Kind.CPU
+    has_own_headline = False
+
+    cpu_share: float
+
     FUNCTIONS = (
         r"_*(GI_|libc_|int_|[jtm][eci]_)*([mc]alloc|realloc|free|mem(cpy|move))\w*"
         r"|operator (new|delete).*|runtime\.(mallocgc|memmove|growslice)"
         r"|asm_exc_page_fault|el0_da"
     )
+    MIN_CPU_SHARE = AtLeast(0.5, Unit.SHARE, "It then costs more than all other work together.")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure the samples in the allocator, in copies and in page faults."""
+        share = share_with(snapshot.profile, cls.FUNCTIONS)
+        if not checks.passes(cls.MIN_CPU_SHARE, share):
+            return None
+        return cls(share)
 
     def message(self) -> Message:
         share = percent(self.cpu_share)
@@ -246,49 +199,6 @@ class MemoryCopying(DominantWorkRule):
         if not is_editable(function):
             return _package_advice(function, path)
         return _copying_advice_for_file(function.file) or language_of(function.frame).advice.copying
-
-
-@dataclass(frozen=True)
-class UnevenLoad(BottleneckRule):
-    """One of several worker processes does nearly all of the work."""
-
-    id = "uneven-load"
-    kind = Kind.CPU
-
-    processes: int
-    busiest_share: float
-
-    MIN_PROCESSES = AtLeast(2, Unit.COUNT, "A single process has nobody to share work with.")
-    MIN_BUSIEST_SHARE = AtLeast(
-        0.8, Unit.SHARE, "One worker then does four times as much as all others together."
-    )
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Compare the processes that run, or wait in, the functions on the hot path."""
-        if not checks.exists(bottleneck.function, "a function stands out"):
-            return None
-        on_hot_path = snapshot.stacks.functions(bottleneck.inclusive_slices)
-        frames = {function.frame for function in on_hot_path}
-        workers = {
-            piece.pid
-            for piece in snapshot.breakdown.slices
-            if piece.traits.function is not None and piece.traits.function.function in frames
-        }
-        if not checks.passes(cls.MIN_PROCESSES, len(workers)):
-            return None
-        seconds = seconds_by(bottleneck.inclusive_slices, lambda piece: piece.pid).values()
-        busiest_share = max(seconds) / sum(seconds)
-        if not checks.passes(cls.MIN_BUSIEST_SHARE, busiest_share):
-            return None
-        return cls(len(workers), busiest_share)
-
-    def message(self) -> Message:
-        share = percent(self.busiest_share)
-        return Message(
-            f"Uneven load: one of {self.processes} processes does {share} of the work",
-            recommendation="hand each task to a free worker instead of partitioning by key",
-        )
 
 
 def _copying_advice_for_file(file: str) -> str:

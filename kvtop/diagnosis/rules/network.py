@@ -17,7 +17,7 @@ from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
-from kvtop.diagnosis.units import Unit, percent
+from kvtop.diagnosis.units import Unit
 from kvtop.events import ThreadState
 from kvtop.linux.sock_diag import DNS_PORT_SUFFIX
 from kvtop.util.formatting import plural, size_text
@@ -280,38 +280,6 @@ class LargeResult(BottleneckRule):
             f"Large results: each request fetches {size_text(self.bytes_per_request)}",
             (source + query_sentence(self.query)).strip(),
             "fetch only what the response needs: filter and aggregate on the server",
-        )
-
-
-@dataclass(frozen=True)
-class BusyUpstream(BottleneckRule):
-    """The program waits for a CPU-bound server on the same host."""
-
-    id = "busy-upstream"
-    kind = Kind.NETWORK
-
-    server: str
-    cpu_share: float
-
-    MIN_CPU_SHARE = AtLeast(
-        0.7, Unit.SHARE, "The server then computes for most of the time that it is waited for."
-    )
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Measure the CPU utilization of the server that it waits for."""
-        if not checks.holds(_ONLY_POLLS, bottleneck.row is None):
-            return None
-        program = bottleneck.program
-        if not checks.passes(cls.MIN_CPU_SHARE, program.peer_cpu_share):
-            return None
-        return cls(program.peer, program.peer_cpu_share)
-
-    def message(self) -> Message:
-        return Message(
-            f"The server at {self.server} is busy",
-            f"That server uses {percent(self.cpu_share)} of a CPU.",
-            "profile that server; its other clients may cause the load",
         )
 
 

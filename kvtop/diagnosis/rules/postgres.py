@@ -16,55 +16,11 @@ from kvtop.diagnosis.messages.phrases import optional, query_sentence
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.thresholds import Above, AtLeast, Below, Evaluation, ratio
+from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
-from kvtop.profile.hotspots import share_with
 
 _EXECUTES_QUERY = "the program is a database that executes a query"
 _EXPLAIN_QUERY = "check its plan with EXPLAIN ANALYZE"
-
-
-@dataclass(frozen=True)
-class CorrelatedSubquery(BottleneckRule):
-    """A query runs its subquery again for every row."""
-
-    id = "correlated-subquery"
-    kind = Kind.CPU
-
-    query: str
-
-    SUBPLAN = "ExecSubPlan"
-    HASH_LOOKUP = "(Find|Lookup)TupleHashEntry"
-    MIN_SUBPLAN_SHARE = Above(0.5, Unit.SHARE, "The subquery then costs more than the rest.")
-    MIN_SUBPLAN_TO_SCAN_RATIO = Above(
-        2, Unit.RATIO, "If the subquery mostly scans a table, the missing index is the cause."
-    )
-    MAX_HASH_LOOKUP_SHARE = Below(
-        0.1, Unit.SHARE, "A hashed subplan runs only once, and rows are looked up in its result."
-    )
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Measure the samples in subplans."""
-        query, profile = bottleneck.program.executing_query, snapshot.profile
-        if not checks.holds(_EXECUTES_QUERY, bool(query)):
-            return None
-        subplan_share = share_with(profile, cls.SUBPLAN)
-        if not checks.passes(cls.MIN_SUBPLAN_SHARE, subplan_share):
-            return None
-        scan_share = share_of(profile, TABLE_SCAN)
-        if not checks.passes(cls.MIN_SUBPLAN_TO_SCAN_RATIO, ratio(subplan_share, scan_share)):
-            return None
-        if not checks.passes(cls.MAX_HASH_LOOKUP_SHARE, share_with(profile, cls.HASH_LOOKUP)):
-            return None
-        return cls(query)
-
-    def message(self) -> Message:
-        return Message(
-            "A subquery runs again for each row",
-            query_sentence(self.query),
-            "rewrite it as a join or with (NOT) EXISTS, or raise work_mem",
-        )
 
 
 @dataclass(frozen=True)

@@ -399,29 +399,6 @@ async def test_a_server_that_accepts_no_connections_is_unresponsive() -> None:
         )
 
 
-SPINNING_SERVER = """
-import socket
-server = socket.create_server(("127.0.0.1", 0))
-print(server.getsockname()[1])
-while True: pass
-"""
-CLIENT_WITH_ONE_REQUEST = """
-import socket, sys
-client = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
-client.send(b"a request")
-print("ready")
-client.recv(1)
-"""
-
-
-async def test_the_cpu_time_of_a_local_peer_is_reported() -> None:
-    with processes(python(SPINNING_SERVER)) as (server,):
-        client = python(CLIENT_WITH_ONE_REQUEST, int(read_line(server)))
-        intervals = await watch_program(client, intervals=4)
-
-    assert intervals[-1].outbound.peer_cpu_seconds > 0
-
-
 REQUEST_IN_TWO_WRITES = """
 import socket, threading
 server = socket.create_server(("127.0.0.1", 0))

@@ -215,6 +215,21 @@ def test_the_peer_of_a_unix_socket_is_described_by_its_program_name() -> None:
     assert description == "sleep"
 
 
+def test_a_server_that_has_exited_loses_its_name() -> None:
+    near_end, far_end = socket.socketpair()
+    with near_end, far_end, subprocess.Popen(["sleep", "60"], stdin=far_end) as peer:
+        far_end.close()
+        sockets = Sockets()
+        address = sockets.awaited_server(PID, inode(near_end), is_write=False) or ""
+        assert sockets.describe_server(PID, address) == "sleep"
+        peer.kill()
+        peer.wait()
+
+        sockets.forget_server_if_exited(address)
+
+        assert sockets.describe_server(PID, address) == ""
+
+
 def test_a_full_accept_queue_shows_at_the_client() -> None:
     with ExitStack() as stack:
         server, *clients = [stack.enter_context(socket.socket()) for _ in range(4)]

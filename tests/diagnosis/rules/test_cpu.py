@@ -8,11 +8,7 @@ from kvtop.analysis.runtime_threads import own_thread_frames
 from kvtop.diagnosis.context import Calls
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
-    DominantWorkRule,
     MemoryCopying,
-    RegexMatching,
-    TracingOverhead,
-    UnevenLoad,
     UnoptimizedBuild,
 )
 from kvtop.diagnosis.rules.runtimes import (
@@ -33,9 +29,7 @@ from kvtop.profile.interpreters import interpreters_in
 from kvtop.symbols.runtimes import JIT_RUNTIMES
 from tests.diagnosis.scenario import (
     IN_EPOLL,
-    PARKED,
     PID,
-    RUNNING,
     SERVER,
     Scenario,
     cpu_bound,
@@ -43,7 +37,6 @@ from tests.diagnosis.scenario import (
 )
 from tests.diagnosis.stacks import (
     NATIVE_READ,
-    POOL_RESULT,
     app,
 )
 
@@ -162,41 +155,9 @@ def test_an_unoptimized_addon_must_have_a_fifth_of_the_samples(
 
 
 @pytest.mark.parametrize(("share", "expected"), [(0.51, True), (0.49, False)])
-@pytest.mark.parametrize(
-    ("rule", "function"),
-    [
-        (RegexMatching, "sre_ucs1_match python3"),
-        (TracingOverhead, "tracemalloc_alloc python3"),
-        (MemoryCopying, "_int_malloc libc.so.6"),
-    ],
-)
-def test_one_kind_of_work_must_take_half_of_the_samples(
-    rule: type[DominantWorkRule], function: str, share: float, expected: bool
-) -> None:
-    assert with_share(share, function).first.evidence == (rule(share) if expected else CpuHotspot())
-
-
-def worker_pool(idle_workers: int) -> Scenario:
-    scenario = cpu_bound(0.9).cpu_samples(900, app("work"), app("check", 4))
-    for pid in range(PID + 1, PID + 1 + idle_workers):
-        scenario.process(PARKED, pid=pid).wall_samples(9, app("work"), POOL_RESULT, pid=pid)
-    return scenario
-
-
-def test_uneven_load_counts_the_idle_workers() -> None:
-    assert worker_pool(2).first.evidence == UnevenLoad(processes=3, busiest_share=1.0)
-
-
-@pytest.mark.parametrize(("idle_workers", "expected"), [(1, True), (0, False)])
-def test_uneven_load_needs_a_second_process(idle_workers: int, expected: bool) -> None:
-    assert worker_pool(idle_workers).matches(UnevenLoad) is expected
-
-
-@pytest.mark.parametrize(("share", "expected"), [(0.81, True), (0.79, False)])
-def test_uneven_load_needs_one_process_to_do_most_of_the_work(share: float, expected: bool) -> None:
-    scenario = cpu_bound(share).cpu_samples(900, app("check"))
-    scenario.process(RUNNING, cpu=1 - share, pid=9).cpu_samples(200, app("check"), pid=9)
-    assert scenario.matches(UnevenLoad) is expected
+def test_memory_copying_must_take_half_of_the_samples(share: float, expected: bool) -> None:
+    evidence = MemoryCopying(share) if expected else CpuHotspot()
+    assert with_share(share, "_int_malloc libc.so.6").first.evidence == evidence
 
 
 def test_jit_code_without_a_perf_map_names_the_runtime() -> None:

@@ -16,7 +16,6 @@ from kvtop.diagnosis.rules.event_loop import (
     WorkersBusy,
 )
 from kvtop.diagnosis.rules.network import (
-    BusyUpstream,
     ConnectionChurn,
     FixedConcurrency,
     LargeResult,
@@ -224,12 +223,6 @@ def test_a_large_result_has_a_megabyte_per_request(size: int, expected: bool) ->
     assert scenario.first.evidence == (
         LargeResult(PEER, "select 1", size) if expected else CpuHotspot()
     )
-
-
-@pytest.mark.parametrize(("cpu", "expected"), [(0.71, True), (0.69, False)])
-def test_a_busy_upstream_server_computes_most_of_the_time(cpu: float, expected: bool) -> None:
-    evidence = BusyUpstream(PEER, cpu) if expected else UpstreamWait()
-    assert blocked(KernelState.PEER, peer_cpu_seconds=cpu).first.evidence == evidence
 
 
 @pytest.mark.parametrize(("rate", "expected"), [(0.51, True), (0.49, False)])

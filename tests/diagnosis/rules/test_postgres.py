@@ -12,7 +12,6 @@ from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
 )
 from kvtop.diagnosis.rules.postgres import (
-    CorrelatedSubquery,
     ExpensiveQuery,
     QueryBlocked,
     SlowQuery,
@@ -56,7 +55,6 @@ def backend(*stacks: tuple[int, str]) -> Scenario:
         ("ExecSeqScan", ExpensiveQuery(QUERY, TABLE_SCAN)),
         ("ExecSubPlan ExecSeqScan", ExpensiveQuery(QUERY, TABLE_SCAN)),
         ("RI_FKey_cascade_del SeqNext", ExpensiveQuery(QUERY, TABLE_SCAN)),
-        ("ExecSubPlan ExecMaterial", CorrelatedSubquery(QUERY)),
         ("tuplesort_performsort", ExpensiveQuery(QUERY, SORTING_ROWS)),
         ("BufFileRead", ExpensiveQuery(QUERY, TEMPORARY_FILES)),
         ("ExecHashJoin", ExpensiveQuery(QUERY)),
@@ -68,23 +66,6 @@ def test_the_executor_nodes_identify_the_cause(stack: str, evidence: Rule) -> No
 
 def test_a_program_that_runs_no_query_is_not_a_database() -> None:
     assert with_share(1.0, "ExecSeqScan shop").first.evidence == CpuHotspot()
-
-
-@pytest.mark.parametrize(("samples", "expected"), [(510, True), (490, False)])
-def test_a_subquery_must_take_half_of_the_time(samples: int, expected: bool) -> None:
-    assert backend((samples, "ExecSubPlan")).matches(CorrelatedSubquery) is expected
-
-
-@pytest.mark.parametrize(("scans", "expected"), [(440, True), (460, False)])
-def test_a_subquery_must_cost_twice_as_much_as_its_scans(scans: int, expected: bool) -> None:
-    scenario = backend((scans, "ExecSubPlan SeqNext"), (900 - scans, "ExecSubPlan"))
-    assert scenario.matches(CorrelatedSubquery) is expected
-
-
-@pytest.mark.parametrize(("lookups", "expected"), [(90, True), (110, False)])
-def test_a_hashed_subquery_runs_only_once(lookups: int, expected: bool) -> None:
-    scenario = backend((lookups, "ExecSubPlan FindTupleHashEntry"), (800, "ExecSubPlan"))
-    assert scenario.matches(CorrelatedSubquery) is expected
 
 
 @pytest.mark.parametrize(("samples", "expected"), [(510, True), (490, False)])

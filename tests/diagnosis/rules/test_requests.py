@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvtop.analysis.requests.slow_route import SlowRoute, Statistic
 from kvtop.analysis.requests.table import Reason
-from kvtop.diagnosis.rules.cpu import CpuHotspot, UnevenLoad
+from kvtop.diagnosis.rules.cpu import CpuHotspot
 from kvtop.diagnosis.rules.event_loop import EventLoopBlocked
 from kvtop.diagnosis.rules.network import LargeResult, NPlusOneQueries
 from kvtop.diagnosis.rules.requests import FailingEndpoint, SlowEndpoint
@@ -51,7 +51,6 @@ from tests.diagnosis.stacks import (
 )
 from tests.factories.observed import (
     OTHER_THREAD,
-    AwaitingTurn,
     Calling,
     Doing,
     Part,
@@ -219,16 +218,6 @@ def test_the_hottest_function_is_not_blamed_while_requests_wait_elsewhere() -> N
     assert scenario.rule_ids == [CpuHotspot.id]
 
     serve(scenario, Calling(REMOTE, seconds=0.4))
-
-    assert scenario.rule_ids == [SlowEndpoint.id]
-
-
-def test_uneven_load_is_not_blamed_while_requests_wait_elsewhere() -> None:
-    scenario = Scenario().process(RUNNING, cpu=0.95, **SERVER).cpu_samples(900, app("check"))
-    scenario.process(RUNNING, cpu=0.1, pid=9).cpu_samples(100, app("check"), pid=9)
-    assert scenario.matches(UnevenLoad)
-
-    serve(scenario, AwaitingTurn(REMOTE, 0.4), Calling(REMOTE, seconds=0.01))
 
     assert scenario.rule_ids == [SlowEndpoint.id]
 
