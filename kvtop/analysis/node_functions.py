@@ -18,9 +18,9 @@ from kvtop.state.run_state import RunState
 
 MIN_SAMPLES_OF_NODE = 50
 """They give a share to within about 15 points. A busy machine yields few more in five seconds."""
-MIN_RUNTIME_SAMPLES_OF_NODE = 20
-"""Where a runtime's sampler names the functions, the shares rest on its samples. Of twenty, a
-function with a fifth of the time gets half in fewer than 1% of the cases."""
+MIN_RUNTIME_SAMPLES_OF_FUNCTION = 8
+"""Where a runtime's sampler names the functions, the shares rest on its far fewer samples. A
+function with a fifth of the time gets eight of sixteen in fewer than 1% of the cases."""
 _MOSTLY = 0.5
 
 
@@ -43,12 +43,15 @@ def hottest_node_function(
         counts = merge_counts(stacks for origin, stacks in threads if origin.label == node)
         if sum(counts.values()) < MIN_SAMPLES_OF_NODE:
             continue
+        functions = with_application_names(listed_functions(profile.table, counts))
+        if not functions:
+            continue
         if profile.runtime.share > _MOSTLY:
             running = SampleFilter(start, end, labels=frozenset([node]), events=frozenset([ON_CPU]))
-            if len(state.runtimes.times(running)) < MIN_RUNTIME_SAMPLES_OF_NODE:
+            runtime_samples = functions[0].self_share * len(state.runtimes.times(running))
+            if runtime_samples < MIN_RUNTIME_SAMPLES_OF_FUNCTION:
                 continue
-        functions = with_application_names(listed_functions(profile.table, counts))
-        candidates += [(function, node, counts) for function in functions[:1]]
+        candidates.append((functions[0], node, counts))
     if not candidates:
         return None
     function, node, counts = max(candidates, key=lambda candidate: candidate[0].samples)
