@@ -1,4 +1,4 @@
-"""Helpers for asyncio: timeouts, cancellation and CPU throttling."""
+"""Helpers for asyncio: timeouts and cancellation."""
 
 from __future__ import annotations
 
