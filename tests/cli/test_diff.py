@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from corpus.case import RECORDINGS
 from kvtop.cli.main import main
 from kvtop.formats.schemas import DIFF
 from tests.factories.compared import SyntheticRun, slower
@@ -352,26 +353,25 @@ def test_hostile_names_do_no_harm(tmp_path: Path, capsys: pytest.CaptureFixture[
     assert "\x1b" not in capsys.readouterr().out
 
 
-RECORDED_PAIRS = Path(__file__).parents[1] / "fixtures" / "pairs"
-CHANCE_HEADLINE = (
-    "cpu rose by 67%, which may be chance among 6 metrics; no function changed significantly."
-)
-"""Two runs of one program, whose table calls the CPU use worse."""
+PAY = Path(__file__).parents[1] / "fixtures" / "pay"
+REAL_RUNS = {
+    "before": RECORDINGS / "jsonschema.baseline.kvtop",
+    "after": RECORDINGS / "jsonschema.kvtop",
+    "go-routes": RECORDINGS / "go-inlined.kvtop",
+    "go-events": RECORDINGS / "go-memmove.kvtop",
+    "awake": PAY / "awake.kvtop",
+    "asleep": PAY / "asleep.kvtop",
+}
+FINDITEM = "RefResolver._finditem (validators.py:767)"
 
 
 @pytest.mark.parametrize(
     ("before", "after", "headline", "condition", "code"),
     [
-        ("before", "after", "build (after.py:9) uses 46% of CPU time, was 27%", "build>2pp", 1),
-        ("after", "before", "load (before.py:2) uses 43% of CPU time, was 27%", "build>2pp", 0),
-        ("go-qa", "go-qb", "main.buildPage uses 41% of", "buildPage>2pp", 1),
-        ("awake", "asleep", "charge sleeps 33% of the time, was 5%", "charge>2pp", 0),
-        ("awake", "awake-again", CHANCE_HEADLINE, "price>10pp", 0),
-        ("awake", "awake-again", CHANCE_HEADLINE, "price>2pp", 2),
-        # Interpreter functions need --everything.
-        ("before", "after", "", "PyObject>2pp", 2),
-        ("before", "after", "", ".*>2pp", 2),
-        ("before", "go-qa", "", "build>2pp", 2),
+        ("before", "after", f"1.7 s instead of 560 ms; {FINDITEM} added 1.2 s", "_finditem>2pp", 1),
+        ("after", "before", f"560 ms instead of 1.7 s; {FINDITEM} saved 1.2 s", "_finditem>2pp", 0),
+        ("go-routes", "go-events", "main.dropOldest (events.go:17) uses 89%", "dropOldest>2pp", 1),
+        ("awake", "asleep", "charge sleeps 33% of the time, was 6%", "price>2pp", 0),
     ],
 )
 def test_headline_and_gate_agree_on_real_recordings(
@@ -382,20 +382,53 @@ def test_headline_and_gate_agree_on_real_recordings(
     code: int,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    files = [str(RECORDED_PAIRS / f"{name}.kvtop") for name in (before, after)]
+    files = [str(REAL_RUNS[name]) for name in (before, after)]
     assert main(["diff", *files, "--fail-on", f"self:{condition}"]) == code
     output = capsys.readouterr()
     assert output.out.startswith(headline)
-    assert ("add --everything" in output.err) == ("PyObject" in condition)
+    assert "add --everything" not in output.err
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "condition", "reason"),
+    [
+        ("before", "after", "PyObject>2pp", "add --everything"),
+        ("awake", "asleep", ".*>2pp", "it matches every function"),
+        ("awake", "go-routes", "price>2pp", "no function in common"),
+    ],
+)
+def test_a_gate_that_real_recordings_cannot_decide_says_why(
+    before: str, after: str, condition: str, reason: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    files = [str(REAL_RUNS[name]) for name in (before, after)]
+    assert main(["diff", *files, "--fail-on", f"self:{condition}"]) == 2
+    assert reason in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("condition", "code"), [("insert>10pp", 0), ("insert>2pp", 2)])
+def test_a_change_that_may_be_chance_does_not_fail_the_gate(
+    condition: str, code: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The table calls the CPU use worse. The share of insert rises by 3 points, by chance."""
+    before = SyntheticRun(2, seconds=12, ops=100, seconds_between_requests=5)
+    costs = {stack: 1.21 * cost for stack, cost in before.costs.items()}
+    after = replace(before, seed=1, costs=costs)
+    files = [str(run.write(tmp_path / f"{run.seed}.kvtop")) for run in (before, after)]
+
+    assert main(["diff", *files, "--fail-on", f"self:{condition}"]) == code
+
+    assert capsys.readouterr().out.startswith(
+        "cpu rose by 21%, which may be chance among 2 metrics; no function changed significantly."
+    )
 
 
 def test_python_and_the_interpreter_are_not_mixed_up(capsys: pytest.CaptureFixture[str]) -> None:
-    files = [str(RECORDED_PAIRS / f"{name}.kvtop") for name in ("before", "after")]
+    files = [str(REAL_RUNS[name]) for name in ("before", "after")]
     everything = ["diff", *files, "--everything", "--fail-on"]
-    assert main([*everything, "self:_PyObject_Malloc>90pp"]) == 0
+    assert main([*everything, "self:_PyEval_EvalFrameDefault>90pp"]) == 0
     capsys.readouterr()
-    assert main([*everything, "self:build>2pp"]) == 2
-    assert "build runs in an interpreter or VM" in capsys.readouterr().err
+    assert main([*everything, "self:_finditem>2pp"]) == 2
+    assert "_finditem runs in an interpreter or VM" in capsys.readouterr().err
 
 
 # Servers

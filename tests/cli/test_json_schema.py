@@ -25,6 +25,7 @@ from kvtop.formats.schemas import DIFF, REPORT, SCHEMAS, Schema
 from kvtop.recording.reader import Recording
 from kvtop.session.replay import ReplaySession
 from kvtop.state.run_state import RunState
+from tests.corpus.selection import RUNS
 from tests.diagnosis.test_messages import DETECTIONS, NATIVE, SELL, tables
 from tests.factories.run import filled, make_state
 from tests.factories.server import HTTP2_PORT, ITEMS, LONG_POLL, ORDERS, STUCK, server_state
@@ -32,12 +33,11 @@ from tests.factories.session import FakeSession, config
 from tests.schemas import parse_valid
 
 Capture = pytest.CaptureFixture[str]
-RUNS = sorted((Path(__file__).parents[1] / "fixtures" / "runs").glob("*.kvtop"))
 MAX_SHORT_BYTES = 5000
 """A few kB, so that a coding agent can afford to read it after every run."""
 
 for_each_schema = pytest.mark.parametrize("schema", SCHEMAS.values(), ids=list(SCHEMAS))
-for_each_run = pytest.mark.parametrize("path", RUNS, ids=lambda path: path.stem)
+for_each_run = pytest.mark.parametrize("path", RUNS.values(), ids=list(RUNS))
 for_both_forms = pytest.mark.parametrize("options", [(), ("--full",)], ids=["short", "full"])
 
 
@@ -157,7 +157,7 @@ async def test_streamed_lines_have_the_same_form(options: tuple[str, ...], capsy
 
 
 @for_both_forms
-async def test_run_prints_a_valid_report_with_its_recording(
+async def test_once_prints_a_valid_report_with_its_recording(
     options: tuple[str, ...], tmp_path: Path, capsys: Capture
 ) -> None:
     session = FakeSession(config("--once", "--json", *options), filled(30))
@@ -202,7 +202,7 @@ def test_full_without_json_is_a_usage_error(argv: list[str], capsys: Capture) ->
 @for_each_run
 def test_real_runs_give_a_valid_comparison_with_a_short_form(path: Path, capsys: Capture) -> None:
     """The baseline is another program, so that there is much to report."""
-    argv = ["diff", str(path.with_name("python.kvtop")), str(path), "--format", "json"]
+    argv = ["diff", str(RUNS["python"]), str(path), "--format", "json"]
 
     assert main(argv) == 0
     short = capsys.readouterr().out

@@ -1,7 +1,7 @@
 """Any value that two outputs show for the same run must agree.
 
 The values are found by parsing the outputs. The runs are real, short recordings of eleven kinds of
-programs (fixtures/runs).
+programs.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from kvtop.cli.headless.text import format_report
 from kvtop.cli.main import main
 from kvtop.recording.reader import Recording
 from kvtop.session.replay import ReplaySession
+from tests.corpus.selection import RUNS
 from tests.factories.session import config
 
-RUNS = sorted((Path(__file__).parents[1] / "fixtures" / "runs").glob("*.kvtop"))
 FILLER_WORDS = {"percent", "share", "before", "mean", "of", "all", "s"}
 """Words in headings and keys that describe the format of a value, not its meaning."""
 NUMBER = re.compile(r"[-+]?[\d,]+(\.\d+)?(?:\s?(ms|µs|MB))?")
@@ -156,7 +156,7 @@ def all_readings(rendered: dict[str, Any]) -> dict[Key, list[Reading]]:
     return result
 
 
-@pytest.mark.parametrize("path", RUNS, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", RUNS.values(), ids=list(RUNS))
 async def test_all_outputs_agree(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rendered = await outputs(path, capsys)
     shared = 0

@@ -30,13 +30,14 @@ from kvtop.workload.supervisor import children
 from kvtop.workload.supervisor.children import SupervisedChild, claim_jit_dump, remove_perf_files
 from kvtop.workload.supervisor.plan import PYTHON_WITH_JIT
 from tests.collectors.helpers import KVTOP, compiled, kvtop, needs_perf, processes
+from tests.corpus.selection import RUNS
 from tests.e2e.terminal import Terminal
 from tests.environment import needs_perf_jit
 from tests.security.attacker import ATTACKER, Sandbox
 
 SUDO_USER = 54322
 SUDO = {"SUDO_UID": str(SUDO_USER), "SUDO_GID": str(SUDO_USER)}
-RECORDING = Path(__file__).parent.parent / "fixtures" / "runs" / "cpp.kvtop"
+RECORDING = RUNS["cpp"]
 CONVERSIONS = [
     pytest.param(["report", RECORDING, "-o", "out.html"], id="report"),
     pytest.param(["flame", RECORDING, "-o", "out.svg"], id="flame"),
