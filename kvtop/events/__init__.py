@@ -5,8 +5,8 @@ subject; this package re-exports all of them except `kvtop.events.trace`.
 
 Durations are in seconds and sizes in bytes. A value that could not be measured is None, never 0.
 
-Recordings store the names of classes and fields. A new field needs a default value, and a renamed
-class or field needs an entry in `kvtop.recording.aliases`.
+Recordings store the names of classes and fields. A new field needs a default value, and a rename
+needs a new `kvtop.recording.meta.VERSION`.
 """
 
 from __future__ import annotations

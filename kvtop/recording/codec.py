@@ -18,7 +18,6 @@ from functools import cache
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
-from kvtop.recording.aliases import FORMER_VALUES, NO_ALIASES, Aliases
 from kvtop.util.sanitize import safe_text
 
 Decode = Callable[[object], Any]
@@ -65,27 +64,18 @@ def dump_line(value: object) -> bytes:
 class Decoder:
     """Turns JSON values into typed objects. It builds and caches one function per type."""
 
-    def __init__(self, schema: Schema | None = None, aliases: Aliases = NO_ALIASES) -> None:
+    def __init__(self, schema: Schema | None = None) -> None:
         """Create a decoder for one file or connection.
 
-        ``schema`` and ``aliases`` describe the writer. Leave them out if the writer is known to
-        be this version of kvtop.
+        ``schema`` describes the writer. Leave it out if the writer is known to be this version of
+        kvtop.
         """
-        self.aliases = aliases
-        self._schema = None if schema is None else _with_current_names(schema, aliases)
+        self._schema = schema
         self._decoders: dict[Any, Decode] = {}
 
     def value(self, value_type: Any, raw: object) -> Any:
         """Decode ``raw`` as ``value_type``. Raises DecodeError."""
         return self._decoder_for(value_type)(raw)
-
-    def stored_fields(self, cls: type) -> list[str]:
-        """Return the fields that the writer's version of a dataclass had."""
-        return field_names(cls) if self._schema is None else self._schema.get(cls.__name__, [])
-
-    def stored_values(self, cls: type, raw: object) -> dict[str, Any]:
-        """Return the raw values of a packed dataclass, by field. Raises DecodeError."""
-        return self._unpack(raw, cls.__name__, self.stored_fields(cls))
 
     def _decoder_for(self, value_type: Any) -> Decode:
         decode = self._decoders.get(value_type)
@@ -118,7 +108,7 @@ class Decoder:
         classes = {choice.__name__: choice for choice in choices}
 
         def decode(raw: object) -> Any:
-            name = self._class_name_of(raw)
+            name = _class_name_of(raw)
             if name not in classes:
                 raise DecodeError(f"expected one of {', '.join(classes)}, got {reprlib.repr(name)}")
             return self.value(classes[name], raw)
@@ -147,14 +137,11 @@ class Decoder:
         """
         decoders = {name: self._decoder_for(hint) for name, hint in _field_types(cls).items()}
         checks = {name: _RANGE_CHECKS[name] for name in decoders if name in _RANGE_CHECKS}
-        stored = self.stored_fields(cls)
-        has_moved_fields = any("." in name for name in stored)
+        stored = field_names(cls) if self._schema is None else self._schema.get(cls.__name__, [])
 
         def decode(raw: object) -> Any:
             if not isinstance(raw, dict):
-                raw = self._unpack(raw, cls.__name__, stored)
-                if has_moved_fields:
-                    raw = _nest(raw)
+                raw = _unpack(raw, cls.__name__, stored)
             values = {name: decoders[name](raw[name]) for name in decoders if name in raw}
             for name, check in checks.items():
                 if name in values:
@@ -166,41 +153,22 @@ class Decoder:
 
         return decode
 
-    def _unpack(self, raw: object, class_name: str, names: list[str]) -> dict[str, object]:
-        """Reverse `pack`: return the raw values by field name."""
-        if self._class_name_of(raw) != class_name:
-            raise DecodeError(f"expected a {class_name}")
-        values = _decode_list(raw)[1:]
-        if len(values) != len(names):
-            raise DecodeError(f"expected {len(names)} fields in {class_name}, got {len(values)}")
-        return dict(zip(names, values, strict=True))
 
-    def _class_name_of(self, raw: object) -> str | None:
-        """Return the current name of the class that ``raw`` claims to be, if it is packed."""
-        if isinstance(raw, list) and raw and isinstance(raw[0], str):
-            return self.aliases.class_name(raw[0])
-        return None
+def _unpack(raw: object, class_name: str, names: list[str]) -> dict[str, object]:
+    """Reverse `pack`: return the raw values by field name."""
+    if _class_name_of(raw) != class_name:
+        raise DecodeError(f"expected a {class_name}")
+    values = _decode_list(raw)[1:]
+    if len(values) != len(names):
+        raise DecodeError(f"expected {len(names)} fields in {class_name}, got {len(values)}")
+    return dict(zip(names, values, strict=True))
 
 
-def _with_current_names(schema: Schema, aliases: Aliases) -> Schema:
-    current = {}
-    for stored_name, fields in schema.items():
-        class_name = aliases.class_name(stored_name)
-        current[class_name] = [aliases.field_name(class_name, field) for field in fields]
-    return current
-
-
-def _nest(values: dict[str, object]) -> dict[str, object]:
-    """Turn ``{"cpu.user": 1, "pid": 2}`` into ``{"cpu": {"user": 1}, "pid": 2}``."""
-    plain: dict[str, object] = {}
-    groups: dict[str, dict[str, object]] = {}
-    for path, value in values.items():
-        group, _, name = path.rpartition(".")
-        if group:
-            groups.setdefault(group, {})[name] = value
-        else:
-            plain[name] = value
-    return {**plain, **groups}
+def _class_name_of(raw: object) -> str | None:
+    """Return the name of the class that ``raw`` claims to be, if it is packed."""
+    if isinstance(raw, list) and raw and isinstance(raw[0], str):
+        return raw[0]
+    return None
 
 
 def _enum_members(value_type: Any) -> list[Enum]:
@@ -212,9 +180,6 @@ def _enum_members(value_type: Any) -> list[Enum]:
 
 def _build_enum(allowed: list[Enum]) -> Decode:
     members: dict[object, Enum] = {member.value: member for member in allowed}
-    for value, member in FORMER_VALUES.items():
-        if members.get(member.value) is member:
-            members[value] = member
 
     def decode(raw: object) -> Enum:
         if not isinstance(raw, str | int) or raw not in members:

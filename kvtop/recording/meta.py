@@ -12,7 +12,7 @@ from kvtop.state.run_state import RunInfo
 MAGIC = "kvtop-recording"
 """The first key of the header. Its value is the format version."""
 VERSION = (2, 2)
-"""Readers refuse a higher major version. With a higher minor version, they skip what is new."""
+"""Readers refuse any other. Adding or removing a field or an event does not change it."""
 _MAX_TIMESTAMP = 1e10
 """The year 2286. Much larger values make the standard library's date functions fail."""
 
@@ -51,20 +51,18 @@ class RecordingMeta:
     """The Unix time at which the recording started."""
     run: RunInfo
     period: int = 0
-    version: tuple[int, int] = VERSION
 
     def header(self) -> dict[str, Any]:
         """Return the JSON object for the first line of a file, without the schema."""
         meta = asdict(self)
-        del meta["version"]
-        return {MAGIC: list(self.version), "run": meta.pop("run"), "meta": meta}
+        return {MAGIC: list(VERSION), "run": meta.pop("run"), "meta": meta}
 
     @classmethod
     def from_header(cls, header: dict[str, Any]) -> RecordingMeta:
         """Parse and validate the first line of a file. Raises DecodeError."""
         raw = header.get("meta")
         if isinstance(raw, dict):
-            raw |= {"run": header.get("run"), "version": header[MAGIC]}
+            raw |= {"run": header.get("run")}
         meta: RecordingMeta = Decoder().value(cls, raw)
         started = meta.run.started
         for timestamp in (started, started + meta.run.wall_offset, meta.wall):

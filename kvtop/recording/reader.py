@@ -17,12 +17,10 @@ from kvtop.events import Batch, Event
 from kvtop.events.trace import TraceReading
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import MAX_STACK_BYTES, StackTable
-from kvtop.recording.aliases import RETIRED_EVENTS, aliases_for
 from kvtop.recording.codec import DecodeError, Decoder, Schema, decode_int
 from kvtop.recording.lines import decode_event
 from kvtop.recording.meta import MAGIC, VERSION, RecordingError, RecordingMeta
 from kvtop.recording.samples import SampleDecoder
-from kvtop.recording.upgrade import Upgrader
 from kvtop.recording.writer import END, MAX_VALUES_PER_LINE
 from kvtop.state.run_state import RunState
 from kvtop.state.threads import ThreadHistory
@@ -194,9 +192,8 @@ class _EventParser:
 
     def __init__(self, decoder: Decoder, table: StackTable, run_started: float) -> None:
         self._decoder = decoder
-        self._samples = SampleDecoder(table, aliases=decoder.aliases)
+        self._samples = SampleDecoder(table)
         self._run_started = run_started
-        self._upgrader = Upgrader(decoder)
         self.span: tuple[float, float] | None = None
         self.skipped = 0
         self.saw_end = False
@@ -215,18 +212,16 @@ class _EventParser:
                 return
             try:
                 event = self._parse(line)
-                events = () if event is None else self._upgrader.upgrade(event, line)
             except DecodeError:
                 self.skipped += 1
                 continue
-            yield from events
+            if event is not None:
+                yield event
 
     def _parse(self, line: Any) -> Event | None:
         """Return the event in a line, or None if the line has another purpose."""
         if not isinstance(line, list) or not line or not isinstance(line[0], str):
             raise DecodeError("expected an array that starts with a type")
-        if line[0] in RETIRED_EVENTS:
-            return None
         if line[0] == END:
             self.saw_end = True
             return None
@@ -251,13 +246,13 @@ def _parse_header(path: Path, line: bytes) -> tuple[Decoder, RecordingMeta]:
         major, minor = map(decode_int, header[MAGIC])
     except (ValueError, TypeError, KeyError):
         raise RecordingError(f"{name} is not a recording of kvtop.") from None
-    if major > VERSION[0]:
+    if (major, minor) != VERSION:
         raise RecordingError(
-            f"{name} has format {major}.{minor}, but this kvtop reads only up to {VERSION[0]}.x: "
-            "open it with the newer kvtop that wrote it."
+            f"{name} has format {major}.{minor}, but this kvtop reads only "
+            f"{VERSION[0]}.{VERSION[1]}: open it with the kvtop that wrote it."
         )
     try:
-        decoder = Decoder(_parse_schema(header.get("schema")), aliases_for(major))
+        decoder = Decoder(_parse_schema(header.get("schema")))
         return decoder, RecordingMeta.from_header(header)
     except DecodeError as error:
         raise RecordingError(f"the header of {name} is corrupt: {error}.") from None

@@ -26,7 +26,6 @@ from typing import Any, get_args
 from kvtop.events import Batch, StackSample
 from kvtop.profile.frames import FRAME_KINDS_BY_NAME, Frame
 from kvtop.profile.stacks import MAX_LIVE_NAME_BYTES, StackTable
-from kvtop.recording.aliases import NO_ALIASES, Aliases
 from kvtop.recording.codec import MAX_INT, DecodeError, decode_int, decode_str
 from kvtop.util.bounded import LimitError
 
@@ -161,13 +160,10 @@ class SampleDecoder:
     A line must be a non-empty list that starts with a string.
     """
 
-    def __init__(
-        self, table: StackTable, max_new_frames: float = inf, aliases: Aliases = NO_ALIASES
-    ) -> None:
+    def __init__(self, table: StackTable, max_new_frames: float = inf) -> None:
         """``max_new_frames`` limits the total depth of the new stacks in one batch."""
         self._table = table
         self._max_new_frames = max_new_frames
-        self._aliases = aliases
         self._frames: list[Frame] = []
         self._nodes: list[tuple[int, int, int]] = [(0, 0, 0)]
         """The parent, frame ID and depth of each node."""
@@ -186,14 +182,14 @@ class SampleDecoder:
         elif line_type == _STACKS:
             self._define_nodes(*decode_columns(items, count=2))
         elif line_type == _ORIGINS:
-            self._origins += [self._decode_origin(item) for item in items]
+            self._origins += [_decode_origin(item) for item in items]
         else:
             return False
         return True
 
     def is_batch(self, line: Line) -> bool:
         """Return whether a line holds a sample batch."""
-        return self._aliases.class_name(line[0]) in _BATCH_TYPES
+        return line[0] in _BATCH_TYPES
 
     def batch(self, line: Line) -> Batch:
         """Decode a line for which `is_batch` is true. Raises DecodeError and LimitError."""
@@ -223,7 +219,7 @@ class SampleDecoder:
                 raise DecodeError("a timestamp is out of range")
             time = time_ns / _NS_PER_SECOND
             samples.append(StackSample(time, *origins[origin_id - 1], period, stack))
-        return _BATCH_TYPES[self._aliases.class_name(line[0])](tuple(samples))
+        return _BATCH_TYPES[line[0]](tuple(samples))
 
     def _define_nodes(self, distances: list[int], frame_ids: list[int]) -> None:
         if len(distances) != len(frame_ids):
@@ -255,13 +251,6 @@ class SampleDecoder:
         stack = self._stack_by_node[leaf] = self._table.stack_id(leaf_first[::-1])
         return stack
 
-    def _decode_origin(self, raw: object) -> _Origin:
-        match raw:
-            case [pid, tid, comm, event, *_]:
-                event_name = self._aliases.sample_event(decode_str(event))
-                return decode_int(pid), decode_int(tid), decode_str(comm), event_name
-        raise DecodeError("expected an origin")
-
 
 def decode_columns(columns: list[Any], count: int) -> list[list[int]]:
     """Return ``count`` lists of 64-bit integers. Raises DecodeError."""
@@ -273,6 +262,13 @@ def decode_columns(columns: list[Any], count: int) -> list[list[int]]:
         if column and not -MAX_INT <= min(column) <= max(column) <= MAX_INT:
             raise DecodeError("a number is out of range")
     return columns
+
+
+def _decode_origin(raw: object) -> _Origin:
+    match raw:
+        case [pid, tid, comm, event, *_]:
+            return decode_int(pid), decode_int(tid), decode_str(comm), decode_str(event)
+    raise DecodeError("expected an origin")
 
 
 def _decode_frame(raw: object) -> Frame:

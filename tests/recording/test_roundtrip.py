@@ -1,4 +1,4 @@
-"""Events survive being written and read, also by a different minor version."""
+"""Events survive being written and read, also if the writer had other fields."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from kvtop.events import (
 )
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
-from kvtop.recording.meta import MAGIC, VERSION, RecordingError
+from kvtop.recording.meta import MAGIC, RecordingError
 from kvtop.recording.reader import Recording
 from kvtop.recording.writer import RecordingWriter
 from tests.factories.recordings import (
@@ -157,14 +157,15 @@ def edit_lines(path: Path, edit: Any) -> Path:
     return path
 
 
-def test_a_newer_major_version_is_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("major", "minor"), [(1, 2), (2, 1), (2, 3), (3, 2)])
+def test_any_other_version_is_refused(tmp_path: Path, major: int, minor: int) -> None:
     path = write(tmp_path / "a.kvtop", [], table_of())
-    edit_lines(path, lambda lines: lines[0].update({MAGIC: [VERSION[0] + 1, 0]}))
-    with pytest.raises(RecordingError, match=rf"format {VERSION[0] + 1}\.0, .* {VERSION[0]}\.x"):
+    edit_lines(path, lambda lines: lines[0].update({MAGIC: [major, minor]}))
+    with pytest.raises(RecordingError, match=rf"format {major}\.{minor}, .* reads only 2\.2"):
         Recording.open(path)
 
 
-def test_additions_of_a_newer_minor_version_are_skipped(tmp_path: Path) -> None:
+def test_unknown_additions_are_skipped(tmp_path: Path) -> None:
     """An unknown field is ignored. An unknown enum value or event type loses only that event."""
     marker = Marker(STARTED, MarkerKind.NOTE, "x")
     path = write(tmp_path / "a.kvtop", [marker, LogLine(STARTED, "a", "info", "b")], table_of())
@@ -182,16 +183,7 @@ def test_additions_of_a_newer_minor_version_are_skipped(tmp_path: Path) -> None:
     assert not recording.warning
 
 
-def test_a_retired_event_is_ignored_without_a_warning(tmp_path: Path) -> None:
-    path = write(tmp_path / "a.kvtop", [], table_of())
-
-    recording = Recording.open(edit_lines(path, lambda lines: lines.insert(1, ["WaitStats", 1.0])))
-
-    assert list(recording.events()) == []
-    assert recording.skipped == 0
-
-
-def test_a_field_that_an_older_version_lacks_gets_its_default(tmp_path: Path) -> None:
+def test_a_field_that_the_file_lacks_gets_its_default(tmp_path: Path) -> None:
     path = write(tmp_path / "a.kvtop", [Marker(STARTED, MarkerKind.NOTE, "x", "node0")], table_of())
 
     def edit(lines: list[Any]) -> None:
