@@ -99,8 +99,7 @@ def _clipped(gaps: Sequence[_Gap], start: float, end: float) -> Iterator[_Gap]:
 def _gaps_between(periods: _Periods) -> list[_Gap]:
     """Return the pauses that are far longer than is usual for a process's sampler, in order.
 
-    A sampler that is merely slow has no gaps. Nor have old recordings, in which all samples of
-    about two seconds carry the same time.
+    A sampler that is merely slow has no gaps.
     """
     pauses = list(_pauses(periods))
     times = list(dict.fromkeys(time for time, _ in periods)) if pauses else []

@@ -302,7 +302,7 @@ class Timeline:
         return WakerSearch(self._state.threads, *_bounds(filter))
 
     def _source_line(self, frame: Frame) -> str | None:
-        return self._state.sources.line(frame.file, frame.line, frame.symbol)
+        return self._state.sources.line(frame.file, frame.line)
 
 
 _TIMELINES = WeakKeyDictionary[RunState, Timeline]()

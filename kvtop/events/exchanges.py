@@ -1,7 +1,7 @@
 """Observations of single requests: their messages, and what the threads behind them did.
 
 They hold no conclusion. `kvtop.analysis.requests.attribution` divides each request's time, so a
-change to it also applies to old recordings.
+change to it also applies to existing recordings.
 """
 
 from __future__ import annotations

@@ -182,7 +182,7 @@ class RouteStats:
     errors: int = 0
     """How many got a server error: HTTP's 5xx, or an error of SQL or Redis."""
     min_seconds: float = 0.0
-    """0 in older recordings."""
+    """0 if unknown."""
 
     def histogram(self) -> Histogram:
         """Return a new histogram of the requests that ended."""

@@ -23,7 +23,7 @@ ON_CPU = "on-cpu"
 """The event name of runtime samples of running threads. `WALL_CLOCK` covers that time too."""
 
 BLOCKED = "blocked"
-"""The event name of the samples in a `WaitBatch`. kvtop 1.0 also recorded "ready" ones."""
+"""The event name of the samples in a `WaitBatch`."""
 
 PYTHON_SAMPLER = "python"
 """The name of the collector that reads Python stacks."""

@@ -66,12 +66,12 @@ class CommandExit:
     """As a shell reports it: the exit code, or 128 plus the number of the fatal signal."""
     user_seconds: float
     system_seconds: float
+    cpus: int
+    """How many CPUs it was allowed to run on."""
     signal: str = ""
     """The name of the signal that killed the command, or "" if it exited by itself."""
     peak_rss: int | None = None
     """In bytes, of the largest process. None if it is below kvtop's own, which then hides it."""
-    cpus: int = 0
-    """How many CPUs it was allowed to run on; 0 in older recordings."""
 
     @property
     def wall_seconds(self) -> float:

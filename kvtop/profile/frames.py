@@ -36,11 +36,8 @@ class FrameKind(IntEnum):
     """Not code: the root, or the node, thread or role that stacks are grouped under."""
 
 
-FRAME_KINDS_BY_NAME = {kind.name.lower(): kind for kind in FrameKind} | {
-    "python": FrameKind.MANAGED,
-    "glue": FrameKind.INTERPRETER,
-}
-"""The kinds as files spell them, including the names in older recordings."""
+FRAME_KINDS_BY_NAME = {kind.name.lower(): kind for kind in FrameKind}
+"""The kinds as files spell them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +64,7 @@ class Frame:
     """The name of a module in `kvtop.profile.languages`; empty for C, C++, Rust and the like.
 
     Unless a known one is given, it is inferred from the other fields. So a function is the same
-    frame whether it comes from a sampler, an old recording or another profiler's file.
+    frame whether it comes from a sampler, a recording or another profiler's file.
     """
 
     def __post_init__(self) -> None:

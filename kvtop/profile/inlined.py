@@ -115,8 +115,8 @@ def _inlined_frame(name: str, file: str) -> Frame:
 
 def _paths_to(callee: str, is_kernel: bool, paths: Sequence[InlinedPath]) -> list[InlinedPath]:
     """Return the inlined paths through which a function reaches a callee."""
-    names = (callee, KERNEL_OBJECT) if is_kernel else (callee,)  # Old recordings have the symbol.
-    sampled = [path for path in paths if path.callee in names]
+    name = KERNEL_OBJECT if is_kernel else callee
+    sampled = [path for path in paths if path.callee == name]
     if sampled:
         return sampled
     # A callee that mostly blocks has no CPU samples. Assume that it is reached through the inlined

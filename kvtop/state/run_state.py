@@ -319,7 +319,7 @@ class RunState:
         start = max(start, oldest_kept)
         if seconds := self.sampled_spans.within(start, end):
             return seconds
-        # Old recordings have no spans, so fall back to the range of the samples themselves.
+        # There is no span before the first `PipelineStats`, so use the range of the samples.
         return max(0.0, min(end, ring.last_time) - max(start, ring.first_time))
 
     def wall_time(self, time: float) -> float:

@@ -60,16 +60,10 @@ class SourceIndex:
             self._files.move_to_end(path)
         return self._files.get(path)
 
-    def line(self, path: str, number: int, function: str = "") -> str | None:
-        """Return the text of a line, or None if it is unknown.
-
-        ``function`` finds lines in older recordings, which hold only the text of whole functions.
-        """
+    def line(self, path: str, number: int) -> str | None:
+        """Return the text of a line, or None if it is unknown."""
         if (path, number) in self._lines:
             return self._lines[path, number]
-        source = self.functions.get((function, path))
-        if source is not None and 0 <= number - source.first_line < len(source.lines):
-            return source.lines[number - source.first_line]
         file = self._files.get(path)
         return None if file is None else file.line(number)
 

@@ -189,7 +189,7 @@ class DiagnosisPane(Pane):
         function = finding.function
         if function is None:
             return []
-        code = self.state.sources.line(function.file, function.line, function.frame.symbol)
+        code = self.state.sources.line(function.file, function.line)
         if not code or not code.strip():
             return []
         location = safe_text(f"{function.file.rpartition('/')[2]}:{function.line}")

@@ -27,7 +27,7 @@ def test_new_source_recomputes_only_the_stacks_that_lacked_it() -> None:
         computed.append(frames[0].file)
         return source_of(frames[0])
 
-    cache = StackCache(state, lambda frame: state.sources.line(frame.file, 1, "f"), first_line)
+    cache = StackCache(state, lambda frame: state.sources.line(frame.file, 1), first_line)
     assert not cache.get(first) and not cache.get(second)
 
     state.sources.add_file("/b.py", SourceText("def f(): pass\n"))

@@ -44,7 +44,7 @@ async def test_only_a_failed_command_is_an_alarm(
 ) -> None:
     state = filled(has_cluster=False)
     now, label = state.newest, next(iter(state.targets))
-    state.apply(CommandExit(now, state.info.started, status, 1.0, 0.0))
+    state.apply(CommandExit(now, state.info.started, status, 1.0, 0.0, cpus=2))
     state.apply(Marker(now, MarkerKind.EXIT, f"{label} exited", label))
     state.apply(TargetsChanged(now, ()))
     run = Run(tmp_path, "--attach", "1", state=state)

@@ -120,7 +120,7 @@ class Command:
             *self._requests(end),
             *self._traced(end),
             CommandExit(
-                end, STARTED, self.exit_status, self.traced_cpu or cpu_seconds, 0.0, self.signal
+                end, STARTED, self.exit_status, self.traced_cpu or cpu_seconds, 0.0, 2, self.signal
             ),
         ]
         meta = replace(META, run=replace(META.run, title=self.title))
@@ -332,7 +332,7 @@ def nodejs_waits(path: Path, on_cpu_share: float) -> dict[str, float]:
         SampleBatch(perf),
         RuntimeSampleBatch(tuple(samples)),
         sampled_states(samples),
-        CommandExit(STARTED + 3, STARTED, 0, 2.0, 0.0),
+        CommandExit(STARTED + 3, STARTED, 0, 2.0, 0.0, cpus=2),
     ]
     name = str(write(path / "node.kvtop", [TARGET, *events], table))
     pair = open_pair([name], [name], Selection())
@@ -493,7 +493,7 @@ def test_compiled_python_is_not_taken_for_unsymbolized_code(tmp_path: Path) -> N
         samples = (StackSample(time, PID, PID, "app", "cpu-clock", period, stack) for time in times)
         events: list[Event] = [
             SampleBatch(tuple(samples)),
-            CommandExit(times[-1], STARTED, 0, 1, 0),
+            CommandExit(times[-1], STARTED, 0, 1, 0, cpus=2),
         ]
         paths.append(str(write(tmp_path / f"{frame}.kvtop", events, table)))
 

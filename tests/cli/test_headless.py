@@ -173,7 +173,7 @@ def unsampled_command(seconds: float, cpu_seconds: float) -> RunState:
         PipelineStats(started + 4, 0, 0, 0, 0, 0.0, "cpu-clock", 99, "fp", sampled_seconds=4)
     )
     state.apply(CounterReading(started + 3, 1.0, "program", "task-clock", 1.0, "msec"))
-    state.apply(CommandExit(started + 2 + seconds, started + 2, 0, cpu_seconds, 0.0))
+    state.apply(CommandExit(started + 2 + seconds, started + 2, 0, cpu_seconds, 0.0, cpus=2))
     return state
 
 

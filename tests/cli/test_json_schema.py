@@ -120,7 +120,7 @@ def without_request_tracer() -> RunState:
 
 def with_killed_command() -> RunState:
     state = filled(has_cluster=False)
-    state.apply(CommandExit(state.newest, state.info.started, 143, 1.0, 0.5, "SIGTERM"))
+    state.apply(CommandExit(state.newest, state.info.started, 143, 1.0, 0.5, 2, "SIGTERM"))
     return state
 
 

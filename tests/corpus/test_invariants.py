@@ -90,8 +90,7 @@ def test_the_states_of_a_thread_add_up_to_its_lifetime(run: Run) -> None:
         seconds = max(0.0, run.state.threads.processes[thread.pid].end_of(thread) - thread.start)
         lifetime = pytest.approx(seconds, rel=0.01, abs=0.001)
         assert sum(each.seconds for each in timeline.intervals(thread.tid, -inf, inf)) == lifetime
-        if thread.has_life_events:  # kvtop 1.0 told a thread apart only while it was busy.
-            assert sliced.get(thread.tid, 0.0) == lifetime
+        assert sliced.get(thread.tid, 0.0) == lifetime
 
 
 def kernel_counts(state: RunState) -> Iterator[tuple[SampleFilter, float]]:

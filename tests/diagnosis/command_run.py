@@ -108,7 +108,7 @@ class CommandRun:
         end = self._clocks[ROOT, ROOT]
         exits = tuple(ThreadExit(at, *thread) for thread, at in self._clocks.items())
         self.state.apply(ThreadObservations(end, life_events=exits))
-        self.state.apply(CommandExit(end, 0.0, 0, self._cpu_seconds, 0.0, signal, cpus=2))
+        self.state.apply(CommandExit(end, 0.0, 0, self._cpu_seconds, 0.0, cpus=2, signal=signal))
         self.state.apply(TargetsChanged(end, ()))
         return Diagnoser(self.state, is_final=True).diagnosis(WHOLE_RUN)
 

@@ -9,9 +9,9 @@ from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.disk import FsyncWait
 from kvtop.diagnosis.rules.runtimes import JitSymbolsMissing
 from kvtop.events import (
-    FunctionSource,
     KernelState,
     Role,
+    SourceExcerpt,
     Target,
     TargetsChanged,
     ThreadState,
@@ -191,11 +191,8 @@ def test_the_line_that_waits_is_named_even_if_another_is_sampled_more_often() ->
     scenario.waits(0.6, KernelState.RUNNING, app("sell", 4)).waits(
         0.3, KernelState.SYNC, app("sell", 5)
     )
-    scenario.event(
-        FunctionSource(
-            1.0, "sell", "/srv/shop.py", 4, ("text = json.dumps(sale)", "os.fsync(file)")
-        )
-    )
+    lines = (4, "text = json.dumps(sale)"), (5, "os.fsync(file)")
+    scenario.event(SourceExcerpt(1.0, "/srv/shop.py", lines, ()))
     assert (scenario.first.rule_id, call_path(scenario)) == (FsyncWait.id, ("os.fsync",))
     assert scenario.first.function is not None and scenario.first.function.line == 5
 

@@ -130,7 +130,7 @@ def test_a_program_that_ended_early_is_diagnosed_with_a_caveat() -> None:
 
 
 def test_the_caveat_of_an_interrupted_command_gives_its_whole_run_time() -> None:
-    interrupted = CommandExit(3.8, 0.0, 130, 3.8, 0.0, "SIGINT")
+    interrupted = CommandExit(3.8, 0.0, 130, 3.8, 0.0, cpus=2, signal="SIGINT")
     scenario = young(3).event(TargetsChanged(3.0, ())).event(interrupted)
 
     assert "Measured for only 3.8 s" in scenario.first.detail

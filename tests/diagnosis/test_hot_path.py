@@ -21,7 +21,7 @@ FIND = package("find", "schema/rules.py")
 
 def exited(scenario: Scenario) -> Scenario:
     end = float(scenario.seconds)
-    return scenario.event(TargetsChanged(end, ())).event(CommandExit(end, 0.0, 0, end, 0.0))
+    return scenario.event(TargetsChanged(end, ())).event(CommandExit(end, 0.0, 0, end, 0.0, cpus=2))
 
 
 def in_package() -> Scenario:

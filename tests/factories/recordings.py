@@ -39,7 +39,7 @@ from kvtop.state.run_state import RunInfo
 STARTED = 1000.0
 RUN = RunInfo("a run", "host", "6.1.0", "6.1.1", "on", STARTED, 1.7e9, has_cluster=True)
 META = RecordingMeta(
-    kvtop="0.1.0",
+    kvtop="1.1.0",
     host="host",
     kernel="6.1.0",
     perf="6.1.1",

@@ -38,7 +38,6 @@ from kvtop.events.trace import (
     Latency,
     LockRow,
     MemoryRow,
-    QueueRow,
     Row,
     SyscallRow,
     TraceCoverage,
@@ -235,10 +234,6 @@ def tool_rows() -> dict[TraceView, tuple[Row, ...]]:
         TraceView.LOCKS: (
             LockRow("futex", "Queue.get", "queue.py", 102, "kv", Latency(20, 20, 2.0, 0.5)),
             LockRow("spinlock", "__schedule", "[kernel]", 102, "kv", Latency(9, 9, 0.009, 0.004)),
-        ),
-        TraceView.RUN_QUEUE: (
-            QueueRow(102, 104, "io", 400, 2.5, 1.0, 0.03, 10.0),
-            QueueRow(102, 102, "kv", 0, 0.0, 0.0, None, 10.0),
         ),
         TraceView.BLOCK_IO: (
             BlockRow("vda", "write sync", "kv", Latency(100, 100, 0.02, 0.004), 409_600, 3, ()),

@@ -63,7 +63,6 @@ def test_a_function_is_the_same_whether_its_language_is_stated_or_inferred() -> 
         ("java", "Shop.sell", "com/acme/Shop.java", CodeOrigin.APPLICATION, ""),
         ("java", "Shop.main", "Shop.java", CodeOrigin.ENTRY_POINT, ""),
         ("java", "a_jsp._jspService", "org/apache/jsp/a_jsp.java", CodeOrigin.APPLICATION, ""),
-        ("java", "a_jsp._jspService", "java/lib/a_jsp.java", CodeOrigin.APPLICATION, ""),
         ("java", "HashMap.get", "java/util/HashMap.java", CodeOrigin.LIBRARY, ""),
         ("java", "Servlet.service", "jakarta/servlet/Servlet.java", CodeOrigin.LIBRARY, ""),
         ("java", "Valve.invoke", "org/apache/catalina/Valve.java", CodeOrigin.LIBRARY, "catalina"),

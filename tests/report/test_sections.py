@@ -173,7 +173,7 @@ def test_findings_equal_those_of_the_live_ui(report: Report, tmp_path: Path) -> 
     reported = compose(open_input(str(path)), with_flamegraphs=False).diagnosis
     assert reported.summary is not None and live.summary is not None
     assert (reported.findings, reported.summary.text) == (live.findings, live.summary.text)
-    # Older recordings lack process activity, but their samples still name the function.
+    # This recording lacks process activity, but its samples still name the function.
     assert re.search(r"uses \d+% of CPU time", report.diagnosis.findings[0].text)
 
 

@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from kvtop.events import Role, Target, TargetsChanged
-from kvtop.events.trace import MemoryRow, QueueRow, TraceCoverage, TraceReading, TraceView
+from kvtop.events import (
+    KernelState,
+    Precision,
+    Role,
+    Target,
+    TargetsChanged,
+    ThreadActivity,
+    ThreadInterval,
+    ThreadObservations,
+)
+from kvtop.events.trace import MemoryRow, TraceCoverage, TraceReading, TraceView
 from kvtop.profile.stacks import StackTable
 from kvtop.report.blocks import Report, Table, Text
 from kvtop.report.compose import compose
 from kvtop.report.source import open_input
 from tests.factories import report as factory
+from tests.factories.activity import process_activity
 from tests.factories.recordings import STARTED, write
 
 
@@ -39,7 +50,7 @@ def rows(table: Table) -> list[list[str]]:
     return [[plain(cell) for cell in row] for row in table.rows]
 
 
-@pytest.mark.parametrize("name", ["syscalls", "locks", "runqueue", "blockio"])
+@pytest.mark.parametrize("name", ["syscalls", "locks", "blockio"])
 def test_the_fullest_reading_is_shown_with_its_coverage(report: Report, name: str) -> None:
     description, _ = section(report, name)
     assert description == (
@@ -64,16 +75,11 @@ def test_system_calls_by_process(report: Report) -> None:
     assert not any("futex" in row for row in table.rows)
 
 
-def test_locks_run_queue_and_block_io(report: Report) -> None:
+def test_locks_and_block_io(report: Report) -> None:
     _, locks = section(report, "locks")
     assert rows(locks) == [
         ["node2", "futex", "Queue.get", "queue.py", "2", "2 s", "100 ms", "500 ms"],
         ["node2", "spinlock", "__schedule", "[kernel]", "0.9", "9 ms", "1 ms", "4 ms"],
-    ]
-    _, queue = section(report, "runqueue")
-    assert rows(queue) == [
-        ["node2", "io 104", "40", "25.0%", "10.0%", "1 s", "2.5 ms", "30 ms"],
-        ["node2", "kv 102", "0", "0.0%", "0.0%", "–", "–", "–"],
     ]
     _, block = section(report, "blockio")
     figures = ["10", "41 kB", "failed 3", "20 ms", "200 µs", "4 ms"]
@@ -89,11 +95,7 @@ def test_memory_accesses_of_one_reading(tmp_path: Path) -> None:
     reading = TraceReading(
         TraceView.MEMORY, TraceCoverage(STARTED + 5, 2.0, 1.0, 133.5, 0), accesses
     )
-    untimed = QueueRow(7, 8, "t", 3, 0.1, 0.2, 0.1, 0.0)
-    other = TraceReading(
-        TraceView.RUN_QUEUE, TraceCoverage(STARTED + 6, 0.0, 1.0, 0.0, 0), (untimed,)
-    )
-    path = write(tmp_path / "a.kvtop", [target, reading, other], StackTable())
+    path = write(tmp_path / "a.kvtop", [target, reading], StackTable())
     report = compose(open_input(str(path)))
     description, table = section(report, "memory")
     assert description == "Covers the 2 s up to +0:05, at 134 events/s."
@@ -101,8 +103,21 @@ def test_memory_accesses_of_one_reading(tmp_path: Path) -> None:
         ["f", "x", "L3 hit", "44.2%", "267"],
         ["find", "kvd", "L1 hit", "20.0%", "30"],
     ]
-    # Rates over zero seconds are shown as missing.
-    assert rows(section(report, "runqueue")[1])[0][2:5] == ["–", "–", "–"]
+
+
+def test_the_run_queue_comes_from_the_timeline(tmp_path: Path) -> None:
+    target = TargetsChanged(STARTED, (Target("a", 7, Role.OTHER),))
+    ran = ThreadInterval(7, 7, STARTED, STARTED + 10, 6.0, KernelState.RUNNING, Precision.TRACED)
+    waited = replace(ran, state=KernelState.RUNNABLE, seconds=4.0, longest_delay=0.03)
+    counters = ThreadActivity(7, "io", 6.0, 4.0, timeslices=400)
+    activity = process_activity(STARTED + 10, 10.0, "a", 7, threads=(counters,))
+    events = [target, ThreadObservations(STARTED + 10, (ran, waited)), activity]
+    path = write(tmp_path / "a.kvtop", events, StackTable())
+
+    report = compose(open_input(str(path)))
+
+    _, queue = section(report, "runqueue")
+    assert rows(queue) == [["a", "io 7", "40", "60.0%", "40.0%", "4 s", "10 ms", "30 ms"]]
 
 
 def test_without_readings_there_is_no_section(tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ def recording(*lines: object, more: bytes = b"") -> bytes:
     """Return a recording with one function and one thread, then ``lines``, then raw text."""
     head = {**META.header(), "schema": schema()}
     definitions = (
-        ["frames", ["main", "app.py", "python", "/app.py", 3]],
+        ["frames", ["main", "app.py", "managed", "/app.py", 3]],
         ["stacks", [1], [1]],
         ["origins", [7, 7, "app", "cycles"]],
     )

@@ -39,14 +39,13 @@ def account_for_run(
     run, family = state.command_exit, finished_command(state)
     if run is None or family is None or shown_event_other_than_time(state.ring):
         return None
-    cores = run.cpus or (state.activity.machine[-1].cpus if state.activity.machine else 0)
     min_seconds = MIN_SHARE_OF_PART * run.wall_seconds
     slices = path_slices(state, family)
     own_pids = _pids_of_program(state, family, slices, locator)
     slices, in_last_command = _split_off_last_command(state, family, slices, locator)
 
     own = [piece for piece in slices if piece.pid in own_pids]
-    own = _without_self_contention(state, family, own, own_pids, cores)
+    own = _without_self_contention(state, family, own, own_pids, run.cpus)
     own = _with_stacks_of_population(state, family, own)
     path = own + [piece for piece in slices if piece.pid not in own_pids] + in_last_command
     functions = FunctionParts(app_stacks, hot_paths, locator, min_seconds).of(own)
@@ -63,7 +62,7 @@ def account_for_run(
         run.wall_seconds,
         parts,
         cores_used=run.cores_used,
-        cores=cores,
+        cores=run.cpus,
         has_several_threads=len(family.threads) > 1,
         run_queue_seconds=total_seconds(one for one in path if one.state is ThreadState.RUNNABLE),
         in_parallel=tuple(in_parallel[:MAX_PARTS_IN_PARALLEL]),
@@ -71,7 +70,7 @@ def account_for_run(
     )
     if (function := account.main_function) is None:
         return account
-    line = state.sources.line(function.file, function.line, function.symbol)
+    line = state.sources.line(function.file, function.line)
     return replace(account, source_line=line or "")
 
 

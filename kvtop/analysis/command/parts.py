@@ -76,7 +76,7 @@ class RunAccount:
     """They add up to `seconds`. The longest is first, and `Remainder.OTHER` is last."""
     cores_used: float = 0.0
     cores: int = 0
-    """How many it was allowed to use; 0 if that is unknown."""
+    """How many it was allowed to use."""
     has_several_threads: bool = False
     run_queue_seconds: float = 0.0
     """For how long the critical path waited for a CPU, in child commands too."""

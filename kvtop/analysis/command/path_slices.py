@@ -56,7 +56,7 @@ def path_slices(state: RunState, family: Family) -> list[Slice]:
 def _with_unlisted_threads(path: list[Slice], unlisted: Sequence[Slice]) -> list[Slice]:
     """Explain open waits by the CPU time of threads that left nothing but samples.
 
-    Recordings of kvtop 1.0 have no starts and exits of threads.
+    The timeline does not follow every thread of a process that has very many.
     """
     running = [piece for piece in unlisted if piece.state is ThreadState.ON_CPU]
     explained, unexplained = list[Slice](), list[Slice]()

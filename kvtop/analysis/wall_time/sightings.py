@@ -12,7 +12,6 @@ from typing import NamedTuple
 from kvtop.analysis.wall_time.measured_time import MeasuredTime, Span
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.events import (
-    BLOCKED,
     ON_CPU,
     WALL_CLOCK,
     KernelState,
@@ -106,7 +105,7 @@ def read_samples(state: RunState, pid: int, span: Span) -> defaultdict[int, Thre
             threads[origin.tid].runtime.append(_Sample(time, period / 1e9, stack))
 
     for origin, time, period, stack in state.wait_samples.rows(pid, span.start, horizon):
-        if origin.event == BLOCKED and time - period / 1e9 < span.end:
+        if time - period / 1e9 < span.end:
             threads[origin.tid].blocked.append(_Sample(time, period / 1e9, stack))
     return threads
 

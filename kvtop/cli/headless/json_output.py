@@ -113,7 +113,7 @@ def _command(ending: CommandExit | None, account: RunAccount | None) -> dict[str
         "system_seconds": ending.system_seconds,
         "peak_rss": ending.peak_rss,
         "cores_used": ending.cores_used,
-        "cores": ending.cpus or None,
+        "cores": ending.cpus,
         "parts": [_part(part) for part in account.parts] if account else [],
     }
 

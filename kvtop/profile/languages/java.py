@@ -1,8 +1,7 @@
 """Java and the other languages of the JVM, as HotSpot runs them.
 
-A frame is ``Class.method`` in ``com/acme/Class.java``. Old recordings have no packages: the JDK's
-files are in ``java/MODULE/``, and those of known frameworks in ``java/lib/``. Other profilers
-put the package in the function's name.
+A frame is ``Class.method`` in ``com/acme/Class.java``. Other profilers put the package in the
+function's name.
 """
 
 from __future__ import annotations
@@ -46,10 +45,10 @@ _FRAMEWORKS = (
 
 def _in_packages(packages: str) -> Functions:
     prefix = f"({packages}).".replace(".", "[./]")
-    return functions(in_file=rf"^{prefix}(?!.*_jsp\.java$)") | functions(f"L?{prefix}.*", NO_FILE)
+    return functions(in_file=f"^{prefix}") | functions(f"L?{prefix}.*", NO_FILE)
 
 
-_PACKAGES = _in_packages(f"{_FRAMEWORKS}|java.lib")
+_PACKAGES = _in_packages(_FRAMEWORKS)
 # What has neither a file nor a package was generated, or belongs to the JVM.
 _LIBRARY = (
     _in_packages(_STANDARD)

@@ -198,7 +198,7 @@ class Language:
     runs_per_request: bool = False
     """Whether a server starts the program anew for each request."""
 
-    # Old recordings and other profilers' files do not state the language.
+    # Other profilers' files do not state the language.
     source_files: str = NEVER
     """A regex that is searched for in a path."""
     symbols: Functions = NOTHING

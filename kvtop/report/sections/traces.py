@@ -53,9 +53,8 @@ def trace_sections(recorded: RecordedRun) -> Iterator[Section]:
 
 
 def _reading(recorded: RecordedRun, view: TraceView) -> TraceReading | None:
-    stored = recorded.state.traces.most_complete(view)
-    if stored is not None or view.has_collector:  # kvtop 1.0 stored the run queue too.
-        return stored
+    if view.has_collector:
+        return recorded.state.traces.most_complete(view)
     table = run_queue_table(recorded.state, recorded.start, recorded.end)
     if table is None:
         return None
