@@ -259,7 +259,6 @@ _RANGE_CHECKS: dict[str, Callable[[Any], None]] = {
     "buckets": _check_histogram,
     "fdatasync_buckets": _check_histogram,
     "latencies": _check_latencies,
-    "first": _check_line_number,
     "first_line": _check_line_number,
 }
 """Checks for fields whose value decides how much memory or time their consumers need."""
