@@ -35,7 +35,7 @@ from benchmarks.tables import Line, show
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.collectors.bpf.collector import BpfCollector
 from kvtop.collectors.bpf.tracer import Settings, Tracer
-from kvtop.events import Event, Role, Target
+from kvtop.events import Event, PythonFrames, Role, Target
 from kvtop.linux.procfs import descendants
 from kvtop.linux.scheduling import yielding_cpu
 from kvtop.profile.ring import SampleRing
@@ -176,7 +176,7 @@ def send_load(
 
 def trace(pid: int, seconds: float) -> RunState:
     """Run the request collector on a process and its children, until it has covered the time."""
-    info = RunInfo("", "", "", "", "off", time.monotonic(), 0.0, has_cluster=False)
+    info = RunInfo("", "", "", "", PythonFrames.OFF, time.monotonic(), 0.0, has_cluster=False)
     state = RunState(info, SampleRing(StackTable()))
     targets = [Target(str(member), member, Role.OTHER) for member in (pid, *descendants(pid))]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvtop.events import PythonFrames
 from kvtop.profile.model import Profile, ProfileMeta, Split
 from kvtop.profile.ring import Origin, SampleFilter, SampleRing, Weight
 from kvtop.profile.stacks import StackTable
@@ -19,7 +20,9 @@ def profile_from(groups: Groups, table: StackTable, meta: ProfileMeta, **fields:
 
 def empty_state(table: StackTable) -> RunState:
     """Return a run in which nothing has happened yet."""
-    return RunState(RunInfo("app", "", "", "", "", 0.0, 0.0, has_cluster=False), SampleRing(table))
+    return RunState(
+        RunInfo("app", "", "", "", PythonFrames.OFF, 0.0, 0.0, has_cluster=False), SampleRing(table)
+    )
 
 
 def grouped(

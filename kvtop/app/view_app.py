@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from kvtop.app.base import ScreenApp
 from kvtop.app.screens.graph import GraphScreen
+from kvtop.events import PythonFrames
 from kvtop.formats.model import RecordedProfile
 from kvtop.profile.frames import Frame
 from kvtop.profile.model import Profile, Split
@@ -137,7 +138,7 @@ def _empty_state(profile: Profile) -> RunState:
         host=platform.node(),
         kernel=platform.release(),
         perf_version="",
-        python_frames="off",
+        python_frames=PythonFrames.OFF,
         started=0.0,
         wall_offset=0.0,
         has_cluster=False,

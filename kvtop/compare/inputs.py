@@ -27,7 +27,7 @@ from kvtop.compare.model import NOT_SAMPLED, OPS, Block, Pair, Run, Selection, T
 from kvtop.compare.route_inputs import read_routes
 from kvtop.config.settings import UsageError
 from kvtop.diagnosis.messages import requests as request_messages
-from kvtop.events import MarkerKind, SampleBatch, StackSample
+from kvtop.events import MarkerKind, PythonFrames, SampleBatch, StackSample
 from kvtop.formats.model import ReadOptions, RecordedProfile
 from kvtop.formats.url import is_clickhouse_url
 from kvtop.loader import load_profile
@@ -245,7 +245,7 @@ def _state_from_samples(profile: Profile, samples: list[StackSample]) -> RunStat
     samples = [sample for sample in samples if sample.event == profile.meta.event]
     if profile.meta.unit != SAMPLES_UNIT or len({sample.time for sample in samples}) <= 1:
         return None
-    info = RunInfo(profile.meta.title, "", "", "", "", 0.0, 0.0, has_cluster=False)
+    info = RunInfo(profile.meta.title, "", "", "", PythonFrames.OFF, 0.0, 0.0, has_cluster=False)
     state = RunState(info, SampleRing(profile.table, inf, len(samples)))
     state.apply(SampleBatch(tuple(samples)))
     return state

@@ -85,7 +85,7 @@ from kvtop.events.status import (
     Marker,
     MarkerKind,
 )
-from kvtop.events.targets import CommandExit, Role, Target, TargetsChanged
+from kvtop.events.targets import CommandExit, PythonFrames, Role, Target, TargetsChanged
 from kvtop.events.threads import (
     OTHER_THREADS,
     KernelState,
@@ -165,6 +165,7 @@ __all__ = [
     "Precision",
     "ProcessActivity",
     "ProcessUsage",
+    "PythonFrames",
     "RequestObservations",
     "RequestTrace",
     "Role",

@@ -17,6 +17,16 @@ class Role(StrEnum):
     UNKNOWN = "unknown"
 
 
+class PythonFrames(StrEnum):
+    """Where the names of a run's Python functions come from."""
+
+    PERF = "on"
+    """They are in perf's stacks, because Python runs with ``-X perf`` or ``-X perf_jit``."""
+    SAMPLED = "sampled"
+    """The runtime sampler reads them."""
+    OFF = "off"
+
+
 @dataclass(frozen=True, slots=True)
 class Target:
     """A profiled process."""

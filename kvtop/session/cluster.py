@@ -18,6 +18,7 @@ from kvtop.events import (
     Health,
     LogLine,
     NodeState,
+    PythonFrames,
     SampleBatch,
     Target,
     TargetsChanged,
@@ -120,7 +121,7 @@ class ClusterSession(LiveSession):
         except OSError as error:
             raise StartError(f"cannot create a temporary directory: {error}.") from error
         await self._wait_until_ready(cluster)
-        if kind.python_frames == "sampled":
+        if kind.python_frames is PythonFrames.SAMPLED:
             self.emit(
                 LogLine(time.monotonic(), PYTHON_SAMPLER, "info", _PYTHON_IS_SAMPLED_SEPARATELY)
             )
@@ -283,7 +284,8 @@ class WatchedSession(LiveSession):
             self._perf, targets = await asyncio.gather(probe(), watch.discover_targets())
         except AttachError as error:
             raise UsageError(f"{error}.") from None
-        frames = "on" if any(target.python_frames for target in targets) else "off"
+        has_perf_frames = any(target.python_frames for target in targets)
+        frames = PythonFrames.PERF if has_perf_frames else PythonFrames.OFF
         self._create_state(watch.title, self._perf, frames, has_cluster=True, watched=True)
         now = time.monotonic()
         self.emit(CollectorStatus(now, "stress", Health.UNAVAILABLE, _WATCHED_WITHOUT_STRESS))
@@ -334,11 +336,11 @@ class AttachedStoreSession(WatchedSession):
         self._perf, targets = await asyncio.gather(probe(), nodes.discover_targets())
         if not targets:
             raise NoTargetError(f"no node of this cluster may be profiled: {permission_hint()}.")
-        frames = "off" if self.config.runtime_frames == "off" else "sampled"
+        frames = PythonFrames.OFF if self.config.runtime_frames == "off" else PythonFrames.SAMPLED
         self._create_state(nodes.title, self._perf, frames, has_cluster=True, watched=True)
         self.emit(TargetsChanged(time.monotonic(), targets))
         self.collectors.launch(nodes)
-        if frames == "sampled":
+        if frames is PythonFrames.SAMPLED:
             self.collectors.launch_runtime_samplers()
             if self.config.once:  # Earlier samples of perf would stay without function names.
                 await self.collectors.wait_for_runtime_samplers()

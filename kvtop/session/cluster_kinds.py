@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from kvtop.collectors.cluster.status import ClusterCollector, EtcdCollector, LogStatusCollector
 from kvtop.config.settings import Config, UsageError
 from kvtop.doctor.environment import has_perf_jit
+from kvtop.events import PythonFrames
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
@@ -37,8 +38,7 @@ class ClusterKind:
     """The user's options, adjusted for this store."""
     collector: ClusterCollector
     """Reports the status of its nodes."""
-    python_frames: str
-    """Where Python function names come from; see `RunInfo.python_frames`."""
+    python_frames: PythonFrames
     jit: bool
     """Whether its Python processes are started with ``-X perf_jit``."""
 
@@ -58,7 +58,7 @@ async def choose_kind(config: Config, external: ExternalStore | None = None) -> 
             title,
             _with_absolute_paths(config),
             LogStatusCollector(explain_no_leader),
-            "off",
+            PythonFrames.OFF,
             jit=False,
         )
     has_jit = has_perf_jit()
@@ -71,8 +71,8 @@ async def choose_kind(config: Config, external: ExternalStore | None = None) -> 
         return await _etcd(config)
     title = f"{config.nodes}-node Raft cluster"
     if config.runtime_frames == "off":
-        return ClusterKind(title, config, ClusterCollector(), "off", jit=False)
-    frames = "on" if has_jit else "sampled"
+        return ClusterKind(title, config, ClusterCollector(), PythonFrames.OFF, jit=False)
+    frames = PythonFrames.PERF if has_jit else PythonFrames.SAMPLED
     return ClusterKind(title, config, ClusterCollector(), frames, has_jit)
 
 
@@ -84,7 +84,8 @@ async def _etcd(config: Config) -> ClusterKind:
     if config.call_graph == "auto" and not jit:
         config = replace(config, call_graph="fp")
     title = f"{config.nodes}-node etcd {version}"
-    return ClusterKind(title, config, EtcdCollector(), "on" if jit else "off", jit)
+    frames = PythonFrames.PERF if jit else PythonFrames.OFF
+    return ClusterKind(title, config, EtcdCollector(), frames, jit)
 
 
 def find_etcd_version() -> str:

@@ -36,6 +36,7 @@ from kvtop.events import (
     FunctionLocation,
     Health,
     LogLine,
+    PythonFrames,
     RuntimeSampleBatch,
     SampleBatch,
     Target,
@@ -155,7 +156,7 @@ class LiveCollectors(Collectors):
         config = self._config
         if not config.command or not config.once or config.delay or self._has_explicit_rate():
             return False
-        has_own_sampler = self._state.info.python_frames == "sampled"
+        has_own_sampler = self._state.info.python_frames is PythonFrames.SAMPLED
         return not has_own_sampler and buffer_size() >= MIN_BUFFER_BYTES
 
     def _has_explicit_rate(self) -> bool:

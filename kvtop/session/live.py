@@ -24,6 +24,7 @@ from kvtop.events import (
     Event,
     Health,
     LogLine,
+    PythonFrames,
     SampleBatch,
     StackSample,
     Target,
@@ -100,7 +101,7 @@ class LiveSession(Session):
         self,
         title: str,
         perf: PerfSupport,
-        python_frames: str,
+        python_frames: PythonFrames,
         *,
         has_cluster: bool = False,
         watched: bool = False,
@@ -260,16 +261,16 @@ class AttachedSession(LiveSession):
         prior_children = (replace(child, is_prior_child=True) for child in found[:room])
         return _title(selected), (*selected, *prior_children)
 
-    def _python_frames(self, targets: tuple[Target, ...]) -> str:
-        """Return where Python function names come from: "on" (perf), "sampled" or "off"."""
+    def _python_frames(self, targets: tuple[Target, ...]) -> PythonFrames:
+        """Return where Python function names come from."""
         if self.config.runtime_frames == "off":
-            return "off"
+            return PythonFrames.OFF
         if any(target.python_frames for target in targets):
-            return "on"
+            return PythonFrames.PERF
         if self._command is not None:
             return self._command.python_frames
         has_python = any(python_support(target.pid).is_python for target in targets)
-        return "sampled" if has_python else "off"
+        return PythonFrames.SAMPLED if has_python else PythonFrames.OFF
 
     @property
     def epilogue(self) -> str:

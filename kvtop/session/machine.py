@@ -9,7 +9,7 @@ from dataclasses import replace
 from kvtop.collectors.base import ALL_EXITED
 from kvtop.collectors.perf.errors import permission_hint, probe
 from kvtop.collectors.proc.machine_collector import MachineCollector
-from kvtop.events import CollectorStatus, Event, Health, Role, Target, TargetsChanged
+from kvtop.events import CollectorStatus, Event, Health, PythonFrames, Role, Target, TargetsChanged
 from kvtop.linux.permissions import may_sample_machine
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import EVERY_PID
@@ -35,7 +35,8 @@ class MachineSession(LiveSession):
         self._samples_all = may_sample_machine()
         samples_runtimes = self.config.runtime_frames != "off"
         title = f"the whole machine, {plural(os.cpu_count() or 1, 'core')}"
-        self._create_state(title, perf, "sampled" if samples_runtimes else "off", is_machine=True)
+        frames = PythonFrames.SAMPLED if samples_runtimes else PythonFrames.OFF
+        self._create_state(title, perf, frames, is_machine=True)
         self.emit(TargetsChanged(time.monotonic(), ()))
         self._report_what_is_missing(machine.name, perf.problem)
         self.collectors.launch(machine)

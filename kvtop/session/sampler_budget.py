@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from kvtop.collectors.perf.downsampling import MIN_SAMPLES_PER_SECOND
 from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
-from kvtop.events import ON_CPU, Emit
+from kvtop.events import ON_CPU, Emit, PythonFrames
 from kvtop.profile.ring import SampleFilter
 from kvtop.state.run_state import RunState
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
@@ -47,7 +47,9 @@ class SamplerBudget:
     def _has_enough_samples(self, since: float) -> bool:
         """Only samples on a CPU are scarce: a lightly loaded server is rarely found running."""
         state = self._state
-        if state.info.python_frames == "on" or not state.perf.times(SampleFilter(since)):
+        if state.info.python_frames is PythonFrames.PERF or not state.perf.times(
+            SampleFilter(since)
+        ):
             return True  # perf has the names itself, or there is nothing to name.
         running = state.runtimes.times(SampleFilter(since, events=frozenset([ON_CPU])))
         share = _SHARE_OF_MINIMUM_TO_STAY_LOW if self._is_low else 1.0

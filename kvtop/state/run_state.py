@@ -30,6 +30,7 @@ from kvtop.events import (
     PipelineStats,
     ProcessActivity,
     ProcessUsage,
+    PythonFrames,
     RequestObservations,
     RequestTrace,
     Role,
@@ -106,8 +107,7 @@ class RunInfo:
     host: str
     kernel: str
     perf_version: str
-    python_frames: str
-    """One of "on" (in perf's stacks), "sampled" and "off", or the reason why there are none."""
+    python_frames: PythonFrames
     started: float
     """The start of the run on the monotonic clock."""
     wall_offset: float

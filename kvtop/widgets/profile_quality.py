@@ -13,6 +13,7 @@ from kvtop.events import (
     TARGETS,
     Health,
     PipelineStats,
+    PythonFrames,
     StackIssue,
     StackIssueKind,
 )
@@ -132,8 +133,8 @@ class ProfileQuality:
                 "Kernel code is not sampled: start kvtop with sudo, or run "
                 "sudo sysctl kernel.perf_event_paranoid=1"
             )
-        if (frames := state.info.python_frames) not in ("on", "off"):
-            lines.append(f"Python functions: {safe_text(frames)}")
+        if state.info.python_frames is PythonFrames.SAMPLED:
+            lines.append("Python functions: sampled")
         reasons = (state.health(name).reason for name in STATUS_NAMES)
         lines += [safe_text(reason, 300) for reason in dict.fromkeys(reasons) if reason]
         lines += self._cost_lines()

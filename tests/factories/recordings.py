@@ -17,6 +17,7 @@ from kvtop.events import (
     NamedThread,
     ObservedExchange,
     Precision,
+    PythonFrames,
     RequestObservations,
     RuntimeSampleBatch,
     SampleBatch,
@@ -37,7 +38,9 @@ from kvtop.recording.writer import RecordingWriter
 from kvtop.state.run_state import RunInfo
 
 STARTED = 1000.0
-RUN = RunInfo("a run", "host", "6.1.0", "6.1.1", "on", STARTED, 1.7e9, has_cluster=True)
+RUN = RunInfo(
+    "a run", "host", "6.1.0", "6.1.1", PythonFrames.PERF, STARTED, 1.7e9, has_cluster=True
+)
 META = RecordingMeta(
     kvtop="1.1.0",
     host="host",

@@ -27,6 +27,7 @@ from kvtop.events import (
     LogLine,
     MarkerKind,
     NodeState,
+    PythonFrames,
 )
 from kvtop.profile.ring import SampleFilter
 from kvtop.session import make_session
@@ -136,7 +137,7 @@ async def test_the_python_sampler_names_the_functions_of_a_cluster_that_perf_can
     monkeypatch.setitem(sysconfig.get_config_vars(), "PY_HAVE_PERF_TRAMPOLINE", 0)
     async with started(make_session(config())) as session:
         state = session.state
-        assert state.info.python_frames == "sampled"
+        assert state.info.python_frames is PythonFrames.SAMPLED
         assert "3.13" in next(
             line.text for line in state.logs.items if line.source == PYTHON_SAMPLER
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
-from kvtop.events import ON_CPU, Role, StackSample
+from kvtop.events import ON_CPU, PythonFrames, Role, StackSample
 from kvtop.profile.frames import make_frame
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
@@ -15,7 +15,8 @@ def shares_after(*rates: int) -> list[float]:
     """Return the budgets that are set while each ten seconds have samples at the given rate."""
     table, shares = StackTable(), list[float]()
     state = RunState(
-        RunInfo("app", "lab", "6.1", "6.1", "sampled", 0.0, 0.0, False), SampleRing(table)
+        RunInfo("app", "lab", "6.1", "6.1", PythonFrames.SAMPLED, 0.0, 0.0, False),
+        SampleRing(table),
     )
     stack = table.stack_id([table.intern(make_frame("serve", "app"))])
     budget = SamplerBudget(state, shares.append)

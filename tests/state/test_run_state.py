@@ -19,6 +19,7 @@ from kvtop.events import (
     Overhead,
     PipelineStats,
     ProcessUsage,
+    PythonFrames,
     Role,
     SampleBatch,
     StackSample,
@@ -32,7 +33,7 @@ from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunInfo, RunState
 from tests.profiles import grouped
 
-INFO = RunInfo("t", "host", "6.1", "6.1", "on", 100.0, 1_000_000.0, has_cluster=True)
+INFO = RunInfo("t", "host", "6.1", "6.1", PythonFrames.PERF, 100.0, 1_000_000.0, has_cluster=True)
 
 
 @pytest.fixture

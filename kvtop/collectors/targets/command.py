@@ -30,7 +30,7 @@ from typing import NamedTuple
 
 from kvtop.collectors.perf.unwinding import has_unwind_tables
 from kvtop.collectors.targets.attach import AttachError, program_names
-from kvtop.events import CommandExit, Emit, LogLine, Role, StackSample, Target
+from kvtop.events import CommandExit, Emit, LogLine, PythonFrames, Role, StackSample, Target
 from kvtop.linux import gateway
 from kvtop.linux.output_files import open_for_append
 from kvtop.linux.procfs import ProcStat, descendants, read_stat
@@ -177,11 +177,12 @@ class Command:
         )
 
     @property
-    def python_frames(self) -> str:
-        """The source of Python frames, as in `RunInfo`."""
+    def python_frames(self) -> PythonFrames:
+        """The source of Python frames."""
         if not _is_python(self._program):
-            return "off"
-        return "on" if _PERF_OPTION.search(" ".join(self.argv)) else "sampled"
+            return PythonFrames.OFF
+        has_perf_option = _PERF_OPTION.search(" ".join(self.argv))
+        return PythonFrames.PERF if has_perf_option else PythonFrames.SAMPLED
 
     @property
     def is_go(self) -> bool:

@@ -17,7 +17,7 @@ import pytest
 
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.command import Command
-from kvtop.events import CommandExit, Event, LogLine, StackSample
+from kvtop.events import CommandExit, Event, LogLine, PythonFrames, StackSample
 from tests.collectors.helpers import compiled, of_kind, until
 
 
@@ -249,7 +249,7 @@ def test_the_program_gets_the_locale_that_kvtop_was_given(locale: dict[str, str]
     assert output.strip() == locale.get("LC_CTYPE", "unset")
 
 
-async def choices_for(*argv: str | Path) -> tuple[str, str]:
+async def choices_for(*argv: str | Path) -> tuple[str, PythonFrames]:
     """Return the call graph and the source of Python frames that are chosen for a command."""
     command = Command([str(argument) for argument in argv])
     try:
@@ -261,13 +261,15 @@ async def choices_for(*argv: str | Path) -> tuple[str, str]:
 @pytest.mark.parametrize(
     ("argv", "expected"),
     [
-        (["sleep"], ("dwarf", "off")),
-        ([sys.executable], ("dwarf", "sampled")),
-        ([sys.executable, "-X", "perf_jit", "app.py"], ("dwarf", "on")),
-        ([sys.executable, "-X", "perf", "app.py"], ("fp", "on")),
+        (["sleep"], ("dwarf", PythonFrames.OFF)),
+        ([sys.executable], ("dwarf", PythonFrames.SAMPLED)),
+        ([sys.executable, "-X", "perf_jit", "app.py"], ("dwarf", PythonFrames.PERF)),
+        ([sys.executable, "-X", "perf", "app.py"], ("fp", PythonFrames.PERF)),
     ],
 )
-async def test_the_call_graph_suits_the_command(argv: list[str], expected: tuple[str, str]) -> None:
+async def test_the_call_graph_suits_the_command(
+    argv: list[str], expected: tuple[str, PythonFrames]
+) -> None:
     assert await choices_for(*argv) == expected
 
 
@@ -276,16 +278,16 @@ async def test_a_python_script_is_recognized_by_its_shebang(tmp_path: Path) -> N
     script.write_text("#!/usr/bin/env -S python3 -u\n")
     script.chmod(0o755)
 
-    assert await choices_for(script) == ("dwarf", "sampled")
+    assert await choices_for(script) == ("dwarf", PythonFrames.SAMPLED)
 
 
 async def test_a_program_without_unwind_tables_uses_frame_pointers(tmp_path: Path) -> None:
     program = compiled(tmp_path, "spin.c", "-Wl,--no-eh-frame-hdr")
 
-    assert await choices_for(program) == ("fp", "off")
+    assert await choices_for(program) == ("fp", PythonFrames.OFF)
 
 
 async def test_a_jit_runtime_uses_frame_pointers(tmp_path: Path) -> None:
     node = shutil.copy("/bin/sleep", tmp_path / "node")
 
-    assert await choices_for(node) == ("fp", "off")
+    assert await choices_for(node) == ("fp", PythonFrames.OFF)
