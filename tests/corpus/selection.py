@@ -12,7 +12,7 @@ RUNS = {
     "java": RECORDINGS / "java-serial.kvtop",
     "node": RECORDINGS / "node-source-map.kvtop",
     "php": RECORDINGS / "php.kvtop",
-    "python": RECORDINGS / "sqlparse.kvtop",
+    "python": RECORDINGS / "leaderboard.kvtop",
     "shell": RECORDINGS / "shell-script.kvtop",
     "threads": RECORDINGS / "bookings.kvtop",
     "waits": RECORDINGS / "ledger.kvtop",
