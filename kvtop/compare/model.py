@@ -165,7 +165,7 @@ class RouteRun:
     whole: RouteBlock
     blocks: Sequence[RouteBlock]
     counts_calls: bool
-    """False for a recording of kvtop 1.0."""
+    """False if the calls of no request were all seen."""
     unattributed_share: float
     """Of its mean latency."""
 
