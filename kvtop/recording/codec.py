@@ -64,12 +64,8 @@ def dump_line(value: object) -> bytes:
 class Decoder:
     """Turns JSON values into typed objects. It builds and caches one function per type."""
 
-    def __init__(self, schema: Schema | None = None) -> None:
-        """Create a decoder for one file or connection.
-
-        ``schema`` describes the writer. Leave it out if the writer is known to be this version of
-        kvtop.
-        """
+    def __init__(self, schema: Schema) -> None:
+        """Create a decoder for one file, whose header has this ``schema``."""
         self._schema = schema
         self._decoders: dict[Any, Decode] = {}
 
@@ -137,7 +133,7 @@ class Decoder:
         """
         decoders = {name: self._decoder_for(hint) for name, hint in _field_types(cls).items()}
         checks = {name: _RANGE_CHECKS[name] for name in decoders if name in _RANGE_CHECKS}
-        stored = field_names(cls) if self._schema is None else self._schema.get(cls.__name__, [])
+        stored = self._schema.get(cls.__name__, [])
 
         def decode(raw: object) -> Any:
             if not isinstance(raw, dict):

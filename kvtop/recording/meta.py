@@ -63,7 +63,8 @@ class RecordingMeta:
         raw = header.get("meta")
         if isinstance(raw, dict):
             raw |= {"run": header.get("run")}
-        meta: RecordingMeta = Decoder().value(cls, raw)
+        # The header names its fields, so it needs no schema.
+        meta: RecordingMeta = Decoder({}).value(cls, raw)
         started = meta.run.started
         for timestamp in (started, started + meta.run.wall_offset, meta.wall):
             if not 0 <= timestamp <= _MAX_TIMESTAMP:

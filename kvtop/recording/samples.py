@@ -20,14 +20,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
-from math import inf
 from typing import Any, get_args
 
 from kvtop.events import Batch, StackSample
 from kvtop.profile.frames import FRAME_KINDS_BY_NAME, Frame
 from kvtop.profile.stacks import MAX_LIVE_NAME_BYTES, StackTable
 from kvtop.recording.codec import MAX_INT, DecodeError, decode_int, decode_str
-from kvtop.util.bounded import LimitError
 
 Line = list[Any]
 _Origin = tuple[int, int, str, str]
@@ -160,10 +158,8 @@ class SampleDecoder:
     A line must be a non-empty list that starts with a string.
     """
 
-    def __init__(self, table: StackTable, max_new_frames: float = inf) -> None:
-        """``max_new_frames`` limits the total depth of the new stacks in one batch."""
+    def __init__(self, table: StackTable) -> None:
         self._table = table
-        self._max_new_frames = max_new_frames
         self._frames: list[Frame] = []
         self._nodes: list[tuple[int, int, int]] = [(0, 0, 0)]
         """The parent, frame ID and depth of each node."""
@@ -192,7 +188,7 @@ class SampleDecoder:
         return line[0] in _BATCH_TYPES
 
     def batch(self, line: Line) -> Batch:
-        """Decode a line for which `is_batch` is true. Raises DecodeError and LimitError."""
+        """Decode a line for which `is_batch` is true. Raises DecodeError."""
         deltas, origin_ids, periods, nodes = decode_columns(line[1:], count=4)
         if len(periods) == 1:
             periods = periods * len(deltas)
@@ -203,16 +199,12 @@ class SampleDecoder:
             self._stack_by_node.clear()
             self._table_id_by_frame.clear()
         samples = []
-        new_frames = 0
         stack_by_node, origins = self._stack_by_node, self._origins
         rows = zip(accumulate(deltas), origin_ids, periods, nodes, strict=True)
         for time_ns, origin_id, period, node in rows:
             stack = stack_by_node.get(node)
             if stack is None:
                 stack = self._intern_stack(node)
-                new_frames += self._nodes[node][2]
-                if new_frames > self._max_new_frames:
-                    raise LimitError("its stacks are too many and too deep")
             if not 1 <= origin_id <= len(origins):
                 raise DecodeError("a sample refers to an undefined origin")
             if abs(time_ns) > MAX_INT:

@@ -28,6 +28,7 @@ from kvtop.recording.codec import MAX_INT, DecodeError, Decoder, dump_line, pack
 from kvtop.recording.exchanges import encode_requests
 from kvtop.recording.lines import decode_event
 from kvtop.recording.samples import Line, SampleDecoder
+from kvtop.recording.writer import schema
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import route
 from tests.factories.observed import PID, Calling, Doing, WaitingFor, observed
@@ -49,7 +50,9 @@ COLUMNS = 5
 
 
 def decode(line: Line) -> RequestObservations:
-    event = decode_event(json.loads(dump_line(line)), Decoder(), SampleDecoder(StackTable()))
+    event = decode_event(
+        json.loads(dump_line(line)), Decoder(schema()), SampleDecoder(StackTable())
+    )
     assert isinstance(event, RequestObservations)
     return event
 

@@ -24,6 +24,7 @@ from kvtop.recording.lines import decode_event, encode_event
 from kvtop.recording.past_threads import observations_since
 from kvtop.recording.samples import Line, SampleDecoder, SampleEncoder
 from kvtop.recording.threads import MAX_AGE_SECONDS
+from kvtop.recording.writer import schema
 from kvtop.state.threads import ThreadHistory
 
 RUN = ThreadInterval(7, 8, 10.0, 12.0, 2.0, KernelState.RUNNING, Precision.TRACED)
@@ -40,7 +41,9 @@ def encode(event: ThreadObservations) -> list[Line]:
 
 
 def decode(line: Line) -> ThreadObservations:
-    event = decode_event(json.loads(dump_line(line)), Decoder(), SampleDecoder(StackTable()))
+    event = decode_event(
+        json.loads(dump_line(line)), Decoder(schema()), SampleDecoder(StackTable())
+    )
     assert isinstance(event, ThreadObservations)
     return event
 

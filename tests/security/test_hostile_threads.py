@@ -21,6 +21,7 @@ from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.local_memory import LocalMemory, remote_ranges
 from kvtop.linux.procfs import proc_bytes, read_mappings
 from kvtop.recording.codec import Decoder, dump_line
+from kvtop.recording.writer import schema
 from tests.collectors.helpers import of_kind, processes, read_line, until
 from tests.collectors.perf.test_jit import ATTR
 
@@ -69,7 +70,7 @@ def test_a_wait_with_an_extreme_argument_can_be_read_back(name: str, argument: i
 
     waits_on = WaitClassifier().classify(os.getpid(), os.getpid(), call).waits_on
 
-    assert Decoder().value(WaitObject, json.loads(dump_line(waits_on))) == waits_on
+    assert Decoder(schema()).value(WaitObject, json.loads(dump_line(waits_on))) == waits_on
 
 
 def test_a_storm_of_long_command_lines_is_not_read_in_full() -> None:
