@@ -400,7 +400,7 @@ class Watch:
                 continue
             reported[collector] = status.reason
             if collector == REQUEST_TRACER:
-                self._warn_of_unmeasured_conditions(status.reason)
+                self._warn_of_unmeasured_conditions(status.text)
             else:
                 _say(f"Recording continues without a profile: {status.reason}")
 

@@ -18,12 +18,20 @@ class StatusReporter:
     """Base class of collectors that emit a CollectorStatus whenever their health changes."""
 
     name: str
-    _status: tuple[Health, str] | None = None
+    _status: tuple[Health, str, str, str] | None = None
 
-    def _report(self, emit: Emit, health: Health = Health.OK, reason: str = "") -> None:
-        if self._status != (health, reason):
-            self._status = health, reason
-            emit(CollectorStatus(time.monotonic(), self.name, health, reason))
+    def _report(
+        self,
+        emit: Emit,
+        health: Health = Health.OK,
+        reason: str = "",
+        *,
+        fix: str = "",
+        truncated_in: str = "",
+    ) -> None:
+        if self._status != (health, reason, fix, truncated_in):
+            self._status = health, reason, fix, truncated_in
+            emit(CollectorStatus(time.monotonic(), self.name, health, reason, fix, truncated_in))
 
 
 class RestartingCollector(StatusReporter):

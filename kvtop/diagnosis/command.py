@@ -145,7 +145,7 @@ def _render_part(
     samples = tables.cpu().profile.total
     is_rough = part.state is ThreadState.ON_CPU and samples < MIN_SAMPLES_WITHOUT_CAVEAT
     caveat = f"The run has only {plural(samples, 'sample')}." if is_rough else ""
-    finding = render(detection, tables, caveat, headline)
+    finding = replace(render(detection, tables, caveat, headline), restated_part=part)
     # Nothing is known about a child command that advice could be based on.
     return replace(finding, recommendation="") if isinstance(part, InChildren) else finding
 

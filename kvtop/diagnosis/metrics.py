@@ -267,6 +267,12 @@ class ProgramMetrics:
         return most_common_name(interval.lock_holder for interval in self.intervals)
 
     @property
+    def is_deadlocked(self) -> bool:
+        """Whether `lock_holder` was waiting for a lock itself."""
+        waits = (each for each in self.intervals if each.lock_holder == self.lock_holder)
+        return any(interval.is_deadlocked for interval in waits)
+
+    @property
     def blocked_query(self) -> str:
         """The query that waited for `lock_holder`, or else `query`."""
         if not self.lock_holder:

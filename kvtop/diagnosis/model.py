@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum, IntEnum, StrEnum, auto
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.command.parts import RunAccount
+from kvtop.analysis.command.parts import RunAccount, RunPart
 from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.diagnosis.thresholds import Evaluation
@@ -112,6 +112,8 @@ class Finding:
     """The sentence of `detail` that lists these calls, so that a small pane can abbreviate it."""
     route: str | None = None
     """Set if it is about measured requests: their route, or "" for all of them."""
+    restated_part: RunPart | None = None
+    """The part of a command's run, if the headline says no more than where that time went."""
 
     @property
     def text(self) -> str:

@@ -26,7 +26,15 @@ from kvtop.analysis.wall_time.slices import (
     total_seconds,
 )
 from kvtop.diagnosis.metrics import HostMetrics, ProgramMetrics
-from kvtop.events import REQUEST_TRACER, TARGETS, WALL_CLOCK, Health, StackIssue, ThreadState
+from kvtop.events import (
+    REQUEST_TRACER,
+    TARGETS,
+    WALL_CLOCK,
+    CollectorStatus,
+    Health,
+    StackIssue,
+    ThreadState,
+)
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.model import CountsByThread, Profile
 from kvtop.profile.ring import SampleFilter
@@ -151,8 +159,8 @@ class Snapshot:
     """The measured requests; None if they were not traced."""
     route_functions: FunctionFinder | None = None
     """Names the functions in the tables of ``traffic``."""
-    why_untraced: str = ""
-    """The request tracer's message, if it cannot run."""
+    why_untraced: CollectorStatus | None = None
+    """The request tracer's status, if it cannot run."""
     has_left_out_processes: bool = False
     """Whether some of the selected processes or of their children are not watched."""
     other_event: EventSamples | None = None
@@ -292,7 +300,7 @@ def take_snapshot(
         stacks=stacks,
         traffic=traffic,
         route_functions=FunctionFinder(state, span, stacks.locator, slices),
-        why_untraced=tracer.reason if tracer.health is Health.UNAVAILABLE else "",
+        why_untraced=tracer if tracer.health is Health.UNAVAILABLE else None,
         has_left_out_processes=state.health(TARGETS).health is Health.DEGRADED,
         other_event=other_event,
         exited_pids=pids - {target.pid for target in state.targets.values()},

@@ -170,10 +170,11 @@ def _unknown_requests(snapshot: Snapshot, busy_share: float) -> RequestsUnknown 
     if not snapshot.program.is_server or busy_share >= MAX_MOSTLY_IDLE_SHARE:
         return None
     if traffic is None:
-        if busy_share >= MAX_IDLE_SHARE and not snapshot.why_untraced:
+        if (status := snapshot.why_untraced) is not None:
+            return RequestsUnknown(busy_share, status.reason, status.fix)
+        if busy_share >= MAX_IDLE_SHARE:
             return None
-        reason = snapshot.why_untraced or "Requests were not traced in this run."
-        return RequestsUnknown(busy_share, reason)
+        return RequestsUnknown(busy_share, "Requests were not traced in this run.")
     if traffic.multiplexed and traffic.total.max is None:
         return RequestsUnknown(busy_share, multiplexed=traffic.multiplexed)
     return None

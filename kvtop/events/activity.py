@@ -188,6 +188,8 @@ class ProcessActivity:
     """The SQL statement that a busy or blocked database process runs, or that a client awaits."""
     lock_holder: str = ""
     """The holder of the file lock or transaction that a thread waits for: ``rsync (PID 12)``."""
+    is_deadlocked: bool = False
+    """Whether `lock_holder` waits for a lock itself, as all other transactions do."""
 
     @property
     def run_queue_length(self) -> float:

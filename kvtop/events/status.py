@@ -71,4 +71,13 @@ class CollectorStatus:
     collector: str
     health: Health
     reason: str = ""
-    """What is wrong and how to fix it, unless the collector is healthy."""
+    """What is wrong, unless the collector is healthy. Without a `fix`, it may also give advice."""
+    fix: str = ""
+    """What to do about it: an imperative in lower case."""
+    truncated_in: str = ""
+    """If the problem is that most stacks are truncated, the `StackIssue.object` to blame."""
+
+    @property
+    def text(self) -> str:
+        """The reason and the fix as one sentence."""
+        return f"{self.reason.removesuffix('.')}; {self.fix}." if self.fix else self.reason

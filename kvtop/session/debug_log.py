@@ -131,7 +131,7 @@ def log_event(event: Event) -> None:
         return
     match event:
         case CollectorStatus():
-            _log.info("%s: %s %s", event.collector, event.health, event.reason)
+            _log.info("%s: %s %s", event.collector, event.health, event.text)
         case TargetsChanged():
             names = ", ".join(f"{t.label} (PID {t.pid})" for t in event.targets)
             _log.info("targets: %s", names or "none")

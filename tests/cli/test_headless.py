@@ -213,6 +213,27 @@ def test_an_interpreters_missing_symbols_matter_only_without_its_functions(
     assert ("php is stripped" in format_report(report, 100)) is is_shown
 
 
+@pytest.mark.parametrize(("culprit", "is_shown"), [("libz.so.1", True), ("php8.2", False)])
+def test_truncated_stacks_do_not_matter_in_an_interpreter_whose_functions_are_named(
+    culprit: str, is_shown: bool
+) -> None:
+    state = hostile_state()  # It has samples.
+    now = state.info.started
+    issue = StackIssue(StackIssueKind.TRUNCATED, "php8.2", 60, "no frame pointers", "fix it")
+    state.apply(PipelineStats(now, 100, 0, 60, 0, 0.0, "cycles", 99, "fp", (issue,)))
+    state.apply(CollectorStatus(now, "perf_record", Health.DEGRADED, "Cut.", truncated_in=culprit))
+    report = make_report(session(state=state), 10)
+    report = replace(report, profile=replace(report.profile, runtime_sampled_percent=100))
+    assert ("perf_record: Cut." in format_report(report, 100)) is is_shown
+
+
+def test_a_collectors_problem_is_printed_with_its_fix() -> None:
+    state = make_state()
+    now = state.info.started
+    state.apply(CollectorStatus(now, "requests", Health.UNAVAILABLE, "No root.", "use sudo"))
+    assert "requests: No root; use sudo." in report_text(session(state=state))
+
+
 def test_hostile_names_are_harmless_in_tables() -> None:
     text = report_text(session(state=hostile_state()))
     assert "evil" in text

@@ -230,7 +230,7 @@ EXAMPLES: list[Rule] = [
     ExpensiveQuery(QUERY),
     TransactionLockWait("PID 9", QUERY),
     TransactionLockWait("", ""),
-    QueryBlocked("PID 9 (a deadlock)", QUERY),
+    QueryBlocked("PID 9 (a deadlock)", QUERY, is_deadlocked=True),
     SlowQuery(QUERY),
     UpstreamWait(),
     NagleOnRequests(),
@@ -481,7 +481,9 @@ DETECTIONS = [
     ),
     about(Serving(428, 0.002, 0.0084, 0.1), Context(ON_CPU, SELL)),
     about(Serving(3, 0.25, 0.3, 0.1, slow_route(Statistic.P50, ONE_QUERY)), None),
-    about(RequestsUnknown(0, "Requests are not measured: it needs root; run it with sudo."), None),
+    about(
+        RequestsUnknown(0, "Requests are not measured: it needs root.", "run it with sudo"), None
+    ),
     about(RequestsUnknown(0.05, multiplexed=("port 8080 (HTTP/2)",)), None),
     about(Busy(0.67), Context(ON_CPU, SELL)),
     about(Busy(0.1), Context(Wait(ThreadState.DISK), SELL)),

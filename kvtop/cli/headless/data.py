@@ -125,7 +125,7 @@ def _requests(state: RunState, diagnosis: Diagnosis, start: float) -> RequestSum
             ],
         )
     status = state.health(REQUEST_TRACER)
-    reason = status.reason if status.health is Health.UNAVAILABLE else None
+    reason = status.text if status.health is Health.UNAVAILABLE else None
     estimates = estimate_routes(state, start, inf)[:_MAX_TABLES]
     if reason is None and not estimates:
         return None

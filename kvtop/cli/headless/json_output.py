@@ -58,7 +58,7 @@ def format_json(report: RunReport, is_full: bool) -> str:
         "requests": _requests(report.requests, is_full) if report.requests else None,
         "profile": _profile(report.profile, is_full),
         "collectors": {
-            name: {"health": status.health, "reason": status.reason}
+            name: {"health": status.health, "reason": status.text}
             for name, status in report.collectors.items()
         },
         "explain": report.explain,

@@ -14,7 +14,6 @@ from kvtop.cli.headless.model import (
     RunReport,
 )
 from kvtop.collectors.runtimes.registry import STATUS_NAMES
-from kvtop.diagnosis.messages.command import part_headline
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding, Kind, View
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
 from kvtop.events import (
@@ -126,9 +125,9 @@ def _run_time(diagnosis: Diagnosis, account: RunAccount) -> Iterator[Block]:
     yield from run_time_blocks(account)
     others = []
     for finding in diagnosis.findings:
-        if finding.headline == diagnosis.summary.headline:
+        if finding.restated_part is account.main_part:
             yield from map(Text, _details(finding))
-        elif finding.headline not in map(part_headline, account.parts) or finding.kind is Kind.LOCK:
+        elif finding.restated_part is None or finding.kind is Kind.LOCK:
             others.append(finding)
     shown = others[:MAX_FINDINGS_SHOWN]
     yield Items([Item("▲", finding.headline, _details(finding)) for finding in shown])
@@ -341,13 +340,14 @@ def _sample_count(report: RunReport) -> str:
 def _collector_problems(report: RunReport) -> Iterator[str]:
     """Yield each distinct reason for which a collector does not work, or a sampler is imprecise."""
     printed = {report.profile.no_samples, ""}
+    moot_objects = {issue.object for issue in _moot_issues(report.profile)}
     for name, status in report.collectors.items():
         has_problem = status.health in (Health.DEGRADED, Health.UNAVAILABLE)
         has_caveat = status.health is Health.OK and name in STATUS_NAMES
-        is_moot = any(issue.cause in status.reason for issue in _moot_issues(report.profile))
-        if (has_problem or has_caveat) and not is_moot and status.reason not in printed:
-            printed.add(status.reason)
-            yield f"{name}: {status.reason}"
+        is_moot = status.truncated_in in moot_objects
+        if (has_problem or has_caveat) and not is_moot and status.text not in printed:
+            printed.add(status.text)
+            yield f"{name}: {status.text}"
 
 
 def _moot_issues(profile: ProfileSummary) -> list[StackIssue]:

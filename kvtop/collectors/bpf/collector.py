@@ -102,8 +102,7 @@ class BpfCollector(StatusReporter):
         while not self._may_serve_requests():  # noqa: ASYNC110 (there is no event for it)
             await asyncio.sleep(_SECONDS_BETWEEN_CHECKS_WITHOUT_BPF)
         reason, fix = obstacle
-        message = f"Requests are not measured: {reason}" + (f"; {fix}." if fix else ".")
-        self._report(emit, Health.UNAVAILABLE, message)
+        self._report(emit, Health.UNAVAILABLE, f"Requests are not measured: {reason}.", fix=fix)
 
     async def _trace(self, emit: Emit) -> None:
         session = TracingSession(self._max_hops or 0, Privacy(lambda: self._pids))

@@ -502,7 +502,7 @@ class PerfRecord(StatusReporter):
         else:
             worst = self._stats.most_common_truncation()
             reason = f"Most stacks are truncated: {worst.cause}; {worst.hint}."
-            self._report(emit, Health.DEGRADED, reason)
+            self._report(emit, Health.DEGRADED, reason, truncated_in=worst.object)
 
     def _report_sampling(self, emit: Emit) -> None:
         if self._coverage.is_poor:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import NamedTuple
 
-from kvtop.collectors.proc.postgres import is_running_query
+from kvtop.collectors.proc.postgres import LockHolder, is_running_query
 from kvtop.collectors.proc.sockets import NO_UPSTREAM, PacketCounts, SlowClient, Sockets, Upstream
 from kvtop.events import InboundActivity, OutboundActivity
 from kvtop.linux.procfs import descriptor_count, descriptors, live_task, socket_inodes
@@ -38,7 +38,7 @@ class NetworkReading(NamedTuple):
     nagle_delays: int
     query: str
     """The query that the process waits for, if its peer is a PostgreSQL server on this host."""
-    lock_holder: str
+    lock_holder: LockHolder
     """The transaction that blocks that query."""
 
 

@@ -39,6 +39,15 @@ _ACTIVE_BACKEND_TITLE = re.compile(
 """Matches, for example, ``postgres: 15/main: anna shop [local] idle in transaction``."""
 
 
+class LockHolder(NamedTuple):
+    """Who holds a lock that a process waits for."""
+
+    description: str = ""
+    """Empty if that is unknown."""
+    is_deadlocked: bool = False
+    """Whether the holder waits for a lock itself, as all other transactions do."""
+
+
 class _Backend(NamedTuple):
     """A server process whose client is in a query or a transaction."""
 
@@ -87,27 +96,30 @@ def is_running_query(pid: int) -> bool:
 
 def query_and_blocker(
     pid: int, target_pid: int, clients: Collection[Connection] = ()
-) -> tuple[str, str]:
+) -> tuple[str, LockHolder]:
     """Return a backend's query, and its `transaction_holder` if it is waiting for a lock."""
     backend = _active_backend(pid)
-    is_blocked = backend is not None and backend.is_blocked
-    return query_of(pid), transaction_holder(pid, target_pid, clients) if is_blocked else ""
+    if backend is None or not backend.is_blocked:
+        return query_of(pid), LockHolder()
+    return query_of(pid), transaction_holder(pid, target_pid, clients)
 
 
 def query_of_client(
     server_pid: int, target_pid: int, clients: Collection[Connection]
-) -> tuple[str, str]:
+) -> tuple[str, LockHolder]:
     """Return `query_and_blocker` for a backend that serves one of a target's ``clients``."""
     for backend in _active_backends(server_pid):
         if backend.serves(clients):
             query, blocker = query_and_blocker(backend.pid, target_pid, clients)
             if query:
                 return query, blocker
-    return "", ""
+    return "", LockHolder()
 
 
-def transaction_holder(pid: int, target_pid: int, clients: Collection[Connection] = ()) -> str:
-    """Describe the transaction that a blocked backend is waiting for, or return "".
+def transaction_holder(
+    pid: int, target_pid: int, clients: Collection[Connection] = ()
+) -> LockHolder:
+    """Describe the transaction that a blocked backend is waiting for.
 
     Titles do not say who holds a lock, so every active backend that is not blocked itself is a
     candidate: ``PID 12 (idle in transaction)``, ``PID 12 or PID 15``, ``one of 4 transactions``.
@@ -118,18 +130,20 @@ def transaction_holder(pid: int, target_pid: int, clients: Collection[Connection
     stat = read_stat(pid)
     backends = [] if stat is None else _active_backends(stat.parent)
     candidates = [backend for backend in backends if not backend.is_blocked]
+    if not candidates and len(backends) > 1:
+        return LockHolder("another waiting transaction (deadlock)", is_deadlocked=True)
     if not candidates:
-        return "another waiting transaction (deadlock)" if len(backends) > 1 else ""
+        return LockHolder()
     if len(candidates) == 1:
         holder = candidates[0]
         owner = owner_of(holder.pid)
         is_own = holder.serves(clients) or (owner is not None and owner == owner_of(target_pid))
         query = query_of(holder.pid) if is_own else ""
         detail = query or redact.text(holder.activity)
-        return f"PID {holder.pid} ({safe_text(detail, _MAX_BLOCKER_QUERY_LENGTH)})"
+        return LockHolder(f"PID {holder.pid} ({safe_text(detail, _MAX_BLOCKER_QUERY_LENGTH)})")
     if len(candidates) <= _MAX_LISTED_BLOCKERS:
-        return " or ".join(f"PID {candidate.pid}" for candidate in candidates)
-    return f"one of {len(candidates)} transactions"
+        return LockHolder(" or ".join(f"PID {candidate.pid}" for candidate in candidates))
+    return LockHolder(f"one of {len(candidates)} transactions")
 
 
 def _active_backend(pid: int) -> _Backend | None:

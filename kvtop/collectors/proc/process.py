@@ -17,7 +17,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from kvtop.collectors.proc.network import NetworkMonitor
-from kvtop.collectors.proc.postgres import query_of, transaction_holder
+from kvtop.collectors.proc.postgres import LockHolder, query_of, transaction_holder
 from kvtop.collectors.proc.sockets import MAX_PROGRAM_NAME_LENGTH, Sockets
 from kvtop.collectors.proc.thread_state import Wait
 from kvtop.collectors.thread_names import ThreadNames, safe_name
@@ -145,6 +145,9 @@ class ProcessMonitor:
         if self.is_postgres and (is_busy or KernelState.TRANSACTION in states):
             query = query_of(self.pid)
 
+        holder = network.lock_holder
+        if not holder.description:
+            holder = _lock_holder(self.pid, states)
         return ProcessActivity(
             time=now,
             interval=interval,
@@ -161,7 +164,8 @@ class ProcessMonitor:
             outbound=network.outbound,
             nagle_delays=network.nagle_delays,
             query=query,
-            lock_holder=network.lock_holder or _lock_holder(self.pid, states),
+            lock_holder=holder.description,
+            is_deadlocked=holder.is_deadlocked,
         )
 
     def _read_threads(
@@ -370,13 +374,13 @@ def _increase(previous: int | None, current: int | None) -> int | None:
     return current - previous
 
 
-def _lock_holder(pid: int, states: set[KernelState]) -> str:
-    """Describe who holds the transaction or file lock that a process waits for; "" if unknown."""
+def _lock_holder(pid: int, states: set[KernelState]) -> LockHolder:
+    """Describe who holds the transaction or file lock that a process waits for."""
     if KernelState.TRANSACTION in states:
         return transaction_holder(pid, target_pid=pid)
     if KernelState.FILE_LOCK in states:
-        return _file_lock_holder(pid)
-    return ""
+        return LockHolder(_file_lock_holder(pid))
+    return LockHolder()
 
 
 def _file_lock_holder(pid: int) -> str:

@@ -22,7 +22,7 @@ from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.collectors.proc.postgres import query_and_blocker, query_of_client
+from kvtop.collectors.proc.postgres import LockHolder, query_and_blocker, query_of_client
 from kvtop.collectors.thread_names import safe_name
 from kvtop.linux import sock_diag
 from kvtop.linux.owners import within_budget
@@ -362,14 +362,16 @@ class Sockets:
         if stat is None or stat.started != server.started:
             del self._programs_by_address[address]
 
-    def pending_query(self, pid: int, inodes: Iterable[int], address: str) -> tuple[str, str]:
+    def pending_query(
+        self, pid: int, inodes: Iterable[int], address: str
+    ) -> tuple[str, LockHolder]:
         """Return the query that a process awaits from PostgreSQL, and the transaction blocking it.
 
-        Both are "" unless `describe_server` has identified ``address`` as a PostgreSQL server.
+        Both are empty unless `describe_server` has identified ``address`` as a PostgreSQL server.
         """
         server = self._programs_by_address.get(address, _Program())
         if server.name != "postgres":
-            return "", ""
+            return "", LockHolder()
         if address.startswith(_UNIX_PREFIX):  # The peer of a Unix socket is the backend itself.
             return query_and_blocker(server.pid, pid)
         clients = self._namespace(pid).server_ends(inodes, address)

@@ -73,14 +73,16 @@ class TransactionLockWait(FallbackRule):
 
     holder: str
     query: str
+    is_deadlocked: bool = False
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Match any such wait, with the holder and the query as far as they are known."""
-        return cls(bottleneck.program.lock_holder, bottleneck.program.blocked_query)
+        program = bottleneck.program
+        return cls(program.lock_holder, program.blocked_query, program.is_deadlocked)
 
     def message(self) -> Message:
-        return _lock_wait_message("", self.holder, self.query)
+        return _lock_wait_message("", self.holder, self.query, self.is_deadlocked)
 
 
 @dataclass(frozen=True)
@@ -92,6 +94,7 @@ class QueryBlocked(BottleneckRule):
 
     holder: str
     query: str
+    is_deadlocked: bool = False
 
     MIN_BLOCKED_SHARE = Above(
         0.5, Unit.SHARE, "Short lock waits are normal; they must be the larger part."
@@ -103,11 +106,11 @@ class QueryBlocked(BottleneckRule):
         program = bottleneck.program
         if not checks.passes(cls.MIN_BLOCKED_SHARE, program.blocked_query_share):
             return None
-        return cls(program.lock_holder, program.blocked_query)
+        return cls(program.lock_holder, program.blocked_query, program.is_deadlocked)
 
     def message(self) -> Message:
         headline = "A query waits for another transaction's lock"
-        return _lock_wait_message(headline, self.holder, self.query)
+        return _lock_wait_message(headline, self.holder, self.query, self.is_deadlocked)
 
 
 @dataclass(frozen=True)
@@ -131,10 +134,8 @@ class SlowQuery(BottleneckRule):
         return Message("Slow database query", query_sentence(self.query), _EXPLAIN_QUERY)
 
 
-def _lock_wait_message(headline: str, holder: str, query: str) -> Message:
+def _lock_wait_message(headline: str, holder: str, query: str, is_deadlocked: bool) -> Message:
     sentences = optional("The lock is held by ", holder, ". ")
     sentences += optional('The blocked query is "', query, '".')
-    # The collector marks a holder that in turn waits for the blocked transaction.
-    is_deadlock = "deadlock" in holder
-    fix = "lock rows in the same order everywhere" if is_deadlock else COMMIT_SOONER
+    fix = "lock rows in the same order everywhere" if is_deadlocked else COMMIT_SOONER
     return Message(headline, sentences.strip(), fix)

@@ -84,6 +84,7 @@ class RequestsUnknown(Summary):
     busy_share: float
     reason: str = ""
     """The request tracer's status message, if it cannot run."""
+    fix: str = ""
     multiplexed: tuple[str, ...] = ()
 
     def message(self) -> Message:
@@ -93,9 +94,8 @@ class RequestsUnknown(Summary):
                 f"Requests on {listing(self.multiplexed)} are multiplexed.",
                 "look up their latency in the server's access log or traces",
             )
-        reason, _, fix = self.reason.removesuffix(".").partition("; ")
         headline = f"Busy {percent(self.busy_share)}; requests are not measured"
-        return Message(headline, f"{reason}.", fix)
+        return Message(headline, self.reason, self.fix)
 
 
 @dataclass(frozen=True)

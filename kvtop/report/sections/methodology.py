@@ -185,6 +185,6 @@ def _problem_periods(history: Sequence[CollectorStatus]) -> dict[str, tuple[floa
     next_times = [*(status.time for status in history[1:]), None]
     for status, next_time in zip(history, next_times, strict=False):
         if status.reason and status.health in (Health.DEGRADED, Health.UNAVAILABLE):
-            since, _ = periods.get(status.reason, (status.time, None))
-            periods[status.reason] = since, next_time
+            since, _ = periods.get(status.text, (status.time, None))
+            periods[status.text] = since, next_time
     return periods

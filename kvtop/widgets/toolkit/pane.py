@@ -379,7 +379,7 @@ class Pane(LineWidget):
         for name in self.COLLECTORS:
             status = self.state.health(name)
             if status.health in (Health.UNAVAILABLE, Health.DEGRADED) and status.reason:
-                return safe_text(status.reason)
+                return safe_text(status.text)
         return ""
 
     def warning_lines(self) -> list[str]:

@@ -59,7 +59,7 @@ async def test_a_program_that_the_kernel_rejects_is_reported() -> None:
 
     [status] = of_kind(events, CollectorStatus)
     assert status.health is Health.UNAVAILABLE
-    assert status.reason.endswith("kvtop cannot load the BPF program; run kvtop doctor.")
+    assert status.text.endswith("kvtop cannot load the BPF program; run kvtop doctor.")
 
 
 @pytest.mark.skipif(not KERNEL_SUPPORTS_BPF, reason="needs Linux 5.15 with BTF")
@@ -74,4 +74,4 @@ def test_an_ordinary_user_is_told_how_to_enable_measuring() -> None:
 
     [status] = of_kind(events, CollectorStatus)
     assert status.health is Health.UNAVAILABLE
-    assert re.match("Requests are not measured: .*(with sudo|--cap-add BPF)", status.reason)
+    assert re.match("Requests are not measured: .*(with sudo|--cap-add BPF)", status.text)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from kvtop.collectors.proc.postgres import query_of, query_of_client, transaction_holder
+from kvtop.collectors.proc.postgres import LockHolder, query_of, query_of_client, transaction_holder
 from kvtop.collectors.proc.sockets import _Namespace
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.sock_diag import Connection, open_netlink
@@ -93,7 +93,7 @@ def test_a_backend_that_has_exited_has_no_query(tmp_path: Path) -> None:
 def test_a_backend_is_found_by_its_connection(tmp_path: Path, client: Client) -> None:
     server = target = os.getpid()
     with backend(tmp_path, "select pay", port=client.port, fds=[client.server_fd]):
-        assert query_of_client(server, target, client.server_ends) == ("select pay", "")
+        assert query_of_client(server, target, client.server_ends) == ("select pay", LockHolder())
 
 
 def test_the_query_of_another_client_with_the_same_address_is_not_read(
@@ -101,7 +101,7 @@ def test_the_query_of_another_client_with_the_same_address_is_not_read(
 ) -> None:
     server = target = os.getpid()
     with backend(tmp_path, "select pay", port=client.port):
-        assert query_of_client(server, target, client.server_ends) == ("", "")
+        assert query_of_client(server, target, client.server_ends) == ("", LockHolder())
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_the_blocking_query_is_shown_only_to_its_sender_and_the_servers_owner(
         processes(["sleep", "60"]) as (blocked,),
     ):
         assert (
-            transaction_holder(blocked.pid, target, client.server_ends)
+            transaction_holder(blocked.pid, target, client.server_ends).description
             == f"PID {holder} ({detail})"
         )
 
@@ -151,4 +151,5 @@ async def test_the_blocking_transaction_is_inferred_from_process_titles(
         pids = [sibling.pid for sibling in siblings]
         await until(lambda: all(proc_bytes(f"{pid}/cmdline")[:9] == b"postgres:" for pid in pids))
 
-        assert transaction_holder(blocked.pid, blocked.pid) == expected.format(*pids)
+        holder = transaction_holder(blocked.pid, blocked.pid)
+        assert holder == LockHolder(expected.format(*pids), expected.endswith("(deadlock)"))

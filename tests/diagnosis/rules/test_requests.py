@@ -262,9 +262,11 @@ def test_measured_long_polls_explain_the_waits_that_socket_polls_see(
 
 
 def test_a_server_is_not_called_idle_if_its_requests_cannot_be_traced() -> None:
-    reason = "Requests are not measured: measuring needs root; run kvtop with sudo."
+    reason = "Requests are not measured: measuring needs root."
     scenario = Scenario().process(IN_EPOLL, **SERVER)
-    scenario.event(CollectorStatus(0.0, REQUEST_TRACER, Health.UNAVAILABLE, reason))
+    scenario.event(
+        CollectorStatus(0.0, REQUEST_TRACER, Health.UNAVAILABLE, reason, "run kvtop with sudo")
+    )
 
     assert scenario.summary.rule_id == RequestsUnknown.id
     assert scenario.summary.recommendation == "run kvtop with sudo"
