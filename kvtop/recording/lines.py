@@ -26,7 +26,7 @@ def encode_event(event: Event, samples: SampleEncoder) -> list[Line]:
 
 
 def decode_event(line: Line, decoder: Decoder, samples: SampleDecoder) -> Event | None:
-    """Return the event in a line, or None for definitions. Raises DecodeError."""
+    """Return the event in a line, or None for definitions. Raises DecodeError and LimitError."""
     if samples.define(line):
         return None
     if samples.is_batch(line):

@@ -188,7 +188,7 @@ class SampleDecoder:
         return line[0] in _BATCH_TYPES
 
     def batch(self, line: Line) -> Batch:
-        """Decode a line for which `is_batch` is true. Raises DecodeError."""
+        """Decode a line for which `is_batch` is true. Raises DecodeError and LimitError."""
         deltas, origin_ids, periods, nodes = decode_columns(line[1:], count=4)
         if len(periods) == 1:
             periods = periods * len(deltas)
