@@ -82,9 +82,7 @@ class KvtopApp(ScreenApp):
             return False
         if action == "open('requests')":
             has_requests = bool(state.requests.items) or state.serves_requests
-            latest = (each[-1] for each in state.activity.processes.values() if each)
-            listens = any(interval.inbound.ports for interval in latest)
-            return has_requests or listens or session.load is not None
+            return has_requests or state.activity.has_server or session.load is not None
         if action == "toggle_hotspot":
             return PlantHotspot in session.supported_faults
         if action == "toggle_processes":

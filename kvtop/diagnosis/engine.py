@@ -12,7 +12,7 @@ from kvtop.diagnosis.bottleneck import Bottleneck, find_hot_functions, select_bo
 from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.context import describe
 from kvtop.diagnosis.detection import Detection, SlowClients, standalone_detection
-from kvtop.diagnosis.impact import Impact, assess_impact, is_long_polling
+from kvtop.diagnosis.impact import Impact, assess_impact
 from kvtop.diagnosis.machine_snapshot import MachineSnapshot
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.route_bottleneck import route_bottleneck
@@ -201,7 +201,6 @@ def diagnose(
         snapshot, hot_functions, was_problem, impact_checks
     )
     slow_clients = _slow_clients(snapshot, previous) if impact is Impact.CLIENTS_WAIT else None
-    long_polling = is_long_polling(snapshot, impact_checks)
 
     problems: list[Detection] = []
     bottlenecks = select_bottlenecks(snapshot, hot_functions, slow_clients is not None)
@@ -213,13 +212,12 @@ def diagnose(
     alarm = runner.check_requests()
     if alarm is not None:
         impact = Impact.CLIENTS_WAIT
-    elif impact is not Impact.NONE and not long_polling:
+    elif impact is not Impact.NONE:
         problems += [runner.explain(bottleneck) for bottleneck in bottlenecks]
         if not snapshot.has_measured_requests:
             problems[:1] = [replace(first, slow_clients=slow_clients) for first in problems[:1]]
     elif exhaustive:
-        reason = "clients use long polling" if long_polling else impact.value
-        _dry_run(runner, bottlenecks, reason)
+        _dry_run(runner, bottlenecks, impact.value)
 
     problems += process_problems
     for detection in runner.check_host():
@@ -232,7 +230,7 @@ def diagnose(
     for failure in runner.check_errors():
         problems = _with_failure(problems, failure)
 
-    summary = summarize(snapshot, hot_functions, slow_clients if long_polling else None)
+    summary = summarize(snapshot, hot_functions)
     return Result(tuple(problems), _with_cpu_cause(snapshot, summary), tuple(runner.evaluations))
 
 

@@ -12,12 +12,12 @@ from enum import Enum
 
 from kvtop.analysis.requests.routes import SLOW_SECONDS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
-from kvtop.analysis.wall_time.slices import Slice, main_state, seconds_by
+from kvtop.analysis.wall_time.slices import Slice, seconds_by
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
 from kvtop.diagnosis.bottleneck import BLOCKING_STATES, Bottleneck
 from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation, ratio
+from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 from kvtop.events import KernelState, ThreadState
 
@@ -25,8 +25,6 @@ RELEASE_FACTOR = 0.5
 """Once a problem is shown, it stays until the measurements fall to this part of the thresholds."""
 MAX_CPU_SECONDS_OF_CHEAP_REQUEST = 0.01
 """Above this, requests are CPU-bound, and the process's CPU use is its utilization."""
-MIN_CLIENTS_TO_SEE_BROADCAST = 3
-"""With fewer, an overloaded server also answers all or none of them in most intervals."""
 
 
 class Impact(Enum):
@@ -58,12 +56,6 @@ class ImpactThresholds:
     MIN_UTILIZATION = AtLeast(
         0.9, Unit.SHARE, "Queues grow quickly above this, even before responses are slow."
     )
-    MIN_BROADCAST_SHARE = Above(
-        0.75, Unit.SHARE, "A long-polling server answers all waiting clients at once, or none."
-    )
-    MIN_IMMEDIATE_RESEND_SHARE = Above(
-        0.5, Unit.SHARE, "Long-polling clients send the next request right after a response."
-    )
 
 
 def assess_impact(
@@ -80,27 +72,6 @@ def assess_impact(
     if checks.passes(ImpactThresholds.MIN_UTILIZATION.scaled(factor), utilization):
         return Impact.WORKERS_SATURATED
     return Impact.NONE
-
-
-def is_long_polling(snapshot: Snapshot, checks: Evaluation) -> bool:
-    """Return whether requests are slow by design, and so must not be reported.
-
-    Load generators resend immediately too, so the traffic pattern counts only if the server waits
-    for a timer or a future that no rule explains.
-    """
-    program = snapshot.program
-    if snapshot.has_measured_requests:
-        return False  # The tracer would have recognized them.
-    if main_state(snapshot.work) is not ThreadState.TASK:
-        return False
-    traffic = snapshot.traffic
-    if traffic is not None and traffic.has_long_polls and not traffic.multiplexed:
-        return True  # These are the waits that polls of the sockets see. The others are measured.
-    if checks.passes(ImpactThresholds.MIN_BROADCAST_SHARE, _broadcast_share(program)):
-        return True
-    immediate = program.total(lambda interval: interval.inbound.back_to_back_clients)
-    resend_share = ratio(immediate, program.total(lambda interval: interval.inbound.slow_clients))
-    return checks.passes(ImpactThresholds.MIN_IMMEDIATE_RESEND_SHARE, resend_share)
 
 
 def busiest_thread_share(program: ProgramMetrics, slices: Iterable[Slice]) -> float:
@@ -236,10 +207,9 @@ def _process_utilization(snapshot: Snapshot) -> float:
 
 
 def _has_costly_requests(snapshot: Snapshot, process: ProcessTotals) -> bool:
-    requests_per_second = snapshot.requests_to(snapshot.program.only([process.pid])).rate
-    if not requests_per_second:
+    if not snapshot.request_rate:
         return False
-    return process.cpu_cores / requests_per_second > MAX_CPU_SECONDS_OF_CHEAP_REQUEST
+    return process.cpu_cores / snapshot.request_rate > MAX_CPU_SECONDS_OF_CHEAP_REQUEST
 
 
 def _lock_utilization(program: ProgramMetrics, hot_functions: Sequence[Bottleneck]) -> float:
@@ -251,23 +221,3 @@ def _lock_utilization(program: ProgramMetrics, hot_functions: Sequence[Bottlenec
         if seconds.get(ThreadState.ON_CPU, 0.0) >= MIN_BUSY_SHARE * program.seconds:
             queue_lengths.append(seconds.get(ThreadState.LOCK, 0.0) / program.seconds)
     return max(queue_lengths)
-
-
-def _broadcast_share(program: ProgramMetrics) -> float:
-    """Return the share of intervals in which either all waiting clients were answered or none.
-
-    An overloaded server works through its clients one by one. The share is 0 unless both occur.
-    """
-    crowded = [
-        interval
-        for interval in program.intervals
-        if interval.inbound.slow_clients >= MIN_CLIENTS_TO_SEE_BROADCAST
-    ]
-    none_served = sum(interval.inbound.slow_clients_served == 0 for interval in crowded)
-    all_served = sum(
-        interval.inbound.slow_clients_served == interval.inbound.slow_clients
-        for interval in crowded
-    )
-    if none_served == 0 or all_served == 0:
-        return 0.0
-    return (none_served + all_served) / len(crowded)

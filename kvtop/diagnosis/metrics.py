@@ -11,8 +11,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from statistics import fmean, median, mode
 
-from kvtop.analysis.requests.estimates import estimate_call_rate, estimate_route
-from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals, most_common_name
 from kvtop.analysis.wall_time.slices import Slice, concurrent_threads, total_seconds
 from kvtop.diagnosis.thresholds import ratio
@@ -36,21 +34,6 @@ class UpstreamCalls:
     intervals: tuple[ProcessActivity, ...]
 
     @property
-    def server(self) -> str:
-        """The server that it waited for most often."""
-        return most_common_name(interval.outbound.upstream for interval in self.intervals)
-
-    @property
-    def query(self) -> str:
-        """The query that it waited for most often; empty if unknown."""
-        return most_common_name(interval.query for interval in self.intervals)
-
-    @property
-    def seconds(self) -> float:
-        """The total length of these intervals."""
-        return sum(interval.interval for interval in self.intervals)
-
-    @property
     def waiting_clients(self) -> float:
         """The median number of its own clients that waited at the same time."""
         return median(interval.inbound.slow_clients for interval in self.intervals)
@@ -66,19 +49,6 @@ class UpstreamCalls:
         return fmean(
             interval.outbound.pending_calls == self.concurrency for interval in self.intervals
         )
-
-    @property
-    def capped_share(self) -> float:
-        """The share of intervals with `concurrency` calls in flight and more clients than that."""
-        steady = [
-            interval
-            for interval in self.intervals
-            if interval.outbound.pending_calls == self.concurrency
-        ]
-        capped = [
-            interval for interval in steady if interval.inbound.slow_clients > self.concurrency
-        ]
-        return len(capped) / len(self.intervals)
 
 
 @dataclass(frozen=True)
@@ -181,11 +151,6 @@ class ProgramMetrics:
         """Whether any process listens on a socket."""
         return any(process.is_server for process in self.processes)
 
-    @cached_property
-    def estimated_route(self) -> Route:
-        """All of its requests, as far as polls see them."""
-        return estimate_route(self.processes)
-
     @property
     def waiting_clients(self) -> float:
         """The mean number of clients that wait for a slow response."""
@@ -207,11 +172,6 @@ class ProgramMetrics:
         return ratio(unread, self.total(lambda interval: interval.inbound.polls))
 
     # As a client
-
-    @cached_property
-    def estimated_call_rate(self) -> float:
-        """The calls to other servers per second. The tracer counts only those of requests."""
-        return estimate_call_rate(self.processes)
 
     @property
     def new_connections_per_second(self) -> float:

@@ -12,7 +12,7 @@ from kvtop.analysis.hot_path import HotPathFinder, hot_paths_for
 from kvtop.analysis.page_faults import FaultStacks, fault_stacks
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.routes import Route, Traffic
+from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.requests.slow_route import SlowRoute, find_main_route, find_slow_route
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import Timeline
@@ -183,24 +183,16 @@ class Snapshot:
 
     @property
     def has_measured_requests(self) -> bool:
-        """Whether the latencies of all requests are known, so that no estimate is needed."""
+        """Whether all requests were traced, so that polls of the sockets have nothing to add."""
         traffic = self.traffic
-        if traffic is None or traffic.total.max is None:
-            return False
-        return not traffic.multiplexed and not traffic.has_long_polls
+        return traffic is not None and bool(traffic.routes) and not traffic.multiplexed
 
     @property
-    def counts_calls(self) -> bool:
-        """Whether the calls of requests were counted. Recordings of kvtop 1.0 lack that."""
-        requests = self.traffic.requests if self.traffic else ()
-        return any(request.calls is not None for request in requests)
-
-    def requests_to(self, program: ProgramMetrics) -> Route:
-        """Return all requests to some processes. Measured ones are known only for all together."""
-        is_whole = len(program.processes) == len(self.program.processes)
-        if is_whole and self.traffic is not None and self.has_measured_requests:
-            return self.traffic.total
-        return program.estimated_route
+    def request_rate(self) -> float:
+        """The requests per second of all processes together; 0 unless all were measured."""
+        if self.traffic is None or not self.has_measured_requests:
+            return 0.0
+        return self.traffic.total.rate
 
     @cached_property
     def slow_route(self) -> SlowRoute | None:

@@ -12,7 +12,7 @@ from kvtop.analysis.wall_time.slices import main_state, majority
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.context import Context, describe
-from kvtop.diagnosis.detection import Detection, SlowClients
+from kvtop.diagnosis.detection import Detection
 from kvtop.diagnosis.impact import busiest_thread_share
 from kvtop.diagnosis.machine_snapshot import MachineSnapshot
 from kvtop.diagnosis.model import Kind, LoadVerdict, View
@@ -23,7 +23,6 @@ from kvtop.diagnosis.rules.summary import (
     Busy,
     EventHotspot,
     Idle,
-    LongPolling,
     RequestsUnknown,
     Serving,
     Sleeping,
@@ -47,13 +46,11 @@ MIN_SAMPLES_OF_BRIEF_CHILDREN = 5
 """An idle program that runs a small command now and then is still idle."""
 
 
-def summarize(
-    snapshot: Snapshot, hot_functions: Sequence[Bottleneck], long_polls: SlowClients | None
-) -> Detection:
-    """Return the summary. ``long_polls`` is set if clients wait by design."""
+def summarize(snapshot: Snapshot, hot_functions: Sequence[Bottleneck]) -> Detection:
+    """Return the summary."""
     hotspot = _event_hotspot(snapshot)
     if hotspot is None:
-        return _summarize_time(snapshot, hot_functions, long_polls)
+        return _summarize_time(snapshot, hot_functions)
     return Detection(hotspot, Kind.SUMMARY, View.FLAMEGRAPH, hotspot.share, hotspot.function)
 
 
@@ -75,9 +72,7 @@ def summarize_machine(snapshot: MachineSnapshot, is_within_limits: bool) -> Dete
     return Detection(load, Kind.SUMMARY, View.FLAMEGRAPH, 0.0)
 
 
-def _summarize_time(
-    snapshot: Snapshot, hot_functions: Sequence[Bottleneck], long_polls: SlowClients | None
-) -> Detection:
+def _summarize_time(snapshot: Snapshot, hot_functions: Sequence[Bottleneck]) -> Detection:
     program, active = snapshot.program, snapshot.breakdown.active
     # A mean would let idle threads and processes hide the one that works.
     busy_share = busiest_thread_share(program, active)
@@ -91,11 +86,6 @@ def _summarize_time(
         evidence: Summary, view: View, function: AppFunction | None, context: Context | None
     ) -> Detection:
         return Detection(evidence, Kind.SUMMARY, view, busy_share, function, context)
-
-    if long_polls is not None:
-        function = hottest.function if hottest else None
-        long_polling = LongPolling(long_polls.latency_seconds, function)
-        return detection(long_polling, View.WALL_CLOCK, function, None)
 
     sleeper, sleep_share = _find_sleep(snapshot)
     if sleeper is not None and sleep_share > busy_share:

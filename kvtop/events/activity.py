@@ -118,20 +118,12 @@ class InboundActivity:
     """How many of these polls found unaccepted connections or unread requests."""
     slow_clients: int = 0
     """The number of clients that were waiting for a slow response at the same time."""
-    slow_clients_served: int = 0
-    """How many of the slow clients had a response, or had given up, by the next poll."""
     slow_latency: float = 0.0
-    """The mean number of seconds that those clients waited, or 0 if there were none."""
-    back_to_back_clients: int = 0
-    """How many of the slow clients sent their request right after the previous response."""
+    """The mean number of seconds of those waits that had ended by the next poll, or 0."""
     packets_received: int = 0
-    """Data packets from clients, an estimate of the number of requests."""
+    """Data packets from clients. They show that it has some, but not how many requests."""
     dropped_connections: int = 0
     """Connections that did not fit into the accept queue."""
-    ports: tuple[int, ...] = ()
-    """The ports on which it serves clients."""
-    closed_connections: int = 0
-    """Clients' connections that a poll saw, and the next did not. Their last packets are missed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +143,7 @@ class OutboundActivity:
     pending_calls: int = 0
     """The number of connections that were waiting for ``upstream`` at the same time."""
     packets_sent: int = 0
-    """Data packets to servers, an estimate of the number of outbound requests."""
+    """Data packets to servers. They show that it makes calls, but not how many."""
     bytes_received: int = 0
     new_connections: int = 0
     """Most short-lived connections are missed, along with their packets."""

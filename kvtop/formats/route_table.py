@@ -18,7 +18,6 @@ from kvtop.events import ThreadState
 from kvtop.util.formatting import duration_text, plural, rounded_number
 
 PART_MARK = "└ "
-ESTIMATED = "estimated from polls"
 MIN_SHARE_OF_ROW = MIN_SHARE_TO_EXAMINE
 """Of the mean or of the slowest requests. Smaller rows have no functions, and are folded."""
 MIN_SHARE_OF_DIVIDED_ROW = 0.1
@@ -68,32 +67,22 @@ class ShownTable:
     total: TableLine
     slowest_share: float
     observed_requests: int
-    is_estimate: bool = False
-    """If so, nothing is known about the slowest requests, and their column is empty."""
 
     @property
     def headings(self) -> LineCells:
         """The titles of the columns."""
         slowest = f"slowest {rounded_number(100 * self.slowest_share)}%"
-        return LineCells(
-            "mean", "" if self.is_estimate else slowest, "calls", "spent on", "location"
-        )
+        return LineCells("mean", slowest, "calls", "spent on", "location")
 
     @property
     def basis(self) -> str:
         """What the rows rest on."""
-        return (
-            ESTIMATED
-            if self.is_estimate
-            else f"{plural(self.observed_requests, 'request')} examined"
-        )
+        return f"{plural(self.observed_requests, 'request')} examined"
 
     def lines(self) -> Iterator[tuple[TableLine, LineCells]]:
         """Yield every line with its text: each row followed by its parts, and then the total."""
         for row in (*self.rows, self.total):
             mean, slowest = map(duration_text, row.times)
-            if self.is_estimate:
-                mean, slowest = f"~{mean}", ""
             yield row, LineCells(mean, slowest, calls_text(row.calls), row.title, _location(row))
             for part in row.parts:
                 # Its time is in its text, so that the columns add up.
@@ -125,9 +114,7 @@ def shown_table(
     elif small:
         rows.append(_sum_of("smaller", f"{len(small):,} smaller rows", small))
     total = _sum_of("total", "total", lines)
-    return ShownTable(
-        tuple(rows), total, table.slowest_share, table.observed_requests, table.is_estimate
-    )
+    return ShownTable(tuple(rows), total, table.slowest_share, table.observed_requests)
 
 
 def line_of(row: Row, table: RouteTable) -> TableLine:
@@ -143,8 +130,6 @@ def line_of(row: Row, table: RouteTable) -> TableLine:
     elif row.phase is Phase.WORKING:
         parts = _parts_by_function(row)
         if any(_share(part.times, row.times) >= _MIN_SHARE_OF_ONLY_FUNCTION for part in parts[:1]):
-            if table.is_estimate and (function := parts[0].function):
-                title += f" in {function_name(function)}"
             parts = []
         if parts:
             function = None
@@ -158,11 +143,6 @@ def route_title(route: Route, table: RouteTable) -> str:
     if route.is_port and table.handler is not None:
         return f"{route.name}, mostly in {function_name(table.handler)}"
     return f"{route.name}, estimated" if route.is_part else route.name
-
-
-def estimate_title(route: Route) -> str:
-    """Return the name of an estimated route with its rate, which no list of routes shows."""
-    return f"{route.name}, ~{rounded_number(route.rate)} req/s"
 
 
 def calls_text(calls: float | None) -> str:

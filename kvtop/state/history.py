@@ -288,6 +288,8 @@ class ActivityHistory:
         self.machine: deque[MachineActivity] = deque(maxlen=intervals)
         self.processes: dict[int, deque[ProcessActivity]] = {}
         """By PID."""
+        self.has_server = False
+        """Whether a process has listened on a port."""
 
     @property
     def last_time(self) -> float:
@@ -302,6 +304,8 @@ class ActivityHistory:
                 del self.processes[stalest]
             self.processes[activity.pid] = deque(maxlen=self._max_intervals)
         self.processes[activity.pid].append(activity)
+        if activity.inbound.polls:
+            self.has_server = True
 
     def run_queue_percent(self, pid: int | None) -> float | None:
         """Return a process's latest run-queue delay in percent of one core, if it is known."""

@@ -28,9 +28,8 @@ from kvtop.widgets.tracks import shown_time
 from kvtop.widgets.viewer import RunViewer
 
 _NO_REQUESTS = (
-    "No requests were traced. kvtop traces servers (as root, with BPF) and its own cluster. "
-    "An estimate needs clients that keep their "
-    "connections open. Press w to see what threads wait for."
+    "No requests were traced. A server's routes need root, because kvtop traces them with BPF. "
+    "Press w to see what threads wait for."
 )
 _NO_SLOW_REQUESTS = "No slow request was traced in this time window."
 _SERVER_COLUMNS = (

@@ -10,7 +10,6 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.requests.estimates import estimate_routes
 from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.analysis.requests.table import RouteTable
 from kvtop.events import PORT_PREFIX, REQUEST_TRACER, UNIX_SOCKET
@@ -19,7 +18,6 @@ from kvtop.formats.route_table import (
     LineCells,
     ShownTable,
     TableLine,
-    estimate_title,
     route_title,
     shown_table,
 )
@@ -40,7 +38,7 @@ _MAX_LINES_PER_TITLE = 3
 _MAX_NAME_SHARE = 0.4
 """Of the frame's width. A query can be longer than the frame, and the latencies need room too."""
 _MAX_NAME_SHARE_OF_PORT = 0.6
-"""The name of a port ends with its handler or its estimated rate, which nothing else shows."""
+"""The name of a port ends with its handler, which nothing else shows."""
 _BAR_WIDTH = 16
 _MIN_WIDTH_FOR_BARS = 110
 
@@ -90,7 +88,7 @@ class RouteTablePane(LiveTable[_Line]):
     @override
     def data_revision(self) -> object:
         state = self.state
-        readings = state.served.items if state.serves_requests else state.activity.machine
+        readings = state.served.items
         newest = readings[-1].time if readings else None
         return newest, state.ended, len(state.locations), self._viewer.scope
 
@@ -102,10 +100,7 @@ class RouteTablePane(LiveTable[_Line]):
             self.update_items([])
             return
         self.table = function_finder(self._viewer).named(route.table)
-        if self.table.is_estimate:
-            self._summary, self._heading = None, estimate_title(route)
-        else:
-            self._summary, self._heading = route_row(route), route_title(route, self.table)
+        self._summary, self._heading = route_row(route), route_title(route, self.table)
         self._shown = shown_table(self.table, _MAX_ROWS, previous=self._shown)
         lines = [
             _Line(line, LineCells(*map(safe_text, cells))) for line, cells in self._shown.lines()
@@ -115,11 +110,7 @@ class RouteTablePane(LiveTable[_Line]):
         self.update_items(lines)
 
     def _find_route(self) -> Route | None:
-        span = tracks.shown_time(self._viewer)
-        if not self.state.serves_requests:
-            estimates = estimate_routes(self.state, *span)
-            return next((route for route in estimates if route.name == self.route), None)
-        traffic = measure_traffic(self.state, *span)
+        traffic = measure_traffic(self.state, *tracks.shown_time(self._viewer))
         return None if traffic is None else traffic.route(self.route)
 
     @override
@@ -130,8 +121,6 @@ class RouteTablePane(LiveTable[_Line]):
             for column in (*self.COLUMNS[:-1], self._location)
         )
         numbers = [mean, replace(slowest, width=max(slowest.width, len(slowest.title))), calls]
-        if self.table.is_estimate:
-            numbers = [replace(mean, width=mean.width + len("~")), calls]
         if self.inner_width >= _MIN_WIDTH_FOR_BARS:
             numbers.append(bar)
         # The location follows the longest title, and not the far edge of a wide terminal.
@@ -239,8 +228,6 @@ class RouteTablePane(LiveTable[_Line]):
     def empty_text(self, width: int) -> list[str]:
         if self.items:
             return super().empty_text(width)
-        if not self.state.serves_requests:
-            return ["Polls saw too little for an estimate in this time window"]
         return ["This route has no requests in this time window"]
 
     @override

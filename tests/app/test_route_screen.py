@@ -14,7 +14,7 @@ from kvtop.events import Hop, KernelState, ProcessUsage
 from kvtop.state.run_state import RunState
 from kvtop.widgets.key_bar import KeyBar
 from tests.app.run import Run
-from tests.diagnosis.scenario import PID, SECONDS, Scenario, polled_server
+from tests.diagnosis.scenario import PID, SECONDS, Scenario, proxy
 from tests.diagnosis.served import serve
 from tests.factories.observed import Calling, Doing, Queued
 from tests.factories.server import ITEMS, LONG_POLL, ORDERS, served, server_state
@@ -45,17 +45,15 @@ async def test_enter_shows_the_table_of_a_route(tmp_path: Path, size: tuple[int,
     assert re.search(r"enter source  esc back  f its flamegraph .* r slowest", text)
 
 
-async def test_r_shows_an_estimate_if_requests_are_not_traced(tmp_path: Path) -> None:
-    server = polled_server().event(ProcessUsage(SECONDS, "shop", PID, 20.0, 1 << 20, 1, "running"))
+async def test_r_says_that_routes_need_root_if_requests_are_not_traced(tmp_path: Path) -> None:
+    server = proxy().event(ProcessUsage(SECONDS, "shop", PID, 20.0, 1 << 20, 1, "running"))
     run = Run(tmp_path, "--attach", "1", state=server.state)
     async with run.app.run_test(size=(80, 24)) as run.pilot:
         await run.text()
         await run.press("r")
         text = await run.text()
 
-    assert "port 8080, ~20 req/s" in text and "estimated from polls" in text
-    assert re.search(r"~40 ms +15 +calls, mostly waiting for 10.0.0.5:5432", text)
-    assert "slowest" not in text
+    assert "routes need root" in text
 
 
 async def test_a_long_query_leaves_room_for_its_location(tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ from kvtop.events import (
 from kvtop.formats.schemas import REPORT
 from kvtop.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
-from tests.diagnosis.scenario import blocked, polled_server
+from tests.diagnosis.scenario import blocked
 from tests.factories.run import filled, make_state
 from tests.factories.server import HTTP2_PORT, ITEMS, LONG_POLL, ORDERS, STUCK, server_state
 from tests.factories.session import FakeSession, config
@@ -345,28 +345,6 @@ def test_short_json_has_the_table_of_the_main_route() -> None:
     assert (table["route"], query["phase"], query["line"]) == (BOOKS, "calling", 9)
     assert query["calls"] == pytest.approx(15)
     assert query["mean"] + cpu["mean"] == pytest.approx(table["mean"])
-
-
-def test_json_marks_an_estimate_and_has_no_slowest_requests() -> None:
-    requests = server_report(polled_server().state)["requests"]
-
-    (table,) = requests["tables"]
-    assert (table["route"], table["is_estimate"], table["rate"]) == ("port 8080", True, 20)
-    assert requests["total"] is table["slowest"] is table["rows"][0]["slowest"] is None
-    assert sum(row["mean"] for row in table["rows"]) == pytest.approx(table["mean"])
-
-
-def test_text_marks_an_estimate() -> None:
-    text = report_text(session("--attach", "1", state=polled_server().state))
-
-    lines = [" ".join(line.split()) for line in text.splitlines()]
-    first = lines.index("TIME PER REQUEST (port 8080, ~20 req/s; estimated from polls)") + 1
-    assert lines[first : first + 4] == [
-        "MEAN CALLS SPENT ON LOCATION",
-        "~40 ms 15 calls, mostly waiting for 10.0.0.5:5432 shop.py:4",
-        "~10 ms on CPU",
-        "~50 ms 15 total",
-    ]
 
 
 def test_json_has_the_error_rate() -> None:

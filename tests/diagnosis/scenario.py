@@ -297,14 +297,6 @@ def proxy(**fields: Any) -> Scenario:
     return Scenario().process(IN_EPOLL, **{**SLOW_CLIENTS, **CALLS_UPSTREAM, **fields})
 
 
-def polled_server(**fields: Any) -> Scenario:
-    """Return a server whose 20 requests a second compute for 10 ms, and make 15 calls in 40 ms."""
-    traffic = {"ports": (8080,), "packets_received": 20, "packets_sent": 300}
-    polls = {KernelState.PEER: 16, KernelState.RUNNING: 4}
-    scenario = Scenario().process(polls, cpu=0.2, **SERVER, **traffic, **fields)
-    return scenario.wall_samples(900, app("<module>"), app("sell", 4))
-
-
 def stalling_server(stall: Mapping[KernelState, int], cpu: float = 0.0) -> Scenario:
     """Return a server that answers nobody for three seconds out of every ten."""
     scenario = Scenario()

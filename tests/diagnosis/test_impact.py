@@ -16,10 +16,7 @@ from kvtop.diagnosis.model import Kind, Severity
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
 )
-from kvtop.diagnosis.rules.event_loop import (
-    TaskWait,
-)
-from kvtop.diagnosis.rules.summary import Busy, LongPolling, Sleeping
+from kvtop.diagnosis.rules.summary import Busy, Sleeping
 from kvtop.events import (
     KernelState,
     ThreadState,
@@ -41,6 +38,7 @@ from tests.diagnosis.scenario import (
     blocked,
     stalling_server,
 )
+from tests.diagnosis.served import serve
 from tests.diagnosis.stacks import (
     CELERY_WORKER,
     CONDITION_WAIT,
@@ -114,8 +112,8 @@ def test_python_threads_saturate_their_process_together() -> None:
 def test_native_threads_saturate_their_process_only_with_costly_requests(
     requests: int, expected: bool
 ) -> None:
-    scenario = Scenario().process(
-        *[RUNNING | IN_EPOLL] * 3, cpu=0.45, **SERVER, packets_received=requests
+    scenario = serve(
+        Scenario().process(*[RUNNING | IN_EPOLL] * 3, cpu=0.45, **SERVER), fast=requests
     )
     for tid in range(PID, PID + 3):
         scenario.cpu_samples(300, "main.report shop", tid=tid)
@@ -182,40 +180,6 @@ def test_tasks_that_mostly_pause_are_idle_even_if_one_always_has_a_call_in_fligh
     )
     assert bool(scenario.rule_ids) is expected
     assert scenario.summary.rule_id == (Busy.id if expected else Sleeping.id)
-
-
-# Long polling
-
-
-@pytest.mark.parametrize(("mixed_seconds", "expected"), [(7, True), (8, False)])
-def test_clients_that_are_all_answered_at_once_are_long_polling(
-    mixed_seconds: int, expected: bool
-) -> None:
-    scenario = Scenario()
-    for second in range(SECONDS):
-        answered = 3 if second < mixed_seconds else 14 * (second % 2)
-        scenario.process(
-            IN_EPOLL,
-            packets_received=9,
-            slow_clients_served=answered,
-            **SLOW_CLIENTS,
-            since=second,
-            until=second + 1,
-        )
-    assert scenario.rule_ids == ([] if expected else [TaskWait.id])
-
-
-@pytest.mark.parametrize(("clients", "expected"), [(8, True), (7, False)])
-def test_clients_that_resend_immediately_are_long_polling(clients: int, expected: bool) -> None:
-    scenario = Scenario().process(
-        IN_EPOLL,
-        packets_received=9,
-        slow_clients_served=3,
-        **SLOW_CLIENTS,
-        back_to_back_clients=clients,
-    )
-    assert scenario.rule_ids == ([] if expected else [TaskWait.id])
-    assert (scenario.summary.evidence == LongPolling(pytest.approx(0.52), None)) is expected
 
 
 # Healthy programs

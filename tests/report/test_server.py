@@ -9,13 +9,11 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.events import KernelState
 from kvtop.profile.stacks import StackTable
 from kvtop.report.blocks import Block, Code, Report, Table, Text
 from kvtop.report.compose import compose
 from kvtop.report.source import open_input
 from kvtop.util.formatting import MISSING, duration_text
-from tests.factories.activity import PolledThread, polled, process_activity
 from tests.factories.compared import SyntheticRun
 from tests.factories.recordings import STARTED, write
 from tests.factories.server import HTTP2_PORT, ITEMS, LONG_POLL, META_OF_SERVER, ORDERS, served
@@ -40,24 +38,6 @@ def endpoints(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
     table, *_ = report_of(write(path, events, StackTable(), META_OF_SERVER)).sections[0].blocks
     assert isinstance(table, Table)
     return {name: cells for name, *cells in table.rows}
-
-
-def test_a_server_that_was_only_polled_has_an_estimate(tmp_path: Path) -> None:
-    thread = PolledThread(7, "shop", 0.3, 0.0, 50, [(KernelState.EVENTS, 20)])
-    readings = (
-        process_activity(
-            STARTED + second, 1.0, "shop", 7, polls=2, ports=(80,), packets_received=30
-        )
-        for second in range(1, 11)
-    )
-    events = [event for reading in readings for event in polled(reading, thread)]
-    path = write(tmp_path / "run.kvtop", events, StackTable(), META_OF_SERVER)
-
-    [table] = report_of(path).sections[0].blocks
-
-    assert isinstance(table, Table)
-    assert table.caption == "Time per request (port 80, ~30 req/s; estimated from polls)"
-    assert table.rows == [("~10 ms", "", "on CPU", ""), ("~10 ms", "", "total", "")]
 
 
 def test_an_endpoint_has_its_rate_latency_and_breakdown(endpoints: dict[str, list[str]]) -> None:

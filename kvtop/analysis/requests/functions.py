@@ -177,8 +177,6 @@ class FunctionFinder:
             pairs = zip(times, table.total, strict=True)
             return any(part >= MIN_SHARE_TO_EXAMINE * total for part, total in pairs)
 
-        if table.is_estimate:
-            return replace(table, rows=tuple(map(self._named_by_stacks, table.rows)))
         idle = [row for row in table.rows if _is_idle(row)]
         parked = [*idle, *filter(_awaits_turn, table.rows)]
         in_mutex = self._mutex_waits(parked, table.has_all_calls) if idle else Counter()
@@ -243,17 +241,6 @@ class FunctionFinder:
             ):
                 return self._located(AppFunction(frame, frame.file, 0), counts)
         return None
-
-    def _named_by_stacks(self, row: Row) -> Row:
-        """Name a row of an estimate, which has the timeline's stacks and no stages."""
-        functions = self._locator.locate(
-            self._stacks.functions(row.stacks)[:MAX_CPU_FUNCTIONS], row.stacks
-        )
-        if row.phase is Phase.CALLING:
-            callers = (each for each in functions if each.self_share > 1 / 2)
-            return replace(row, function=next(callers, None))
-        parts = (FunctionTimes(each, Times(each.self_share * row.times.mean)) for each in functions)
-        return replace(row, functions=tuple(parts))
 
     def _named_row(self, row: Row) -> Row:
         reason = row.main_reason(row.telling_stages is row.slowest_stages)

@@ -50,7 +50,7 @@ class Route:
     """The requests with one route, command or query. Latencies are in seconds.
 
     They run from a request's arrival at the socket to the last byte of its response, and are None
-    without requests and in an estimate. A request that is still unanswered counts with its age.
+    without requests. A request that is still unanswered counts with its age.
     """
 
     name: str
@@ -130,11 +130,6 @@ class Traffic:
     def slow_seconds(self) -> float:
         """The latency from which on a request counts as slow."""
         return _slow_seconds(self.total)
-
-    @property
-    def has_long_polls(self) -> bool:
-        """Whether some requests are left out of `total` because they are meant to wait."""
-        return any(route.is_long_poll for route in self.routes)
 
     def route(self, name: str) -> Route | None:
         """Return the route or the part of a port with this name, unless it has only long polls."""

@@ -114,7 +114,7 @@ class Row:
     functions: tuple[FunctionTimes, ...] = field(default=(), compare=False)
     """For CPU time: its larger parts. The rest had no sample, or is spread thinly."""
     stacks: Mapping[int, int] = field(default_factory=dict, compare=False, repr=False)
-    """The weight of each stack of the requests' own thread: samples, or time in an estimate."""
+    """The samples of each stack of the requests' own thread."""
     stages: Sequence[Stage] = field(default=(), compare=False, repr=False)
     slowest_stages: Sequence[Stage] = field(default=(), compare=False, repr=False)
     is_of_goroutines: bool = False
@@ -159,8 +159,6 @@ class RouteTable:
     """Whether most of the requests are known with all of their calls."""
     handler: AppFunction | None = None
     """The application's function that most of the time is under, from `FunctionFinder.named`."""
-    is_estimate: bool = False
-    """Whether it comes from polls. It then has only means, and its rows have no reasons."""
 
     def with_rows_as(self, state: ThreadState, idle: Sequence[Row]) -> RouteTable:
         """Return the table with some rows in that of a state. The first is `Phase.WORKING`."""

@@ -12,7 +12,6 @@ from typing_extensions import override
 from kvtop.analysis.requests.attribution import measured_requests
 from kvtop.analysis.requests.blocking_thread import functions_during_stalls
 from kvtop.analysis.requests.cluster_stalls import MAX_REQUESTS, Explanation
-from kvtop.analysis.requests.estimates import estimate_routes
 from kvtop.analysis.requests.stages import Request
 from kvtop.app.screens.base import PaneScreen
 from kvtop.diagnosis.messages.requests import describe_explanation, describe_slowest
@@ -166,10 +165,5 @@ class RequestsScreen(PaneScreen):
 
 
 def show(viewer: RunViewer, name: str) -> None:
-    """Open the requests screen, or the busiest port's estimate if no request was traced."""
-    state = viewer.state
-    estimates = [] if state.requests.items else estimate_routes(state, *shown_time(viewer))
-    if estimates:
-        viewer.show_route(estimates[0].name)
-    else:
-        viewer.open_kept(RequestsScreen)
+    """Open the requests screen."""
+    viewer.open_kept(RequestsScreen)

@@ -10,7 +10,6 @@ from math import inf
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import listed_symbols, located_rows
 from kvtop.analysis.profiles import Measure, profile_of
-from kvtop.analysis.requests.estimates import estimate_routes
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.analysis.run_metrics import client_totals
@@ -32,7 +31,7 @@ from kvtop.diagnosis.analyzer import SECONDS_OF_MACHINE_MEANS
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.events import REQUEST_TRACER, Health
-from kvtop.formats.route_table import estimate_title, route_title, shown_table
+from kvtop.formats.route_table import route_title, shown_table
 from kvtop.formats.routes import main_routes, route_row, total_row
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope
@@ -40,7 +39,6 @@ from kvtop.session.base import Session
 from kvtop.state.run_state import RunState
 
 _MAX_FUNCTIONS = 100
-_NOT_TRACED = "No request was traced."
 _MAX_TABLES = 3
 _MAX_TABLE_ROWS = 6
 
@@ -125,17 +123,14 @@ def _requests(state: RunState, diagnosis: Diagnosis, start: float) -> RequestSum
             ],
         )
     status = state.health(REQUEST_TRACER)
-    reason = status.text if status.health is Health.UNAVAILABLE else None
-    estimates = estimate_routes(state, start, inf)[:_MAX_TABLES]
-    if reason is None and not estimates:
-        return None
-    tables = [_table_of(route, functions) for route in estimates]
-    return RequestSummary(not_measured=reason or _NOT_TRACED, tables=tables)
+    if status.health is Health.UNAVAILABLE:
+        return RequestSummary(not_measured=status.text)
+    return None
 
 
 def _table_of(route: Route, functions: FunctionFinder) -> TableOfRoute:
     table = functions.named(route.table)
-    title = estimate_title(route) if table.is_estimate else route_title(route, table)
+    title = route_title(route, table)
     return TableOfRoute(route.name, title, route.rate, shown_table(table, _MAX_TABLE_ROWS))
 
 

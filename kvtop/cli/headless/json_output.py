@@ -32,7 +32,7 @@ from kvtop.events import (
     StressStats,
     ThreadState,
 )
-from kvtop.formats.route_table import ShownTable, TableLine
+from kvtop.formats.route_table import TableLine
 from kvtop.formats.routes import RouteRow
 from kvtop.formats.schemas import REPORT, finding_keys, source_location
 
@@ -192,27 +192,26 @@ def _route_table(route: TableOfRoute) -> dict[str, Any]:
     table = route.table
     return {
         "route": route.name,
-        "is_estimate": table.is_estimate,
         "rate": route.rate,
-        **_times(table.total, table),
+        **_times(table.total),
         "calls": table.total.calls,
-        "slowest_share": None if table.is_estimate else table.slowest_share,
+        "slowest_share": table.slowest_share,
         "examined": table.observed_requests,
         "rows": [
-            _table_line(row, table)
+            _table_line(row)
             | {"phase": row.phase, "calls": row.calls}
-            | {"parts": [_table_line(part, table) for part in row.parts]}
+            | {"parts": [_table_line(part) for part in row.parts]}
             for row in table.rows
         ],
     }
 
 
-def _table_line(line: TableLine, table: ShownTable) -> dict[str, Any]:
-    return {"text": line.title, **_times(line, table), **source_location(line.function)}
+def _table_line(line: TableLine) -> dict[str, Any]:
+    return {"text": line.title, **_times(line), **source_location(line.function)}
 
 
-def _times(line: TableLine, table: ShownTable) -> dict[str, float | None]:
-    return {"mean": line.times.mean, "slowest": None if table.is_estimate else line.times.slowest}
+def _times(line: TableLine) -> dict[str, float]:
+    return {"mean": line.times.mean, "slowest": line.times.slowest}
 
 
 def _profile(profile: ProfileSummary, is_full: bool) -> dict[str, Any]:

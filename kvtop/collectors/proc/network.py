@@ -26,8 +26,6 @@ _CLIENT_CHECK_INTERVAL_RANGE = 0.4, 1.0
 """The interval is random, so that it never stays in phase with clients that send once a second."""
 _MAX_LISTED_FILES = 65_536
 """Listing so many takes about 0.1 s. Only newer kernels tell the number without a list."""
-_MAX_REPORTED_PORTS = 4
-"""They only name the server."""
 
 
 class NetworkReading(NamedTuple):
@@ -53,7 +51,6 @@ class _Tally:
     packets_to_servers: int = 0
     new_connections: int = 0
     dropped_connections: int = 0
-    closed_connections: int = 0
     waits_by_server: Counter[str] = field(default_factory=Counter)
     """How many polls found a thread waiting for each server."""
     bytes_by_server: Counter[str] = field(default_factory=Counter)
@@ -151,13 +148,9 @@ class NetworkMonitor:
             polls=tally.polls,
             polls_with_backlog=tally.polls_with_backlog,
             slow_clients=len(clients),
-            slow_clients_served=len(latencies),
             slow_latency=fmean(latencies) if latencies else 0.0,
-            back_to_back_clients=sum(1 for client in clients if client.is_back_to_back),
             packets_received=tally.packets_from_clients,
             dropped_connections=tally.dropped_connections,
-            ports=tuple(sorted(self._ports)[:_MAX_REPORTED_PORTS]),
-            closed_connections=tally.closed_connections,
         )
 
     def _read_outbound(self, tally: _Tally, peer: str, upstream: Upstream) -> OutboundActivity:
@@ -223,8 +216,6 @@ class NetworkMonitor:
         if previous is None:  # The first totals include traffic from before kvtop attached.
             return
         tally = self._tally
-        gone = previous.keys() - self._packets_by_inode.keys()
-        tally.closed_connections += sum(1 for inode in gone if previous[inode].from_clients)
         for inode, new in self._packets_by_inode.items():
             old = previous.get(inode, PacketCounts())
             tally.packets_from_clients += max(0, new.from_clients - old.from_clients)

@@ -77,8 +77,6 @@ class SlowClient(NamedTuple):
     connection: Connection
     seconds: float
     """For how long it has been waiting."""
-    is_back_to_back: bool = False
-    """Whether it sends each request right after a response, like load generators and long polls."""
 
 
 class PacketCounts(NamedTuple):
@@ -236,7 +234,7 @@ class Sockets:
             else:
                 seconds = client.client_wait_seconds
             if seconds >= SLOW_SECONDS:
-                slow_clients.append(SlowClient(client, seconds, is_back_to_back))
+                slow_clients.append(SlowClient(client, seconds))
         return slow_clients
 
     def latencies(self, pid: int, clients: Iterable[SlowClient], interval: float) -> list[float]:
@@ -246,7 +244,7 @@ class Sockets:
         """
         table = self._namespace(pid).table
         latencies = []
-        for previous, seconds, _ in clients:
+        for previous, seconds in clients:
             current = table.get(previous.inode)
             if current is None or current.traffic.packets_sent > previous.traffic.packets_sent:
                 # On average, the response came in the middle of the interval.

@@ -29,8 +29,6 @@ def row_title(row: Row, table: RouteTable) -> str:
     """Return what a row is, without its function: a call's name, or a phrase in lower case."""
     server = row.hops[-1].server if row.hops else ""
     match row.phase:
-        case Phase.CALLING if table.is_estimate:  # Polls count the calls to all servers together.
-            return f"calls, mostly waiting for {server}" if server else "calls to other servers"
         case Phase.CALLING:
             return row.hops[-1].request or f"calls to {server}"
         case Phase.CONNECTING:

@@ -216,7 +216,9 @@ class PacketLoss(HostRule):
         share = host.retransmits_per_second / max(1.0, host.segments_per_second)
         if not checks.passes(cls.MIN_RETRANSMIT_SHARE, share):
             return None
-        uses_network = program.estimated_route.rate + program.estimated_call_rate > 0
+        uses_network = any(
+            process.receives_requests or process.sends_requests for process in program.processes
+        )
         if not checks.holds("the program uses the network", uses_network):
             return None
         return cls(host.retransmits_per_second, share)

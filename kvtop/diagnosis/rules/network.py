@@ -5,33 +5,26 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
-from kvtop.analysis.requests.estimates import misses_requests
 from kvtop.analysis.requests.table import MIN_CALLS_OF_CHATTY_ROW
 from kvtop.analysis.wall_time.slices import majority
 from kvtop.diagnosis.bottleneck import Bottleneck
-from kvtop.diagnosis.calls import CallCount, calling_row, counted_calls, estimated_calls
+from kvtop.diagnosis.calls import CallCount, counted_calls
 from kvtop.diagnosis.messages.advice import SET_NODELAY
 from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.messages.phrases import NAGLE_DETAIL, optional, query_sentence
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
+from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
 from kvtop.events import ThreadState
 from kvtop.linux.sock_diag import DNS_PORT_SUFFIX
-from kvtop.util.formatting import plural, size_text
+from kvtop.util.formatting import size_text
 
 _CALLS_UPSTREAM = "the program waits for another server"
+_CALLS_COUNTED = "traced requests wait for their calls"
 _LOOP_NOT_BLOCKED = "no blocked event loop is what limits the concurrency"
 _ONLY_POLLS = "no route's table shows this directly"
-
-
-def _calls_of(snapshot: Snapshot, bottleneck: Bottleneck) -> CallCount | None:
-    """Return the calls that a bottleneck waits for. They are estimated only if nothing counts."""
-    if bottleneck.row is not None and snapshot.counts_calls:
-        return counted_calls(bottleneck.row)
-    return None if snapshot.counts_calls else estimated_calls(bottleneck.program)
 
 
 @dataclass(frozen=True)
@@ -124,50 +117,28 @@ class UpstreamTimeout(BottleneckRule):
 
 @dataclass(frozen=True)
 class ChattyCallsRule(BottleneckRule):
-    """Base class: the program makes many small calls to one server."""
+    """Base class: each request makes many small calls to one server."""
 
     kind = Kind.NETWORK
     TITLE: ClassVar[str]
     ADVICE: ClassVar[str]
     MIN_CALLS_PER_REQUEST: ClassVar[AtLeast]
-    MIN_CALLS_PER_SECOND: ClassVar[AtLeast]
 
     count: CallCount
 
     @classmethod
     def _if_frequent(cls, count: CallCount, checks: Evaluation) -> Self | None:
-        at_most = count.max_calls_per_request
-        if at_most is not None and not checks.passes(cls.MIN_CALLS_PER_REQUEST, at_most):
-            return None
-        threshold = cls.MIN_CALLS_PER_REQUEST if count.is_per_request else cls.MIN_CALLS_PER_SECOND
-        return cls(count) if checks.passes(threshold, count.calls) else None
+        return cls(count) if checks.passes(cls.MIN_CALLS_PER_REQUEST, count.calls) else None
 
     def message(self) -> Message:
-        count = self.count
-        if (
-            not count.is_estimate
-        ):  # The route's own sentences have the server, the call and the count.
-            headline = f"{self.TITLE}, one after the other" if count.are_sequential else self.TITLE
-            return Message(headline, recommendation=self.ADVICE)
-        calls = f"{'at least' if count.reconnects else 'about'} {count.calls:,.0f}"
-        period = "request" if count.is_per_request else "second"
-        manner = "one after the other"
-        if count.connection_limit:
-            manner = f"over only {count.connection_limit} connections"
-        if count.reconnects:
-            manner += ", each over a new connection"
-        example = optional(', such as "', count.query, '"')
-        return Message(
-            f"{self.TITLE}: {calls} round trips per {period}",
-            f"The calls go to {count.server} {manner}{example}. "
-            "Their number is an estimate from TCP packets.",
-            self.ADVICE,
-        )
+        # The route's own sentences have the server, the call and the count.
+        headline = f"{self.TITLE}, one after the other" if self.count.are_sequential else self.TITLE
+        return Message(headline, recommendation=self.ADVICE)
 
 
 @dataclass(frozen=True)
 class NPlusOneQueries(ChattyCallsRule):
-    """The program makes many small calls to one server, where one large call would do.
+    """Each request makes many small calls to one server, where one large call would do.
 
     Typical cause: an ORM loads a related row for each item of a list.
     """
@@ -179,24 +150,13 @@ class NPlusOneQueries(ChattyCallsRule):
     MIN_CALLS_PER_REQUEST = AtLeast(
         MIN_CALLS_OF_CHATTY_ROW, Unit.COUNT, "Ordinary request handlers make a handful of calls."
     )
-    MIN_CALLS_PER_SECOND = AtLeast(
-        100, Unit.PER_SECOND, "At this rate, round trips rather than slow calls take the time."
-    )
-    MAX_CPU_PER_CALL = AtMost(
-        0.003, Unit.SECONDS, "Client libraries need less, so more CPU time has another cause."
-    )
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Count the calls of each request, or else of each second."""
-        count = _calls_of(snapshot, bottleneck)
-        if not checks.exists(count, _CALLS_UPSTREAM):
+        """Count the calls of each request."""
+        count = counted_calls(bottleneck.row)
+        if not checks.exists(count, _CALLS_COUNTED):
             return None
-        if bottleneck.state is ThreadState.ON_CPU:
-            program = bottleneck.program
-            cpu_per_call = ratio(program.cpu_cores, program.estimated_call_rate)
-            if not checks.passes(cls.MAX_CPU_PER_CALL, cpu_per_call):
-                return None
         return cls._if_frequent(count, checks)
 
 
@@ -215,17 +175,14 @@ class SequentialCalls(ChattyCallsRule):
     MIN_CALLS_PER_REQUEST = AtLeast(
         4, Unit.COUNT, "Batching them would save at least three round trips."
     )
-    MIN_CALLS_PER_SECOND = AtLeast(
-        40, Unit.PER_SECOND, "It applies when the requests themselves could not be counted."
-    )
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Check that each request has at most one call in flight."""
         if not checks.holds(_LOOP_NOT_BLOCKED, not bottleneck.blocks_event_loop):
             return None
-        count = _calls_of(snapshot, bottleneck)
-        if not checks.exists(count, _CALLS_UPSTREAM):
+        count = counted_calls(bottleneck.row)
+        if not checks.exists(count, _CALLS_COUNTED):
             return None
         if not checks.holds("the calls do not overlap", count.are_sequential):
             return None
@@ -249,7 +206,7 @@ class LargeResult(BottleneckRule):
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Divide the data that was received from servers by the number of incoming requests."""
+        """Measure the responses to the calls of a traced request."""
         result = cls._largest(snapshot, bottleneck)
         if not checks.exists(result, "its requests fetch data"):
             return None
@@ -259,12 +216,7 @@ class LargeResult(BottleneckRule):
     @classmethod
     def _largest(cls, snapshot: Snapshot, bottleneck: Bottleneck) -> Self | None:
         """Return the largest result. Parsing it may take much longer than waiting for it."""
-        program, route, row = bottleneck.program, snapshot.slow_route, bottleneck.row
-        if not snapshot.counts_calls:
-            calls = calling_row(program.estimated_route)
-            if calls is None or misses_requests(program.processes):
-                return None
-            return cls(program.peer, program.query, calls.call_bytes)
+        route, row = snapshot.slow_route, bottleneck.row
         if route is None or row is None:
             return None
         rows = [row] if row.hops else [each for each in route.table.rows if len(each.hops) == 1]
@@ -313,47 +265,6 @@ class ConnectionChurn(BottleneckRule):
         return Message(
             "New connections are opened all the time",
             recommendation="keep connections open, for example in a pool",
-        )
-
-
-@dataclass(frozen=True)
-class TooFewConnections(BottleneckRule):
-    """Many clients wait while only a few calls to the upstream server are in flight."""
-
-    id = "too-few-connections"
-    kind = Kind.NETWORK
-
-    concurrency: int
-    waiting_clients: float
-
-    MIN_WAITING_CLIENTS = AtLeast(3, Unit.COUNT, "One or two waiting clients are not a queue.")
-    MIN_CLIENTS_PER_CALL_IN_FLIGHT = AtLeast(
-        2, Unit.RATIO, "At least half of the clients then wait for a connection."
-    )
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Compare the number of waiting clients with the number of calls in flight."""
-        if not checks.holds(_ONLY_POLLS, bottleneck.row is None):
-            return None
-        if not checks.holds(_LOOP_NOT_BLOCKED, not bottleneck.blocks_event_loop):
-            return None
-        upstream = snapshot.program.upstream_calls
-        if not checks.exists(upstream, _CALLS_UPSTREAM):
-            return None
-        if not checks.passes(cls.MIN_WAITING_CLIENTS, upstream.waiting_clients):
-            return None
-        clients_per_call = ratio(upstream.waiting_clients, upstream.concurrency)
-        if not checks.passes(cls.MIN_CLIENTS_PER_CALL_IN_FLIGHT, clients_per_call):
-            return None
-        return cls(upstream.concurrency, upstream.waiting_clients)
-
-    def message(self) -> Message:
-        calls = plural(self.concurrency, "upstream call")
-        return Message(
-            f"Only {calls} at a time, while {self.waiting_clients:.0f} requests wait",
-            f"The requests queue for {plural(self.concurrency, 'connection')}.",
-            "allow more concurrent calls: enlarge the pool, or remove the lock around them",
         )
 
 

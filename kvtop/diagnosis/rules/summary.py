@@ -99,25 +99,6 @@ class RequestsUnknown(Summary):
 
 
 @dataclass(frozen=True)
-class LongPolling(Summary):
-    """Clients wait by design, for events or for a timer."""
-
-    id = "long-polling"
-    has_own_headline = True
-
-    latency_seconds: float | None
-    function: AppFunction | None
-
-    def message(self) -> Message:
-        detail = ""
-        if self.function is not None:
-            detail += f"They wait in {function_location(self.function)}. "
-        if self.latency_seconds is not None:
-            detail += f"Each request takes about {duration_text(self.latency_seconds)}."
-        return Message("Clients wait for events (long polling) or for a timer", detail.strip())
-
-
-@dataclass(frozen=True)
 class Sleeping(Summary):
     """The program sleeps between rounds of work for longer than it works."""
 

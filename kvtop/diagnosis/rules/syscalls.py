@@ -42,6 +42,11 @@ class SmallIo(BottleneckRule):
         calls = program.io_calls_per_second
         if not checks.holds("the program uses CPU time", program.cpu_cores > 0):
             return None
+        # No buffer helps against many small requests, and only their number would rule that out.
+        has_clients = any(process.receives_requests for process in program.processes)
+        is_known = not has_clients or snapshot.request_rate > 0
+        if not checks.holds("it has no clients, or their requests are traced", is_known):
+            return None
         if not checks.passes(cls.MIN_CALLS_PER_CPU_SECOND, calls / program.cpu_cores):
             return None
         mean_bytes = program.io_bytes_per_second / calls
@@ -84,9 +89,8 @@ class SmallRequests(BottleneckRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Compare the number of small reads and writes with the number of requests."""
-        program = bottleneck.program
-        requests_per_second = snapshot.requests_to(program).rate
-        if not checks.holds("the program serves requests", requests_per_second > 0):
+        requests_per_second = snapshot.request_rate
+        if not checks.holds("the program serves traced requests", requests_per_second > 0):
             return None
         io = SmallIo.detect(snapshot, bottleneck, checks)
         if io is None:

@@ -8,16 +8,13 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
-from kvtop.analysis.requests.estimates import estimate_routes
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Traffic, measure_traffic
 from kvtop.diagnosis.messages.requests import describe_explanation
 from kvtop.diagnosis.model import Finding
 from kvtop.formats import waterfall
 from kvtop.formats.route_table import (
-    LineCells,
     ShownTable,
-    estimate_title,
     route_title,
     shown_table,
 )
@@ -53,12 +50,9 @@ def served_traffic(state: RunState) -> Traffic | None:
 def endpoints(recorded: RecordedRun, findings: Sequence[Finding]) -> list[Block]:
     """Return the list of a server's routes, and where the time of the main ones goes."""
     traffic = served_traffic(recorded.state)
-    functions = FunctionFinder(recorded.state, SampleFilter())
     if traffic is None:
-        return [
-            route_table_block(estimate_title(route), shown_table(functions.named(route.table)))
-            for route in estimate_routes(recorded.state, -inf, inf)[:_MAX_TABLES]
-        ]
+        return []
+    functions = FunctionFinder(recorded.state, SampleFilter())
     shown, omitted = traffic.routes[:_MAX_ROUTES], traffic.routes[_MAX_ROUTES:]
     rows = traffic_rows(replace(traffic, routes=shown))
     if len(traffic.routes) > 1:
@@ -87,10 +81,6 @@ def route_table_block(name: str, table: ShownTable) -> Table:
         cells._replace(title=safe_text(cells.title, _MAX_TITLE_LENGTH))
         for _, cells in table.lines()
     ]
-    if table.is_estimate:
-        index = LineCells._fields.index("slowest")
-        del columns[index]
-        rows = [row[:index] + row[index + 1 :] for row in rows]
     return Table(columns, rows, f"Time per request ({name}; {table.basis})")
 
 

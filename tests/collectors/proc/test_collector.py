@@ -482,23 +482,6 @@ while True:
 """
 
 
-ONE_REQUEST_PER_CONNECTION = """
-import socket, time
-server = socket.create_server(("127.0.0.1", 0))
-print("ready")
-while True:
-    with socket.create_connection(server.getsockname()) as client, server.accept()[0] as accepted:
-        client.send(b"a request"); accepted.recv(9); time.sleep(0.3)
-"""
-
-
-async def test_a_server_reports_its_port_and_the_connections_that_close() -> None:
-    intervals = await watch_program(python(ONE_REQUEST_PER_CONNECTION), intervals=4)
-
-    assert len(intervals[-1].inbound.ports) == 1
-    assert any(interval.inbound.closed_connections for interval in intervals)
-
-
 async def test_inbound_and_outbound_traffic_are_counted_separately() -> None:
     intervals = await watch_program(python(FIFTY_QUERIES_PER_REQUEST), intervals=4)
 

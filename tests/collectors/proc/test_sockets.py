@@ -162,8 +162,7 @@ def test_a_back_to_back_client_is_slow_until_its_last_response(conversation: Con
         conversation.server.send(b"its response")
         conversation.client.send(HTTP_REQUEST)
 
-    (client,) = conversation.poll()
-    assert client.is_back_to_back
+    assert len(conversation.poll()) == 1
 
     conversation.server.send(b"the last response")
     assert not conversation.poll()

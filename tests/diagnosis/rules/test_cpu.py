@@ -35,6 +35,7 @@ from tests.diagnosis.scenario import (
     cpu_bound,
     with_share,
 )
+from tests.diagnosis.served import serve
 from tests.diagnosis.stacks import (
     NATIVE_READ,
     app,
@@ -68,16 +69,20 @@ def test_small_io_needs_time_in_the_kernel(kernel: float, expected: bool) -> Non
     assert unbuffered(kernel=kernel).matches(SmallIo) is expected
 
 
-def saturated_server(calls_per_request: float, size: int = 25) -> Scenario:
-    calls = 200_000
-    scenario = cpu_bound(
-        kernel=0.7,
-        io_calls=calls,
-        io_total_bytes=calls * size,
-        packets_received=round(calls / calls_per_request),
-        **SERVER,
-    )
+def untraced_server(size: int = 25) -> Scenario:
+    io = {"io_calls": 200_000, "io_total_bytes": 200_000 * size}
+    scenario = cpu_bound(kernel=0.7, **io, packets_received=100_000, **SERVER)
     return scenario.cpu_samples(900, *NATIVE_READ)
+
+
+def saturated_server(calls_per_request: float, size: int = 25) -> Scenario:
+    return serve(untraced_server(size), fast=round(200_000 / calls_per_request))
+
+
+def test_the_small_calls_of_a_server_are_not_judged_unless_its_requests_are_traced() -> None:
+    scenario = untraced_server()
+
+    assert not scenario.matches(SmallIo) and not scenario.matches(SmallRequests)
 
 
 def test_one_read_and_one_write_per_request_are_blamed_on_the_requests() -> None:

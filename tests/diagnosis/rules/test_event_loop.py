@@ -65,10 +65,8 @@ def test_a_server_that_reads_from_one_client_while_others_queue() -> None:
 
 
 def test_the_name_of_a_process_does_not_explain_a_wait() -> None:
-    scenario = Scenario().process(
-        IN_EPOLL, packets_received=5, **SLOW_CLIENTS, back_to_back_clients=14, label="nginx"
-    )
-    assert scenario.rule_ids == []
+    scenario = Scenario().process(IN_EPOLL, packets_received=5, **SLOW_CLIENTS, label="nginx")
+    assert scenario.rule_ids == [TaskWait.id]
 
 
 @pytest.mark.parametrize("fields", [SLOW_CLIENTS, SERVER], ids=["clients wait", "nobody waits yet"])

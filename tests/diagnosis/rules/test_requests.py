@@ -251,9 +251,7 @@ def test_long_polls_are_not_slow_requests() -> None:
 def test_measured_long_polls_explain_the_waits_that_socket_polls_see(
     multiplexed: tuple[str, ...], is_problem: bool
 ) -> None:
-    scenario = Scenario().process(
-        IN_EPOLL, packets_received=9, slow_clients_served=3, **SLOW_CLIENTS
-    )
+    scenario = Scenario().process(IN_EPOLL, packets_received=9, **SLOW_CLIENTS)
     routes = route("GET /", 0.002, 5), route("GET /events", 0.4, 2, is_long_poll=True)
     for second in range(1, scenario.seconds + 1):
         scenario.event(ServedRequests(second, 1.0, 1.0, routes, multiplexed))
@@ -364,17 +362,6 @@ def test_repeated_queries_are_counted_per_request_of_their_route(fast: int) -> N
 
     assert isinstance(evidence, NPlusOneQueries)
     assert (evidence.count.calls, evidence.count.query) == (pytest.approx(30), QUERY.request)
-    assert not evidence.count.is_estimate
-
-
-def test_the_packets_of_a_process_are_not_taken_for_the_calls_of_a_request() -> None:
-    packets = {"upstream": QUERY.server, "pending_calls": 1, "packets_received": 5}
-    scenario = blocked(KernelState.PEER, SOCKET_READ, **SLOW_CLIENTS, **packets, packets_sent=500)
-    assert scenario.rule_ids == [NPlusOneQueries.id]
-
-    serve(scenario, Calling(QUERY, seconds=0.4))
-
-    assert not scenario.matches(NPlusOneQueries)
 
 
 def test_a_route_under_the_threshold_is_explained_but_is_no_problem() -> None:
