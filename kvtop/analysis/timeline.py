@@ -19,6 +19,7 @@ from kvtop.analysis.runtime_coverage import gap_seconds
 from kvtop.analysis.stack_cache import StackCache
 from kvtop.analysis.wall_time.accounts import account_for, divide
 from kvtop.analysis.wall_time.breakdown import Breakdown, correct_thread_counts
+from kvtop.analysis.wall_time.client_waits import ClientWaits, traced_client_waits
 from kvtop.analysis.wall_time.hidden_waits import reveal_hidden_waits
 from kvtop.analysis.wall_time.ledger import Ledger, spans_of
 from kvtop.analysis.wall_time.library_calls import name_calls_below
@@ -180,6 +181,8 @@ class Timeline:
             filter,
             self._state.threads.revision,
             self._state.revision,
+            self._state.served.revision,
+            self._state.observed_requests.revision,
             self._state.table.generation,
         )
         if key != self._latest[0]:
@@ -188,15 +191,16 @@ class Timeline:
 
     def _add_up(self, filter: SampleFilter) -> list[ProcessTime]:
         start, end = _bounds(filter)
+        by_pid = traced_client_waits(self._state, start, end)
         times = []
         for process in self._select(filter):
             ledger = self._ledger(process)
             spans = self._spans(process, start, end)
             if parts := [ledger.account_within(span, start, end) for span in spans]:
                 label = self.origin(process.pid, process.pid).label
-                times.append(
-                    ProcessTime(process, label, parts, ledger.total(parts), filter.tids or ())
-                )
+                waits = None if by_pid is None else by_pid.get(process.pid, ClientWaits())
+                total = ledger.total(parts)
+                times.append(ProcessTime(process, label, parts, total, filter.tids or (), waits))
         return times
 
     def _spans(self, process: ObservedProcess, start: float, end: float) -> list[Span]:

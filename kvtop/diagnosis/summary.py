@@ -31,7 +31,7 @@ from kvtop.diagnosis.rules.summary import (
 )
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
 from kvtop.diagnosis.statement import MIN_SAMPLES_FOR_SHARE
-from kvtop.events import ThreadState
+from kvtop.events import KernelState, ThreadState
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 
 MAX_IDLE_SHARE = 0.005
@@ -100,6 +100,9 @@ def _summarize_time(snapshot: Snapshot, hot_functions: Sequence[Bottleneck]) -> 
     notable = _notable_function(hot_functions, busy_share)
     total = None if snapshot.traffic is None else snapshot.traffic.total
     if total is not None and total.p50 is not None and total.p99 is not None:
+        # An event loop is free for the next request while the earlier ones wait.
+        occupied = (piece for piece in active if piece.channel is not KernelState.EVENTS)
+        busy_share = busiest_thread_share(program, occupied)
         serving = Serving(total.rate, total.p50, total.p99, busy_share, snapshot.main_route)
         if notable is None or _only_hands_out_work(notable):
             return detection(serving, View.SLOW_REQUESTS, None, None)

@@ -10,10 +10,10 @@ from functools import cache, cached_property, partial
 from kvtop.analysis.requests.attribution import measured_requests, renamed_routes
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.handlers import MIN_REQUESTS_OF_HANDLER
+from kvtop.analysis.requests.long_polls import are_long_polls, long_poll_routes
 from kvtop.analysis.requests.stages import Phase, Request
 from kvtop.analysis.requests.table import Reason, RouteTable, Row, divide_latencies, tabulate
 from kvtop.events import (
-    OTHER_ROUTES,
     PORT_PREFIX,
     UNIX_SOCKET,
     RouteStats,
@@ -39,8 +39,6 @@ FOR_CPU, FOR_WORKER, FOR_TURN = "waiting for a CPU", "waiting for a worker", "wa
 CPU, DISK, WAITING = "CPU", "disk", "waiting"
 """These six are the categories of `Route.time_shares`. Any other names a server."""
 QUEUES = FOR_CPU, FOR_WORKER, FOR_TURN
-_MIN_LONG_POLL_SECONDS = 0.1
-"""The collector counts faster requests as ordinary ones, whatever their route."""
 _PART_SEPARATOR = ", handler "
 _NOT_SEEN = "not seen"
 
@@ -158,10 +156,10 @@ def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None
     if not intervals:
         return None
     grouped = defaultdict[tuple[str, bool], list[tuple[ServedRequests, RouteStats]]](list)
-    long_polls, names = _long_poll_routes(intervals), renamed_routes(intervals)
+    long_polls, names = long_poll_routes(intervals), renamed_routes(intervals)
     for interval in intervals:
         for stats in interval.routes:
-            is_long_poll = stats.is_long_poll or (stats.name in long_polls and _has_waits(stats))
+            is_long_poll = are_long_polls(stats, long_polls)
             grouped[names.get(stats.name, stats.name), is_long_poll].append((interval, stats))
     ordinary = [part for (_, waits), parts in grouped.items() if not waits for part in parts]
     total = _add_up(ALL_ROUTES, ordinary, intervals, is_long_poll=False)
@@ -234,20 +232,6 @@ def _slow_seconds(total: Route) -> float:
     if median >= SLOW_SECONDS:
         return MIN_SHARE_OF_MEDIAN * median
     return max(MIN_TAIL_SECONDS, MIN_TAIL_TIMES_MEDIAN * median)
-
-
-def _long_poll_routes(intervals: Iterable[ServedRequests]) -> set[str]:
-    """Return the routes that most intervals took for long polls. One interval may be mistaken."""
-    verdicts = defaultdict[str, list[bool]](list)
-    for interval in intervals:
-        for stats in interval.routes:
-            if stats.name != OTHER_ROUTES and _has_waits(stats):
-                verdicts[stats.name].append(stats.is_long_poll)
-    return {name for name, votes in verdicts.items() if votes.count(True) >= votes.count(False)}
-
-
-def _has_waits(stats: RouteStats) -> bool:
-    return stats.max_seconds >= _MIN_LONG_POLL_SECONDS or bool(stats.unanswered_seconds)
 
 
 def _add_up(

@@ -2,7 +2,8 @@
 
 An asynchronous web server sits in epoll both when it has no requests and when all of its requests
 wait for a database. If its clients wait for 60% of the time, and no other thread accounts for
-that, then 60% of its idle time is really a wait.
+that, then 60% of its idle time is really a wait. How long they wait is measured where requests are
+traced, and only otherwise taken from polls (`ProcessTotals.slow_request_share`).
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 from kvtop.analysis.wall_time.accounts import Entry, SpanAccount, ThreadAccount, divide
 from kvtop.analysis.wall_time.attribution import StackFinder, with_known_states
+from kvtop.analysis.wall_time.client_waits import ClientWaits
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.sightings import NOT_BLOCKED, TraitsOf
 from kvtop.analysis.wall_time.slices import Slice
@@ -46,6 +47,7 @@ class ProcessTime:
         parts: Sequence[SpanAccount],
         accounts: Mapping[int, ThreadAccount],
         separate_tids: Collection[int],
+        traced_waits: ClientWaits | None,
     ) -> None:
         """``accounts`` is the sum of ``parts``. ``separate_tids`` never become part of a pool."""
         self._accounts = _with_pool(process, accounts, separate_tids)
@@ -61,6 +63,7 @@ class ProcessTime:
             threads=threads,
             intervals=[part.span.reading for part in parts if part.span.reading],
             stalled_at=frozenset(part.span.end for part in parts if part.has_stalled_thread),
+            traced_waits=traced_waits,
         )
 
     def _thread_totals(self, process: ObservedProcess, tid: int) -> ThreadTotals:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate, pairwise
 
+from kvtop.analysis.wall_time.client_waits import ClientWaits
 from kvtop.events import OTHER_THREADS, KernelState, ProcessActivity
 
 MIN_CPU_SHARE_OF_STALL = 0.9
@@ -75,6 +76,8 @@ class ProcessTotals:
     """The readings of its counters. A short-lived process has none."""
     stalled_at: frozenset[float] = frozenset()
     """The ends of the intervals throughout which a thread was stuck on a lock or a disk."""
+    traced_waits: ClientWaits | None = None
+    """None unless all requests were traced."""
 
     @cached_property
     def _counted_seconds(self) -> float:
@@ -145,11 +148,15 @@ class ProcessTotals:
 
     @cached_property
     def slow_request_share(self) -> float:
-        """The estimated share of time in which clients waited for slow responses.
+        """The share of time in which clients waited for slow responses, from the best source."""
+        if self.traced_waits is None:
+            return self._polled_slow_request_share
+        # The tracer learns of a request only when the server reads it.
+        return max(self.traced_waits.slow_request_share, self.unread_request_share)
 
-        kvtop sees sockets, not requests, so there are four partial signals. Each misses some
-        cases, and the strongest one is the estimate.
-        """
+    @property
+    def _polled_slow_request_share(self) -> float:
+        """An estimate from four partial signals. Each misses some cases, so the strongest wins."""
         # Intervals in which a slow request completed.
         completed = self.share_of_time(lambda interval: interval.inbound.slow_latency)
 
@@ -205,7 +212,11 @@ class ProcessTotals:
     @cached_property
     def upstream_wait_share(self) -> float:
         """The share of time in which another server owed it a response."""
-        return self.share_of_time(lambda interval: interval.outbound.upstream)
+        polled = self.share_of_time(lambda interval: interval.outbound.upstream)
+        if self.traced_waits is None:
+            return polled
+        # The tracer cannot tell the request of every call, and background work has none.
+        return max(self.traced_waits.upstream_share, polled)
 
     @cached_property
     def progresses_despite_timeouts(self) -> bool:

@@ -25,6 +25,7 @@ from kvtop.events import (
     RuntimeSampleBatch,
     ServedRequests,
     StackSample,
+    ThreadState,
     UpstreamBatch,
 )
 from kvtop.profile.frames import Frame, make_frame
@@ -37,6 +38,7 @@ from tests.diagnosis.scenario import (
     Scenario,
     async_server,
     blocked,
+    proxy,
 )
 from tests.diagnosis.served import SLOW_ROUTE, light_server, route, serve
 from tests.diagnosis.stacks import (
@@ -257,6 +259,41 @@ def test_measured_long_polls_explain_the_waits_that_socket_polls_see(
         scenario.event(ServedRequests(second, 1.0, 1.0, routes, multiplexed))
 
     assert bool(scenario.rule_ids) == is_problem
+
+
+def active_share(scenario: Scenario, pid: int = PID) -> float:
+    active = scenario.diagnose().breakdown.active
+    return sum(piece.seconds for piece in active if piece.pid == pid) / scenario.seconds
+
+
+def test_polls_add_no_wait_to_a_loop_whose_traced_requests_are_fast() -> None:
+    assert active_share(serve(proxy(), fast=100)) == 0
+
+
+def test_a_loop_waits_for_as_long_as_its_traced_requests_do() -> None:
+    scenario = serve(proxy(), Calling(REMOTE, seconds=0.3))
+
+    assert active_share(scenario) == pytest.approx(0.3, rel=0.05)
+
+
+def test_a_traced_call_is_a_wait_for_a_response_even_if_no_poll_saw_it() -> None:
+    scenario = serve(light_server(packets_received=5), Calling(REMOTE, seconds=0.5))
+
+    states = {piece.state for piece in scenario.diagnose().breakdown.active}
+
+    assert states == {ThreadState.ON_CPU, ThreadState.UPSTREAM}
+
+
+def test_a_worker_does_not_wait_for_the_traced_requests_of_another() -> None:
+    scenario = proxy().process(IN_EPOLL, pid=9, packets_received=5, **SLOW_CLIENTS)
+
+    assert active_share(serve(scenario, Calling(REMOTE, seconds=0.3)), pid=9) == 0
+
+
+def test_a_loop_is_not_busy_while_its_requests_wait_for_another_server() -> None:
+    evidence = serve(proxy(), Calling(REMOTE, seconds=0.9)).summary.evidence
+
+    assert isinstance(evidence, Serving) and evidence.busy_share == 0
 
 
 def test_a_server_is_not_called_idle_if_its_requests_cannot_be_traced() -> None:

@@ -1,0 +1,30 @@
+"""Settles which routes are long polls, from the collector's verdicts of single intervals."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+
+from kvtop.events import OTHER_ROUTES, RouteStats, ServedRequests
+
+_MIN_LONG_POLL_SECONDS = 0.1
+"""The collector counts faster requests as ordinary ones, whatever their route."""
+
+
+def long_poll_routes(intervals: Iterable[ServedRequests]) -> set[str]:
+    """Return the routes that most intervals took for long polls. One interval may be mistaken."""
+    verdicts = defaultdict[str, list[bool]](list)
+    for interval in intervals:
+        for stats in interval.routes:
+            if stats.name != OTHER_ROUTES and _has_waits(stats):
+                verdicts[stats.name].append(stats.is_long_poll)
+    return {name for name, votes in verdicts.items() if votes.count(True) >= votes.count(False)}
+
+
+def are_long_polls(stats: RouteStats, routes: Collection[str]) -> bool:
+    """Return whether some requests wait by design. ``routes`` is from `long_poll_routes`."""
+    return stats.is_long_poll or (stats.name in routes and _has_waits(stats))
+
+
+def _has_waits(stats: RouteStats) -> bool:
+    return stats.max_seconds >= _MIN_LONG_POLL_SECONDS or bool(stats.unanswered_seconds)

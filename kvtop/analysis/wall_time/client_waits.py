@@ -1,0 +1,101 @@
+"""Measures for how long the clients of each process waited, from its traced requests."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from math import inf
+from operator import attrgetter
+from typing import NamedTuple
+
+from kvtop.analysis.requests.long_polls import are_long_polls, long_poll_routes
+from kvtop.events import ObservedExchange, ServedRequests
+from kvtop.linux.sock_diag import SLOW_SECONDS
+from kvtop.state.run_state import RunState
+
+
+class ClientWaits(NamedTuple):
+    """Shares of the wall time of one process, from 0 to 1."""
+
+    slow_request_share: float = 0.0
+    """At least one of its slow requests was in progress."""
+    upstream_share: float = 0.0
+    """At least one of these waited for a call."""
+
+
+def traced_client_waits(state: RunState, start: float, end: float) -> dict[int, ClientWaits] | None:
+    """Return the waits by PID; None unless all requests of the range were traced.
+
+    The counts of all requests give the total, without long polls. The requests that were observed
+    in detail tell which process had them, and how much they overlap.
+    """
+    intervals = [
+        each for each in state.served.items if each.time > start and each.time - each.interval < end
+    ]
+    traced_seconds = sum(interval.traced_seconds for interval in intervals)
+    if not state.serves_requests or traced_seconds <= 0:
+        return None
+    if any(interval.multiplexed for interval in intervals):
+        return None
+
+    requests, calls = _observed_in_detail(state, intervals[0].time, intervals[-1].time)
+    # A request that one process passes on to another is counted only once.
+    observed_seconds = sum(each.seconds for each in requests if not each.parent)
+    if not observed_seconds:
+        return {}
+    share_per_second = _seconds_of_slow_requests(intervals) / observed_seconds / traced_seconds
+    calling = _covered_seconds(calls)
+    return {
+        pid: ClientWaits(
+            min(1.0, share_per_second * seconds), min(1.0, share_per_second * calling.get(pid, 0.0))
+        )
+        for pid, seconds in _covered_seconds(requests).items()
+    }
+
+
+def _seconds_of_slow_requests(intervals: Sequence[ServedRequests]) -> float:
+    long_polls, seconds = long_poll_routes(intervals), 0.0
+    for interval in intervals:
+        for stats in interval.routes:
+            if are_long_polls(stats, long_polls):
+                continue
+            if stats.max_seconds >= SLOW_SECONDS:
+                seconds += stats.histogram().total_seconds(SLOW_SECONDS)
+            if interval is intervals[-1]:  # Earlier ones have been answered, or are listed again.
+                seconds += sum(stats.unanswered_seconds)
+    return seconds
+
+
+def _observed_in_detail(
+    state: RunState, first: float, last: float
+) -> tuple[list[ObservedExchange], list[ObservedExchange]]:
+    """Return the slow requests in the reports of a range, and their calls."""
+    reports = [
+        report
+        for report in state.observed_requests.items
+        if first <= report.time <= last and report.longest >= SLOW_SECONDS
+    ]
+    requests: list[ObservedExchange] = []
+    calls: list[ObservedExchange] = []
+    for report in reports:
+        slow = {
+            each.id: each
+            for each in report.exchanges
+            if not each.is_call and each.seconds >= SLOW_SECONDS
+            if not each.is_unanswered or report is reports[-1]
+        }
+        requests += slow.values()
+        calls += (each for each in report.exchanges if each.is_call and each.parent in slow)
+    return requests, calls
+
+
+def _covered_seconds(exchanges: Iterable[ObservedExchange]) -> dict[int, float]:
+    """Return the time in which at least one exchange was in progress, by PID."""
+    seconds = defaultdict[int, float](float)
+    covered_until: dict[int, float] = {}
+    for exchange in sorted(exchanges, key=attrgetter("began")):
+        since = max(exchange.began, covered_until.get(exchange.pid, -inf))
+        if exchange.ended > since:
+            seconds[exchange.pid] += exchange.ended - since
+            covered_until[exchange.pid] = exchange.ended
+    return seconds
