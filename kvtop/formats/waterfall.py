@@ -9,7 +9,14 @@ from typing import NamedTuple
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.stages import Request, Stage, total_duration
+from kvtop.analysis.requests.stages import (
+    AnyRequest,
+    ClusterRequest,
+    ClusterStage,
+    Request,
+    Stage,
+    total_duration,
+)
 from kvtop.diagnosis.messages.rows import place_text
 from kvtop.events import STALL_NAMES, ThreadState
 from kvtop.util.formatting import duration_text
@@ -48,9 +55,9 @@ class Bar(NamedTuple):
     """The function that the text names."""
 
 
-def bars(request: Request, functions: FunctionFinder | None = None) -> list[Bar]:
+def bars(request: AnyRequest, functions: FunctionFinder | None = None) -> list[Bar]:
     """Return the rows of a request's waterfall, from top to bottom."""
-    if request.is_measured:
+    if isinstance(request, Request):
         return _measured_bars(request, functions)
     rows = []
     for stage in request.stages:
@@ -60,9 +67,9 @@ def bars(request: Request, functions: FunctionFinder | None = None) -> list[Bar]
     return rows
 
 
-def longest_step(request: Request) -> tuple[str, float]:
+def longest_step(request: AnyRequest) -> tuple[str, float]:
     """Return the title and seconds of the longest bar. Recurring measured stages are one bar."""
-    if not request.is_measured:
+    if isinstance(request, ClusterRequest):
         return request.longest_stage_title, request.longest_stage.seconds
     bar = max(bars(request), key=lambda bar: bar.seconds)
     return (
@@ -93,7 +100,7 @@ def _measured_bars(request: Request, functions: FunctionFinder | None) -> list[B
 def _place_of(stages: Sequence[Stage], functions: FunctionFinder) -> Bar | None:
     """Say in which function some stages of one kind were; for a call, which function made it."""
     work = stages[0].work
-    if work is None or work.state in _WITHOUT_FUNCTION:
+    if work.state in _WITHOUT_FUNCTION:
         return None
     if work.state is not ThreadState.UPSTREAM:
         return _function_row("in", functions.function_during(stages))
@@ -112,7 +119,7 @@ def _function_row(preposition: str, function: AppFunction | None) -> Bar | None:
     return Bar(text, "", 0.0, (), is_cause=True, is_text=True, function=function)
 
 
-def _cause_bars(request: Request, stage: Stage) -> list[Bar]:
+def _cause_bars(request: ClusterRequest, stage: ClusterStage) -> list[Bar]:
     spans_by_cause: defaultdict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
     for cause in stage.causes:
         span = cause.began - request.began, cause.ended - request.began
@@ -191,12 +198,14 @@ def _draw_bar(bar: Bar, seconds: float, width: int) -> str:
     return "".join(cells)
 
 
-def title(request: Request) -> str:
+def title(request: AnyRequest) -> str:
     """Return the heading of a request's waterfall."""
-    return f"{duration_text(request.seconds)}: {request.kind} of {request.client}"
+    return f"{duration_text(request.seconds)}: {request.name} of {request.client}"
 
 
-def lines(request: Request, width: int = 78, functions: FunctionFinder | None = None) -> list[str]:
+def lines(
+    request: AnyRequest, width: int = 78, functions: FunctionFinder | None = None
+) -> list[str]:
     """Return the waterfall as lines of plain text, starting with its title."""
     rows = render_rows(wrapped(bars(request, functions), width), request.seconds, width)
     return [title(request), *map("".join, rows)]

@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.stages import Request
+from kvtop.analysis.requests.stages import AnyRequest
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.formats.waterfall import Bar, bars, longest_step, render_rows, title, wrapped
 from kvtop.profile.ring import SampleFilter
@@ -49,7 +49,7 @@ def function_finder(viewer: RunViewer) -> FunctionFinder:
     return FunctionFinder(viewer.state, SampleFilter(*shown_time(viewer)), locator)
 
 
-class RequestTable(LiveTable[Request]):
+class RequestTable(LiveTable[AnyRequest]):
     """Lists the slowest requests, and shows the selected one in the waterfall."""
 
     NAME = "Slowest requests"
@@ -71,7 +71,7 @@ class RequestTable(LiveTable[Request]):
         self._waterfall = waterfall
         self._time_text = ""
 
-    def show(self, requests: list[Request], time_text: str) -> None:
+    def show(self, requests: list[AnyRequest], time_text: str) -> None:
         """Replace the requests. ``time_text`` names their time window."""
         self._time_text = time_text
         self.update_items(requests)
@@ -100,25 +100,25 @@ class RequestTable(LiveTable[Request]):
         self.app.call_later(self.app.run_action, "open_selection")
 
     @override
-    def identity(self, item: Request) -> tuple[str, float, float]:
+    def identity(self, item: AnyRequest) -> tuple[str, float, float]:
         return item.client, item.began, item.ended
 
     @override
-    def sort_value(self, item: Request, key: str) -> float | str | None:
+    def sort_value(self, item: AnyRequest, key: str) -> float | str | None:
         return item.seconds if key == "total" else super().sort_value(item, key)
 
     @override
-    def filter_text(self, item: Request) -> str:
+    def filter_text(self, item: AnyRequest) -> str:
         return " ".join(cell.text for cell in self.row(item).values())
 
     @override
-    def row(self, item: Request) -> Row:
+    def row(self, item: AnyRequest) -> Row:
         step, seconds = longest_step(item)
         return {
             "total": value_cell(duration_text, item.seconds),
             "longest": Cell(safe_text(step)),
             "part": value_cell(duration_text, seconds),
-            "kind": Cell(safe_text(item.kind), "" if self.state.serves_requests else "dim"),
+            "kind": Cell(safe_text(item.name), "" if self.state.serves_requests else "dim"),
             "client": Cell(safe_text(item.client), "dim"),
             "time": Cell(clock_text(self.state.wall_time(item.began)), "dim", value=item.began),
         }
@@ -141,7 +141,7 @@ class Waterfall(Pane):
         Key("up,k down,j", "cursor(-1) cursor(1)", footer="function", rank=1, shown="↑↓"),
     )
 
-    _request: Request | None = None
+    _request: AnyRequest | None = None
     _bars: Sequence[Bar] = ()
     _cursor = 0
     """An index into `_functions`."""
@@ -150,7 +150,7 @@ class Waterfall(Pane):
         super().__init__(viewer.state, id="waterfall")
         self._viewer = viewer
 
-    def show(self, request: Request | None) -> None:
+    def show(self, request: AnyRequest | None) -> None:
         """Show a request, or nothing."""
         selected = self.function
         self._request = request

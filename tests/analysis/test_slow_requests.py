@@ -10,7 +10,7 @@ from kvtop.analysis.requests.blocking_thread import (
     functions_during_stalls,
 )
 from kvtop.analysis.requests.cluster_stalls import Explanation, explain
-from kvtop.analysis.requests.stages import Cause, Request, Stage
+from kvtop.analysis.requests.stages import Cause, ClusterRequest, ClusterStage
 from kvtop.diagnosis.messages.requests import describe_explanation
 from kvtop.events import (
     ClientRequest,
@@ -385,7 +385,7 @@ def test_stages_add_up_to_the_latency_and_get_no_invented_cause() -> None:
 
 def test_a_long_step_name_has_its_own_line_only_in_a_narrow_waterfall() -> None:
     name = "agreement among raft nodes before linearized reading"
-    request = Request("node0", False, (Stage(name, "node0", 1.0, 1.2),), "range")
+    request = ClusterRequest("node0", (ClusterStage(name, "node0", 1.0, 1.2),), is_write=False)
     assert lines(request, 160)[1].startswith(f"{name} node0 ")
     assert lines(request, 78)[1] == f"{name}  node0"
 

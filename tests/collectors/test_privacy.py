@@ -53,8 +53,8 @@ def while_queued(privacy: Privacy, database_slice: bytes, *others: Exchange) -> 
 
 def awaited_work(report: RequestObservations) -> Work:
     [served] = Attributor(report).requests()
-    stage = served.longest_stage
-    assert stage.work is not None and stage.hops[0].request == "own"
+    stage = max(served.stages, key=lambda each: each.seconds)
+    assert stage.hops[0].request == "own"
     return stage.work
 
 

@@ -1,4 +1,4 @@
-"""Explains where the time of requests goes. Each is a `stages.Request`, whoever timed it.
+"""Explains where the time of requests goes. Each is a sequence of `stages`, whoever timed it.
 
 For a server, whose requests the kernel has timed:
 

@@ -124,7 +124,6 @@ class Attributor:
         stages = _join_equal(self._request(_Path(request), request.began, request.ended))
         return Request(
             self._seen.process_name(request.pid),
-            is_write=False,
             stages=tuple(stages),
             name=request.name,
             is_unanswered=request.is_unanswered,
@@ -474,7 +473,7 @@ def _charged_to_call(stages: list[Stage], path: _Path, hop: Hop) -> list[Stage]:
 
     def is_in(stage: Stage, *states: ThreadState) -> bool:
         is_own = stage.phase is path.phase and stage.hops == path.hops
-        return is_own and stage.work is not None and stage.work.state in states
+        return is_own and stage.work.state in states
 
     cpu_seconds = sum(stage.seconds for stage in stages if is_in(stage, ThreadState.ON_CPU))
     if path.phase.is_for_others or cpu_seconds > MAX_REACTION_SECONDS:

@@ -30,9 +30,10 @@ from kvtop.analysis.requests.evidence import (
 )
 from kvtop.analysis.requests.stages import (
     QUEUED,
+    AnyRequest,
     Cause,
-    Request,
-    Stage,
+    ClusterRequest,
+    ClusterStage,
     total_duration,
 )
 from kvtop.analysis.requests.traces import TraceIndex
@@ -81,7 +82,7 @@ class Explanation:
     """The share of the slow requests' time that the evidence explains, from 0 to 1."""
     causes: tuple[Cause, ...] = ()
     """Every stall that the evidence counts."""
-    requests: tuple[Request, ...] = ()
+    requests: tuple[AnyRequest, ...] = ()
     """The requests that were examined, the slowest first."""
     slow_count: int = 0
     """How many of them were slow, not counting time in the queue behind an earlier request."""
@@ -111,7 +112,7 @@ def explain(
     return replace(explanation, requests=tuple(requests), slow_count=len(slow))
 
 
-def find_slowest(traces: Iterable[RequestTrace], start: float, end: float) -> list[Request]:
+def find_slowest(traces: Iterable[RequestTrace], start: float, end: float) -> list[ClusterRequest]:
     """Return the slowest of the requests that ended between two times, the slowest first."""
     earliest, latest = start - MAX_REPORT_DELAY_SECONDS, end + MAX_REPORT_DELAY_SECONDS
     nearby = [trace for trace in traces if earliest <= trace.time <= latest]
@@ -136,13 +137,13 @@ def _is_usable(request: ClientRequest, index: TraceIndex) -> bool:
     return not request.retry_reason or bool(index.leader_at(request.began))
 
 
-def _without_queue_time(request: Request) -> Request:
+def _without_queue_time(request: ClusterRequest) -> ClusterRequest:
     if request.stages[0].name != QUEUED:
         return request
     return replace(request, stages=request.stages[1:] or request.stages)
 
 
-def _is_slow(request: Request, median_seconds: float) -> bool:
+def _is_slow(request: ClusterRequest, median_seconds: float) -> bool:
     if request.seconds > max(MIN_SLOW_SECONDS, MIN_TIMES_USUAL * median_seconds):
         return True
     return any(cause.kind is StallCause.NO_LEADER for cause in request.causes)
@@ -153,7 +154,7 @@ def _strongest(*explanations: Explanation) -> Explanation:
 
 
 def _measure_impact(
-    slow: Sequence[Request], delays: Sequence[Sequence[Cause | Stage]], operation: str
+    slow: Sequence[ClusterRequest], delays: Sequence[Sequence[Cause | ClusterStage]], operation: str
 ) -> tuple[Affected, float]:
     """Return the requests that their delays explain, and the delays' share of all latency.
 
@@ -178,7 +179,7 @@ def _measure_impact(
 # A common stall
 
 
-def _explain_by_stalls(slow: Sequence[Request]) -> Explanation:
+def _explain_by_stalls(slow: Sequence[ClusterRequest]) -> Explanation:
     """Explain either the writes or the reads, or both together if neither has its own cause."""
     writes = [request for request in slow if request.is_write]
     reads = [request for request in slow if not request.is_write]
@@ -186,7 +187,7 @@ def _explain_by_stalls(slow: Sequence[Request]) -> Explanation:
     return separately if separately.evidence else _explain_by_worst_stall(slow)
 
 
-def _explain_by_worst_stall(slow: Sequence[Request]) -> Explanation:
+def _explain_by_worst_stall(slow: Sequence[ClusterRequest]) -> Explanation:
     weights = defaultdict[StallKind, float](float)
     for request in slow:
         for cause in request.causes:
@@ -199,7 +200,7 @@ def _explain_by_worst_stall(slow: Sequence[Request]) -> Explanation:
     return Explanation()
 
 
-def _explain_by_stall(kind: StallKind, slow: Sequence[Request]) -> Explanation:
+def _explain_by_stall(kind: StallKind, slow: Sequence[ClusterRequest]) -> Explanation:
     """Explain the slow requests by one kind of stall, if enough of them waited for it."""
     processes = _most_stalled_processes(kind, slow)
     stalls = [
@@ -207,7 +208,7 @@ def _explain_by_stall(kind: StallKind, slow: Sequence[Request]) -> Explanation:
         for request in slow
     ]
     is_uniform = len({request.is_write for request in slow}) == 1
-    affected, share = _measure_impact(slow, stalls, slow[0].kind if is_uniform else "request")
+    affected, share = _measure_impact(slow, stalls, slow[0].name if is_uniform else "request")
 
     # One request that waited for an election is proof enough.
     if affected.count < (1 if kind is StallCause.NO_LEADER else MIN_SLOW_REQUESTS):
@@ -218,7 +219,7 @@ def _explain_by_stall(kind: StallKind, slow: Sequence[Request]) -> Explanation:
     return Explanation(evidence, kind, processes[0], share, tuple(chain.from_iterable(stalls)))
 
 
-def _most_stalled_processes(kind: StallKind, slow: Iterable[Request]) -> list[str]:
+def _most_stalled_processes(kind: StallKind, slow: Iterable[ClusterRequest]) -> list[str]:
     """Return the processes that had a significant amount of one kind of stall, the worst first."""
     seconds = defaultdict[str, float](float)
     for request in slow:
@@ -266,7 +267,7 @@ def _leader_change_markers(wait: Cause, markers: Iterable[Marker]) -> tuple[str,
 # No common stall
 
 
-def _explain_by_stage(slow: Sequence[Request]) -> Explanation:
+def _explain_by_stage(slow: Sequence[ClusterRequest]) -> Explanation:
     """Explain the slow requests by the stage that is most often their longest."""
     if not slow:
         return Explanation()
@@ -283,7 +284,7 @@ def _explain_by_stage(slow: Sequence[Request]) -> Explanation:
     return Explanation(SlowStage(name, process, affected), None, process, share)
 
 
-def _explain_by_slow_disk(requests: Iterable[Request], median_seconds: float) -> Explanation:
+def _explain_by_slow_disk(requests: Iterable[ClusterRequest], median_seconds: float) -> Explanation:
     """Check whether even the usual latency is high because every write waits for fdatasync."""
     if median_seconds < MIN_SLOW_SECONDS:
         return Explanation()

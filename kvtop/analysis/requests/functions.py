@@ -142,9 +142,7 @@ def _own_periods(stages: Iterable[Stage]) -> list[_Period]:
 
 def _work_periods(stages: Iterable[Stage]) -> list[_Period]:
     return [
-        _Period(stage.work.pid, stage.work.thread, stage.began, stage.ended)
-        for stage in stages
-        if stage.work is not None
+        _Period(stage.work.pid, stage.work.thread, stage.began, stage.ended) for stage in stages
     ]
 
 
@@ -434,8 +432,7 @@ class FunctionFinder:
         """Return the slices with the thread and kernel state of most of some stages."""
         by_kind = defaultdict[tuple[int, object], list[Stage]](list)
         for stage in stages:
-            if stage.work is not None:
-                by_kind[stage.work.thread, stage.work.channel].append(stage)
+            by_kind[stage.work.thread, stage.work.channel].append(stage)
         channel = max(by_kind, key=lambda kind: total_duration(by_kind[kind]), default=(0, None))[1]
         return [
             piece
@@ -477,8 +474,7 @@ def _awaits_turn(row: Row) -> bool:
 
 
 def _is_parked(stage: Stage) -> bool:
-    work = stage.work
-    return work is not None and work.state is ThreadState.IDLE and work.thread == stage.thread
+    return stage.work.state is ThreadState.IDLE and stage.work.thread == stage.thread
 
 
 def _may_wait_for(piece: Slice, hop: Hop) -> bool:

@@ -238,7 +238,7 @@ def _largest_route(traffic: Traffic) -> Route:
 
 
 def _is_behind(request: Request, route: str) -> bool:
-    behind = (stage for stage in request.stages if stage.work and stage.work.behind == route)
+    behind = (stage for stage in request.stages if stage.work.behind == route)
     return request.name != route and total_duration(behind) >= MIN_SHARE_BEHIND * request.seconds
 
 

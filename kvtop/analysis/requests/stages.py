@@ -1,7 +1,7 @@
 """A request as a sequence of stages, whether the kernel or our cluster timed it.
 
-The kernel says for each stage which `Phase` the request was in, and which `Work` it depended on.
-A stage of the cluster has the stalls that delayed it instead, each as a `Cause`.
+The kernel says for each `Stage` of a server's `Request` which `Phase` it was in, and which `Work`
+it depended on. A `ClusterStage` has the stalls that delayed it instead, each as a `Cause`.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class Cause:
 
 
 @dataclass(frozen=True)
-class Stage:
+class _BaseStage:
     """One part of a request's latency. Each stage begins where the previous one ended."""
 
     name: str
@@ -127,17 +127,6 @@ class Stage:
     """The label of the process that it waited for; empty if unknown."""
     began: float
     ended: float
-    causes: tuple[Cause, ...] = ()
-    """They are in order and do not overlap. The time between them is unexplained."""
-    thread: int = 0
-    """The TID of the thread that had the request; 0 if none had, or if that is unknown."""
-    work: Work | None = None
-    """Set if the kernel timed it. Only then do the following fields say anything."""
-    phase: Phase = Phase.WORKING
-    hops: tuple[Hop, ...] = ()
-    """The request's own calls that were in progress, outermost first."""
-    pid: int = 0
-    """The process of ``thread``."""
 
     @property
     def seconds(self) -> float:
@@ -146,30 +135,33 @@ class Stage:
 
 
 @dataclass(frozen=True)
-class Request:
+class Stage(_BaseStage):
+    """A stage that the kernel has timed."""
+
+    phase: Phase
+    work: Work
+    hops: tuple[Hop, ...]
+    """The request's own calls that were in progress, outermost first."""
+    pid: int
+    thread: int
+    """The thread that had the request, and its process. Both are 0 if none had."""
+
+
+@dataclass(frozen=True)
+class ClusterStage(_BaseStage):
+    """A stage that the clients and the nodes of our cluster have timed."""
+
+    causes: tuple[Cause, ...] = ()
+    """They are in order and do not overlap. The time between them is unexplained."""
+
+
+@dataclass(frozen=True)
+class _BaseRequest:
     """A request, with at least one stage."""
 
     client: str
     """The label of the process that measured it."""
-    is_write: bool
-    stages: tuple[Stage, ...]
-    name: str = ""
-    """Its route; empty for a request to the cluster."""
-    is_unanswered: bool = False
-    calls: tuple[Call, ...] | None = None
-    """None if they were not counted."""
-    status: str = ""
-    """Such as "200"; empty if unknown."""
-    writes: int = 0
-    """How many the response took; 0 if unknown."""
-    response_bytes: int = 0
-    client_seconds: float = 0.0
-    """The part of its time that is not counted as latency, because the client was slow."""
-
-    @property
-    def is_measured(self) -> bool:
-        """Whether the kernel timed it, and not the clients of our cluster."""
-        return bool(self.name) or any(stage.work is not None for stage in self.stages)
+    stages: tuple[_BaseStage, ...]
 
     @property
     def began(self) -> float:
@@ -186,13 +178,40 @@ class Request:
         """The latency."""
         return self.ended - self.began
 
-    @property
-    def kind(self) -> str:
-        """Its name, or else "read" or "write"."""
-        return self.name or ("write" if self.is_write else "read")
+
+@dataclass(frozen=True)
+class Request(_BaseRequest):
+    """A request to any server, which the kernel has timed."""
+
+    stages: tuple[Stage, ...]
+    name: str
+    """Its route."""
+    is_unanswered: bool
+    calls: tuple[Call, ...] | None
+    """None if they were not counted."""
+    status: str
+    """Such as "200"; empty if unknown."""
+    writes: int
+    """How many the response took; 0 if unknown."""
+    response_bytes: int
+    client_seconds: float
+    """The part of its time that is not counted as latency, because the client was slow."""
+
+
+@dataclass(frozen=True)
+class ClusterRequest(_BaseRequest):
+    """A read or a write of one of our cluster's clients."""
+
+    stages: tuple[ClusterStage, ...]
+    is_write: bool
 
     @property
-    def longest_stage(self) -> Stage:
+    def name(self) -> str:
+        """Either "read" or "write"."""
+        return "write" if self.is_write else "read"
+
+    @property
+    def longest_stage(self) -> ClusterStage:
         """The stage that took the most time."""
         return max(self.stages, key=lambda stage: stage.seconds)
 
@@ -210,7 +229,11 @@ class Request:
         return (cause for stage in self.stages for cause in stage.causes)
 
 
-def total_duration(periods: Iterable[Cause | Stage | Request]) -> float:
+AnyRequest = Request | ClusterRequest
+"""What the list of the slowest requests and a waterfall can show."""
+
+
+def total_duration(periods: Iterable[Cause | _BaseStage | _BaseRequest]) -> float:
     """Return the sum of some durations, in seconds."""
     return sum(period.seconds for period in periods)
 
@@ -220,7 +243,7 @@ def measured_stage(
 ) -> Stage:
     """Return a stage that the kernel measured, with the name that a waterfall shows."""
     name = _stage_name(phase, hops, work)
-    return Stage(name, work.process, *times, (), owner.thread, work, phase, hops, owner.pid)
+    return Stage(name, work.process, *times, phase, work, hops, owner.pid, owner.thread)
 
 
 def _stage_name(phase: Phase, hops: tuple[Hop, ...], work: Work) -> str:

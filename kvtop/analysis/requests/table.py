@@ -351,8 +351,7 @@ def _parts_of(request: Request) -> _Parts:
         grouped = defaultdict[tuple[_RowKey, _ReasonKey], list[Stage]](list)
         for stage in request.stages:
             if stage.phase is not Phase.CLIENT or not request.client_seconds:
-                work = stage.work or Work(ThreadState.UNOBSERVED, stage.process)
-                grouped[_row_key(request, stage, work), _reason_key(stage, work)].append(stage)
+                grouped[_row_key(request, stage), _reason_key(stage)].append(stage)
         _PARTS[id(request)] = {
             key: _Part(total_duration(own), own, max(own, key=lambda stage: stage.seconds).thread)
             for key, own in grouped.items()
@@ -361,8 +360,8 @@ def _parts_of(request: Request) -> _Parts:
     return _PARTS[id(request)]
 
 
-def _row_key(request: Request, stage: Stage, work: Work) -> _RowKey:
-    phase = stage.phase if stage.work else Phase.UNKNOWN
+def _row_key(request: Request, stage: Stage) -> _RowKey:
+    phase, work = stage.phase, stage.work
     if phase is Phase.SENDING and request.writes < MIN_WRITES_OF_STREAM:
         phase = Phase.WORKING
     match phase:
@@ -380,7 +379,8 @@ def _row_key(request: Request, stage: Stage, work: Work) -> _RowKey:
     return _RowKey(phase)
 
 
-def _reason_key(stage: Stage, work: Work) -> _ReasonKey:
+def _reason_key(stage: Stage) -> _ReasonKey:
+    work = stage.work
     is_collector = _is_collector(work)
     state = ThreadState.ON_CPU if is_collector else work.state
     is_between_calls = stage.phase is Phase.BETWEEN_CALLS
@@ -510,7 +510,6 @@ def _one_row_for(calls: Sequence[Row]) -> Row:
 def _reason(key: _ReasonKey, total: _Sum) -> Reason:
     stages = total.slowest_stages if _is_of_tail(total.times) else total.stages
     work = max(stages, key=lambda stage: stage.seconds).work
-    assert work is not None
     return Reason(
         key.state,
         key.process,
@@ -528,8 +527,7 @@ def _mostly(stages: Sequence[Stage], name: Callable[[Work], str]) -> str:
     """Return the name that some stages have for at least half of their time, or ""."""
     seconds = defaultdict[str, float](float)
     for stage in stages:
-        if stage.work is not None:
-            seconds[name(stage.work)] += stage.seconds
+        seconds[name(stage.work)] += stage.seconds
     half = total_duration(stages) / 2
     return next((value for value in seconds if value and seconds[value] >= half), "")
 

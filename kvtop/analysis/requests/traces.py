@@ -14,7 +14,13 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import NamedTuple
 
-from kvtop.analysis.requests.stages import QUEUED, Cause, Request, Stage, total_duration
+from kvtop.analysis.requests.stages import (
+    QUEUED,
+    Cause,
+    ClusterRequest,
+    ClusterStage,
+    total_duration,
+)
 from kvtop.events import (
     ClientRequest,
     LeaderBatch,
@@ -128,7 +134,7 @@ class TraceIndex:
         _, leader = self._responses[index - 1]
         return leader
 
-    def join(self, client: str, request: ClientRequest) -> Request:
+    def join(self, client: str, request: ClientRequest) -> ClusterRequest:
         """Return a client's request with its stages and their causes."""
         batched = self._find_batch(request)
         leader = self.leader_at(request.ended) if batched is None else batched.leader
@@ -142,7 +148,7 @@ class TraceIndex:
             stages.append(self._opaque_stage(client, leader, request))
         else:
             stages += self._leader_stages(client, leader, request, batched.batch)
-        return Request(client, request.write, tuple(stages))
+        return ClusterRequest(client, tuple(stages), request.write)
 
     def _find_batch(self, request: ClientRequest) -> _BatchedRange | None:
         ranges = self._batches.get((request.port, request.write), [])
@@ -157,7 +163,7 @@ class TraceIndex:
 
     def _leader_stages(
         self, client: str, leader: str, request: ClientRequest, batch: LeaderBatch
-    ) -> Iterator[Stage]:
+    ) -> Iterator[ClusterStage]:
         """Yield the stages from sending to the response, for a request whose batch is known."""
         voter = batch.completed_by
         client_path = _path_between(leader, client)
@@ -177,7 +183,7 @@ class TraceIndex:
             yield self._stage(name, process, began, ended, resources)
             began = ended
 
-    def _opaque_stage(self, client: str, leader: str, request: ClientRequest) -> Stage:
+    def _opaque_stage(self, client: str, leader: str, request: ClientRequest) -> ClusterStage:
         """Return a single stage from sending to the response, if the batch was not reported."""
         path = _path_between(leader, client)
         stage = self._stage("cluster", leader, request.sent_at, request.ended, path)
@@ -188,7 +194,7 @@ class TraceIndex:
         # A leader reports its slowest batches, so this request must have been quick there.
         return replace(stage, name="outside the leader", process=client)
 
-    def _retry_stage(self, client: str, leader: str, request: ClientRequest) -> Stage:
+    def _retry_stage(self, client: str, leader: str, request: ClientRequest) -> ClusterStage:
         """Return the stage that covers all failed attempts of a request."""
         began, ended = request.began, request.sent_at
         old_leader = self.leader_at(began)
@@ -201,7 +207,7 @@ class TraceIndex:
             return self._stage("retry", "", began, ended, _path_between(leader, client))
         reasons = self._why_leader_was_lost(old_leader, elections[0]) if elections else ()
         cause = Cause(StallCause.NO_LEADER, old_leader, began, ended, reasons=reasons)
-        return Stage("no leader", old_leader, began, ended, (cause,))
+        return ClusterStage("no leader", old_leader, began, ended, (cause,))
 
     def _why_leader_was_lost(self, leader: str, election: Stall) -> tuple[Cause, ...]:
         """Return the main kind of stall after a leader's last heartbeat, or else packet loss."""
@@ -220,7 +226,7 @@ class TraceIndex:
 
     def _stage(
         self, name: str, process: str, began: float, ended: float, resources: Iterable[_Resource]
-    ) -> Stage:
+    ) -> ClusterStage:
         """Return a stage with the stalls of some resources. Earlier resources take precedence."""
         causes = []
         for resource in resources:
@@ -228,7 +234,7 @@ class TraceIndex:
                 # Both ends of a connection see its packet loss. Name the one that was waited for.
                 is_network = resource.part is _Part.NETWORK
                 causes.append(replace(cause, process=process) if is_network else cause)
-        return Stage(name, process, began, ended, tuple(_Timeline(causes).causes))
+        return ClusterStage(name, process, began, ended, tuple(_Timeline(causes).causes))
 
 
 def _path_between(server: str, caller: str) -> list[_Resource]:

@@ -12,7 +12,7 @@ from typing_extensions import override
 from kvtop.analysis.requests.attribution import measured_requests
 from kvtop.analysis.requests.blocking_thread import functions_during_stalls
 from kvtop.analysis.requests.cluster_stalls import MAX_REQUESTS, Explanation
-from kvtop.analysis.requests.stages import Request
+from kvtop.analysis.requests.stages import AnyRequest, Request
 from kvtop.app.screens.base import PaneScreen
 from kvtop.diagnosis.messages.requests import describe_explanation, describe_slowest
 from kvtop.diagnosis.model import Diagnosis, Kind
@@ -46,7 +46,7 @@ class RequestsScreen(PaneScreen):
         """With a ``route``, only its requests are shown."""
         super().__init__(viewer)
         self._route = route
-        self._requests: list[Request] = []
+        self._requests: list[AnyRequest] = []
         self.explanation = Explanation()
         self._summary = Static(markup=False)
         self.waterfall = Waterfall(viewer)
@@ -99,7 +99,7 @@ class RequestsScreen(PaneScreen):
         self.waterfall.display = bool(self._requests)
         self.show_hints()
 
-    def _slowest(self) -> list[Request]:
+    def _slowest(self) -> list[AnyRequest]:
         if self._route is None:
             return list(self.explanation.requests)
         # The slowest of all routes need not include any of this one.
@@ -119,7 +119,7 @@ class RequestsScreen(PaneScreen):
         findings = diagnosis.findings
         if not self._requests:
             return findings[0].text if findings and not self._route else diagnosis.pending
-        if self._requests[0].is_measured:
+        if isinstance(self._requests[0], Request):
             about = findings_about(self._route, findings)
             return about[0].headline if about else describe_slowest(self._requests[0])
         start, end = self.viewer.scope.bounds(self.state.perf.last_time)

@@ -12,7 +12,7 @@ from kvtop.analysis.requests.evidence import (
     SaturatedLeader,
     SlowStage,
 )
-from kvtop.analysis.requests.stages import Request
+from kvtop.analysis.requests.stages import ClusterRequest, Request
 from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.events import STALL_NAMES, StallCause, ThreadState
 from kvtop.util.formatting import duration_text, plural
@@ -59,7 +59,8 @@ def describe_explanation(explanation: Explanation) -> Message:
     if not explanation.requests:
         return Message()
     slowest = explanation.requests[0]
-    if slowest.is_measured:  # `slow_count` leaves these out. Their route's table judges them.
+    if isinstance(slowest, Request):
+        # `slow_count` leaves these out. Their route's table judges them.
         return Message(describe_slowest(slowest))
     return Message(_unexplained(slowest, explanation.slow_count))
 
@@ -85,7 +86,7 @@ def describe(evidence: Evidence) -> Message:
             return _saturated_leader(evidence)
 
 
-def _unexplained(slowest: Request, slow_requests: int) -> str:
+def _unexplained(slowest: ClusterRequest, slow_requests: int) -> str:
     """Return a line about the slowest request, for when there is no common cause."""
     took = f"the slowest took {duration_text(slowest.seconds)}"
     if not slow_requests:

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.analysis.requests.attribution import Attributor
-from kvtop.analysis.requests.stages import Phase, Request, Stage, Work, total_duration
+from kvtop.analysis.requests.stages import Phase, Request, Stage, total_duration
 from kvtop.collectors.requests.protocols.base import MessageKind, RequestLabel
 from kvtop.collectors.requests.records import Exchange
 from kvtop.events import Hop, KernelState, OnFile, ThreadState
@@ -44,13 +44,8 @@ def explain(
     return [stage for stage in explained(served, slices, others).stages if stage.seconds > 1e-9]
 
 
-def work(stage: Stage) -> Work:
-    assert stage.work is not None
-    return stage.work
-
-
 def seconds_in(stages: Sequence[Stage], state: ThreadState) -> float:
-    return total_duration(stage for stage in stages if work(stage).state is state)
+    return total_duration(stage for stage in stages if stage.work.state is state)
 
 
 def phases(stages: Sequence[Stage]) -> list[tuple[Phase, float]]:
@@ -63,7 +58,7 @@ def phases(stages: Sequence[Stage]) -> list[tuple[Phase, float]]:
 def test_the_stages_are_what_the_serving_thread_did() -> None:
     stages = explain(request(1, 7), [raw_slice(SERVER, (1, 2, 4, 7), KernelState.DISK)])
 
-    assert [work(stage).state for stage in stages] == [
+    assert [stage.work.state for stage in stages] == [
         ThreadState.RUNNABLE,
         ThreadState.ON_CPU,
         ThreadState.DISK,
@@ -91,8 +86,8 @@ def test_queueing_names_the_request_in_front() -> None:
 
     queued, served = explain(request(2, 4, read=3), slices, [request(1, 3, "GET /report")])
 
-    assert (queued.phase, work(queued).behind, queued.seconds) == (Phase.QUEUED, "GET /report", 1)
-    assert (served.phase, work(served).behind) == (Phase.WORKING, "")
+    assert (queued.phase, queued.work.behind, queued.seconds) == (Phase.QUEUED, "GET /report", 1)
+    assert (served.phase, served.work.behind) == (Phase.WORKING, "")
 
 
 @pytest.mark.parametrize(
@@ -107,7 +102,7 @@ def test_a_thread_that_waits_for_a_cpu_is_a_queue_only_if_it_has_another_request
 
     first, _ = explain(request(2, 4, read=3), slices, others)
 
-    assert (first.phase, work(first).state) == (phase, ThreadState.RUNNABLE)
+    assert (first.phase, first.work.state) == (phase, ThreadState.RUNNABLE)
 
 
 def test_a_wait_for_a_lock_is_charged_to_the_thread_that_released_it() -> None:
@@ -119,7 +114,7 @@ def test_a_wait_for_a_lock_is_charged_to_the_thread_that_released_it() -> None:
     [stage] = explain(request(1, 2), slices)
 
     assert (stage.phase, stage.thread) == (Phase.BLOCKED, SERVER)
-    holder = work(stage)
+    holder = stage.work
     assert (holder.state, holder.thread, holder.thread_name) == (ThreadState.DISK, WORKER, "worker")
 
 
@@ -134,10 +129,10 @@ def test_the_call_of_a_locks_holder_is_not_the_waiting_requests() -> None:
 
     result = explained(request(1, 2), slices, [holder, held_during])
 
-    stage = result.longest_stage
+    stage = max(result.stages, key=lambda each: each.seconds)
     assert (stage.phase, stage.hops, result.calls) == (Phase.BLOCKED, (), ())
-    assert work(stage).behind == "GET /checkout"
-    assert work(stage).hops == (Hop(DATABASE_ENDPOINT, 0, "GET /v1/tax"),)
+    assert stage.work.behind == "GET /checkout"
+    assert stage.work.hops == (Hop(DATABASE_ENDPOINT, 0, "GET /v1/tax"),)
 
 
 def test_attempts_that_timed_out_are_charged_to_the_final_waker() -> None:
@@ -178,7 +173,7 @@ def test_a_sleep_is_not_charged_to_the_waker_of_the_next_wait(
 def test_a_timed_wait_that_nobody_ends_is_not_a_lock() -> None:
     [stage] = explain(request(1, 2), [waiting(SERVER, 1, 2, KernelState.FUTEX)])
 
-    assert work(stage).state is ThreadState.IDLE
+    assert stage.work.state is ThreadState.IDLE
 
 
 def test_threads_that_wake_each_other_are_followed_only_once() -> None:
@@ -189,7 +184,7 @@ def test_threads_that_wake_each_other_are_followed_only_once() -> None:
 
     [stage] = explain(request(1, 2), slices)
 
-    assert (work(stage).state, work(stage).thread) == (ThreadState.LOCK, WORKER)
+    assert (stage.work.state, stage.work.thread) == (ThreadState.LOCK, WORKER)
 
 
 def test_what_a_mostly_idle_event_loop_does_meanwhile_is_not_charged() -> None:
@@ -200,7 +195,7 @@ def test_what_a_mostly_idle_event_loop_does_meanwhile_is_not_charged() -> None:
 
     [stage] = explain(request(1, 4), slices)
 
-    assert work(stage).state is ThreadState.IDLE
+    assert stage.work.state is ThreadState.IDLE
 
 
 def test_many_short_stages_keep_their_totals() -> None:
@@ -247,7 +242,7 @@ def test_a_pools_previous_job_is_queueing_if_its_thread_answers() -> None:
     stages = explain(request(1, 4, last_thread=WORKER), [running(WORKER, 0.5, 4)], [ahead])
 
     assert phases(stages) == [(Phase.QUEUED, 2), (Phase.WORKING, 1)]
-    assert work(stages[0]).behind == "GET /report"
+    assert stages[0].work.behind == "GET /report"
 
 
 def test_a_wake_up_during_a_pools_previous_job_is_no_hand_over() -> None:
@@ -301,14 +296,14 @@ def test_a_call_to_a_local_server_is_explained_by_that_server(wait: KernelState)
 
     *stages, _ = explain(served, slices, exchanges)
 
-    assert [work(stage).state for stage in stages] == [ThreadState.UPSTREAM, ThreadState.ON_CPU]
+    assert [stage.work.state for stage in stages] == [ThreadState.UPSTREAM, ThreadState.ON_CPU]
     assert {stage.hops for stage in stages} == {(Hop("postgres", DATABASE, "SELECT ?"),)}
 
 
 def test_a_call_to_another_machine_is_named_by_its_address() -> None:
     [stage] = explain(request(1, 2), [waiting(SERVER, 1, 2, KernelState.PEER)], [call(1, 2)])
 
-    assert (work(stage).state, stage.hops) == (ThreadState.UPSTREAM, (REMOTE_QUERY,))
+    assert (stage.work.state, stage.hops) == (ThreadState.UPSTREAM, (REMOTE_QUERY,))
 
 
 def test_a_server_that_calls_itself_is_followed_for_a_limited_number_of_hops() -> None:
@@ -328,7 +323,7 @@ def test_a_call_that_had_to_wait_for_that_of_another_request_awaits_its_turn() -
 
     turn, *_, calling = result.stages
     assert phases([turn, calling]) == [(Phase.AWAITING_TURN, 1), (Phase.CALLING, 0.9998)]
-    assert work(turn).behind == "GET /report"
+    assert turn.work.behind == "GET /report"
     assert [each.hops for each in result.calls or ()] == [(REMOTE_QUERY,)]
 
 

@@ -112,7 +112,6 @@ def test_a_sleeping_goroutine_does_not_wait_for_another_request(
     [explained] = Attributor(observations_of(served, slices, [other]), {SERVER: False}).requests()
 
     [stage] = explained.stages
-    assert stage.work is not None
     assert (stage.phase, stage.work.state) == (Phase.WORKING, ThreadState.IDLE)
     assert not stage.work.behind
 

@@ -57,7 +57,7 @@ def stages_of(result: IntervalResult) -> tuple[Stage, ...]:
 
 def sleeps_of(result: IntervalResult) -> list[Stage]:
     stages = stages_of(result)
-    return [stage for stage in stages if stage.work and stage.work.state is ThreadState.SLEEP]
+    return [stage for stage in stages if stage.work.state is ThreadState.SLEEP]
 
 
 def unanswered(tracer: Tracer) -> list[str]:
