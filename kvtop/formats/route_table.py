@@ -8,13 +8,15 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.requests.functions import MIN_SHARE_TO_EXAMINE
-from kvtop.analysis.requests.routes import Route
+from kvtop.analysis.requests.functions import MIN_SHARE_TO_EXAMINE, FunctionFinder
+from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import MAX_RATIO_OF_CLOSEST, Reason, RouteTable, Row, Times
 from kvtop.diagnosis.messages.phrases import function_name
 from kvtop.diagnosis.messages.rows import reason_text, row_title, work_text
+from kvtop.diagnosis.model import Finding
 from kvtop.events import ThreadState
+from kvtop.formats.routes import main_routes
 from kvtop.util.formatting import duration_text, plural, rounded_number
 
 PART_MARK = "└ "
@@ -88,6 +90,32 @@ class ShownTable:
                 # Its time is in its text, so that the columns add up.
                 title = f"{PART_MARK}{_times_text(part.times)} {part.title}"
                 yield part, LineCells("", "", "", title, _location(part))
+
+
+@dataclass(frozen=True, slots=True)
+class TableOfRoute:
+    """Where the time of one of the main routes goes."""
+
+    name: str
+    title: str
+    rate: float
+    table: ShownTable
+
+
+def main_tables(
+    traffic: Traffic,
+    findings: Sequence[Finding],
+    functions: FunctionFinder,
+    max_tables: int,
+    max_rows: int,
+) -> list[TableOfRoute]:
+    """Return the tables that ``--once`` and reports print: those of the `main_routes`."""
+    tables = []
+    for route in main_routes(traffic, findings, max_tables):
+        named = functions.named(route.table)
+        title, lines = route_title(route, named), shown_table(named, max_rows)
+        tables.append(TableOfRoute(route.name, title, route.rate, lines))
+    return tables
 
 
 def shown_table(

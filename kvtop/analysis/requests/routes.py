@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
+from math import inf
 
 from kvtop.analysis.requests.attribution import measured_requests, renamed_routes
 from kvtop.analysis.requests.functions import FunctionFinder
@@ -148,6 +149,11 @@ def whole_route(name: str) -> str:
     """Return the port's name for that of one of its `Route.parts`, and any other name as it is."""
     is_of_port = name.startswith((PORT_PREFIX, UNIX_SOCKET))
     return name.partition(_PART_SEPARATOR)[0] if is_of_port else name
+
+
+def served_traffic(state: RunState, start: float = -inf) -> Traffic | None:
+    """Return all requests since a time, or None if the target has served none."""
+    return measure_traffic(state, start, inf) if state.serves_requests else None
 
 
 def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None:

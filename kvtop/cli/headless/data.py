@@ -11,7 +11,7 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import listed_symbols, located_rows
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.routes import Route, measure_traffic
+from kvtop.analysis.requests.routes import served_traffic
 from kvtop.analysis.run_metrics import client_totals
 from kvtop.analysis.services import machine_means
 from kvtop.analysis.source_locations import SourceLocator
@@ -25,14 +25,13 @@ from kvtop.cli.headless.model import (
     RequestSummary,
     RunOutcome,
     RunReport,
-    TableOfRoute,
 )
 from kvtop.diagnosis.analyzer import SECONDS_OF_MACHINE_MEANS
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.events import REQUEST_TRACER, Health
-from kvtop.formats.route_table import route_title, shown_table
-from kvtop.formats.routes import main_routes, route_row, total_row
+from kvtop.formats.route_table import main_tables
+from kvtop.formats.routes import route_row, total_row
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope
 from kvtop.session.base import Session
@@ -109,7 +108,7 @@ def _percentile_range(median: float | None, worst: float | None) -> PercentileRa
 
 def _requests(state: RunState, diagnosis: Diagnosis, start: float) -> RequestSummary | None:
     """Return a server's requests since a time, or why they are unknown; None without a server."""
-    traffic = measure_traffic(state, start, inf) if state.serves_requests else None
+    traffic = served_traffic(state, start)
     functions = FunctionFinder(state, SampleFilter(max(start, state.info.started)))
     if traffic is not None:
         return RequestSummary(
@@ -117,21 +116,14 @@ def _requests(state: RunState, diagnosis: Diagnosis, start: float) -> RequestSum
             [route_row(route) for route in traffic.routes],
             traffic.multiplexed,
             traffic.traced_share,
-            tables=[
-                _table_of(route, functions)
-                for route in main_routes(traffic, diagnosis.findings, _MAX_TABLES)
-            ],
+            tables=main_tables(
+                traffic, diagnosis.findings, functions, _MAX_TABLES, _MAX_TABLE_ROWS
+            ),
         )
     status = state.health(REQUEST_TRACER)
     if status.health is Health.UNAVAILABLE:
         return RequestSummary(not_measured=status.text)
     return None
-
-
-def _table_of(route: Route, functions: FunctionFinder) -> TableOfRoute:
-    table = functions.named(route.table)
-    title = route_title(route, table)
-    return TableOfRoute(route.name, title, route.rate, shown_table(table, _MAX_TABLE_ROWS))
 
 
 def _profile(session: Session, window: float) -> ProfileSummary:

@@ -20,7 +20,6 @@ from kvtop.cli.headless.model import (
     RequestSummary,
     RunOutcome,
     RunReport,
-    TableOfRoute,
 )
 from kvtop.diagnosis.messages.command import part_name
 from kvtop.diagnosis.model import Finding
@@ -32,7 +31,7 @@ from kvtop.events import (
     StressStats,
     ThreadState,
 )
-from kvtop.formats.route_table import TableLine
+from kvtop.formats.route_table import TableLine, TableOfRoute
 from kvtop.formats.routes import RouteRow
 from kvtop.formats.schemas import REPORT, finding_keys, source_location
 

@@ -18,7 +18,7 @@ from kvtop.events import (
     ProcessUsage,
     StressStats,
 )
-from kvtop.formats.route_table import ShownTable
+from kvtop.formats.route_table import TableOfRoute
 from kvtop.formats.routes import RouteRow
 from kvtop.session.recorder import SavedRecording
 from kvtop.state.run_state import RunInfo
@@ -56,16 +56,6 @@ class ProfileSummary:
     runtime_samples: int
     runtime_missed_percent: float
     hot_symbols: Sequence[ReportedFunction]
-
-
-@dataclass(frozen=True, slots=True)
-class TableOfRoute:
-    """Where the time of one of the main routes goes."""
-
-    name: str
-    title: str
-    rate: float
-    table: ShownTable
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 
+from kvtop.analysis.requests.routes import served_traffic
 from kvtop.analysis.run_metrics import (
     ClientLoad,
     client_totals,
@@ -29,7 +30,6 @@ from kvtop.report.blocks import (
     number_columns,
     text_columns,
 )
-from kvtop.report.sections.requests import served_traffic
 from kvtop.report.sections.target import chart_marks
 from kvtop.report.source import RecordedRun, ReportInput
 from kvtop.state.run_state import RunState

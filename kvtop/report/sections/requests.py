@@ -9,19 +9,14 @@ from typing import TYPE_CHECKING
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.analysis.requests.routes import Traffic, measure_traffic
+from kvtop.analysis.requests.routes import served_traffic
 from kvtop.diagnosis.messages.requests import describe_explanation
 from kvtop.diagnosis.model import Finding
 from kvtop.formats import waterfall
-from kvtop.formats.route_table import (
-    ShownTable,
-    route_title,
-    shown_table,
-)
+from kvtop.formats.route_table import ShownTable, main_tables
 from kvtop.formats.routes import (
     RouteRow,
     errors_text,
-    main_routes,
     method_text,
     shares_text,
     total_row,
@@ -29,7 +24,6 @@ from kvtop.formats.routes import (
 )
 from kvtop.profile.ring import SampleFilter
 from kvtop.report.blocks import Block, Code, Table, Text, code_columns, number_columns, text_columns
-from kvtop.state.run_state import RunState
 from kvtop.util.formatting import MISSING, duration_text, rounded_number
 from kvtop.util.sanitize import safe_text
 
@@ -40,11 +34,6 @@ _MAX_ROUTES = 40
 _MAX_TABLES = 8
 _MAX_TABLE_ROWS = 12
 _MAX_TITLE_LENGTH = 160
-
-
-def served_traffic(state: RunState) -> Traffic | None:
-    """Return the requests of the whole recording, or None if the target served none."""
-    return measure_traffic(state, -inf, inf) if state.serves_requests else None
 
 
 def endpoints(recorded: RecordedRun, findings: Sequence[Finding]) -> list[Block]:
@@ -66,11 +55,8 @@ def endpoints(recorded: RecordedRun, findings: Sequence[Finding]) -> list[Block]
     blocks: list[Block] = [Table(columns, [_cells(row) for row in rows], caption)]
     if omitted:
         blocks.append(Text(f"Further endpoints not shown: {len(omitted):,}.", muted=True))
-    for route in main_routes(traffic, findings, _MAX_TABLES):
-        table = functions.named(route.table)
-        lines = shown_table(table, _MAX_TABLE_ROWS)
-        blocks.append(route_table_block(route_title(route, table), lines))
-    return blocks
+    tables = main_tables(traffic, findings, functions, _MAX_TABLES, _MAX_TABLE_ROWS)
+    return [*blocks, *(route_table_block(route.title, route.table) for route in tables)]
 
 
 def route_table_block(name: str, table: ShownTable) -> Table:
