@@ -7,15 +7,29 @@ from functools import cache
 import pytest
 
 from corpus.case import read_cases
-from corpus.judge import Verdict, checks_of, judge
-from corpus.replay import replay
+from corpus.judge import Verdict, checks_of, judge, statements
+from corpus.replay import Report, replay
+from kvtop.diagnosis.rules import ALL_RULES
 
 CASES = read_cases()
+RULES_WITHOUT_RECORDING = {
+    "cpu-steal": "only a hypervisor can cause it",
+    "swapping": "it needs swap space, and takes the memory of the whole machine",
+    "memory-full": "it takes the memory of the whole machine",
+    "link-saturated": "a case has only the loopback interface, which has no link speed",
+    "unobserved": "it needs waits that kvtop cannot read, and the corpus is recorded as root",
+}
+"""With the reason. These have only their unit tests."""
+
+
+@cache
+def report_of(name: str) -> Report:
+    return replay(CASES[name].recording)
 
 
 @cache
 def verdict_of(name: str) -> Verdict:
-    return judge(CASES[name], replay(CASES[name].recording))
+    return judge(CASES[name], report_of(name))
 
 
 def expected_failure(reason: str | None) -> list[pytest.MarkDecorator]:
@@ -53,3 +67,9 @@ def test_makes_no_new_false_claim(name: str) -> None:
 def test_known_false_claim_is_gone(name: str, claim: str) -> None:
     if words := verdict_of(name).false_claims.get(claim):
         pytest.fail(words, pytrace=False)
+
+
+def test_every_rule_is_reported_for_a_recording_or_has_a_reason() -> None:
+    reported = {statement["rule"] for name in CASES for statement in statements(report_of(name))}
+
+    assert {rule.id for rule in ALL_RULES} - reported == set(RULES_WITHOUT_RECORDING)

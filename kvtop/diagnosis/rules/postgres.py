@@ -19,7 +19,6 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
 
-_EXECUTES_QUERY = "the program is a database that executes a query"
 _EXPLAIN_QUERY = "check its plan with EXPLAIN ANALYZE"
 
 
@@ -46,7 +45,7 @@ class ExpensiveQuery(BottleneckRule):
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Match whenever the running query is known."""
         query = bottleneck.program.executing_query
-        if not checks.holds(_EXECUTES_QUERY, bool(query)):
+        if not checks.holds("the program is a database that executes a query", bool(query)):
             return None
         for work, threshold in (
             (SORTING_ROWS, cls.MIN_SORT_SHARE),
