@@ -1,4 +1,4 @@
-"""Update the generated sections of the documentation: options, keys, rules and JSON schemas.
+"""Update the generated sections of the documentation: options, keys and rules.
 
 Run ``make docs`` after changing any of them; ``tests/docs`` fails while a page is out of date.
 A generated section lies between ``<!-- NAME -->`` and ``<!-- /NAME -->``.
@@ -6,25 +6,21 @@ A generated section lies between ``<!-- NAME -->`` and ``<!-- /NAME -->``.
 
 from __future__ import annotations
 
-import json
 import re
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from pathlib import Path
-from typing import Any
 
 from kvtop.config.settings import GROUPS
 from kvtop.diagnosis.explain import states_explained_by
 from kvtop.diagnosis.impact import ImpactThresholds
 from kvtop.diagnosis.rules import ALL_RULES
 from kvtop.diagnosis.rules.base import BottleneckRule, Rule, thresholds_of
-from kvtop.formats.schemas import DIFF, REPORT, Schema
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS
 
 DOCS = Path(__file__).parents[1] / "docs"
-PAGES = [DOCS / "reference.md", DOCS / "rules.md", DOCS / "json.md"]
+PAGES = [DOCS / "reference.md", DOCS / "rules.md"]
 _GENERATED_SECTION = re.compile(r"<!-- (?P<name>\w+) -->\n.*?<!-- /(?P=name) -->", re.DOTALL)
 
 
@@ -67,22 +63,11 @@ def rules_section() -> str:
     return "\n\n".join(paragraphs)
 
 
-def schema_section(schema: Schema) -> str:
-    """Return a table of the keys of a JSON document, and one for each kind of object in it."""
-    content = json.loads(schema.text())
-    paragraphs = [content["description"], _key_table(content)]
-    for name, definition in content["$defs"].items():
-        paragraphs += [f"### {name}", definition["description"], _key_table(definition)]
-    return "\n\n".join(paragraphs)
-
-
 SECTIONS: dict[str, Callable[[], str]] = {
     "keys": keys_section,
     "options": options_section,
     "impact": impact_section,
     "rules": rules_section,
-    "report_schema": partial(schema_section, REPORT),
-    "diff_schema": partial(schema_section, DIFF),
 }
 
 
@@ -109,32 +94,6 @@ def _threshold_table(owner: type) -> str:
         for threshold in thresholds_of(owner)
     ]
     return _table(("threshold", "value", "reason"), rows)
-
-
-def _key_table(definition: dict[str, Any]) -> str:
-    rows = [
-        (f"`{key}`", _type_text(value), _escape(value["description"]))
-        for key, value in definition["properties"].items()
-    ]
-    return _table(("key", "type", "contents"), rows)
-
-
-def _type_text(schema: dict[str, Any]) -> str:
-    """Describe the values that a JSON Schema accepts, with links to the objects that it names."""
-    if "$ref" in schema:
-        name = schema["$ref"].rpartition("/")[2]
-        return f"[{name}](#{name})"
-    if "anyOf" in schema:
-        return " or ".join(map(_type_text, schema["anyOf"]))
-    if "const" in schema:
-        return f"`{json.dumps(schema['const'])}`"
-    if "enum" in schema:
-        return ", ".join(f"`{json.dumps(value)}`" for value in schema["enum"])
-    types = schema["type"] if isinstance(schema["type"], list) else [schema["type"]]
-    element = schema.get("items") or schema.get("additionalProperties")
-    if element is not None:
-        types = [f"{types[0]} of {_type_text(element)}", *types[1:]]
-    return " or ".join(types)
 
 
 def _summary_line(documented: object) -> str:

@@ -1,7 +1,7 @@
-"""The JSON Schemas of kvtop's output for scripts. docs/json.md states the compatibility policy.
+"""The JSON Schemas of kvtop's output for scripts.
 
 The schema files in this package are written by hand and are the contract. The tests validate real
-output against them, and the tables in docs/json.md are generated from their descriptions.
+output against them, and ``kvtop schema`` prints them as the documentation of every key.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Schema:
 
     name: str
     version: int
-    """It changes only if a key is removed or renamed, or changes its type, unit or meaning."""
+    """Raise it if a published key is removed or renamed, or changes its type, unit or meaning."""
 
     @property
     def id(self) -> str:
