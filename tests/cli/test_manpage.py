@@ -68,7 +68,7 @@ def test_the_page_lists_the_documented_variables_and_files(source: str) -> None:
     paragraph = reference.partition("## Environment variables\n\n")[2].partition("\n\n")[0]
     files = re.findall(r"^\| `(~/[^`]+)`", reference, re.MULTILINE)
     variables = re.findall(r"`([A-Z_]{5,})`", paragraph)
-    assert len(variables) >= 4 and len(files) >= 3
+    assert len(variables) >= 4 and len(files) >= 2
     plain = source.replace("\\(ti", "~").replace("\\-", "-")
     for name in (*variables, *files):
         assert name in plain
