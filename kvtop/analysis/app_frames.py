@@ -12,9 +12,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import NamedTuple
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_dispatcher, representative_frames
 from kvtop.profile.frames import Frame, FrameKind
@@ -122,7 +124,7 @@ class _ReducedStack(NamedTuple):
     """Whether it has application or library code, and not just runtime or system code."""
 
 
-class _Attribution(NamedTuple):
+class _Attribution(Struct, frozen=True):
     """The functions that a stack's weight counts for, as IDs of frames without lines."""
 
     innermost: int | None
@@ -130,8 +132,7 @@ class _Attribution(NamedTuple):
     """The line that each function was executing, outermost function first."""
 
 
-@dataclass(slots=True)
-class _FunctionWeights:
+class _FunctionWeights(Struct):
     total: int = 0
     self_weight: int = 0
     depth: int = 0

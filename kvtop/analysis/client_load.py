@@ -6,8 +6,9 @@ The results are rounded, and depend on the previous result, so that noise does n
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from statistics import median
+
+from msgspec import Struct
 
 from kvtop.events import StressStats
 from kvtop.state.run_state import RunState
@@ -37,8 +38,7 @@ MIN_STALL_SECONDS = 0.2
 """A stall of this length matters even if it happens once: it is close to an election timeout."""
 
 
-@dataclass(frozen=True, slots=True)
-class LoadSummary:
+class LoadSummary(Struct, frozen=True):
     """The throughput and latency that the stress clients get, rounded for display."""
 
     target_rate: float

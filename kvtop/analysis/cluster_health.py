@@ -7,10 +7,12 @@ present, so a replay gives the same result. The diagnosis has the wording.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import pairwise
 from statistics import median
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.events import Marker, MarkerKind, NodeState, NodeStatus, Role
 from kvtop.state.history import ClusterHistory
@@ -81,8 +83,7 @@ class LagTrend(StrEnum):
     SHRINKING = "shrinking"
 
 
-@dataclass(frozen=True, slots=True)
-class Lag:
+class Lag(Struct, frozen=True):
     """How far a follower's commit index is behind the leader's."""
 
     entries: int
@@ -91,8 +92,7 @@ class Lag:
     trend: LagTrend
 
 
-@dataclass(frozen=True, slots=True)
-class NodeProblem:
+class NodeProblem(Struct, frozen=True):
     """The most severe problem of one node."""
 
     node: str
@@ -111,8 +111,7 @@ class NodeProblem:
     """LAGGING: how far the node is behind."""
 
 
-@dataclass(frozen=True, slots=True)
-class ClusterHealth:
+class ClusterHealth(Struct, frozen=True):
     """The cluster's condition at one moment, and the problems of its nodes."""
 
     time: float

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import chain, pairwise
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.profile.categories import Category, category
 from kvtop.profile.frames import Frame
@@ -26,7 +27,7 @@ _Stacks = list[tuple[Sequence[int], int]]
 """Frame IDs, outermost first, and the weight of each stack."""
 
 
-class Compacted(NamedTuple):
+class Compacted(Struct, frozen=True):
     """The shortened stack counts, and what was removed from them."""
 
     counts: dict[int, int]

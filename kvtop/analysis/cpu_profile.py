@@ -6,7 +6,7 @@ weights that add up to the number of samples, in the proportions of the time tha
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from kvtop.analysis.merge_stacks import with_runtime_names
 from kvtop.analysis.page_faults import fault_stacks, is_page_fault_event

@@ -6,7 +6,7 @@ before it.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from kvtop.events import Marker
 from kvtop.state.run_state import RunState, default_label

@@ -13,8 +13,10 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
 from functools import cached_property
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction, app_stacks
 from kvtop.analysis.hot_path import hot_paths_for
@@ -33,8 +35,7 @@ from kvtop.profile.model import Profile
 from kvtop.profile.stacks import StackTable, remap_counts
 
 
-@dataclass(frozen=True)
-class CpuFunctions:
+class CpuFunctions(Struct, frozen=True, dict=True):
     """The application's functions in the CPU samples of a time range."""
 
     functions: tuple[AppFunction, ...]
@@ -50,8 +51,7 @@ class CpuFunctions:
         return {function.frame: function for function in self.functions}
 
 
-@dataclass(frozen=True)
-class WaitFunction:
+class WaitFunction(Struct, frozen=True):
     """The time that threads are blocked in one application function, in one state."""
 
     function: AppFunction | None

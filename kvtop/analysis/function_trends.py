@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import replace
 from math import floor
+
+from msgspec.structs import replace
 
 from kvtop.analysis.function_tables import shown_stacks
 from kvtop.analysis.profiles import Measure, profile_of

@@ -17,10 +17,11 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import lru_cache
-from typing import NamedTuple
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import (
     MAX_SELF_SHARE_OF_DISPATCHER,
@@ -53,8 +54,7 @@ MAX_SELF_SHARE_TO_NAME_CALLEE = 0.5
 _MODULE_BODY = "<module>"
 
 
-@dataclass(frozen=True)
-class HotPath:
+class HotPath(Struct, frozen=True):
     """The calls that lead to the function that is most responsible for a profile's time.
 
     Shares are of the whole profile. The line of a caller is the one that leads to the end.
@@ -97,7 +97,7 @@ class _Role(Enum):
     FUNCTION = auto()
 
 
-class _Step(NamedTuple):
+class _Step(Struct, frozen=True):
     """A function on a stack."""
 
     function: int
@@ -107,8 +107,7 @@ class _Step(NamedTuple):
     in_application: bool
 
 
-@dataclass(frozen=True, slots=True)
-class _Steps:
+class _Steps(Struct, frozen=True):
     """A stack, reduced to the functions that can be on a hot path."""
 
     calls: tuple[_Step, ...]
@@ -122,8 +121,7 @@ class _Steps:
     """The index of the innermost call's frame on the original stack."""
 
 
-@dataclass(slots=True)
-class _Weights:
+class _Weights(Struct):
     step: _Step
     total: int = 0
     self_weight: int = 0
@@ -293,7 +291,7 @@ class HotPathFinder:
         for depth, role in _select_frames(frames):
             frame, step = frames[depth], self._step(frame_ids[depth], role)
             if previous is not None and _is_part_of(frame, previous):
-                calls[-1] = calls[-1]._replace(line=step.line or calls[-1].line)
+                calls[-1] = replace(calls[-1], line=step.line or calls[-1].line)
                 continue
             if previous is not None and _is_body_of(frame, previous):
                 calls.pop()
@@ -326,7 +324,7 @@ def hot_paths_for(table: StackTable) -> HotPathFinder:
     return HotPathFinder(table)
 
 
-class _FrameInfo(NamedTuple):
+class _FrameInfo(Struct, frozen=True):
     is_dispatcher: bool
     is_library: bool
     role: _Role | None

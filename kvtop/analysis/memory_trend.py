@@ -6,13 +6,14 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from statistics import median
-from typing import NamedTuple
+
+from msgspec import Struct
 
 PARTS = 4
 """The time range is cut into this many parts, so that growth that levels off is noticed."""
 
 
-class MemoryTrend(NamedTuple):
+class MemoryTrend(Struct, frozen=True):
     """The growth of a process's private resident memory, without its temporary spikes."""
 
     bytes_per_second: float = 0.0

@@ -21,9 +21,10 @@ import re
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from itertools import accumulate, pairwise
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from kvtop.analysis.compiled_python import with_compiled_functions
 from kvtop.analysis.runtime_coverage import uncovered_samples

@@ -11,8 +11,9 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
 from functools import cached_property, lru_cache
+
+from msgspec import Struct
 
 from kvtop.profile.frames import Frame, FrameKind, strip_clone_suffix
 from kvtop.profile.hotspots import StackTags, count_by_tags
@@ -29,8 +30,7 @@ _VERSION_OR_PARAMETERS = re.compile(r"(?<=\w)[@(].*")
 """Matches the suffix of ``deflate@plt``, ``crypt_r@@XCRYPT_2.0`` and ``filesort(THD*)``."""
 
 
-@dataclass(frozen=True)
-class NativeWork:
+class NativeWork(Struct, frozen=True):
     """The activity that takes the most CPU samples."""
 
     description: str
@@ -41,8 +41,7 @@ class NativeWork:
     """An imperative in lower case."""
 
 
-@dataclass(frozen=True, eq=False)
-class Activity:
+class Activity(Struct, frozen=True, eq=False, dict=True):
     """A kind of work, and the names that show it."""
 
     description: str

@@ -10,10 +10,11 @@ import re
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
 from functools import cache
 from itertools import groupby
-from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.events import ON_CPU, WALL_CLOCK, StackSample, is_cpu_time
 from kvtop.profile.frames import FrameKind
@@ -40,7 +41,7 @@ _Function = tuple[str, str]
 """A file and a name."""
 
 
-class FaultStacks(NamedTuple):
+class FaultStacks(Struct, frozen=True):
     """The stacks of sampled page faults."""
 
     by_origin: dict[Origin, dict[int, int]]

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from enum import Enum, auto
 from functools import lru_cache
+
+from msgspec.structs import replace
 
 from kvtop.analysis.cpu_profile import cpu_profile, native_profile
 from kvtop.analysis.wall_profile import WaitOptions, wall_profile

@@ -6,18 +6,18 @@ Times are monotonic seconds. By default, the range is the whole run.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
 from itertools import pairwise
 from math import inf
 from statistics import fmean, median
+
+from msgspec import Struct
 
 from kvtop.events import TASK_CLOCK
 from kvtop.profile.series import Cumulative
 from kvtop.state.run_state import RunState
 
 
-@dataclass(frozen=True)
-class ClientLoad:
+class ClientLoad(Struct, frozen=True):
     """What the stress clients did in a time range. Latencies are in seconds.
 
     The percentiles of several intervals cannot be merged, so each one here is their median.

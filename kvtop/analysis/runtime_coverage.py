@@ -9,11 +9,12 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from itertools import pairwise
 from math import inf
 from statistics import median
-from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.events import ON_CPU, WALL_CLOCK
 from kvtop.profile.ring import Origin, SampleFilter, SampleRing, Weight
@@ -36,7 +37,7 @@ _Periods = Sequence[tuple[float, int]]
 """The time and the period in nanoseconds of each sample of one process, oldest first."""
 
 
-class _Gap(NamedTuple):
+class _Gap(Struct, frozen=True):
     start: float
     end: float
 

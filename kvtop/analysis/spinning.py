@@ -10,7 +10,8 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import FrameKind
@@ -47,7 +48,7 @@ _PATTERNS = {
 }
 
 
-class _Call(NamedTuple):
+class _Call(Struct, frozen=True):
     use: CpuUse
     depth: int
 

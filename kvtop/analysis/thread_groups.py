@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from functools import cached_property
 from math import ceil
+
+from msgspec import Struct
 
 from kvtop.analysis.app_frames import AppFunction, app_stacks, with_application_names
 from kvtop.analysis.source_locations import SourceLocator
@@ -38,8 +39,7 @@ _SERIAL_NUMBER = re.compile(r"[-_ #:/]{0,4}(?<!\d)\d++(?=\D*+$)")
 _PID_SUFFIX = re.compile(r"\(\d+\)$")
 
 
-@dataclass(frozen=True)
-class ThreadGroup:
+class ThreadGroup(Struct, frozen=True, dict=True):
     """One thread, a pool, or all idle threads."""
 
     name: str
@@ -67,8 +67,7 @@ class ThreadGroup:
         return total_seconds(piece for piece in self.slices if piece.state is ThreadState.ON_CPU)
 
 
-@dataclass(frozen=True)
-class MainActivity:
+class MainActivity(Struct, frozen=True):
     """What takes most of a group's time, leaving out idle time unless there is little else."""
 
     state: ThreadState

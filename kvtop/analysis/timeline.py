@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
-from dataclasses import replace
 from functools import cache, partial
 from math import inf
 from typing import cast
 from weakref import WeakKeyDictionary, proxy
+
+from msgspec.structs import replace
 
 from kvtop.analysis.cpu_profile import cpu_profile
 from kvtop.analysis.runtime_coverage import gap_seconds
@@ -273,7 +274,7 @@ class Timeline:
                 continue
             for stack, seconds in divide(piece.seconds, variants_of(piece.stack)):
                 result.append(
-                    piece._replace(stack=stack, traits=self.traits(stack), seconds=seconds)
+                    replace(piece, stack=stack, traits=self.traits(stack), seconds=seconds)
                 )
         return result
 
@@ -288,7 +289,7 @@ class Timeline:
         return (
             piece
             if stack == piece.stack
-            else piece._replace(stack=stack, traits=self.traits(stack))
+            else replace(piece, stack=stack, traits=self.traits(stack))
         )
 
     def _task_stacks(self, process: ProcessTotals, samples: SampleFilter) -> list[TaskStack]:

@@ -14,7 +14,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_dispatcher
 from kvtop.profile.frames import CPYTHON_OBJECT, Frame, FrameKind, make_frame
@@ -32,7 +33,7 @@ _V8_ENTRY = re.compile(r"Builtins_\w*Entry(Trampoline)?")
 _OBJECT_PROTOCOL = re.compile(r"_?Py\w+|slot_\w+|\w+_(dealloc|getattro)|initialize_locals")
 
 
-class _FrameInfo(NamedTuple):
+class _FrameInfo(Struct, frozen=True):
     function_id: int
     """The ID of the same frame without its line number."""
     kind: FrameKind

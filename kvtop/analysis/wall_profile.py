@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import Slice
@@ -19,8 +20,7 @@ MAX_SEPARATE_POOL_THREADS = 16
 """More threads whose names differ only by a number would crowd a flamegraph, so they are merged."""
 
 
-@dataclass(frozen=True, slots=True)
-class WaitOptions:
+class WaitOptions(Struct, frozen=True):
     """Selects how a profile shows waits."""
 
     includes_idle: bool = False

@@ -13,8 +13,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
-from typing import NamedTuple
 
+from msgspec import Struct
+from msgspec.structs import replace
 from textual.geometry import Region
 
 
@@ -41,7 +42,7 @@ _MIN_SERVICE_ROWS = 5
 _FRAME_LINES = 2
 
 
-class _Band(NamedTuple):
+class _Band(Struct, frozen=True):
     """A row of panes: its minimum height, and its share of the lines that are left over."""
 
     slots: dict[Slot, int]
@@ -73,16 +74,16 @@ def machine_layout(width: int, height: int, service_rows: int) -> dict[Slot, Reg
     choices = [
         [
             diagnosis,
-            charts._replace(min_height=7),
+            replace(charts, min_height=7),
             services,
-            perf._replace(min_height=7),
+            replace(perf, min_height=7),
             flamegraph,
         ],
         [diagnosis, charts, services, perf],
-        [diagnosis, services._replace(min_height=4), perf._replace(min_height=4)],
+        [diagnosis, replace(services, min_height=4), replace(perf, min_height=4)],
     ]
     enough = (bands for bands in choices if sum(band.min_height for band in bands) <= height)
-    bands = next(enough, [diagnosis, perf._replace(min_height=0)])
+    bands = next(enough, [diagnosis, replace(perf, min_height=0)])
     regions = _regions(bands, width, height)
     needed = _FRAME_LINES + max(service_rows, _MIN_SERVICE_ROWS)
     if Slot.TARGETS not in regions or regions[Slot.TARGETS].height <= needed:
@@ -124,7 +125,7 @@ def _bands_that_fit(width: int, height: int, target_rows: int) -> list[_Band]:
     flamegraph = _Band({Slot.FLAMEGRAPH: 1}, min_height=7, growth=3)
     choices = [
         [diagnosis, targets, charts, perf],
-        [diagnosis, targets, perf._replace(min_height=5)],
+        [diagnosis, targets, replace(perf, min_height=5)],
     ]
     if height >= 34:
         choices.insert(
@@ -132,15 +133,15 @@ def _bands_that_fit(width: int, height: int, target_rows: int) -> list[_Band]:
             [
                 diagnosis,
                 targets,
-                charts._replace(min_height=6),
-                perf._replace(min_height=9),
+                replace(charts, min_height=6),
+                replace(perf, min_height=9),
                 flamegraph,
             ],
         )
     for bands in choices:
         if sum(band.min_height for band in bands) <= height:
             return bands
-    return [diagnosis, perf._replace(min_height=0)]
+    return [diagnosis, replace(perf, min_height=0)]
 
 
 def _diagnosis_lines(height: int) -> int:

@@ -6,9 +6,11 @@ import asyncio
 import shlex
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
 from datetime import datetime
 from pathlib import Path
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from kvtop import __version__
 from kvtop.formats.folded import write_folded
@@ -34,8 +36,7 @@ class SaveError(Exception):
     """A file could not be written. The message gives the path and the reason."""
 
 
-@dataclass(frozen=True, slots=True)
-class SaveRequest:
+class SaveRequest(Struct, frozen=True):
     """The untrimmed stack ``counts`` (stack ID -> weight) of ``window`` seconds.
 
     The window ends at ``until``, in monotonic seconds; None means now. A ``label`` limits it to

@@ -8,8 +8,9 @@ from __future__ import annotations
 import atexit
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
+
+from msgspec import Struct
 
 from kvtop.util.formatting import plural
 from kvtop.workload.clerk.load import Mix
@@ -27,8 +28,7 @@ Timer = Callable[[int], float]
 """Runs the operation for a number of rounds and returns the elapsed seconds."""
 
 
-@dataclass(frozen=True, slots=True)
-class Benchmark:
+class Benchmark(Struct, frozen=True):
     """A timed operation. Each round of the timer performs it ``operations`` times.
 
     ``prepare`` builds the test data and returns the timer. Only pyperf's workers call it.

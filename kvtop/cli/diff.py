@@ -5,9 +5,10 @@ from __future__ import annotations
 import argparse
 import re
 import sys
-from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from kvtop import __version__
 from kvtop.cli.input_limits import add_limit_argument, with_input_limits

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import dataclasses
 import json
 import os
 import shutil
@@ -12,6 +11,8 @@ import sys
 import textwrap
 from collections.abc import Iterator, Sequence
 from itertools import groupby
+
+from msgspec import to_builtins
 
 from kvtop.config.settings import OPTIONS, read_options
 from kvtop.doctor.check import Area, Check, CheckState
@@ -70,7 +71,7 @@ async def _run_checks() -> list[Check]:
 
 
 def _print_json(checks: Sequence[Check]) -> None:
-    content = {"usable": usable(checks), "checks": [dataclasses.asdict(check) for check in checks]}
+    content = {"usable": usable(checks), "checks": [to_builtins(check) for check in checks]}
     print(json.dumps(content, indent=2))
 
 

@@ -12,8 +12,9 @@ import pickle
 import resource
 import sys
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from kvtop.config.safeguard import describe_failure
 from kvtop.config.settings import UsageError

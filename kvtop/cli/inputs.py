@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import argparse
 import sys
-from dataclasses import replace
 from math import inf
+
+from msgspec.structs import replace
 
 from kvtop.cli.input_limits import add_limit_argument
 from kvtop.config.settings import UsageError

@@ -19,7 +19,9 @@ from enum import Enum
 from errno import EACCES, EDQUOT, ELOOP, ENAMETOOLONG, ENOSPC, EROFS
 from math import inf
 from types import ModuleType
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
+
+from msgspec import Struct
 
 from kvtop import __version__
 from kvtop.cli import streams, targets
@@ -29,7 +31,7 @@ from kvtop.config.settings import UsageError, add_options, load
 from kvtop.util.sanitize import safe_text
 
 
-class Command(NamedTuple):
+class Command(Struct, frozen=True):
     """A subcommand.
 
     Its module defines ``add_arguments(parser)`` and ``run(arguments) -> exit code``. If it also

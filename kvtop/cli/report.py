@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import argparse
 import sys
-from dataclasses import replace
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from kvtop.cli.input_limits import with_input_limits
 from kvtop.cli.inputs import add_input_arguments, given_filters, load_input

@@ -14,7 +14,9 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from kvtop.config.settings import Config, NoTargetError, UsageError, load
 from kvtop.util import redact
@@ -48,7 +50,7 @@ _MIN_TYPO_SIMILARITY = 0.8
 """Two swapped letters in six are a typo, but "redis-server" is none of "server"."""
 
 
-class _Choice(NamedTuple):
+class _Choice(Struct, frozen=True):
     command: Sequence[str]
     description: str
 

@@ -19,10 +19,12 @@ import sys
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
 
 from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.headless.loop import ticks
@@ -339,8 +341,7 @@ def _say(text: str) -> None:
     sys.stdout.write(f"{safe_text(text)}\n")
 
 
-@dataclass(slots=True)
-class Watch:
+class Watch(Struct):
     """Watches successive sessions and saves their incidents."""
 
     files: RecordingFiles

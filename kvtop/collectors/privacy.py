@@ -14,8 +14,9 @@ import time
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from operator import attrgetter
+
+from msgspec.structs import replace
 
 from kvtop.collectors.requests.records import Exchange
 from kvtop.events import (

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import replace
 from math import inf
+
+from msgspec.structs import replace
 
 from kvtop.analysis.command.family import Family
 from kvtop.analysis.command.path_slices import finished_command, path_slices

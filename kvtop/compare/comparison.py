@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.compare.conditions import Condition
 from kvtop.compare.culprit import Culprit, find_culprit
@@ -27,8 +28,7 @@ _NOTEWORTHY_DETECTABLE_CHANGE = 0.1
 """If a change of 10 percentage points could go unnoticed, a note says so."""
 
 
-@dataclass(frozen=True, slots=True)
-class Comparison:
+class Comparison(Struct, frozen=True):
     """Everything that ``kvtop diff`` reports."""
 
     pair: Pair

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from kvtop.compare.functions import Attribution
 from kvtop.compare.model import RUN_TIME
@@ -18,8 +18,7 @@ class ConditionError(ValueError):
     """An invalid condition. The message is one line that says how to correct it."""
 
 
-@dataclass(frozen=True, slots=True)
-class Condition:
+class Condition(Struct, frozen=True):
     """A limit on the change of a metric, or of the functions that match a pattern."""
 
     text: str

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.compare.functions import Basis, FunctionChange, Normalizer
 from kvtop.profile.code_origin import is_placeholder
@@ -33,8 +34,7 @@ _Changes = Mapping[tuple[int, ...], float]
 """The size of the change on each stack, which is given as frame IDs."""
 
 
-@dataclass(frozen=True, slots=True)
-class Culprit:
+class Culprit(Struct, frozen=True):
     """The end of the path along which time was added or saved."""
 
     function: FunctionChange

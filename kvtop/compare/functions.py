@@ -8,11 +8,12 @@ block decide whether that change is significant.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence, Set
-from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
 from functools import cached_property
 from math import inf
-from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.compare.model import CPU, MICROSECONDS_PER_SECOND, OPS, Block, Pair, Run, total_counts
 from kvtop.profile.frames import Frame, FrameKind
@@ -59,15 +60,14 @@ class Attribution(Enum):
     """Those in which it is anywhere on the stack."""
 
 
-class SampleCounts(NamedTuple):
+class SampleCounts(Struct, frozen=True):
     """The samples of a function on one side."""
 
     total: int
     per_block: Sequence[int]
 
 
-@dataclass(frozen=True, slots=True)
-class SampleChange:
+class SampleChange(Struct, frozen=True):
     """The samples of a function on both sides: as counts, shares (0..1) and rates.
 
     A rate is CPU seconds (or samples, if CPU time is unknown) per operation or per second. With
@@ -107,8 +107,7 @@ class SampleChange:
         return self.q is not None and self.q < alpha
 
 
-@dataclass(frozen=True, slots=True)
-class FunctionChange:
+class FunctionChange(Struct, frozen=True):
     """How one function changed."""
 
     frame_id: int
@@ -214,8 +213,7 @@ def group_change(
     return normalizer.compare(before, after, frame_ids)
 
 
-@dataclass(frozen=True)
-class _Side:
+class _Side(Struct, frozen=True, dict=True):
     """The samples of one side, and what they are divided by."""
 
     pair: Pair

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
 from enum import StrEnum
 from math import ceil, floor, inf
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.compare.conditions import Condition
 from kvtop.compare.functions import (
@@ -43,8 +45,7 @@ class Status(StrEnum):
     """The change is past the limit but may be noise."""
 
 
-@dataclass(frozen=True, slots=True)
-class Verdict:
+class Verdict(Struct, frozen=True):
     """The result of one condition."""
 
     condition: Condition
@@ -63,8 +64,7 @@ class _CannotEvaluate(Exception):
     """The data cannot decide a condition. The message says why and what to do."""
 
 
-@dataclass(frozen=True, slots=True)
-class Gate:
+class Gate(Struct, frozen=True):
     """Evaluates conditions against the results of a comparison."""
 
     pair: Pair

@@ -7,10 +7,11 @@ same ID in all of them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
 from itertools import pairwise
 from math import inf
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from kvtop.analysis.function_tables import shown_stacks
 from kvtop.analysis.hot_path import HotPathFinder, hot_paths_for

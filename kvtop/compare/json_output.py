@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, replace
 from typing import Any
+
+from msgspec import to_builtins
+from msgspec.structs import replace
 
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.conditions import Condition
@@ -132,14 +134,14 @@ def _metric(row: MetricChange, alpha: float) -> dict[str, Any]:
     return {
         "name": row.metric.name,
         "better": row.metric.better,
-        **asdict(row.change),
+        **to_builtins(row.change),
         "significant": None if row.change.p is None else row.significant(alpha),
     }
 
 
 def _sample_change(change: SampleChange, alpha: float) -> dict[str, Any]:
     significant = None if change.p is None else change.significant(alpha)
-    return {**asdict(change), "relative": change.relative, "significant": significant}
+    return {**to_builtins(change), "relative": change.relative, "significant": significant}
 
 
 def _with_source(comparison: Comparison, function: FunctionChange) -> Frame:

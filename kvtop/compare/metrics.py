@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
 from typing import Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.compare.model import (
     CPU,
@@ -32,8 +34,7 @@ Observer = Callable[[Block], Observation | None]
 """Reads a metric from a block, or returns None if the block did not measure it."""
 
 
-@dataclass(frozen=True, slots=True)
-class Metric:
+class Metric(Struct, frozen=True):
     """A value that can be compared. ``name`` is what ``--fail-on`` conditions use."""
 
     name: str
@@ -56,8 +57,7 @@ class Metric:
         return [observation for block in blocks if (observation := self.observe(block))]
 
 
-@dataclass(frozen=True, slots=True)
-class MetricChange:
+class MetricChange(Struct, frozen=True):
     """How one metric changed."""
 
     metric: Metric

@@ -7,9 +7,11 @@ side, measures the noise.
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
 from math import sqrt
 from statistics import fmean
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.slow_route import SlowRoute
@@ -62,8 +64,7 @@ _MAX_DETECTABLE_CHANGE = 0.25
 """If only larger changes of a share could be detected, "no change" would mislead."""
 
 
-@dataclass(frozen=True, slots=True)
-class Selection:
+class Selection(Struct, frozen=True):
     """The part of the input files to compare."""
 
     targets: tuple[str, ...] = ()
@@ -82,8 +83,7 @@ class Selection:
         return bool(self.targets) or self.skip > 0 or self.event is not None
 
 
-@dataclass(slots=True)
-class Block:
+class Block(Struct):
     """The measurements of one time range. A value that does not cover all of it is absent."""
 
     seconds: float = 0.0
@@ -114,8 +114,7 @@ class Block:
                 self.gauges[name] = latency * histogram.count, histogram.count
 
 
-@dataclass(slots=True)
-class Timing:
+class Timing(Struct):
     """The time of a whole run."""
 
     block: Block
@@ -135,8 +134,7 @@ class Timing:
     """Set if the command runs a server of its own, whose requests were measured."""
 
 
-@dataclass(frozen=True, slots=True)
-class RouteCost:
+class RouteCost(Struct, frozen=True):
     """A row of a route's table. Its seconds and calls are means per request."""
 
     title: str
@@ -150,16 +148,14 @@ class RouteCost:
     is_query: bool
 
 
-@dataclass(frozen=True, slots=True)
-class RouteBlock:
+class RouteBlock(Struct, frozen=True):
     """The table of one route in a time range. A row has the same key in every run."""
 
     requests: int
     costs: Mapping[Hashable, RouteCost]
 
 
-@dataclass(frozen=True, slots=True)
-class RouteRun:
+class RouteRun(Struct, frozen=True):
     """One route in one run."""
 
     whole: RouteBlock
@@ -170,8 +166,7 @@ class RouteRun:
     """Of its mean latency."""
 
 
-@dataclass(slots=True)
-class Run:
+class Run(Struct):
     """One input file."""
 
     name: str
@@ -276,8 +271,7 @@ def total_counts(runs: Sequence[Run]) -> dict[int, int]:
     return merge_counts(run.whole.profile.counts for run in runs)
 
 
-@dataclass(frozen=True, slots=True)
-class Pair:
+class Pair(Struct, frozen=True):
     """Both sides of a comparison."""
 
     before: Sequence[Run]

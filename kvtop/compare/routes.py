@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from dataclasses import dataclass, replace
 from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.stages import Phase
 from kvtop.compare.model import MAX_UNATTRIBUTED_SHARE, Pair, RouteBlock, RouteCost, RouteRun
@@ -39,8 +41,7 @@ class RowChange(NamedTuple):
         return self.after.seconds - self.before.seconds
 
 
-@dataclass(frozen=True, slots=True)
-class RouteChange:
+class RouteChange(Struct, frozen=True):
     """A route whose number of calls, or the time of one of whose rows, changed beyond noise."""
 
     name: str

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from statistics import fmean
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.compare.functions import Normalizer
 from kvtop.compare.metrics import MetricChange
@@ -34,8 +35,7 @@ class Seconds(NamedTuple):
         return abs(self.delta) > max(_MIN_NOTABLE_CHANGE * min(self), _MIN_NOTABLE_SECONDS)
 
 
-@dataclass(frozen=True, slots=True)
-class RunTimeChange:
+class RunTimeChange(Struct, frozen=True):
     """How the time of a whole run changed."""
 
     elapsed: Seconds

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from math import isinf
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.functions import Attribution, Basis, FunctionChange, SampleChange
@@ -39,7 +40,7 @@ _MAX_ROUTE_ROWS = 6
 _ICONS = {Status.PASS: "✅", Status.FAIL: "❌", Status.INCONCLUSIVE: "⚠️"}
 
 
-class RateUnit(NamedTuple):
+class RateUnit(Struct, frozen=True):
     """How the rates of functions are shown."""
 
     heading: str

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from argparse import Action, ArgumentParser, Namespace, _ArgumentGroup
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, fields, replace
+from dataclasses import fields
 from enum import StrEnum
 from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.config import values
 
@@ -40,8 +43,7 @@ class Group(StrEnum):
     OUTPUT = "output"
 
 
-@dataclass(frozen=True, slots=True)
-class Option:
+class Option(Struct, frozen=True):
     """How a setting appears on the command line, in the environment and in the config file.
 
     An option without a ``metavar`` is a boolean flag. ``help`` may refer to ``{default}``.

@@ -6,8 +6,9 @@ This is the expensive part of a diagnosis. Its result has no text and no functio
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
 from math import inf
+
+from msgspec import Struct, field
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.requests.cluster_stalls import Explanation
@@ -47,8 +48,7 @@ SECONDS_OF_MACHINE_MEANS = 12.0
 """A live diagnosis of a machine is about the present. A longer mean would hide a new cause."""
 
 
-@dataclass
-class Analysis:
+class Analysis(Struct):
     """What the rules found in one time range."""
 
     problems: list[Detection] = field(default_factory=list)
@@ -66,8 +66,7 @@ class Analysis:
         return self.problems or ([self.summary] if self.summary else [])
 
 
-@dataclass(frozen=True)
-class Analyzer:
+class Analyzer(Struct, frozen=True):
     """Analyzes time ranges of one run."""
 
     state: RunState

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
 from functools import cached_property
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction, dominant_function
 from kvtop.analysis.hot_path import MIN_SELF_SHARE, HotPath
@@ -47,8 +49,7 @@ MIN_SHARE_TO_OWN_HELPER_THREADS = 0.7
 """A function with this much of the unattributed time is assumed to be what causes it."""
 
 
-@dataclass(frozen=True)
-class Bottleneck:
+class Bottleneck(Struct, frozen=True, dict=True):
     """A large part of the wall time, spent in one thread state."""
 
     function: AppFunction | None

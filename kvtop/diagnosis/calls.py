@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row
@@ -11,8 +11,7 @@ MAX_OVERLAP_OF_SEQUENTIAL_CALLS = 1.3
 """The time of all calls, relative to the time in which any is in flight."""
 
 
-@dataclass(frozen=True)
-class CallCount:
+class CallCount(Struct, frozen=True):
     """The calls that a request makes to one server."""
 
     server: str

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum
 from itertools import islice
 from math import inf
+
+from msgspec import Struct
 
 from kvtop.analysis.client_load import (
     MIN_INTERVALS,
@@ -41,8 +42,7 @@ class ClientImpact(Enum):
     """They missed their target rate, have none, or are not kvtop's. Every use of time matters."""
 
 
-@dataclass(frozen=True)
-class ClusterState:
+class ClusterState(Struct, frozen=True):
     """Everything that a cluster rule may read."""
 
     health: ClusterHealth

@@ -5,8 +5,10 @@ The account of its run time decides what matters, and in which order. The rules 
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from kvtop.analysis.command.parts import (
     MIN_NOTABLE_SECONDS,
@@ -70,7 +72,7 @@ def command_findings(
         if is_minor or evidence is None:
             problem.evaluation.reject("the run hardly waited for it")
         else:
-            findings.append(render(replace(problem, evidence=evidence), tables))
+            findings.append(render(dataclasses.replace(problem, evidence=evidence), tables))
     return sorted(findings, key=lambda finding: finding.severity is not Severity.CRITICAL)
 
 
@@ -123,7 +125,7 @@ def _detection(part: RunPart, explanation: Detection | None) -> Detection | None
     if isinstance(part, InChildren) and (explanation is None or _only_says_where(explanation)):
         # The function that waits is of interest in a program, but not inside of a shell.
         if explanation and explanation.function and explanation.function.file:
-            return replace(explanation, evidence=ChildWait())
+            return dataclasses.replace(explanation, evidence=ChildWait())
         return Detection(ChildWait(), Kind.CHILD, _view(part), 0.0)
     if explanation is not None or not isinstance(part, InFunction):
         return explanation
@@ -138,7 +140,7 @@ def _detection(part: RunPart, explanation: Detection | None) -> Detection | None
 def _render_part(
     account: RunAccount, part: RunPart, detection: Detection, tables: Tables
 ) -> Finding:
-    detection = replace(detection, cost=part.seconds / account.seconds)
+    detection = dataclasses.replace(detection, cost=part.seconds / account.seconds)
     if detection.route or detection.evidence.has_own_headline or isinstance(part, Elsewhere):
         return render(detection, tables)
     headline = run_headline(account) if part is account.main_part else part_headline(part)

@@ -7,6 +7,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from msgspec import Struct
+
 from kvtop.analysis.app_frames import AppFunction, dominant_function
 from kvtop.analysis.extension_functions import ExtensionFunction, extension_weights
 from kvtop.analysis.hot_path import MIN_SELF_SHARE, HotPath
@@ -46,8 +48,7 @@ class Waiter(StrEnum):
     GOROUTINE = "goroutine"
 
 
-@dataclass(frozen=True)
-class Wait:
+class Wait(Struct, frozen=True):
     """A thread state, with the other party if that is known."""
 
     state: ThreadState
@@ -76,8 +77,7 @@ class Relation(StrEnum):
     """It was merely busy in the same time range."""
 
 
-@dataclass(frozen=True)
-class Blocker:
+class Blocker(Struct, frozen=True):
     """The activity of the thread that blocks the others."""
 
     wait: Wait
@@ -86,8 +86,7 @@ class Blocker:
     relation: Relation = Relation.CONCURRENT
 
 
-@dataclass(frozen=True)
-class NativeHotspot:
+class NativeHotspot(Struct, frozen=True):
     """The hottest function below an extension module, and its share of all CPU samples."""
 
     function: ExtensionFunction

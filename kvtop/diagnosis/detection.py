@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from msgspec import Struct
+
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.diagnosis.context import Context
@@ -14,8 +16,7 @@ from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.profile.frames import Frame
 
 
-@dataclass(frozen=True)
-class SlowClients:
+class SlowClients(Struct, frozen=True):
     """The statement that clients wait for slow responses."""
 
     latency_seconds: float | None

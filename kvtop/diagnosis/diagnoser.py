@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
 from math import ceil, inf
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.command.account import account_for_run
@@ -56,8 +58,7 @@ MAX_CACHED_SCOPES = 4
 """Enough for switching back and forth between a few time windows."""
 
 
-@dataclass
-class _ScopeCache:
+class _ScopeCache(Struct):
     """Everything that was computed for one scope."""
 
     rhythm: Rhythm

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from statistics import fmean
+
+from msgspec import Struct, field
 
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.wall_time.slices import majority, seconds_by
@@ -58,8 +60,7 @@ MIN_CORES_OF_ANY_CAUSE = 0.001
 _CAUSES_OF_RUN_QUEUE_DELAY = Kind.CPU_LIMIT, Kind.CPU_WAIT, Kind.STEAL
 
 
-@dataclass(frozen=True)
-class Result:
+class Result(Struct, frozen=True):
     """What the rules found. The detections are not ranked yet."""
 
     problems: tuple[Detection, ...]
@@ -67,8 +68,7 @@ class Result:
     evaluations: tuple[Evaluation, ...]
 
 
-@dataclass
-class _RuleRunner:
+class _RuleRunner(Struct):
     """Applies rules to a snapshot, and keeps the record of their checks."""
 
     snapshot: Snapshot

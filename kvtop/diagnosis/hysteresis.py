@@ -6,11 +6,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import fields, is_dataclass, replace
 from math import isclose
 
+from msgspec import Struct
+
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import HotPath
 from kvtop.diagnosis.bottleneck import INCUMBENT_ADVANTAGE
 from kvtop.diagnosis.detection import Detection
 from kvtop.profile.frames import FrameKind
+from kvtop.util.records import PartlyCompared
 
 RELATIVE_TOLERANCE = 0.1
 """A number that is shown is kept until the measurement differs from it by more than this."""
@@ -41,7 +44,7 @@ def _keep_evidence(shown: Detection | None, current: Detection) -> Detection:
 def _is_similar(old: object, new: object) -> bool:
     """Compare two values field by field, allowing numbers to differ a little.
 
-    Evidence of two different rules is never similar. Fields with ``compare=False`` are ignored.
+    Evidence of two different rules is never similar. Fields that equality ignores are ignored.
     """
     if type(old) is not type(new):
         return False
@@ -51,10 +54,14 @@ def _is_similar(old: object, new: object) -> bool:
         return _is_same_path(old, new)
     if isinstance(old, int | float) and isinstance(new, int | float):
         return isclose(old, new, rel_tol=RELATIVE_TOLERANCE)
-    if is_dataclass(old):
-        names = (field.name for field in fields(old) if field.compare)
-        return all(_is_similar(getattr(old, name), getattr(new, name)) for name in names)
-    return old == new
+    if isinstance(old, Struct):
+        ignored = old.incidental if isinstance(old, PartlyCompared) else ()
+        names = [name for name in old.__struct_fields__ if name not in ignored]
+    elif is_dataclass(old):
+        names = [field.name for field in fields(old) if field.compare]
+    else:
+        return old == new
+    return all(_is_similar(getattr(old, name), getattr(new, name)) for name in names)
 
 
 def _is_same_path(old: HotPath, new: HotPath) -> bool:

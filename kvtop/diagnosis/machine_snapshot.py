@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis import services
 from kvtop.analysis.app_frames import AppFunction, dominant_function, with_application_names
@@ -39,8 +41,7 @@ class ServiceName(NamedTuple):
         return cls(activity.service.name, activity.service.pid, activity.service.container)
 
 
-@dataclass(frozen=True)
-class MachineSnapshot:
+class MachineSnapshot(Struct, frozen=True, dict=True):
     """The measurements of one machine."""
 
     state: RunState

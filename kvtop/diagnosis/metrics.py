@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
 from functools import cached_property
 from statistics import fmean, median, mode
+
+from msgspec import Struct
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals, most_common_name
 from kvtop.analysis.wall_time.slices import Slice, concurrent_threads, total_seconds
@@ -27,8 +28,7 @@ def command_name(label: str) -> str:
     return label.partition("(")[0]
 
 
-@dataclass(frozen=True)
-class UpstreamCalls:
+class UpstreamCalls(Struct, frozen=True, dict=True):
     """The intervals in which a program waited for another server."""
 
     intervals: tuple[ProcessActivity, ...]
@@ -51,8 +51,7 @@ class UpstreamCalls:
         )
 
 
-@dataclass(frozen=True)
-class ProgramMetrics:
+class ProgramMetrics(Struct, frozen=True, dict=True):
     """The sum over one or more processes."""
 
     processes: tuple[ProcessTotals, ...]
@@ -248,8 +247,7 @@ class ProgramMetrics:
         return fmean(blocked) if blocked else 0.0
 
 
-@dataclass(frozen=True)
-class HostMetrics:
+class HostMetrics(Struct, frozen=True):
     """Means over the whole host."""
 
     intervals: Sequence[MachineActivity]

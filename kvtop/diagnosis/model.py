@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, StrEnum, auto
 
+from msgspec import Struct
+
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.command.parts import RunAccount, RunPart
 from kvtop.analysis.requests.cluster_stalls import Explanation
@@ -87,8 +89,7 @@ class LoadVerdict(Enum):
     """Its load, or a fault, has changed too recently to tell."""
 
 
-@dataclass(frozen=True)
-class Finding:
+class Finding(Struct, frozen=True):
     """One statement about a program. Each of its three texts is a single printable line."""
 
     rule_id: str

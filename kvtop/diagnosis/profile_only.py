@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from kvtop.analysis.function_tables import CpuFunctions, listed_functions
 from kvtop.analysis.hot_path import HotPath, hot_paths_for

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterable
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
@@ -122,10 +124,12 @@ def _lead_with_route(
     elif statement is not None:
         statement = replace(statement, note="")
     if context is not None and route.row.phase is Phase.BLOCKED:
-        context = replace(context, blocker=None)  # The row has it.
+        context = dataclasses.replace(context, blocker=None)  # The row has it.
     if context is not None and context.wait.state is ThreadState.UPSTREAM:
-        context = replace(context, waiters=1)
-    sentences += _evidence_sentences(replace(detection, context=context), of_rule, statement)
+        context = dataclasses.replace(context, waiters=1)
+    sentences += _evidence_sentences(
+        dataclasses.replace(detection, context=context), of_rule, statement
+    )
 
     advice = of_rule.recommendation, of_route.recommendation
     is_generic = isinstance(evidence, FallbackRule) and not names_task

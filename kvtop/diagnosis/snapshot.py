@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, replace
 from functools import cached_property
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
 from kvtop.analysis.hot_path import HotPathFinder, hot_paths_for
@@ -52,8 +54,7 @@ MAX_CHILD_COMMANDS = 3
 """More names would not fit into a headline."""
 
 
-@dataclass(frozen=True)
-class StackQueries:
+class StackQueries(Struct, frozen=True, dict=True):
     """Looks up functions in the stacks of a wall-time breakdown. Its caches outlive a snapshot."""
 
     timeline: Timeline
@@ -109,15 +110,14 @@ class StackQueries:
 
 
 def _with_calls(piece: Slice, calls: tuple[str, ...]) -> Slice:
-    return piece._replace(traits=piece.traits._replace(calls=calls))
+    return replace(piece, traits=replace(piece.traits, calls=calls))
 
 
 def _last_name(qualified_name: str) -> str:
     return qualified_name.rpartition(".")[2]
 
 
-@dataclass(frozen=True)
-class ShortLivedChildren:
+class ShortLivedChildren(Struct, frozen=True):
     """The child processes that exit too soon to have metrics of their own."""
 
     commands: tuple[str, ...]
@@ -128,8 +128,7 @@ class ShortLivedChildren:
     """The programs by their number of processes, whereas `commands` goes by CPU time."""
 
 
-@dataclass(frozen=True)
-class EventSamples:
+class EventSamples(Struct, frozen=True):
     """The samples of an event that is not time, such as page faults or cache misses."""
 
     event: str
@@ -139,8 +138,7 @@ class EventSamples:
     """With a runtime's function names where they are known."""
 
 
-@dataclass(frozen=True)
-class Snapshot:
+class Snapshot(Struct, frozen=True, dict=True):
     """The measurements of one time range."""
 
     program: ProgramMetrics

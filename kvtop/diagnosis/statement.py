@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
@@ -21,16 +22,14 @@ MIN_SAMPLES_FOR_SHARE = 20
 """With fewer, one stray sample moves a function's share by more than five points."""
 
 
-@dataclass(frozen=True)
-class Tables:
+class Tables(Struct, frozen=True):
     """The only source of function percentages. Each table is computed when it is first needed."""
 
     cpu: Callable[[], CpuFunctions]
     waits: Callable[[], Sequence[WaitFunction]]
 
 
-@dataclass(frozen=True)
-class Statement:
+class Statement(Struct, frozen=True):
     """The sentence that says where the time goes: a subject, a predicate and a share."""
 
     function: AppFunction | None

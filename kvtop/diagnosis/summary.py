@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import MAX_SELF_SHARE_OF_DISPATCHER, AppFunction, dominant_function
 from kvtop.analysis.cluster_health import ClusterCondition

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from copy import copy
-from dataclasses import dataclass, field
 from math import inf
 from typing import ClassVar, Self, TypeGuard, TypeVar
+
+from msgspec import Struct, field
 
 from kvtop.diagnosis.units import Unit
 
@@ -84,8 +85,7 @@ class Below(Threshold):
         return value < self.limit
 
 
-@dataclass(frozen=True)
-class Comparison:
+class Comparison(Struct, frozen=True):
     """A measured value that was compared with a threshold."""
 
     threshold: Threshold
@@ -93,16 +93,14 @@ class Comparison:
     passed: bool
 
 
-@dataclass(frozen=True)
-class Condition:
+class Condition(Struct, frozen=True):
     """A yes-or-no condition that was checked."""
 
     description: str
     passed: bool
 
 
-@dataclass
-class Evaluation:
+class Evaluation(Struct):
     """The record of one run of one rule.
 
     A rule makes every decision through these methods, so that ``--explain`` can show it.

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.analysis.interpreters import find_interpreter, has_named_functions
 from kvtop.analysis.native_work import recognize
@@ -25,8 +26,7 @@ MIN_JIT_SHARE = 0.5
 """Below this, the runtime's libraries take most of the time, and they have symbols."""
 
 
-@dataclass(frozen=True)
-class UnnamedCode:
+class UnnamedCode(Struct, frozen=True):
     """The best available name for code outside of application functions."""
 
     name: str

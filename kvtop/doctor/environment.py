@@ -11,8 +11,9 @@ import sys
 import sysconfig
 import tempfile
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from kvtop.doctor.check import Area, Check, ok
 from kvtop.doctor.perf import adapt_fix, perf_checks

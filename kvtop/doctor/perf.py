@@ -10,10 +10,11 @@ import shlex
 import shutil
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from errno import ENOSYS, EPERM
 from itertools import islice
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from kvtop.collectors.perf import errors as perf_errors
 from kvtop.collectors.perf.stack_quality import max_stack_depth

@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import os
 import sys
-from dataclasses import replace
 from typing import Any
+
+from msgspec.structs import replace
 
 from kvtop.doctor.check import Area, Check, ok
 from kvtop.linux.subprocesses import output_of

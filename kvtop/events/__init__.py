@@ -1,4 +1,4 @@
-"""The events that collectors emit and the run state consumes, as frozen dataclasses.
+"""The events that collectors emit and the run state consumes, as frozen Structs.
 
 Events are plain data, so they can be recorded and replayed. There is one module per
 subject; this package re-exports all of them except `kvtop.events.trace`.

@@ -5,14 +5,14 @@ Unless a field says otherwise, counts and seconds are the increase during the in
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
+
+from msgspec import Struct
 
 from kvtop.events.services import ServiceActivity
 
 
-@dataclass(frozen=True, slots=True)
-class ProcessUsage:
+class ProcessUsage(Struct, frozen=True):
     """The CPU and memory usage of a target, as top(1) would show it."""
 
     time: float
@@ -25,8 +25,7 @@ class ProcessUsage:
     status: str
 
 
-@dataclass(frozen=True, slots=True)
-class ThreadActivity:
+class ThreadActivity(Struct, frozen=True):
     """The scheduler statistics of one thread.
 
     The entry with ``tid`` 0 aggregates all threads that are not listed individually: those that
@@ -44,8 +43,7 @@ class ThreadActivity:
     """The mean number of live threads that this entry stands for."""
 
 
-@dataclass(frozen=True, slots=True)
-class CpuActivity:
+class CpuActivity(Struct, frozen=True):
     """The CPU time of a process, and the CPU quota of its cgroup."""
 
     user_seconds: float = 0.0
@@ -66,8 +64,7 @@ class MemoryLimit(StrEnum):
     """``RLIMIT_AS``, which ``ulimit -v`` sets."""
 
 
-@dataclass(frozen=True, slots=True)
-class MemoryActivity:
+class MemoryActivity(Struct, frozen=True):
     """The memory of a process, and the memory pressure in its cgroup."""
 
     rss: int = 0
@@ -81,8 +78,7 @@ class MemoryActivity:
     nearest_limit: MemoryLimit = MemoryLimit.HOST
 
 
-@dataclass(frozen=True, slots=True)
-class IoActivity:
+class IoActivity(Struct, frozen=True):
     """The reads, writes and file descriptors of a process. None means not readable."""
 
     calls: int | None = None
@@ -97,8 +93,7 @@ class IoActivity:
     """The soft ``RLIMIT_NOFILE``."""
 
 
-@dataclass(frozen=True, slots=True)
-class ChildActivity:
+class ChildActivity(Struct, frozen=True):
     """The child processes of a process."""
 
     started: int = 0
@@ -108,8 +103,7 @@ class ChildActivity:
     """The time in which the process had a child, estimated from polls while it was waiting."""
 
 
-@dataclass(frozen=True, slots=True)
-class InboundActivity:
+class InboundActivity(Struct, frozen=True):
     """A process in its role as a server, as far as its TCP sockets show."""
 
     polls: int = 0
@@ -126,8 +120,7 @@ class InboundActivity:
     """Connections that did not fit into the accept queue."""
 
 
-@dataclass(frozen=True, slots=True)
-class OutboundActivity:
+class OutboundActivity(Struct, frozen=True):
     """A process in its role as a client of other servers.
 
     A server is named ``ADDRESS:PORT``, or ``PROGRAM at ADDRESS:PORT`` if it runs on this host.
@@ -155,8 +148,7 @@ class OutboundActivity:
     """How many polls found a thread blocked on a connection to a server."""
 
 
-@dataclass(frozen=True, slots=True)
-class ProcessActivity:
+class ProcessActivity(Struct, frozen=True):
     """Everything that one process did in the ``interval`` seconds before ``time``."""
 
     time: float
@@ -189,8 +181,7 @@ class ProcessActivity:
         return sum(thread.run_queue_seconds for thread in self.threads) / self.interval
 
 
-@dataclass(frozen=True, slots=True)
-class MachineActivity:
+class MachineActivity(Struct, frozen=True):
     """The load on the whole machine in one interval. Rates are per second, and sizes in bytes.
 
     The fields from ``memory_total`` on are measured only if the machine itself is the target.
@@ -252,8 +243,7 @@ class MachineActivity:
         return max(0.0, self.busy_cores - self.system_cores - self.steal_cores)
 
 
-@dataclass(frozen=True, slots=True)
-class Overhead:
+class Overhead(Struct, frozen=True):
     """The resources that kvtop itself uses. Percentages are of one core."""
 
     time: float

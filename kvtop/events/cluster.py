@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
+
+from msgspec import Struct
 
 from kvtop.events.targets import Role
 
@@ -19,8 +20,7 @@ class NodeState(StrEnum):
     """The node does not respond. kvtop did not start it, so it cannot tell whether it is down."""
 
 
-@dataclass(frozen=True, slots=True)
-class NodeStatus:
+class NodeStatus(Struct, frozen=True):
     """The status that a Raft node reports, or what kvtop knows about one that is down or paused."""
 
     time: float
@@ -56,8 +56,7 @@ class NodeStatus:
     """Whether kvtop has planted a hotspot in the node. The diagnosis does not read this."""
 
 
-@dataclass(frozen=True, slots=True)
-class StressStats:
+class StressStats(Struct, frozen=True):
     """The totals of all stress clients in one interval. Latencies are of successful operations.
 
     With no ``clients``, the load is somebody else's, and it was measured at the server.

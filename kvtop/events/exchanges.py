@@ -6,9 +6,10 @@ change to it also applies to existing recordings.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.events.threads import ThreadInterval
 
@@ -81,8 +82,7 @@ class NamedThread(NamedTuple):
     name: str
 
 
-@dataclass(frozen=True)
-class RequestObservations:
+class RequestObservations(Struct, frozen=True, dict=True):
     """All that was seen of the slowest requests of one interval, and of some typical ones."""
 
     time: float

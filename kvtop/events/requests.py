@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal
 
+from msgspec import Struct
+
 from kvtop.events.threads import ThreadState
 from kvtop.util.histogram import Histogram
+from kvtop.util.records import PartlyCompared
 
 REQUEST_TRACER = "requests"
 """The name of the collector that measures requests in the kernel."""
@@ -90,8 +92,7 @@ STALL_NAMES: dict[StallKind, str] = {
 """As the store reports them, and as waterfalls show them."""
 
 
-@dataclass(frozen=True, slots=True)
-class Stall:
+class Stall(Struct, frozen=True):
     """A period in which a thread could not make progress. Stalls under 2 ms are not reported."""
 
     kind: StallKind
@@ -104,8 +105,7 @@ class Stall:
     """
 
 
-@dataclass(frozen=True, slots=True)
-class ClientRequest:
+class ClientRequest(Struct, frozen=True):
     """A request as its client saw it, including retries."""
 
     began: float
@@ -126,8 +126,7 @@ class ClientRequest:
         return self.ended - self.began
 
 
-@dataclass(frozen=True, slots=True)
-class LeaderBatch:
+class LeaderBatch(Struct, frozen=True):
     """The writes or reads that the leader accepted in one iteration of its event loop."""
 
     received_at: float
@@ -141,9 +140,10 @@ class LeaderBatch:
     """For each client: its port, and the numbers of its first and last request."""
 
 
-@dataclass(frozen=True, slots=True)
-class Hop:
+class Hop(PartlyCompared, frozen=True):
     """A server that was called on behalf of a request."""
+
+    incidental = ("address",)
 
     server: str
     """The name of its process, or its address if the process is unknown."""
@@ -151,12 +151,11 @@ class Hop:
     """0 if it is on another machine, or was not followed."""
     request: str = ""
     """The route, command or query of the call; empty if the protocol is unknown."""
-    address: str = field(default="", compare=False)
+    address: str = ""
     """Its TCP address. Unlike the process, this is known before the server is followed."""
 
 
-@dataclass(frozen=True, slots=True)
-class RequestTrace:
+class RequestTrace(Struct, frozen=True):
     """The slowest requests of one second, plus a few typical ones, as one process saw them."""
 
     time: float
@@ -166,8 +165,7 @@ class RequestTrace:
     stalls: tuple[Stall, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class RouteStats:
+class RouteStats(Struct, frozen=True):
     """The requests with one route, command or query in one interval."""
 
     name: str
@@ -194,8 +192,7 @@ class RouteStats:
         return sum(count for _, count in self.latencies)
 
 
-@dataclass(frozen=True, slots=True)
-class ServedRequests:
+class ServedRequests(Struct, frozen=True):
     """The requests that the targets served in one interval."""
 
     time: float

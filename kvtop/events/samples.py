@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
+
+from msgspec import Struct
 
 ENOUGH_SAMPLES = 200
 """The fewest samples to draw conclusions from: 30% of 200 has a 95% interval of ±6 points."""
@@ -42,8 +43,7 @@ def is_cpu_time(event: str) -> bool:
 class StackSample(NamedTuple):
     """One sample: which thread was observed, when, and with which stack.
 
-    This is a tuple because samples are created by the thousand, and a frozen dataclass takes four
-    times as long to construct.
+    It is a tuple so that samples sort by time.
     """
 
     time: float
@@ -57,15 +57,13 @@ class StackSample(NamedTuple):
     """An ID in the run's `kvtop.profile.stacks.StackTable`."""
 
 
-@dataclass(frozen=True, slots=True)
-class SampleBatch:
+class SampleBatch(Struct, frozen=True):
     """On-CPU samples from ``perf record``."""
 
     samples: tuple[StackSample, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class RuntimeSampleBatch:
+class RuntimeSampleBatch(Struct, frozen=True):
     """Stacks reported by a language runtime (Python, Java, Node.js, Go) rather than by perf.
 
     A sample's ``period`` is the nanoseconds of the thread's time that it stands for. Sampling rates
@@ -75,8 +73,7 @@ class RuntimeSampleBatch:
     samples: tuple[StackSample, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class WaitBatch:
+class WaitBatch(Struct, frozen=True):
     """Native stacks of blocked threads. Each stands for ``period`` nanoseconds up to ``time``.
 
     A long wait is reported in several consecutive samples.
@@ -85,8 +82,7 @@ class WaitBatch:
     samples: tuple[StackSample, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class UpstreamBatch:
+class UpstreamBatch(Struct, frozen=True):
     """Samples of the servers that the targets wait for, from perf and from runtimes."""
 
     samples: tuple[StackSample, ...]
@@ -115,8 +111,7 @@ class StackIssueKind(StrEnum):
         return {"broken": "cut stacks", "unresolved": "no name"}.get(self.value, self.value)
 
 
-@dataclass(frozen=True, slots=True)
-class StackIssue:
+class StackIssue(Struct, frozen=True):
     """One kind of stack quality problem that one binary or library causes."""
 
     kind: StackIssueKind
@@ -130,8 +125,7 @@ class StackIssue:
     """The runtime that generated the code, if ``object`` is a perf map."""
 
 
-@dataclass(frozen=True, slots=True)
-class PipelineStats:
+class PipelineStats(Struct, frozen=True):
     """The state of perf's sample stream. Counts are cumulative since the stream started."""
 
     time: float
@@ -168,8 +162,7 @@ class PipelineStats:
         return f"every {self.period:,}" if self.period else f"{self.frequency} Hz"
 
 
-@dataclass(frozen=True, slots=True)
-class CounterReading:
+class CounterReading(Struct, frozen=True):
     """How often a perf event occurred for one target in one interval."""
 
     time: float

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 MACHINE_COLLECTOR = "machine"
 """The collector that measures services. Its status says what this user may not see."""
 
 
-@dataclass(frozen=True, slots=True)
-class Service:
+class Service(Struct, frozen=True):
     """A main process with its workers and helpers. Every process belongs to exactly one service.
 
     Strings are sanitized and redacted.
@@ -34,8 +33,7 @@ class Service:
     """Of the main process, in seconds since boot. It tells apart the users of one PID."""
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceActivity:
+class ServiceActivity(Struct, frozen=True):
     """What a service used in one interval. Rates are per second, and sizes are in bytes."""
 
     service: Service

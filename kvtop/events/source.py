@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 
-@dataclass(frozen=True, slots=True)
-class InlinedPath:
+class InlinedPath(Struct, frozen=True):
     """The samples of a native function that fell into one chain of inlined functions."""
 
     callee: str
@@ -19,8 +18,7 @@ class InlinedPath:
     samples: int
 
 
-@dataclass(frozen=True, slots=True)
-class FunctionLocation:
+class FunctionLocation(Struct, frozen=True):
     """The hottest line of a native function, or its first line until the hottest is known."""
 
     time: float
@@ -33,8 +31,7 @@ class FunctionLocation:
     inlined: tuple[InlinedPath, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class WaitSite:
+class WaitSite(Struct, frozen=True):
     """The line at which a native function calls another, on the stack of a blocked thread."""
 
     time: float
@@ -48,8 +45,7 @@ class WaitSite:
     """How many source lines the whole function spans; 0 if unknown."""
 
 
-@dataclass(frozen=True, slots=True)
-class FunctionSource:
+class FunctionSource(Struct, frozen=True):
     """The source text of a function at the time of recording."""
 
     time: float
@@ -60,8 +56,7 @@ class FunctionSource:
     lines: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class SourceExcerpt:
+class SourceExcerpt(Struct, frozen=True):
     """The parts of a source file that sampled stacks refer to."""
 
     time: float

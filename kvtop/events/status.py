@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
+
+from msgspec import Struct
 
 TARGETS = "targets"
 """The name of the collector that follows the targets. It is degraded if some are left out."""
@@ -30,8 +31,7 @@ class MarkerKind(StrEnum):
     HOTSPOT_REMOVED = "hotspot removed"
 
 
-@dataclass(frozen=True, slots=True)
-class Marker:
+class Marker(Struct, frozen=True):
     """Something that happened at one moment, shown on charts and in the timeline."""
 
     time: float
@@ -43,8 +43,7 @@ class Marker:
     """The name of the fatal signal, if this is the unexpected exit of a child process."""
 
 
-@dataclass(frozen=True, slots=True)
-class LogLine:
+class LogLine(Struct, frozen=True):
     """A line of output from a target or from kvtop."""
 
     time: float
@@ -63,8 +62,7 @@ class Health(StrEnum):
     UNAVAILABLE = "unavailable"
 
 
-@dataclass(frozen=True, slots=True)
-class CollectorStatus:
+class CollectorStatus(Struct, frozen=True):
     """The health of a collector."""
 
     time: float

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
+
+from msgspec import Struct
 
 
 class Role(StrEnum):
@@ -27,8 +28,7 @@ class PythonFrames(StrEnum):
     OFF = "off"
 
 
-@dataclass(frozen=True, slots=True)
-class Target:
+class Target(Struct, frozen=True):
     """A profiled process."""
 
     label: str
@@ -47,8 +47,7 @@ class Target:
     """Whether it descends from a selected process, and was running before kvtop attached."""
 
 
-@dataclass(frozen=True, slots=True)
-class TargetsChanged:
+class TargetsChanged(Struct, frozen=True):
     """The complete set of live targets, sent after a start, exit, restart or election."""
 
     time: float
@@ -61,8 +60,7 @@ class TargetsChanged:
         return {target.executable: target.started_as for target in linked}
 
 
-@dataclass(frozen=True, slots=True)
-class CommandExit:
+class CommandExit(Struct, frozen=True):
     """The end of the command that kvtop started. There is none if kvtop stopped the command.
 
     The CPU times are those that time(1) reports: of the command, and of all descendants that were

@@ -5,8 +5,9 @@ They carry no stacks. A stack sample belongs to the interval of its thread that 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
+
+from msgspec import Struct
 
 OTHER_THREADS = 0
 """The pseudo TID that stands for those threads of a process that are not told apart."""
@@ -97,37 +98,32 @@ class Precision(StrEnum):
     """The thread was seen in this state at the interval's end, which stands for all of it."""
 
 
-@dataclass(frozen=True, slots=True)
-class OnFutex:
+class OnFutex(Struct, frozen=True):
     """A wait on a lock, a condition variable or a semaphore."""
 
     address: int
 
 
-@dataclass(frozen=True, slots=True)
-class OnSocket:
+class OnSocket(Struct, frozen=True):
     """A wait on a connection that the process opened."""
 
     peer: str
     """``ADDRESS:PORT`` or a path, preceded by ``PROGRAM at`` if that is known."""
 
 
-@dataclass(frozen=True, slots=True)
-class OnFile:
+class OnFile(Struct, frozen=True):
     """A wait on a file, a pipe or a terminal."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class OnChild:
+class OnChild(Struct, frozen=True):
     """A wait for a child process."""
 
     pid: int
 
 
-@dataclass(frozen=True, slots=True)
-class OnTimer:
+class OnTimer(Struct, frozen=True):
     """A sleep."""
 
     seconds: float
@@ -137,8 +133,7 @@ class OnTimer:
 WaitObject = OnFutex | OnSocket | OnFile | OnChild | OnTimer
 
 
-@dataclass(frozen=True, slots=True)
-class ThreadInterval:
+class ThreadInterval(Struct, frozen=True):
     """A thread spent ``seconds`` of the time from ``start`` to ``end`` in one state.
 
     That is all of the time, unless the thread changed its state too often to report each change.
@@ -161,8 +156,7 @@ class ThreadInterval:
     """The longest single wait for a CPU, in a traced, runnable interval."""
 
 
-@dataclass(frozen=True, slots=True)
-class ThreadStart:
+class ThreadStart(Struct, frozen=True):
     """A thread was created, or was found alive. It is a process if ``tid`` equals ``pid``."""
 
     time: float
@@ -173,8 +167,7 @@ class ThreadStart:
     """The thread that called clone(2), or 0 if that was not seen."""
 
 
-@dataclass(frozen=True, slots=True)
-class ThreadRename:
+class ThreadRename(Struct, frozen=True):
     """A thread changed its name, or its process called execve(2)."""
 
     time: float
@@ -185,8 +178,7 @@ class ThreadRename:
     """The redacted command line after execve(2), if it could be read."""
 
 
-@dataclass(frozen=True, slots=True)
-class ThreadExit:
+class ThreadExit(Struct, frozen=True):
     """A thread ended."""
 
     time: float
@@ -199,8 +191,7 @@ class ThreadExit:
 LifeEvent = ThreadStart | ThreadRename | ThreadExit
 
 
-@dataclass(frozen=True, slots=True)
-class ThreadObservations:
+class ThreadObservations(Struct, frozen=True):
     """What one collector has seen of some threads since its previous report."""
 
     time: float

@@ -6,8 +6,9 @@ replaces the previous one.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
+
+from msgspec import Struct
 
 
 class TraceView(StrEnum):
@@ -25,8 +26,7 @@ class TraceView(StrEnum):
         return self is not TraceView.RUN_QUEUE
 
 
-@dataclass(frozen=True, slots=True)
-class TraceCoverage:
+class TraceCoverage(Struct, frozen=True):
     """How much was traced for a reading. To limit its overhead, perf traces intermittently."""
 
     time: float
@@ -44,8 +44,7 @@ class TraceCoverage:
         return value / self.seconds if self.seconds > 0 else None
 
 
-@dataclass(frozen=True, slots=True)
-class Latency:
+class Latency(Struct, frozen=True):
     """The durations of a set of operations."""
 
     count: int
@@ -56,8 +55,7 @@ class Latency:
     longest: float | None
 
 
-@dataclass(frozen=True, slots=True)
-class SyscallRow:
+class SyscallRow(Struct, frozen=True):
     """The calls of one thread to one system call on one file."""
 
     pid: int
@@ -71,8 +69,7 @@ class SyscallRow:
     """The number of failures by errno name, such as EAGAIN."""
 
 
-@dataclass(frozen=True, slots=True)
-class LockRow:
+class LockRow(Struct, frozen=True):
     """The waits of one process for one kind of lock at one call site."""
 
     kind: str
@@ -84,8 +81,7 @@ class LockRow:
     waits: Latency
 
 
-@dataclass(frozen=True, slots=True)
-class QueueRow:
+class QueueRow(Struct, frozen=True):
     """The time that one thread spent on the run queue."""
 
     pid: int
@@ -102,8 +98,7 @@ class QueueRow:
     """The length of the period that the other fields cover."""
 
 
-@dataclass(frozen=True, slots=True)
-class BlockRow:
+class BlockRow(Struct, frozen=True):
     """The requests of one kind to one block device, timed from issue to completion."""
 
     device: str
@@ -117,8 +112,7 @@ class BlockRow:
     """A histogram: (N, requests that took 2**N to 2**(N+1) microseconds)."""
 
 
-@dataclass(frozen=True, slots=True)
-class MemoryRow:
+class MemoryRow(Struct, frozen=True):
     """The sampled memory accesses of one function that one level of the hierarchy served."""
 
     share: float
@@ -132,8 +126,7 @@ class MemoryRow:
 Row = SyscallRow | LockRow | QueueRow | BlockRow | MemoryRow
 
 
-@dataclass(frozen=True, slots=True)
-class TraceReading:
+class TraceReading(Struct, frozen=True):
     """The current table of one trace view."""
 
     view: TraceView

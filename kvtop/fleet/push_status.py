@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 
-@dataclass(frozen=True, slots=True)
-class PushStatus:
+class PushStatus(Struct, frozen=True):
     """The state of the delivery. Failures and losses are counted since kvtop started."""
 
     failures: int

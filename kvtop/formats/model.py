@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from kvtop.config.settings import UsageError
 from kvtop.events import ON_CPU, StackSample, is_cpu_time
@@ -31,24 +32,21 @@ class ProfileError(UsageError):
     """A profile cannot be opened. The message says why, and what to do."""
 
 
-@dataclass(kw_only=True)
-class RecordedProfile(Profile):
+class RecordedProfile(Profile, kw_only=True):
     """The profile of a kvtop recording, with the run that other profiles can be queried from."""
 
     recording: Recording
     state: RunState
 
 
-@dataclass(frozen=True, slots=True)
-class WriteOptions:
+class WriteOptions(Struct, frozen=True):
     """Selects how a profile is written."""
 
     split: Split = Split.COMMAND
     view: SvgView = DEFAULT_VIEW
 
 
-@dataclass(frozen=True, slots=True)
-class ReadOptions:
+class ReadOptions(Struct, frozen=True):
     """Selects what is read from a profile."""
 
     format: Format | None = None

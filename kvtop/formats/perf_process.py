@@ -17,9 +17,10 @@ import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from functools import partial
-from typing import IO, NamedTuple
+from typing import IO
+
+from msgspec import Struct
 
 from kvtop.collectors.perf.errors import perf_missing
 from kvtop.formats.model import ProfileError
@@ -41,7 +42,7 @@ _MAX_STDERR_BYTES = 1 << 16
 _NOGROUP = 65534
 
 
-class PerfUser(NamedTuple):
+class PerfUser(Struct, frozen=True):
     """The account that perf runs as."""
 
     uid: int
@@ -59,8 +60,7 @@ class PerfUser(NamedTuple):
         return cls(uid, entry.pw_gid, entry.pw_dir)
 
 
-@dataclass(frozen=True)
-class PerfData:
+class PerfData(Struct, frozen=True):
     """An open perf.data file. perf gets the descriptor, so the file cannot be swapped."""
 
     file: IO[bytes]

@@ -6,10 +6,10 @@ import gzip
 import io
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.events import WALL_CLOCK
 from kvtop.formats import pprof_pb2
@@ -49,7 +49,7 @@ class InvalidPprofError(ValueError):
     """The file is not a pprof profile, is damaged, or lacks the requested sample type."""
 
 
-class _Column(NamedTuple):
+class _Column(Struct, frozen=True):
     """One sample type, and its value for each stack."""
 
     type: str
@@ -288,7 +288,7 @@ def _compile(pattern: str) -> UserPattern:
     return UserPattern(pattern)
 
 
-class _LocationFrames(NamedTuple):
+class _LocationFrames(Struct, frozen=True):
     """The frames at one address: a function, followed by the functions inlined into it."""
 
     frames: list[int]

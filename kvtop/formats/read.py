@@ -8,9 +8,11 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop import __version__
 from kvtop.formats.detect import (
@@ -110,8 +112,7 @@ def _difference_note(profile: Profile) -> str:
     return f"its weights are differences: {more} more, {less} less"
 
 
-@dataclass(frozen=True, slots=True)
-class _Input:
+class _Input(Struct, frozen=True):
     """An open profile, decompressed and decoded, whose first bytes have been read."""
 
     name: str

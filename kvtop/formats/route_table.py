@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
 from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import MIN_SHARE_TO_EXAMINE, FunctionFinder
@@ -35,8 +37,7 @@ _MIN_SHARE_OF_ONLY_FUNCTION = 0.9
 """A function with this much of a row's CPU time is the row, and not a part of it."""
 
 
-@dataclass(frozen=True)
-class TableLine:
+class TableLine(Struct, frozen=True):
     """A row of the table, or a part of one. Its texts come from the target, and are unsanitized."""
 
     key: Hashable
@@ -61,8 +62,7 @@ class LineCells(NamedTuple):
     location: str
 
 
-@dataclass(frozen=True)
-class ShownTable:
+class ShownTable(Struct, frozen=True):
     """A route's table as it is shown. Its rows add up to its total."""
 
     rows: tuple[TableLine, ...]
@@ -92,8 +92,7 @@ class ShownTable:
                 yield part, LineCells("", "", "", title, _location(part))
 
 
-@dataclass(frozen=True, slots=True)
-class TableOfRoute:
+class TableOfRoute(Struct, frozen=True):
     """Where the time of one of the main routes goes."""
 
     name: str

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.routes import Route, Traffic, whole_route
 from kvtop.diagnosis.model import Finding
@@ -20,8 +22,7 @@ _MIN_SHARE_OF_MAIN_ROUTE = 0.1
 _MIN_ERROR_SHARE_SHOWN = 0.001
 
 
-@dataclass(frozen=True, slots=True)
-class RouteRow:
+class RouteRow(Struct, frozen=True):
     """One line of a table of routes. The fields are those of `Route`, and keys of ``--json``.
 
     A value is None where it would mislead: the duration of a long poll is not a latency, and

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
-from dataclasses import replace
 from math import inf, nextafter
+
+from msgspec.structs import replace
 
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.events import TASKS, WALL_CLOCK

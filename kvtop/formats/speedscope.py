@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any
+
+from msgspec import Struct
 
 from kvtop.formats.detect import MALFORMED_DATA_ERRORS, UNSUPPORTED_JSON_MESSAGE
 from kvtop.profile.frames import (
@@ -82,7 +84,7 @@ class _UnbalancedEventsError(ValueError):
     """Frames are not closed in the reverse order of opening, as some dotnet-trace versions did."""
 
 
-class _NamedCounts(NamedTuple):
+class _NamedCounts(Struct, frozen=True):
     """One of the profiles in a file."""
 
     name: str

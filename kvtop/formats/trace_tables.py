@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from kvtop.events.trace import (
     BlockRow,
@@ -24,8 +25,7 @@ ProcessNamer = Callable[[int, str], str]
 """Returns the label of a process, given its PID and command name."""
 
 
-@dataclass(slots=True)
-class TraceLine:
+class TraceLine(Struct):
     """The sum of the rows that have the same texts in the grouping columns.
 
     Times are in seconds, except for memory accesses, owner ``total`` is a percentage.
@@ -148,8 +148,7 @@ METRICS: dict[str, Metric] = {
 _TIMES = {"total": "total", "average": "mean", "longest": "max"}
 
 
-@dataclass(frozen=True, slots=True)
-class TraceLayout:
+class TraceLayout(Struct, frozen=True):
     """The layout of one trace view.
 
     ``groupings`` are the sets of text columns to merge rows by, and ``metrics`` maps keys of

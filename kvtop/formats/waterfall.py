@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import replace
-from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
@@ -39,7 +40,7 @@ _DURATION_WIDTH = 6
 _COLUMN_GAPS = 3
 
 
-class Bar(NamedTuple):
+class Bar(Struct, frozen=True):
     """One row of the waterfall: a stage, or a cause of delay within the stage above it."""
 
     name: str
@@ -148,7 +149,7 @@ def wrapped(rows: Sequence[Bar], width: int) -> list[Bar]:
         else:
             caption = f"{bar.name}  {bar.label}".rstrip()
             result.append(Bar(caption, "", 0.0, (), bar.is_cause, is_text=True))
-            result.append(bar._replace(name="", label=""))
+            result.append(replace(bar, name="", label=""))
     return result
 
 

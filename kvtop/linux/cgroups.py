@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.linux.procfs import proc_lines
 
@@ -16,8 +16,7 @@ _MEMORY_FULL_SHARE = 0.9
 """The kernel reclaims pages in batches, so a cgroup at its limit hovers slightly below it."""
 
 
-@dataclass(frozen=True, slots=True)
-class CpuLimit:
+class CpuLimit(Struct, frozen=True):
     """The CPU quota of a cgroup, and how long it has been throttled."""
 
     cpus: float
@@ -51,7 +50,7 @@ def _cgroup_directories(pid: int, controller: str) -> Iterator[Path]:
             yield Path(hierarchy.mount_point) / group
 
 
-class _Hierarchy(NamedTuple):
+class _Hierarchy(Struct, frozen=True):
     """A mounted cgroup hierarchy. In version 2, ``controller`` is empty: it has them all."""
 
     controller: str

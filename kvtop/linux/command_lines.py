@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from threading import Thread
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.linux.owners import user_of
 from kvtop.linux.procfs import arguments
@@ -24,7 +25,7 @@ _MAX_ARGUMENTS = 1024
 """A program's name, its main class and its options come earlier. A process may have 65,000."""
 
 
-class _StuckRead(NamedTuple):
+class _StuckRead(Struct, frozen=True):
     thread: Thread
     user: int | None
 

@@ -23,10 +23,12 @@ import time
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
 
-import kvtop
+from msgspec import Struct
+from msgspec.structs import replace
+
 from kvtop.linux import scheduling
 from kvtop.linux.credentials import NOBODY, Credentials, parse_credentials, without_gains_from_exec
 from kvtop.linux.gateway_worker import MAX_MESSAGE_BYTES, Operation, Request
@@ -38,7 +40,7 @@ _MAX_REMEMBERED_PROCESSES = 65_536  # twice the default pid_max; about 30 MB
 _START_TIME_FIELD = 19  # in /proc/PID/stat, counted from the field after the name
 
 
-class TargetContext(NamedTuple):
+class TargetContext(Struct, frozen=True):
     """Who a process is, and how its view of the system relates to kvtop's."""
 
     credentials: Credentials
@@ -158,7 +160,7 @@ def _send_request(pid: int, request: Request) -> int:
 # Contexts
 
 
-class _Sighting(NamedTuple):
+class _Sighting(Struct, frozen=True):
     """What /proc says about a process at one moment."""
 
     context: TargetContext
@@ -195,7 +197,7 @@ class _History:
             earlier = self._weakest.get(pid)
             if earlier is not None and not self._gains_nothing(earlier, sighting):
                 self._weakest.move_to_end(pid)
-                return sighting.context._replace(credentials=NOBODY)
+                return replace(sighting.context, credentials=NOBODY)
             self._store(pid, sighting)
             if is_our_root_command:
                 self._started_by_us.add(pid)
@@ -211,7 +213,7 @@ class _History:
             # A root process may become any user just before it exits, so its last credentials prove
             # nothing. The exception is a command that kvtop started: the user chose to run that.
             if sighting.context.credentials.uid == 0 and pid not in self._started_by_us:
-                return sighting.context._replace(credentials=NOBODY)
+                return replace(sighting.context, credentials=NOBODY)
             return sighting.context
 
     @staticmethod
@@ -367,10 +369,12 @@ def _timeout_error() -> TimeoutError:
 def isolated_python_command(module: str) -> list[str]:
     """Return a command line that runs ``main()`` of a kvtop module in a bare interpreter.
 
-    It loads no site-packages.
+    It runs none of the start-up code in site-packages, and of other packages it can count only on
+    msgspec, which kvtop's events need.
     """
-    location = str(Path(kvtop.__file__).parents[1])
-    code = f"import sys; sys.path.append({location!r}); from {module} import main; main()"
+    specs = filter(None, map(find_spec, ("kvtop", "msgspec")))
+    locations = [str(Path(spec.origin).parents[1]) for spec in specs if spec.origin]
+    code = f"import sys; sys.path += {locations!r}; from {module} import main; main()"
     return [sys.executable, "-I", "-S", "-c", code]
 
 

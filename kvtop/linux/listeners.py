@@ -10,14 +10,15 @@ from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple
+
+from msgspec import Struct
 
 _LISTEN = b"0A"
 MAX_LISTENERS = 16_384
 """For each of IPv4 and IPv6. Reading so many takes about 0.1 s, and anybody can open millions."""
 
 
-class ListeningSocket(NamedTuple):
+class ListeningSocket(Struct, frozen=True):
     """The address on which a socket accepts connections, and the user who created it."""
 
     address: IPv4Address | IPv6Address

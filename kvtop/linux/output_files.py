@@ -24,10 +24,11 @@ import pwd
 import stat
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import BinaryIO
+
+from msgspec import Struct
 
 ROOT_STATE_DIRECTORY = Path("/var/lib/kvtop")
 """Stays root's under sudo, because a system service may record into it as well."""
@@ -45,7 +46,7 @@ class UnsafePathError(PermissionError):
         super().__init__(errno.EACCES, reason, str(path))
 
 
-class User(NamedTuple):
+class User(Struct, frozen=True):
     """The user and group that own a file."""
 
     uid: int
@@ -273,8 +274,7 @@ def _shared_directory_error(path: Path, shared: Path) -> UnsafePathError:
 # --- Path resolution -----------------------------------------------------------------------------
 
 
-@dataclass(frozen=True)
-class _PathEnd:
+class _PathEnd(Struct, frozen=True):
     """The last component of a path, in the open directory that the others lead to."""
 
     path: Path

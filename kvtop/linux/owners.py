@@ -10,8 +10,8 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass, field
-from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from kvtop.linux.credentials import user_who_gained_privileges
 from kvtop.linux.procfs import live_task, proc_bytes, proc_link, proc_text, read_stat
@@ -21,7 +21,7 @@ _USERS_PER_SEARCH = 4
 """So many users can each use up their time in `within_budget`."""
 
 
-class Owner(NamedTuple):
+class Owner(Struct, frozen=True):
     """Whose data a process may hold. The same user ID in another container is somebody else."""
 
     uids: frozenset[int]
@@ -78,15 +78,14 @@ def _pid_namespace(pid: int) -> str:
     return proc_link(f"{live_task(pid)}/ns/pid")
 
 
-class _Account(NamedTuple):
+class _Account(Struct, frozen=True):
     """What stays of an owner after a restart, which gives a container a new namespace."""
 
     user: int
     is_in_container: bool
 
 
-@dataclass(slots=True)
-class FirstOwners:
+class FirstOwners(Struct):
     """Ties each name or port to those who had it first. Anybody can take it during a restart."""
 
     _accounts: dict[str, set[_Account]] = field(default_factory=dict)

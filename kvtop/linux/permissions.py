@@ -36,7 +36,7 @@ _ATTR_BYTES = 112
 _DISABLED, _EXCLUDE_KERNEL, _EXCLUDE_HV = 1 << 0, 1 << 5, 1 << 6
 _TASK_CLOCK_ATTR = struct.pack(
     "=IIQ24xQ",
-    1,  # type: PERF_TYPE_SOFTWARE
+    1,  # the type: PERF_TYPE_SOFTWARE
     _ATTR_BYTES,
     1,  # config: PERF_COUNT_SW_TASK_CLOCK
     _DISABLED | _EXCLUDE_KERNEL | _EXCLUDE_HV,

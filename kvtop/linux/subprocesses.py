@@ -18,11 +18,12 @@ import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from io import FileIO
 from pathlib import Path
 from typing import Self
+
+from msgspec import Struct
 
 from kvtop.linux import scheduling, tracefs
 from kvtop.linux.confined import MAX_ADDRESS_SPACE_BYTES
@@ -42,8 +43,7 @@ PIPE_SIZE = 1 << 20
 """The largest pipe that an ordinary user may ask for by default (pipe(7), pipe-max-size)."""
 
 
-@dataclass(frozen=True, slots=True)
-class Confinement:
+class Confinement(Struct, frozen=True):
     """How to run a program that parses what a target controls."""
 
     credentials: Credentials

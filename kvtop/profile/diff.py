@@ -6,8 +6,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
 from typing import Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable
@@ -28,8 +30,7 @@ that became faster overall shows less of everything.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class Side:
+class Side(Struct, frozen=True):
     """One side of a comparison: its sample counts by stack, and the seconds that they cover."""
 
     counts: Mapping[int, int]
@@ -41,8 +42,7 @@ class Side:
         return sum(self.counts.values())
 
 
-@dataclass(frozen=True, slots=True)
-class Noise:
+class Noise(Struct, frozen=True):
     """How much the weights vary by chance, and how sure a change must be."""
 
     samples_per_weight: float
@@ -59,8 +59,7 @@ COUNTING_NOISE = Noise(1.0)
 UNKNOWN_NOISE = Noise(0.0)
 
 
-@dataclass(frozen=True, slots=True)
-class Change:
+class Change(Struct, frozen=True):
     """A value before and after, as sample counts and as normalized rates."""
 
     before: int

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import lru_cache
+
+from msgspec import Struct
+from msgspec.structs import force_setattr, replace
 
 from kvtop.profile.cython import source_name
 from kvtop.profile.demangle import CLONE_SUFFIX, MANGLED_PREFIXES, demangle
@@ -40,8 +42,7 @@ FRAME_KINDS_BY_NAME = {kind.name.lower(): kind for kind in FrameKind}
 """The kinds as files spell them."""
 
 
-@dataclass(frozen=True, slots=True)
-class Frame:
+class Frame(Struct, frozen=True):
     """A function on a stack. Equal frames are merged in every view.
 
     All strings are sanitized, so they are safe to display.
@@ -69,7 +70,7 @@ class Frame:
 
     def __post_init__(self) -> None:
         if self.language not in LANGUAGES:
-            object.__setattr__(self, "language", _infer_language(self))
+            force_setattr(self, "language", _infer_language(self))
 
     @property
     def language_to_store(self) -> tuple[str, ...]:

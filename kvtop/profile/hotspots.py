@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, TypeVar
+
+from msgspec import Struct
 
 from kvtop.profile.frames import Frame
 from kvtop.profile.model import Profile
@@ -20,7 +21,7 @@ _MIN_SYSTEM_CALL_SHARE = 0.03  # below it, a system call is not worth mentioning
 Tag = TypeVar("Tag")
 
 
-class Hotspot(NamedTuple):
+class Hotspot(Struct, frozen=True):
     """A function and its weights, in the unit of the stack counts."""
 
     frame_id: int
@@ -87,8 +88,7 @@ def _pids_in_ring(ring: SampleRing, frame: Frame, selection: SampleFilter) -> se
     return pids
 
 
-@dataclass(frozen=True)
-class StackTags(Generic[Tag]):
+class StackTags(Struct, Generic[Tag], frozen=True):
     """The tags of all frames of a stack."""
 
     tags: frozenset[Tag]
@@ -96,8 +96,7 @@ class StackTags(Generic[Tag]):
     """Whether the stack ends before the function in which its thread started."""
 
 
-@dataclass(frozen=True)
-class _StackTagger(Generic[Tag]):
+class _StackTagger(Struct, Generic[Tag], frozen=True):
     tags_of: Callable[[Frame], frozenset[Tag]]
 
     def __call__(self, table: StackTable, stack: int) -> StackTags[Tag]:

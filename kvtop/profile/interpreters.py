@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from functools import lru_cache
+
+from msgspec import Struct
 
 from kvtop.events import StackIssue
 from kvtop.profile.languages import LANGUAGES
 
 
-@dataclass(frozen=True)
-class Interpreter:
+class Interpreter(Struct, frozen=True):
     """An interpreter. Debug symbols would name only its own functions, and not the program's."""
 
     language: str

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.profile.lazy_tree import LazyTree
 from kvtop.profile.tree import ROOT
@@ -18,8 +19,7 @@ class Box(NamedTuple):
     x1: float
 
 
-@dataclass(frozen=True, slots=True)
-class Layout:
+class Layout(Struct, frozen=True):
     """The boxes of a flamegraph by row, each row from left to right."""
 
     rows: tuple[tuple[Box, ...], ...]

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 
-@dataclass(frozen=True, slots=True)
-class Instruction:
+class Instruction(Struct, frozen=True):
     """A machine instruction and its samples.
 
     ``file`` is empty and ``line`` is 0 if the debug info has no source location for it.
@@ -20,8 +20,7 @@ class Instruction:
     line: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class SourceFile:
+class SourceFile(Struct, frozen=True):
     """A source file with sample counts by line number. Lines are numbered from 1."""
 
     name: str
@@ -42,8 +41,7 @@ class SourceFile:
         return sum(self.samples.values())
 
 
-@dataclass(frozen=True, slots=True)
-class Listing:
+class Listing(Struct, frozen=True):
     """A function's source and machine code, annotated with samples."""
 
     samples: int = 0

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Hashable, Iterable, Set
-from dataclasses import replace
 from functools import partial
+
+from msgspec.structs import replace
 
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind, unsymbolized_address
 from kvtop.profile.stacks import StackTable

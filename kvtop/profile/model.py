@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Set
-from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property
 from typing import Self
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from kvtop.profile.differences import is_difference, split_by_sign
 from kvtop.profile.ring import Origin
@@ -18,8 +20,7 @@ _MIN_SAMPLING_PERIOD_NS = 100_000
 """That of 10 kHz. Real counts have rare stacks, so if no weight is smaller, they are periods."""
 
 
-@dataclass(frozen=True, slots=True)
-class ProfileMeta:
+class ProfileMeta(Struct, frozen=True):
     """Describes a profile, for the title and footer. Empty fields are omitted.
 
     The strings may be untrusted; writers sanitize them.
@@ -69,8 +70,7 @@ CountsByThread = dict[Origin, dict[int, int]]
 """For each thread, the weight of each stack ID."""
 
 
-@dataclass(frozen=True, slots=True)
-class RuntimeNaming:
+class RuntimeNaming(Struct, frozen=True):
     """How much of a CPU profile has the stacks of a runtime's sampler instead of perf's."""
 
     share: float = 0.0
@@ -85,8 +85,7 @@ class RuntimeNaming:
     """The share that shows only an interpreter's own functions, as for threads that rarely run."""
 
 
-@dataclass
-class Profile:
+class Profile(Struct, dict=True):
     """Stacks by thread, with weights in ``meta.unit``. Views share it, so the weights are final."""
 
     table: StackTable

@@ -11,10 +11,12 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
 from itertools import compress
 from math import inf
 from typing import Literal, NamedTuple, Protocol, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.events import Role, StackSample
 from kvtop.profile.stacks import StackTable
@@ -44,8 +46,7 @@ class Origin(NamedTuple):
     role: Role = Role.OTHER
 
 
-@dataclass(frozen=True, slots=True)
-class SampleFilter:
+class SampleFilter(Struct, frozen=True):
     """Selects samples. A field that is None accepts everything.
 
     ``start`` and ``end`` are monotonic seconds, and both are inclusive.

@@ -6,8 +6,10 @@ All times are CLOCK_MONOTONIC seconds.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
 from math import inf, nextafter
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.events import is_cpu_time
 from kvtop.profile.ring import SampleFilter, SampleIndex
@@ -17,8 +19,7 @@ WINDOWS = (5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 _NS_PER_MS = 1_000_000
 
 
-@dataclass(frozen=True, slots=True)
-class TimeRange:
+class TimeRange(Struct, frozen=True):
     """The half-open interval from ``start`` to ``end``. Raises ValueError if it is empty."""
 
     start: float
@@ -34,8 +35,7 @@ class TimeRange:
         return nextafter(self.end, -inf)
 
 
-@dataclass(frozen=True, slots=True)
-class Scope:
+class Scope(Struct, frozen=True):
     """What the views show: a fixed ``range`` if one is set, else the last ``window`` seconds."""
 
     window: float = 30.0

@@ -9,8 +9,9 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from dataclasses import dataclass
 from math import inf, isnan, nan
+
+from msgspec import Struct
 
 _DEFAULT_MAX_POINTS = 2400
 _MAX_JITTER_SHARE = 0.25
@@ -185,8 +186,7 @@ class Cumulative:
         return low + (high - low) * (time - start) / (end - start), segment
 
 
-@dataclass(frozen=True, slots=True)
-class Spike:
+class Spike(Struct, frozen=True):
     """A time span in which a metric was high, and its peak value."""
 
     start: float

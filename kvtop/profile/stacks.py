@@ -14,10 +14,11 @@ from __future__ import annotations
 import re
 from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
-from dataclasses import replace
 from functools import cache, lru_cache, partial
 from math import inf
 from typing import Any, Final, TypeVar
+
+from msgspec.structs import replace
 
 from kvtop.events import InlinedPath
 from kvtop.profile.frames import Frame, FrameKind, make_frame

@@ -9,12 +9,13 @@ docs/internals/statistics.md explains the choice of tests and gives their measur
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import lru_cache
 from itertools import pairwise
 from math import exp, inf, isinf, lgamma, log, log1p, sqrt
 from statistics import NormalDist, median
 from sys import float_info
+
+from msgspec import Struct
 
 DEFAULT_CONFIDENCE = 0.99
 MIN_BLOCKS = 4
@@ -41,8 +42,7 @@ _BISECTION_STEPS = 80
 _SERIES_TOLERANCE = 1e-15
 
 
-@dataclass(frozen=True, slots=True)
-class Observation:
+class Observation(Struct, frozen=True):
     """The amount counted in one block or run, and the positive exposure that it is divided by."""
 
     amount: float
@@ -57,8 +57,7 @@ def pool(observations: Sequence[Observation]) -> Observation:
     )
 
 
-@dataclass(frozen=True, slots=True)
-class Estimate:
+class Estimate(Struct, frozen=True):
     """A ratio and its uncertainty."""
 
     value: float
@@ -69,8 +68,7 @@ class Estimate:
     observations: int
 
 
-@dataclass(frozen=True, slots=True)
-class Difference:
+class Difference(Struct, frozen=True):
     """The change between two estimates of one metric.
 
     ``low``, ``high`` and ``p`` are None if the variance is unknown.

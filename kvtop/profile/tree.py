@@ -18,11 +18,12 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate, repeat
 from operator import attrgetter
 from typing import AnyStr
+
+from msgspec import Struct
 
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import FRAME_CODE, StackTable
@@ -38,8 +39,7 @@ _HIDDEN = chr(0x10FFFF)
 """The character that encodes hidden frames. No profile has enough frames to need it."""
 
 
-@dataclass(frozen=True, slots=True)
-class TreeOptions:
+class TreeOptions(Struct, frozen=True):
     """How stacks are turned into a tree. A hidden frame's time counts toward its caller."""
 
     inverted: bool = False
@@ -50,16 +50,14 @@ class TreeOptions:
         return frame.kind is FrameKind.INTERPRETER
 
 
-@dataclass(frozen=True, slots=True)
-class ViewOptions:
+class ViewOptions(Struct, frozen=True):
     """What a flamegraph shows: the stack counts, and how they are turned into a tree."""
 
     groups: Groups
     options: TreeOptions
 
 
-@dataclass
-class CallTree:
+class CallTree(Struct, dict=True):
     """A call tree. A node is an index into ``frame``, ``depth``, ``self_weight`` and ``total``.
 
     Nodes are in depth-first order, starting with `ROOT`. Siblings are in name order.

@@ -1,15 +1,15 @@
-"""Converts dataclasses to JSON values and back, guided by the types of their fields.
+"""Converts Structs to JSON values and back, guided by the types of their fields.
 
 ``Marker(12.5, MarkerKind.KILL, "n1 was killed", "n1")`` becomes ``["Marker", 12.5, "kill",
 "n1 was killed", "n1"]``: the class name, then the fields in the order given by the file's schema.
 
 Decoding treats its input as untrusted. Every value is checked against the type of its field,
-numbers are bounded, and control characters are removed from strings.
+numbers are bounded, and control characters are removed from strings. msgspec's own decoder does
+neither of the last two, refuses our unions of enums, and needs a fixed order of fields.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import reprlib
 from collections.abc import Callable, Mapping
@@ -18,11 +18,13 @@ from functools import cache
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
+from msgspec import Struct
+
 from kvtop.util.sanitize import safe_text
 
 Decode = Callable[[object], Any]
 Schema = Mapping[str, list[str]]
-"""The field names of every dataclass, in the order in which the values are stored."""
+"""The field names of every Struct, in the order in which the values are stored."""
 
 MAX_INT = (1 << 63) - 1
 MAX_LINE_NUMBER = 1 << 20
@@ -43,19 +45,19 @@ class DecodeError(ValueError):
 
 
 @cache
-def field_names(cls: type) -> list[str]:
-    """Return the names of a dataclass's fields, in declaration order."""
-    return [field.name for field in dataclasses.fields(cls)]
+def field_names(cls: type[Struct]) -> list[str]:
+    """Return the names of a Struct's fields, in declaration order."""
+    return list(cls.__struct_fields__)
 
 
 def pack(value: object) -> list[object]:
-    """Return a dataclass as a list of its class name and its fields, without recursing."""
+    """Return a Struct as a list of its class name and its fields, without recursing."""
     cls: Any = type(value)
     return [cls.__name__, *[getattr(value, name) for name in field_names(cls)]]
 
 
 def dump_line(value: object) -> bytes:
-    """Return a value as one line of JSON, with dataclasses packed at any depth."""
+    """Return a value as one line of JSON, with Structs packed at any depth."""
     text = json.dumps(value, default=pack, separators=(",", ":"), ensure_ascii=False)
     # UTF-8 cannot hold a lone surrogate. Python's escape for one is also that of JSON.
     return text.encode(errors="backslashreplace") + b"\n"
@@ -90,13 +92,13 @@ class Decoder:
             return self._build_tuple(arguments)
         if value_type == Mapping[int, int]:
             return _decode_counts
-        if isinstance(value_type, type) and dataclasses.is_dataclass(value_type):
-            return self._build_dataclass(value_type)
+        if isinstance(value_type, type) and issubclass(value_type, Struct):
+            return self._build_struct(value_type)
         members = _enum_members(value_type)
         return _build_enum(members) if members else _SCALAR_DECODERS[value_type]
 
     def _build_union(self, choices: list[Any]) -> Decode:
-        """Build a decoder for a single type, or for a union of dataclasses or of enums."""
+        """Build a decoder for a single type, or for a union of Structs or of enums."""
         if len(choices) == 1:
             return self._decoder_for(choices[0])
         if members := [member for choice in choices for member in _enum_members(choice)]:
@@ -126,7 +128,7 @@ class Decoder:
 
         return decode_variable_length if arguments[-1] is Ellipsis else decode_fixed_length
 
-    def _build_dataclass(self, cls: type) -> Decode:
+    def _build_struct(self, cls: type[Struct]) -> Decode:
         """Build a decoder that accepts a packed list, or an object with field names as keys.
 
         Unknown fields are ignored and missing ones get their defaults.

@@ -14,12 +14,14 @@ import pickle
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 from heapq import merge
 from itertools import chain
 from math import inf
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.events import (
     Batch,
@@ -63,7 +65,7 @@ _StickyEvents = dict[object, Any]
 """The newest sticky event for each `_sticky_key`."""
 
 
-class _Chunk(NamedTuple):
+class _Chunk(Struct, frozen=True):
     """Consecutive events, compressed to about a fifth of their size."""
 
     compressed: bytes

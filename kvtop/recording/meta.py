@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
 from typing import Any
+
+from msgspec import Struct, to_builtins
 
 from kvtop.config.settings import UsageError
 from kvtop.recording.codec import DecodeError, Decoder
@@ -21,8 +22,7 @@ class RecordingError(UsageError):
     """A recording cannot be read or written. The message is meant for the user."""
 
 
-@dataclass(frozen=True, slots=True)
-class RecordingMeta:
+class RecordingMeta(Struct, frozen=True):
     """The target, the host and the options of a recording.
 
     The sampling options are the requested ones. The recorded `PipelineStats` have those that perf
@@ -54,7 +54,7 @@ class RecordingMeta:
 
     def header(self) -> dict[str, Any]:
         """Return the JSON object for the first line of a file, without the schema."""
-        meta = asdict(self)
+        meta = to_builtins(self)
         return {MAGIC: list(VERSION), "run": meta.pop("run"), "meta": meta}
 
     @classmethod

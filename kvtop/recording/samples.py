@@ -18,9 +18,10 @@ if all are equal) and stack nodes.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from typing import Any, get_args
+
+from msgspec import Struct, field
 
 from kvtop.events import Batch, StackSample
 from kvtop.profile.frames import FRAME_KINDS_BY_NAME, Frame
@@ -44,8 +45,7 @@ _MAX_REMEMBERED_NODES = 250_000
 """About 40 MB. A program with deep and varied recursion adds 15,000 a second on each CPU."""
 
 
-@dataclass(slots=True)
-class _Definitions:
+class _Definitions(Struct):
     """The frames, stack nodes and origins that a batch is the first to use."""
 
     first_node: int

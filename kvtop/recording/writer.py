@@ -12,10 +12,11 @@ import os
 import time
 import zlib
 from contextlib import suppress
-from dataclasses import is_dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any, BinaryIO, get_args, get_type_hints
+
+from msgspec import Struct
 
 from kvtop.events import Batch, Event
 from kvtop.linux.output_files import create_file, remove_file
@@ -41,7 +42,7 @@ _MEMBER_SECONDS = 10.0
 
 @cache
 def schema() -> dict[str, list[str]]:
-    """Return the field names of every dataclass that occurs in events, by class name.
+    """Return the field names of every Struct that occurs in events, by class name.
 
     Sample batches are left out, because they have a format of their own.
     """
@@ -50,7 +51,7 @@ def schema() -> dict[str, list[str]]:
     def visit(hint: Any) -> None:
         if hint in get_args(Batch):
             return
-        if isinstance(hint, type) and is_dataclass(hint):
+        if isinstance(hint, type) and issubclass(hint, Struct):
             names_by_class[hint.__name__] = field_names(hint)
             for field_type in get_type_hints(hint).values():
                 visit(field_type)

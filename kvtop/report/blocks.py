@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from enum import StrEnum
 from statistics import median
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 if TYPE_CHECKING:
     from kvtop.diagnosis.model import Diagnosis
@@ -15,22 +16,20 @@ Points = tuple[tuple[float, float | None], ...]
 """Pairs of seconds since the start and a value, in time order. None is a gap."""
 
 
-@dataclass(frozen=True, slots=True)
-class Text:
+class Text(Struct, frozen=True):
     """A paragraph. A muted one is a side note, and an empty one is a blank line in plain text."""
 
     text: str
     muted: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Headline:
+class Headline(Struct, frozen=True):
     """The result in one sentence, without a final period. Text keeps it on one line for scripts."""
 
     text: str
 
 
-class Item(NamedTuple):
+class Item(Struct, frozen=True):
     """An entry of a list. Its label is a rank, a status or a name: ``1.``, ``FAIL``, ``before``."""
 
     label: str
@@ -40,15 +39,13 @@ class Item(NamedTuple):
     """An emoji that precedes the label in Markdown."""
 
 
-@dataclass(frozen=True, slots=True)
-class Items:
+class Items(Struct, frozen=True):
     """A list."""
 
     items: Sequence[Item]
 
 
-@dataclass(frozen=True, slots=True)
-class Code:
+class Code(Struct, frozen=True):
     """Preformatted lines."""
 
     lines: Sequence[str]
@@ -62,7 +59,7 @@ class CellStyle(StrEnum):
     CODE = "code"
 
 
-class Column(NamedTuple):
+class Column(Struct, frozen=True):
     """A column of a table."""
 
     heading: str
@@ -84,8 +81,7 @@ def code_columns(*headings: str) -> list[Column]:
     return [Column(heading, CellStyle.CODE) for heading in headings]
 
 
-@dataclass(frozen=True, slots=True)
-class Table:
+class Table(Struct, frozen=True):
     """Rows of formatted cells, one for each column."""
 
     columns: Sequence[Column]
@@ -93,8 +89,7 @@ class Table:
     caption: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Line:
+class Line(Struct, frozen=True):
     """One series of a chart."""
 
     name: str
@@ -112,8 +107,7 @@ class Line:
         return (min(values), median(values), max(values)) if values else None
 
 
-@dataclass(frozen=True, slots=True)
-class Mark:
+class Mark(Struct, frozen=True):
     """An event, such as an election, that every chart marks with a letter."""
 
     time: float
@@ -123,8 +117,7 @@ class Mark:
     """What the letter stands for in the legend."""
 
 
-@dataclass(frozen=True, slots=True)
-class Chart:
+class Chart(Struct, frozen=True):
     """A line chart over time, from ``start`` to ``end`` seconds."""
 
     title: str
@@ -149,8 +142,7 @@ class Chart:
         return Table(text_columns("") + number_columns("Min", "Median", "Max"), rows)
 
 
-@dataclass(frozen=True, slots=True)
-class Flamegraph:
+class Flamegraph(Struct, frozen=True):
     """An interactive flamegraph. ``svg`` is a complete document that is already escaped."""
 
     title: str
@@ -161,8 +153,7 @@ class Flamegraph:
 Block = Headline | Text | Items | Code | Table | Chart | Flamegraph
 
 
-@dataclass(frozen=True, slots=True)
-class Section:
+class Section(Struct, frozen=True):
     """A heading and its content. ``id`` is the HTML anchor."""
 
     id: str
@@ -177,8 +168,7 @@ class Section:
         return {mark.letter: mark.kind for chart in charts for mark in chart.marks}
 
 
-@dataclass(frozen=True, slots=True)
-class Tile:
+class Tile(Struct, frozen=True):
     """A key metric at the top of the report."""
 
     name: str
@@ -186,16 +176,14 @@ class Tile:
     note: str
 
 
-@dataclass(frozen=True, slots=True)
-class Recommendation:
+class Recommendation(Struct, frozen=True):
     """An action to take, as a sentence, and the headlines of the findings that call for it."""
 
     action: str
     reasons: Sequence[str]
 
 
-@dataclass(frozen=True, slots=True)
-class Report:
+class Report(Struct, frozen=True):
     """A whole report."""
 
     title: str

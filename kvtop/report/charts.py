@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from math import ceil, floor, isfinite, log10
 from operator import itemgetter
 
 from markupsafe import Markup
+from msgspec import Struct
 
 from kvtop.report.blocks import Chart, Line, Mark
 from kvtop.report.templating import render
@@ -27,8 +27,7 @@ _EPSILON = 1e-9
 Point = tuple[float, float]
 
 
-@dataclass(frozen=True, slots=True)
-class _PlotArea:
+class _PlotArea(Struct, frozen=True):
     """The rectangle inside the axes, in pixels, and the mapping of data into it."""
 
     chart: Chart

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.events import WALL_CLOCK
@@ -19,8 +21,7 @@ from kvtop.recording.meta import RecordingMeta
 from kvtop.state.run_state import RunState
 
 
-@dataclass(slots=True)
-class RecordedRun:
+class RecordedRun(Struct):
     """The data that only a recording has. ``start`` and ``end`` are monotonic times."""
 
     meta: RecordingMeta
@@ -45,8 +46,7 @@ class RecordedRun:
         return replace(profile, counts_by_thread=threads)
 
 
-@dataclass
-class ReportInput:
+class ReportInput(Struct, dict=True):
     """The input of a report."""
 
     path: str

@@ -6,10 +6,12 @@ import asyncio
 import re
 import shutil
 import subprocess
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from kvtop.collectors.cluster.status import ClusterCollector, EtcdCollector, LogStatusCollector
 from kvtop.config.settings import Config, UsageError
@@ -29,8 +31,7 @@ _ETCD_IS_MISSING = (
 )
 
 
-@dataclass(frozen=True)
-class ClusterKind:
+class ClusterKind(Struct, frozen=True):
     """The settings that depend on which store is started."""
 
     title: str

@@ -8,10 +8,11 @@ Examples are ``p99>50ms`` and ``election``. The syntax is that of ``kvtop diff -
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
 from itertools import takewhile
 from math import inf
-from typing import NamedTuple
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
@@ -36,7 +37,7 @@ _MAX_REPORT_DELAY_SECONDS = 2.0
 """Measurements arrive up to this late, so each poll looks back further than the previous one."""
 
 
-class Reading(NamedTuple):
+class Reading(Struct, frozen=True):
     """A measured value and its text for display."""
 
     value: float
@@ -119,8 +120,7 @@ def _memory(state: RunState, since: float) -> Reading | None:
     return Reading(total, size_text(total)) if processes else None
 
 
-@dataclass(frozen=True, slots=True)
-class Metric:
+class Metric(Struct, frozen=True):
     """Something that a condition can compare with a limit."""
 
     units: Mapping[str, float]
@@ -175,8 +175,7 @@ def _exits(state: RunState, since: float) -> Reading | None:
 EVENTS: dict[str, Reader] = {"election": _elections, "exit": _exits}
 
 
-@dataclass(frozen=True)
-class Condition:
+class Condition(Struct, frozen=True):
     """A limit on a metric, or an event. An event is a count that must stay at 0."""
 
     text: str
@@ -195,7 +194,7 @@ class Condition:
         reading = self.read(state, since)
         if reading is None or not self.is_worse(reading.value, self.limit):
             return None
-        return reading._replace(text=f"{self.name} {reading.text}".lstrip())
+        return replace(reading, text=f"{self.name} {reading.text}".lstrip())
 
     def routes(self, state: RunState, since: float) -> set[str]:
         """Return the routes that have met the condition on their own since a time."""
@@ -231,8 +230,7 @@ def parse_condition(text: str) -> Condition:
     return Condition(text, metric.read, name, above, limit * metric.units[unit], metric.causes)
 
 
-@dataclass(slots=True)
-class Incident:
+class Incident(Struct):
     """A period in which at least one condition was met."""
 
     time: float
@@ -252,8 +250,7 @@ class Incident:
             self.worst[condition] = reading
 
 
-@dataclass(slots=True)
-class _ConditionHistory:
+class _ConditionHistory(Struct):
     last_met_at: float = -inf
     streak_began_at: float | None = None
     """Since when it has been met without a long enough pause; None if it is clear."""

@@ -6,9 +6,10 @@ import asyncio
 import platform
 import time
 from collections.abc import Container, Sequence
-from dataclasses import replace
 from itertools import filterfalse, islice
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from kvtop.collectors.perf.errors import PerfSupport, probe
 from kvtop.collectors.targets.attach import AttachError, children, python_support, resolve

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from kvtop.collectors.base import ALL_EXITED
 from kvtop.collectors.perf.errors import permission_hint, probe

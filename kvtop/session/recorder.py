@@ -15,8 +15,9 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from kvtop import __version__
 from kvtop.config.crash_log import report_crash
@@ -48,8 +49,7 @@ _EVENTS_PER_FLUSH = 500
 _log = logging.getLogger("kvtop.recorder")
 
 
-@dataclass(frozen=True, slots=True)
-class SavedRecording:
+class SavedRecording(Struct, frozen=True):
     """A recording file and its size in bytes."""
 
     path: Path

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.runtimes import lines

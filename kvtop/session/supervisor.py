@@ -14,8 +14,10 @@ import signal
 import tempfile
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+
+from msgspec import Struct, to_builtins
+from msgspec.structs import replace
 
 from kvtop.config.settings import Config
 from kvtop.events import (
@@ -54,8 +56,7 @@ _STALL_KINDS = {name: kind for kind, name in STALL_NAMES.items()}
 _CRASH_SIGNALS = signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL
 
 
-@dataclass(frozen=True, slots=True)
-class Member:
+class Member(Struct, frozen=True):
     """A node or a stress client of the cluster."""
 
     name: str
@@ -239,7 +240,7 @@ class SupervisorProcess:
         match event:
             case protocol.Stress():
                 buckets = tuple((exponent, count) for exponent, count in event.buckets)
-                self._emit(replace(StressStats(**asdict(event)), buckets=buckets))
+                self._emit(replace(StressStats(**to_builtins(event)), buckets=buckets))
             case protocol.Trace():
                 self._on_trace(event)
             case protocol.LoadChanged():

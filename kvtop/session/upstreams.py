@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.privacy import Privacy

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Collection
-from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, TypeVar
+
+from msgspec import Struct, field
 
 from kvtop.events import (
     CounterReading,
@@ -313,8 +314,7 @@ class ActivityHistory:
         return 100 * intervals[-1].run_queue_length if intervals else None
 
 
-@dataclass(slots=True)
-class UsageSeries:
+class UsageSeries(Struct):
     """A process over time: CPU in percent of one core, resident bytes and number of threads."""
 
     cpu: Series
@@ -328,8 +328,7 @@ class UsageSeries:
         self.threads.append(usage.time, usage.threads)
 
 
-@dataclass(frozen=True, slots=True)
-class RoleChange:
+class RoleChange(Struct, frozen=True):
     """The state and role of a node from ``time`` until the next change."""
 
     time: float
@@ -338,7 +337,7 @@ class RoleChange:
     partitioned: bool
 
 
-class FdatasyncTotal(NamedTuple):
+class FdatasyncTotal(Struct, frozen=True):
     """The number and duration of a node's fdatasync calls from its start until ``time``."""
 
     time: float
@@ -346,8 +345,7 @@ class FdatasyncTotal(NamedTuple):
     seconds: float
 
 
-@dataclass(slots=True)
-class ProcessHistory:
+class ProcessHistory(Struct):
     """The CPU and memory usage of the targets, by label."""
 
     points: int
@@ -373,8 +371,7 @@ class ProcessHistory:
                 del self.usage[label], self.usage_over_time[label]
 
 
-@dataclass(slots=True)
-class ClusterHistory:
+class ClusterHistory(Struct):
     """The status of a cluster's nodes.
 
     The dictionaries are keyed by node name, which is also the label of the node's target.

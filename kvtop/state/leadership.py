@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from kvtop.events import Marker, MarkerKind, NodeStatus
 from kvtop.util.formatting import duration_text
@@ -13,8 +13,7 @@ _IN_FLIGHT_SECONDS = 0.25
 """A status this soon after a fault may have been requested before kvtop knew of the fault."""
 
 
-@dataclass(frozen=True, slots=True)
-class Election:
+class Election(Struct, frozen=True):
     """A new leader, or a new term of the same one."""
 
     time: float

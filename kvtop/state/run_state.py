@@ -8,8 +8,10 @@ a widget can skip redrawing.
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, replace
 from math import inf
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.events import (
     ON_CPU,
@@ -99,8 +101,7 @@ _ProfileEvent = (
 _StatusEvent = TargetsChanged | CommandExit | Marker | LogLine | CollectorStatus
 
 
-@dataclass(frozen=True, slots=True)
-class RunInfo:
+class RunInfo(Struct, frozen=True):
     """The facts about a run that never change. They are stored in a recording's header."""
 
     title: str

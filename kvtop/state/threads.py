@@ -5,10 +5,12 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
 from itertools import groupby, islice, pairwise
 from math import inf
 from operator import attrgetter, itemgetter
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from kvtop.events import (
     OTHER_THREADS,
@@ -41,8 +43,7 @@ _MAX_SECONDS_AS_ZOMBIE = 5.0
 _END = attrgetter("end")
 
 
-@dataclass(slots=True)
-class ObservedThread:
+class ObservedThread(Struct):
     """One thread, from when it was first seen until its exit."""
 
     pid: int
@@ -75,8 +76,7 @@ class ObservedThread:
         return [interval for interval in intervals[low:high] if interval.start < end]
 
 
-@dataclass(slots=True, eq=False)
-class ObservedProcess:
+class ObservedProcess(Struct, eq=False):
     """The threads of one process."""
 
     pid: int

@@ -15,7 +15,8 @@ from contextlib import suppress
 from errno import ENOENT
 from functools import cache, partial
 from pathlib import Path
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.symbols.elf import ElfError, ElfFile, SymbolTable, symbol_table
 from kvtop.util.sanitize import safe_text
@@ -29,7 +30,7 @@ _DEFAULT_LIMITS = {"DEBUGINFOD_MAXSIZE": str(1 << 30), "DEBUGINFOD_MAXTIME": "30
 """Bytes and seconds per download, unless the user has set these variables."""
 
 
-class DebugFile(NamedTuple):
+class DebugFile(Struct, frozen=True):
     """A downloaded debug file and the functions in it."""
 
     path: Path

@@ -16,10 +16,11 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, suppress
-from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple, TypeVar
+
+from msgspec import Struct
 
 from kvtop.linux import gateway
 
@@ -69,8 +70,7 @@ class ElfError(Exception):
     """A file is not a supported ELF file, or is damaged."""
 
 
-@dataclass(frozen=True, slots=True)
-class ElfSection:
+class ElfSection(Struct, frozen=True):
     """A section header."""
 
     name: str
@@ -290,8 +290,7 @@ def string_at(data: bytes, offset: int, max_length: int = 1000) -> str:
     return data[offset : end if end >= 0 else limit].decode(errors="replace")
 
 
-@dataclass(frozen=True, slots=True)
-class SymbolTable:
+class SymbolTable(Struct, frozen=True):
     """The functions of an object as parallel arrays, sorted by address. It is never empty."""
 
     starts: array[int]

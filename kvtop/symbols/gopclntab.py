@@ -15,16 +15,20 @@ Before Go 1.18, only the names are read. See ``runtime/symtab.go`` in Go's sourc
 
 from __future__ import annotations
 
+import dataclasses
 import re
 import struct
 import time
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import islice
 from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.languages.go import GO
@@ -81,7 +85,7 @@ class GoLocation(NamedTuple):
     line: int
 
 
-class _Layout(NamedTuple):
+class _Layout(Struct, frozen=True):
     """The parts of a table that are read since Go 1.18."""
 
     compilation_units: int  # cutab: for each unit, the offsets of its file names
@@ -238,7 +242,7 @@ class GoTable:
 
     def with_funcdata(self, funcdata: bytes) -> GoTable | None:
         """Return a table that knows inlined calls, or None if these are not its inline trees."""
-        table = replace(self, funcdata=funcdata)
+        table = dataclasses.replace(self, funcdata=funcdata)
         searched = range(min(self.count, _MAX_FUNCTIONS_SEARCHED_FOR_TREES))
         functions = (f for f in map(self._function, searched) if f is not None and f.pcinline)
         trees = [table._tree_entry(function, 0) for function in islice(functions, _TREES_TO_VERIFY)]

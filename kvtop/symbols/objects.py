@@ -13,6 +13,8 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
 
+from msgspec import Struct
+
 from kvtop.linux import gateway
 from kvtop.linux.procfs import read_mappings, shares_mount_namespace
 from kvtop.profile.frames import make_frame
@@ -175,7 +177,7 @@ class _Table(Protocol):
 _T = TypeVar("_T", bound=_Table)
 
 
-class _CachedTable(NamedTuple, Generic[_T]):
+class _CachedTable(Struct, Generic[_T], frozen=True):
     elf: ElfFile
     """Closed. It is kept for its segment headers."""
     table: _T

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from kvtop.linux.procfs import live_task, proc_text
 
 
-@dataclass(frozen=True, slots=True)
-class JitRuntime:
+class JitRuntime(Struct, frozen=True):
     """A JIT runtime, with hints for the user. ``{pid}`` in a hint stands for the process."""
 
     name: str

@@ -13,6 +13,8 @@ from functools import cached_property
 from io import FileIO
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from kvtop.linux import gateway
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
 from kvtop.util.sanitize import safe_text
@@ -116,7 +118,7 @@ def _printable(line: str) -> str:
     return safe_text(code.expandtabs(4).rstrip(), _MAX_LINE_LENGTH)
 
 
-class _Scope(NamedTuple):
+class _Scope(Struct, frozen=True):
     """A ``def`` or ``class`` whose end has not been reached yet."""
 
     indentation: int

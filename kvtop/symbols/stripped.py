@@ -18,9 +18,10 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Mapping
 from contextlib import closing, suppress
-from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
+
+from msgspec import Struct
 
 from kvtop.linux.memfd import memfd_create
 from kvtop.linux.procfs import read_mappings
@@ -58,8 +59,7 @@ _FLOAT_N_SUFFIX = re.compile(r"f\d+x?$")
 """The suffix of <math.h>'s functions for _Float32, _Float64x and so on."""
 
 
-@dataclass(frozen=True, slots=True)
-class FunctionStarts:
+class FunctionStarts(Struct, frozen=True):
     """The start addresses of a stripped file's functions, and the few names that are known."""
 
     base: int

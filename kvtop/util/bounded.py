@@ -6,7 +6,9 @@ import json
 import zlib
 from collections.abc import Callable, Iterator
 from math import inf
-from typing import Any, NamedTuple
+from typing import Any
+
+from msgspec import Struct
 
 GZIP_FORMAT = 16 + zlib.MAX_WBITS
 """The ``wbits`` argument with which zlib reads and writes gzip (RFC 1952)."""
@@ -35,7 +37,7 @@ class TruncatedGzip(DamagedGzip):
     """The data ends inside a gzip member."""
 
 
-class GzipChunk(NamedTuple):
+class GzipChunk(Struct, frozen=True):
     """A piece of decompressed data."""
 
     data: bytes

@@ -20,7 +20,9 @@ import time
 from collections.abc import Callable
 from math import inf
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
+
+from msgspec import Struct
 
 from kvtop.util.bounded import MAX_COMPRESSION_RATIO
 from kvtop.util.kill_switch import KillSwitch
@@ -54,7 +56,7 @@ class BudgetExceeded(SystemExit):
     """
 
 
-class _Memory(NamedTuple):
+class _Memory(Struct, frozen=True):
     """Bytes that this process uses, from /proc/self/statm."""
 
     resident: int

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct
 
 from kvtop.util.bounded import load_json
 from kvtop.util.http_stream import ClientStream
@@ -24,8 +25,7 @@ class NoResponseError(HttpError):
     """The server refused the connection or did not respond in time."""
 
 
-@dataclass(frozen=True, slots=True)
-class Response:
+class Response(Struct, frozen=True):
     """The status code and the complete body of a response."""
 
     status: int

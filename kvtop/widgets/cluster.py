@@ -7,6 +7,7 @@ from functools import partial
 from itertools import groupby
 from typing import ClassVar, NamedTuple
 
+from msgspec import Struct
 from textual.strip import Strip
 from typing_extensions import override
 
@@ -98,7 +99,7 @@ def role_history(
     return spans
 
 
-class FaultKey(NamedTuple):
+class FaultKey(Struct, frozen=True):
     """What a key would do to a node now: inject a fault, or undo it."""
 
     description: str

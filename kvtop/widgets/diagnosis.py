@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
+from msgspec import Struct
+from msgspec.structs import replace
 from textual import events
 from textual.strip import Strip
 from typing_extensions import override
@@ -45,7 +47,7 @@ _SYMBOL_AND_STYLE = {
 ) = range(8)
 
 
-class _Line(NamedTuple):
+class _Line(Struct, frozen=True):
     pieces: list[Piece]
     rank: int
     finding: int | None = None
@@ -163,7 +165,7 @@ class DiagnosisPane(Pane):
         lines += self._source_line(finding)
         prefix = f"{_INDENT}Try: "
         lines += self._paragraph(prefix, finding.recommendation, "", _RECOMMENDATION, width)
-        return [line._replace(finding=index) for line in lines]
+        return [replace(line, finding=index) for line in lines]
 
     def _hot_path_line(self, finding: Finding, width: int) -> _Line:
         """Abbreviate the hot path to one line. Its last calls matter most."""

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
+from msgspec import Struct
 from textual.strip import Strip
 from typing_extensions import override
 
@@ -32,7 +31,7 @@ _CLUSTER_BADGES = {
 }
 
 
-class _Item(NamedTuple):
+class _Item(Struct, frozen=True):
     """A text at the right of the header. If they do not all fit, the highest rank is dropped."""
 
     text: str

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
+from msgspec import Struct
 from textual import events
 from textual.app import App
 from textual.strip import Strip
@@ -19,7 +20,7 @@ from kvtop.widgets.toolkit.pane import LineWidget
 _HINT_GAP = 2
 
 
-class KeyHint(NamedTuple):
+class KeyHint(Struct, frozen=True):
     """A key's label, its description, and the actions that a click runs (one per key)."""
 
     key: str

@@ -5,7 +5,7 @@ Screens and panes add keys in their own ``KEYS``. Commands without a key are lis
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 _SYMBOL_BY_NAME = {
     "up": "↑", "down": "↓", "left": "←", "right": "→", "pageup": "pgup", "pagedown": "pgdn",
@@ -15,8 +15,7 @@ _SYMBOL_BY_NAME = {
 }  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
-class Key:
+class Key(Struct, frozen=True):
     """A key and the action that it runs, or several: "up down" runs "cursor(-1) cursor(1)"."""
 
     key: str

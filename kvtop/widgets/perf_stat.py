@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple
 
+from msgspec import Struct
 from textual.strip import Strip
 from typing_extensions import override
 
@@ -36,7 +36,7 @@ _HEADROOM = 1.25
 _MS_PER_SECOND = 1000
 
 
-class Ratio(NamedTuple):
+class Ratio(Struct, frozen=True):
     """A metric that is one event's count divided by another's."""
 
     numerator: str

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
-from dataclasses import replace
 from enum import StrEnum
 from functools import partial
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
+from msgspec import Struct
+from msgspec.structs import replace
 from typing_extensions import override
 
 from kvtop.analysis.function_tables import WaitFunction, listed_symbols
@@ -41,7 +42,7 @@ class Mode(StrEnum):
     """The application's functions by the time that threads are blocked in them."""
 
 
-class TopRow(NamedTuple):
+class TopRow(Struct, frozen=True):
     """A function with its shares (0..1) of the samples, or for a wait of the active time."""
 
     frame: Frame | None
@@ -182,7 +183,7 @@ class PerfTopPane(LiveTable[TopRow]):
         for row in map(_wait_row, waits):
             if (same := rows.get(self.identity(row))) is not None:  # Neither has a function.
                 share = same.self_share + row.self_share
-                row = same._replace(self_share=share, total_share=share)
+                row = replace(same, self_share=share, total_share=share)
             rows[self.identity(row)] = row
         return [row for row in rows.values() if row.self_share >= _MIN_WAIT_SHARE]
 

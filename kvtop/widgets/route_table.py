@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from dataclasses import replace
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
+from msgspec import Struct
+from msgspec.structs import replace
 from textual.strip import Strip
 from typing_extensions import override
 
@@ -43,7 +44,7 @@ _BAR_WIDTH = 16
 _MIN_WIDTH_FOR_BARS = 110
 
 
-class _Line(NamedTuple):
+class _Line(Struct, frozen=True):
     line: TableLine
     cells: LineCells
 
@@ -160,7 +161,7 @@ class RouteTablePane(LiveTable[_Line]):
         style = "cursor" if has_cursor else "dim" if item.line.phase is None else ""
         lines = [self.line_of((fit(indent + title, width), style)) for title in titles]
         if item.cells.mean or item.cells.location:
-            first = item._replace(cells=item.cells._replace(title=titles[0]))
+            first = replace(item, cells=item.cells._replace(title=titles[0]))
             lines[:1] = super().item_lines(first, has_cursor, width)
         return lines
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from functools import cache
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.analysis.function_tables import shown_stacks
 from kvtop.analysis.profiles import Measure, profile_of
@@ -42,7 +43,7 @@ def shown_profile(viewer: Viewer, measure: Measure = Measure.CPU) -> Profile:
     return profile_of(state, window, measure)
 
 
-class Caller(NamedTuple):
+class Caller(Struct, frozen=True):
     """A direct caller. The line of ``frame`` is that of its heaviest call path."""
 
     frame: Frame
@@ -51,7 +52,7 @@ class Caller(NamedTuple):
     """The rest of that path, innermost first."""
 
 
-class Function(NamedTuple):
+class Function(Struct, frozen=True):
     """The weights of one function in a profile."""
 
     total: int

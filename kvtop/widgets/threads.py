@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from typing import ClassVar, NamedTuple
 
+from msgspec import Struct
+from msgspec.structs import replace
 from textual import events
 from typing_extensions import override
 
@@ -65,7 +66,7 @@ _MIN_WIDTH_FOR_PROCESS_NAMES = 150
 _ALL = "all"
 
 
-class ThreadRow(NamedTuple):
+class ThreadRow(Struct, frozen=True):
     """A group as it is listed."""
 
     key: Hashable

@@ -6,11 +6,12 @@ Times are in seconds and sizes in bytes. A metric that has no value yet is None.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, is_dataclass
 from functools import cache
 from http import HTTPStatus
 from types import UnionType
 from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+
+from msgspec import Struct, to_builtins
 
 from kvtop.util.http_client import HttpConnection, HttpError
 
@@ -22,8 +23,7 @@ def node_name(node: int) -> str:
     return f"node{node}"
 
 
-@dataclass(frozen=True, slots=True)
-class PeerProgress:
+class PeerProgress(Struct, frozen=True):
     """The leader's `Progress` for one peer. ``state`` is probe, replicate or snapshot."""
 
     name: str
@@ -36,8 +36,7 @@ class PeerProgress:
     snapshot_offset: int | None
 
 
-@dataclass(frozen=True, slots=True)
-class NodeReport:
+class NodeReport(Struct, frozen=True):
     """The state of one node at ``time`` (CLOCK_MONOTONIC). The field names are a JSON interface.
 
     Counters start when the process does. The fdatasync quantiles cover the last 5 to 10 seconds.
@@ -96,7 +95,8 @@ class NodeReport:
 
     def to_json(self) -> dict[str, Any]:
         """Return the report as plain data for `json.dumps`."""
-        return asdict(self)
+        report: dict[str, Any] = to_builtins(self)
+        return report
 
     @classmethod
     def from_json(cls, data: Any) -> NodeReport:
@@ -110,8 +110,7 @@ class NodeReport:
         return report
 
 
-@dataclass(frozen=True, slots=True)
-class RequestTotals:
+class RequestTotals(Struct, frozen=True):
     """The reads and writes that a node has answered since its process started."""
 
     reads: int
@@ -154,7 +153,7 @@ def _checked(expected: Any, value: Any) -> Any:
         if len(types) != len(value):
             raise TypeError(f"expected {len(types)} items")
         return tuple(map(_checked, types, value))
-    if isinstance(expected, type) and is_dataclass(expected):
+    if isinstance(expected, type) and issubclass(expected, Struct):
         hints = _field_types(expected)
         return expected(**{name: _checked(hint, value[name]) for name, hint in hints.items()})
     if not isinstance(value, int | float if expected is float else expected):

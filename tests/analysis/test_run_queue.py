@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from kvtop.analysis.run_queue import run_queue_table
 from kvtop.events import KernelState, Precision, ThreadInterval, ThreadObservations

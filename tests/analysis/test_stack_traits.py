@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
 from kvtop.events import KernelState
@@ -43,7 +44,7 @@ def test_a_call_without_a_frame_is_read_from_the_source_line(
     "line", ["time.sleep(1)", "with self._LOCK:", "jobs.blpop(key)", "to_thread(f)"]
 )
 def test_the_source_line_says_nothing_about_the_wait(line: str) -> None:
-    assert inspect(CHECKOUT, line=line)._replace(calls=()) == inspect(CHECKOUT)
+    assert replace(inspect(CHECKOUT, line=line), calls=()) == inspect(CHECKOUT)
 
 
 def test_a_function_of_the_standard_library_names_its_wait() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits
@@ -18,7 +19,7 @@ from tests.factories.activity import process_activity
 IN_PYTHON = StackTraits(
     function=python("checkout"), origin=CodeOrigin.APPLICATION, is_managed=True, hides_builtins=True
 )
-AT_SLEEP = IN_PYTHON._replace(blocks_in=(KernelState.SLEEP,))
+AT_SLEEP = replace(IN_PYTHON, blocks_in=(KernelState.SLEEP,))
 
 
 def classify(
@@ -39,7 +40,7 @@ def classify(
     "channel", [KernelState.PEER, KernelState.SLEEP, KernelState.FUTEX, KernelState.POLL]
 )
 def test_a_worker_without_a_job_is_idle(channel: KernelState) -> None:
-    worker = IN_PYTHON._replace(awaits_work=True, in_library=True, blocks_in=SOCKET_WAITS)
+    worker = replace(IN_PYTHON, awaits_work=True, in_library=True, blocks_in=SOCKET_WAITS)
     assert classify(channel, worker) is ThreadState.IDLE
 
 
@@ -50,12 +51,12 @@ def test_a_worker_without_a_job_is_idle(channel: KernelState) -> None:
 def test_a_servers_socket_read_is_a_wait_only_below_application_code(
     origin: CodeOrigin, expected: ThreadState
 ) -> None:
-    assert classify(KernelState.PEER, IN_PYTHON._replace(origin=origin), polls=5) is expected
+    assert classify(KernelState.PEER, replace(IN_PYTHON, origin=origin), polls=5) is expected
 
 
 @pytest.mark.parametrize("channel", CONDITION_WAITS)
 def test_python_code_in_condition_wait_is_idle(channel: KernelState) -> None:
-    assert classify(channel, IN_PYTHON._replace(blocks_in=CONDITION_WAITS)) is ThreadState.IDLE
+    assert classify(channel, replace(IN_PYTHON, blocks_in=CONDITION_WAITS)) is ThreadState.IDLE
 
 
 @pytest.mark.parametrize("channel", LOCK_WAITS)
@@ -71,7 +72,7 @@ def test_a_sleep_delays_only_a_busy_thread(cpu_share: float, expected: ThreadSta
 
 
 def test_a_sleep_inside_an_event_loop_always_delays_work() -> None:
-    assert classify(KernelState.SLEEP, AT_SLEEP._replace(in_event_loop=True)) is ThreadState.SLEEP
+    assert classify(KernelState.SLEEP, replace(AT_SLEEP, in_event_loop=True)) is ThreadState.SLEEP
 
 
 @pytest.mark.parametrize(

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
 import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from textual.actions import parse
 
 import kvtop.app.replay_app
@@ -165,7 +166,7 @@ async def test_r_leads_with_the_cause_that_the_dashboard_names(run: Run) -> None
     healthy = run.session.diagnosis(run.app.shown.scope)
     assert healthy.summary is not None
     cause = replace(healthy.summary, kind=FindingKind.REQUESTS, headline="p99 spike: a slow disk")
-    slow = replace(healthy, findings=(cause,), requests=cluster.explain())
+    slow = dataclasses.replace(healthy, findings=(cause,), requests=cluster.explain())
     run.session.diagnosis = lambda scope: slow  # type: ignore[method-assign]
 
     async with run.app.run_test(size=SIZE) as run.pilot:
@@ -401,7 +402,7 @@ async def test_capital_s_saves_perf_data_and_the_files_derived_from_it(run: Run)
 
 
 async def test_quitting_needs_confirmation_if_it_terminates_a_command(run: Run) -> None:
-    run.session.config = replace(run.session.config, command=("python3", "app.py"))
+    run.session.config = dataclasses.replace(run.session.config, command=("python3", "app.py"))
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("q")
         assert "Quit and terminate python3, which kvtop started?" in text

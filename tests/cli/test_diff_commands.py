@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.cli.main import main
 from kvtop.compare.inputs import open_pair
@@ -269,13 +271,15 @@ def test_a_function_that_keeps_its_share_is_named_if_the_run_doubles(diff: Diff)
 
 
 def test_added_waiting_counts(diff: Diff) -> None:
-    line = first_line(diff(GOOD, replace(GOOD, waits={"retry;std.sleep": 1.5})))
+    line = first_line(diff(GOOD, dataclasses.replace(GOOD, waits={"retry;std.sleep": 1.5})))
 
     assert line == "2.1 s instead of 600 ms; retry (app.py:7) added 1.5 s of waiting."
 
 
 def test_a_thread_that_joins_a_worker_is_not_blamed_for_its_time(diff: Diff) -> None:
-    _, output = diff(GOOD, replace(GOOD, worker={"compress": 1.5}), "--format", "json", "--full")
+    _, output = diff(
+        GOOD, dataclasses.replace(GOOD, worker={"compress": 1.5}), "--format", "json", "--full"
+    )
 
     result = json.loads(output)
     added = {row["symbol"]: row["total"]["after_rate"] for row in result["functions"]}
@@ -294,11 +298,13 @@ def test_the_function_of_an_extension_is_named_beside_its_caller(diff: Diff) -> 
 def test_an_extension_that_did_not_change_is_not_named(diff: Diff) -> None:
     before = Command({"parse": 0.5}, extension="scan")
 
-    assert "scan" not in first_line(diff(before, replace(before, waits={"retry": 1.5})))
+    assert "scan" not in first_line(diff(before, dataclasses.replace(before, waits={"retry": 1.5})))
 
 
 def test_a_wait_for_the_commands_own_server_names_the_servers_function(diff: Diff) -> None:
-    after = replace(GOOD, waits={"fetch": 1.5}, acceptor="pkg.next_connection;std.select")
+    after = dataclasses.replace(
+        GOOD, waits={"fetch": 1.5}, acceptor="pkg.next_connection;std.select"
+    )
 
     assert first_line(diff(GOOD, after)).endswith(
         "added 1.5 s of waiting; requests to its own server wait for next_connection (core.py:7)."
@@ -383,22 +389,24 @@ def test_a_slower_host_accuses_no_function(diff: Diff) -> None:
 
 
 def test_time_without_samples_is_not_given_to_a_function(diff: Diff) -> None:
-    line = first_line(diff(SLOW, replace(SLOW, off_cpu=3.0)))
+    line = first_line(diff(SLOW, dataclasses.replace(SLOW, off_cpu=3.0)))
 
     assert line == "5.2 s instead of 2.2 s; time off the CPU added 3.0 s."
 
 
 def test_different_exit_statuses_are_in_the_first_line(diff: Diff) -> None:
-    assert first_line(diff(SLOW, replace(GOOD, exit_status=1))).endswith("; exit status 1, was 0.")
+    assert first_line(diff(SLOW, dataclasses.replace(GOOD, exit_status=1))).endswith(
+        "; exit status 1, was 0."
+    )
 
 
 @pytest.mark.parametrize(
     ("before", "after", "code"),
     [
-        (SLOW, replace(GOOD, exit_status=139, signal="SIGSEGV"), 2),
-        (GOOD, replace(SLOW, exit_status=1), 1),
-        (replace(SLOW, exit_status=1), replace(GOOD, exit_status=1), 0),
-        (replace(SLOW, exit_status=1), GOOD, 0),
+        (SLOW, dataclasses.replace(GOOD, exit_status=139, signal="SIGSEGV"), 2),
+        (GOOD, dataclasses.replace(SLOW, exit_status=1), 1),
+        (dataclasses.replace(SLOW, exit_status=1), dataclasses.replace(GOOD, exit_status=1), 0),
+        (dataclasses.replace(SLOW, exit_status=1), GOOD, 0),
     ],
     ids=["crashes early", "fails and is slower", "fails as before", "fails no longer"],
 )
@@ -409,32 +417,32 @@ def test_a_new_failure_does_not_pass_a_condition(
 
 
 def test_a_run_that_failed_early_is_not_said_to_save_time(diff: Diff) -> None:
-    line = first_line(diff(SLOW, replace(GOOD, exit_status=139, signal="SIGSEGV")))
+    line = first_line(diff(SLOW, dataclasses.replace(GOOD, exit_status=139, signal="SIGSEGV")))
 
     assert line.endswith("; the shorter run failed; exit status 139, was 0.")
     assert "saved" not in line
 
 
 def test_a_killed_run_does_not_pass_a_condition_on_a_function(diff: Diff) -> None:
-    killed = replace(SLOW, exit_status=137, signal="SIGKILL")
+    killed = dataclasses.replace(SLOW, exit_status=137, signal="SIGKILL")
 
     assert diff(SLOW, killed, "--fail-on", "self:resolve>50%")[0] == 2
 
 
 def test_servers_that_were_both_interrupted_can_pass_a_condition(diff: Diff) -> None:
-    interrupted = replace(SLOW, exit_status=130, signal="SIGINT")
+    interrupted = dataclasses.replace(SLOW, exit_status=130, signal="SIGINT")
 
     assert diff(interrupted, interrupted, "--fail-on", "self:resolve>50%")[0] == 0
 
 
 def test_different_commands_are_noted_in_the_order_of_the_runs(diff: Diff) -> None:
-    _, output = diff(replace(GOOD, title="sleep 1"), GOOD)
+    _, output = diff(dataclasses.replace(GOOD, title="sleep 1"), GOOD)
 
     assert "different commands: 'sleep 1', 'python3 app.py'" in output
 
 
 def test_an_interrupted_command_has_no_run_time(diff: Diff) -> None:
-    _, output = diff(GOOD, replace(SLOW, exit_status=130, signal="SIGINT"))
+    _, output = diff(GOOD, dataclasses.replace(SLOW, exit_status=130, signal="SIGINT"))
 
     assert "instead of" not in output.splitlines()[0]
     assert "run times are not compared" in output
@@ -457,14 +465,16 @@ def test_conditions_limit_the_added_time(diff: Diff, condition: str, code: int) 
     assert diff(GOOD, SLOW, "--fail-on", condition)[0] == code
 
 
-@pytest.mark.parametrize("after", [DRIFTED, replace(SLOW, off_cpu=3.0)], ids=["slow", "busy"])
+@pytest.mark.parametrize(
+    "after", [DRIFTED, dataclasses.replace(SLOW, off_cpu=3.0)], ids=["slow", "busy"]
+)
 def test_what_the_host_could_explain_is_inconclusive(diff: Diff, after: Command) -> None:
     assert diff(SLOW, after, "--fail-on", "time>10%")[0] == 2
 
 
 def test_repeated_runs_establish_a_small_change(diff: Diff) -> None:
     before, after = (
-        [replace(command, off_cpu=jitter) for jitter in (0.0, 0.01, 0.02)]
+        [dataclasses.replace(command, off_cpu=jitter) for jitter in (0.0, 0.01, 0.02)]
         for command in (SLOW, DRIFTED)
     )
 
@@ -539,7 +549,9 @@ def test_an_improvement_has_no_findings(diff: Diff) -> None:
 
 
 def test_a_new_exit_status_is_a_finding(diff: Diff) -> None:
-    findings = findings_by_rule(diff(GOOD, replace(GOOD, exit_status=3), "--format", "json"))
+    findings = findings_by_rule(
+        diff(GOOD, dataclasses.replace(GOOD, exit_status=3), "--format", "json")
+    )
 
     assert list(findings) == ["exit-status-changed"]
 
@@ -551,6 +563,6 @@ def test_function_times_do_not_exceed_the_cpu_time(diff: Diff) -> None:
 
 
 def test_waiting_adds_nothing_to_the_number_of_samples(diff: Diff) -> None:
-    _, output = diff(GOOD, replace(GOOD, waits={"retry;std.sleep": 1.5}))
+    _, output = diff(GOOD, dataclasses.replace(GOOD, waits={"retry;std.sleep": 1.5}))
 
     assert "(2.1 s, 60 samples)" in output

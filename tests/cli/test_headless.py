@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from dataclasses import replace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.cli.headless.data import make_report, run_outcome
 from kvtop.cli.headless.json_output import format_json

@@ -6,6 +6,7 @@ import os
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.stages import Work
@@ -33,7 +34,7 @@ from tests.collectors.requests.synthetic import DATABASE, SERVER, call, request
 from tests.collectors.scheduler.synthetic import ADDRESS, running, waiting
 
 ROOT, ANNA, BO = (Owner(frozenset([uid]), "host") for uid in (0, 1000, 1001))
-ROOT_OF_CONTAINER = ROOT._replace(pid_namespace="container")
+ROOT_OF_CONTAINER = replace(ROOT, pid_namespace="container")
 
 
 def annas_view(database_owner: Owner = BO) -> Privacy:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from kvtop.compare.comparison import Comparison, compare
 from kvtop.compare.functions import Basis

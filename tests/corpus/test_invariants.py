@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 from keyword import iskeyword
 from math import inf
 from typing import NamedTuple
 
 import pytest
+from msgspec.structs import replace
 
 from corpus.case import read_cases
 from kvtop.analysis.timeline import timeline_of

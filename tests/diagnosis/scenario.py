@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any, Self, TypeVar
+
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.source_locations import SourceLocator

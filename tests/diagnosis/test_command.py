@@ -1,8 +1,7 @@
 """The account of a command's run time, and the findings that follow from it."""
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from kvtop.diagnosis.messages.command import part_name
 from kvtop.diagnosis.model import Kind

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from corpus.case import read_cases
 from kvtop.diagnosis.diagnoser import Diagnoser

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.client_load import LoadSummary
@@ -332,7 +333,7 @@ def row(
     phase: Phase, state: ThreadState, work: Mapping[str, Any] | None = None, **fields: Any
 ) -> Row:
     """Return a row with most of a route's time, and one reason whose fields are in ``work``."""
-    reason = replace(Reason(state, "shop", MOST), **work or {})
+    reason = dataclasses.replace(Reason(state, "shop", MOST), **work or {})
     if phase is Phase.WORKING:
         fields = {"state": state, "function": reason.function, **fields}
     return Row(phase, MOST, reasons=(reason,), **fields)
@@ -358,13 +359,13 @@ IN_RUBY = Context(ON_CPU, code="Ruby", code_cpu_share=1.0)
 TO_POSTGRES = (Hop("postgres", 880, QUERY),)
 IN_WORKER = {"function": SELL, "thread_name": "worker"}
 ONE_QUERY = row(Phase.CALLING, ThreadState.UPSTREAM, hops=TO_POSTGRES, calls=1, function=SELL)
-REPEATED_QUERY = replace(ONE_QUERY, calls=150)
+REPEATED_QUERY = dataclasses.replace(ONE_QUERY, calls=150)
 ROWS_OF_ALL_REQUESTS = [
     row(Phase.CALLING, ThreadState.ON_CPU, {"native": SORTING}, hops=TO_DATABASE, calls=1),
     row(Phase.CALLING, ThreadState.UPSTREAM, hops=(Hop("10.0.0.5:5432", 0),)),
     row(Phase.CALLING, ThreadState.IDLE, hops=TO_DATABASE),
     row(Phase.CALLING, ThreadState.IDLE, {"times": Times(0.1125, 0.1125)}, hops=TO_DATABASE),
-    replace(
+    dataclasses.replace(
         row(Phase.BLOCKED, ThreadState.IDLE, {"thread_name": "mariadbd"}, hops=TO_DATABASE),
         state=ThreadState.LOCK,
     ),
@@ -373,7 +374,7 @@ ROWS_OF_ALL_REQUESTS = [
     row(Phase.AWAITING_TURN, ThreadState.UPSTREAM, {"process": "nginx"}),
     row(Phase.WORKING, ThreadState.IDLE),
     row(Phase.BLOCKED, ThreadState.IDLE, IN_WORKER),
-    replace(
+    dataclasses.replace(
         row(Phase.BLOCKED, ThreadState.UPSTREAM, {"hops": (Hop(PEER, 0, "GET /v1/tax"),)}),
         state=ThreadState.CONNECTION,
         function=SELL,
@@ -426,7 +427,7 @@ DETECTIONS = [
     about(InterpretedCode(RUBY, None), IN_RUBY),
     about(InterpretedCode(RUBY, NativeWork("parsing YAML", 0.6, "parse the file once")), IN_RUBY),
     about(SymbolsMissing(is_shared_library=True), STRIPPED),
-    about(SymbolsMissing(is_shared_library=False), replace(STRIPPED, code="orders")),
+    about(SymbolsMissing(is_shared_library=False), dataclasses.replace(STRIPPED, code="orders")),
     about(CpuHotspot(), Context(ON_CPU, NATIVE, calls=Calls(("deflate", "open64")))),
     on_path(CpuHotspot(), SELL, *IN_PACKAGES, is_recursive=True),
     on_path(CpuHotspot(), IN_PACKAGES[-1]),

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import fields, is_dataclass, replace
 from typing import Any, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import fields, replace
 
 from kvtop.events import (
     Event,
@@ -18,7 +20,9 @@ from kvtop.events import (
 )
 
 _GROUPS = {
-    field.name: field.default for field in fields(ProcessActivity) if is_dataclass(field.default)
+    field.name: field.default
+    for field in fields(ProcessActivity)
+    if isinstance(field.default, Struct)
 }
 
 

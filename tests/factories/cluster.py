@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
+
+from msgspec.structs import replace
 
 from kvtop.analysis.cluster_health import ClusterHealth, assess_cluster
 from kvtop.events import Marker, MarkerKind, NodeState, NodeStatus, Role, StressStats

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
 from enum import Enum
 from pathlib import Path
@@ -10,6 +9,7 @@ from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from hypothesis import strategies as st
+from msgspec import Struct
 
 from kvtop.events import (
     Event,
@@ -90,7 +90,7 @@ def strategy(hint: Any, table: StackTable) -> st.SearchStrategy[Any]:
         ids, weights = st.integers(0, 2**31), st.integers(0, 2**40)
         stacks = st.sampled_from(sorted(table._stacks))
         return st.builds(StackSample, times, ids, ids, printable, printable, weights, stacks)
-    if dataclasses.is_dataclass(hint):
+    if isinstance(hint, type) and issubclass(hint, Struct):
         hints = get_type_hints(hint)
         return st.builds(hint, **{name: field_strategy(name, hints[name], table) for name in hints})
     if isinstance(hint, type) and issubclass(hint, Enum):

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterator
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from kvtop.events import (
     BLOCKED,
@@ -58,12 +59,12 @@ PIDS = {"node0": 100, "node1": 101, "node2": 102, "client0": 200}
 HOSTILE = "</script><img src=x onerror=alert(1)>|`*"
 CLIENTS = 8
 COMMAND = "python -m kvtop.workload.clerk.stress --value-size 64"
-META_OF_RUN: RecordingMeta = dataclasses.replace(
+META_OF_RUN: RecordingMeta = replace(
     META,
     cpu="Example CPU 3000",
     cpus=4,
     command=("kvtop", "--once", "--duration", "40"),
-    run=dataclasses.replace(META.run, title=f"cluster {HOSTILE}"),
+    run=replace(META.run, title=f"cluster {HOSTILE}"),
 )
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
 import time
-from dataclasses import replace
 from pathlib import Path
 from typing import get_args
+
+from msgspec.structs import replace
 
 from kvtop.cli.main import build_parser
 from kvtop.collectors.runtimes.async_tasks import TaskListError
@@ -26,7 +28,7 @@ from tests.factories.run import filled
 
 
 def config(*argv: str, output: Path = Path()) -> Config:
-    return replace(load(build_parser().parse_args(argv)), output_dir=output)
+    return dataclasses.replace(load(build_parser().parse_args(argv)), output_dir=output)
 
 
 class FakeCollectors(LiveCollectors):

@@ -5,10 +5,10 @@ from __future__ import annotations
 import io
 import os
 import time
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.formats.model import ReadOptions
 from kvtop.formats.perf import read as perf

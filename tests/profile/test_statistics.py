@@ -6,7 +6,6 @@ import json
 import random
 import shutil
 import subprocess
-from dataclasses import asdict
 from importlib.resources import files
 from itertools import product
 from statistics import fmean, stdev
@@ -14,6 +13,7 @@ from statistics import fmean, stdev
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import to_builtins
 
 from kvtop.profile.statistics import (
     Estimate,
@@ -227,7 +227,7 @@ def test_the_script_of_an_svg_computes_the_same_p_values() -> None:
         if amount <= exposure
     ]
     cases = list(product(sides, sides, (False, True)))
-    calls = f"{json.dumps(cases, default=asdict)}.map((values) => compareCounts(...values))"
+    calls = f"{json.dumps(cases, default=to_builtins)}.map((values) => compareCounts(...values))"
     program = f"{functions} console.log(JSON.stringify({calls}))"
 
     printed = subprocess.check_output(["node"], input=program, text=True)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import math
 import zlib
-from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.attribution import Attributor
 from kvtop.events import (

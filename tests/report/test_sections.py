@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import replace
 from math import sqrt
 from pathlib import Path
 from statistics import median
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import (

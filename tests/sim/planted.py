@@ -6,7 +6,10 @@ the Raft paper. "The original project" is KVstorageBaseRaft-cpp, which this stor
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+import dataclasses
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
 
 from kvtop.workload.raft.core import Raft
 from kvtop.workload.raft.membership import quorum_index
@@ -258,7 +261,7 @@ class PlantedBug:
 
     def parameters(self, seed: int) -> Parameters:
         """Return the seed's parameters with the overrides applied."""
-        return replace(Parameters.from_seed(seed), **self.overrides)  # type: ignore[arg-type]
+        return dataclasses.replace(Parameters.from_seed(seed), **self.overrides)  # type: ignore[arg-type]
 
 
 def _planted(bug: type[Raft], detected_by: str, **overrides: object) -> PlantedBug:

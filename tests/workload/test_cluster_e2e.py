@@ -9,10 +9,10 @@ import shutil
 import signal
 import socket
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.linux.procfs import arguments
 from kvtop.workload.clerk.clerk import Clerk

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.command.family import Family, FamilyMember
@@ -166,7 +167,7 @@ def _without_self_contention(
     if gil_seconds := seconds[ThreadState.GIL]:
         moved_shares[ThreadState.GIL] = min(1.0, total_seconds(others) / gil_seconds)
     kept = [
-        piece._replace(seconds=piece.seconds * (1 - moved_shares.get(piece.state, 0.0)))
+        replace(piece, seconds=piece.seconds * (1 - moved_shares.get(piece.state, 0.0)))
         for piece in path
     ]
     return kept + scaled_to(total_seconds(path) - total_seconds(kept), others)
@@ -198,7 +199,7 @@ def _cpu_off_path(everything: Sequence[Slice], path: Sequence[Slice]) -> list[Sl
 
     total, on_path = cpu_by_thread(everything), defaultdict(float, cpu_by_thread(path))
     return [
-        piece._replace(seconds=piece.seconds * (1 - on_path[piece.tid] / total[piece.tid]))
+        replace(piece, seconds=piece.seconds * (1 - on_path[piece.tid] / total[piece.tid]))
         for piece in everything
         if piece.state is ThreadState.ON_CPU and total[piece.tid] > on_path[piece.tid]
     ]

@@ -22,11 +22,11 @@ import signal
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import groupby, pairwise
 from math import inf
-from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from kvtop.analysis.command.family import Family
 from kvtop.analysis.timeline import Timeline
@@ -78,7 +78,7 @@ class _Dependency(Enum):
     CERTAIN = auto()
 
 
-class _Doing(NamedTuple):
+class _Doing(Struct, frozen=True):
     state: KernelState
     cause: ThreadState | None
     dependency: _Dependency
@@ -86,8 +86,7 @@ class _Doing(NamedTuple):
     may_await_signal: bool
 
 
-@dataclass(slots=True)
-class ThreadOnPath:
+class ThreadOnPath(Struct):
     """The part of the run that one thread is responsible for."""
 
     start: float = inf
@@ -100,8 +99,7 @@ class ThreadOnPath:
     """Further time, in which it still waited on a child's pipe although no child was alive."""
 
 
-@dataclass(slots=True)
-class _Step:
+class _Step(Struct):
     start: float
     end: float
     threads: dict[int, defaultdict[_Doing, float]] = field(default_factory=dict)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks
 from kvtop.analysis.command.parts import Elsewhere, InFunction, Remainder, RunPart
@@ -28,8 +30,7 @@ _WITHOUT_FUNCTION = {
 }
 
 
-@dataclass(frozen=True)
-class FunctionParts:
+class FunctionParts(Struct, frozen=True):
     """Finds the functions in which a run spent at least ``min_seconds``."""
 
     app_stacks: AppStacks

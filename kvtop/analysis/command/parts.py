@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from msgspec import Struct
+
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import MIN_SELF_SHARE, HotPath
 from kvtop.events import ThreadState
@@ -25,8 +27,7 @@ class InFunction:
     hot_path: HotPath | None = field(default=None, compare=False)
 
 
-@dataclass(frozen=True)
-class InChildren:
+class InChildren(Struct, frozen=True):
     """Time in a child command, or in several that differ only in their operands."""
 
     seconds: float
@@ -53,8 +54,7 @@ class Remainder(StrEnum):
     OTHER = "other"
 
 
-@dataclass(frozen=True)
-class Elsewhere:
+class Elsewhere(Struct, frozen=True):
     """Time that belongs to no single function or command."""
 
     seconds: float
@@ -66,8 +66,7 @@ class Elsewhere:
 RunPart = InFunction | InChildren | Elsewhere
 
 
-@dataclass(frozen=True)
-class RunAccount:
+class RunAccount(Struct, frozen=True):
     """Where the run time of a command went."""
 
     program: str

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from kvtop.analysis.command.critical_path import ThreadOnPath, critical_path
 from kvtop.analysis.command.family import Family
 from kvtop.analysis.timeline import Timeline, timeline_of
@@ -89,7 +91,7 @@ def _with_stacks(
         idle = Slice(
             pid, tid, 1, ThreadState.IDLE, part.childless_seconds, channel=KernelState.CHILD
         )
-        yield from (piece._replace(state=idle.state) for piece in _spread(idle, sources))
+        yield from (replace(piece, state=idle.state) for piece in _spread(idle, sources))
 
 
 def _spread(stackless: Slice, sources: Sequence[Sequence[Slice]]) -> list[Slice]:
@@ -107,4 +109,4 @@ def _spread(stackless: Slice, sources: Sequence[Sequence[Slice]]) -> list[Slice]
 def scaled_to(seconds: float, slices: Sequence[Slice]) -> list[Slice]:
     """Return slices in the same proportions that add up to ``seconds``."""
     factor = seconds / (total_seconds(slices) or 1.0)
-    return [piece._replace(seconds=piece.seconds * factor) for piece in slices]
+    return [replace(piece, seconds=piece.seconds * factor) for piece in slices]

@@ -10,11 +10,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from itertools import groupby
 from math import inf
-from typing import NamedTuple
 from weakref import WeakKeyDictionary
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.goroutines import go_processes
 from kvtop.analysis.requests.observed import (
@@ -66,7 +67,7 @@ MIN_REPEATED_CALLS = 3
 _WAITS_FOR_THREAD = ThreadState.LOCK, ThreadState.IDLE
 
 
-class _Path(NamedTuple):
+class _Path(Struct, frozen=True):
     """How the examination got to a thread."""
 
     request: ObservedExchange
@@ -83,13 +84,13 @@ class _Path(NamedTuple):
 
     def waiting(self, phase: Phase, owner: Owner = NO_OWNER) -> _Path:
         """Enter a phase, unless the work is for others already."""
-        return self if self.phase.is_for_others else self._replace(phase=phase, owner=owner)
+        return self if self.phase.is_for_others else replace(self, phase=phase, owner=owner)
 
     def calling(self, hop: Hop, owner: Owner) -> _Path:
         if self.phase.is_for_others:
-            return self._replace(other_hops=(*self.other_hops, hop))
+            return replace(self, other_hops=(*self.other_hops, hop))
         phase = Phase.CONNECTING if self.phase is Phase.CONNECTING else Phase.CALLING
-        return self._replace(phase=phase, hops=(*self.hops, hop), owner=owner)
+        return replace(self, phase=phase, hops=(*self.hops, hop), owner=owner)
 
 
 class Attributor:
@@ -221,7 +222,7 @@ class Attributor:
             return
         holder = self._seen.owner(ahead)
         waiting = path.waiting(Phase.AWAITING_TURN)
-        waiting = waiting._replace(behind=waiting.behind or (holder.name if holder else ""))
+        waiting = replace(waiting, behind=waiting.behind or (holder.name if holder else ""))
         freed = min(ahead.read, ended)
         hop = self._seen.hop(ahead)
         yield from self._unexplained(waiting.calling(hop, NO_OWNER), hop, began, freed)
@@ -277,7 +278,7 @@ class Attributor:
         first = min(max(began, served.began), ended)
         last = max(first, min(ended, served.ended))
         yield from self._unexplained(inner, hop, began, first)
-        yield from self._request(inner._replace(request=served, threads=()), first, last)
+        yield from self._request(replace(inner, request=served, threads=()), first, last)
         yield from self._unexplained(inner, hop, last, ended)
 
     def _unexplained(self, path: _Path, hop: Hop, began: float, ended: float) -> Iterator[Stage]:
@@ -366,7 +367,7 @@ class Attributor:
                 yield from self._waker(here.waiting(Phase.BLOCKED, here.owner), interval)
 
     def _waker(self, path: _Path, wait: ThreadInterval) -> Iterator[Stage]:
-        inner = path._replace(threads=(*path.threads, wait.tid), behind="")
+        inner = replace(path, threads=(*path.threads, wait.tid), behind="")
         intervals = self._seen.intervals(wait.waker, wait.start, wait.end)
         return self._intervals(inner, wait.waker, intervals, may_park=False)
 
@@ -380,7 +381,7 @@ class Attributor:
             return
         calls = self._seen.on_thread(worker, taken, wait.end, is_call=True)
         own = [call for call in calls if call.began >= taken and not self._seen.owner(call)]
-        inner = path._replace(threads=(*path.threads, wait.tid))
+        inner = replace(path, threads=(*path.threads, wait.tid))
         yield from self._with_calls(inner, own, worker, taken, wait.end)
 
     def _previous_job_end(self, request: ObservedExchange, wait: ThreadInterval) -> float:
@@ -420,7 +421,7 @@ class Attributor:
         if path.behind or not path.phase.is_for_others:
             return path
         other = self._other_request(path, thread, interval)
-        return path if other is None else path._replace(behind=other.name)
+        return path if other is None else replace(path, behind=other.name)
 
     def _other_request(
         self, path: _Path, thread: int, interval: ThreadInterval
@@ -435,7 +436,7 @@ class Attributor:
     def _on_own_thread(path: _Path, interval: ThreadInterval) -> _Path:
         """Make a thread of a target the owner. A call stays with the thread that sent it."""
         if path.phase in (Phase.WORKING, Phase.SENDING):
-            return path._replace(owner=Owner(interval.pid, interval.tid))
+            return replace(path, owner=Owner(interval.pid, interval.tid))
         return path
 
     def _stage(self, path: _Path, interval: ThreadInterval) -> Stage:

@@ -7,11 +7,12 @@ the run's state knows: whether the leader is saturated, and which functions ran 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import replace
 from heapq import nlargest
 from math import inf
 from statistics import median
-from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
 from kvtop.analysis.requests.attribution import measured_requests
@@ -52,7 +53,7 @@ _ON_CPU_CAUSES = (
 )
 
 
-class StallFunction(NamedTuple):
+class StallFunction(Struct, frozen=True):
     """A function and its total share of a thread's samples, from 0 to 1."""
 
     function: AppFunction

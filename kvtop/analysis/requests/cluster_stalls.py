@@ -15,10 +15,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
 from heapq import nlargest
 from itertools import chain
 from statistics import median, mode
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.evidence import (
     Affected,
@@ -68,8 +70,7 @@ MAX_REPORT_DELAY_SECONDS = 5.0
 """Processes report their part of a request at most this much earlier or later than the client."""
 
 
-@dataclass(frozen=True)
-class Explanation:
+class Explanation(Struct, frozen=True):
     """Why the slowest requests of a time range were slow."""
 
     evidence: Evidence | None = None

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from kvtop.events import StallKind
 
 
-@dataclass(frozen=True, slots=True)
-class Affected:
+class Affected(Struct, frozen=True):
     """The slow requests that spent most of their time in one way."""
 
     count: int
@@ -22,8 +21,7 @@ class Affected:
     """Their median latency."""
 
 
-@dataclass(frozen=True, slots=True)
-class CommonStall:
+class CommonStall(Struct, frozen=True):
     """Slow requests waited for the same kind of stall."""
 
     kind: StallKind
@@ -31,8 +29,7 @@ class CommonStall:
     affected: Affected
 
 
-@dataclass(frozen=True, slots=True)
-class LeaderChange:
+class LeaderChange(Struct, frozen=True):
     """Slow requests waited for a new leader."""
 
     old_leader: str
@@ -46,8 +43,7 @@ class LeaderChange:
     """Without a fault: what kept the old leader from sending heartbeats, if that is known."""
 
 
-@dataclass(frozen=True, slots=True)
-class SlowStage:
+class SlowStage(Struct, frozen=True):
     """Slow requests spent their time in the same stage, for no known reason."""
 
     stage: str
@@ -55,15 +51,13 @@ class SlowStage:
     affected: Affected
 
 
-@dataclass(frozen=True, slots=True)
-class DiskBoundWrites:
+class DiskBoundWrites(Struct, frozen=True):
     """No write stands out, because all of them wait for fdatasync."""
 
     share_of_latency: float
 
 
-@dataclass(frozen=True, slots=True)
-class SaturatedLeader:
+class SaturatedLeader(Struct, frozen=True):
     """All requests are slow, because they queue for the leader's event loop."""
 
     leader: str

@@ -10,7 +10,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from statistics import median
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.analysis.requests.stages import Request
 from kvtop.profile.code_origin import CodeOrigin, code_origin
@@ -33,7 +34,7 @@ MAX_CALLEES = 50
 CallPath = tuple[Frame, ...]
 
 
-class SampledRequest(NamedTuple):
+class SampledRequest(Struct, frozen=True):
     """A request, and how often its thread was seen in each `application_path`."""
 
     request: Request

@@ -11,6 +11,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
+from msgspec import Struct
+
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, Traffic
@@ -46,8 +48,7 @@ class Statistic(Enum):
 _OF_TAIL = Statistic.P99, Statistic.MAX
 
 
-@dataclass(frozen=True, slots=True)
-class Latency:
+class Latency(Struct, frozen=True):
     """How slow a route is."""
 
     statistic: Statistic

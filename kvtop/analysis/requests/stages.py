@@ -7,9 +7,10 @@ it depended on. A `ClusterStage` has the stalls that delayed it instead, each as
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.events import (
     STEP_NAMES,
@@ -72,7 +73,7 @@ class Work(NamedTuple):
     """The calls of that other request which lead to the thread."""
 
 
-class Owner(NamedTuple):
+class Owner(Struct, frozen=True):
     """The thread that has a request. Both fields are 0 while none has."""
 
     pid: int = 0
@@ -95,8 +96,7 @@ class Call(NamedTuple):
     """Whether the server's own request was seen, and so the calls that it made in turn."""
 
 
-@dataclass(frozen=True)
-class Cause:
+class Cause(Struct, frozen=True):
     """A period in which one process was stalled for a known reason."""
 
     kind: StallKind
@@ -118,8 +118,7 @@ class Cause:
         return Cause(self.kind, self.process, began, ended)
 
 
-@dataclass(frozen=True)
-class _BaseStage:
+class _BaseStage(Struct, frozen=True):
     """One part of a request's latency. Each stage begins where the previous one ended."""
 
     name: str
@@ -134,8 +133,7 @@ class _BaseStage:
         return self.ended - self.began
 
 
-@dataclass(frozen=True)
-class Stage(_BaseStage):
+class Stage(_BaseStage, frozen=True):
     """A stage that the kernel has timed."""
 
     phase: Phase
@@ -147,16 +145,14 @@ class Stage(_BaseStage):
     """The thread that had the request, and its process. Both are 0 if none had."""
 
 
-@dataclass(frozen=True)
-class ClusterStage(_BaseStage):
+class ClusterStage(_BaseStage, frozen=True):
     """A stage that the clients and the nodes of our cluster have timed."""
 
     causes: tuple[Cause, ...] = ()
     """They are in order and do not overlap. The time between them is unexplained."""
 
 
-@dataclass(frozen=True)
-class _BaseRequest:
+class _BaseRequest(Struct, frozen=True):
     """A request, with at least one stage."""
 
     client: str
@@ -179,8 +175,7 @@ class _BaseRequest:
         return self.ended - self.began
 
 
-@dataclass(frozen=True)
-class Request(_BaseRequest):
+class Request(_BaseRequest, frozen=True, weakref=True):
     """A request to any server, which the kernel has timed."""
 
     stages: tuple[Stage, ...]
@@ -198,8 +193,7 @@ class Request(_BaseRequest):
     """The part of its time that is not counted as latency, because the client was slow."""
 
 
-@dataclass(frozen=True)
-class ClusterRequest(_BaseRequest):
+class ClusterRequest(_BaseRequest, frozen=True):
     """A read or a write of one of our cluster's clients."""
 
     stages: tuple[ClusterStage, ...]

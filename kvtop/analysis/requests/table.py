@@ -7,13 +7,17 @@ Which requests were picked then affects only the noise, and not the result.
 
 from __future__ import annotations
 
+import dataclasses
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from math import ceil
 from typing import NamedTuple
 from weakref import finalize
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.native_work import NativeWork
@@ -167,23 +171,25 @@ class RouteTable:
         merged = [*same, *idle]
         model = merged[0]
         times = _total(row.times for row in merged)
-        reason = replace(model.reasons[0], state=state, times=times)
+        reason = dataclasses.replace(model.reasons[0], state=state, times=times)
         rows = [row for row in self.rows if not any(row is each for each in merged)]
-        rows.append(replace(model, state=state, times=times, reasons=(reason,)))
-        return replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
+        rows.append(dataclasses.replace(model, state=state, times=times, reasons=(reason,)))
+        return dataclasses.replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
 
     def with_rows_unknown(self, doubtful: Sequence[Row]) -> RouteTable:
         """Return the table with the time of goroutines' rows in the one that is not attributed."""
         merged = [*doubtful, *(row for row in self.rows if row.phase is Phase.UNKNOWN)]
         rows = [row for row in self.rows if not any(row is each for each in merged)]
         rows.append(Row(Phase.UNKNOWN, _total(row.times for row in merged), is_of_goroutines=True))
-        return replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
+        return dataclasses.replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
 
     def with_calls_of_slowest(self) -> RouteTable:
         """Return the table with `Row.calls` as the slowest requests have them."""
-        return replace(
+        return dataclasses.replace(
             self,
-            rows=tuple(replace(row, calls=row.slowest_calls or row.calls) for row in self.rows),
+            rows=tuple(
+                dataclasses.replace(row, calls=row.slowest_calls or row.calls) for row in self.rows
+            ),
         )
 
     def largest(self, is_tail: bool, only_own: bool = False) -> Row | None:
@@ -200,21 +206,21 @@ class RouteTable:
             else:
                 rows.append(row)
         rows += map(_one_row_for, by_server.values())
-        return replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
+        return dataclasses.replace(self, rows=tuple(sorted(rows, key=_by_size, reverse=True)))
 
 
 def _by_size(row: Row) -> tuple[bool, Times]:
     return row.phase is not Phase.UNKNOWN, row.times
 
 
-class _RowKey(NamedTuple):
+class _RowKey(Struct, frozen=True):
     phase: Phase
     hops: tuple[tuple[str, str], ...] = ()
     state: ThreadState | None = None
     is_garbage_collection: bool = False
 
 
-class _ReasonKey(NamedTuple):
+class _ReasonKey(Struct, frozen=True):
     state: ThreadState
     process: str
     hops: tuple[tuple[str, str], ...]
@@ -222,7 +228,7 @@ class _ReasonKey(NamedTuple):
     is_between_calls: bool
 
 
-class _Part(NamedTuple):
+class _Part(Struct, frozen=True):
     seconds: float
     stages: list[Stage]
     main_thread: int
@@ -235,7 +241,7 @@ _UNKNOWN = _RowKey(Phase.UNKNOWN)
 _Weighted = Sequence[tuple[Request, float]]
 
 
-class _Weights(NamedTuple):
+class _Weights(Struct, frozen=True):
     """What each observed request contributes to a mean over some latencies."""
 
     of_time: list[float]
@@ -483,9 +489,9 @@ def _one_row_for(calls: Sequence[Row]) -> Row:
         return first
     by_work = defaultdict[Reason, list[Reason]](list)
     for reason in (reason for row in calls for reason in row.reasons):
-        by_work[replace(reason, pid=0)].append(reason)
+        by_work[dataclasses.replace(reason, pid=0)].append(reason)
     reasons = (
-        replace(
+        dataclasses.replace(
             same[0],
             times=_total(each.times for each in same),
             stages=[stage for each in same for stage in each.stages],

@@ -10,9 +10,10 @@ from __future__ import annotations
 from bisect import bisect_right, insort
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from enum import Enum, auto
-from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.stages import (
     QUEUED,
@@ -60,14 +61,14 @@ class _Part(Enum):
     NETWORK = auto()
 
 
-class _Resource(NamedTuple):
+class _Resource(Struct, frozen=True):
     """Something that a stage can wait for: one part of one process."""
 
     process: str
     part: _Part
 
 
-class _BatchedRange(NamedTuple):
+class _BatchedRange(Struct, frozen=True):
     """Consecutively numbered requests from one connection that a leader handled in one batch."""
 
     first: int

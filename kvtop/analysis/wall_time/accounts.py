@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple, TypeVar
+
+from msgspec import Struct, field
 
 from kvtop.analysis.wall_time.measured_time import RESOLUTION_SECONDS, MeasuredTime, Span, measure
 from kvtop.analysis.wall_time.sightings import (
@@ -49,7 +50,7 @@ class Entry(NamedTuple):
 _RUNNING = Entry(KernelState.RUNNING)
 
 
-class _SingleWait(NamedTuple):
+class _SingleWait(Struct, frozen=True):
     """A wait that fills a span. The scheduler may know less of its object than a sampler does."""
 
     state: KernelState
@@ -59,8 +60,7 @@ class _SingleWait(NamedTuple):
     native_stack: int | None
 
 
-@dataclass(slots=True, eq=False)
-class ThreadAccount:
+class ThreadAccount(Struct, eq=False):
     """The time of one thread. Accounts of different times, or of a pool's threads, can be added."""
 
     seconds: dict[Entry, float] = field(default_factory=dict)
@@ -82,8 +82,7 @@ class ThreadAccount:
         self.dormant_seconds += factor * other.dormant_seconds
 
 
-@dataclass(slots=True, eq=False)
-class SpanAccount:
+class SpanAccount(Struct, eq=False):
     """The accounts of a process's threads in one span."""
 
     span: Span

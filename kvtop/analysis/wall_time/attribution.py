@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from functools import cached_property
+
+from msgspec import Struct
 
 from kvtop.analysis.wall_time.accounts import Entry, ThreadAccount, divide
 from kvtop.analysis.wall_time.sightings import (
@@ -56,8 +57,7 @@ def _without_small_details(account: ThreadAccount) -> dict[Entry, float]:
     return entries
 
 
-@dataclass
-class StackFinder:
+class StackFinder(Struct, dict=True):
     """Finds the stacks of one thread's entries."""
 
     entries: Mapping[Entry, float]

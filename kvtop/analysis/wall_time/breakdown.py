@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.wall_time.process_totals import (
     ProcessTotals,
@@ -15,8 +17,7 @@ MIN_UNOBSERVED_SHARE = 0.05
 """The last moments before a thread's next sample are always unobserved."""
 
 
-@dataclass(frozen=True)
-class Breakdown:
+class Breakdown(Struct, frozen=True):
     """The wall time of some processes."""
 
     seconds: float = 0.0
@@ -49,10 +50,10 @@ def correct_thread_counts(
         (active_others if is_active_other else corrected).append(piece)
     # The idle members of a thread pool take no part in what the active ones do.
     active_count = total_seconds(active_others) / process.seconds
-    corrected += [piece._replace(thread_count=active_count) for piece in active_others]
+    corrected += [replace(piece, thread_count=active_count) for piece in active_others]
 
     # Ten processes that run one after the other count as one.
     lifetime_share = process.seconds / longest_lifetime
     if lifetime_share == 1:
         return corrected
-    return [piece._replace(thread_count=lifetime_share * piece.thread_count) for piece in corrected]
+    return [replace(piece, thread_count=lifetime_share * piece.thread_count) for piece in corrected]

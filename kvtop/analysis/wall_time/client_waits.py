@@ -6,7 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from math import inf
 from operator import attrgetter
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.analysis.requests.long_polls import are_long_polls, long_poll_routes
 from kvtop.events import ObservedExchange, ServedRequests
@@ -14,7 +15,7 @@ from kvtop.linux.sock_diag import SLOW_SECONDS
 from kvtop.state.run_state import RunState
 
 
-class ClientWaits(NamedTuple):
+class ClientWaits(Struct, frozen=True):
     """Shares of the wall time of one process, from 0 to 1."""
 
     slow_request_share: float = 0.0

@@ -11,6 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from msgspec import Struct
+from msgspec.structs import replace
+
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits
@@ -33,7 +36,7 @@ MIN_RELATIVE_CPU_OF_MAIN_LOOP = 0.1
 _NOT_BLOCKED = ThreadState.ON_CPU, ThreadState.RUNNABLE
 
 
-class HiddenWait(NamedTuple):
+class HiddenWait(Struct, frozen=True):
     """The true state of a thread during part of its apparently idle time."""
 
     state: ThreadState
@@ -102,10 +105,10 @@ def _find_synchronous_threads(process: ProcessTotals, blocked: Sequence[Slice]) 
 
 
 def _split(idle: Slice, hidden: HiddenWait) -> Iterator[Slice]:
-    wait = idle._replace(state=hidden.state, seconds=hidden.share * idle.seconds)
+    wait = replace(idle, state=hidden.state, seconds=hidden.share * idle.seconds)
     if hidden.state is ThreadState.CHILD and idle.traits.origin is CodeOrigin.LIBRARY:
         wait = wait.without_stack()  # A library's loop is not to blame for what its children do.
-    remainder = idle._replace(seconds=idle.seconds - wait.seconds)
+    remainder = replace(idle, seconds=idle.seconds - wait.seconds)
     return (piece for piece in (wait, remainder) if piece.seconds)
 
 

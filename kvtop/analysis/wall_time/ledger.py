@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from itertools import pairwise, takewhile
 from math import ceil, floor
+
+from msgspec import Struct, field
 
 from kvtop.analysis.wall_time.accounts import SpanAccount, ThreadAccount
 from kvtop.analysis.wall_time.measured_time import RESOLUTION_SECONDS, Span
@@ -24,8 +25,7 @@ _MAX_SPANS_WITHOUT_READING = 600
 """A longer time without readings gets longer spans. A recording can claim to last for years."""
 
 
-@dataclass(eq=False)
-class _RunningSum:
+class _RunningSum(Struct, eq=False):
     parts: set[SpanAccount] = field(default_factory=set)
     threads: dict[int, ThreadAccount] = field(default_factory=dict)
 

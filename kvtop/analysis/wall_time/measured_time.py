@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
-from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from kvtop.events import (
     OTHER_THREADS,
@@ -26,7 +26,7 @@ RESOLUTION_SECONDS = 1e-5
 """Shorter times are the rounding errors of timestamps."""
 
 
-class Span(NamedTuple):
+class Span(Struct, frozen=True):
     """A time range, and the reading of the process's counters that covers it, if there is one."""
 
     start: float
@@ -34,8 +34,7 @@ class Span(NamedTuple):
     reading: ProcessActivity | None = None
 
 
-@dataclass(slots=True)
-class MeasuredTime:
+class MeasuredTime(Struct):
     """The part of a thread's life that lies in one span."""
 
     start: float

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.wall_time.accounts import Entry, SpanAccount, ThreadAccount, divide
 from kvtop.analysis.wall_time.attribution import StackFinder, with_known_states
@@ -25,8 +27,7 @@ MIN_DEMAND_OF_PREEMPTED_THREAD = 0.9
 """A thread that wants a CPU for less of its time also queues for one after each of its waits."""
 
 
-@dataclass(frozen=True)
-class StackSources:
+class StackSources(Struct, frozen=True):
     """The stacks of a process that its accounts do not hold, and how to choose among stacks."""
 
     running: Mapping[int, Mapping[int, int]]

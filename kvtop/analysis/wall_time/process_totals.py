@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate, pairwise
+
+from msgspec import Struct, field
 
 from kvtop.analysis.wall_time.client_waits import ClientWaits
 from kvtop.events import OTHER_THREADS, KernelState, ProcessActivity
@@ -39,8 +40,7 @@ Metric = Callable[[ProcessActivity], float | None]
 """Reads one value from an interval; None if it was not measured."""
 
 
-@dataclass(slots=True)
-class ThreadTotals:
+class ThreadTotals(Struct):
     """The totals of one thread, or of several if `tid` is `OTHER_THREADS`."""
 
     tid: int = OTHER_THREADS
@@ -62,8 +62,7 @@ class ThreadTotals:
         return self.cpu_seconds + self.run_queue_seconds
 
 
-@dataclass
-class ProcessTotals:
+class ProcessTotals(Struct, dict=True):
     """The totals of one process. Shares are between 0 and 1, and relative to `seconds`."""
 
     label: str

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds, waiter_count
 from kvtop.events import ThreadState
@@ -14,8 +15,7 @@ from kvtop.profile.frames import Frame
 UNSYMBOLIZED_CODE = "unsymbolized code"
 
 
-@dataclass(frozen=True)
-class BreakdownRow:
+class BreakdownRow(Struct, frozen=True):
     """The time that threads spend in one function and one state."""
 
     function: Frame | None

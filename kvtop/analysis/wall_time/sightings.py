@@ -5,9 +5,10 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from kvtop.analysis.wall_time.measured_time import MeasuredTime, Span
 from kvtop.analysis.wall_time.stack_traits import StackTraits
@@ -54,7 +55,7 @@ Sightings = dict[Sighting, float]
 """The seconds that each sighting stands for."""
 
 
-class _Sample(NamedTuple):
+class _Sample(Struct, frozen=True):
     time: float
     seconds: float
     stack: int
@@ -63,8 +64,7 @@ class _Sample(NamedTuple):
         return min(self.time, measured.end) - max(self.time - self.seconds, measured.start)
 
 
-@dataclass(slots=True)
-class ThreadSamples:
+class ThreadSamples(Struct):
     """The samples of one thread in one span."""
 
     cpu_seconds: float = 0.0

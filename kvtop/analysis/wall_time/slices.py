@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.events import KernelState, ThreadState, WaitObject
@@ -14,7 +17,7 @@ from kvtop.profile.stacks import StackTable
 Key = TypeVar("Key")
 
 
-class Slice(NamedTuple):
+class Slice(Struct, frozen=True):
     """The time that one thread spent in one state with one stack."""
 
     pid: int
@@ -45,7 +48,7 @@ class Slice(NamedTuple):
 
     def without_stack(self) -> Slice:
         """Return a copy that is attributed to no function."""
-        return self._replace(stack=None, traits=StackTraits())
+        return replace(self, stack=None, traits=StackTraits())
 
 
 def total_seconds(slices: Iterable[Slice]) -> float:

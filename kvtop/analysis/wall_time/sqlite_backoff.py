@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.events import OnTimer, ThreadState
 
@@ -30,7 +32,7 @@ def reveal_sqlite_backoff(slices: list[Slice]) -> list[Slice]:
             pauses[piece.stack].append(piece)
     stacks = {stack for stack, sleeps in pauses.items() if is_sqlite_backoff(sleeps)}
     return [
-        piece._replace(state=ThreadState.SLEEP)
+        replace(piece, state=ThreadState.SLEEP)
         if piece.stack in stacks and piece.is_sleep
         else piece
         for piece in slices

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.analysis.wall_time import job_waits, library_calls
 from kvtop.analysis.wall_time.blocking_calls import (
@@ -42,7 +42,7 @@ _CPP_THREAD_CALL = re.compile(
 _OPENS_CONNECTION = re.compile(r"(?!.*(Engine|Pool|Signal)).*\.(connect|(create|open)_connection)")
 
 
-class StackTraits(NamedTuple):
+class StackTraits(Struct, frozen=True):
     """What is known about a thread from one of its stacks. The defaults mean "no stack"."""
 
     function: Frame | None = None
@@ -127,8 +127,7 @@ def _inspect_runtime_stack(frames: Sequence[Frame], origin: CodeOrigin) -> Stack
     )
 
 
-@dataclass
-class _FunctionStack:
+class _FunctionStack(Struct, dict=True):
     """A stack with application or library functions, which span a range of its frames."""
 
     frames: Sequence[Frame]

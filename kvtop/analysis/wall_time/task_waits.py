@@ -9,7 +9,9 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.wall_time.hidden_waits import HiddenWait, unexplained_wait_share
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
@@ -44,7 +46,7 @@ _STREAMING_STATES = ThreadState.SLEEP, ThreadState.OUTPUT, ThreadState.QUEUE, Th
 _MILLITASKS_PER_TASK = 1000
 
 
-class TaskStack(NamedTuple):
+class TaskStack(Struct, frozen=True):
     """A stack in which tasks were found suspended."""
 
     stack: int
@@ -53,7 +55,7 @@ class TaskStack(NamedTuple):
     """The mean number of tasks with this stack per sample."""
 
 
-class _Blame(NamedTuple):
+class _Blame(Struct, frozen=True):
     """The tasks that delay something, and the share of the loop's idle time that they get."""
 
     tasks: list[Slice]
@@ -87,7 +89,7 @@ def attribute_to_tasks(
         return loop_slices
     remaining_share = 1 - total_seconds(attributed) / loop_seconds
     return _spread_over_threads(attributed, loop_slices) + [
-        piece._replace(state=ThreadState.IDLE, seconds=remaining_share * piece.seconds)
+        replace(piece, state=ThreadState.IDLE, seconds=remaining_share * piece.seconds)
         for piece in loop_slices
     ]
 
@@ -97,7 +99,8 @@ def _spread_over_threads(tasks: Sequence[Slice], loop_slices: Sequence[Slice]) -
     total = total_seconds(loop_slices)
     by_thread = seconds_by(loop_slices, lambda piece: piece.tid)
     return [
-        task._replace(
+        replace(
+            task,
             tid=tid,
             thread_count=seconds / total,
             seconds=task.seconds * seconds / total,
@@ -113,7 +116,7 @@ def _make_task_slices(
     loop_slices: Sequence[Slice], task_stacks: Iterable[TaskStack], process: ProcessTotals
 ) -> list[Slice]:
     """Return a slice with the right state, but no time yet, for each stack of application tasks."""
-    template = loop_slices[0]._replace(thread_count=1.0, seconds=0.0)
+    template = replace(loop_slices[0], thread_count=1.0, seconds=0.0)
     tasks = []
     for task in task_stacks:
         if task.traits.origin < CodeOrigin.ENTRY_POINT:
@@ -122,8 +125,12 @@ def _make_task_slices(
         if _is_standing_by(task, state, process):
             state = ThreadState.IDLE
         tasks.append(
-            template._replace(
-                state=state, stack=task.stack, traits=task.traits, task_count=task.task_count
+            replace(
+                template,
+                state=state,
+                stack=task.stack,
+                traits=task.traits,
+                task_count=task.task_count,
             )
         )
     return tasks
@@ -139,7 +146,7 @@ def _summarize_hidden_waits(loop_slices: Iterable[Slice], seconds: float) -> Hid
 
 def _distribute(seconds: float, tasks: Sequence[Slice]) -> list[Slice]:
     total = concurrent_tasks(tasks)
-    return [task._replace(seconds=seconds * task.task_count / total) for task in tasks]
+    return [replace(task, seconds=seconds * task.task_count / total) for task in tasks]
 
 
 # What each task waits for
@@ -230,7 +237,7 @@ def _blame_likely_requests(tasks: Sequence[Slice], hidden: HiddenWait) -> _Blame
         return _Blame([], 0.0)
     requests = [task for task in _tasks_on_futures(tasks, hidden) if task.traits.is_callback]
     requests += [
-        task._replace(state=ThreadState.SLEEP)
+        replace(task, state=ThreadState.SLEEP)
         for task in tasks
         if task.traits.sleeps and _comes_and_goes(task)
     ]
@@ -241,7 +248,7 @@ def _tasks_on_futures(tasks: Iterable[Slice], hidden: HiddenWait) -> list[Slice]
     """Return the tasks that await a bare future, in the state that the sockets suggest."""
     if not hidden.share:
         return []
-    return [task._replace(state=hidden.state) for task in tasks if task.state is ThreadState.TASK]
+    return [replace(task, state=hidden.state) for task in tasks if task.state is ThreadState.TASK]
 
 
 def _comes_and_goes(task: Slice) -> bool:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.wall_time.measured_time import traced_intervals
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
@@ -24,8 +26,7 @@ _WAITS_FOR_INPUT = KernelState.EVENTS, KernelState.POLL, KernelState.OTHER
 _WAITS_FOR_THREAD = ThreadState.LOCK, ThreadState.CONNECTION, ThreadState.QUEUE, ThreadState.THREAD
 
 
-@dataclass(frozen=True)
-class WakerSearch:
+class WakerSearch(Struct, frozen=True):
     """Looks at the traced intervals of one time range."""
 
     history: ThreadHistory
@@ -37,14 +38,14 @@ class WakerSearch:
 
         The result is empty if no waker was seen.
         """
-        return [piece._replace(seconds=seconds) for piece, seconds in self._overlaps(waits, slices)]
+        return [replace(piece, seconds=seconds) for piece, seconds in self._overlaps(waits, slices)]
 
     def reveal_awaited_threads(self, process: ProcessTotals, slices: list[Slice]) -> list[Slice]:
         """Correct the idle time of request handlers that wait for a thread, and of such threads."""
         handoffs = set(self._handoffs(process, slices))
         if handoffs:
             slices = [
-                piece._replace(state=ThreadState.THREAD) if piece in handoffs else piece
+                replace(piece, state=ThreadState.THREAD) if piece in handoffs else piece
                 for piece in slices
             ]
         if not any(map(_is_pause, slices)):
@@ -54,8 +55,8 @@ class WakerSearch:
         corrected = []
         for piece in slices:
             if seconds := awaited.get(piece):
-                corrected.append(piece._replace(state=ThreadState.SLEEP, seconds=seconds))
-                piece = piece._replace(seconds=piece.seconds - seconds)
+                corrected.append(replace(piece, state=ThreadState.SLEEP, seconds=seconds))
+                piece = replace(piece, seconds=piece.seconds - seconds)
             if piece.seconds:
                 corrected.append(piece)
         return corrected
@@ -95,7 +96,7 @@ class WakerSearch:
             for piece, seconds in self._direct_overlaps(waits, slices):
                 awaits_signal = piece.state is ThreadState.IDLE and piece.channel in CONDITION_WAITS
                 if relays_left and awaits_signal and piece.waker not in waiters:
-                    relays.append(piece._replace(seconds=seconds))
+                    relays.append(replace(piece, seconds=seconds))
                 else:
                     overlaps[piece] += seconds
             waits = relays

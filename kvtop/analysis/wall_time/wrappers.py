@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from kvtop.profile.code_origin import CodeOrigin, code_origin, library_name
 from kvtop.profile.frames import Frame, FrameKind

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, ClassVar, cast
 
+from msgspec.structs import replace
 from textual import events
 from textual.app import ComposeResult
 from textual.screen import Screen
@@ -105,7 +106,7 @@ class ProfileScreen(SurvivesErrors, DismissesOnce, HasKeys, Screen[None]):
             word = self.footer_label(key)
             if word and self.viewer.offers(key.action):
                 position = 0 if key.key == "enter" else len(hints)
-                hints.insert(position, hint_of(key, self.app)._replace(text=word))
+                hints.insert(position, replace(hint_of(key, self.app), text=word))
         return hints
 
     def commands(self) -> Iterator[Command]:

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import ClassVar
 
+from msgspec.structs import replace
 from textual import events
 from textual.app import ComposeResult
 from textual.geometry import Region
@@ -268,7 +269,7 @@ class DashboardScreen(ProfileScreen):
         """Offer only the numbers of the panes that fit the terminal."""
         count = len(self._layout)
         return [
-            hint._replace(key=f"0-{count - 1}", runs=hint.runs[:count])
+            replace(hint, key=f"0-{count - 1}", runs=hint.runs[:count])
             if hint.key == _ALL_NUMBERS
             else hint
             for hint in super().hints()

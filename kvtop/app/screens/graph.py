@@ -7,10 +7,10 @@ cursor selects the function's widest frame, and both update the callers and call
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from functools import partial
 from typing import ClassVar
 
+from msgspec.structs import replace
 from textual import events
 from textual.app import ComposeResult
 from textual.containers import Container, Horizontal
@@ -363,5 +363,5 @@ class GraphScreen(ProfileScreen):
                 rank = 1
             text = words.get(hint.key, hint.text)
             if text:
-                hints.append(hint._replace(text=text, rank=rank))
+                hints.append(replace(hint, text=text, rank=rank))
         return hints

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import ClassVar
 
+from msgspec.structs import replace
 from textual.app import ComposeResult
 from typing_extensions import override
 
@@ -77,7 +78,7 @@ class RouteScreen(PaneScreen):
     def hints(self) -> list[KeyHint]:
         """Keep the key for the route's requests even in a narrow footer."""
         ranks = {"r": 0, "f": 1}
-        return [hint._replace(rank=ranks.get(hint.key, hint.rank)) for hint in super().hints()]
+        return [replace(hint, rank=ranks.get(hint.key, hint.rank)) for hint in super().hints()]
 
     @override
     def open_selection(self) -> None:

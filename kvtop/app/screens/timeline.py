@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from math import ceil
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
+from msgspec import Struct
 from textual import events
 from textual.strip import Strip
 from typing_extensions import override
@@ -37,7 +38,7 @@ _SAME_EVENT_SECONDS = 2.0
 _MAX_SPIKES = 5
 
 
-class TimelineEntry(NamedTuple):
+class TimelineEntry(Struct, frozen=True):
     """A line of the timeline: an event, a latency spike or a log line."""
 
     time: float

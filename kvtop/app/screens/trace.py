@@ -6,9 +6,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import ClassVar
 
+from msgspec.structs import replace
 from typing_extensions import override
 
 from kvtop.analysis.run_queue import run_queue_table
@@ -118,7 +118,7 @@ class TraceTable(LiveTable[TraceLine]):
         cell = value_cell(_FORMAT_BY_UNIT[unit], value(line, self._coverage))
         if key == "failed":
             texts = (f"{name} {count(times)}" for name, times in line.errors.most_common(1))
-            return cell._replace(text=next(texts, ""))
+            return replace(cell, text=next(texts, ""))
         return cell
 
     @override

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from dataclasses import asdict
 from typing import Any
+
+from msgspec import Struct, to_builtins
 
 from kvtop import __version__
 from kvtop.analysis.command.parts import InChildren, InFunction, RunAccount, RunPart
@@ -74,16 +75,16 @@ def format_json(report: RunReport, is_full: bool) -> str:
 def _measurements(report: RunReport) -> dict[str, Any]:
     content = {
         "leader": report.leader,
-        "nodes": [asdict(node) for node in report.nodes],
-        "usage": [asdict(usage) for usage in report.usage],
+        "nodes": [_fields(node) for node in report.nodes],
+        "usage": [_fields(usage) for usage in report.usage],
         "stress": _stress(report.stress) if report.stress else None,
-        "counters": [asdict(reading) for reading in report.counters],
+        "counters": [_fields(reading) for reading in report.counters],
         "wall_time": [_wall_time_row(row) for row in report.wall_time],
-        "overhead": asdict(report.overhead) if report.overhead else None,
+        "overhead": _fields(report.overhead) if report.overhead else None,
     }
     if outcome := report.outcome:
-        content["load"] = asdict(outcome.load) if outcome.load else None
-        content["totals"] = [asdict(total) for total in outcome.totals]
+        content["load"] = _fields(outcome.load) if outcome.load else None
+        content["totals"] = [_fields(total) for total in outcome.totals]
     return content
 
 
@@ -155,14 +156,14 @@ def _machine(machine: MachineActivity, is_full: bool) -> dict[str, Any]:
 def _service(activity: ServiceActivity) -> dict[str, Any]:
     service = activity.service
     return {
-        **asdict(service),
+        **_fields(service),
         **{name: getattr(activity, name) for name in _SERVICE_KEYS},
         **{name: getattr(activity, name) if activity.has_io else None for name in _IO_KEYS},
     }
 
 
 def _stress(stats: StressStats) -> dict[str, Any]:
-    content = asdict(stats)
+    content = _fields(stats)
     del content["buckets"], content["latency_seconds"]  # Only --metrics needs the histogram.
     return content
 
@@ -184,7 +185,7 @@ def _route(row: RouteRow) -> dict[str, Any]:
     shares = defaultdict[str, float](float)
     for category, share in row.time_shares:
         shares["queued" if category in QUEUES else category] += share  # As the schema promises.
-    return asdict(row) | {"time_shares": dict(shares)}
+    return _fields(row) | {"time_shares": dict(shares)}
 
 
 def _route_table(route: TableOfRoute) -> dict[str, Any]:
@@ -215,7 +216,7 @@ def _times(line: TableLine) -> dict[str, float]:
 
 def _profile(profile: ProfileSummary, is_full: bool) -> dict[str, Any]:
     if is_full:
-        return asdict(profile) | {"stream": _stream(profile.stream) if profile.stream else None}
+        return _fields(profile) | {"stream": _stream(profile.stream) if profile.stream else None}
     return {
         "seconds": profile.seconds,
         "samples": profile.samples,
@@ -226,8 +227,8 @@ def _profile(profile: ProfileSummary, is_full: bool) -> dict[str, Any]:
 
 def _stream(stats: PipelineStats) -> dict[str, Any]:
     # The enum's values are the older terms that recordings store.
-    issues = [asdict(issue) | {"kind": issue.kind.name.lower()} for issue in stats.stack_issues]
-    return asdict(stats) | {"stack_issues": issues}
+    issues = [_fields(issue) | {"kind": issue.kind.name.lower()} for issue in stats.stack_issues]
+    return _fields(stats) | {"stack_issues": issues}
 
 
 def _wall_time_row(row: BreakdownRow) -> dict[str, Any]:
@@ -242,3 +243,9 @@ def _wall_time_row(row: BreakdownRow) -> dict[str, Any]:
         "seconds": row.seconds,
         "share": row.share,
     }
+
+
+def _fields(record: Struct) -> dict[str, Any]:
+    """Return a record as a dictionary, and so the records in it too."""
+    content: dict[str, Any] = to_builtins(record)
+    return content

@@ -14,7 +14,9 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from kvtop.cli.headless.missing_samples import START_TIMEOUT_SECONDS, report_missing_samples
 from kvtop.cli.headless.progress import ProgressLine
@@ -42,7 +44,7 @@ _MAX_IDLE_CHECKS = 125
 """After these 25 s, the imports take no more than 2% of a command's time."""
 
 
-class Tick(NamedTuple):
+class Tick(Struct, frozen=True):
     """The end of one interval. The first has the number 1."""
 
     number: int

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.model import Diagnosis
@@ -24,8 +25,7 @@ from kvtop.session.recorder import SavedRecording
 from kvtop.state.run_state import RunInfo
 
 
-@dataclass(frozen=True, slots=True)
-class ReportedFunction:
+class ReportedFunction(Struct, frozen=True):
     """A function's part of the CPU time. The fields are keys of ``--json``."""
 
     symbol: str
@@ -38,8 +38,7 @@ class ReportedFunction:
     total_percent: float
 
 
-@dataclass(frozen=True, slots=True)
-class ProfileSummary:
+class ProfileSummary(Struct, frozen=True):
     """The top functions, and how they were sampled. The fields are keys of ``--json``."""
 
     window: float
@@ -58,8 +57,7 @@ class ProfileSummary:
     hot_symbols: Sequence[ReportedFunction]
 
 
-@dataclass(frozen=True, slots=True)
-class RequestSummary:
+class RequestSummary(Struct, frozen=True):
     """A server's requests, or why they are unknown."""
 
     total: RouteRow | None = None
@@ -71,16 +69,14 @@ class RequestSummary:
     tables: Sequence[TableOfRoute] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class PercentileRange:
+class PercentileRange(Struct, frozen=True):
     """One latency percentile over all intervals of a run, in seconds."""
 
     median: float
     worst: float | None
 
 
-@dataclass(frozen=True, slots=True)
-class LoadSummary:
+class LoadSummary(Struct, frozen=True):
     """The stress clients over the whole run. The fields are keys of ``--json``."""
 
     operations: float
@@ -92,8 +88,7 @@ class LoadSummary:
     p999: PercentileRange | None
 
 
-@dataclass(frozen=True, slots=True)
-class CounterTotal:
+class CounterTotal(Struct, frozen=True):
     """One perf counter of one target over the whole run. The fields are keys of ``--json``."""
 
     label: str
@@ -102,8 +97,7 @@ class CounterTotal:
     multiplexed: bool
 
 
-@dataclass(frozen=True, slots=True)
-class RunOutcome:
+class RunOutcome(Struct, frozen=True):
     """What is known only when a run has ended."""
 
     info: RunInfo
@@ -115,8 +109,7 @@ class RunOutcome:
     recording_error: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class RunReport:
+class RunReport(Struct, frozen=True):
     """What the UI would show at one moment."""
 
     unix_time: float

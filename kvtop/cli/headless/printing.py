@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from kvtop.cli.headless.data import make_report, run_outcome
 from kvtop.cli.headless.json_output import format_json

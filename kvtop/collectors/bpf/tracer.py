@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import struct
 import time
-from dataclasses import dataclass, field
 from pathlib import Path
+
+from msgspec import Struct, field
 
 from kvtop.collectors.bpf.program import EXCHANGE_LISTING, load_program, request_hooks
 from kvtop.collectors.requests import records
@@ -37,8 +38,7 @@ _U32 = struct.Struct("=I")
 _ONLY_KEY = _U32.pack(0)
 
 
-@dataclass
-class Settings:
+class Settings(Struct):
     """How much the kernel reports. Durations are in seconds."""
 
     keep_requests: float = 0.0
@@ -59,8 +59,7 @@ class Settings:
     """How many more forks and execs are reported."""
 
 
-@dataclass
-class ThreadRecords:
+class ThreadRecords(Struct):
     """The records for the timeline. They are only about the user's targets."""
 
     slices: list[bytes] = field(default_factory=list)
@@ -69,8 +68,7 @@ class ThreadRecords:
     life_events: list[bytes] = field(default_factory=list)
 
 
-@dataclass
-class Reading:
+class Reading(Struct):
     """The exchanges, the fine slices and the counts since the previous reading."""
 
     exchanges: list[Exchange] = field(default_factory=list)

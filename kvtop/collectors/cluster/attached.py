@@ -6,7 +6,8 @@ import asyncio
 import time
 from collections import Counter
 from contextlib import suppress
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from kvtop.collectors.cluster.status import TIMEOUT, ClusterCollector, TargetsCallback, follow
 from kvtop.collectors.cluster.store_processes import NodeProcess, Store, nodes_of, status_host

@@ -8,11 +8,12 @@ import os
 import socket
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
 from functools import partial
 from typing import ClassVar
 
 import psutil
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.collectors.cluster import status as cluster
 from kvtop.collectors.cluster.status import ClusterCollector, EtcdMember
@@ -32,8 +33,7 @@ _MAX_START_TIME_ERROR = 2.0
 """Seconds by which two readings of a process's start time can differ, due to clock adjustments."""
 
 
-@dataclass(slots=True)
-class _Endpoint:
+class _Endpoint(Struct):
     address: Address
     etcd: EtcdMember | None = None
     version: str = ""

@@ -6,9 +6,10 @@ import asyncio
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from kvtop.collectors.cluster.status import LogStatusCollector, TargetsCallback, follow
 from kvtop.collectors.targets.attach import AttachError, resolve

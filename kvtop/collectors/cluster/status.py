@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
 from typing import ClassVar
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.collectors.base import StatusReporter
 from kvtop.events import Emit, Health, NodeState, NodeStatus, Role, Target, TargetsChanged
@@ -38,8 +40,7 @@ _METRICS_INTERVAL = 2.0
 """etcd's metrics page has 150 kB, which takes a member several milliseconds to write."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Node:
+class _Node(Struct, frozen=True):
     name: str
     pid: int | None
     state: NodeState

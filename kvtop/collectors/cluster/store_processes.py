@@ -10,7 +10,8 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.linux.command_lines import read_command_lines
 from kvtop.linux.owners import Owner, owner_of, within_budget
@@ -31,7 +32,7 @@ _CPU_SECONDS_PER_SEARCH = 0.5
 _LOOPBACK_BY_WILDCARD = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
 
 
-class Store(NamedTuple):
+class Store(Struct, frozen=True):
     """What the nodes of one cluster on this machine have in common."""
 
     owner: Owner
@@ -39,7 +40,7 @@ class Store(NamedTuple):
     """The cluster's ID."""
 
 
-class NodeProcess(NamedTuple):
+class NodeProcess(Struct, frozen=True):
     """A process with the command line of a node."""
 
     store: Store

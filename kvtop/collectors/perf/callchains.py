@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator
 from math import inf
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.collectors.perf.pipe import EventAttr, Record
 from kvtop.collectors.perf.synthetic_records import make_sample
@@ -30,7 +31,7 @@ _Key = tuple[int, tuple[int, ...]]
 """A PID and addresses."""
 
 
-class _Request(NamedTuple):
+class _Request(Struct, frozen=True):
     time_ns: int
     tid: int
     key: _Key

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.collectors.perf.go_callers import COPY_EVENT
 from kvtop.linux.permissions import buffer_options, call_graph_options
@@ -42,8 +43,7 @@ def record_command(
     return [*args, *events, "-o", "-", *target]
 
 
-@dataclass(frozen=True, slots=True)
-class Sampling:
+class Sampling(Struct, frozen=True):
     """The processes to sample, and how to sample them.
 
     ``call_graph`` is fp, dwarf, ``dwarf,BYTES`` or lbr. Without an ``event``, perf uses cycles if

@@ -16,7 +16,9 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import NamedTuple, Protocol
+from typing import Protocol
+
+from msgspec import Struct
 
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.subprocesses import Child
@@ -41,7 +43,7 @@ _MIN_PAUSE_SECONDS = 0.2
 _RECORDING_PING_INTERVAL = 0.2
 
 
-class _Usage(NamedTuple):
+class _Usage(Struct, frozen=True):
     """The CPU time that a process had used at ``time_ns``, and the bytes it had written."""
 
     time_ns: int

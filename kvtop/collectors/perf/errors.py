@@ -11,10 +11,11 @@ import platform
 import re
 import shutil
 from contextlib import suppress
-from dataclasses import dataclass
 from enum import Enum, auto
 from errno import ENOSYS, EPERM
 from pathlib import Path
+
+from msgspec import Struct
 
 from kvtop.linux import tracefs
 from kvtop.linux.permissions import Permissions, perf_errno, read_paranoid, read_permissions
@@ -52,8 +53,7 @@ class FailureKind(Enum):
     OTHER = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class PerfFailure:
+class PerfFailure(Struct, frozen=True):
     """Why perf has stopped. The message has one line, and includes the fix."""
 
     message: str
@@ -65,8 +65,7 @@ class PerfFailure:
         return self.kind in (FailureKind.NOT_INSTALLED, FailureKind.NOT_PERMITTED)
 
 
-@dataclass(frozen=True, slots=True)
-class PerfSupport:
+class PerfSupport(Struct, frozen=True):
     """What perf can do on this machine. ``problem`` is an error message, or empty."""
 
     version: str

@@ -18,7 +18,8 @@ import os
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record, UserState
@@ -61,7 +62,7 @@ def skipped_caller(table: GoTable, load_bias: int, state: UserState) -> int | No
     return caller if caller_size and state.frame_pointer == top + caller_size else None
 
 
-class _Place(NamedTuple):
+class _Place(Struct, frozen=True):
     """What a chain and a copy have in common if they lack the same caller."""
 
     pid: int
@@ -70,7 +71,7 @@ class _Place(NamedTuple):
     next_return_address: int | None
 
 
-class _Program(NamedTuple):
+class _Program(Struct, frozen=True):
     elf: ElfFile
     """Closed. It is kept for its segment headers."""
     table: GoTable | None

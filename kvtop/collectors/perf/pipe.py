@@ -17,8 +17,9 @@ import platform
 import struct
 from bisect import bisect_right
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec import Struct
 
 MAGIC = b"PERFILE2"
 PIPE_HEADER = MAGIC + struct.pack("=Q", 16)
@@ -155,8 +156,7 @@ def as_record(data: bytes) -> Record:
     return Record(kind, misc, data)
 
 
-@dataclass(frozen=True, slots=True)
-class EventAttr:
+class EventAttr(Struct, frozen=True):
     """The members of ``struct perf_event_attr`` that determine the layout of records."""
 
     type: int
@@ -392,7 +392,7 @@ def user_instruction_pointer(sample: bytes, attr: EventAttr) -> int | None:
     return _user_register(sample, _find_stack(sample, attr)[0], attr, _IP_BIT)
 
 
-class UserState(NamedTuple):
+class UserState(Struct, frozen=True):
     """Where a sampled thread was in user space."""
 
     instruction_pointer: int

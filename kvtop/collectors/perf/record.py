@@ -12,10 +12,11 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import NoReturn
+
+from msgspec.structs import replace
 
 from kvtop.collectors.base import ALL_EXITED, StatusReporter
 from kvtop.collectors.perf.annotate import disassembly, source_lines

@@ -16,9 +16,11 @@ import re
 import threading
 import time
 from collections.abc import Mapping
-from dataclasses import replace
 from itertools import pairwise
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.collectors.perf.jit.anonymous_code import KERNEL_LINE_START, without_repeated_leaf
 from kvtop.collectors.perf.stack_quality import JIT_CODE, KERNEL_OBJECT, KERNEL_SPACE
@@ -44,7 +46,7 @@ _MAX_CODE_ADDRESSES = 50_000
 _NAME_UPDATE_INTERVAL = 3.0
 
 
-class _ResolvedLine(NamedTuple):
+class _ResolvedLine(Struct, frozen=True):
     """The result of looking a frame line up in the target's files."""
 
     code: CodeAddress
@@ -55,7 +57,7 @@ class _ResolvedLine(NamedTuple):
     lacks_frame_pointers: bool
 
 
-class _GoLine(NamedTuple):
+class _GoLine(Struct, frozen=True):
     """The functions at an address in Go code, the outermost first."""
 
     as_leaf: list[tuple[Frame, CodeAddress]]

@@ -9,7 +9,8 @@ frequency, so that its start-up does not weigh more than the rest.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from kvtop.events import PipelineStats, StackSample
 

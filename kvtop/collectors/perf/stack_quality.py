@@ -10,9 +10,10 @@ import re
 import shutil
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import replace
 from functools import cache
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.events import StackIssue, StackIssueKind

@@ -15,9 +15,11 @@ import signal
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.perf.errors import explain, perf_missing
@@ -80,8 +82,7 @@ def _plain_name(event: str) -> str:
     return aliases.get(name, name)
 
 
-@dataclass(frozen=True, slots=True)
-class StatLine:
+class StatLine(Struct, frozen=True):
     """One line of ``perf stat -I MS -x ';'``. ``time`` is in seconds since perf started."""
 
     time: float

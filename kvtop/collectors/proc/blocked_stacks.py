@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 import time
-from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from kvtop.collectors.proc.unwinder import NativeUnwinder, StackCopy
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
@@ -24,7 +24,7 @@ _CALLS_WITH_ONE_KERNEL_STACK = frozenset(
 _KERNEL_FUNCTION = re.compile(r"\] ([\w.]+)\+")  # as in "[<0>] do_wait+0x5d/0x130"
 
 
-class Callchain(NamedTuple):
+class Callchain(Struct, frozen=True):
     """The stack of a blocked thread before it has names. Both parts start with the innermost."""
 
     addresses: tuple[int, ...]
@@ -32,8 +32,7 @@ class Callchain(NamedTuple):
     """Only root may read them."""
 
 
-@dataclass(slots=True)
-class _Process:
+class _Process(Struct):
     unwinder: NativeUnwinder
     may_reread_at: float
     places: dict[tuple[str, int, int], tuple[int, Callchain | None]] = field(default_factory=dict)

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.linux.procfs import proc_bytes, process_exists, threads_of
 
@@ -16,7 +17,7 @@ _FAULT_COLUMNS = slice(7, 11)
 _CPUCLOCK_SCHED = 2
 
 
-class Counts(NamedTuple):
+class Counts(Struct, frozen=True):
     """The cumulative counters of a process."""
 
     clock: float

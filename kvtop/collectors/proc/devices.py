@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.events import MachineActivity
 from kvtop.util.sanitize import safe_text
@@ -22,7 +23,7 @@ class _Disk(NamedTuple):
     busy_seconds: float
 
 
-class _Interface(NamedTuple):
+class _Interface(Struct, frozen=True):
     received_bytes: int
     sent_bytes: int
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, KeysView
-from dataclasses import replace
 from math import inf
+
+from msgspec.structs import replace
 
 from kvtop.collectors.proc.thread_sampler import StateSample
 from kvtop.events import ThreadInterval

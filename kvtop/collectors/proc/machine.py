@@ -6,6 +6,8 @@ import os
 from operator import sub
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from kvtop.collectors.proc.process_table import ProcessTable
 from kvtop.collectors.thread_names import safe_name
 from kvtop.events import MachineActivity
@@ -21,7 +23,7 @@ _CPU_COLUMNS = ("user", "nice", "system", "idle", "iowait", "irq", "softirq", "s
 """The columns of the first line of /proc/stat (proc_stat(5))."""
 
 
-class TopProgram(NamedTuple):
+class TopProgram(Struct, frozen=True):
     """The program that uses the most CPU. The name is "" if that is not known."""
 
     name: str = ""
@@ -81,7 +83,7 @@ class _CpuTicks(NamedTuple):
     context_switches: int = 0
 
 
-class _TcpSegments(NamedTuple):
+class _TcpSegments(Struct, frozen=True):
     retransmitted: int = 0
     sent: int = 0
 

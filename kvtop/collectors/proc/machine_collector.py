@@ -6,9 +6,10 @@ import asyncio
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from heapq import nlargest
 from math import inf
+
+from msgspec.structs import replace
 
 from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.proc.devices import DeviceMonitor

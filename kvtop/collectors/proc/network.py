@@ -10,9 +10,10 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from statistics import fmean
 from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from kvtop.collectors.proc.postgres import LockHolder, is_running_query
 from kvtop.collectors.proc.sockets import NO_UPSTREAM, PacketCounts, SlowClient, Sockets, Upstream
@@ -28,7 +29,7 @@ _MAX_LISTED_FILES = 65_536
 """Listing so many takes about 0.1 s. Only newer kernels tell the number without a list."""
 
 
-class NetworkReading(NamedTuple):
+class NetworkReading(Struct, frozen=True):
     """The parts of a `ProcessActivity` that come from sockets."""
 
     inbound: InboundActivity
@@ -40,8 +41,7 @@ class NetworkReading(NamedTuple):
     """The transaction that blocks that query."""
 
 
-@dataclass(slots=True)
-class _Tally:
+class _Tally(Struct):
     """What polls have counted in the current interval."""
 
     polls: int = 0

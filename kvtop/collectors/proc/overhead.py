@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.events import Overhead
 from kvtop.linux.procfs import ProcStat, read_stat
@@ -14,7 +15,7 @@ _SAMPLER_AVERAGING_SECONDS = 60.0
 """The runtime sampler may use less than a clock tick per reading, so it needs a long average."""
 
 
-class _CpuTotals(NamedTuple):
+class _CpuTotals(Struct, frozen=True):
     """Cumulative CPU seconds at one moment."""
 
     time: float

@@ -10,7 +10,8 @@ import re
 from collections.abc import Collection
 from contextlib import suppress
 from functools import lru_cache
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.linux.owners import owner_of
 from kvtop.linux.process_tree import children_of
@@ -39,7 +40,7 @@ _ACTIVE_BACKEND_TITLE = re.compile(
 """Matches, for example, ``postgres: 15/main: anna shop [local] idle in transaction``."""
 
 
-class LockHolder(NamedTuple):
+class LockHolder(Struct, frozen=True):
     """Who holds a lock that a process waits for."""
 
     description: str = ""
@@ -48,7 +49,7 @@ class LockHolder(NamedTuple):
     """Whether the holder waits for a lock itself, as all other transactions do."""
 
 
-class _Backend(NamedTuple):
+class _Backend(Struct, frozen=True):
     """A server process whose client is in a query or a transaction."""
 
     pid: int

@@ -9,12 +9,13 @@ from __future__ import annotations
 import resource
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from heapq import nlargest
 from operator import sub
 from pathlib import Path
 from statistics import fmean
-from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.collectors.proc.network import NetworkMonitor
 from kvtop.collectors.proc.postgres import LockHolder, query_of, transaction_holder
@@ -347,7 +348,7 @@ def memory_headrooms(pid: int) -> dict[MemoryLimit, int]:
     return headrooms
 
 
-class _IoCounters(NamedTuple):
+class _IoCounters(Struct, frozen=True):
     """The cumulative counters of /proc/PID/io (proc_pid_io(5)), or None if it is unreadable."""
 
     calls: int | None = None

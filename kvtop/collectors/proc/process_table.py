@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.collectors.proc.counters import cpu_clock_id
 from kvtop.linux.procfs import ProcStat, all_pids, ancestors, private_memory, proc_bytes, read_stat
@@ -52,8 +53,7 @@ class ResourceUse(NamedTuple):
         )
 
 
-@dataclass(frozen=True, slots=True)
-class ProcessReading:
+class ProcessReading(Struct, frozen=True):
     """The latest counters of a process."""
 
     stat: ProcStat

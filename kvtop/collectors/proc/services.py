@@ -6,10 +6,11 @@ import os
 import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from math import inf
 from pathlib import Path
 from typing import TypeVar
+
+from msgspec.structs import replace
 
 from kvtop.collectors.perf.machine_filter import ProcessLog
 from kvtop.collectors.proc.process_table import ProcessTable, ResourceUse

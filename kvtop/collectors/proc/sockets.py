@@ -22,6 +22,8 @@ from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from kvtop.collectors.proc.postgres import LockHolder, query_and_blocker, query_of_client
 from kvtop.collectors.thread_names import safe_name
 from kvtop.linux import sock_diag
@@ -59,7 +61,7 @@ _GENERIC_PROGRAM_NAMES = re.compile(r"python|node|java|ruby|perl|php|sh$|bash|do
 """Interpreters and proxies, whose name does not tell which service they run."""
 
 
-class Upstream(NamedTuple):
+class Upstream(Struct, frozen=True):
     """A server whose response a process is waiting for."""
 
     address: str = ""
@@ -79,7 +81,7 @@ class SlowClient(NamedTuple):
     """For how long it has been waiting."""
 
 
-class PacketCounts(NamedTuple):
+class PacketCounts(Struct, frozen=True):
     """The cumulative traffic of one socket. Packets without data are not counted."""
 
     from_clients: int = 0
@@ -92,7 +94,7 @@ class PacketCounts(NamedTuple):
     """For a listening socket: connections that did not fit into its accept queue."""
 
 
-class _Program(NamedTuple):
+class _Program(Struct, frozen=True):
     """The process behind a local server address."""
 
     pid: int = 0

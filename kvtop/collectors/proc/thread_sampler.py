@@ -10,10 +10,11 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass, field
 from heapq import nlargest
 from math import inf
 from operator import attrgetter
+
+from msgspec import Struct, field
 
 from kvtop.collectors.proc.blocked_stacks import BlockedStacks, Callchain
 from kvtop.collectors.proc.thread_state import RUNNING, Wait, WaitClassifier
@@ -50,8 +51,7 @@ _SECONDS_BETWEEN_ATTEMPTS = 0.2
 """For a wait that is not certain, or lacks its stack. The socket table changes no more often."""
 
 
-@dataclass(slots=True)
-class StateSample:
+class StateSample(Struct):
     """A thread was seen in a state at ``end``, and so stands for the time since ``start``."""
 
     pid: int
@@ -63,8 +63,7 @@ class StateSample:
     callchain: Callchain | None = None
 
 
-@dataclass(slots=True)
-class _Thread:
+class _Thread(Struct):
     pid: int
     tid: int
     sampled_at: float

@@ -10,7 +10,8 @@ import struct
 import time
 from contextlib import suppress
 from functools import lru_cache
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.collectors.blocking_calls import (
     MAX_USER_ADDRESS,
@@ -70,7 +71,7 @@ _KERNEL_LOCK_FUNCTIONS = re.compile(rb"rwsem|mutex|m(un)?map|mprotect|madvise|do
 """Matches the kernel functions in which a thread waits for a lock, such as the mmap lock."""
 
 
-class Wait(NamedTuple):
+class Wait(Struct, frozen=True):
     """What one look at a thread has shown."""
 
     state: KernelState
@@ -91,7 +92,7 @@ RUNNING = Wait(KernelState.RUNNING)
 """On a CPU, or waiting for one. The kernel's counters tell how much of each."""
 
 
-class _File(NamedTuple):
+class _File(Struct, frozen=True):
     """The file that a call waits for. The other fields are those of `Wait`."""
 
     kind: FileKind = FileKind.NONE

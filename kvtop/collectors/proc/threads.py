@@ -5,8 +5,9 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from math import inf
+
+from msgspec.structs import replace
 
 from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.proc.handover import Handover

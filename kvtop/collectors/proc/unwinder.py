@@ -19,6 +19,8 @@ import time
 from bisect import bisect_right
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from kvtop.linux.local_memory import remote_ranges
 from kvtop.linux.procfs import Memory, proc_bytes
 from kvtop.symbols.call_frames import CallFrames, FrameRule
@@ -73,7 +75,7 @@ class StackCopy:
         return int.from_bytes(self._data[offset : offset + _WORD], "little")
 
 
-class _Code(NamedTuple):
+class _Code(Struct, frozen=True):
     start: int
     end: int
     object_start: int

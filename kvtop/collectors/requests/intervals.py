@@ -7,7 +7,8 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import filterfalse, zip_longest
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.collectors.bpf.pacing import is_front_request
 from kvtop.collectors.bpf.tracer import Reading
@@ -46,7 +47,7 @@ MIN_SECONDS_TO_PROFILE_UPSTREAM = 0.01
 """A server is profiled once a single request has spent this long in it."""
 
 
-class Period(NamedTuple):
+class Period(Struct, frozen=True):
     """An interval, of which only the first part may have been traced."""
 
     began: float
@@ -54,7 +55,7 @@ class Period(NamedTuple):
     seconds: float
 
 
-class IntervalResult(NamedTuple):
+class IntervalResult(Struct, frozen=True):
     """The events of one interval, and the local servers that slow requests waited for."""
 
     stats: ServedRequests

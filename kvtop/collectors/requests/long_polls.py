@@ -10,7 +10,8 @@ from bisect import bisect_left
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from statistics import fmean
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.collectors.requests.activities import activity_of
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
@@ -49,12 +50,12 @@ _MAX_ROUTES = 1000
 _IDLE_OTHER_THREAD = ThreadState.IDLE, ThreadState.SLEEP, ThreadState.INPUT
 
 
-class _Moment(NamedTuple):
+class _Moment(Struct, frozen=True):
     time: float
     exchange: Exchange
 
 
-class _Verdict(NamedTuple):
+class _Verdict(Struct, frozen=True):
     is_long_poll: bool
     is_of_answered: bool
     connection: int

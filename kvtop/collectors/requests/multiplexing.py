@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.collectors.requests.protocols.base import MessageKind
 from kvtop.collectors.requests.records import Exchange
@@ -31,8 +32,7 @@ MAX_CONNECTIONS = 10_000
 _MIN_MESSAGES_TO_REMEMBER = 0.01
 
 
-@dataclass(slots=True)
-class _Evidence:
+class _Evidence(Struct):
     """The counts are of reported messages. With weights, one sampled message would be proof."""
 
     messages: float = 0.0

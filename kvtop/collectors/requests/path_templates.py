@@ -9,7 +9,8 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from kvtop.collectors.requests.protocols.base import shortened
 from kvtop.collectors.requests.protocols.paths import ID
@@ -37,8 +38,7 @@ _ACCEPTED_STATUSES = "2", "304"
 """Servers redirect or reject any path, so other responses would let a client merge routes."""
 
 
-@dataclass(slots=True)
-class _Position:
+class _Position(Struct):
     """The segment that follows one prefix."""
 
     is_in_collection: bool

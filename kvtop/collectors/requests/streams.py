@@ -10,9 +10,10 @@ import socket
 import struct
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from kvtop.collectors.requests.protocols import http2
 from kvtop.collectors.requests.protocols.base import CONTROL, DecodingBudget, Outcome, RequestLabel
@@ -74,7 +75,7 @@ class RawFrames(NamedTuple):
     address: bytes = b""
 
 
-class Sampling(NamedTuple):
+class Sampling(Struct, frozen=True):
     """Which streams are passed on. `kvtop.collectors.bpf.tracer.Settings` explains the fields."""
 
     keep_requests: float = 0.0
@@ -82,8 +83,7 @@ class Sampling(NamedTuple):
     sampled_share: float = 1.0
 
 
-@dataclass
-class StreamReading:
+class StreamReading(Struct):
     """The streams that have ended since the previous reading, and the unanswered ones."""
 
     exchanges: list[Exchange] = field(default_factory=list)
@@ -91,8 +91,7 @@ class StreamReading:
     """How many requests of the user's targets the exchanges stand for."""
 
 
-@dataclass(slots=True)
-class _Stream:
+class _Stream(Struct):
     """Times are in seconds, and 0 until they are known."""
 
     opening: RawFrames | None = None
@@ -102,7 +101,7 @@ class _Stream:
     id: int = 0
     message_id: int = 0
     label: RequestLabel = http2.UNPAIRED
-    outcome: Outcome = Outcome()  # noqa: RUF009 (it is immutable)
+    outcome: Outcome = Outcome()
     is_grpc: bool | None = None
     began: float = 0.0
     read: float = 0.0

@@ -10,8 +10,9 @@ import mmap
 import random
 import time
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import lru_cache
+
+from msgspec.structs import replace
 
 from kvtop.linux.procfs import Memory, proc_link, read_mappings
 from kvtop.profile.code_origin import CodeOrigin, code_origin

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.linux.procfs import process_exists
@@ -24,8 +26,7 @@ NO_PROCESS = "There are no samples per line, and no process that ran the functio
 LATER_SAMPLES = "Lines were not sampled in this time range, so later samples are shown."
 
 
-@dataclass
-class LineSamples:
+class LineSamples(Struct):
     """The on-CPU samples of one function."""
 
     own: Counter[int] = field(default_factory=Counter)

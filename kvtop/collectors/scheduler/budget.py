@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from itertools import groupby
 from operator import attrgetter, itemgetter
+
+from msgspec import Struct
 
 from kvtop.collectors.scheduler.waits import Wait
 from kvtop.events import KernelState, ThreadInterval
@@ -18,8 +19,7 @@ _MIN_CAUSES_KEPT = 4
 """However many threads there are, each keeps its main locks and peers."""
 
 
-@dataclass
-class Allowance:
+class Allowance(Struct):
     """A token bucket that starts with a burst, so that a short command is seen in full."""
 
     per_second: float

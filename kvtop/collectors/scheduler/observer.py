@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from operator import attrgetter
+
+from msgspec.structs import replace
 
 from kvtop.collectors.bpf.tracer import Settings, ThreadRecords
 from kvtop.collectors.scheduler.budget import Allowance, fit

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.collectors.scheduler.waits import WAIT, Wait, decode_name, decode_wait
 from kvtop.events import (
@@ -38,7 +39,7 @@ _MAX_SHARE_OF_CLOCK_ERROR = 0.01
 """A smaller difference between the time on a CPU and the CPU time is not reported as a delay."""
 
 
-class Progress(NamedTuple):
+class Progress(Struct, frozen=True):
     """How much of a slice has been decoded. Times are in microseconds."""
 
     began: int = 0

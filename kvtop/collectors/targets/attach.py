@@ -7,10 +7,11 @@ import pwd
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import lru_cache
 from io import FileIO
 from pathlib import Path
+
+from msgspec import Struct
 
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.thread_names import safe_name
@@ -40,8 +41,7 @@ class AttachError(Exception):
     """A process cannot be profiled. The message includes the fix, and kvtop exits with 2."""
 
 
-@dataclass(frozen=True, slots=True)
-class PythonSupport:
+class PythonSupport(Struct, frozen=True):
     """Whether a process is Python, and how it exposes its functions to perf."""
 
     is_python: bool

@@ -26,7 +26,8 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from resource import struct_rusage
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.collectors.perf.unwinding import has_unwind_tables
 from kvtop.collectors.targets.attach import AttachError, program_names
@@ -90,7 +91,7 @@ on Ctrl-C. It also sets LC_CTYPE if the locale is C (PEP 538), so the launcher r
 """
 
 
-class _Times(NamedTuple):
+class _Times(Struct, frozen=True):
     """The monotonic clock, and the CPU seconds and memory that the process had used by then."""
 
     clock: float

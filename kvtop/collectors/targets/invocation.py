@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.linux.procfs import MAX_COMM_LENGTH
 
 SHELLS = frozenset(("sh", "ash", "bash", "dash", "zsh", "ksh", "fish", "csh", "tcsh"))
 
 
-class _Syntax(NamedTuple):
+class _Syntax(Struct, frozen=True):
     """The options of an interpreter that matter for finding its script."""
 
     inline: str
@@ -44,8 +44,7 @@ _MAX_ARGUMENTS = 256
 """Even Java names its main class before this many options."""
 
 
-@dataclass(frozen=True, slots=True)
-class Invocation:
+class Invocation(Struct, frozen=True):
     """What a process runs. The strings are as untrusted as its command line."""
 
     program: str

@@ -7,7 +7,8 @@ import re
 import socket
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, user_name
@@ -38,7 +39,7 @@ class UnclearService(AttachError):
         self.is_ambiguous = is_ambiguous
 
 
-class _Port(NamedTuple):
+class _Port(Struct, frozen=True):
     number: int
     addresses: set[IPv4Address | IPv6Address]
     """Empty if any will do."""

@@ -16,6 +16,8 @@ from itertools import pairwise
 from pathlib import Path
 from stat import S_IWGRP
 
+from msgspec import Struct
+
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, attachable
 from kvtop.collectors.targets.invocation import SHELLS
@@ -75,8 +77,7 @@ class Selection:
         return bool(self.cgroup or self.container or self.unit)
 
 
-@dataclass(frozen=True, slots=True)
-class SelectedProcesses:
+class SelectedProcesses(Struct, frozen=True):
     """The processes that match a selection, and a warning about any that were skipped."""
 
     pids: tuple[int, ...]

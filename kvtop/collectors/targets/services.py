@@ -19,10 +19,11 @@ import re
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
 from itertools import accumulate
 from math import inf
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.collectors.targets.attach import user_name
 from kvtop.collectors.targets.invocation import Invocation, parse_invocation
@@ -92,8 +93,7 @@ class _Description(NamedTuple):
     user: str
 
 
-@dataclass(slots=True)
-class _Process:
+class _Process(Struct):
     """What is known about a process. Only ``stat`` is read in every scan."""
 
     stat: ProcStat

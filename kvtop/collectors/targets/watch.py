@@ -17,7 +17,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import closing, suppress
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from kvtop.collectors.proc.process_table import ProcessTable
 from kvtop.collectors.targets.attach import AttachError, comm_of, target_of

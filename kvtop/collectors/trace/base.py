@@ -9,8 +9,9 @@ import asyncio
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Hashable, Sequence
-from dataclasses import dataclass, field
 from typing import Any, ClassVar, Generic, NoReturn, Protocol, TypeVar
+
+from msgspec import Struct, field
 
 from kvtop.collectors.base import RestartingCollector
 from kvtop.collectors.perf.command import tracepoints_command
@@ -28,8 +29,7 @@ Key = TypeVar("Key", bound=Hashable)
 WINDOW_SECONDS = 10
 
 
-@dataclass(slots=True)
-class Totals:
+class Totals(Struct):
     """The aggregated events of one table row. Durations are in nanoseconds, ``size`` in bytes.
 
     ``timed`` counts the events whose duration is known. ``breakdown`` counts events by a key that

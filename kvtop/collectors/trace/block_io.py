@@ -12,7 +12,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.thread_names import safe_name
@@ -32,13 +35,13 @@ _MAX_ROWS = 1000
 _MINOR_BITS = 20  # in the kernel's internal dev_t
 
 
-class _Key(NamedTuple):
+class _Key(Struct, frozen=True):
     device: int
     operation: str
     comm: str
 
 
-class _Pending(NamedTuple):
+class _Pending(Struct, frozen=True):
     time_ns: int
     key: _Key
 
@@ -72,7 +75,7 @@ class BlockIo(TracepointCollector):
                     self._pending.clear()
                 key = _Key(device, operation(_c_string(rwbs)), safe_name(_c_string(comm)))
                 if len(self._totals) >= _MAX_ROWS:
-                    key = key._replace(comm="(others)")
+                    key = replace(key, comm="(others)")
                 totals = self._totals.totals_for(key)
                 totals.add(None)
                 totals.size += size

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import EventAttr, Record
@@ -31,8 +32,7 @@ _FUTEX_LOCK = -1
 _MAX_PENDING_WAITS = 50_000
 
 
-@dataclass(frozen=True, slots=True)
-class LockPoint:
+class LockPoint(Struct, frozen=True):
     """A tracepoint at which waits begin or end."""
 
     begins: bool
@@ -40,8 +40,7 @@ class LockPoint:
     """Unpacks the lock's address and, at the start of a wait, its flags. None for futexes."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Begin:
+class _Begin(Struct, frozen=True):
     """The sample at the start of a wait, and the offsets of its time and period."""
 
     sample: bytes

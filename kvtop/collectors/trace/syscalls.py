@@ -12,7 +12,9 @@ from collections.abc import Sequence
 from functools import cache, lru_cache
 from io import FileIO
 from math import inf
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
+
+from msgspec import Struct
 
 from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.proc.sockets import Sockets
@@ -84,7 +86,7 @@ _RESTART_ERRORS = {
 _FD_NAMES = ("fd", "epfd", "sockfd", "fildes", "ufd", "mqdes")
 
 
-class _Key(NamedTuple):
+class _Key(Struct, frozen=True):
     pid: int
     tid: int
     number: int

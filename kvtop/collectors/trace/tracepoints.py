@@ -11,8 +11,9 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from kvtop.collectors.perf.errors import tracepoints_unreadable
 from kvtop.linux import tracefs
@@ -33,8 +34,7 @@ class TracepointError(Exception):
     """A tracepoint cannot be read. The message says why, and how to fix it."""
 
 
-@dataclass(frozen=True, slots=True)
-class Field:
+class Field(Struct, frozen=True):
     """The position of one field in a tracepoint's payload, in bytes."""
 
     offset: int
@@ -42,8 +42,7 @@ class Field:
     signed: bool
 
 
-@dataclass(frozen=True, slots=True)
-class TracepointFormat:
+class TracepointFormat(Struct, frozen=True):
     """The layout of one tracepoint. ``id`` is the first u16 of its payload (common_type)."""
 
     id: int

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 MAX_HEADLINE_LENGTH = 72
 """Fits 80 columns together with a pane's frame and an icon."""
 
 
-@dataclass(frozen=True, slots=True)
-class Message:
+class Message(Struct, frozen=True):
     """A headline, the evidence for it, and what to do about it."""
 
     headline: str = ""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from abc import ABCMeta, abstractmethod
 from typing import ClassVar, Self
+
+from msgspec import StructMeta
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.command.parts import RunAccount
@@ -15,13 +16,18 @@ from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Evaluation, Threshold
+from kvtop.util.records import PartlyCompared
 
 
-@dataclass(frozen=True)
-class Rule(ABC):
+class _AbstractStructMeta(StructMeta, ABCMeta):
+    """Lets a Struct have abstract methods."""
+
+
+class Rule(PartlyCompared, frozen=True, metaclass=_AbstractStructMeta):
     """A class is a rule, and an instance is its evidence: measured values, and no text.
 
-    The first line of a rule's docstring and its thresholds are published in docs/rules.md.
+    The first line of a rule's docstring and its thresholds are published in docs/rules.md. A change
+    of an `incidental` field is no reason to replace a finding that is shown.
     """
 
     id: ClassVar[str]
@@ -75,8 +81,7 @@ class Rule(ABC):
         return frozenset()
 
 
-@dataclass(frozen=True)
-class BottleneckRule(Rule):
+class BottleneckRule(Rule, frozen=True):
     """Explains why a bottleneck takes its time. The finding's cost is the bottleneck's share."""
 
     needs_impact = True
@@ -94,8 +99,7 @@ class BottleneckRule(Rule):
         """Return the evidence, or None if the rule does not match."""
 
 
-@dataclass(frozen=True)
-class FallbackRule(BottleneckRule):
+class FallbackRule(BottleneckRule, frozen=True):
     """Reports a bottleneck that no other rule explains. Every thread state has one."""
 
     has_own_headline = False
@@ -108,8 +112,7 @@ class FallbackRule(BottleneckRule):
         return cls()
 
 
-@dataclass(frozen=True)
-class StandaloneRule(Rule):
+class StandaloneRule(Rule, frozen=True):
     """Reports a problem that it finds by itself, and not by explaining a bottleneck."""
 
     view: ClassVar[View] = View.TIMELINE
@@ -127,8 +130,7 @@ class StandaloneRule(Rule):
         """The ranking score. For comparison, a function that takes all of the time has 1."""
 
 
-@dataclass(frozen=True)
-class ProcessRule(StandaloneRule):
+class ProcessRule(StandaloneRule, frozen=True):
     """Applied to every process, whether or not anybody waits for it."""
 
     names_process: ClassVar[bool] = False
@@ -142,8 +144,7 @@ class ProcessRule(StandaloneRule):
         """Return the evidence, or None if the rule does not match."""
 
 
-@dataclass(frozen=True)
-class HostRule(StandaloneRule):
+class HostRule(StandaloneRule, frozen=True):
     """Applied to the host. It is reported only if somebody waits for the program."""
 
     needs_impact = True

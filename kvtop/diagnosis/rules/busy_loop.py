@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Self
 
 from kvtop.analysis.app_frames import AppFunction
@@ -42,8 +41,7 @@ _FUTILE_CALLS = {
 """The evidence and the recommendation."""
 
 
-@dataclass(frozen=True)
-class BusyPolling(ProcessRule):
+class BusyPolling(ProcessRule, frozen=True):
     """A thread never blocks, although it keeps sleeping, polling, yielding or reading the clock.
 
     That wastes a core whatever the load, so it is reported even if nobody waits.
@@ -53,6 +51,7 @@ class BusyPolling(ProcessRule):
     kind = Kind.CPU
     view = View.FLAMEGRAPH
     names_process = True
+    incidental = ("cpu_share",)
 
     call: CpuUse
     cores: float
@@ -60,7 +59,7 @@ class BusyPolling(ProcessRule):
     tids: frozenset[int]
     function: AppFunction | None = None
     """The application's function that makes the call."""
-    cpu_share: float = field(default=1.0, compare=False)
+    cpu_share: float = 1.0
     """Of the whole program's CPU time."""
 
     MIN_DEMAND = AtLeast(

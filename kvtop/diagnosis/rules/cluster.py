@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import ClassVar, Self, assert_never
 
 from kvtop.analysis.client_load import LoadSummary
@@ -51,13 +50,13 @@ _LAG_TRENDS = {
 }
 
 
-@dataclass(frozen=True)
-class ClusterRule(StandaloneRule):
+class ClusterRule(StandaloneRule, frozen=True):
     """Applied to the present state of a cluster, on every refresh."""
 
     kind = Kind.CLUSTER
+    incidental = ("health",)
 
-    health: ClusterHealth = field(compare=False)
+    health: ClusterHealth
 
     @classmethod
     @abstractmethod
@@ -70,8 +69,7 @@ class ClusterRule(StandaloneRule):
         return 3.0
 
 
-@dataclass(frozen=True)
-class NoQuorum(ClusterRule):
+class NoQuorum(ClusterRule, frozen=True):
     """So many nodes are unavailable that nothing can be committed."""
 
     id = "no-quorum"
@@ -108,8 +106,7 @@ class NoQuorum(ClusterRule):
         return Severity.CRITICAL
 
 
-@dataclass(frozen=True)
-class NoLeader(ClusterRule):
+class NoLeader(ClusterRule, frozen=True):
     """An election is in progress, although no node is missing."""
 
     id = "no-leader"
@@ -139,8 +136,7 @@ class NoLeader(ClusterRule):
         return Severity.CRITICAL
 
 
-@dataclass(frozen=True)
-class NodeRule(ClusterRule):
+class NodeRule(ClusterRule, frozen=True):
     """Base class: a node has one kind of problem."""
 
     problem_kind: ClassVar[ProblemKind]
@@ -181,72 +177,63 @@ class NodeRule(ClusterRule):
         return Severity.CRITICAL if is_outage else Severity.WARNING
 
 
-@dataclass(frozen=True)
-class NodeDown(NodeRule):
+class NodeDown(NodeRule, frozen=True):
     """A node's process has ended."""
 
     id = "node-down"
     problem_kind = ProblemKind.DOWN
 
 
-@dataclass(frozen=True)
-class NodePaused(NodeRule):
+class NodePaused(NodeRule, frozen=True):
     """A signal has stopped a node."""
 
     id = "node-paused"
     problem_kind = ProblemKind.PAUSED
 
 
-@dataclass(frozen=True)
-class NodePartitioned(NodeRule):
+class NodePartitioned(NodeRule, frozen=True):
     """A node has no contact with the leader."""
 
     id = "node-partitioned"
     problem_kind = ProblemKind.PARTITIONED
 
 
-@dataclass(frozen=True)
-class NodeUnreachable(NodeRule):
+class NodeUnreachable(NodeRule, frozen=True):
     """A node's status port does not respond."""
 
     id = "node-unreachable"
     problem_kind = ProblemKind.UNREACHABLE
 
 
-@dataclass(frozen=True)
-class NodeFailed(NodeRule):
+class NodeFailed(NodeRule, frozen=True):
     """A node reports an error of its own, such as a full disk."""
 
     id = "node-failed"
     problem_kind = ProblemKind.FAILED
 
 
-@dataclass(frozen=True)
-class NodeRestarting(NodeRule):
+class NodeRestarting(NodeRule, frozen=True):
     """A node has been restarted and is not ready yet."""
 
     id = "node-restarting"
     problem_kind = ProblemKind.RESTARTING
 
 
-@dataclass(frozen=True)
-class NodeSlowDisk(NodeRule):
+class NodeSlowDisk(NodeRule, frozen=True):
     """A node's fdatasync calls are persistently slow."""
 
     id = "node-slow-disk"
     problem_kind = ProblemKind.SLOW_DISK
 
 
-@dataclass(frozen=True)
-class NodeLagging(NodeRule):
+class NodeLagging(NodeRule, frozen=True):
     """A follower lacks entries that were committed seconds ago."""
 
     id = "node-lagging"
     problem_kind = ProblemKind.LAGGING
 
 
-@dataclass(frozen=True)
-class NewLeader(ClusterRule):
+class NewLeader(ClusterRule, frozen=True):
     """A new leader was elected just now, and no current problem accounts for it."""
 
     id = "new-leader"
@@ -283,8 +270,7 @@ class NewLeader(ClusterRule):
         )
 
 
-@dataclass(frozen=True)
-class NodeRestarted(ClusterRule):
+class NodeRestarted(ClusterRule, frozen=True):
     """A node was restarted just now, and is back."""
 
     id = "node-restarted"
@@ -320,14 +306,14 @@ class NodeRestarted(ClusterRule):
         return Message(headline, _availability(health))
 
 
-@dataclass(frozen=True)
-class ClusterHealthy(Summary):
+class ClusterHealthy(Summary, frozen=True):
     """A cluster has a leader and all of its nodes, and keeps up with its load."""
 
     id = "cluster-healthy"
     has_own_headline = True
+    incidental = ("health",)
 
-    health: ClusterHealth = field(compare=False)
+    health: ClusterHealth
     load: LoadSummary | None
     has_new_load: bool = False
     """Whether the load has changed too recently to say that."""

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import Self
 
 from kvtop.analysis.app_frames import MIN_DOMINANT_SHARE, AppFunction
@@ -28,8 +27,7 @@ from kvtop.events import StallCause, StallKind
 from kvtop.util.formatting import span_text
 
 
-@dataclass(frozen=True)
-class Overloaded(ClusterRule):
+class Overloaded(ClusterRule, frozen=True):
     """The cluster serves fewer requests than kvtop's stress clients are set to send."""
 
     id = "overloaded"
@@ -82,8 +80,7 @@ class Overloaded(ClusterRule):
         return self.hottest.function if self.hottest else None
 
 
-@dataclass(frozen=True)
-class ClusterHotspot(ClusterRule):
+class ClusterHotspot(ClusterRule, frozen=True):
     """One function uses much of a node's CPU time. A live run is judged by its last seconds."""
 
     id = "cluster-hotspot"
@@ -137,18 +134,18 @@ class ClusterHotspot(ClusterRule):
         return self.hottest.function
 
 
-@dataclass(frozen=True)
-class SlowRequests(StandaloneRule):
+class SlowRequests(StandaloneRule, frozen=True):
     """The slowest requests to kvtop's own Raft cluster have a common cause."""
 
     id = "slow-requests"
     kind = Kind.REQUESTS
     view = View.SLOW_REQUESTS
     needs_impact = True
+    incidental = ("explained_share",)
 
     cause: StallKind
     details: Evidence
-    explained_share: float = field(compare=False)
+    explained_share: float
     """The share of the slow requests' latency."""
 
     @classmethod

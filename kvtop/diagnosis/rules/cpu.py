@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.app_frames import AppFunction
@@ -32,8 +31,7 @@ _COPYING_BY_FILE_SUFFIX = {
 """The frames of these languages do not say which one they are in."""
 
 
-@dataclass(frozen=True)
-class CpuHotspot(FallbackRule):
+class CpuHotspot(FallbackRule, frozen=True):
     """A function uses a large share of the CPU time."""
 
     id = "cpu-hotspot"
@@ -47,8 +45,7 @@ class CpuHotspot(FallbackRule):
         return "" if is_editable(function) else _package_advice(function, path)
 
 
-@dataclass(frozen=True)
-class SlowImport(BottleneckRule):
+class SlowImport(BottleneckRule, frozen=True):
     """The hot path runs while a module is being imported."""
 
     id = "slow-import"
@@ -89,8 +86,7 @@ class SlowImport(BottleneckRule):
         return self.has_hot_function
 
 
-@dataclass(frozen=True)
-class FlatProfile(BottleneckRule):
+class FlatProfile(BottleneckRule, frozen=True):
     """The CPU time is spread over many functions, none of which stands out."""
 
     id = "flat-profile"
@@ -112,8 +108,7 @@ class FlatProfile(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class UnoptimizedBuild(BottleneckRule):
+class UnoptimizedBuild(BottleneckRule, frozen=True):
     """A C++ or Rust program or extension module was compiled without optimization."""
 
     id = "unoptimized-build"
@@ -163,8 +158,7 @@ class UnoptimizedBuild(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class MemoryCopying(BottleneckRule):
+class MemoryCopying(BottleneckRule, frozen=True):
     """Copying and allocating memory use most of the CPU time."""
 
     id = "memory-copying"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Self
 
 from kvtop.diagnosis.bottleneck import Bottleneck
@@ -16,8 +15,7 @@ from kvtop.events import KernelState
 from kvtop.util.formatting import size_text
 
 
-@dataclass(frozen=True)
-class DiskWait(FallbackRule):
+class DiskWait(FallbackRule, frozen=True):
     """A function waits for disk I/O."""
 
     id = "disk-wait"
@@ -27,8 +25,7 @@ class DiskWait(FallbackRule):
         return Message(recommendation="batch writes, cache frequent reads, or use a faster disk")
 
 
-@dataclass(frozen=True)
-class OutputBlocked(FallbackRule):
+class OutputBlocked(FallbackRule, frozen=True):
     """A write blocks, because the reader of a pipe, socket or terminal is slow."""
 
     id = "output-blocked"
@@ -41,8 +38,7 @@ class OutputBlocked(FallbackRule):
         )
 
 
-@dataclass(frozen=True)
-class FsyncWait(BottleneckRule):
+class FsyncWait(BottleneckRule, frozen=True):
     """The program waits for fsync or fdatasync, as it does for every commit."""
 
     id = "fsync"
@@ -69,8 +65,7 @@ class FsyncWait(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class DiskReads(BottleneckRule):
+class DiskReads(BottleneckRule, frozen=True):
     """The program reads data that is not in the page cache."""
 
     id = "disk-reads"

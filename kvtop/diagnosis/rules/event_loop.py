@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Self
 
 from kvtop.diagnosis.bottleneck import Bottleneck
@@ -17,8 +16,7 @@ from kvtop.util.formatting import duration_text
 _USE_ASYNC = "move the call to a thread or process, or use its asynchronous version"
 
 
-@dataclass(frozen=True)
-class SleepWait(FallbackRule):
+class SleepWait(FallbackRule, frozen=True):
     """A function sleeps although there is work to do, as in a retry or polling loop."""
 
     id = "sleep"
@@ -28,8 +26,7 @@ class SleepWait(FallbackRule):
         return Message(recommendation="wait for the event itself, or shorten the delay")
 
 
-@dataclass(frozen=True)
-class TaskWait(FallbackRule):
+class TaskWait(FallbackRule, frozen=True):
     """An event loop is idle while its requests wait for a timer or for another task."""
 
     id = "task-wait"
@@ -41,8 +38,7 @@ class TaskWait(FallbackRule):
         )
 
 
-@dataclass(frozen=True)
-class SlowClientBlocksServer(FallbackRule):
+class SlowClientBlocksServer(FallbackRule, frozen=True):
     """A server waits for one client while the others queue."""
 
     id = "head-of-line-blocking"
@@ -52,8 +48,7 @@ class SlowClientBlocksServer(FallbackRule):
         return Message(recommendation="serve clients concurrently, or close idle connections")
 
 
-@dataclass(frozen=True)
-class EventLoopBlocked(BottleneckRule):
+class EventLoopBlocked(BottleneckRule, frozen=True):
     """A blocking call on the thread of an event loop stalls all of its other tasks."""
 
     id = "event-loop-blocked"
@@ -80,8 +75,7 @@ class EventLoopBlocked(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class WorkersBusy(BottleneckRule):
+class WorkersBusy(BottleneckRule, frozen=True):
     """All workers are in blocking calls while more work waits for them."""
 
     id = "workers-busy"

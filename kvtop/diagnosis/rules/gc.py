@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.native_work import GARBAGE_COLLECTION, share_of
@@ -18,8 +17,7 @@ from kvtop.events import ThreadState
 from kvtop.profile.runtime_frames import COLLECTOR_THREADS
 
 
-@dataclass(frozen=True)
-class GarbageCollection(BottleneckRule):
+class GarbageCollection(BottleneckRule, frozen=True):
     """The garbage collector of Python, Java, Node.js, Go or .NET uses much of the CPU time.
 
     It explains lock waits too: application threads block while the collector stops the world.

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
 from typing import Self
+
+from msgspec.structs import replace
 
 from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
@@ -23,8 +24,7 @@ CPU_SHORTAGE_WEIGHT = 1.2
 _ADD_CPUS = "stop or move the other workloads, or give the host more CPUs"
 
 
-@dataclass(frozen=True)
-class HostCpuSaturated(HostRule):
+class HostCpuSaturated(HostRule, frozen=True):
     """Other programs keep the CPUs busy, so the program's threads wait in the run queue."""
 
     id = "host-cpu-saturated"
@@ -109,8 +109,7 @@ def _worst_run_queue_share(program: ProgramMetrics) -> float:
     return max(shares)
 
 
-@dataclass(frozen=True)
-class CpuSteal(HostRule):
+class CpuSteal(HostRule, frozen=True):
     """The hypervisor withholds CPU time from this virtual machine.
 
     It is also applied to the whole machine (`kvtop -a`), where any program may suffer.
@@ -156,8 +155,7 @@ class CpuSteal(HostRule):
         return CPU_SHORTAGE_WEIGHT * self.steal_share
 
 
-@dataclass(frozen=True)
-class Swapping(HostRule):
+class Swapping(HostRule, frozen=True):
     """The host is out of memory and reads pages back from swap."""
 
     id = "swapping"
@@ -191,8 +189,7 @@ class Swapping(HostRule):
         return 1.0
 
 
-@dataclass(frozen=True)
-class PacketLoss(HostRule):
+class PacketLoss(HostRule, frozen=True):
     """The network loses packets, so TCP retransmits them."""
 
     id = "packet-loss"

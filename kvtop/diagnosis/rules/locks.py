@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.wall_time.slices import waiter_count
@@ -23,8 +22,7 @@ from kvtop.util.formatting import duration_text
 _AVOID_GIL = "move CPU-bound work from threads to processes"
 
 
-@dataclass(frozen=True)
-class LockContention(FallbackRule):
+class LockContention(FallbackRule, frozen=True):
     """Threads or tasks wait for a mutex or a semaphore."""
 
     id = "lock-contention"
@@ -36,8 +34,7 @@ class LockContention(FallbackRule):
         )
 
 
-@dataclass(frozen=True)
-class PoolExhausted(FallbackRule):
+class PoolExhausted(FallbackRule, frozen=True):
     """Threads or tasks wait for a free connection of a pool."""
 
     id = "pool-exhausted"
@@ -49,8 +46,7 @@ class PoolExhausted(FallbackRule):
         )
 
 
-@dataclass(frozen=True)
-class FileLockWait(FallbackRule):
+class FileLockWait(FallbackRule, frozen=True):
     """A thread waits for a file lock."""
 
     id = "file-lock"
@@ -60,8 +56,7 @@ class FileLockWait(FallbackRule):
         return Message(recommendation="make the holder release the lock sooner")
 
 
-@dataclass(frozen=True)
-class QueueFull(FallbackRule):
+class QueueFull(FallbackRule, frozen=True):
     """A producer waits for space in a bounded queue."""
 
     id = "queue-full"
@@ -71,8 +66,7 @@ class QueueFull(FallbackRule):
         return Message(recommendation="speed up the queue's consumer, or add consumers")
 
 
-@dataclass(frozen=True)
-class ThreadWait(FallbackRule):
+class ThreadWait(FallbackRule, frozen=True):
     """A request handler waits on a condition until another thread has done its part."""
 
     id = "thread-wait"
@@ -82,8 +76,7 @@ class ThreadWait(FallbackRule):
         return Message(recommendation="have that thread take up the work at once")
 
 
-@dataclass(frozen=True)
-class GilWait(FallbackRule):
+class GilWait(FallbackRule, frozen=True):
     """A function waits for the global interpreter lock of Python or Ruby."""
 
     id = "gil-wait"
@@ -93,8 +86,7 @@ class GilWait(FallbackRule):
         return Message(recommendation=_AVOID_GIL)
 
 
-@dataclass(frozen=True)
-class GilContention(BottleneckRule):
+class GilContention(BottleneckRule, frozen=True):
     """A CPU-bound function holds the global interpreter lock while other threads need it."""
 
     id = "gil-contention"
@@ -129,8 +121,7 @@ class GilContention(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class SqliteBusy(BottleneckRule):
+class SqliteBusy(BottleneckRule, frozen=True):
     """A database call sleeps, as SQLite's busy handler does while the database is locked."""
 
     id = "sqlite-busy"

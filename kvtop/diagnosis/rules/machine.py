@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.app_frames import AppFunction
@@ -36,8 +35,7 @@ MIN_SHARE_OF_MAIN_USER = 0.5
 MIN_CORES_WORTH_NAMING = 0.02
 
 
-@dataclass(frozen=True)
-class MachineRule(StandaloneRule):
+class MachineRule(StandaloneRule, frozen=True):
     """Applied to the whole machine. It names a service if one stands out."""
 
     service: ServiceName | None
@@ -54,8 +52,7 @@ class MachineRule(StandaloneRule):
         return self.function
 
 
-@dataclass(frozen=True)
-class DiskBusy(MachineRule):
+class DiskBusy(MachineRule, frozen=True):
     """A disk is busy for most of the time."""
 
     id = "disk-busy"
@@ -112,8 +109,7 @@ class DiskBusy(MachineRule):
         return self.busy_share
 
 
-@dataclass(frozen=True)
-class MemoryFull(MachineRule):
+class MemoryFull(MachineRule, frozen=True):
     """The machine has hardly any memory left, or reads pages back from swap."""
 
     id = "memory-full"
@@ -171,8 +167,7 @@ class MemoryFull(MachineRule):
         return 1.1
 
 
-@dataclass(frozen=True)
-class LinkSaturated(MachineRule):
+class LinkSaturated(MachineRule, frozen=True):
     """The network interfaces carry nearly as much as their links can."""
 
     id = "link-saturated"
@@ -214,8 +209,7 @@ class LinkSaturated(MachineRule):
         return self.link_share
 
 
-@dataclass(frozen=True)
-class CpusSaturated(MachineRule):
+class CpusSaturated(MachineRule, frozen=True):
     """The CPUs are saturated, but no single service uses a large part of them."""
 
     id = "cpus-saturated"
@@ -275,8 +269,7 @@ class CpusSaturated(MachineRule):
         return COST_OF_LEAK / 2
 
 
-@dataclass(frozen=True)
-class MachineLoad(Summary):
+class MachineLoad(Summary, frozen=True):
     """How much of the machine's CPUs, memory and busiest disk is in use."""
 
     id = "machine-load"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from typing import NamedTuple, Self
 
 from kvtop.analysis.app_frames import AppFunction, with_application_names
@@ -58,8 +57,7 @@ class Allocators(NamedTuple):
     """The language of that runtime."""
 
 
-@dataclass(frozen=True)
-class MemoryGrowth(ProcessRule):
+class MemoryGrowth(ProcessRule, frozen=True):
     """The private resident memory of a process grows steadily.
 
     Mapped files, shared memory and temporary spikes do not count. The time left is until the
@@ -70,6 +68,7 @@ class MemoryGrowth(ProcessRule):
     id = "memory-growth"
     kind = Kind.MEMORY
     view = View.TIMELINE
+    incidental = ("allocators",)
 
     rss: int
     growth_per_second: float
@@ -77,7 +76,7 @@ class MemoryGrowth(ProcessRule):
     """The time until `limit` at this rate; None if it is unknown, or the process has exited."""
     limit: MemoryLimit = MemoryLimit.HOST
     is_server: bool = False
-    allocators: Allocators = field(default=Allocators(), compare=False)
+    allocators: Allocators = Allocators()
 
     MIN_GROWTH = AtLeast(1e6, Unit.BYTES_PER_SECOND, "Caches and fragmentation grow more slowly.")
     MIN_GROWTH_SHARE_OF_RSS = AtLeast(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import ClassVar, Self
 
 from kvtop.analysis.requests.table import MIN_CALLS_OF_CHATTY_ROW
@@ -27,8 +26,7 @@ _LOOP_NOT_BLOCKED = "no blocked event loop is what limits the concurrency"
 _ONLY_POLLS = "no route's table shows this directly"
 
 
-@dataclass(frozen=True)
-class UpstreamWait(FallbackRule):
+class UpstreamWait(FallbackRule, frozen=True):
     """The program waits for responses from another server."""
 
     id = "upstream-wait"
@@ -38,8 +36,7 @@ class UpstreamWait(FallbackRule):
         return Message(recommendation="send several requests at once, or profile that server")
 
 
-@dataclass(frozen=True)
-class NagleOnRequests(BottleneckRule):
+class NagleOnRequests(BottleneckRule, frozen=True):
     """Nagle's algorithm delays the requests that the program sends in several small writes."""
 
     id = "nagle-requests"
@@ -59,8 +56,7 @@ class NagleOnRequests(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class SlowDns(BottleneckRule):
+class SlowDns(BottleneckRule, frozen=True):
     """The program waits for a DNS server."""
 
     id = "slow-dns"
@@ -83,8 +79,7 @@ class SlowDns(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class UpstreamTimeout(BottleneckRule):
+class UpstreamTimeout(BottleneckRule, frozen=True):
     """Calls to another server time out, or it does not accept connections."""
 
     id = "upstream-timeout"
@@ -115,8 +110,7 @@ class UpstreamTimeout(BottleneckRule):
         return Message(f"Calls to {self.server} time out", detail, fix)
 
 
-@dataclass(frozen=True)
-class ChattyCallsRule(BottleneckRule):
+class ChattyCallsRule(BottleneckRule, frozen=True):
     """Base class: each request makes many small calls to one server."""
 
     kind = Kind.NETWORK
@@ -136,8 +130,7 @@ class ChattyCallsRule(BottleneckRule):
         return Message(headline, recommendation=self.ADVICE)
 
 
-@dataclass(frozen=True)
-class NPlusOneQueries(ChattyCallsRule):
+class NPlusOneQueries(ChattyCallsRule, frozen=True):
     """Each request makes many small calls to one server, where one large call would do.
 
     Typical cause: an ORM loads a related row for each item of a list.
@@ -160,8 +153,7 @@ class NPlusOneQueries(ChattyCallsRule):
         return cls._if_frequent(count, checks)
 
 
-@dataclass(frozen=True)
-class SequentialCalls(ChattyCallsRule):
+class SequentialCalls(ChattyCallsRule, frozen=True):
     """Each slow request makes several calls to one server, one after the other.
 
     This is weaker evidence than `NPlusOneQueries`, so it counts only if nothing else explains why
@@ -189,8 +181,7 @@ class SequentialCalls(ChattyCallsRule):
         return cls._if_frequent(count, checks)
 
 
-@dataclass(frozen=True)
-class LargeResult(BottleneckRule):
+class LargeResult(BottleneckRule, frozen=True):
     """Each request fetches a large amount of data from another server."""
 
     id = "large-result"
@@ -235,8 +226,7 @@ class LargeResult(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class ConnectionChurn(BottleneckRule):
+class ConnectionChurn(BottleneckRule, frozen=True):
     """A function spends most of its time opening connections instead of reusing them."""
 
     id = "connection-churn"
@@ -268,8 +258,7 @@ class ConnectionChurn(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class FixedConcurrency(BottleneckRule):
+class FixedConcurrency(BottleneckRule, frozen=True):
     """A batch job always has the same number of calls in flight, which limits its throughput."""
 
     id = "fixed-concurrency"

@@ -5,7 +5,6 @@ The backends' stacks show which executor nodes run, so these rules need no acces
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES, Activity, share_of
@@ -22,8 +21,7 @@ from kvtop.diagnosis.units import Unit
 _EXPLAIN_QUERY = "check its plan with EXPLAIN ANALYZE"
 
 
-@dataclass(frozen=True)
-class ExpensiveQuery(BottleneckRule):
+class ExpensiveQuery(BottleneckRule, frozen=True):
     """A database spends its CPU time on one query, for example to scan a table or to sort rows."""
 
     id = "expensive-query"
@@ -63,8 +61,7 @@ class ExpensiveQuery(BottleneckRule):
         return Message(f"A query is {self.work.description}", detail, self.work.recommendation)
 
 
-@dataclass(frozen=True)
-class TransactionLockWait(FallbackRule):
+class TransactionLockWait(FallbackRule, frozen=True):
     """A database backend waits for a lock that another transaction holds."""
 
     id = "transaction-lock"
@@ -84,8 +81,7 @@ class TransactionLockWait(FallbackRule):
         return _lock_wait_message("", self.holder, self.query, self.is_deadlocked)
 
 
-@dataclass(frozen=True)
-class QueryBlocked(BottleneckRule):
+class QueryBlocked(BottleneckRule, frozen=True):
     """A client waits for a query that is blocked by another transaction's lock."""
 
     id = "query-blocked"
@@ -112,8 +108,7 @@ class QueryBlocked(BottleneckRule):
         return _lock_wait_message(headline, self.holder, self.query, self.is_deadlocked)
 
 
-@dataclass(frozen=True)
-class SlowQuery(BottleneckRule):
+class SlowQuery(BottleneckRule, frozen=True):
     """A client waits for one query most of the time."""
 
     id = "slow-query"

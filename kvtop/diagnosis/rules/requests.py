@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from typing import Self
 
 from kvtop.analysis.requests.routes import SLOW_SECONDS, Route
@@ -20,8 +19,7 @@ from kvtop.diagnosis.units import Unit, percent
 from kvtop.events.exchanges import DATABASE_ERROR
 
 
-@dataclass(frozen=True)
-class SlowEndpoint(StandaloneRule):
+class SlowEndpoint(StandaloneRule, frozen=True):
     """A server's requests are slow, all of them or the tail, and this is where their time goes.
 
     It needs the request tracer, and so root. Requests of 20 ms and five times the median are the
@@ -87,8 +85,7 @@ class SlowEndpoint(StandaloneRule):
         return 1.0
 
 
-@dataclass(frozen=True)
-class FailingEndpoint(StandaloneRule):
+class FailingEndpoint(StandaloneRule, frozen=True):
     """Most responses of a route are errors, so its latency is not that of its real work.
 
     It needs the request tracer. HTTP's 5xx count, and the server errors of gRPC. Those of SQL and
@@ -99,11 +96,12 @@ class FailingEndpoint(StandaloneRule):
     id = "failing-endpoint"
     kind = Kind.ERRORS
     view = View.SLOW_REQUESTS
+    incidental = ("responses", "status")
 
     route: str
     error_share: float
-    responses: int = field(compare=False)
-    status: str = field(default="", compare=False)
+    responses: int
+    status: str = ""
     """The most common of HTTP's 5xx among the requests that were examined, if any."""
 
     MIN_ERROR_SHARE = AtLeast(

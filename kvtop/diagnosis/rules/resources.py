@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import ClassVar, Self
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
@@ -19,8 +18,7 @@ from kvtop.util.formatting import rounded_number, size_text
 _RAISE_CGROUP_LIMIT = "raise the limit of its container or service (cgroup)"
 
 
-@dataclass(frozen=True)
-class ProcessStopped(StandaloneRule):
+class ProcessStopped(StandaloneRule, frozen=True):
     """A signal has stopped a process. It is critical if no other process of the program runs.
 
     This is the current state and not a measurement over time, so `Diagnoser` checks it.
@@ -51,8 +49,7 @@ class ProcessStopped(StandaloneRule):
         )
 
 
-@dataclass(frozen=True)
-class CpuThrottled(ProcessRule):
+class CpuThrottled(ProcessRule, frozen=True):
     """The cgroup of a process has used up its CPU quota."""
 
     id = "cpu-throttled"
@@ -87,8 +84,7 @@ class CpuThrottled(ProcessRule):
         return 3 * self.throttled_share
 
 
-@dataclass(frozen=True)
-class NagleOnResponses(ProcessRule):
+class NagleOnResponses(ProcessRule, frozen=True):
     """Nagle's algorithm delays the responses that a server sends in several small writes."""
 
     id = "nagle-responses"
@@ -115,8 +111,7 @@ class NagleOnResponses(ProcessRule):
         return 0.3
 
 
-@dataclass(frozen=True)
-class ListenBacklogFull(ProcessRule):
+class ListenBacklogFull(ProcessRule, frozen=True):
     """A server's accept queue overflows, so the kernel drops new connections."""
 
     id = "listen-backlog-full"
@@ -150,8 +145,7 @@ class ListenBacklogFull(ProcessRule):
         return 0.3
 
 
-@dataclass(frozen=True)
-class MemoryLimitReached(ProcessRule):
+class MemoryLimitReached(ProcessRule, frozen=True):
     """The cgroup of a process is at its memory limit, and evicted pages are read back from disk."""
 
     id = "memory-limit"
@@ -189,8 +183,7 @@ class MemoryLimitReached(ProcessRule):
         return 1.0
 
 
-@dataclass(frozen=True)
-class FileLimitReached(ProcessRule):
+class FileLimitReached(ProcessRule, frozen=True):
     """A process has as many open files as RLIMIT_NOFILE allows."""
 
     id = "file-limit"
@@ -231,8 +224,7 @@ class FileLimitReached(ProcessRule):
         return 1.4
 
 
-@dataclass(frozen=True)
-class GrowthRule(ProcessRule):
+class GrowthRule(ProcessRule, frozen=True):
     """Base class: a resource grows steadily, and never shrinks."""
 
     current: float
@@ -254,8 +246,7 @@ class GrowthRule(ProcessRule):
         return cls(current, growth_per_second, process.slow_request_share >= cls.SLOW_CLIENT_SHARE)
 
 
-@dataclass(frozen=True)
-class ThreadLeak(GrowthRule):
+class ThreadLeak(GrowthRule, frozen=True):
     """The number of threads grows steadily."""
 
     id = "thread-leak"
@@ -279,8 +270,7 @@ class ThreadLeak(GrowthRule):
         )
 
 
-@dataclass(frozen=True)
-class FileLeak(GrowthRule):
+class FileLeak(GrowthRule, frozen=True):
     """The number of open files grows steadily."""
 
     id = "file-leak"

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
 from typing import Self
+
+from msgspec.structs import replace
 
 from kvtop.analysis.native_work import COMPILING_PHP, NativeWork, recognize, share_of
 from kvtop.analysis.runtime_threads import OWN_THREADS
@@ -24,8 +25,7 @@ from kvtop.profile.interpreters import Interpreter
 from kvtop.symbols.runtimes import JitRuntime
 
 
-@dataclass(frozen=True)
-class JvmOverhead(BottleneckRule):
+class JvmOverhead(BottleneckRule, frozen=True):
     """The JVM's own threads, such as its compilers, use more CPU time than Java code does."""
 
     id = "jvm-overhead"
@@ -50,8 +50,7 @@ class JvmOverhead(BottleneckRule):
         return Message(detail=f"The largest part is {self.busiest.symbol}.", recommendation=fix)
 
 
-@dataclass(frozen=True)
-class JitSymbolsMissing(BottleneckRule):
+class JitSymbolsMissing(BottleneckRule, frozen=True):
     """The hot code was compiled by a JIT that wrote no perf map, so it has no function names."""
 
     id = "jit-symbols-missing"
@@ -79,8 +78,7 @@ class JitSymbolsMissing(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class InterpretedCode(BottleneckRule):
+class InterpretedCode(BottleneckRule, frozen=True):
     """The hot code is Perl, R, or a version of PHP or Ruby whose functions kvtop cannot name."""
 
     id = "interpreted-code"
@@ -121,8 +119,7 @@ class InterpretedCode(BottleneckRule):
         return replace(self.message(), detail="")
 
 
-@dataclass(frozen=True)
-class SymbolsMissing(BottleneckRule):
+class SymbolsMissing(BottleneckRule, frozen=True):
     """The hot code is in a stripped executable or library."""
 
     id = "symbols-missing"
@@ -152,8 +149,7 @@ class SymbolsMissing(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class PhpRecompiling(ProcessRule):
+class PhpRecompiling(ProcessRule, frozen=True):
     """PHP compiles its source files again and again, because OPcache is off or full.
 
     Every request pays for this, so it is reported even if the server has capacity left.
@@ -163,9 +159,10 @@ class PhpRecompiling(ProcessRule):
     kind = Kind.CPU
     view = View.FLAMEGRAPH
     slows_every_request = True
+    incidental = ("work_share",)
 
     cpu_share: float
-    work_share: float = field(default=1.0, compare=False)
+    work_share: float = 1.0
     """The share of the workers' active time, which includes their waits for a database."""
 
     MIN_CORES = AtLeast(

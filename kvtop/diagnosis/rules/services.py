@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.app_frames import AppFunction
@@ -28,8 +27,7 @@ COST_OF_LEAK = 0.1
 """Anything that is slow now comes first."""
 
 
-@dataclass(frozen=True)
-class ServiceRule(StandaloneRule):
+class ServiceRule(StandaloneRule, frozen=True):
     """Applied to every service that did anything."""
 
     view = View.FLAMEGRAPH
@@ -50,8 +48,7 @@ class ServiceRule(StandaloneRule):
         return self.function
 
 
-@dataclass(frozen=True)
-class ServiceThrottled(ServiceRule):
+class ServiceThrottled(ServiceRule, frozen=True):
     """The cgroup of a service has used up its CPU quota."""
 
     id = "service-throttled"
@@ -94,8 +91,7 @@ class ServiceThrottled(ServiceRule):
         return self.throttled_share
 
 
-@dataclass(frozen=True)
-class ProcessStorm(ServiceRule):
+class ProcessStorm(ServiceRule, frozen=True):
     """A service spends its CPU time on many short-lived processes."""
 
     id = "process-storm"
@@ -152,8 +148,7 @@ class ProcessStorm(ServiceRule):
         return ratio(self.cores, self.cpus)
 
 
-@dataclass(frozen=True)
-class ServiceCpuBound(ServiceRule):
+class ServiceCpuBound(ServiceRule, frozen=True):
     """A service keeps a thread busy all the time, or has a large part of saturated CPUs.
 
     Using several cores of a machine that has more to spare is no problem.
@@ -212,8 +207,7 @@ class ServiceCpuBound(ServiceRule):
         return ratio(self.cores, self.cpus)
 
 
-@dataclass(frozen=True)
-class ServiceMemoryGrowth(ServiceRule):
+class ServiceMemoryGrowth(ServiceRule, frozen=True):
     """The private memory of a service grows steadily, by the thresholds of `memory-growth`."""
 
     id = "service-memory-growth"

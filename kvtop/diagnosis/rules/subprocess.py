@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.app_frames import AppFunction
@@ -23,8 +22,7 @@ from kvtop.util.formatting import duration_text, listing, rounded_number
 _SPEED_UP_CHILD = "speed up that process, or do other work while it runs"
 
 
-@dataclass(frozen=True)
-class ChildWait(FallbackRule):
+class ChildWait(FallbackRule, frozen=True):
     """A function waits for a child process that could not be identified."""
 
     id = "child-wait"
@@ -34,8 +32,7 @@ class ChildWait(FallbackRule):
         return Message(recommendation=_SPEED_UP_CHILD)
 
 
-@dataclass(frozen=True)
-class SlowChild(BottleneckRule):
+class SlowChild(BottleneckRule, frozen=True):
     """A function waits for a known child process."""
 
     id = "slow-child"
@@ -93,8 +90,7 @@ def _busiest_leaf_command(program: ProgramMetrics) -> tuple[str, ...]:
     return (command_name(max(leaves, key=lambda process: process.cpu_cores).label),)
 
 
-@dataclass(frozen=True)
-class ProcessChurn(BottleneckRule):
+class ProcessChurn(BottleneckRule, frozen=True):
     """The program starts a process for each small task."""
 
     id = "process-churn"
@@ -134,8 +130,7 @@ class ProcessChurn(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class ThreadChurn(BottleneckRule):
+class ThreadChurn(BottleneckRule, frozen=True):
     """The program starts a thread for each small task."""
 
     id = "thread-churn"
@@ -181,8 +176,7 @@ class ThreadChurn(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class ProcessCrashed(StandaloneRule):
+class ProcessCrashed(StandaloneRule, frozen=True):
     """A child process was ended by a signal that is no request to stop, such as SIGSEGV."""
 
     id = "process-crashed"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.app_frames import AppFunction, with_application_names
@@ -20,8 +19,7 @@ from kvtop.util.formatting import duration_text, listing, rounded_number
 from kvtop.util.sanitize import safe_text
 
 
-@dataclass(frozen=True)
-class Summary(Rule):
+class Summary(Rule, frozen=True):
     """Base class. `kvtop.diagnosis.summary` chooses one of these."""
 
     kind = Kind.SUMMARY
@@ -38,8 +36,7 @@ class Summary(Rule):
         return False
 
 
-@dataclass(frozen=True)
-class CommandTime(Summary):
+class CommandTime(Summary, frozen=True):
     """A command ran to its end, and this is the main part of its run time."""
 
     id = "command-time"
@@ -51,8 +48,7 @@ class CommandTime(Summary):
         return Message(run_headline(self.account), _cores_sentence(self.account))
 
 
-@dataclass(frozen=True)
-class Serving(Summary):
+class Serving(Summary, frozen=True):
     """A server's requests were measured, and are not slow."""
 
     id = "serving"
@@ -74,8 +70,7 @@ class Serving(Summary):
         return Message(headline, f"{endpoints.largest_row_sentence(self.main_route)} {busiest}")
 
 
-@dataclass(frozen=True)
-class RequestsUnknown(Summary):
+class RequestsUnknown(Summary, frozen=True):
     """A server uses little time, but its requests cannot be seen, so they may still be slow."""
 
     id = "requests-unknown"
@@ -98,8 +93,7 @@ class RequestsUnknown(Summary):
         return Message(headline, self.reason, self.fix)
 
 
-@dataclass(frozen=True)
-class Sleeping(Summary):
+class Sleeping(Summary, frozen=True):
     """The program sleeps between rounds of work for longer than it works."""
 
     id = "sleeping"
@@ -113,8 +107,7 @@ class Sleeping(Summary):
         return Message(f"Idle {percent(self.sleep_share)}: {location} sleeps")
 
 
-@dataclass(frozen=True)
-class BriefChildren(Summary):
+class BriefChildren(Summary, frozen=True):
     """Child processes use most of the CPU time, and exit before their threads can be measured."""
 
     id = "brief-children"
@@ -133,8 +126,7 @@ class BriefChildren(Summary):
         return Message(headline, detail)
 
 
-@dataclass(frozen=True)
-class Idle(Summary):
+class Idle(Summary, frozen=True):
     """No thread does a measurable amount of work."""
 
     id = "idle"
@@ -148,8 +140,7 @@ class Idle(Summary):
         return Message("Idle: all threads are waiting for work")
 
 
-@dataclass(frozen=True)
-class Unobserved(Summary):
+class Unobserved(Summary, frozen=True):
     """The program does little work, and it is unknown what a thread waits for."""
 
     id = "unobserved"
@@ -160,8 +151,7 @@ class Unobserved(Summary):
         return Message(f"Unknown: {percent(self.share)} of a thread's time was not observed")
 
 
-@dataclass(frozen=True)
-class Busy(Summary):
+class Busy(Summary, frozen=True):
     """The share of time in which the busiest thread runs, is runnable or is blocked."""
 
     id = "busy"
@@ -184,8 +174,7 @@ class Busy(Summary):
         return Message(headline)
 
 
-@dataclass(frozen=True)
-class EventHotspot(Summary):
+class EventHotspot(Summary, frozen=True):
     """The sampled event is not time, as with ``-e page-faults``, and this function causes most."""
 
     id = "event-hotspot"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Self
 
 from kvtop.diagnosis.bottleneck import Bottleneck
@@ -16,8 +15,7 @@ from kvtop.profile.hotspots import share_with, system_calls
 from kvtop.util.formatting import listing, plural, rounded_number
 
 
-@dataclass(frozen=True)
-class SmallIo(BottleneckRule):
+class SmallIo(BottleneckRule, frozen=True):
     """Unbuffered I/O: the kernel's cost per call dwarfs the data that is moved.
 
     Typical cause: read(1) or an unbuffered write per record, inside a loop.
@@ -64,8 +62,7 @@ class SmallIo(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class SmallRequests(BottleneckRule):
+class SmallRequests(BottleneckRule, frozen=True):
     """A server makes many small reads and writes because its clients send many small requests.
 
     The thresholds of `small-io` apply too. A buffer cannot help, because each response must be sent
@@ -111,8 +108,7 @@ class SmallRequests(BottleneckRule):
         )
 
 
-@dataclass(frozen=True)
-class SyscallOverhead(BottleneckRule):
+class SyscallOverhead(BottleneckRule, frozen=True):
     """System calls use most of the CPU time."""
 
     id = "syscall-overhead"

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from dataclasses import dataclass
 from datetime import datetime, timedelta
 from math import ceil
 from typing import NamedTuple
 from urllib.parse import unquote
+
+from msgspec import Struct
 
 from kvtop.config.values import MAX_PORT, UNIT_SECONDS, InvalidValue, duration, time_of_day
 from kvtop.fleet.clickhouse.errors import StoreError
@@ -51,8 +52,7 @@ _NO_CREDENTIALS = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Address:
+class Address(Struct, frozen=True):
     """Where the tables are."""
 
     servers: tuple[str, ...]
@@ -63,8 +63,7 @@ class Address:
     """The name under which the servers' configuration lists the shards; empty for one server."""
 
 
-@dataclass(frozen=True, slots=True)
-class Destination:
+class Destination(Struct, frozen=True):
     """Where a host's data goes, and how it is labelled."""
 
     address: Address
@@ -76,7 +75,7 @@ class Destination:
     retention_days: int = DEFAULT_RETENTION_DAYS
 
 
-class LabelFilter(NamedTuple):
+class LabelFilter(Struct, frozen=True):
     """Selects the data in which a label has one of some values, or none of them."""
 
     name: str
@@ -90,8 +89,7 @@ class LabelFilter(NamedTuple):
         return f"{self.name}{operator}{'|'.join(self.values)}"
 
 
-@dataclass(frozen=True, slots=True)
-class Query:
+class Query(Struct, frozen=True):
     """The data to read: the batches that began from ``start`` until before ``end`` (Unix times)."""
 
     address: Address

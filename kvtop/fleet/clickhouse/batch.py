@@ -7,10 +7,12 @@ import io
 import json
 import secrets
 from collections.abc import Sequence
-from dataclasses import dataclass, field, fields
 from datetime import UTC, date, datetime, timedelta
 from hashlib import blake2b
 from math import inf
+
+from msgspec import Struct, field
+from msgspec.structs import asdict
 
 from kvtop.fleet.clickhouse.address import Destination
 from kvtop.fleet.clickhouse.client import Row
@@ -62,8 +64,7 @@ def utc_day(unix_time: float) -> date:
     return datetime.fromtimestamp(unix_time, UTC).date()
 
 
-@dataclass
-class Batch:
+class Batch(Struct):
     """Rows without the columns in `common_columns`. It includes all stacks that it refers to."""
 
     service: str
@@ -117,7 +118,7 @@ class Batch:
 
     def to_bytes(self) -> bytes:
         """Return the contents of its file in the spool."""
-        values = {entry.name: getattr(self, entry.name) for entry in fields(self)}
+        values = asdict(self)
         return gzip.compress(json.dumps(values).encode(), compresslevel=3)
 
     @classmethod

@@ -14,12 +14,15 @@ import ssl
 import string
 from base64 import b64encode
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from http.client import HTTPException, IncompleteRead
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.fleet.clickhouse.address import Address, is_native_port
 from kvtop.fleet.clickhouse.errors import (
@@ -125,8 +128,7 @@ class Credentials:
         return data
 
 
-@dataclass(frozen=True)
-class Client:
+class Client(Struct, frozen=True):
     """Runs statements on the first server of an address. All methods raise StoreError."""
 
     address: Address

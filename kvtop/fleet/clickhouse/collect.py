@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import cache
 from math import floor, inf, nextafter
+
+from msgspec.structs import replace
 
 from kvtop.analysis.cpu_profile import cpu_profile
 from kvtop.analysis.profiles import Measure, profile_of

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from dataclasses import replace
 from datetime import datetime
+
+from msgspec.structs import replace
 
 from kvtop.fleet.clickhouse import queries
 from kvtop.fleet.clickhouse.address import MAX_UNIX_TIME, LabelFilter, Query
@@ -28,7 +29,7 @@ def unmatched_label_notes(client: Client, query: Query) -> Iterator[str]:
             if not _matches(client, query, LabelFilter(label.name, (value,)))
         )
         if unmatched:
-            text = label._replace(values=unmatched).text
+            text = replace(label, values=unmatched).text
             verb = "excludes" if label.is_negated else "selects"
             known = _known_labels(client, unfiltered, label.name)
             yield f"{text} {verb} nothing in this time range; {known}"

@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from msgspec import Struct
+
 from kvtop.analysis.requests.routes import ALL_ROUTES, Route
 from kvtop.fleet.clickhouse.address import HOST_LABEL, LabelFilter, Query
 from kvtop.fleet.clickhouse.batch import CPU_EVENT, EVENTS, MAX_HASH, utc_day
@@ -35,7 +37,7 @@ _MAX_BUCKET = 2000
 """Far beyond any real latency, and still far from overflowing a float."""
 
 
-class Coverage(NamedTuple):
+class Coverage(Struct, frozen=True):
     """How much data a query matches. The seconds are summed over all hosts."""
 
     batches: int
@@ -51,14 +53,14 @@ class Coverage(NamedTuple):
     """Whether some requests could not be counted."""
 
 
-class Weight(NamedTuple):
+class Weight(Struct, frozen=True):
     """The samples of a stack, and the time that they stand for."""
 
     samples: int
     nanoseconds: int
 
 
-class StoredStack(NamedTuple):
+class StoredStack(Struct, frozen=True):
     """A stack, whose frames are as `kvtop.fleet.clickhouse.batch.frame_text` wrote them."""
 
     hash: int
@@ -66,7 +68,7 @@ class StoredStack(NamedTuple):
     frames: list[str]
 
 
-class Incident(NamedTuple):
+class Incident(Struct, frozen=True):
     """A line of a host's incident log."""
 
     unix_time: int
@@ -74,7 +76,7 @@ class Incident(NamedTuple):
     text: str
 
 
-class HostUsage(NamedTuple):
+class HostUsage(Struct, frozen=True):
     """The CPU time of a host, and for how long it was recorded."""
 
     host: str
@@ -132,7 +134,8 @@ def stack_weights(client: Client, query: Query, event: str) -> dict[int | None, 
             f"{_from_profiles(client, query, event)}"
         )
         total = _weight(row)
-        samples, nanoseconds = map(sum, zip(*weights.values(), strict=True))
+        samples = sum(weight.samples for weight in weights.values())
+        nanoseconds = sum(weight.nanoseconds for weight in weights.values())
         weights[None] = Weight(
             max(0, total.samples - samples), max(0, total.nanoseconds - nanoseconds)
         )

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.fleet.clickhouse.client import Client, quote
 from kvtop.fleet.clickhouse.errors import StoreError
@@ -25,8 +26,7 @@ _ENGINE = "ReplacingMergeTree"
 _USE_ANOTHER_DATABASE = "name another database in the URL"
 
 
-@dataclass(frozen=True, slots=True)
-class Table:
+class Table(Struct, frozen=True):
     """A table. On a cluster, it is a Distributed table over one with `_LOCAL_SUFFIX`."""
 
     name: str

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
 from typing import Generic, TypeVar
+
+from msgspec import Struct, field
 
 from kvtop.config.safeguard import Safeguard
 from kvtop.diagnosis.model import Severity
@@ -33,8 +34,7 @@ STACK_DELAY_SECONDS = 2.0
 _T = TypeVar("_T")
 
 
-@dataclass(slots=True)
-class Counters:
+class Counters(Struct):
     """Everything that has been counted since kvtop started."""
 
     requests: RequestCounters = field(default_factory=RequestCounters)

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
+from msgspec import Struct
 from prometheus_client import Metric, generate_latest
 from prometheus_client.core import (
     CounterMetricFamily,
@@ -213,8 +214,7 @@ def _has_leader(status: NodeStatus) -> bool | None:
     return None if status.term is None else False
 
 
-@dataclass(frozen=True)
-class _NodeGauge:
+class _NodeGauge(Struct, frozen=True):
     name: str
     help: str
     read: Callable[[NodeStatus], float | None]

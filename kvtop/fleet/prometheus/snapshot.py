@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from math import inf
+
+from msgspec import Struct, field
 
 from kvtop.diagnosis.model import Severity
 from kvtop.events import NodeStatus, ThreadState
@@ -14,8 +15,7 @@ MAX_AGE_SECONDS = 30.0
 """Collectors report every second or two. One that is silent for this long has stopped measuring."""
 
 
-@dataclass(frozen=True, slots=True)
-class Latencies:
+class Latencies(Struct, frozen=True):
     """A histogram of durations, in Prometheus's form."""
 
     buckets: tuple[tuple[float, int], ...]
@@ -23,8 +23,7 @@ class Latencies:
     total_seconds: float
 
 
-@dataclass(frozen=True, slots=True)
-class RouteTotals:
+class RouteTotals(Struct, frozen=True):
     """All requests of one route so far."""
 
     latencies: Latencies
@@ -32,8 +31,7 @@ class RouteTotals:
     errors: int
 
 
-@dataclass(frozen=True, slots=True)
-class Requests:
+class Requests(Struct, frozen=True):
     """The requests that the targets have served."""
 
     routes: Mapping[str, RouteTotals]
@@ -42,8 +40,7 @@ class Requests:
     lost_records: int
 
 
-@dataclass(frozen=True, slots=True)
-class StressTotals:
+class StressTotals(Struct, frozen=True):
     """All operations of kvtop's stress clients so far."""
 
     latencies: Latencies
@@ -51,8 +48,7 @@ class StressTotals:
     errors: int
 
 
-@dataclass(frozen=True, slots=True)
-class Raft:
+class Raft(Struct, frozen=True):
     """The state of a cluster. The mappings are keyed by node name."""
 
     nodes: Mapping[str, NodeStatus]
@@ -62,8 +58,7 @@ class Raft:
     """None until a first leader has been seen."""
 
 
-@dataclass(frozen=True, slots=True)
-class Snapshot:
+class Snapshot(Struct, frozen=True):
     """Everything that a scrape returns. The default describes a kvtop without a target."""
 
     targets: int = 0

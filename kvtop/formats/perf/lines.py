@@ -12,7 +12,8 @@ only frame is in the rest of the header instead.
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.events import EVENT_MODIFIERS
 
@@ -22,7 +23,7 @@ _PERIOD_COLUMN_WIDTH = 11
 _TID_COLUMN_WIDTH = 6
 
 
-class SampleHeader(NamedTuple):
+class SampleHeader(Struct, frozen=True):
     """The parts of a sample's first line. A missing part is None."""
 
     thread: bytes

@@ -9,9 +9,10 @@ from __future__ import annotations
 import re
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
 from math import inf
 from operator import attrgetter
+
+from msgspec import Struct, field
 
 from kvtop.events import StackSample
 from kvtop.formats.model import ProfileError, ReadOptions, SampleSink
@@ -33,8 +34,7 @@ _StackOfThread = tuple[str, int, int, int]
 """A thread's name, PID and TID, and a stack ID."""
 
 
-@dataclass(slots=True)
-class EventTotals:
+class EventTotals(Struct):
     """The aggregated samples of one event."""
 
     counts_by_thread: CountsByThread = field(default_factory=dict)

@@ -6,18 +6,18 @@ output against them, and ``kvtop schema`` prints them as the documentation of ev
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from math import isfinite
 from pathlib import Path
 from typing import Any
+
+from msgspec import Struct
 
 from kvtop import __version__
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.diagnosis.model import Finding
 
 
-@dataclass(frozen=True)
-class Schema:
+class Schema(Struct, frozen=True):
     """One kind of JSON document."""
 
     name: str

@@ -9,6 +9,8 @@ from itertools import accumulate
 from typing import NamedTuple
 from zlib import crc32
 
+from msgspec import Struct
+
 from kvtop.profile.categories import Category, category
 from kvtop.profile.frames import Frame
 from kvtop.profile.tree import ROOT, CallTree
@@ -17,7 +19,7 @@ _SHADES = 8
 """The number of colors per category."""
 
 
-class _Tone(NamedTuple):
+class _Tone(Struct, frozen=True):
     """HSL values in percent."""
 
     saturation: int
@@ -25,7 +27,7 @@ class _Tone(NamedTuple):
     max_lightness: int
 
 
-class _Palette(NamedTuple):
+class _Palette(Struct, frozen=True):
     hues: tuple[int, int]
     """The first and the last hue, in degrees."""
     light: _Tone

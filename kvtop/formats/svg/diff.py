@@ -9,8 +9,10 @@ two variants:
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
 from operator import add
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.formats.svg.boxes import layout_boxes
 from kvtop.formats.svg.static import Page, min_drawn_weight
@@ -56,8 +58,7 @@ _LEGEND_BY_LEVEL = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Rates:
+class Rates(Struct, frozen=True):
     """Converts weights to rates other than samples per second, such as ``µs/op``."""
 
     divisors: tuple[float, float]
@@ -65,8 +66,7 @@ class Rates:
     unit: str
 
 
-@dataclass(frozen=True, slots=True)
-class DiffMeta:
+class DiffMeta(Struct, frozen=True):
     """Describes the two sides of a comparison."""
 
     before: str = "before"

@@ -6,8 +6,9 @@ All sizes are in pixels. flamegraph.js uses the same ones when it redraws the gr
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from html import escape
+
+from msgspec import Struct
 
 from kvtop.formats.svg.boxes import SvgBox, fill_class, legend_class
 from kvtop.profile.categories import LEGEND, category
@@ -32,8 +33,7 @@ _MIN_WIDTH_FOR_GAP = 3
 _MIN_WIDTH_FOR_ROUND_CORNERS = 6
 
 
-@dataclass(frozen=True, slots=True)
-class Page:
+class Page(Struct, frozen=True):
     """A flamegraph with its title and footer. ``title`` and ``notes`` must be sanitized."""
 
     frames: list[Frame]

@@ -13,10 +13,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass, fields, replace
 from functools import cache
 from importlib.resources import files
 from typing import Any
+
+from msgspec import Struct, to_builtins
+from msgspec.structs import replace
 
 from kvtop.formats.detect import MALFORMED_DATA_ERRORS
 from kvtop.formats.svg.boxes import layout_boxes, layout_visible_boxes, shade, stylesheet
@@ -38,8 +40,7 @@ _METADATA_END = "</metadata>"
 _MAX_META_LENGTH = 400
 
 
-@dataclass(frozen=True, slots=True)
-class SvgView:
+class SvgView(Struct, frozen=True):
     """The state that the flamegraph opens in."""
 
     inverted: bool = False
@@ -104,9 +105,9 @@ def embedded_profile(
     """Return the JSON data that flamegraph.js draws and `read_svg` reads."""
     return {
         "version": _FORMAT_VERSION,
-        "meta": asdict(meta),
+        "meta": to_builtins(meta),
         "notes": notes,
-        "view": asdict(view),
+        "view": to_builtins(view),
         "frames": [_frame_to_row(frame) for frame in tree.frames],
         "depth": tree.depth,
         "frame": tree.frame,
@@ -129,7 +130,7 @@ def footer_notes(meta: ProfileMeta, total_text: str) -> list[str]:
 
 def sanitize_meta(meta: ProfileMeta) -> ProfileMeta:
     """Return a copy whose strings are printable and of limited length."""
-    values = asdict(meta).values()
+    values = to_builtins(meta).values()
     return ProfileMeta(*(safe_text(str(value), _MAX_META_LENGTH) for value in values))
 
 
@@ -188,7 +189,7 @@ def _parse_embedded_profile(
         raise InvalidSvgError(f"it is from another kvtop version (format {profile['version']!r})")
     frame_ids = [table.intern(_frame_from_row(row)) for row in profile["frames"]]
     meta = ProfileMeta(
-        *(safe_text(str(profile["meta"][field.name])) for field in fields(ProfileMeta))
+        *(safe_text(str(profile["meta"][name])) for name in ProfileMeta.__struct_fields__)
     )
     weights = _self_weight_deltas(profile) if profile.get("diff") else profile["self"]
     counts: dict[int, int] = {}

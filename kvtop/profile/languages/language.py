@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import NamedTuple, Protocol
+from typing import Protocol
+
+from msgspec import Struct, field
 
 from kvtop.events import KernelState, ThreadState
 
@@ -44,8 +45,7 @@ class Function(Protocol):
         """The name of its language, or ""."""
 
 
-@dataclass(frozen=True)
-class Functions:
+class Functions(Struct, frozen=True):
     """A set of functions. Make one with `functions`, and join them with ``|``."""
 
     alternatives: tuple[tuple[str, str, str], ...] = ()
@@ -82,8 +82,7 @@ CLIENTS = CLIENTS_BY_NAME | functions(in_file=r"(?i)client|connect|/redis/")
 """What libraries that send requests to a server are usually called, in any language."""
 
 
-@dataclass(frozen=True)
-class Waits:
+class Waits(Struct, frozen=True):
     """What it means that a thread is blocked in a function of the runtime or of a library."""
 
     blocking_calls: Mapping[Functions, KernelStates] = field(default_factory=dict)
@@ -128,7 +127,7 @@ class RuntimeWork(Enum):
     TLS_HANDSHAKES = auto()
 
 
-class Compiler(NamedTuple):
+class Compiler(Struct, frozen=True):
     """The part of an interpreter that turns source text into bytecode."""
 
     activity: str
@@ -137,7 +136,7 @@ class Compiler(NamedTuple):
     functions: str
 
 
-class OwnThreads(NamedTuple):
+class OwnThreads(Struct, frozen=True):
     """Threads of a runtime that never run the language's code, so that one frame stands for all."""
 
     label: str
@@ -148,8 +147,7 @@ class OwnThreads(NamedTuple):
     """The calls in which the application makes these threads work, and waits for them."""
 
 
-@dataclass(frozen=True)
-class NativeSide:
+class NativeSide(Struct, frozen=True):
     """The runtime as perf sees it. The strings other than `name` are regexes for whole names."""
 
     name: str = ""
@@ -171,7 +169,7 @@ class NativeSide:
     work: Mapping[RuntimeWork, str] = field(default_factory=dict)
 
 
-class Advice(NamedTuple):
+class Advice(Struct, frozen=True):
     """Imperatives in lower case. Without one, a finding has its general advice, or none."""
 
     copying: str = ""
@@ -182,8 +180,7 @@ class Advice(NamedTuple):
     """The name of a tool for the versions whose functions kvtop cannot name."""
 
 
-@dataclass(frozen=True, eq=False)
-class Language:
+class Language(Struct, frozen=True, eq=False):
     """Says whose code a function is, and what it does, from its name and file alone."""
 
     name: str

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from kvtop.analysis.function_tables import shown_stacks
 from kvtop.analysis.profiles import Measure

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
 from itertools import combinations
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.trim_stacks import trimmer_for
@@ -23,8 +25,7 @@ _MAX_COMPARED_TARGETS = 8
 """Eight targets make 28 pairs, and one key steps through all of them."""
 
 
-@dataclass(frozen=True, slots=True)
-class Selector:
+class Selector(Struct, frozen=True):
     """Selects one side of a comparison: by default, all samples in the displayed time window."""
 
     role: Role | None = None
@@ -33,8 +34,7 @@ class Selector:
     outside_window: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Comparison:
+class Comparison(Struct, frozen=True):
     """A pair of profiles that the differential flamegraph can show."""
 
     before: Selector
@@ -65,8 +65,7 @@ def available_comparisons(
     return with_baseline + by_role + by_time + by_target
 
 
-@dataclass(frozen=True, slots=True)
-class NamedSide:
+class NamedSide(Struct, frozen=True):
     """One side of a comparison. ``remark`` is a caveat about its numbers."""
 
     side: Side
@@ -74,8 +73,7 @@ class NamedSide:
     remark: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Difference:
+class Difference(Struct, frozen=True):
     """Everything needed to draw or save a differential flamegraph."""
 
     before: NamedSide

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum, auto
-from typing import NamedTuple
 from zlib import crc32
 
+from msgspec import Struct
 from rich.color import Color as RichColor
 from rich.style import Style
 from textual.color import Color
@@ -44,7 +44,7 @@ FADED_OPACITY = 0.4
 _HOVER_LIGHTENING = 0.1
 
 
-class FrameStyle(NamedTuple):
+class FrameStyle(Struct, frozen=True):
     """The style of a frame's label, and its fill color if it has one."""
 
     text: Style

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import cached_property
+
+from msgspec.structs import replace
 
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.profile.model import Profile

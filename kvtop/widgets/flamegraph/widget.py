@@ -8,9 +8,9 @@ position and on whether the root is at the bottom.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import ClassVar
 
+from msgspec.structs import replace
 from rich.style import Style
 from textual import events
 from textual.geometry import Offset, Size

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from itertools import pairwise
 from statistics import fmean
 
+from msgspec import Struct
 from rich.style import Style
 
 from kvtop.analysis.time_series import MAX_SLOWED_AGE_SECONDS
@@ -68,8 +68,7 @@ MARKER_STYLES = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Track:
+class Track(Struct, frozen=True):
     """A metric over time.
 
     If several values fall into one column, it shows their maximum if ``peaks``, else their mean.
@@ -92,8 +91,7 @@ class Track:
         return (max if self.peaks else fmean)(values) if values else None
 
 
-@dataclass(frozen=True, slots=True)
-class TimeSpan:
+class TimeSpan(Struct, frozen=True):
     """The time range of a chart's columns, monotonic seconds; ``end`` is exclusive."""
 
     start: float

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+
+from msgspec import Struct
 
 _ROUND_STEPS = (1.0, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0)
 """Tops of a linear scale, times a power of ten. Half of each is a round number too."""
@@ -14,7 +15,7 @@ _MIN_DECADES = 2
 """A narrower log scale would make ordinary jitter look dramatic."""
 
 
-class Scale(NamedTuple):
+class Scale(Struct, frozen=True):
     """The values at the bottom and at the top of a chart."""
 
     bottom: float

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import PurePath
-from typing import NamedTuple
 
+from msgspec import Struct
 from rich import get_console
 from rich.style import Style
 from rich.text import Text
@@ -22,7 +22,7 @@ _CPP_SUFFIXES = ("", ".h", ".inl", ".tcc")
 """The headers of the C++ standard library, such as <vector>, have these suffixes or none."""
 
 
-class _Color(NamedTuple):
+class _Color(Struct, frozen=True):
     dark: str
     light: str
     ansi: str

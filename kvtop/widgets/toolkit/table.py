@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import dataclass, replace
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, Generic, TypeVar
 
+from msgspec import Struct
+from msgspec.structs import replace
 from rich.style import Style
 from textual import events
 from textual.geometry import Size
@@ -35,8 +36,7 @@ COLUMN_GAP = 2
 _MAX_NAME_WIDTH = 24
 
 
-@dataclass(frozen=True, slots=True)
-class Column:
+class Column(Struct, frozen=True):
     """The layout of a table column.
 
     Attributes:
@@ -60,7 +60,7 @@ class Column:
     descending: bool = True
 
 
-class Cell(NamedTuple):
+class Cell(Struct, frozen=True):
     """The content of a table cell.
 
     Attributes:

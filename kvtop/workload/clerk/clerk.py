@@ -13,10 +13,10 @@ import random
 import threading
 import time
 from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
-from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError
+from msgspec import Struct
 
 from kvtop.util.async_tasks import cancel
 from kvtop.workload.rpc import kv_pb2 as kv
@@ -73,8 +73,7 @@ class Backoff:
         self.seconds = min(2 * self.seconds, _MAX_BACKOFF_SECONDS)
 
 
-@dataclass(slots=True)
-class _Request:
+class _Request(Struct):
     """One request, and what its attempts so far have shown."""
 
     method: str

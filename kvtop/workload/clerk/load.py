@@ -12,10 +12,11 @@ import random
 import time
 from bisect import bisect_right
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import accumulate, count
 from typing import Any, Protocol
+
+from msgspec import Struct, field
 
 from kvtop.util.histogram import Histogram
 from kvtop.workload.clerk.clerk import ClerkError
@@ -30,8 +31,7 @@ _MAX_SLEEP_SECONDS = 0.25
 ZIPF_EXPONENT = 0.99  # as YCSB's default (Cooper et al., 2010)
 
 
-@dataclass(frozen=True, slots=True)
-class Mix:
+class Mix(Struct, frozen=True):
     """A workload. ``reads`` and ``writes`` are relative weights."""
 
     clients: int
@@ -47,8 +47,7 @@ class Mix:
     """Whether keys follow a Zipf distribution instead of a uniform one."""
 
 
-@dataclass(slots=True)
-class OperationCounts:
+class OperationCounts(Struct):
     """The results of one interval. Failed operations count only as ``errors``."""
 
     reads: int = 0

@@ -21,10 +21,11 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, replace
 from typing import Any
 
 import uvloop
+from msgspec import to_builtins
+from msgspec.structs import replace
 
 from kvtop.util.histogram import Histogram
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
@@ -66,7 +67,7 @@ def run_load(addresses: Mapping[int, NodeAddress], mix: Mix) -> dict[str, Any]:
 
 def _start_worker(addresses: Mapping[int, NodeAddress], mix: Mix) -> subprocess.Popen[bytes]:
     targets = {node: [address.host, address.port] for node, address in addresses.items()}
-    task = {"parent": os.getpid(), "targets": targets, "mix": asdict(mix)}
+    task = {"parent": os.getpid(), "targets": targets, "mix": to_builtins(mix)}
     return subprocess.Popen(
         [*module_command("kvtop.workload.clerk.stress_worker"), json.dumps(task)],
         stdin=subprocess.PIPE,

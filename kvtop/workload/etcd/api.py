@@ -7,9 +7,10 @@ integers are strings, bytes are base64, and fields with a zero value are omitted
 from __future__ import annotations
 
 from base64 import b64encode
-from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any
+
+from msgspec import Struct
 
 from kvtop.util.bounded import to_counter
 from kvtop.util.http_client import HttpConnection, HttpError, Response
@@ -30,8 +31,7 @@ class EtcdRefused(HttpError):
     """The request itself is invalid, so retrying it at another member would not help."""
 
 
-@dataclass(frozen=True, slots=True)
-class MemberStatus:
+class MemberStatus(Struct, frozen=True):
     """The response of ``Maintenance.Status``."""
 
     member: int

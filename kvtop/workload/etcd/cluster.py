@@ -10,8 +10,9 @@ import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
 from pathlib import Path
+
+from msgspec import Struct, to_builtins
 
 from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.workload.etcd.api import fetch_status, get
@@ -26,8 +27,7 @@ _REQUEST_TIMEOUT_SECONDS = 1.0
 _POLL_SECONDS = 0.25
 
 
-@dataclass(frozen=True, slots=True)
-class MemberPorts:
+class MemberPorts(Struct, frozen=True):
     """The client port and the peer port of each member, by node number."""
 
     token: str
@@ -63,7 +63,7 @@ def load_ports(directory: Path, options: Start) -> MemberPorts:
         members = MemberPorts(str(data["token"]), tuple(data["clients"]), tuple(data["peers"]))
     except FileNotFoundError:
         members = _choose_ports(options.nodes)
-        path.write_text(json.dumps(asdict(members)) + "\n")
+        path.write_text(json.dumps(to_builtins(members)) + "\n")
     except (ValueError, KeyError, TypeError):
         raise ValueError(f"{path} is damaged: remove {directory} to start over") from None
     count = len(members.clients)

@@ -13,8 +13,9 @@ import math
 import re
 from collections import deque
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass, field
 from itertools import pairwise
+
+from msgspec import Struct, field
 
 from kvtop.util.bounded import to_counter
 
@@ -37,8 +38,7 @@ Buckets = tuple[tuple[float, float], ...]
 """Pairs of upper bound and cumulative count, in ascending order. The last bound is infinite."""
 
 
-@dataclass(frozen=True, slots=True)
-class Metrics:
+class Metrics(Struct, frozen=True):
     """The unlabeled samples and histograms of one scrape, by metric name."""
 
     values: dict[str, float] = field(default_factory=dict)

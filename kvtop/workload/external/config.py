@@ -17,9 +17,10 @@ import os
 import re
 import shlex
 import shutil
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from msgspec import Struct
 
 from kvtop.util.user_regex import PatternError, UserPattern
 from kvtop.workload.external.monitor import (
@@ -62,8 +63,7 @@ _SHELL_PREFIX = re.compile(r"\w+=|cd$")
 """A first word that is not a program: a variable assignment or ``cd``."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Source:
+class _Source(Struct, frozen=True):
     """The file that is being loaded, for error messages."""
 
     path: Path

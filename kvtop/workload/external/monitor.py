@@ -7,10 +7,11 @@ import queue
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from http.client import HTTPException
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
+
+from msgspec import Struct, field
 
 from kvtop.util.bounded import to_counter
 from kvtop.util.http_fetch import fetch_json
@@ -34,8 +35,7 @@ _MAX_QUOTED_ROLE_LENGTH = 40
 _FETCH_ERRORS = (OSError, ValueError, HTTPException)
 
 
-@dataclass(frozen=True, slots=True)
-class ExternalStore:
+class ExternalStore(Struct, frozen=True):
     """The validated description of an external store, as returned by `config.load_store`."""
 
     nodes: tuple[str, ...]
@@ -70,7 +70,7 @@ class ExternalStore:
         return template.replace(NODE_NUMBER, name.removeprefix("node"))
 
 
-class NodeObservation(NamedTuple):
+class NodeObservation(Struct, frozen=True):
     """What one log line or status page says about a node."""
 
     name: str
@@ -80,8 +80,7 @@ class NodeObservation(NamedTuple):
     """Unvalidated values, by their names in `METRICS`."""
 
 
-@dataclass(slots=True)
-class _NodeState:
+class _NodeState(Struct):
     role: str
     metrics: dict[str, int] = field(default_factory=dict)
 

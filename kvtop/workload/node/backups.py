@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.workload.node.kvserver import KvServer
 from kvtop.workload.node.pending import error_result
@@ -19,8 +20,7 @@ MAX_IDLE_SECONDS = 60.0
 _TOKEN_BYTES = 8
 
 
-@dataclass(slots=True)
-class _OpenBackup:
+class _OpenBackup(Struct):
     source: Iterator[bytes]
     expiry_timer: asyncio.TimerHandle
     unread: memoryview

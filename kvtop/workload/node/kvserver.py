@@ -23,8 +23,10 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
 from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.util.histogram import Histogram
 from kvtop.workload.node.audit import audit_checksum
@@ -92,8 +94,7 @@ _CLUSTER_ID_BYTES = 7  # fits a signed 64-bit integer
 _OVERLOADED = error_result(kv.OVERLOADED)
 
 
-@dataclass(frozen=True, slots=True)
-class Options:
+class Options(Struct, frozen=True):
     """The configuration of one replica."""
 
     id: int

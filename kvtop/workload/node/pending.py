@@ -7,7 +7,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.util.histogram import Histogram
 from kvtop.workload.node.limits import MAX_KEYS, MAX_READ_BYTES
@@ -47,7 +48,7 @@ def not_leader(leader: int | None) -> bytes:
 # --- writes ------------------------------------------------------------------------------------
 
 
-class Proposal(NamedTuple):
+class Proposal(Struct, frozen=True):
     """The commands of one write request. A membership change has one empty placeholder."""
 
     data: bytes
@@ -171,7 +172,7 @@ class PendingWrites:
 # --- reads -------------------------------------------------------------------------------------
 
 
-class PendingRead(NamedTuple):
+class PendingRead(Struct, frozen=True):
     """The arguments of one call of `KvServer.read`."""
 
     read: Read

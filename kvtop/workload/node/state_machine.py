@@ -13,7 +13,9 @@ import struct
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
+
+from msgspec import Struct
 
 from kvtop.workload.node.expiries import MAX_TIME, Expiries
 from kvtop.workload.node.limits import MAX_READ_BYTES, MAX_VALUE_BYTES, READ_TOO_LARGE, keys_of
@@ -43,7 +45,7 @@ class _SizeLimitExceeded(Exception):
     """A command needs more bytes than a limit allows. Raised before the command changes a key."""
 
 
-class _SavedKey(NamedTuple):
+class _SavedKey(Struct, frozen=True):
     """The state of a key before a step of a transaction, and the containers that held it.
 
     CLEAR replaces the containers, so a transaction can touch several generations of them.

@@ -11,10 +11,10 @@ import os
 import socket
 import time
 from collections.abc import Callable, Collection
-from dataclasses import asdict
 from http import HTTPStatus
 
 import h11
+from msgspec import to_builtins
 
 from kvtop.util.histogram import Histogram
 from kvtop.util.http_guard import refusal
@@ -176,7 +176,7 @@ class StatusServer(Listener):
         if path == b"/status":
             return _json_response(self._report().to_json())
         if path == b"/requests":
-            return _json_response(asdict(self._totals()))
+            return _json_response(to_builtins(self._totals()))
         if path == b"/health":
             if problem := self._report().problem:
                 return _text_response(HTTPStatus.SERVICE_UNAVAILABLE, problem)

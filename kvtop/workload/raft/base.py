@@ -8,7 +8,8 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.workload.raft.log import RaftLog, entries_after
 from kvtop.workload.raft.membership import ConfigHistory, encode_configuration
@@ -235,8 +236,7 @@ class IncomingSnapshot:
             self.data += chunk.data
 
 
-@dataclass(slots=True)
-class _Write:
+class _Write(Struct):
     """The state that becomes durable when the Ready with this number has been stored."""
 
     number: int

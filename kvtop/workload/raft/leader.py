@@ -12,7 +12,7 @@ until the next tick.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from kvtop.workload.raft.base import RaftBase
 from kvtop.workload.raft.membership import has_quorum, majority, quorum_index

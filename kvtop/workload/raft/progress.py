@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
 from enum import Enum
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.workload.raft.types import SnapshotMeta
 
@@ -21,8 +21,7 @@ class ProgressState(Enum):
     """The peer needs entries that were compacted away, and is receiving a snapshot instead."""
 
 
-@dataclass(slots=True)
-class SnapshotTransfer:
+class SnapshotTransfer(Struct):
     """A snapshot of ``total`` bytes in transit. Only the chunk at ``offset`` is in flight."""
 
     meta: SnapshotMeta
@@ -30,7 +29,7 @@ class SnapshotTransfer:
     offset: int = 0
 
 
-class _Inflight(NamedTuple):
+class _Inflight(Struct, frozen=True):
     last_index: int
     size: int
 

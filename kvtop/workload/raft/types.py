@@ -6,13 +6,13 @@ for the empty log.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum, IntEnum
 from typing import NamedTuple
 
+from msgspec import Struct
 
-@dataclass(frozen=True, slots=True)
-class Settings:
+
+class Settings(Struct, frozen=True):
     """The timeouts and limits of a node. Sizes count the bytes of entry data."""
 
     id: int
@@ -79,8 +79,7 @@ class HardState(NamedTuple):
     vote: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Configuration:
+class Configuration(Struct, frozen=True):
     """The members of the cluster."""
 
     voters: frozenset[int]
@@ -104,16 +103,14 @@ class ChangeKind(Enum):
     REMOVE = "remove"
 
 
-@dataclass(frozen=True, slots=True)
-class ConfigChange:
+class ConfigChange(Struct, frozen=True):
     """A change to one member. ADD_VOTER promotes a learner, and ADD_LEARNER demotes a voter."""
 
     kind: ChangeKind
     node: int
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotMeta:
+class SnapshotMeta(Struct, frozen=True):
     """The last entry that a snapshot covers, and the configuration at that entry (section 7)."""
 
     index: int
@@ -121,16 +118,14 @@ class SnapshotMeta:
     config: Configuration
 
 
-@dataclass(frozen=True, slots=True)
-class Snapshot:
+class Snapshot(Struct, frozen=True):
     """A serialized state machine. The core never interprets ``data``."""
 
     meta: SnapshotMeta
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Message:
+class Message(Struct, frozen=True):
     """The fields common to all messages. ``term`` is the sender's term, except in pre-votes."""
 
     sender: int
@@ -138,8 +133,7 @@ class Message:
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class PreVote(Message):
+class PreVote(Message, frozen=True):
     """Asks whether the receiver would vote for the sender in ``term``, the sender's next term.
 
     It changes nothing at the receiver (dissertation 9.6). The other fields are those of `Vote`.
@@ -150,15 +144,13 @@ class PreVote(Message):
     stored_index: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class PreVoteReply(Message):
+class PreVoteReply(Message, frozen=True):
     """The reply to `PreVote`. ``term`` is the requested term if granted, else the sender's."""
 
     granted: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Vote(Message):
+class Vote(Message, frozen=True):
     """The RequestVote RPC of Figure 2."""
 
     last_index: int
@@ -169,15 +161,13 @@ class Vote(Message):
     """An index that the receiver is known to have stored. See `Configuration.bootstrapped`."""
 
 
-@dataclass(frozen=True, slots=True)
-class VoteReply(Message):
+class VoteReply(Message, frozen=True):
     """The reply to `Vote`."""
 
     granted: bool
 
 
-@dataclass(frozen=True, slots=True)
-class AppendEntries(Message):
+class AppendEntries(Message, frozen=True):
     """The AppendEntries RPC of Figure 2. Without entries, it only checks that the logs match."""
 
     prev_index: int
@@ -186,8 +176,7 @@ class AppendEntries(Message):
     commit: int
 
 
-@dataclass(frozen=True, slots=True)
-class AppendEntriesReply(Message):
+class AppendEntriesReply(Message, frozen=True):
     """The reply to `AppendEntries`. An acceptance is sent only after the entries are durable."""
 
     accepted: bool
@@ -200,8 +189,7 @@ class AppendEntriesReply(Message):
     the leader skips a whole term per rejection (end of section 5.3)."""
 
 
-@dataclass(frozen=True, slots=True)
-class Heartbeat(Message):
+class Heartbeat(Message, frozen=True):
     """Resets the follower's election timer and carries the commit index.
 
     Unlike the paper's empty AppendEntries it has no consistency check, so ``commit`` never exceeds
@@ -213,15 +201,13 @@ class Heartbeat(Message):
     """The number of the leader's latest ReadIndex round."""
 
 
-@dataclass(frozen=True, slots=True)
-class HeartbeatReply(Message):
+class HeartbeatReply(Message, frozen=True):
     """Proves that the sender still followed the leader after round ``context`` had started."""
 
     context: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class InstallSnapshot(Message):
+class InstallSnapshot(Message, frozen=True):
     """The chunk at ``offset`` of a snapshot of ``total`` bytes (Figure 13)."""
 
     meta: SnapshotMeta
@@ -230,8 +216,7 @@ class InstallSnapshot(Message):
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class InstallSnapshotReply(Message):
+class InstallSnapshotReply(Message, frozen=True):
     """Reports that the first ``offset`` bytes of the snapshot at ``index`` have arrived."""
 
     index: int
@@ -240,13 +225,11 @@ class InstallSnapshotReply(Message):
     """The follower has durably stored everything up to ``index``, and needs no more chunks."""
 
 
-@dataclass(frozen=True, slots=True)
-class TimeoutNow(Message):
+class TimeoutNow(Message, frozen=True):
     """Tells the target of a leadership transfer to start an election (dissertation 3.10)."""
 
 
-@dataclass(frozen=True, slots=True)
-class ReadState:
+class ReadState(Struct, frozen=True):
     """Allows the read identified by ``context`` to be served once ``index`` has been applied."""
 
     context: int
@@ -265,8 +248,7 @@ class SoftState(NamedTuple):
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class Ready:
+class Ready(Struct, frozen=True):
     """A batch of work that the caller must carry out, in this order.
 
     1. Send ``messages``. A leader's entries are sent while its own disk is still writing them

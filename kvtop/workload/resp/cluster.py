@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import binascii
 from collections.abc import Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.workload.resp.types import CommandKind, CommandSpec, array, bulk, integer
 from kvtop.workload.rpc.peers import NodeAddress
@@ -33,8 +34,7 @@ def hash_slot(key: bytes) -> int:
     return binascii.crc_hqx(key, 0) % SLOT_COUNT
 
 
-@dataclass(frozen=True, slots=True)
-class Topology:
+class Topology(Struct, frozen=True):
     """One node's view of the cluster."""
 
     own_id: int

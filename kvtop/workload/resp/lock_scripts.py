@@ -10,7 +10,8 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.workload.node.expiries import unix_ms
 from kvtop.workload.resp.types import CommandError, CommandStep, integer
@@ -25,7 +26,7 @@ _ADD_TO_TTL = [b"0"]
 """The last argument of redis-py's extend script, if the time is added instead of replaced."""
 
 
-class _Script(NamedTuple):
+class _Script(Struct, frozen=True):
     argument_count: int
     build_command: Callable[[bytes, list[bytes]], kv.Command]
     """Takes the key and the script's arguments."""

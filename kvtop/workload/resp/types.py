@@ -6,9 +6,9 @@ The protocol is specified at https://redis.io/docs/latest/develop/reference/prot
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import Enum
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.workload.rpc.flow import FlowControlled
 from kvtop.workload.rpc.kv_pb2 import Command, Result
@@ -18,8 +18,7 @@ NIL = b"$-1\r\n"
 SYNTAX_ERROR = "ERR syntax error"
 
 
-@dataclass(slots=True, eq=False)
-class Reply:
+class Reply(Struct, eq=False):
     """The slot for the reply to one command. Call it with the encoded reply.
 
     The connection sends a reply only after the replies to all earlier commands.
@@ -50,7 +49,7 @@ class CommandError(Exception):
     """A command was rejected. The message starts with a Redis error code, such as ERR."""
 
 
-class CommandStep(NamedTuple):
+class CommandStep(Struct, frozen=True):
     """A Redis command, translated into a command for the Raft log."""
 
     key: bytes
@@ -68,8 +67,7 @@ TransactionStep = CommandStep | bytes
 """A queued command: a step to execute, or a reply that is already known."""
 
 
-@dataclass(frozen=True, slots=True)
-class CommandSpec:
+class CommandSpec(Struct, frozen=True):
     """An entry of the command table."""
 
     kind: CommandKind

@@ -7,7 +7,9 @@ node applies the same value. Validation and error messages follow Redis.
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.workload.node.expiries import unix_ms
 from kvtop.workload.resp.types import (
@@ -29,7 +31,7 @@ _ALREADY_EXPIRED = 1
 """A time that has passed on every node, whatever its clock says. 0 would mean "never"."""
 
 
-class WriteCommand(NamedTuple):
+class WriteCommand(Struct, frozen=True):
     """The number of arguments that a write command takes, and its translation."""
 
     min_args: int
@@ -37,7 +39,7 @@ class WriteCommand(NamedTuple):
     plan: Planner
 
 
-class _TimeFormat(NamedTuple):
+class _TimeFormat(Struct, frozen=True):
     unit_ms: int
     is_relative: bool
 
@@ -126,7 +128,7 @@ def _apply_set_options(command: kv.Command, options: list[bytes], name: bytes) -
 
 
 def _set_if_absent(args: list[bytes]) -> CommandStep:
-    return _set([*args, b"NX"])._replace(encode=_encode_was_set)
+    return replace(_set([*args, b"NX"]), encode=_encode_was_set)
 
 
 def _get_and_set(args: list[bytes]) -> CommandStep:

@@ -11,9 +11,9 @@ import hmac
 import os
 import random
 import socket
-from dataclasses import dataclass, field
 
 from google.protobuf.message import DecodeError
+from msgspec import Struct, field
 
 from kvtop.util.async_tasks import set_within
 from kvtop.workload.rpc.envelope_pb2 import NONE, Failure, Reply, Request
@@ -296,8 +296,7 @@ class Channel:
             raise
 
 
-@dataclass(slots=True)
-class _Batch:
+class _Batch(Struct):
     """Calls of one method that will be sent as one request."""
 
     method: str

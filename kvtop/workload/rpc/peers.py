@@ -12,7 +12,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.workload.raft.types import AppendEntries, InstallSnapshot, Message
 from kvtop.workload.rpc.channel import Channel
@@ -37,8 +38,7 @@ _MAX_LINK_LATENCY_SECONDS = 1.0
 _MAX_PORT = 65535
 
 
-@dataclass(frozen=True, slots=True)
-class NodeAddress:
+class NodeAddress(Struct, frozen=True):
     """The host and TCP port on which a node listens."""
 
     host: str

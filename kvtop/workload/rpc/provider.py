@@ -11,8 +11,9 @@ import hmac
 import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from ipaddress import ip_address
+
+from msgspec import Struct
 
 from kvtop.workload.rpc.envelope_pb2 import (
     BAD_REQUEST,
@@ -62,8 +63,7 @@ _OTHER_VERSION = (
 )
 
 
-@dataclass(slots=True, eq=False)
-class Call:
+class Call(Struct, eq=False):
     """A call that awaits its reply. For a batched method, it holds all calls of one request."""
 
     connection: FrameConnection

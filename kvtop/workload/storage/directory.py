@@ -5,9 +5,10 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import IO
+
+from msgspec import Struct, to_builtins
 
 REPLACE_NODE_HINT = (
     "Remove this node from the cluster (kvtop kv member remove), then let it join again with an "
@@ -37,8 +38,7 @@ def lock_directory(directory: Path) -> IO[bytes]:
     return file
 
 
-@dataclass(frozen=True, slots=True)
-class Identity:
+class Identity(Struct, frozen=True):
     """The node and the cluster that a data directory belongs to."""
 
     node: int
@@ -88,7 +88,7 @@ def _save(directory: Path, identity: Identity) -> None:
     make_directory(directory)
     temporary = directory / f"{_IDENTITY_FILE}.tmp"
     with temporary.open("w") as file:
-        file.write(json.dumps(asdict(identity) | {"version": _VERSION}) + "\n")
+        file.write(json.dumps(to_builtins(identity) | {"version": _VERSION}) + "\n")
         file.flush()
         os.fsync(file.fileno())
     temporary.rename(directory / _IDENTITY_FILE)

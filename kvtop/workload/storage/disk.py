@@ -12,7 +12,8 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvtop.util.histogram import RollingHistogram
 from kvtop.workload.raft.entries import EntryCodec
@@ -45,8 +46,7 @@ class StorageFailed(Exception):
     """The WAL cannot be written any more. The message tells the operator what to do."""
 
 
-@dataclass(frozen=True, slots=True)
-class DiskCallbacks:
+class DiskCallbacks(Struct, frozen=True):
     """How `Disk` notifies its owner. All of them are called in the event loop's thread."""
 
     on_durable: Callable[[int], None]

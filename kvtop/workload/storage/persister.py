@@ -15,9 +15,10 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
+
+from msgspec import Struct
 
 from kvtop.workload.process import start_thread
 from kvtop.workload.raft.base import bootstrap
@@ -55,8 +56,7 @@ _SPARE_SEGMENT = "spare.tmp"
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
-class Recovered:
+class Recovered(Struct, frozen=True):
     """The durable state that a node found at start-up."""
 
     hard_state: HardState
@@ -74,8 +74,7 @@ class Recovered:
         return self.hard_state == HardState() and self.snapshot is None and not self.entries
 
 
-@dataclass(frozen=True, slots=True)
-class Durable:
+class Durable(Struct, frozen=True):
     """All writes up to ``number`` are durable. The fdatasync of ``size`` bytes took ``seconds``."""
 
     number: int
@@ -83,29 +82,25 @@ class Durable:
     size: int
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotSaved:
+class SnapshotSaved(Struct, frozen=True):
     """A snapshot is durable."""
 
     file: SnapshotFile
 
 
-@dataclass(frozen=True, slots=True)
-class DiskFailed:
+class DiskFailed(Struct, frozen=True):
     """A write failed for good. Nothing will become durable any more."""
 
     message: str
 
 
-@dataclass(frozen=True, slots=True)
-class DiskFull:
+class DiskFull(Struct, frozen=True):
     """Writes are waiting for disk space. An empty message means that they have resumed."""
 
     message: str
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotFailed:
+class SnapshotFailed(Struct, frozen=True):
     """A snapshot could not be saved. The node keeps working, but its log keeps growing."""
 
     message: str
@@ -114,7 +109,7 @@ class SnapshotFailed:
 PersisterEvent = Durable | SnapshotSaved | DiskFailed | DiskFull | SnapshotFailed
 
 
-class LogWrite(NamedTuple):
+class LogWrite(Struct, frozen=True):
     """What the Ready with this number stores: first the received ``snapshot``, then ``records``."""
 
     number: int
@@ -125,7 +120,7 @@ class LogWrite(NamedTuple):
     snapshot: Snapshot | None = None
 
 
-class _DeleteSegments(NamedTuple):
+class _DeleteSegments(Struct, frozen=True):
     """Asks the writer thread to delete the segments that a snapshot covers."""
 
     snapshot_index: int

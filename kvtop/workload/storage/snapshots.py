@@ -15,9 +15,10 @@ import os
 import struct
 import zlib
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
+
+from msgspec import Struct
 
 from kvtop.workload.raft.types import Configuration, SnapshotMeta
 from kvtop.workload.storage.directory import REPLACE_NODE_HINT, sync_directory
@@ -35,8 +36,7 @@ class DamagedSnapshot(Exception):
     """A snapshot file is corrupt, or has another format."""
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotFile:
+class SnapshotFile(Struct, frozen=True):
     """A durable snapshot. Its data is the ``size`` bytes at ``offset`` in the file."""
 
     path: Path

@@ -26,8 +26,9 @@ import os
 import struct
 import zlib
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from pathlib import Path
+
+from msgspec import Struct, field
 
 from kvtop.workload.storage.directory import REPLACE_NODE_HINT, sync_directory
 
@@ -59,8 +60,7 @@ class DamagedLog(Exception):
     """The log is corrupt. The message says where, and what to do."""
 
 
-@dataclass(slots=True)
-class Segment:
+class Segment(Struct):
     """One file of the log. Sequence numbers are consecutive."""
 
     path: Path
@@ -71,8 +71,7 @@ class Segment:
     """An upper bound on the indexes of its entries. A snapshot at that index makes it obsolete."""
 
 
-@dataclass(slots=True)
-class Batch:
+class Batch(Struct):
     """The data of one fdatasync. Numbers are consecutive, across segments too."""
 
     segment: Segment
@@ -80,8 +79,7 @@ class Batch:
     payload: bytes
 
 
-@dataclass(slots=True)
-class Scan:
+class Scan(Struct):
     """What `read_batches` found. It is complete only after the last batch has been read."""
 
     segments: list[Segment] = field(default_factory=list)

@@ -10,7 +10,9 @@ import subprocess
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO
+
+from msgspec import Struct
 
 from kvtop.workload.supervisor.plan import PYTHON_WITH_JIT, PYTHON_WITHOUT_JIT
 from kvtop.workload.supervisor.protocol import Command, to_json
@@ -145,7 +147,7 @@ class ForkedNode:
 Child = SupervisedChild | ForkedNode
 
 
-class _Stat(NamedTuple):
+class _Stat(Struct, frozen=True):
     is_alive: bool
     start_time: int
     wait_status: int

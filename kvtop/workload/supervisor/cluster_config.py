@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import re
 import tomllib
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from msgspec import Struct
 
 from kvtop.workload.rpc.peers import NodeAddress
 
@@ -27,8 +28,7 @@ class ConfigError(ValueError):
     """A config file is unreadable or invalid. The message starts with the file and the line."""
 
 
-@dataclass(frozen=True, slots=True)
-class NodeConfig:
+class NodeConfig(Struct, frozen=True):
     """One node. A ``resp_port`` of 0 means no RESP server, a ``status_port`` of 0 any free port."""
 
     id: int
@@ -37,8 +37,7 @@ class NodeConfig:
     status_port: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class ClusterConfig:
+class ClusterConfig(Struct, frozen=True):
     """All nodes by ID, and their data directory if the file names one."""
 
     nodes: dict[int, NodeConfig]

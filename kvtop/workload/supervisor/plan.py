@@ -8,8 +8,9 @@ import random
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from kvtop.workload.process import module_command
 from kvtop.workload.supervisor.protocol import Start
@@ -28,8 +29,7 @@ _RESERVE_SECONDS = 1.0
 """A loopback connection is immediate, unless a firewall drops it."""
 
 
-@dataclass(frozen=True, slots=True)
-class Plan:
+class Plan(Struct, frozen=True):
     """The children of one cluster, by name."""
 
     ports: dict[str, tuple[int, int]]

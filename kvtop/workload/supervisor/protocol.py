@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
 from typing import Any, get_args
+
+from msgspec import Struct
+from msgspec.structs import asdict
 
 
 class ProtocolError(ValueError):
     """A line is not a valid command or event."""
 
 
-@dataclass(frozen=True, slots=True)
-class Start:
+class Start(Struct, frozen=True):
     """Start the nodes and, unless ``no_stress`` is set, the stress clients."""
 
     nodes: int = 3
@@ -41,43 +42,37 @@ class Start:
     """Whether the children report slow requests and stalls."""
 
 
-@dataclass(frozen=True, slots=True)
-class Kill:
+class Kill(Struct, frozen=True):
     """Send SIGKILL to a node."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class Pause:
+class Pause(Struct, frozen=True):
     """Send SIGSTOP to a node."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class Resume:
+class Resume(Struct, frozen=True):
     """Send SIGCONT to a node."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class Restart:
+class Restart(Struct, frozen=True):
     """Start a node again, killing it first if it is still running."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class Partition:
+class Partition(Struct, frozen=True):
     """Drop all Raft messages to and from a node. Clients and the status port still reach it."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class Heal:
+class Heal(Struct, frozen=True):
     """End the partition of a node."""
 
     name: str
@@ -87,43 +82,37 @@ SLOW_DISK_DELAY = 0.05
 """Seconds. Far above a healthy disk's latency, and far below the election timeout of 250 ms."""
 
 
-@dataclass(frozen=True, slots=True)
-class SlowDisk:
+class SlowDisk(Struct, frozen=True):
     """Add `SLOW_DISK_DELAY` to each fdatasync of a node's write-ahead log."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class RestoreDisk:
+class RestoreDisk(Struct, frozen=True):
     """Remove the delay that `SlowDisk` added."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class PlantHotspot:
+class PlantHotspot(Struct, frozen=True):
     """Make a node compute a slow and useless checksum of each log entry that it applies."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class RemoveHotspot:
+class RemoveHotspot(Struct, frozen=True):
     """End the work that `PlantHotspot` added."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class SetLoad:
+class SetLoad(Struct, frozen=True):
     """Set the target of all stress clients together, in operations per second; 0 is unlimited."""
 
     rate: float
 
 
-@dataclass(frozen=True, slots=True)
-class Stop:
+class Stop(Struct, frozen=True):
     """Kill all children, delete the temporary files and exit."""
 
 
@@ -135,8 +124,7 @@ Fault = SignalFault | InternalFault
 Command = Start | Fault | SetLoad | Stop
 
 
-@dataclass(frozen=True, slots=True)
-class Started:
+class Started(Struct, frozen=True):
     """A child was started. ``kind`` is "node" or "client", and only nodes have ports."""
 
     time: float
@@ -147,8 +135,7 @@ class Started:
     status_port: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Exited:
+class Exited(Struct, frozen=True):
     """A child exited with ``returncode`` or was killed by ``signal``. Both are None if unknown."""
 
     time: float
@@ -161,24 +148,21 @@ class Exited:
     """Its last line of output, if it failed and no other event has that line."""
 
 
-@dataclass(frozen=True, slots=True)
-class Paused:
+class Paused(Struct, frozen=True):
     """A `Pause` command was carried out."""
 
     time: float
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class Resumed:
+class Resumed(Struct, frozen=True):
     """A `Resume` command was carried out."""
 
     time: float
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class PartitionChanged:
+class PartitionChanged(Struct, frozen=True):
     """A `Partition` or `Heal` command was sent to the node."""
 
     time: float
@@ -186,8 +170,7 @@ class PartitionChanged:
     partitioned: bool
 
 
-@dataclass(frozen=True, slots=True)
-class DiskDelayChanged:
+class DiskDelayChanged(Struct, frozen=True):
     """A `SlowDisk` or `RestoreDisk` command was sent to the node. ``delay`` is in seconds."""
 
     time: float
@@ -195,8 +178,7 @@ class DiskDelayChanged:
     delay: float
 
 
-@dataclass(frozen=True, slots=True)
-class HotspotChanged:
+class HotspotChanged(Struct, frozen=True):
     """A `PlantHotspot` or `RemoveHotspot` command was sent to the node."""
 
     time: float
@@ -204,16 +186,14 @@ class HotspotChanged:
     planted: bool
 
 
-@dataclass(frozen=True, slots=True)
-class LoadChanged:
+class LoadChanged(Struct, frozen=True):
     """A `SetLoad` command was sent to the clients."""
 
     time: float
     rate: float
 
 
-@dataclass(frozen=True, slots=True)
-class Serving:
+class Serving(Struct, frozen=True):
     """``leader`` has committed an entry of its term: the cluster now serves requests."""
 
     time: float
@@ -221,8 +201,7 @@ class Serving:
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class Status:
+class Status(Struct, frozen=True):
     """The state of an external store's node, parsed from its log. Unknown fields are None."""
 
     time: float
@@ -234,8 +213,7 @@ class Status:
     applied: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Stress:
+class Stress(Struct, frozen=True):
     """The results of all stress clients in one interval. Latencies, in seconds, exclude errors."""
 
     time: float
@@ -257,8 +235,7 @@ class Stress:
     """The sum of their latencies."""
 
 
-@dataclass(frozen=True, slots=True)
-class Trace:
+class Trace(Struct, frozen=True):
     """One child's slow requests and stalls, as the rows that `tracing` describes."""
 
     time: float
@@ -270,8 +247,7 @@ class Trace:
     stalls: tuple[list[Any], ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Log:
+class Log(Struct, frozen=True):
     """A line of a child's log. ``level`` is debug, info, warning or error."""
 
     time: float
@@ -280,16 +256,14 @@ class Log:
     text: str
 
 
-@dataclass(frozen=True, slots=True)
-class Error:
+class Error(Struct, frozen=True):
     """A command failed, or a child reported a failure."""
 
     time: float
     message: str
 
 
-@dataclass(frozen=True, slots=True)
-class Stopped:
+class Stopped(Struct, frozen=True):
     """All children are dead and the temporary files are deleted. This is the last event."""
 
     time: float
@@ -333,8 +307,7 @@ def event_from_json(line: str | bytes) -> Event:
 def to_json(message: Command | Event) -> str:
     """Serialize a command or an event, without the newline."""
     tag = "cmd" if isinstance(message, Command) else "event"
-    # asdict would make a deep copy of every trace row.
-    values = {field.name: getattr(message, field.name) for field in fields(message)}
+    values = asdict(message)
     return json.dumps({tag: type(message).__name__.lower(), **values}, separators=(",", ":"))
 
 

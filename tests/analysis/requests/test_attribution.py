@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from itertools import pairwise
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.stages import Phase, Request, Stage, total_duration

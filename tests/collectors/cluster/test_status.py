@@ -6,9 +6,9 @@ import asyncio
 import json
 import time
 from collections.abc import Callable
-from dataclasses import MISSING, fields
 
 import pytest
+from msgspec.structs import fields
 
 from kvtop.collectors.cluster.status import TIMEOUT, ClusterCollector
 from kvtop.events import CollectorStatus, Health, NodeState, NodeStatus, Role
@@ -21,7 +21,7 @@ def report(name: str, role: str, commit: int, term: int = 3) -> NodeReport:
     named = {"name": name, "role": role, "commit": commit, "term": term, "leader": "node0"}
     named |= {"keys": 5, "fdatasync_p99": 0.002, "peers": (), "voters": (0, 1, 2), "learners": ()}
     named |= {"snapshot_running": False, "failure": ""}
-    needed = [field.name for field in fields(NodeReport) if field.default is MISSING]
+    needed = [field.name for field in fields(NodeReport) if field.required]
     return NodeReport(**(dict.fromkeys(needed, 0) | named))  # type: ignore[arg-type]
 
 

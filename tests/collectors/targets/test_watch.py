@@ -11,11 +11,11 @@ import threading
 import uuid
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, suppress
-from dataclasses import replace
 from pathlib import Path
 from subprocess import PIPE
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.collectors.proc.machine_collector import MachineCollector
 from kvtop.collectors.targets import watch

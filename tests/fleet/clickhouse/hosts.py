@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from kvtop.events import RouteStats, SampleBatch, ServedRequests, StackSample
 from kvtop.fleet.clickhouse.address import parse_destination

@@ -7,10 +7,10 @@ import re
 import time
 from base64 import b64decode
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.cli.main import main
 from kvtop.fleet.clickhouse import client, queries

@@ -13,8 +13,10 @@ import shutil
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
 from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.collectors.perf.annotate import source_lines
 from kvtop.collectors.perf.annotate.source_lines import (
@@ -127,8 +129,7 @@ def _first_sentence(error: str) -> str:
     return safe_text(text.strip().rstrip("."), 200) or "no error message"
 
 
-@dataclass(frozen=True, slots=True)
-class InstructionBlock:
+class InstructionBlock(Struct, frozen=True):
     """The instructions of a function in one object, with their samples."""
 
     object: str

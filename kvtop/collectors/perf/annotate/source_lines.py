@@ -26,11 +26,13 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, replace
 from io import FileIO
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.collectors.perf.pipe import SAMPLE, EventAttr, as_record
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
@@ -71,8 +73,7 @@ class AnnotateError(Exception):
     """A function cannot be annotated. The message says why."""
 
 
-@dataclass(frozen=True, slots=True)
-class SampleRange:
+class SampleRange(Struct, frozen=True):
     """Selects samples by an inclusive range of monotonic seconds, and by PIDs (None for all)."""
 
     start: float
@@ -138,7 +139,7 @@ def _sample_filter(attr: EventAttr, span: SampleRange) -> Callable[[bytes], bool
     return wanted
 
 
-class Inlined(NamedTuple):
+class Inlined(Struct, frozen=True):
     """A function at an address: either the one that perf names, or one inlined into it."""
 
     symbol: str
@@ -162,7 +163,7 @@ class CallSite(NamedTuple):
     callee: str
 
 
-class Calls(NamedTuple):
+class Calls(Struct, frozen=True):
     """The samples whose stacks contain one function, by their position in that function."""
 
     chains: Mapping[frozenset[CallSite], int] = {}

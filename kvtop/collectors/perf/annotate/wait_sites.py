@@ -15,6 +15,8 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError, Inlined, functions_at
 from kvtop.events import WaitSite
 from kvtop.profile.code_origin import CodeOrigin, code_origin
@@ -39,7 +41,7 @@ class _Call(NamedTuple):
     code: CodeAddress
 
 
-class _Addresses(NamedTuple):
+class _Addresses(Struct, frozen=True):
     """Linked addresses."""
 
     call: int

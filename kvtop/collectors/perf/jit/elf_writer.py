@@ -18,9 +18,10 @@ from __future__ import annotations
 import struct
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
+
+from msgspec import Struct
 
 from kvtop.collectors.perf.jit.jitdump import ENCODINGS, CodeLoad, UnwindTables
 
@@ -55,8 +56,7 @@ _MAX_NAME = 4000
 _PRINTABLE = bytes(c if c >= 0x20 and c != 0x7F else ord("?") for c in range(256))
 
 
-@dataclass(frozen=True, slots=True)
-class CodeRun:
+class CodeRun(Struct, frozen=True):
     """Evenly spaced functions with identical code. Hashable, so that processes can share a run."""
 
     names: tuple[bytes, ...]

@@ -23,8 +23,9 @@ from bisect import insort
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from itertools import takewhile
+
+from msgspec import Struct, field
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.jit.elf_writer import TEXT_OFFSET, CodeRun, jit_elf, make_runs
@@ -214,8 +215,7 @@ class JitDumps:
         return records
 
 
-@dataclass(slots=True)
-class _MappedCode:
+class _MappedCode(Struct):
     """The runs of compiled functions that a process has mapped."""
 
     counts: Counter[CodeRun] = field(default_factory=Counter)
@@ -226,8 +226,7 @@ class _MappedCode:
         return _MappedCode(Counter(self.counts), list(self.addresses))
 
 
-@dataclass(slots=True)
-class _Process:
+class _Process(Struct):
     pid: int
     dump: SharedDump
     mapped: _MappedCode
@@ -365,8 +364,7 @@ class JitObjects:
         return JitObject(fd, file_id(os.fstat(fd)), run.length)
 
 
-@dataclass(frozen=True, slots=True)
-class JitObject:
+class JitObject(Struct, frozen=True):
     """An ELF object in memory, and the fields of its mapping record."""
 
     fd: int

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import struct
 import sys
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 _MAGIC = 0x4A695444
 _HEADER = struct.Struct("=IIIIIIQQ")  # magic, version, size, machine, padding, PID, time, flags
@@ -25,8 +26,7 @@ ENCODINGS = b"\x01\x1b\x03\x3b"
 _MAX_SIZE = 16 << 20
 
 
-@dataclass(frozen=True, slots=True)
-class UnwindTables:
+class UnwindTables(Struct, frozen=True):
     """The DWARF call frame information of one function, as in ``.eh_frame``."""
 
     cie: bytes
@@ -37,8 +37,7 @@ class UnwindTables:
     """The bytes that the compiler has reserved after the code for these tables."""
 
 
-@dataclass(frozen=True, slots=True)
-class CodeLoad:
+class CodeLoad(Struct, frozen=True):
     """A function that was compiled at ``time_ns`` (CLOCK_MONOTONIC) to ``address``."""
 
     pid: int

@@ -10,6 +10,8 @@ from enum import Enum, auto
 from http import HTTPStatus
 from typing import ClassVar, NamedTuple
 
+from msgspec import Struct
+
 from kvtop.events.exchanges import DATABASE_ERROR
 
 MAX_LABEL_LENGTH = 120
@@ -64,7 +66,7 @@ UNKNOWN = RequestLabel(MessageKind.OPAQUE)
 CONTROL = RequestLabel(MessageKind.CONTROL)
 
 
-class Message(NamedTuple):
+class Message(Struct, frozen=True):
     """What is known of one direction of an exchange."""
 
     head: bytes
@@ -85,7 +87,7 @@ class Message(NamedTuple):
         return self.tail.endswith(endings) if any(self.tail) else None
 
 
-class Request(NamedTuple):
+class Request(Struct, frozen=True):
     """A decoded request."""
 
     label: RequestLabel
@@ -94,7 +96,7 @@ class Request(NamedTuple):
     messages: int = 1
 
 
-class Outcome(NamedTuple):
+class Outcome(Struct, frozen=True):
     """A decoded response."""
 
     status: str = ""

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
+
+from msgspec import Struct
 
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
@@ -50,14 +51,14 @@ _K = TypeVar("_K")
 _V = TypeVar("_V")
 
 
-class Listener(NamedTuple):
+class Listener(Struct, frozen=True):
     """A TCP port, or else the process that has accepted a connection on a Unix socket."""
 
     port: int
     pid: int = 0
 
 
-class Turn(NamedTuple):
+class Turn(Struct, frozen=True):
     """What the kernel has captured of an exchange."""
 
     connection: int
@@ -76,7 +77,7 @@ class Turn(NamedTuple):
     """Whether the server has made a call for the request."""
 
 
-class DecodedTurn(NamedTuple):
+class DecodedTurn(Struct, frozen=True):
     """All that is kept of an exchange's bytes."""
 
     label: RequestLabel
@@ -86,8 +87,7 @@ class DecodedTurn(NamedTuple):
     """Whether the data after a pause is not part of the response."""
 
 
-@dataclass(slots=True)
-class _Connection:
+class _Connection(Struct):
     decoder: Decoder | None = None
     last_id: int = -1
     last_size: int = 0

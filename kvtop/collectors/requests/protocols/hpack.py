@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import NamedTuple
+
+from msgspec import Struct
 
 METHOD, PATH, SCHEME, STATUS = b":method", b":path", b":scheme", b":status"
 CONTENT_TYPE, GRPC_STATUS = b"content-type", b"grpc-status"
@@ -25,7 +26,7 @@ _MAX_REMEMBERED_BLOCKS, _MAX_REMEMBERED_BYTES = 16, 32
 _INDEXED, _ADDS_ENTRY, _RESIZES_TABLE, _IS_HUFFMAN, _CONTINUES = 0x80, 0x40, 0x20, 0x80, 0x80
 
 
-class _Field(NamedTuple):
+class _Field(Struct, frozen=True):
     name: bytes
     value: bytes | None
     """None if it cannot be decoded."""

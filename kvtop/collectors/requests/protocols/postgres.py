@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Iterator
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.collectors.requests.protocols import sql
 from kvtop.collectors.requests.protocols.base import (
@@ -43,7 +44,7 @@ _DESCRIBE_AND_SYNC_BYTES = 12
 _DESCRIBE_EXECUTE_AND_SYNC_BYTES = 22
 
 
-class _Part(NamedTuple):
+class _Part(Struct, frozen=True):
     """One of the protocol's messages."""
 
     type: bytes

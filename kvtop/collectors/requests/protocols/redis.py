@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
@@ -31,7 +32,7 @@ _LINE = re.compile(
 )
 
 
-class _Values(NamedTuple):
+class _Values(Struct, frozen=True):
     """The values at the top level of a message, as far as they were captured."""
 
     types: bytes

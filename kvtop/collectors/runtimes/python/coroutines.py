@@ -21,7 +21,8 @@ from contextlib import suppress
 from itertools import islice
 from math import inf
 from pathlib import Path
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvtop.collectors.runtimes.interface import (
     InconsistentReadError,
@@ -81,7 +82,7 @@ _BLOCKING_REDIS_COMMAND = re.compile(rb"(B[LRZ]M?(POP(LPUSH|MIN|MAX)?|MOVE)|XREA
 _MAX_REDIS_COMMAND_BYTES = 16
 
 
-class _CoroutineLayout(NamedTuple):
+class _CoroutineLayout(Struct, frozen=True):
     """What differs between CPython versions. Sources: their pycore_frame.h and genobject.h."""
 
     frame_offset: int = 72
@@ -101,7 +102,7 @@ _LAYOUTS = {
 }
 
 
-class _Position(NamedTuple):
+class _Position(Struct, frozen=True):
     """What changes when a suspended coroutine has run."""
 
     code: int
@@ -110,7 +111,7 @@ class _Position(NamedTuple):
     """The address of any kind of object."""
 
 
-class _Suspension(NamedTuple):
+class _Suspension(Struct, frozen=True):
     """Where a coroutine is suspended."""
 
     frames: tuple[Frame, ...]
