@@ -30,7 +30,7 @@ from pathlib import Path
 
 from kvtop.compare.comparison import Comparison, compare
 from kvtop.compare.conditions import parse_condition
-from kvtop.compare.gate import Status
+from kvtop.compare.gate import GateStatus
 from kvtop.compare.headline import headline, main_culprit
 from kvtop.compare.inputs import open_pair
 from kvtop.compare.model import Block, Pair, Run, Selection
@@ -79,10 +79,12 @@ def evaluate(directory: Path, pairs: int, skip: float) -> None:
     for first, second in chosen:
         result = compare_with_conditions(Pair([first], [second], opened.table))
         failed = [
-            verdict.condition.text for verdict in result.verdicts if verdict.status is Status.FAIL
+            verdict.condition.text
+            for verdict in result.verdicts
+            if verdict.status is GateStatus.FAIL
         ]
         alarms.update(failed)
-        if result.status is Status.INCONCLUSIVE:
+        if result.status is GateStatus.INCONCLUSIVE:
             inconclusive += 1
         if failed:
             failed_pairs += 1
@@ -196,7 +198,7 @@ def print_planted(title: str, result: Comparison) -> None:
     cpu = next(m for m in result.metrics if m.metric.name == "cpu/op").change
     assert cpu.relative is not None and cpu.p is not None
     print(f"{title}: cpu/op {100 * cpu.relative:+.1f}% (p = {cpu.p:.2g})")
-    print("  fails:", [v.condition.text for v in result.verdicts if v.status is Status.FAIL])
+    print("  fails:", [v.condition.text for v in result.verdicts if v.status is GateStatus.FAIL])
     print(f"  {headline(result)}")
     rank = [f.frame.symbol for f in result.functions].index("StateMachine.apply_batch")
     self_time = result.functions[rank].self_time

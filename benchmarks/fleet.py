@@ -28,8 +28,8 @@ from benchmarks.micro.profile import make_fold
 from benchmarks.tables import Line, show
 from kvtop.config.settings import DEFAULT_WATCH_FREQUENCY
 from kvtop.fleet.clickhouse.address import parse_destination
-from kvtop.fleet.clickhouse.batch import CPU_EVENT, Batch, frame_text
-from kvtop.fleet.clickhouse.client import Client, Credentials, Row
+from kvtop.fleet.clickhouse.batch import CPU_EVENT, RowBatch, frame_text
+from kvtop.fleet.clickhouse.client import ClickHouseClient, Login, Row
 from kvtop.fleet.clickhouse.schema import STACKS, TABLES, create_tables
 from kvtop.fleet.clickhouse.write import insert_batches
 from kvtop.profile.stacks import StackTable
@@ -43,7 +43,7 @@ MINUTES_PER_DAY = 1440
 STATEMENT_SECONDS = 600
 
 
-def draw_minutes(url: str, stacks: int, count: int) -> list[Batch]:
+def draw_minutes(url: str, stacks: int, count: int) -> list[RowBatch]:
     """Return batches with the samples and requests of one minute each."""
     rng, table = random.Random(1), StackTable()
     weights = make_fold(table, stacks)
@@ -51,7 +51,7 @@ def draw_minutes(url: str, stacks: int, count: int) -> list[Batch]:
     population, cumulative = list(weights), list(itertools.accumulate(weights.values()))
     minutes = []
     for _ in range(count):
-        batch = Batch.empty(parse_destination(url), "", time.time())
+        batch = RowBatch.empty(parse_destination(url), "", time.time())
         drawn = rng.choices(population, cum_weights=cumulative, k=60 * DEFAULT_WATCH_FREQUENCY)
         samples = {
             batch.add_stack("shop", [texts[frame] for frame in table.frames(stack)]): number
@@ -81,7 +81,9 @@ def draw_requests(rng: random.Random, route: str) -> Row:
     }
 
 
-def fill(client: Client, drawn: list[Batch], hosts: int, minutes: int, end: int) -> None:
+def fill(
+    client: ClickHouseClient, drawn: list[RowBatch], hosts: int, minutes: int, end: int
+) -> None:
     rng = random.Random(2)
     create_tables(client)
     for unix_time in range(end - 60 * minutes, end, 60):
@@ -147,7 +149,7 @@ def main() -> None:
 
     with tempfile.TemporaryDirectory() as directory, running_shards(Path(directory)) as servers:
         url = cluster_url(servers, DATABASE)
-        client = Client(parse_destination(url).address, Credentials(), STATEMENT_SECONDS)
+        client = ClickHouseClient(parse_destination(url).address, Login(), STATEMENT_SECONDS)
         count = min(DISTINCT_MINUTES, options.hosts * options.minutes)
         drawn = draw_minutes(url, options.stacks, count)
         fill(client, drawn, options.hosts, options.minutes, end=int(time.time()) // 60 * 60)

@@ -34,7 +34,7 @@ from pathlib import Path
 from benchmarks.tables import Line, show
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.collectors.bpf.collector import BpfCollector
-from kvtop.collectors.bpf.tracer import Settings, Tracer
+from kvtop.collectors.bpf.tracer import Tracer, TracerSettings
 from kvtop.events import Event, PythonFrames, Role, Target
 from kvtop.linux.procfs import descendants
 from kvtop.linux.scheduling import yielding_cpu
@@ -258,7 +258,7 @@ def measure_hooks(pid: int, responses: Callable[[], int], rounds: int) -> list[f
         return (responses() - before) / (time.monotonic() - started_at)
 
     with closing(Tracer()) as tracer:
-        tracer.settings = Settings(keep_requests=0.1, keep_others=0.1, max_hops=3)
+        tracer.settings = TracerSettings(keep_requests=0.1, keep_others=0.1, max_hops=3)
         for member in (pid, *descendants(pid)):
             tracer.watch(member)
         ratios, previous = [], turn()

@@ -13,7 +13,7 @@ from kvtop.events import Role, StackSample
 from kvtop.formats.folded import read_folded, write_folded
 from kvtop.formats.svg.write import read_svg, write_svg
 from kvtop.profile.hotspots import hotspots
-from kvtop.profile.layout import Layout, layout
+from kvtop.profile.layout import FlameLayout, layout
 from kvtop.profile.lazy_tree import LazyTree
 from kvtop.profile.model import ProfileMeta
 from kvtop.profile.ring import SampleFilter, SampleRing
@@ -116,7 +116,7 @@ def _build(table: StackTable, counts: dict[int, int]) -> CallTree:
     return call_tree({"": counts}, table)
 
 
-def _lay_out(table: StackTable, counts: dict[int, int]) -> Layout:
+def _lay_out(table: StackTable, counts: dict[int, int]) -> FlameLayout:
     return layout(LazyTree({"": counts}, table), 200)
 
 

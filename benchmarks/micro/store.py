@@ -12,7 +12,14 @@ from kvtop.bench.benchmark import Benchmark, Timer
 from kvtop.workload.node.state_machine import StateMachine
 from kvtop.workload.raft.core import Raft, Settings, bootstrap
 from kvtop.workload.raft.entries import EntryCodec, pack_entries, unpack_entries
-from kvtop.workload.raft.types import AppendEntries, Entry, EntryKind, HardState, Message, RaftRole
+from kvtop.workload.raft.types import (
+    AppendEntries,
+    Entry,
+    EntryKind,
+    HardState,
+    RaftMessage,
+    RaftRole,
+)
 from kvtop.workload.rpc.frames import FrameReader, pack_frame
 from kvtop.workload.rpc.kv_pb2 import PUT, Batch, Command
 from kvtop.workload.rpc.raft_messages import MessageCodec
@@ -187,7 +194,7 @@ class ThreeCores:
             self.settle()
 
     def settle(self) -> None:
-        waiting: list[Message] = []
+        waiting: list[RaftMessage] = []
         busy = True
         while busy:
             busy = False

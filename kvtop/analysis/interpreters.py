@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import count_by_tags
-from kvtop.profile.interpreters import INTERPRETERS, Interpreter, interpreters_in
+from kvtop.profile.interpreters import INTERPRETERS, KnownInterpreter, interpreters_in
 from kvtop.profile.languages import LANGUAGES
 from kvtop.profile.model import Profile
 
@@ -12,7 +12,7 @@ MIN_INTERPRETER_SHARE = 0.3
 """Stacks that are truncated in a library never reach the interpreter, so a minority is enough."""
 
 
-def find_interpreter(profile: Profile) -> Interpreter | None:
+def find_interpreter(profile: Profile) -> KnownInterpreter | None:
     """Return the interpreter that is on many of the stacks, if there is one."""
     stacks = count_by_tags(profile, _interpreters_of)
     for interpreter in INTERPRETERS:
@@ -22,11 +22,11 @@ def find_interpreter(profile: Profile) -> Interpreter | None:
     return None
 
 
-def has_named_functions(interpreter: Interpreter, profile: Profile) -> bool:
+def has_named_functions(interpreter: KnownInterpreter, profile: Profile) -> bool:
     """Return whether the run has frames of the interpreter's language."""
     languages = profile.table.managed_languages()
     return any(LANGUAGES[name].title == interpreter.language for name in languages)
 
 
-def _interpreters_of(frame: Frame) -> frozenset[Interpreter]:
+def _interpreters_of(frame: Frame) -> frozenset[KnownInterpreter]:
     return interpreters_in(frame.object)

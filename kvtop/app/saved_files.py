@@ -26,7 +26,7 @@ from kvtop.session.base import Session
 from kvtop.state.run_state import RunState
 from kvtop.util import redact
 from kvtop.util.formatting import clock
-from kvtop.widgets.flamegraph.comparisons import Difference
+from kvtop.widgets.flamegraph.comparisons import FlameDifference
 
 _MAX_SAMPLE_DELAY_S = 2.0
 """perf.data counts as complete if it starts no more than this after the window."""
@@ -120,7 +120,7 @@ def perf_data_warning(session: Session, request: SaveRequest) -> str:
     return f"perf.data starts at {clock(wall(since))}; perf.svg covers the whole window."
 
 
-async def save_diff_file(session: Session, shown: Difference) -> Path:
+async def save_diff_file(session: Session, shown: FlameDifference) -> Path:
     """Write a differential flamegraph to a new SVG file and return its path."""
     state, (before, after) = session.state, (shown.before.side, shown.after.side)
     names = shown.before.name, shown.after.name

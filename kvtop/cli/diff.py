@@ -16,7 +16,7 @@ from kvtop.cli.streams import STDOUT, write_output
 from kvtop.compare.comparison import Comparison, compare
 from kvtop.compare.conditions import ConditionError, parse_condition
 from kvtop.compare.functions import Basis
-from kvtop.compare.gate import Status
+from kvtop.compare.gate import GateStatus
 from kvtop.compare.headline import headline
 from kvtop.compare.inputs import open_pair
 from kvtop.compare.json_output import write_json
@@ -36,7 +36,7 @@ from kvtop.util.sanitize import safe_text
 
 _DEFAULT_ROWS = 15
 _MIN_CONFIDENCE_PERCENT = 50
-_EXIT_CODES = {Status.PASS: 0, Status.FAIL: 1, Status.INCONCLUSIVE: 2}
+_EXIT_CODES = {GateStatus.PASS: 0, GateStatus.FAIL: 1, GateStatus.INCONCLUSIVE: 2}
 _DESCRIPTION = f"""\
 Compare two runs: run time, throughput, latency, counters, and the functions that changed.
 {INPUT_FORMATS_HELP}
@@ -58,7 +58,7 @@ Exit codes: 0 if all changes are within their limits; 1 if one is past its limit
 """
 
 
-class OutputFormat(StrEnum):
+class DiffFormat(StrEnum):
     """The values of ``--format``."""
 
     TEXT = "text"
@@ -68,10 +68,10 @@ class OutputFormat(StrEnum):
 
 
 _FORMAT_BY_SUFFIX = {
-    ".json": OutputFormat.JSON,
-    ".md": OutputFormat.MARKDOWN,
-    ".svg": OutputFormat.SVG,
-    ".txt": OutputFormat.TEXT,
+    ".json": DiffFormat.JSON,
+    ".md": DiffFormat.MARKDOWN,
+    ".svg": DiffFormat.SVG,
+    ".txt": DiffFormat.TEXT,
 }
 
 
@@ -83,8 +83,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("after", metavar="FILE", help="the new version, likewise")
     add(
         "--format",
-        type=OutputFormat,
-        choices=list(OutputFormat),
+        type=DiffFormat,
+        choices=list(DiffFormat),
         help="output format (default: from the suffix of -o, or text)",
     )
     add("--full", action="store_true", help="with JSON: add all metrics and functions")
@@ -143,7 +143,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Write the comparison and return the gate's exit code. Raises UsageError for bad input."""
     output_format = arguments.format or _format_from_suffix(arguments.output)
-    if arguments.full and output_format is not OutputFormat.JSON:
+    if arguments.full and output_format is not DiffFormat.JSON:
         raise UsageError("--full only applies to JSON; add --format json.")
     before, after = _split_paths(arguments.before), _split_paths(arguments.after)
     if STDIN in before and STDIN in after:
@@ -165,7 +165,7 @@ def run(arguments: argparse.Namespace) -> int:
         sys.stdout.write(text)
     elif not write_output(arguments.output, text.encode()):
         return 2  # 1 would mean that a condition failed.
-    if comparison.status is Status.INCONCLUSIVE:
+    if comparison.status is GateStatus.INCONCLUSIVE:
         _explain_inconclusive(comparison)
     return _EXIT_CODES[comparison.status]
 
@@ -173,7 +173,7 @@ def run(arguments: argparse.Namespace) -> int:
 def _explain_inconclusive(comparison: Comparison) -> None:
     """Give the reason for exit code 2 on stderr, because stdout is often redirected."""
     for verdict in comparison.verdicts:
-        if verdict.status is Status.INCONCLUSIVE:
+        if verdict.status is GateStatus.INCONCLUSIVE:
             condition = safe_text(verdict.condition.text)
             print(
                 f"kvtop: '{condition}' is inconclusive: {verdict_text(verdict)}.", file=sys.stderr
@@ -193,9 +193,9 @@ def _split_paths(argument: str) -> list[str]:
     return paths
 
 
-def _format_from_suffix(output: str) -> OutputFormat:
+def _format_from_suffix(output: str) -> DiffFormat:
     if output == STDOUT:
-        return OutputFormat.TEXT
+        return DiffFormat.TEXT
     suffix = Path(output).suffix.lower()
     if suffix not in _FORMAT_BY_SUFFIX:
         raise UsageError(f"{output!r} must end in {', '.join(_FORMAT_BY_SUFFIX)}, or add --format.")
@@ -210,16 +210,16 @@ def _confidence(text: str) -> float:
 
 
 def _render(
-    comparison: Comparison, output_format: OutputFormat, rows: int | None, is_full: bool, width: int
+    comparison: Comparison, output_format: DiffFormat, rows: int | None, is_full: bool, width: int
 ) -> str:
     match output_format:
-        case OutputFormat.TEXT:
+        case DiffFormat.TEXT:
             return write_text(comparison_blocks(comparison, rows or _DEFAULT_ROWS), width)
-        case OutputFormat.MARKDOWN:
+        case DiffFormat.MARKDOWN:
             return write_markdown_blocks(comparison_blocks(comparison, rows or _DEFAULT_ROWS))
-        case OutputFormat.JSON:
+        case DiffFormat.JSON:
             return write_json(comparison, is_full, rows)
-        case OutputFormat.SVG:
+        case DiffFormat.SVG:
             return _differential_flamegraph(comparison)
 
 

@@ -31,7 +31,7 @@ from kvtop.config.settings import UsageError, add_options, load
 from kvtop.util.sanitize import safe_text
 
 
-class Command(Struct, frozen=True):
+class Subcommand(Struct, frozen=True):
     """A subcommand.
 
     Its module defines ``add_arguments(parser)`` and ``run(arguments) -> exit code``. If it also
@@ -50,21 +50,21 @@ class Command(Struct, frozen=True):
 
 
 COMMANDS = {
-    "view": Command("view", "show a profile in the terminal, or replay a recording"),
-    "report": Command("report", "write HTML, Markdown, SVG, folded, speedscope, pprof ..."),
-    "diff": Command("diff", "compare two runs, optionally as a CI gate"),
-    "watch": Command("watch", "record continuously and save incidents", profiles=True),
-    "replay": Command("replay", "same as view --replay"),
-    "flame": Command("flame", "same as report, with SVG on standard output by default"),
-    "server": Command("store.server", "run nodes of the Raft store"),
-    "stress": Command("store.stress", "load the store with a fixed number of operations"),
-    "simple-stress": Command("store.simple_stress", "load the CPU only"),
-    "kv": Command("store.kv", "query the store: get, put, append, delete, scan, status"),
-    "bench": Command("store.bench", "benchmark the store and compare with a baseline"),
-    "doctor": Command("doctor", "check this system's setup and suggest fixes"),
-    "schema": Command("schema", "print the JSON Schema of --json or diff --format json"),
-    "completion": Command("completion", "print a completion script for bash, zsh or fish"),
-    "man": Command("manpage", "print the man page"),
+    "view": Subcommand("view", "show a profile in the terminal, or replay a recording"),
+    "report": Subcommand("report", "write HTML, Markdown, SVG, folded, speedscope, pprof ..."),
+    "diff": Subcommand("diff", "compare two runs, optionally as a CI gate"),
+    "watch": Subcommand("watch", "record continuously and save incidents", profiles=True),
+    "replay": Subcommand("replay", "same as view --replay"),
+    "flame": Subcommand("flame", "same as report, with SVG on standard output by default"),
+    "server": Subcommand("store.server", "run nodes of the Raft store"),
+    "stress": Subcommand("store.stress", "load the store with a fixed number of operations"),
+    "simple-stress": Subcommand("store.simple_stress", "load the CPU only"),
+    "kv": Subcommand("store.kv", "query the store: get, put, append, delete, scan, status"),
+    "bench": Subcommand("store.bench", "benchmark the store and compare with a baseline"),
+    "doctor": Subcommand("doctor", "check this system's setup and suggest fixes"),
+    "schema": Subcommand("schema", "print the JSON Schema of --json or diff --format json"),
+    "completion": Subcommand("completion", "print a completion script for bash, zsh or fish"),
+    "man": Subcommand("manpage", "print the man page"),
 }
 SUMMARY = "Show why a program is slow: a live perf profile of any Linux process."
 SHORT_HELP = f"""\

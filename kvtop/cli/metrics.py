@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from kvtop.fleet.clickhouse.pusher import Pusher
     from kvtop.fleet.prometheus.exporter import Exporter
     from kvtop.fleet.prometheus.server import MetricsServer
-    from kvtop.fleet.prometheus.snapshot import Snapshot
+    from kvtop.fleet.prometheus.snapshot import MetricsSnapshot
 
 _RETRY_SECONDS = 2.0
 """An attempt costs three system calls, so it can be much more frequent than scrapes."""
@@ -45,7 +45,7 @@ def serving_metrics(
 
     exporter = Exporter()
 
-    def latest() -> Snapshot:
+    def latest() -> MetricsSnapshot:
         # Pushing goes on between sessions, when the exporter publishes nothing.
         return replace(exporter.snapshot, push=None if pusher is None else pusher.status())
 

@@ -62,13 +62,13 @@ def pushing(
         return
     # Only --push needs these, and they are slow to import.
     from kvtop.fleet.clickhouse.address import parse_destination
-    from kvtop.fleet.clickhouse.client import PASSWORD_VARIABLE, Credentials
+    from kvtop.fleet.clickhouse.client import PASSWORD_VARIABLE, Login
     from kvtop.fleet.clickhouse.pusher import Pusher
     from kvtop.fleet.clickhouse.spool import Spool
 
     destination = parse_destination(arguments.push)
     _reject_unpushable(config)
-    credentials = Credentials.from_environment()
+    credentials = Login.from_environment()
     os.environ.pop(PASSWORD_VARIABLE, None)  # A watched command must not inherit it.
     spool = Spool(directory / SPOOL_DIRECTORY, arguments.spool_size)
     pusher = Pusher(destination, credentials, spool, arguments.push_interval, notify)

@@ -67,8 +67,8 @@ from kvtop.session.incidents import (
     EVENTS,
     METRICS,
     TRAFFIC_METRICS,
-    Condition,
     Incident,
+    IncidentCondition,
     IncidentTracker,
     parse_condition,
 )
@@ -196,7 +196,7 @@ def _reject_ambiguous_services(config: Config, arguments: argparse.Namespace) ->
             raise choices_error(error, arguments) from None
 
 
-def _reject_unmeasurable(conditions: Iterable[Condition], config: Config) -> None:
+def _reject_unmeasurable(conditions: Iterable[IncidentCondition], config: Config) -> None:
     """Raise UsageError for conditions that could never be met."""
     for condition in conditions:
         if condition.name in TRAFFIC_METRICS and (reason := _why_traffic_is_unknown(config)):
@@ -345,7 +345,7 @@ class Watch(Struct):
     """Watches successive sessions and saves their incidents."""
 
     files: RecordingFiles
-    conditions: Sequence[Condition]
+    conditions: Sequence[IncidentCondition]
     is_finished: bool = False
     """Whether ``--duration`` has elapsed."""
     recent_saves: deque[float] = field(default_factory=lambda: deque(maxlen=_MAX_SAVES_PER_HOUR))

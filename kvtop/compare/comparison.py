@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
-from kvtop.compare.conditions import Condition
+from kvtop.compare.conditions import GateCondition
 from kvtop.compare.culprit import Culprit, find_culprit
 from kvtop.compare.functions import (
     Basis,
@@ -15,7 +15,7 @@ from kvtop.compare.functions import (
     default_basis,
     function_changes,
 )
-from kvtop.compare.gate import Gate, Status, Verdict
+from kvtop.compare.gate import Gate, GateStatus, Verdict
 from kvtop.compare.metrics import MetricChange, metric_changes
 from kvtop.compare.model import Pair
 from kvtop.compare.routes import RouteChange, route_changes, route_notes
@@ -59,17 +59,17 @@ class Comparison(Struct, frozen=True):
         return 1 - self.confidence
 
     @property
-    def status(self) -> Status:
+    def status(self) -> GateStatus:
         """The outcome of all conditions together. A failure outranks an inconclusive result."""
         statuses = {verdict.status for verdict in self.verdicts}
-        if Status.FAIL in statuses:
-            return Status.FAIL
-        return Status.INCONCLUSIVE if Status.INCONCLUSIVE in statuses else Status.PASS
+        if GateStatus.FAIL in statuses:
+            return GateStatus.FAIL
+        return GateStatus.INCONCLUSIVE if GateStatus.INCONCLUSIVE in statuses else GateStatus.PASS
 
 
 def compare(
     pair: Pair,
-    conditions: Sequence[Condition] = (),
+    conditions: Sequence[GateCondition] = (),
     confidence: float = DEFAULT_CONFIDENCE,
     basis: Basis | None = None,
 ) -> Comparison:

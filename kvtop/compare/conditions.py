@@ -18,7 +18,7 @@ class ConditionError(ValueError):
     """An invalid condition. The message is one line that says how to correct it."""
 
 
-class Condition(Struct, frozen=True):
+class GateCondition(Struct, frozen=True):
     """A limit on the change of a metric, or of the functions that match a pattern."""
 
     text: str
@@ -40,7 +40,7 @@ class Condition(Struct, frozen=True):
         return change > self.limit if self.above else change < self.limit
 
 
-def parse_condition(text: str) -> Condition:
+def parse_condition(text: str) -> GateCondition:
     """Parse one condition. Raises ConditionError."""
     try:
         subject, above, number, unit = parse_comparison(text)
@@ -62,10 +62,12 @@ def parse_condition(text: str) -> Condition:
     prefix, colon, regex = subject.partition(":")
     if colon and prefix in _ATTRIBUTIONS:
         pattern, attribution = _compile(regex, text), _ATTRIBUTIONS[prefix]
-        return Condition(text, subject, above, limit, in_points, pattern, attribution, in_seconds)
+        return GateCondition(
+            text, subject, above, limit, in_points, pattern, attribution, in_seconds
+        )
     if in_points:
         raise ConditionError(f"{text!r}: pp only applies to self: and total:; use %")
-    return Condition(
+    return GateCondition(
         text, _METRIC_ALIASES.get(subject, subject), above, limit, in_seconds=in_seconds
     )
 

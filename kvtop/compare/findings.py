@@ -8,7 +8,7 @@ from enum import StrEnum
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.functions import Attribution, FunctionChange
-from kvtop.compare.gate import Status, Verdict
+from kvtop.compare.gate import GateStatus, Verdict
 from kvtop.compare.headline import as_app_function, exit_status_change, path_text, route_headline
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import CPU_TIME, RUN_TIME
@@ -37,8 +37,8 @@ class DiffRule(StrEnum):
 def diff_findings(comparison: Comparison) -> list[Finding]:
     """Return the conditions that did not pass, and then the regressions that are not noise."""
     verdicts = comparison.verdicts
-    failed = [verdict for verdict in verdicts if verdict.status is Status.FAIL]
-    inconclusive = [verdict for verdict in verdicts if verdict.status is Status.INCONCLUSIVE]
+    failed = [verdict for verdict in verdicts if verdict.status is GateStatus.FAIL]
+    inconclusive = [verdict for verdict in verdicts if verdict.status is GateStatus.INCONCLUSIVE]
     return [
         *(_limit_exceeded(comparison, verdict) for verdict in failed),
         *map(_limit_inconclusive, inconclusive),

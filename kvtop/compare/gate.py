@@ -9,7 +9,7 @@ from math import ceil, floor, inf
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.compare.conditions import Condition
+from kvtop.compare.conditions import GateCondition
 from kvtop.compare.functions import (
     Basis,
     FunctionChange,
@@ -34,7 +34,7 @@ _MAX_USEFUL_FACTOR = 100
 _MIN_RECOMMENDED_RUNS = 3
 
 
-class Status(StrEnum):
+class GateStatus(StrEnum):
     """The outcome of a condition."""
 
     PASS = "pass"
@@ -48,8 +48,8 @@ class Status(StrEnum):
 class Verdict(Struct, frozen=True):
     """The result of one condition."""
 
-    condition: Condition
-    status: Status
+    condition: GateCondition
+    status: GateStatus
     change: float
     """In the unit of the condition's limit."""
     p: float | None
@@ -75,7 +75,7 @@ class Gate(Struct, frozen=True):
     alpha: float
     """The accepted probability that any of the conditions fails by chance."""
 
-    def verdicts(self, conditions: Sequence[Condition]) -> list[Verdict]:
+    def verdicts(self, conditions: Sequence[GateCondition]) -> list[Verdict]:
         """Evaluate all conditions. Raises UsageError if the data cannot decide one."""
         alpha = self.alpha / max(len(conditions), 1)  # Bonferroni correction
         verdicts = []
@@ -84,7 +84,7 @@ class Gate(Struct, frozen=True):
                 verdicts.append(self._gate_for(condition)._evaluate(condition, alpha))
             except _CannotEvaluate as error:
                 raise UsageError(f"cannot evaluate {condition.text!r}: {error}.") from None
-        if verdicts and all(verdict.status is Status.PASS for verdict in verdicts):
+        if verdicts and all(verdict.status is GateStatus.PASS for verdict in verdicts):
             self._reject_new_failure()
         return verdicts
 
@@ -101,7 +101,7 @@ class Gate(Struct, frozen=True):
                     f"exit status {status}, so it may have done less; fix it and record again."
                 )
 
-    def _gate_for(self, condition: Condition) -> Gate:
+    def _gate_for(self, condition: GateCondition) -> Gate:
         """Return a gate that knows the condition's functions, even if they count for callers."""
         pattern, detailed = condition.pattern, self.pair.detailed
         if pattern is None or detailed is None:
@@ -114,7 +114,7 @@ class Gate(Struct, frozen=True):
             return self
         return replace(self, pair=detailed, functions=functions, normalizer=normalizer)
 
-    def _evaluate(self, condition: Condition, alpha: float) -> Verdict:
+    def _evaluate(self, condition: GateCondition, alpha: float) -> Verdict:
         if condition.pattern is None:
             suspects = self.functions
             change, p = self._metric_change(condition)
@@ -122,17 +122,19 @@ class Gate(Struct, frozen=True):
             suspects = self._matching_functions(condition.pattern)
             change, p = self._function_change(condition, suspects, alpha)
         if not condition.is_exceeded_by(change):
-            return Verdict(condition, Status.PASS, change, p)
+            return Verdict(condition, GateStatus.PASS, change, p)
         if p is None:
             return self._untested_verdict(condition, change, suspects)
         if condition.subject == RUN_TIME and p >= alpha:
             p = min(p, self._p_of_cpu_time(condition))
         if p < alpha:
-            return Verdict(condition, Status.FAIL, change, p, self._culprits(condition, suspects))
+            return Verdict(
+                condition, GateStatus.FAIL, change, p, self._culprits(condition, suspects)
+            )
         advice = _recording_advice(self.pair, sample_size_factor(p, alpha))
-        return Verdict(condition, Status.INCONCLUSIVE, change, p, advice=advice)
+        return Verdict(condition, GateStatus.INCONCLUSIVE, change, p, advice=advice)
 
-    def _p_of_cpu_time(self, condition: Condition) -> float:
+    def _p_of_cpu_time(self, condition: GateCondition) -> float:
         """Return the p-value of the CPU time if it alone takes a run past the limit, or else 1.
 
         A busy host makes run times vary so much that a few runs cannot show even a large change.
@@ -147,16 +149,18 @@ class Gate(Struct, frozen=True):
         return cpu.p if condition.is_exceeded_by(added) else 1.0
 
     def _untested_verdict(
-        self, condition: Condition, change: float, suspects: Sequence[FunctionChange]
+        self, condition: GateCondition, change: float, suspects: Sequence[FunctionChange]
     ) -> Verdict:
         """Judge a change past the limit whose noise is unknown, as with one run per side."""
         culprits = self._culprits(condition, suspects)
         if self._is_beyond_noise(condition, culprits):
-            return Verdict(condition, Status.FAIL, change, None, culprits)
+            return Verdict(condition, GateStatus.FAIL, change, None, culprits)
         advice = f"record {_MIN_RECOMMENDED_RUNS} runs per side, and pass them as A1,A2,A3 B1,B2,B3"
-        return Verdict(condition, Status.INCONCLUSIVE, change, None, advice=advice)
+        return Verdict(condition, GateStatus.INCONCLUSIVE, change, None, advice=advice)
 
-    def _is_beyond_noise(self, condition: Condition, culprits: Sequence[FunctionChange]) -> bool:
+    def _is_beyond_noise(
+        self, condition: GateCondition, culprits: Sequence[FunctionChange]
+    ) -> bool:
         """Return whether a run's own work, and not a busy host, took it past the limit."""
         if self.run_time is None or condition.pattern is not None:
             return False
@@ -167,7 +171,7 @@ class Gate(Struct, frozen=True):
             return condition.is_exceeded_by(work.delta)
         return work.before > 0 and condition.is_exceeded_by(work.delta / work.before)
 
-    def _metric_change(self, condition: Condition) -> tuple[float, float | None]:
+    def _metric_change(self, condition: GateCondition) -> tuple[float, float | None]:
         """Return the metric's change, in the condition's unit, and its p-value."""
         name = self.pair.term_for(condition.subject)
         by_name = {row.metric.name: row for row in self.metrics}
@@ -196,7 +200,7 @@ class Gate(Struct, frozen=True):
         )
 
     def _function_change(
-        self, condition: Condition, functions: Sequence[FunctionChange], alpha: float
+        self, condition: GateCondition, functions: Sequence[FunctionChange], alpha: float
     ) -> tuple[float, float | None]:
         """Return the combined change of the functions, in the condition's unit, and its p-value."""
         normalizer = self.normalizer
@@ -262,7 +266,7 @@ class Gate(Struct, frozen=True):
         )
 
     def _culprits(
-        self, condition: Condition, suspects: Sequence[FunctionChange]
+        self, condition: GateCondition, suspects: Sequence[FunctionChange]
     ) -> tuple[FunctionChange, ...]:
         """Return the suspects that changed significantly in the direction of the failure."""
         # If a metric such as throughput drops, the cause is still a function that grew.

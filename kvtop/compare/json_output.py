@@ -9,7 +9,7 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from kvtop.compare.comparison import Comparison
-from kvtop.compare.conditions import Condition
+from kvtop.compare.conditions import GateCondition
 from kvtop.compare.culprit import Culprit
 from kvtop.compare.findings import diff_findings
 from kvtop.compare.functions import FunctionChange, SampleChange
@@ -162,7 +162,7 @@ def _frame(frame: Frame) -> dict[str, Any]:
     }
 
 
-def _condition_unit(condition: Condition) -> str:
+def _condition_unit(condition: GateCondition) -> str:
     if condition.in_seconds:
         return "seconds"
     return "share" if condition.in_points else "relative"

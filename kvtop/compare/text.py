@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.functions import Attribution, Basis, FunctionChange, SampleChange
-from kvtop.compare.gate import Status, Verdict
+from kvtop.compare.gate import GateStatus, Verdict
 from kvtop.compare.headline import headline, path_text, route_sentence
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
@@ -37,7 +37,7 @@ _MAX_INTERVAL_SHOWN = 10.0
 _MAX_SYMBOL_LENGTH = 120
 _MAX_ROUTE_TABLES = 3
 _MAX_ROUTE_ROWS = 6
-_ICONS = {Status.PASS: "✅", Status.FAIL: "❌", Status.INCONCLUSIVE: "⚠️"}
+_ICONS = {GateStatus.PASS: "✅", GateStatus.FAIL: "❌", GateStatus.INCONCLUSIVE: "⚠️"}
 
 
 class RateUnit(Struct, frozen=True):
@@ -75,7 +75,7 @@ def comparison_blocks(comparison: Comparison, max_functions: int) -> Iterator[Bl
 
 def verdict_text(verdict: Verdict) -> str:
     """Describe the change that a condition measured, with advice if it is inconclusive."""
-    if verdict.status is Status.INCONCLUSIVE:
+    if verdict.status is GateStatus.INCONCLUSIVE:
         return f"{measured_change_text(verdict)}; {verdict.advice}"
     return measured_change_text(verdict)
 
@@ -84,9 +84,9 @@ def measured_change_text(verdict: Verdict) -> str:
     """Describe the change that a condition measured, and how certain it is."""
     change = _change_text(verdict)
     p_text = "" if verdict.p is None else f" (p = {verdict.p:.2g})"
-    if verdict.status is Status.FAIL:
+    if verdict.status is GateStatus.FAIL:
         return f"{change}{p_text}"
-    if verdict.status is Status.INCONCLUSIVE:
+    if verdict.status is GateStatus.INCONCLUSIVE:
         return f"{change}, which may be noise{p_text}"
     return change
 

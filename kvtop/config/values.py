@@ -198,7 +198,7 @@ def call_graph(text: str) -> str:
     raise InvalidValue(f"must be one of {', '.join(CALL_GRAPH_MODES)}, or dwarf,BYTES (8 to 65528)")
 
 
-class Comparison(NamedTuple):
+class Inequality(NamedTuple):
     """A parsed condition such as ``p99>50ms``."""
 
     metric: str
@@ -207,7 +207,7 @@ class Comparison(NamedTuple):
     unit: str
 
 
-def parse_comparison(text: str) -> Comparison:
+def parse_comparison(text: str) -> Inequality:
     """Parse ``METRIC>NUMBER UNIT`` or ``METRIC<NUMBER UNIT``. The caller checks metric and unit."""
     match = _COMPARISON.fullmatch(text.strip())
     if match is None:
@@ -219,7 +219,7 @@ def parse_comparison(text: str) -> Comparison:
     if not isfinite(limit):
         raise InvalidValue(f"the limit in {text!r} is too large")
     above = match["operator"] == ">"
-    return Comparison(match["metric"].strip(), above, limit, match["unit"].strip())
+    return Inequality(match["metric"].strip(), above, limit, match["unit"].strip())
 
 
 def duration(text: str) -> float:

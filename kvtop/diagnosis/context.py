@@ -57,7 +57,7 @@ class Wait(Struct, frozen=True):
 
 
 @dataclass(frozen=True)
-class Calls:
+class LibraryCalls:
     """The library calls in which most of a function's time is spent."""
 
     entry_points: tuple[str, ...] = ()
@@ -113,7 +113,7 @@ class Context:
     waiter: Waiter = Waiter.THREAD
     waits_itself: bool = True
     """Whether the wait is in the function itself, as opposed to application functions it calls."""
-    calls: Calls = Calls()
+    calls: LibraryCalls = LibraryCalls()
     calls_are_from_source: bool = field(default=False, compare=False)
     """Whether `calls` were read from source lines, whose other work may be what takes the time."""
     hot_path: HotPath | None = None
@@ -139,13 +139,13 @@ def describe(snapshot: Snapshot, bottleneck: Bottleneck) -> Context:
     )
 
 
-def find_calls(bottleneck: Bottleneck) -> Calls:
+def find_calls(bottleneck: Bottleneck) -> LibraryCalls:
     """Return the library calls in which a function spends most of its time."""
     if bottleneck.function is None:
-        return Calls()
+        return LibraryCalls()
     if bottleneck.state is ThreadState.OUTPUT and not bottleneck.stack.in_library:
         # The source line names the wrong call: json.dumps in print(json.dumps(row)).
-        return Calls()
+        return LibraryCalls()
     slices = bottleneck.slices
     if _dominant_calls(slices):
         return _main_calls(slices)
@@ -154,19 +154,19 @@ def find_calls(bottleneck: Bottleneck) -> Calls:
     innermost = majority(slices, lambda piece: piece.traits.function)
     is_library = innermost is not None and code_origin(innermost) is CodeOrigin.LIBRARY
     if innermost and is_library and innermost.function != bottleneck.function.frame:
-        return Calls((innermost.symbol,))
+        return LibraryCalls((innermost.symbol,))
     return _main_calls(slices)
 
 
-def _main_calls(slices: Collection[Slice]) -> Calls:
+def _main_calls(slices: Collection[Slice]) -> LibraryCalls:
     """Return the one or two library calls that take most of the time of some slices."""
     if chain := _dominant_calls(slices):
-        return Calls((chain[0],), chain[-1] if len(chain) > 1 else "")
+        return LibraryCalls((chain[0],), chain[-1] if len(chain) > 1 else "")
     seconds = seconds_by(slices, lambda piece: "".join(piece.traits.calls[:1]))
     top_two = [call for call in list(seconds)[:2] if call]
     if sum(seconds[call] for call in top_two) > total_seconds(slices) / 2:
-        return Calls(tuple(sorted(top_two)))
-    return Calls()
+        return LibraryCalls(tuple(sorted(top_two)))
+    return LibraryCalls()
 
 
 def _describe_hot_path(snapshot: Snapshot, bottleneck: Bottleneck, path: HotPath) -> Context:
@@ -253,7 +253,7 @@ def _describe_unnamed_code(snapshot: Snapshot, bottleneck: Bottleneck) -> Contex
         code=code,
         code_is_part=bool(unnamed.name) and not unnamed.is_language,
         code_cpu_share=cpu_share,
-        calls=Calls((call,)) if call and call != code else Calls(),
+        calls=LibraryCalls((call,)) if call and call != code else LibraryCalls(),
     )
 
 

@@ -19,7 +19,7 @@ from kvtop.diagnosis.rules import (
 )
 from kvtop.diagnosis.rules.base import BottleneckRule, Rule
 from kvtop.diagnosis.rules.cluster import ClusterRule
-from kvtop.diagnosis.thresholds import Comparison, Condition, Evaluation
+from kvtop.diagnosis.thresholds import Evaluation, ThresholdCheck, YesNoCheck
 from kvtop.util.sanitize import safe_text
 
 
@@ -67,8 +67,8 @@ def _outcome(evaluation: Evaluation) -> str:
     )
 
 
-def _check_text(check: Comparison | Condition) -> str:
-    if isinstance(check, Condition):
+def _check_text(check: ThresholdCheck | YesNoCheck) -> str:
+    if isinstance(check, YesNoCheck):
         return check.description
     threshold = check.threshold
     return f"{threshold.name}: measured {threshold.unit.format(check.value)}, needs {threshold}"

@@ -25,7 +25,7 @@ from kvtop.diagnosis.rules.summary import (
     EventHotspot,
     Idle,
     RequestsUnknown,
-    Serving,
+    ServesRequests,
     Sleeping,
     Summary,
     Unobserved,
@@ -104,7 +104,7 @@ def _summarize_time(snapshot: Snapshot, hot_functions: Sequence[Bottleneck]) -> 
         # An event loop is free for the next request while the earlier ones wait.
         occupied = (piece for piece in active if piece.channel is not KernelState.EVENTS)
         busy_share = busiest_thread_share(program, occupied)
-        serving = Serving(total.rate, total.p50, total.p99, busy_share, snapshot.main_route)
+        serving = ServesRequests(total.rate, total.p50, total.p99, busy_share, snapshot.main_route)
         if notable is None or _only_hands_out_work(notable):
             return detection(serving, View.SLOW_REQUESTS, None, None)
         return detection(serving, View.FLAMEGRAPH, notable.blamed, describe(snapshot, notable))

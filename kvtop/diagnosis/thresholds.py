@@ -85,7 +85,7 @@ class Below(Threshold):
         return value < self.limit
 
 
-class Comparison(Struct, frozen=True):
+class ThresholdCheck(Struct, frozen=True):
     """A measured value that was compared with a threshold."""
 
     threshold: Threshold
@@ -93,7 +93,7 @@ class Comparison(Struct, frozen=True):
     passed: bool
 
 
-class Condition(Struct, frozen=True):
+class YesNoCheck(Struct, frozen=True):
     """A yes-or-no condition that was checked."""
 
     description: str
@@ -109,7 +109,7 @@ class Evaluation(Struct):
     rule_id: str
     subject: str = ""
     """The function or process that the rule was applied to."""
-    checks: list[Comparison | Condition] = field(default_factory=list)
+    checks: list[ThresholdCheck | YesNoCheck] = field(default_factory=list)
     evidence: object | None = None
     """What the rule returned; None if it did not match."""
     rejection: str = ""
@@ -118,12 +118,12 @@ class Evaluation(Struct):
     def passes(self, threshold: Threshold, value: float) -> bool:
         """Compare a measured value with a threshold, and record the result."""
         passed = threshold.accepts(value)
-        self.checks.append(Comparison(threshold, value, passed))
+        self.checks.append(ThresholdCheck(threshold, value, passed))
         return passed
 
     def holds(self, description: str, passed: bool) -> bool:
         """Record a yes-or-no condition, and return it."""
-        self.checks.append(Condition(description, passed))
+        self.checks.append(YesNoCheck(description, passed))
         return passed
 
     def exists(self, value: T | None, description: str) -> TypeGuard[T]:

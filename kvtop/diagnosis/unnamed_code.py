@@ -15,7 +15,7 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.profile.code_origin import library_name
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.hotspots import leaves_of, share_with
-from kvtop.profile.interpreters import Interpreter, interpreters_in
+from kvtop.profile.interpreters import KnownInterpreter, interpreters_in
 from kvtop.profile.languages.javascript import V8_FUNCTION
 from kvtop.profile.model import Profile
 from kvtop.symbols.runtimes import JIT_RUNTIMES, JitRuntime
@@ -37,7 +37,7 @@ class UnnamedCode(Struct, frozen=True):
     """Set if the code was compiled by a JIT that wrote no perf map."""
     is_stripped: bool = False
     """Whether `name` is a file without symbols."""
-    interpreter: Interpreter | None = None
+    interpreter: KnownInterpreter | None = None
     """Set if the code is an interpreter that runs the application."""
     has_named_functions: bool = False
     """Whether that interpreter's functions have names, so that this is its work between them."""

@@ -31,7 +31,7 @@ from msgspec.structs import replace
 
 from kvtop.linux import scheduling
 from kvtop.linux.credentials import NOBODY, Credentials, parse_credentials, without_gains_from_exec
-from kvtop.linux.gateway_worker import MAX_MESSAGE_BYTES, Operation, Request
+from kvtop.linux.gateway_worker import MAX_MESSAGE_BYTES, GatewayRequest, Operation
 from kvtop.linux.procfs import ancestors, live_task, proc_link, read_mappings
 
 TIMEOUT_SECONDS = 3.0
@@ -134,11 +134,11 @@ def stop_worker() -> None:
 
 def _open(pid: int, operation: Operation, path: str, max_bytes: int) -> int:
     return _send_request(
-        pid, Request(operation, path, NOBODY, TIMEOUT_SECONDS, max_bytes=max_bytes)
+        pid, GatewayRequest(operation, path, NOBODY, TIMEOUT_SECONDS, max_bytes=max_bytes)
     )
 
 
-def _send_request(pid: int, request: Request) -> int:
+def _send_request(pid: int, request: GatewayRequest) -> int:
     """Fill in the context of ``pid``, and return the descriptor from the worker."""
     if "\0" in request.path or len(request.path) > _MAX_PATH_BYTES:
         raise OSError(errno.EINVAL, "it is not a valid path")
@@ -399,7 +399,7 @@ class _Worker:
     def pids(self) -> tuple[int, ...]:
         return () if self._process is None else (self._process.pid,)
 
-    def call(self, request: Request, proc_fd: int | None) -> int:
+    def call(self, request: GatewayRequest, proc_fd: int | None) -> int:
         """Return the descriptor that the worker replies with."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours:

@@ -63,7 +63,7 @@ class Operation(IntEnum):
     """Like OPEN, for the file behind a link in /proc/PID, such as ``exe``."""
 
 
-class Request(NamedTuple):
+class GatewayRequest(NamedTuple):
     """One request. It travels as JSON, with a reply socket and the target's /proc directory."""
 
     operation: Operation
@@ -82,7 +82,7 @@ class Request(NamedTuple):
         return json.dumps(self).encode()
 
     @classmethod
-    def decode(cls, message: bytes) -> Request:
+    def decode(cls, message: bytes) -> GatewayRequest:
         """Parse a request that `encode` has serialized."""
         request = cls(*json.loads(message))
         credentials = Credentials(*request.credentials)
@@ -102,7 +102,7 @@ def main() -> None:
             message, descriptors, _, _ = socket.recv_fds(control, MAX_MESSAGE_BYTES, 2)
             if not message:
                 return
-            request = Request.decode(message)
+            request = GatewayRequest.decode(message)
             with suppress(BlockingIOError):  # No process can be started: the caller sees EOF.
                 child = os.fork()
                 if child == 0:
@@ -133,7 +133,7 @@ def _stop_children(deadlines: dict[int, float]) -> None:
         _reap_children(deadlines)
 
 
-def _serve_in_child(request: Request, reply_fd: int, proc_fd: int = -1) -> NoReturn:
+def _serve_in_child(request: GatewayRequest, reply_fd: int, proc_fd: int = -1) -> NoReturn:
     try:
         reply = socket.socket(fileno=reply_fd)
         try:
@@ -149,7 +149,7 @@ def _serve_in_child(request: Request, reply_fd: int, proc_fd: int = -1) -> NoRet
 class _Target:
     """The target of one request. Creating it drops this process's privileges."""
 
-    def __init__(self, request: Request, proc_fd: int) -> None:
+    def __init__(self, request: GatewayRequest, proc_fd: int) -> None:
         self._request = request
         self._proc_fd = proc_fd
         # Links in /proc/PID need our privileges. O_PATH gives no access to the content.

@@ -134,7 +134,7 @@ def _tcp_info_struct() -> struct.Struct:
 _TCP_INFO = _tcp_info_struct()
 
 
-class Traffic(NamedTuple):
+class SocketTraffic(NamedTuple):
     """Seconds since a socket last sent and received data, and its total segments with data."""
 
     since_sent: float
@@ -143,8 +143,8 @@ class Traffic(NamedTuple):
     packets_received: int
 
 
-_NO_TRAFFIC = Traffic(inf, inf, 0, 0)
-_CONNECTING = Traffic(0.0, inf, 1, 0)
+_NO_TRAFFIC = SocketTraffic(inf, inf, 0, 0)
+_CONNECTING = SocketTraffic(0.0, inf, 1, 0)
 """A SYN counts as a request that has just been sent."""
 
 
@@ -248,14 +248,14 @@ class Connection:
         return self._u32(offset + _SK_MEMINFO_DROPS_OFFSET) if offset else 0
 
     @property
-    def traffic(self) -> Traffic:
+    def traffic(self) -> SocketTraffic:
         """When the socket last sent and received data, and how many segments in total."""
         info = self.tcp_info
         if info is None:
             return _NO_TRAFFIC
         if self._message[_STATE] == _TCP_SYN_SENT:
             return _CONNECTING
-        return Traffic(
+        return SocketTraffic(
             info.last_data_sent / 1e3,
             info.last_data_recv / 1e3,
             info.data_segs_out,

@@ -11,7 +11,7 @@ from kvtop.events import StackIssue
 from kvtop.profile.languages import LANGUAGES
 
 
-class Interpreter(Struct, frozen=True):
+class KnownInterpreter(Struct, frozen=True):
     """An interpreter. Debug symbols would name only its own functions, and not the program's."""
 
     language: str
@@ -23,17 +23,17 @@ class Interpreter(Struct, frozen=True):
 
 INTERPRETERS = (
     *(
-        Interpreter(language.title, language.native.objects, language.advice.other_profiler)
+        KnownInterpreter(language.title, language.native.objects, language.advice.other_profiler)
         for language in LANGUAGES.values()
         if language.advice.other_profiler
     ),
-    Interpreter("Perl", r"(lib)?perl[\d.]*(\.so[\d.]*)?", "Devel::NYTProf"),
-    Interpreter("R", r"libR\.so", "Rprof"),
+    KnownInterpreter("Perl", r"(lib)?perl[\d.]*(\.so[\d.]*)?", "Devel::NYTProf"),
+    KnownInterpreter("R", r"libR\.so", "Rprof"),
 )
 
 
 @lru_cache(maxsize=1000)
-def interpreters_in(file: str) -> frozenset[Interpreter]:
+def interpreters_in(file: str) -> frozenset[KnownInterpreter]:
     """Return the interpreters that an executable or library of this name belongs to."""
     return frozenset(
         interpreter for interpreter in INTERPRETERS if re.fullmatch(interpreter.objects, file)

@@ -19,7 +19,7 @@ class Box(NamedTuple):
     x1: float
 
 
-class Layout(Struct, frozen=True):
+class FlameLayout(Struct, frozen=True):
     """The boxes of a flamegraph by row, each row from left to right."""
 
     rows: tuple[tuple[Box, ...], ...]
@@ -33,7 +33,7 @@ class Layout(Struct, frozen=True):
         return next((box for box in self.rows[row] if box.x0 <= x < box.x1), None)
 
 
-def layout(tree: LazyTree, width: float, zoom: int = ROOT, min_width: float = 0.125) -> Layout:
+def layout(tree: LazyTree, width: float, zoom: int = ROOT, min_width: float = 0.125) -> FlameLayout:
     """Lay out a tree across ``width`` cells, with ``zoom`` and its ancestors at full width.
 
     Siblings are in name order, so a box keeps its position between refreshes. A node narrower than
@@ -42,7 +42,7 @@ def layout(tree: LazyTree, width: float, zoom: int = ROOT, min_width: float = 0.
     rows = [[Box(node, row, 0.0, float(width))] for row, node in enumerate(tree.path(zoom))]
     totals = tree.total
     if totals[zoom] <= 0 or width <= 0:
-        return Layout(tuple(map(tuple, rows)), pruned=0)
+        return FlameLayout(tuple(map(tuple, rows)), pruned=0)
     cells_per_weight = width / totals[zoom]
     min_weight = max(min_width / cells_per_weight, 1)
     pruned = 0
@@ -60,5 +60,5 @@ def layout(tree: LazyTree, width: float, zoom: int = ROOT, min_width: float = 0.
                     pruned += 1
                 weight_on_left += weight
         if not boxes:
-            return Layout(tuple(map(tuple, rows)), pruned)
+            return FlameLayout(tuple(map(tuple, rows)), pruned)
         rows.append(boxes)

@@ -142,7 +142,7 @@ class Chart(Struct, frozen=True):
         return Table(text_columns("") + number_columns("Min", "Median", "Max"), rows)
 
 
-class Flamegraph(Struct, frozen=True):
+class EmbeddedSvg(Struct, frozen=True):
     """An interactive flamegraph. ``svg`` is a complete document that is already escaped."""
 
     title: str
@@ -150,7 +150,7 @@ class Flamegraph(Struct, frozen=True):
     svg: str
 
 
-Block = Headline | Text | Items | Code | Table | Chart | Flamegraph
+Block = Headline | Text | Items | Code | Table | Chart | EmbeddedSvg
 
 
 class Section(Struct, frozen=True):

@@ -14,7 +14,7 @@ from hashlib import sha256
 
 from markupsafe import Markup
 
-from kvtop.report.blocks import Flamegraph, Report
+from kvtop.report.blocks import EmbeddedSvg, Report
 from kvtop.report.charts import chart_svg
 from kvtop.report.templating import render, static_file
 
@@ -28,7 +28,7 @@ def write_html(report: Report) -> str:
     style, script = static_file("report.css"), static_file("report.js")
     inline_sources: dict[str, list[str]] = {"style": [style], "script": [script]}
     blocks = (block for section in report.sections for block in section.blocks)
-    for flamegraph in (block for block in blocks if isinstance(block, Flamegraph)):
+    for flamegraph in (block for block in blocks if isinstance(block, EmbeddedSvg)):
         for tag, source in _INLINE_SOURCE.findall(_frame_document(flamegraph)):
             inline_sources[tag].append(source)
     page = render(
@@ -51,12 +51,12 @@ def _csp_hashes(sources: Iterable[str]) -> list[str]:
     return list(dict.fromkeys(b64encode(digest).decode() for digest in digests))
 
 
-def _frame_document(flamegraph: Flamegraph) -> str:
+def _frame_document(flamegraph: EmbeddedSvg) -> str:
     _xml_declaration, _, svg = flamegraph.svg.partition("?>")
     return str(render("flamegraph.html.j2", svg=Markup(svg.lstrip())))
 
 
-def _srcdoc(flamegraph: Flamegraph) -> Markup:
+def _srcdoc(flamegraph: EmbeddedSvg) -> Markup:
     """Escape the frame's document for a single-quoted attribute.
 
     Only these two characters are special there. Full escaping would turn each of the many double
@@ -65,6 +65,6 @@ def _srcdoc(flamegraph: Flamegraph) -> Markup:
     return Markup(_frame_document(flamegraph).replace("&", "&amp;").replace("'", "&#39;"))
 
 
-def _frame_height(flamegraph: Flamegraph) -> int:
+def _frame_height(flamegraph: EmbeddedSvg) -> int:
     match = _SVG_HEIGHT.search(flamegraph.svg)
     return int(match[1]) if match else _DEFAULT_FRAME_HEIGHT

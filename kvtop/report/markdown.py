@@ -11,7 +11,7 @@ from kvtop.report.blocks import (
     CellStyle,
     Chart,
     Code,
-    Flamegraph,
+    EmbeddedSvg,
     Headline,
     Item,
     Items,
@@ -103,7 +103,7 @@ def _block(block: Block) -> Iterator[str]:
         case Chart():
             yield f"**{_text(block.title)}** ({_text(block.axis_label)})"
             yield _table(block.summary)
-        case Flamegraph():
+        case EmbeddedSvg():
             return
 
 

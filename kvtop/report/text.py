@@ -18,7 +18,7 @@ from kvtop.report.blocks import (
     CellStyle,
     Chart,
     Code,
-    Flamegraph,
+    EmbeddedSvg,
     Headline,
     Items,
     Table,
@@ -78,7 +78,7 @@ def _lines(block: Block, width: int) -> Iterator[str]:
         case Chart():
             yield from _wrap(f"{block.title} ({block.axis_label})", width)
             yield from _table(block.summary, width)
-        case Flamegraph():
+        case EmbeddedSvg():
             return
 
 

@@ -37,21 +37,21 @@ _MAX_REPORT_DELAY_SECONDS = 2.0
 """Measurements arrive up to this late, so each poll looks back further than the previous one."""
 
 
-class Reading(Struct, frozen=True):
+class MetricValue(Struct, frozen=True):
     """A measured value and its text for display."""
 
     value: float
     text: str
 
 
-Reader = Callable[[RunState, float], Reading | None]
+Reader = Callable[[RunState, float], MetricValue | None]
 """Returns the worst value of a metric since a time, or None if nothing was measured."""
 
 
 def _highest_latency(series: Callable[[RunState], Series]) -> Reader:
-    def read(state: RunState, since: float) -> Reading | None:
+    def read(state: RunState, since: float) -> MetricValue | None:
         values = [value for _, value in series(state).since(since) if value is not None]
-        return Reading(max(values), duration_text(max(values))) if values else None
+        return MetricValue(max(values), duration_text(max(values))) if values else None
 
     return read
 
@@ -70,7 +70,7 @@ def _latency_by_route(state: RunState, since: float, quantile: float) -> dict[st
     return highest
 
 
-def _slowest_request(state: RunState, since: float) -> Reading | None:
+def _slowest_request(state: RunState, since: float) -> MetricValue | None:
     """Read the latency of the slowest measured or traced request."""
     slowest = max(_latency_by_route(state, since, 1.0).values(), default=0.0)
     for trace in reversed(state.requests.items):
@@ -78,16 +78,16 @@ def _slowest_request(state: RunState, since: float) -> Reading | None:
             break
         durations = [request.seconds for request in trace.requests]
         slowest = max([slowest, *durations])
-    return Reading(slowest, duration_text(slowest)) if slowest else None
+    return MetricValue(slowest, duration_text(slowest)) if slowest else None
 
 
-def _error_rate(state: RunState, since: float) -> Reading | None:
+def _error_rate(state: RunState, since: float) -> MetricValue | None:
     last = state.throughput.last
     if last is None or last.time < since or not last.interval:
         return None
     rate = last.errors / last.interval
     kind = " (requests closed without a response)" if state.serves_requests else ""
-    return Reading(rate, f"{number(rate)} per second{kind}")
+    return MetricValue(rate, f"{number(rate)} per second{kind}")
 
 
 def _processes(state: RunState, since: float) -> list[ProcessTotals]:
@@ -100,27 +100,27 @@ def _processes(state: RunState, since: float) -> list[ProcessTotals]:
     return [each for each in totals if each.intervals and each.seconds >= _MIN_PROCESS_SECONDS]
 
 
-def _cpu(state: RunState, since: float) -> Reading | None:
+def _cpu(state: RunState, since: float) -> MetricValue | None:
     """Read the CPU use of all processes together, in percent of one core."""
     processes = _processes(state, since)
     share = sum(process.cpu_cores for process in processes)
-    return Reading(100 * share, percent_text(share, 0)) if processes else None
+    return MetricValue(100 * share, percent_text(share, 0)) if processes else None
 
 
-def _cpu_wait(state: RunState, since: float) -> Reading | None:
+def _cpu_wait(state: RunState, since: float) -> MetricValue | None:
     """Read the run-queue delay of the process that waits most, in percent."""
     share = max((process.runnable_threads for process in _processes(state, since)), default=None)
-    return None if share is None else Reading(100 * share, percent_text(share, 0))
+    return None if share is None else MetricValue(100 * share, percent_text(share, 0))
 
 
-def _memory(state: RunState, since: float) -> Reading | None:
+def _memory(state: RunState, since: float) -> MetricValue | None:
     """Read the resident memory of all processes together."""
     processes = _processes(state, since)
     total = sum(process.intervals[-1].memory.rss for process in processes)
-    return Reading(total, size_text(total)) if processes else None
+    return MetricValue(total, size_text(total)) if processes else None
 
 
-class Metric(Struct, frozen=True):
+class WatchedMetric(Struct, frozen=True):
     """Something that a condition can compare with a limit."""
 
     units: Mapping[str, float]
@@ -133,20 +133,20 @@ class Metric(Struct, frozen=True):
 _LATENCY_UNITS = {unit: UNIT_SECONDS[unit] for unit in ("us", "µs", "ms", "s")}
 _LATENCY_CAUSES = "requests", "cpu-wait"
 METRICS = {
-    "p50": Metric(
+    "p50": WatchedMetric(
         _LATENCY_UNITS, _highest_latency(lambda state: state.throughput.p50), _LATENCY_CAUSES
     ),
-    "p99": Metric(
+    "p99": WatchedMetric(
         _LATENCY_UNITS, _highest_latency(lambda state: state.throughput.p99), _LATENCY_CAUSES
     ),
-    "p99.9": Metric(
+    "p99.9": WatchedMetric(
         _LATENCY_UNITS, _highest_latency(lambda state: state.throughput.p999), _LATENCY_CAUSES
     ),
-    "request": Metric(_LATENCY_UNITS, _slowest_request, _LATENCY_CAUSES),
-    "errors": Metric({"": 1.0, "/s": 1.0}, _error_rate, _LATENCY_CAUSES),
-    "cpu": Metric({"%": 1.0}, _cpu, ("cpu",)),
-    "cpu-wait": Metric({"%": 1.0}, _cpu_wait, ("cpu-wait",)),
-    "memory": Metric(UNIT_BYTES, _memory, ("memory",)),
+    "request": WatchedMetric(_LATENCY_UNITS, _slowest_request, _LATENCY_CAUSES),
+    "errors": WatchedMetric({"": 1.0, "/s": 1.0}, _error_rate, _LATENCY_CAUSES),
+    "cpu": WatchedMetric({"%": 1.0}, _cpu, ("cpu",)),
+    "cpu-wait": WatchedMetric({"%": 1.0}, _cpu_wait, ("cpu-wait",)),
+    "memory": WatchedMetric(UNIT_BYTES, _memory, ("memory",)),
 }
 
 _QUANTILES = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999, "request": 1.0}
@@ -156,26 +156,26 @@ TRAFFIC_METRICS = "p50", "p99", "p99.9", "errors"
 """The metrics that need kvtop's stress clients, or a server's requests measured in the kernel."""
 
 
-def _elections(state: RunState, since: float) -> Reading | None:
+def _elections(state: RunState, since: float) -> MetricValue | None:
     elections = [marker for marker in state.markers.items if marker.kind is MarkerKind.ELECTION]
     # The first marker only says which node was the leader when kvtop started.
     new = [marker.text for marker in elections[1:] if marker.time >= since]
-    return Reading(len(new), f"election: {new[-1]}") if new else None
+    return MetricValue(len(new), f"election: {new[-1]}") if new else None
 
 
-def _exits(state: RunState, since: float) -> Reading | None:
+def _exits(state: RunState, since: float) -> MetricValue | None:
     texts = [
         marker.text
         for marker in state.markers.items
         if marker.kind in (MarkerKind.EXIT, MarkerKind.KILL) and marker.time >= since
     ]
-    return Reading(len(texts), texts[-1]) if texts else None
+    return MetricValue(len(texts), texts[-1]) if texts else None
 
 
 EVENTS: dict[str, Reader] = {"election": _elections, "exit": _exits}
 
 
-class Condition(Struct, frozen=True):
+class IncidentCondition(Struct, frozen=True):
     """A limit on a metric, or an event. An event is a count that must stay at 0."""
 
     text: str
@@ -189,7 +189,7 @@ class Condition(Struct, frozen=True):
     causes: tuple[str, ...] = ()
     """The kinds of findings that can explain it."""
 
-    def check(self, state: RunState, since: float) -> Reading | None:
+    def check(self, state: RunState, since: float) -> MetricValue | None:
         """Return the worst reading since a time if it meets the condition, or else None."""
         reading = self.read(state, since)
         if reading is None or not self.is_worse(reading.value, self.limit):
@@ -208,14 +208,14 @@ class Condition(Struct, frozen=True):
         return value > other * factor if self.above else value < other / factor
 
 
-def parse_condition(text: str) -> Condition:
+def parse_condition(text: str) -> IncidentCondition:
     """Parse a condition such as ``p99>50ms``.
 
     Raises:
         ValueError: It is invalid. The message says how to correct it.
     """
     if text in EVENTS:
-        return Condition(text, EVENTS[text])
+        return IncidentCondition(text, EVENTS[text])
     known = f"{', '.join(METRICS)} with > or <, {' or '.join(EVENTS)}"
     try:
         name, above, limit, unit = parse_comparison(text)
@@ -227,7 +227,9 @@ def parse_condition(text: str) -> Condition:
     if unit not in metric.units:
         units = ", ".join(filter(None, metric.units)) or "no unit"
         raise ValueError(f"{text!r} needs one of these units: {units}")
-    return Condition(text, metric.read, name, above, limit * metric.units[unit], metric.causes)
+    return IncidentCondition(
+        text, metric.read, name, above, limit * metric.units[unit], metric.causes
+    )
 
 
 class Incident(Struct):
@@ -235,7 +237,7 @@ class Incident(Struct):
 
     time: float
     """When it began, in monotonic seconds."""
-    worst: dict[Condition, Reading] = field(default_factory=dict)
+    worst: dict[IncidentCondition, MetricValue] = field(default_factory=dict)
     """The worst reading of each condition that was met."""
 
     @property
@@ -243,7 +245,7 @@ class Incident(Struct):
         """A summary, such as ``p99 84 ms, node1 exited``."""
         return ", ".join(reading.text for reading in self.worst.values())
 
-    def add(self, condition: Condition, reading: Reading) -> None:
+    def add(self, condition: IncidentCondition, reading: MetricValue) -> None:
         """Keep a reading if it is the condition's worst so far."""
         previous = self.worst.get(condition)
         if previous is None or condition.is_worse(reading.value, previous.value):
@@ -278,7 +280,9 @@ class IncidentTracker:
     cannot hide other incidents by keeping one slow route busy.
     """
 
-    def __init__(self, state: RunState, conditions: Iterable[Condition], now: float) -> None:
+    def __init__(
+        self, state: RunState, conditions: Iterable[IncidentCondition], now: float
+    ) -> None:
         self._state = state
         self._histories = {condition: _ConditionHistory() for condition in conditions}
         self._polled_at = now
@@ -296,7 +300,7 @@ class IncidentTracker:
             return self.end()
         return None
 
-    def long_conditions(self, now: float) -> Iterator[tuple[Condition, float, float]]:
+    def long_conditions(self, now: float) -> Iterator[tuple[IncidentCondition, float, float]]:
         """Yield (condition, start, end) once for each streak that outlasted its incident.
 
         A streak is yielded when its condition has been clear for `SECONDS_BETWEEN_INCIDENTS`.
@@ -314,7 +318,9 @@ class IncidentTracker:
         incident, self.current = self.current, None
         return incident
 
-    def _record(self, condition: Condition, reading: Reading, routes: set[str], now: float) -> None:
+    def _record(
+        self, condition: IncidentCondition, reading: MetricValue, routes: set[str], now: float
+    ) -> None:
         history = self._histories[condition]
         has_new_route = history.add_routes(routes, now)
         if self.current is None and (
@@ -328,7 +334,9 @@ class IncidentTracker:
             self.current.add(condition, reading)
             history.worst_value = self.current.worst[condition].value
 
-    def _starts_incident(self, condition: Condition, reading: Reading, now: float) -> bool:
+    def _starts_incident(
+        self, condition: IncidentCondition, reading: MetricValue, now: float
+    ) -> bool:
         history = self._histories[condition]
         if now - history.last_met_at > SECONDS_BETWEEN_INCIDENTS:
             return True

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from kvtop.collectors.perf.errors import PerfSupport, probe
 from kvtop.collectors.targets.attach import AttachError, children, python_support, resolve
-from kvtop.collectors.targets.rules import MAX_TARGETS, Selection, find
+from kvtop.collectors.targets.rules import MAX_TARGETS, ProcessSelection, find
 from kvtop.collectors.targets.services import Strangers
 from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.config.settings import Config, NoTargetError, UsageError
@@ -331,9 +331,9 @@ class AttachedSession(LiveSession):
         self.collectors.retarget(targets, roots)
 
 
-def selection(config: Config) -> Selection:
+def selection(config: Config) -> ProcessSelection:
     """Return the criteria by which the options select processes."""
-    return Selection(
+    return ProcessSelection(
         config.attach,
         config.attach_name,
         config.cgroup,

@@ -45,10 +45,10 @@ def shown_seconds(viewer: RunViewer) -> float:
     return fitting_span(needed)
 
 
-class Chart(Pane):
+class ChartPane(Pane):
     """Plots metrics over time. The frame shows their values on top, and the time axis below."""
 
-    DEFAULT_CSS = "Chart { padding: 0 1; }"
+    DEFAULT_CSS = "ChartPane { padding: 0 1; }"
     SCALE_WIDTH: ClassVar[int] = 5
     """Cells for the labels of the vertical scale."""
     IS_FILLED: ClassVar[bool] = True
@@ -229,7 +229,7 @@ def _is_free(label: PlacedLabel, placed: Iterable[PlacedLabel], width: int) -> b
     return all(label.end < other.column or other.end < label.column for other in placed)
 
 
-class ThroughputChart(Chart):
+class ThroughputChart(ChartPane):
     """The stress clients' operations per second, or a server's responses per second."""
 
     NAME = "Throughput"
@@ -269,7 +269,7 @@ class ThroughputChart(Chart):
         return self.collector_warning() or "Waiting for the stress clients"
 
 
-class LatencyChart(Chart):
+class LatencyChart(ChartPane):
     """The median and the 99th percentile of the request latency, on a log scale."""
 
     NAME = "Latency"
@@ -297,7 +297,7 @@ class LatencyChart(Chart):
         return "No request has completed"
 
 
-class CpuChart(Chart):
+class CpuChart(ChartPane):
     """CPU usage in percent of one core."""
 
     NAME = "CPU"
@@ -319,7 +319,7 @@ class CpuChart(Chart):
         return self.state.throughput.last is None
 
 
-class MemoryChart(Chart):
+class MemoryChart(ChartPane):
     """Resident set size, added up over the processes."""
 
     NAME = "Memory"

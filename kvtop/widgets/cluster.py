@@ -24,7 +24,7 @@ from kvtop.widgets.toolkit.border import Label, key_label, text_label, value_lab
 from kvtop.widgets.toolkit.glyphs import bar
 from kvtop.widgets.toolkit.line import Span
 from kvtop.widgets.toolkit.plot import time_span
-from kvtop.widgets.toolkit.table import Cell, Column, Row, value_cell, widened
+from kvtop.widgets.toolkit.table import Cell, ColumnLayout, Row, value_cell, widened
 from kvtop.widgets.viewer import RunViewer
 from kvtop.workload.supervisor.protocol import (
     Fault,
@@ -261,24 +261,24 @@ class ClusterPane(TargetTable):
     # Rows
 
     @override
-    def columns(self) -> Sequence[Column]:
-        name = Column("name", "node", 5, align_right=False, clip_middle=True)
+    def columns(self) -> Sequence[ColumnLayout]:
+        name = ColumnLayout("name", "node", 5, align_right=False, clip_middle=True)
         return [
-            Column("symbol", "", 1, align_right=False),
+            ColumnLayout("symbol", "", 1, align_right=False),
             widened(name, map(safe_text, self.items)),
-            Column("role", "role", 9, align_right=False),
-            Column("log", "log", 10, rank=6, align_right=False, grow=1),
-            Column("lag", "lag", 6, rank=1),
-            Column("commit", "commit", 9, rank=8),
-            Column("term", "term", 4, rank=9),
-            Column("cpu", "CPU", 4, rank=1),
-            Column("trend", "", 10, rank=7, align_right=False, grow=1),
-            Column("run_queue", "run queue", 9, rank=10),
-            Column("fsync", "fsync p99", 9, rank=2),
-            Column("rss", "RSS", 7, rank=4),
-            Column("keys", "keys", 7, rank=12),
-            Column("pid", "PID", 7, rank=11),
-            Column(
+            ColumnLayout("role", "role", 9, align_right=False),
+            ColumnLayout("log", "log", 10, rank=6, align_right=False, grow=1),
+            ColumnLayout("lag", "lag", 6, rank=1),
+            ColumnLayout("commit", "commit", 9, rank=8),
+            ColumnLayout("term", "term", 4, rank=9),
+            ColumnLayout("cpu", "CPU", 4, rank=1),
+            ColumnLayout("trend", "", 10, rank=7, align_right=False, grow=1),
+            ColumnLayout("run_queue", "run queue", 9, rank=10),
+            ColumnLayout("fsync", "fsync p99", 9, rank=2),
+            ColumnLayout("rss", "RSS", 7, rank=4),
+            ColumnLayout("keys", "keys", 7, rank=12),
+            ColumnLayout("pid", "PID", 7, rank=11),
+            ColumnLayout(
                 "history",
                 self._history_title(),
                 self._history_width(),

@@ -25,7 +25,7 @@ from kvtop.widgets.toolkit.border import Label, text_label
 from kvtop.widgets.toolkit.glyphs import block_columns
 from kvtop.widgets.toolkit.line import clip_middle
 from kvtop.widgets.toolkit.plot import Track, trend, trend_values
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, fit_columns
+from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, fit_columns
 from kvtop.widgets.viewer import RunViewer
 
 _VALUE_WIDTH = 9
@@ -181,20 +181,20 @@ class PerfStatPane(LiveTable[Track]):
         return bool(self._target_columns())
 
     @override
-    def columns(self) -> Sequence[Column]:
+    def columns(self) -> Sequence[ColumnLayout]:
         return [*self._fixed_columns(), *self._target_columns(), self._trend_column(5)]
 
-    def _fixed_columns(self) -> list[Column]:
+    def _fixed_columns(self) -> list[ColumnLayout]:
         name_width = max((len(track.name) for track in self.items), default=1)
         return [
-            Column("name", "", name_width, align_right=False),
-            Column("value", "all", _VALUE_WIDTH),
+            ColumnLayout("name", "", name_width, align_right=False),
+            ColumnLayout("value", "all", _VALUE_WIDTH),
         ]
 
-    def _trend_column(self, width: int) -> Column:
-        return Column("trend", "", width, rank=1, align_right=False, grow=1)
+    def _trend_column(self, width: int) -> ColumnLayout:
+        return ColumnLayout("trend", "", width, rank=1, align_right=False, grow=1)
 
-    def _target_columns(self) -> list[Column]:
+    def _target_columns(self) -> list[ColumnLayout]:
         """Return a column per process, but only if all fit; a subset would be misleading."""
         state = self.state
         labels = time_series.shown_labels(state, state.counters.labels, self._viewer.label)
@@ -204,7 +204,9 @@ class PerfStatPane(LiveTable[Track]):
         columns = []
         for label in labels:
             title = clip_middle(safe_text(label), _MAX_TARGET_WIDTH)
-            columns.append(Column(f"target {label}", title, max(_VALUE_WIDTH, len(title)), rank=2))
+            columns.append(
+                ColumnLayout(f"target {label}", title, max(_VALUE_WIDTH, len(title)), rank=2)
+            )
         wanted = [
             *self._fixed_columns(),
             *columns,

@@ -27,7 +27,7 @@ from kvtop.widgets.samples import function_name, has_too_few_samples, location, 
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.glyphs import bar, sparkline
 from kvtop.widgets.toolkit.line import Span, wrap
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row
+from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row
 from kvtop.widgets.viewer import RunViewer
 
 
@@ -237,24 +237,24 @@ class PerfTopPane(LiveTable[TopRow]):
         return self.size.height >= _MIN_HEIGHT_FOR_TITLES
 
     @override
-    def columns(self) -> Sequence[Column]:
+    def columns(self) -> Sequence[ColumnLayout]:
         is_wait = self.mode is Mode.WAITS
         share_width = 6 if self._shows_counts else 5
         name = "symbol" if self.mode is Mode.SYMBOLS else "function"
-        columns = [Column("self", "time" if is_wait else "self", share_width)]
+        columns = [ColumnLayout("self", "time" if is_wait else "self", share_width)]
         if not is_wait:
-            columns.append(Column("total", "total", share_width, rank=1))
+            columns.append(ColumnLayout("total", "total", share_width, rank=1))
         columns += [
-            Column("bar", "", 5, rank=4, align_right=False, grow=1),
-            Column("name", name, 17, align_right=False, grow=4, descending=False),
+            ColumnLayout("bar", "", 5, rank=4, align_right=False, grow=1),
+            ColumnLayout("name", name, 17, align_right=False, grow=4, descending=False),
         ]
         if is_wait:
             columns.append(
-                Column("state", "waits for", 11, rank=1, align_right=False, descending=False)
+                ColumnLayout("state", "waits for", 11, rank=1, align_right=False, descending=False)
             )
         where = "object" if self.mode is Mode.SYMBOLS else "location"
         columns.append(
-            Column(
+            ColumnLayout(
                 "location",
                 where,
                 16,
@@ -266,7 +266,7 @@ class PerfTopPane(LiveTable[TopRow]):
             )
         )
         if self._has_trends:
-            columns.append(Column("trend", "trend", TREND_CELLS, rank=6, align_right=False))
+            columns.append(ColumnLayout("trend", "trend", TREND_CELLS, rank=6, align_right=False))
         return columns
 
     @property

@@ -17,7 +17,7 @@ from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.plot import Track, trend
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell, widened
+from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, value_cell, widened
 from kvtop.widgets.viewer import RunViewer
 
 _MIN_TREND_TOP_CORES = 0.25
@@ -104,15 +104,15 @@ class ProcessesPane(TargetTable):
 
     NAME = "Processes"
     COLLECTORS = ("activity",)
-    COLUMNS: ClassVar[tuple[Column, ...]] = (
-        Column("name", "process", 12, align_right=False, descending=False, clip_middle=True),
-        Column("state", "state", 10, rank=1, align_right=False, descending=False),
-        Column("cpu", "CPU", 5),
-        Column("trend", "", 8, rank=3, align_right=False, grow=1),
-        Column("run_queue", "run queue", 9, rank=4),
-        Column("rss", "RSS", 7, rank=2),
-        Column("threads", "threads", 7, rank=5),
-        Column("command", "command", 24, rank=6, align_right=False, grow=4, descending=False),
+    COLUMNS: ClassVar[tuple[ColumnLayout, ...]] = (
+        ColumnLayout("name", "process", 12, align_right=False, descending=False, clip_middle=True),
+        ColumnLayout("state", "state", 10, rank=1, align_right=False, descending=False),
+        ColumnLayout("cpu", "CPU", 5),
+        ColumnLayout("trend", "", 8, rank=3, align_right=False, grow=1),
+        ColumnLayout("run_queue", "run queue", 9, rank=4),
+        ColumnLayout("rss", "RSS", 7, rank=2),
+        ColumnLayout("threads", "threads", 7, rank=5),
+        ColumnLayout("command", "command", 24, rank=6, align_right=False, grow=4, descending=False),
     )
 
     def __init__(self, viewer: RunViewer) -> None:
@@ -138,7 +138,7 @@ class ProcessesPane(TargetTable):
         self.update_items(labels)
 
     @override
-    def columns(self) -> Sequence[Column]:
+    def columns(self) -> Sequence[ColumnLayout]:
         name, *others = self.COLUMNS
         return [widened(name, map(safe_text, self.items)), *others]
 

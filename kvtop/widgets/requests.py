@@ -23,7 +23,7 @@ from kvtop.widgets.keys import Key
 from kvtop.widgets.time_labels import clock_text
 from kvtop.widgets.toolkit.line import wrap
 from kvtop.widgets.toolkit.pane import Pane
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell
+from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, value_cell
 from kvtop.widgets.tracks import shown_time
 from kvtop.widgets.viewer import RunViewer
 
@@ -33,12 +33,12 @@ _NO_REQUESTS = (
 )
 _NO_SLOW_REQUESTS = "No slow request was traced in this time window."
 _SERVER_COLUMNS = (
-    Column("total", "total", 7),
-    Column("kind", "request", 20, align_right=False, grow=2, descending=False),
-    Column("part", "longest", 7, rank=1),
-    Column("longest", "stage", 24, rank=1, align_right=False, grow=3, descending=False),
-    Column("client", "process", 14, rank=4, align_right=False, descending=False),
-    Column("time", "at", 11, rank=3, align_right=False),
+    ColumnLayout("total", "total", 7),
+    ColumnLayout("kind", "request", 20, align_right=False, grow=2, descending=False),
+    ColumnLayout("part", "longest", 7, rank=1),
+    ColumnLayout("longest", "stage", 24, rank=1, align_right=False, grow=3, descending=False),
+    ColumnLayout("client", "process", 14, rank=4, align_right=False, descending=False),
+    ColumnLayout("time", "at", 11, rank=3, align_right=False),
 )
 """A server's requests differ by their route, and it is the server that measured them."""
 
@@ -53,13 +53,13 @@ class RequestTable(LiveTable[AnyRequest]):
     """Lists the slowest requests, and shows the selected one in the waterfall."""
 
     NAME = "Slowest requests"
-    COLUMNS: ClassVar[tuple[Column, ...]] = (
-        Column("total", "total", 7),
-        Column("part", "longest", 7, rank=1),
-        Column("longest", "stage", 20, align_right=False, grow=1, descending=False),
-        Column("kind", "request", 11, rank=2, align_right=False, grow=1, descending=False),
-        Column("client", "client", 8, rank=3, align_right=False, grow=1, descending=False),
-        Column("time", "at", 11, rank=4, align_right=False),
+    COLUMNS: ClassVar[tuple[ColumnLayout, ...]] = (
+        ColumnLayout("total", "total", 7),
+        ColumnLayout("part", "longest", 7, rank=1),
+        ColumnLayout("longest", "stage", 20, align_right=False, grow=1, descending=False),
+        ColumnLayout("kind", "request", 11, rank=2, align_right=False, grow=1, descending=False),
+        ColumnLayout("client", "client", 8, rank=3, align_right=False, grow=1, descending=False),
+        ColumnLayout("time", "at", 11, rank=4, align_right=False),
     )
 
     sort_key = "total"
@@ -79,7 +79,7 @@ class RequestTable(LiveTable[AnyRequest]):
         self._waterfall.show(self.chosen)
 
     @override
-    def columns(self) -> Sequence[Column]:
+    def columns(self) -> Sequence[ColumnLayout]:
         return _SERVER_COLUMNS if self.state.serves_requests else self.COLUMNS
 
     @override

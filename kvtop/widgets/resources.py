@@ -12,7 +12,7 @@ from kvtop.analysis.services import intervals_between
 from kvtop.events import MachineActivity, ServiceActivity
 from kvtop.util.formatting import count, percent_text, plural, size_text
 from kvtop.util.sanitize import safe_text
-from kvtop.widgets.charts import Chart
+from kvtop.widgets.charts import ChartPane
 from kvtop.widgets.services import ServicesPane
 from kvtop.widgets.toolkit.border import Label, PlacedLabel, text_label
 from kvtop.widgets.toolkit.line import Span, clip_middle, width_of
@@ -32,7 +32,7 @@ _MIN_NETWORK_TOP = 1e6
 """Bytes per second. On a smaller scale, the traffic of an ssh session would look dramatic."""
 
 
-class ResourceChart(Chart):
+class ResourceChart(ChartPane):
     """One resource over time. Below it are its parts, and the service that uses most of it.
 
     The numbers are the means that the services pane shows, so that they add up.

@@ -30,7 +30,7 @@ from kvtop.widgets.requests import function_finder
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.toolkit.border import Label, text_label, value_label
 from kvtop.widgets.toolkit.line import clip, fit, width_of, wrap
-from kvtop.widgets.toolkit.table import COLUMN_GAP, Cell, Column, LiveTable, Row, widened
+from kvtop.widgets.toolkit.table import COLUMN_GAP, Cell, ColumnLayout, LiveTable, Row, widened
 from kvtop.widgets.viewer import RunViewer
 
 _MAX_ROWS = 20
@@ -55,13 +55,13 @@ class RouteTablePane(LiveTable[_Line]):
     COLLECTORS = (REQUEST_TRACER,)
     SORTABLE = False
     DEFAULT_CSS = "RouteTablePane { padding: 0 1; }"
-    COLUMNS: ClassVar[tuple[Column, ...]] = (
-        Column("mean", "", 6),
-        Column("slowest", "", 10),
-        Column("calls", "", 5, rank=1),
-        Column("bar", "", _BAR_WIDTH, rank=3, align_right=False),
-        Column("title", "", 24, align_right=False),
-        Column("location", "", 8, rank=2, align_right=False, clip_middle=True),
+    COLUMNS: ClassVar[tuple[ColumnLayout, ...]] = (
+        ColumnLayout("mean", "", 6),
+        ColumnLayout("slowest", "", 10),
+        ColumnLayout("calls", "", 5, rank=1),
+        ColumnLayout("bar", "", _BAR_WIDTH, rank=3, align_right=False),
+        ColumnLayout("title", "", 24, align_right=False),
+        ColumnLayout("location", "", 8, rank=2, align_right=False, clip_middle=True),
     )
 
     def __init__(self, viewer: RunViewer, route: str) -> None:
@@ -115,7 +115,7 @@ class RouteTablePane(LiveTable[_Line]):
         return None if traffic is None else traffic.route(self.route)
 
     @override
-    def columns(self) -> Sequence[Column]:
+    def columns(self) -> Sequence[ColumnLayout]:
         headings = self._shown.headings._asdict() if self._shown else {}
         mean, slowest, calls, bar, title, location = (
             replace(column, title=headings.get(column.key, ""))

@@ -31,7 +31,7 @@ from kvtop.widgets import tracks
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.glyphs import stacked_bar
 from kvtop.widgets.toolkit.line import Span, fit, width_of
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell
+from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, value_cell
 from kvtop.widgets.viewer import RunViewer
 
 _CATEGORY_STYLES = {
@@ -59,14 +59,14 @@ class RoutesPane(LiveTable[RouteRow]):
     NAME = "Requests"
     COLLECTORS = (REQUEST_TRACER,)
     DEFAULT_CSS = "RoutesPane { padding: 0 1; }"
-    COLUMNS: ClassVar[tuple[Column, ...]] = (
-        Column("name", "endpoint", 18, align_right=False, descending=False),
-        Column("rate", "req/s", 7, rank=1),
-        Column("p50", "p50", 6, rank=2),
-        Column("p99", "p99", 6),
-        Column("max", "max", 6, rank=4),
-        Column("errors", "errors", 6, rank=1),
-        Column("time", "time of slowest requests", 27, rank=3, align_right=False, grow=1),
+    COLUMNS: ClassVar[tuple[ColumnLayout, ...]] = (
+        ColumnLayout("name", "endpoint", 18, align_right=False, descending=False),
+        ColumnLayout("rate", "req/s", 7, rank=1),
+        ColumnLayout("p50", "p50", 6, rank=2),
+        ColumnLayout("p99", "p99", 6),
+        ColumnLayout("max", "max", 6, rank=4),
+        ColumnLayout("errors", "errors", 6, rank=1),
+        ColumnLayout("time", "time of slowest requests", 27, rank=3, align_right=False, grow=1),
     )
 
     def __init__(self, viewer: RunViewer) -> None:
@@ -131,7 +131,7 @@ class RoutesPane(LiveTable[RouteRow]):
         return _CATEGORY_STYLES.get(category) or self._upstream_styles[category]
 
     @override
-    def columns(self) -> Sequence[Column]:
+    def columns(self) -> Sequence[ColumnLayout]:
         name, *others = self.COLUMNS
         if self._has_had_errors:  # A narrow pane shows them in place of the median.
             others = [replace(each, rank=4) if each.key == "p50" else each for each in others]

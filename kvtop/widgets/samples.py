@@ -52,7 +52,7 @@ class Caller(Struct, frozen=True):
     """The rest of that path, innermost first."""
 
 
-class Function(Struct, frozen=True):
+class FunctionWeights(Struct, frozen=True):
     """The weights of one function in a profile."""
 
     total: int
@@ -63,7 +63,7 @@ class Function(Struct, frozen=True):
     """Line number -> weight, for the samples that have a line."""
 
 
-def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -> Function:
+def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -> FunctionWeights:
     """Sum a function's weights, callers and lines over stack counts (stack ID -> weight).
 
     In a recursion, the callers are those of the outermost call and the line is that of the
@@ -95,7 +95,7 @@ def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -
         paths[tuple(filter(is_listed_as_caller, frames[:outermost]))] += weight
         lines[table.frame(frames[innermost]).line] += weight
     del lines[0]  # samples without a line
-    return Function(paths.total(), sum(counts.values()), _callers(table, paths), lines)
+    return FunctionWeights(paths.total(), sum(counts.values()), _callers(table, paths), lines)
 
 
 def self_stacks(

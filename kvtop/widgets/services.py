@@ -26,7 +26,7 @@ from kvtop.widgets.samples import function_name, location, shown_profile
 from kvtop.widgets.toolkit.border import Label, key_label, text_label, value_label
 from kvtop.widgets.toolkit.line import Span, clip, fit, shorten, width_of
 from kvtop.widgets.toolkit.plot import trend
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, widened
+from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, widened
 from kvtop.widgets.viewer import RunViewer
 
 _SECONDS_OF_MEANS = 3.0
@@ -62,22 +62,26 @@ class ServicesPane(LiveTable[ServiceActivity]):
     KEYS: ClassVar[tuple[Key, ...]] = (
         Key("u", "next_order", "Sort by CPU, memory, disk, network or name", "sort", rank=2),
     )
-    COLUMNS: ClassVar[tuple[Column, ...]] = (
-        Column("name", "  service", 16, align_right=False, descending=False, clip_middle=True),
-        Column("pid", "PID", 7, rank=6, descending=False),
-        Column("processes", "procs", 5, rank=2),
-        Column("ports", "ports", 6, rank=1, align_right=False, descending=False),
-        Column("cpu", "CPU", 5),
-        Column("trend", "", 8, rank=8, align_right=False),
-        Column("memory", "memory", 7),
-        Column("disk", "disk", 8, rank=1),
-        Column("network", "network", 8, rank=4),
-        Column("starts", "new/s", 5, rank=3),
-        Column("throttled", "throttled", 9, rank=3),
-        Column("function", "hottest function", 28, rank=5, align_right=False, grow=2),
-        Column("place", "unit or container", 17, rank=7, align_right=False, descending=False),
-        Column("user", "user", 8, rank=9, align_right=False, descending=False),
-        Column("command", "command", 30, rank=10, align_right=False, grow=3, descending=False),
+    COLUMNS: ClassVar[tuple[ColumnLayout, ...]] = (
+        ColumnLayout(
+            "name", "  service", 16, align_right=False, descending=False, clip_middle=True
+        ),
+        ColumnLayout("pid", "PID", 7, rank=6, descending=False),
+        ColumnLayout("processes", "procs", 5, rank=2),
+        ColumnLayout("ports", "ports", 6, rank=1, align_right=False, descending=False),
+        ColumnLayout("cpu", "CPU", 5),
+        ColumnLayout("trend", "", 8, rank=8, align_right=False),
+        ColumnLayout("memory", "memory", 7),
+        ColumnLayout("disk", "disk", 8, rank=1),
+        ColumnLayout("network", "network", 8, rank=4),
+        ColumnLayout("starts", "new/s", 5, rank=3),
+        ColumnLayout("throttled", "throttled", 9, rank=3),
+        ColumnLayout("function", "hottest function", 28, rank=5, align_right=False, grow=2),
+        ColumnLayout("place", "unit or container", 17, rank=7, align_right=False, descending=False),
+        ColumnLayout("user", "user", 8, rank=9, align_right=False, descending=False),
+        ColumnLayout(
+            "command", "command", 30, rank=10, align_right=False, grow=3, descending=False
+        ),
     )
 
     def __init__(self, viewer: RunViewer) -> None:
@@ -144,7 +148,7 @@ class ServicesPane(LiveTable[ServiceActivity]):
         return self.header_height + max(1, len(self.items))
 
     @override
-    def columns(self) -> Sequence[Column]:
+    def columns(self) -> Sequence[ColumnLayout]:
         name, *others = self.COLUMNS
         hidden = {"network", "starts", "throttled", "place"} - self._seen_columns - {self.sort_key}
         name = replace(widened(name, ["x" * (self.inner_width // 5)]), grow=1)

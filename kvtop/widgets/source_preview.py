@@ -13,7 +13,7 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.state.sources import SourceIndex
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.perf_top import Mode, PerfTopPane
-from kvtop.widgets.samples import Caller, Function, function_in, location, shown_profile
+from kvtop.widgets.samples import Caller, FunctionWeights, function_in, location, shown_profile
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.toolkit.syntax import highlight_line
@@ -56,7 +56,7 @@ class SourcePreview(Pane):
         self._viewer = viewer
         self._perf_top = perf_top
         self._frame: Frame | None = None
-        self._function: Function | None = None
+        self._function: FunctionWeights | None = None
         self._source: _Source | None = None
 
     @override
@@ -111,7 +111,7 @@ class SourcePreview(Pane):
         del lines[_MAX_CALLERS_ABOVE_SOURCE:]
         return [*self._source_lines(function, source, height - len(lines)), *lines]
 
-    def _caller_line(self, function: Function, caller: Caller) -> Strip:
+    def _caller_line(self, function: FunctionWeights, caller: Caller) -> Strip:
         outer = "".join(f" ← {frame.symbol}" for frame in caller.callers[:_MAX_OUTER_CALLERS])
         return self.line_of(
             (f"{caller.weight / function.total:>4.0%}", "bold"),
@@ -120,7 +120,9 @@ class SourcePreview(Pane):
             (outer, "dim"),
         )
 
-    def _source_lines(self, function: Function, source: _Source, height: int) -> Iterator[Strip]:
+    def _source_lines(
+        self, function: FunctionWeights, source: _Source, height: int
+    ) -> Iterator[Strip]:
         lines_above = height // 2 if source.is_hot_line else 0
         first = max(0, min(source.line - 1 - lines_above, len(source.lines) - height))
         is_dark = self.app.current_theme.dark

@@ -23,7 +23,7 @@ from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.border import Label, key_label
 from kvtop.widgets.toolkit.line import Span, fit, shorten, width_of
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, widened
+from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, widened
 from kvtop.widgets.tracks import cpu_text, shown_time
 from kvtop.widgets.viewer import RunViewer
 
@@ -159,9 +159,9 @@ class ThreadsPane(LiveTable[ThreadRow]):
     # Drawing
 
     @override
-    def columns(self) -> Sequence[Column]:
+    def columns(self) -> Sequence[ColumnLayout]:
         is_narrow = self.inner_width < _NARROW_WIDTH
-        name = Column("name", "thread", 19, align_right=False)
+        name = ColumnLayout("name", "thread", 19, align_right=False)
         columns = [
             name
             if is_narrow
@@ -170,17 +170,17 @@ class ThreadsPane(LiveTable[ThreadRow]):
         processes = {self._process(item) for item in self.items} - {""}
         if len(processes) > 1 and not is_narrow:
             columns.append(
-                widened(Column("process", "process", 7, rank=2, align_right=False), processes)
+                widened(ColumnLayout("process", "process", 7, rank=2, align_right=False), processes)
             )
         return [
             *columns,
-            Column("cpu", "CPU", 4),
-            Column("track", "", 12, align_right=False, grow=1),
-            Column("mostly", "mostly", 31, rank=1, align_right=False, grow=1),
+            ColumnLayout("cpu", "CPU", 4),
+            ColumnLayout("track", "", 12, align_right=False, grow=1),
+            ColumnLayout("mostly", "mostly", 31, rank=1, align_right=False, grow=1),
         ]
 
     @override
-    def fitting_columns(self) -> list[tuple[Column, int]]:
+    def fitting_columns(self) -> list[tuple[ColumnLayout, int]]:
         return [
             (
                 replace(column, title=self._axis_title(width)) if column.key == "track" else column,

@@ -1,8 +1,9 @@
 """Records the slowest requests of a process, and the stalls that may explain them (``--trace``).
 
 Clients and nodes call this from their hot paths, where it costs one clock read and one comparison.
-Code that is known to block, such as fdatasync, reports itself with `Tracer.record_stall`. Any other
-stall shows up as a late timer, and `Tracer.tick` infers its cause from the CPU time used meanwhile.
+Code that is known to block, such as fdatasync, reports itself with `RequestTracer.record_stall`.
+Any other stall shows up as a late timer, and `RequestTracer.tick` infers its cause from the CPU
+time used meanwhile.
 
 Every two seconds the records are reported as rows and discarded. A row is a tuple of the fields of
 `ClientRequest`, `LeaderBatch` or `Stall` in kvtop/events/requests.py. Times are CLOCK_MONOTONIC
@@ -53,7 +54,7 @@ _SCHEDSTAT_BYTES = 80
 Row = tuple[Any, ...]
 
 
-class Cause(StrEnum):
+class StallReason(StrEnum):
     """Why a thread stalled. The store imports nothing above it, so this mirrors `STALL_NAMES`."""
 
     FDATASYNC = "fdatasync"
@@ -70,7 +71,13 @@ class Cause(StrEnum):
     LARGE_VALUE = "a large value"
 
 
-_LARGE_VALUE_SYMPTOMS = {Cause.APPLY, Cause.FDATASYNC, Cause.CODE, Cause.BLOCKED, Cause.NO_CPU}
+_LARGE_VALUE_SYMPTOMS = {
+    StallReason.APPLY,
+    StallReason.FDATASYNC,
+    StallReason.CODE,
+    StallReason.BLOCKED,
+    StallReason.NO_CPU,
+}
 """Stalls that a large value causes. NO_CPU is one because all nodes of a host handle it at once."""
 
 
@@ -100,7 +107,7 @@ class SlowestRows:
         return [row for _, row in rows[:min_rows]] + other_slow_rows
 
 
-class Tracer:
+class RequestTracer:
     """Collects the slow requests and the stalls of one process.
 
     Create it in the main thread, and call `tick` from a periodic timer of the event loop.
@@ -137,7 +144,9 @@ class Tracer:
         assert thread.native_id is not None
         self._disk_delay = _RunQueueDelay(thread.native_id)
 
-    def record_stall(self, cause: Cause, began: float, ended: float, loop: bool = True) -> None:
+    def record_stall(
+        self, cause: StallReason, began: float, ended: float, loop: bool = True
+    ) -> None:
         """Record a stall unless it was short. ``loop`` says whether it blocked the event loop."""
         seconds = ended - began
         if seconds < MIN_STALL_SECONDS:
@@ -151,7 +160,7 @@ class Tracer:
             self.stall_ended = ended
         follows_large_value = began - FrameReader.last_large_frame_at < _LARGE_VALUE_SECONDS
         if follows_large_value and cause in _LARGE_VALUE_SYMPTOMS:
-            cause = Cause.LARGE_VALUE
+            cause = StallReason.LARGE_VALUE
         if seconds > self._stalls.threshold:
             self._stalls.add(seconds, (cause, began, ended, loop))
 
@@ -162,7 +171,9 @@ class Tracer:
         assert delay is not None
         seconds = ended - began
         was_starved = seconds >= SLOW_SECONDS and delay.seconds_since(began) > seconds / 2
-        self.record_stall(Cause.NO_CPU if was_starved else Cause.FDATASYNC, began, ended, in_loop)
+        self.record_stall(
+            StallReason.NO_CPU if was_starved else StallReason.FDATASYNC, began, ended, in_loop
+        )
 
     def tick(self, due: float, now: float) -> None:
         """Explain why the timer that was due at ``due`` is late, if it is, and send due reports."""
@@ -189,7 +200,7 @@ class Tracer:
         is_routine = late < _ALWAYS_RECORDED_SECONDS and self._loop_delay.is_starved
         if is_routine or late < self._stalls.threshold:
             # On a saturated host this happens so often that measuring it would cost too much.
-            self.record_stall(Cause.NO_CPU, due, now)
+            self.record_stall(StallReason.NO_CPU, due, now)
             return
         loop_cpu = time.thread_time() - self._thread_cpu_at_tick
         other_threads_cpu = time.process_time() - self._process_cpu_at_tick - loop_cpu
@@ -197,18 +208,18 @@ class Tracer:
         # The order matters. A thread that waits for the GIL wakes up often and so collects
         # run-queue delay, and so does long-running code on a busy host.
         if loop_cpu < late / 2 and other_threads_cpu > (now - self._last_tick) / 4:
-            self.record_stall(Cause.GIL, due, now)
+            self.record_stall(StallReason.GIL, due, now)
         elif loop_cpu + run_queue_delay < late / 2:
-            self.record_stall(Cause.BLOCKED, due, now)
+            self.record_stall(StallReason.BLOCKED, due, now)
         elif loop_cpu - (due - self._last_tick) >= SLOW_SECONDS:
-            self.record_stall(Cause.CODE, due, now)
+            self.record_stall(StallReason.CODE, due, now)
         else:
-            self.record_stall(Cause.NO_CPU, max(due, now - run_queue_delay), now)
+            self.record_stall(StallReason.NO_CPU, max(due, now - run_queue_delay), now)
 
     def _report_rows(self, now: float) -> None:
         before, self._retransmits = self._retransmits, _count_retransmits()
         if any(count > before.get(fd, 0) for fd, count in self._retransmits.items()):
-            self.record_stall(Cause.NETWORK, self._last_report, now, loop=False)
+            self.record_stall(StallReason.NETWORK, self._last_report, now, loop=False)
         self._last_report = now
         rows = self.slowest.take(self._min_rows)
         stalls = self._stalls.take(_MAX_STALLS_PER_REPORT)
@@ -216,14 +227,14 @@ class Tracer:
             self._report({"rows": rows, "stalls": stalls})
 
     def _on_sigcont(self, number: int, frame: object) -> None:
-        self.record_stall(Cause.PAUSED, self._last_tick, time.monotonic())
+        self.record_stall(StallReason.PAUSED, self._last_tick, time.monotonic())
 
     def _on_gc(self, phase: str, info: Mapping[str, int]) -> None:
         now = time.monotonic()
         if phase == "start":
             self._gc_began = now
         else:
-            self.record_stall(Cause.GC, self._gc_began, now)
+            self.record_stall(StallReason.GC, self._gc_began, now)
 
 
 def _count_retransmits() -> dict[int, int]:

@@ -21,7 +21,7 @@ from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.profile.tree import TreeOptions, ViewOptions
 from kvtop.state.run_state import RunState
-from kvtop.widgets.flamegraph.comparisons import Difference, NamedSide
+from kvtop.widgets.flamegraph.comparisons import FlameDifference, NamedSide
 from tests.factories.run import START, change, filled, make_state
 from tests.factories.session import FakeSession, config
 from tests.widgets.conftest import _utc as _utc
@@ -120,7 +120,7 @@ def test_there_is_no_warning_if_the_run_is_shorter_than_the_window() -> None:
     assert perf_data_warning(session, SaveRequest(counts, 30.0, START + 10)) == ""
 
 
-def comparison(state: RunState) -> Difference:
+def comparison(state: RunState) -> FlameDifference:
     change(state, START, 1, 0, 10)
     before = Side(state.ring.stack_counts(), 1.0)
     change(state, START + 5, 1, 2, 7)
@@ -129,7 +129,7 @@ def comparison(state: RunState) -> Difference:
         NamedSide(before, "baseline <1>"),
         NamedSide(after, "now", "the leader changed meanwhile"),
     )
-    return Difference(*named, "time", "last 30 s", "one → two", TreeOptions(inverted=True))
+    return FlameDifference(*named, "time", "last 30 s", "one → two", TreeOptions(inverted=True))
 
 
 async def test_a_saved_diff_has_both_profiles_and_their_captions(tmp_path: Path) -> None:

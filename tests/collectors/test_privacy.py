@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.stages import Work
-from kvtop.collectors.bpf.tracer import Reading
+from kvtop.collectors.bpf.tracer import TracerReading
 from kvtop.collectors.privacy import PRIVATE, PRIVATE_SERVER, Privacy
 from kvtop.collectors.requests.activities import activity_of
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
@@ -46,7 +46,9 @@ def while_queued(privacy: Privacy, database_slice: bytes, *others: Exchange) -> 
     served = request(1, 4)
     queued = request(1, 4, "own", pid=DATABASE, hop=1, message_id=7, read=3.9)
     exchanges = [served, call(1, 4, "own", message_id=7, parent=served.id), queued, *others]
-    reading = Reading(exchanges, [], [waiting(SERVER, 1, 4, KernelState.PEER), database_slice], 1)
+    reading = TracerReading(
+        exchanges, [], [waiting(SERVER, 1, 4, KernelState.PEER), database_slice], 1
+    )
     report = IntervalAnalyzer(privacy).analyze(reading, Period(0, 5, 5)).observations
     assert report is not None
     return report

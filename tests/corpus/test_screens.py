@@ -15,7 +15,7 @@ from kvtop.config.settings import Config
 from kvtop.events import MachineActivity, Service, ServiceActivity
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.recording.reader import Recording
-from kvtop.report.blocks import Flamegraph
+from kvtop.report.blocks import EmbeddedSvg
 from kvtop.report.sections import flamegraphs
 from kvtop.report.source import open_input
 from kvtop.session.replay import ReplaySession
@@ -80,7 +80,7 @@ def test_the_flamegraphs_of_a_report_merge_the_workers() -> None:
 
     blocks = [*flamegraphs.application(source), *flamegraphs.others(source)]
 
-    graphs = [block.svg for block in blocks if isinstance(block, Flamegraph)]
+    graphs = [block.svg for block in blocks if isinstance(block, EmbeddedSvg)]
     assert len(graphs) == 3 and '"gunicorn"' in graphs[-1]
     assert not any(f'"{label}"' in svg for label in workers for svg in graphs)
 

@@ -8,7 +8,7 @@ from kvtop.analysis.native_work import TEMPORARY_FILES
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.wall_time.rows import breakdown_rows
 from kvtop.analysis.wall_time.slices import total_seconds
-from kvtop.diagnosis.context import Blocker, Calls, Relation, Wait, Waiter
+from kvtop.diagnosis.context import Blocker, LibraryCalls, Relation, Wait, Waiter
 from kvtop.diagnosis.model import Finding, Kind
 from kvtop.diagnosis.rules.base import (
     Rule,
@@ -158,7 +158,7 @@ def test_the_go_scheduler_is_not_a_lock() -> None:
     scenario.cpu_samples(300, *stack, "runtime.futex.abi0 shop", "futex_wait [kernel.kallsyms]")
     scenario.cpu_samples(500, *stack)
     assert (scenario.first.rule_id, named(scenario.first)) == (CpuHotspot.id, ("main.find", 0))
-    assert scenario.context.calls == Calls(("regexp.MustCompile",))
+    assert scenario.context.calls == LibraryCalls(("regexp.MustCompile",))
 
 
 def test_waiting_for_the_next_job_is_not_blamed_on_the_code_that_handles_jobs() -> None:
@@ -370,4 +370,4 @@ def test_a_rarely_sampled_thread_stack_does_not_override_the_tasks() -> None:
     )
     context = scenario.tasks(9, AIOHTTP, app("rate", 5), REDIS_GET).context
     assert (context.waiters, context.waiter) == (9, Waiter.TASK)
-    assert context.calls == Calls(("redis.Redis.get",))
+    assert context.calls == LibraryCalls(("redis.Redis.get",))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.diagnosis.context import Blocker, Calls, Relation, Wait, Waiter
+from kvtop.diagnosis.context import Blocker, LibraryCalls, Relation, Wait, Waiter
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.disk import FsyncWait
 from kvtop.diagnosis.rules.runtimes import JitSymbolsMissing
@@ -126,7 +126,7 @@ def test_the_standard_library_works_for_the_package_that_calls_it() -> None:
     context = cpu_bound().cpu_samples(9, CELERY_WORKER, encode).context
     assert context.function is not None
     assert context.function.frame == CELERY_WORKER.function
-    assert context.calls == Calls(("json.JSONEncoder.encode",))
+    assert context.calls == LibraryCalls(("json.JSONEncoder.encode",))
 
 
 def redis_server() -> Scenario:
@@ -281,7 +281,7 @@ def test_goroutines_at_a_full_channel_are_described_with_its_reader() -> None:
         12,
         Waiter.GOROUTINE,
     )
-    assert context.calls == Calls(("runtime.chansend1",))
+    assert context.calls == LibraryCalls(("runtime.chansend1",))
     assert context.blocker is not None
     assert (location(context.blocker), context.blocker.wait) == (
         ("main.pass", 0),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvtop.diagnosis.context import Calls
+from kvtop.diagnosis.context import LibraryCalls
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.rules.cpu import CpuHotspot, FlatProfile, SlowImport
 from kvtop.diagnosis.rules.host import HostCpuSaturated
@@ -102,11 +102,14 @@ def test_a_command_that_exits_before_the_first_poll_is_diagnosed_from_its_sample
 
 @pytest.mark.parametrize(
     ("line", "expected"),
-    [("yield from child.find()", Calls()), ("pattern.search(text)", Calls(("pattern.search",)))],
+    [
+        ("yield from child.find()", LibraryCalls()),
+        ("pattern.search(text)", LibraryCalls(("pattern.search",))),
+    ],
     ids=["recursion", "C function"],
 )
 def test_the_call_in_the_hot_line_is_named_unless_it_has_frames_itself(
-    line: str, expected: Calls
+    line: str, expected: LibraryCalls
 ) -> None:
     scenario = in_package().event(SourceExcerpt(0.0, FIND.file, ((FIND.line, line),), ()))
     assert scenario.context.calls == expected

@@ -31,14 +31,14 @@ from kvtop.analysis.requests.evidence import (
     Affected,
     CommonStall,
 )
-from kvtop.analysis.requests.slow_route import Latency, SlowRoute, Statistic
+from kvtop.analysis.requests.slow_route import RouteLatency, SlowRoute, Statistic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, RouteTable, Row, Times
 from kvtop.analysis.runtime_threads import own_thread_frames
 from kvtop.analysis.spinning import CpuUse
 from kvtop.diagnosis import units
 from kvtop.diagnosis.calls import CallCount
-from kvtop.diagnosis.context import Blocker, Calls, Context, Relation, Wait, Waiter
+from kvtop.diagnosis.context import Blocker, Context, LibraryCalls, Relation, Wait, Waiter
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.machine_snapshot import ServiceName
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
@@ -135,7 +135,7 @@ from kvtop.diagnosis.rules.summary import (
     EventHotspot,
     Idle,
     RequestsUnknown,
-    Serving,
+    ServesRequests,
     Sleeping,
     Unobserved,
 )
@@ -340,7 +340,9 @@ def row(
 
 
 def slow_route(statistic: Statistic, largest: Row, **fields: Any) -> SlowRoute:
-    latency = Latency(statistic, 0.25, unanswered=7 if statistic is Statistic.UNANSWERED else 0)
+    latency = RouteLatency(
+        statistic, 0.25, unanswered=7 if statistic is Statistic.UNANSWERED else 0
+    )
     table = RouteTable((largest, Row(Phase.UNKNOWN, REST)), Times(0.25, 0.25), writes=984)
     return SlowRoute("GET /orders", latency, table, largest, 0.9, 0.002, **fields)
 
@@ -428,7 +430,7 @@ DETECTIONS = [
     about(InterpretedCode(RUBY, NativeWork("parsing YAML", 0.6, "parse the file once")), IN_RUBY),
     about(SymbolsMissing(is_shared_library=True), STRIPPED),
     about(SymbolsMissing(is_shared_library=False), dataclasses.replace(STRIPPED, code="orders")),
-    about(CpuHotspot(), Context(ON_CPU, NATIVE, calls=Calls(("deflate", "open64")))),
+    about(CpuHotspot(), Context(ON_CPU, NATIVE, calls=LibraryCalls(("deflate", "open64")))),
     on_path(CpuHotspot(), SELL, *IN_PACKAGES, is_recursive=True),
     on_path(CpuHotspot(), IN_PACKAGES[-1]),
     on_path(CpuHotspot(), REFRESH, SELL, hottest_callee=IN_PACKAGES[0]),
@@ -443,7 +445,7 @@ DETECTIONS = [
     about(CpuHotspot(), Context(ON_CPU, SELL), companion=about(HostCpuSaturated(0.6, "", 0), None)),
     about(
         UpstreamWait(),
-        Context(FOR_SERVER, SELL, calls=Calls(("requests.post",), "socket.recv")),
+        Context(FOR_SERVER, SELL, calls=LibraryCalls(("requests.post",), "socket.recv")),
         slow_clients=SlowClients(0.5234),
     ),
     about(
@@ -459,7 +461,7 @@ DETECTIONS = [
         Blocker(ON_CPU, REFRESH),
         waiters=9,
         waiter=Waiter.TASK,
-        calls=Calls(("asyncio.Semaphore.acquire",)),
+        calls=LibraryCalls(("asyncio.Semaphore.acquire",)),
     ),
     *(slow_endpoint(Statistic.P50, each) for each in ROWS_OF_ALL_REQUESTS),
     *(slow_endpoint(Statistic.P99, each) for each in ROWS_OF_TAILS),
@@ -476,8 +478,8 @@ DETECTIONS = [
         Context(FOR_SERVER, SELL),
         route=slow_route(Statistic.P50, REPEATED_QUERY),
     ),
-    about(Serving(428, 0.002, 0.0084, 0.1), Context(ON_CPU, SELL)),
-    about(Serving(3, 0.25, 0.3, 0.1, slow_route(Statistic.P50, ONE_QUERY)), None),
+    about(ServesRequests(428, 0.002, 0.0084, 0.1), Context(ON_CPU, SELL)),
+    about(ServesRequests(3, 0.25, 0.3, 0.1, slow_route(Statistic.P50, ONE_QUERY)), None),
     about(
         RequestsUnknown(0, "Requests are not measured: it needs root.", "run it with sudo"), None
     ),

@@ -26,7 +26,7 @@ from kvtop.events import (
 )
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.profile.stacks import StackTable
-from kvtop.report.blocks import Block, Chart, Flamegraph, Report, Table, Text
+from kvtop.report.blocks import Block, Chart, EmbeddedSvg, Report, Table, Text
 from kvtop.report.compose import compose
 from kvtop.report.source import open_input
 from tests.factories import report as factory
@@ -239,9 +239,11 @@ def test_charts_have_every_interval_and_every_mark(report: Report) -> None:
 
 def test_there_are_application_full_and_off_cpu_flamegraphs(report: Report) -> None:
     (first,) = blocks(report, "flamegraph")
-    assert isinstance(first, Flamegraph) and first.title == "On-CPU: application frames"
+    assert isinstance(first, EmbeddedSvg) and first.title == "On-CPU: application frames"
     titles = [
-        block.title for block in blocks(report, "more-flamegraphs") if isinstance(block, Flamegraph)
+        block.title
+        for block in blocks(report, "more-flamegraphs")
+        if isinstance(block, EmbeddedSvg)
     ]
     assert titles == ["On-CPU: all frames", "Off-CPU"]
 

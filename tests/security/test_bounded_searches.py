@@ -20,7 +20,7 @@ from kvtop.collectors.proc.thread_state import WaitClassifier
 from kvtop.collectors.targets import services
 from kvtop.collectors.targets.attach import AttachError, target_of
 from kvtop.collectors.targets.lookup import find_services
-from kvtop.collectors.targets.rules import Selection, find
+from kvtop.collectors.targets.rules import ProcessSelection, find
 from kvtop.events import CollectorStatus, Event
 from kvtop.linux import command_lines, owners, procfs, sock_diag
 from tests.collectors.helpers import kvtop, needs_perf, of_kind, processes, running, until
@@ -121,7 +121,7 @@ def test_blocked_command_lines_cost_a_lookup_two_waits_for_each_user(
     monkeypatch.setattr(command_lines, "_stuck", {})
     with processes(["sleep", "60"]) as (server,), ExitStack() as stack:
         stack.callback(release.set)
-        assert find(Selection(name="a-rare-name")).pids == (server.pid,)
+        assert find(ProcessSelection(name="a-rare-name")).pids == (server.pid,)
         assert len(asked) == 2
 
 

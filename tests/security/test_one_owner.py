@@ -14,7 +14,7 @@ import pytest
 from kvtop.collectors.cluster.external import _matching
 from kvtop.collectors.targets.attach import AttachError, comm_of, resolve
 from kvtop.collectors.targets.lookup import find_services
-from kvtop.collectors.targets.rules import Selection, find
+from kvtop.collectors.targets.rules import ProcessSelection, find
 from kvtop.collectors.targets.services import Strangers
 from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.linux.owners import FirstOwners, user_of
@@ -123,7 +123,7 @@ def test_a_name_does_not_follow_a_process_that_only_acts_for_a_user(sandbox: San
 
 
 def test_a_pattern_does_not_come_to_match_a_stranger(sandbox: Sandbox) -> None:
-    selection = Selection(name=f"^{NAME}$")
+    selection = ProcessSelection(name=f"^{NAME}$")
     first = sandbox.start_python(SHOP.format(port=0), **AS_ROOT)
     find(selection)
 
@@ -251,7 +251,7 @@ async def test_a_recording_of_a_port_lacks_the_other_pool(sandbox: Sandbox) -> N
 
 
 async def test_a_run_notes_that_its_target_has_given_up_root(sandbox: Sandbox) -> None:
-    first, selection = sandbox.start_python(DROPS_ROOT, **AS_ROOT), Selection()
+    first, selection = sandbox.start_python(DROPS_ROOT, **AS_ROOT), ProcessSelection()
     found = find_services([NAME], selection.first_owners)
     send_line(first, b"")
 

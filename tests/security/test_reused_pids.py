@@ -10,7 +10,7 @@ import pytest
 
 from kvtop.collectors.proc import process_table
 from kvtop.collectors.proc.process_table import ProcessTable
-from kvtop.collectors.targets.rules import Selection
+from kvtop.collectors.targets.rules import ProcessSelection
 from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.events import Event, Role, Target, TargetsChanged
 from kvtop.linux.procfs import ancestors, descendants
@@ -83,7 +83,9 @@ def test_a_sleeping_orphan_gets_its_new_parent_although_the_old_pid_is_in_use(
 def test_a_stranger_with_the_pid_of_a_target_is_not_watched(tmp_path: Path) -> None:
     def targets_after_reuse() -> list[tuple[Target, ...]]:
         events: list[Event] = []
-        watch = TargetWatch([Target("app(10)", 10, Role.OTHER)], Selection(), lambda pids: None)
+        watch = TargetWatch(
+            [Target("app(10)", 10, Role.OTHER)], ProcessSelection(), lambda pids: None
+        )
         make_process(tmp_path, 10, 1, "stranger", start_tick=9)
         watch.report_exits(events.append)
         return [change.targets for change in of_kind(events, TargetsChanged)]

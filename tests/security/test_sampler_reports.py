@@ -14,7 +14,7 @@ from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.collectors.runtimes.driver.family import FollowedFamily, descends_from
 from kvtop.collectors.runtimes.driver.launch import SamplerProcesses
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
-from kvtop.collectors.runtimes.driver.protocol import LocationRow, Report
+from kvtop.collectors.runtimes.driver.protocol import LocationRow, SamplerReport
 from kvtop.events import ON_CPU
 from kvtop.linux import gateway
 from tests.collectors.helpers import processes, read_line, send_line
@@ -24,20 +24,22 @@ from tests.security.attacker import Sandbox
 PID = os.getpid()
 
 
-def handle(report: Report, samples: RuntimeSamples, control: socket.socket | None = None) -> None:
+def handle(
+    report: SamplerReport, samples: RuntimeSamples, control: socket.socket | None = None
+) -> None:
     driver = RuntimeDriver(samples.table, [PID])
     if control is not None:
         driver._processes = SamplerProcesses()
         driver._processes.control = control
     queue = MapQueue(partial(driver._emit_samples, samples.emit))
-    driver._handle_report(Report.decode(report.encode()), samples.emit, queue)
+    driver._handle_report(SamplerReport.decode(report.encode()), samples.emit, queue)
 
 
 def test_a_path_in_place_of_a_pid_opens_no_file(tmp_path: Path) -> None:
     stat = Path("/proc/self/stat").read_text().replace(f" {os.getppid()} ", f" {PID} ", 1)
     (tmp_path / "stat").write_text(stat)
     (tmp_path / "mem").symlink_to("/etc/passwd")
-    report = Report()._replace(open_requests=[(f"..{tmp_path}", "mem")])  # type: ignore[list-item]
+    report = SamplerReport()._replace(open_requests=[(f"..{tmp_path}", "mem")])  # type: ignore[list-item]
     kvtop, sampler = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
     with kvtop, sampler:
@@ -50,14 +52,14 @@ def test_a_path_in_place_of_a_pid_opens_no_file(tmp_path: Path) -> None:
 def test_a_caveat_cannot_control_the_terminal() -> None:
     samples, sample = RuntimeSamples(), (0.0, PID, PID, 0.01, "java", True, True, 0, None)
 
-    handle(Report(stacks=[[]], samples=[sample], caveats=[("java", "\x1b[2J")]), samples)
+    handle(SamplerReport(stacks=[[]], samples=[sample], caveats=[("java", "\x1b[2J")]), samples)
 
     assert samples.statuses[-1].reason == r"\x1b[2J"
 
 
-def report_about(*pids: int) -> Report:
+def report_about(*pids: int) -> SamplerReport:
     samples = [(0.0, pid, pid, 0.01, "python", True, True, 0, None) for pid in pids]
-    return Report(stacks=[[]], samples=samples)
+    return SamplerReport(stacks=[[]], samples=samples)
 
 
 def family_of(pid: int) -> FollowedFamily:
@@ -79,7 +81,7 @@ def test_samples_of_a_process_that_is_not_followed_are_dropped() -> None:
 
 
 def test_no_source_map_is_looked_for_in_a_process_that_is_not_followed() -> None:
-    report = Report(locations=[LocationRow("node", 1, "f", "/root/a.js", 1, 5)])
+    report = SamplerReport(locations=[LocationRow("node", 1, "f", "/root/a.js", 1, 5)])
 
     (location,) = family_of(PID).own_part(report).locations
 
@@ -124,11 +126,13 @@ def test_kvtop_is_no_descendant_of_the_shell_that_started_it() -> None:
 @pytest.mark.parametrize(
     "report",
     [
-        Report()._replace(samples=[(0.0, PID, "../../../tmp", 0.01, "java", True, True, 0, None)]),  # type: ignore[list-item]
-        Report(locations=[LocationRow("java", 0, "f", "F.java", "\x1b[2J", 0)]),  # type: ignore[arg-type]
+        SamplerReport()._replace(
+            samples=[(0.0, PID, "../../../tmp", 0.01, "java", True, True, 0, None)]
+        ),  # type: ignore[list-item]
+        SamplerReport(locations=[LocationRow("java", 0, "f", "F.java", "\x1b[2J", 0)]),  # type: ignore[arg-type]
     ],
     ids=["thread", "line"],
 )
-def test_text_in_place_of_a_number_is_refused(report: Report) -> None:
+def test_text_in_place_of_a_number_is_refused(report: SamplerReport) -> None:
     with pytest.raises(ValueError, match="malformed"):
-        Report.decode(report.encode())
+        SamplerReport.decode(report.encode())

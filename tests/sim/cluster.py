@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 
 from kvtop.workload.raft.core import Raft, bootstrap
-from kvtop.workload.raft.types import Entry, Message
+from kvtop.workload.raft.types import Entry, RaftMessage
 from tests.sim.invariants import ALL, Invariant, Violation
 from tests.sim.network import Network
 from tests.sim.node import Node
@@ -81,7 +81,7 @@ class Cluster:
 
     # Called by nodes
 
-    def send(self, messages: Iterable[Message]) -> None:
+    def send(self, messages: Iterable[RaftMessage]) -> None:
         for message in messages:
             for hook in self._on_message:
                 hook(message)
@@ -104,7 +104,7 @@ class Cluster:
         for hook in self._on_restore:
             hook(node)
 
-    def _deliver_after(self, delay: int, message: Message) -> None:
+    def _deliver_after(self, delay: int, message: RaftMessage) -> None:
         self.after(delay, lambda: self.nodes[message.receiver].deliver(message))
 
     # Called by tests and the nemesis

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from kvtop.workload.raft.entries import EntryCodec
 from kvtop.workload.raft.log import entries_after
-from kvtop.workload.raft.types import Entry, HardState, Ready, Snapshot, SnapshotMeta
+from kvtop.workload.raft.types import Entry, HardState, RaftSnapshot, Ready, SnapshotMeta
 from kvtop.workload.storage.persister import (
     DiskFailed,
     Persister,
@@ -40,7 +40,7 @@ _CALLS_BEFORE_CRASH = (0, 1, 1, 2, 3, 5, 8, 13)
 class DurableState:
     """The model of a node's durable state."""
 
-    def __init__(self, hard_state: HardState, snapshot: Snapshot, entries: list[Entry]) -> None:
+    def __init__(self, hard_state: HardState, snapshot: RaftSnapshot, entries: list[Entry]) -> None:
         self.hard_state = hard_state
         self.snapshot = snapshot
         self.entries = entries
@@ -60,7 +60,7 @@ class DurableState:
         if ready.hard_state is not None:
             self.hard_state = ready.hard_state
 
-    def save(self, snapshot: Snapshot) -> None:
+    def save(self, snapshot: RaftSnapshot) -> None:
         self.entries = list(entries_after(snapshot.meta, self.entries))
         self.snapshot = snapshot
 
@@ -83,7 +83,7 @@ class Disk:
         self._name = name
         self._rng = random.Random(f"disk of {name}")
         self.is_corrupted = False
-        self._empty_snapshot = Snapshot(meta, b"")
+        self._empty_snapshot = RaftSnapshot(meta, b"")
         self.state = DurableState(HardState(), self._empty_snapshot, [])
         self._allowed_states = [self.state]
         """The states that the next recovery is allowed to find."""
@@ -101,7 +101,9 @@ class Disk:
         while (recovered := self._recover()) is None:
             pass
         file = recovered.snapshot
-        snapshot = Snapshot(file.meta, file.read(0, file.size)) if file else self._empty_snapshot
+        snapshot = (
+            RaftSnapshot(file.meta, file.read(0, file.size)) if file else self._empty_snapshot
+        )
         self.state = DurableState(recovered.hard_state, snapshot, recovered.entries)
         if self.state not in self._allowed_states:
             expected = " or ".join(map(str, self._allowed_states))
@@ -162,7 +164,7 @@ class Disk:
         if power_loss:
             self.files.lose_power()
 
-    def save_snapshot(self, snapshot: Snapshot) -> bool:
+    def save_snapshot(self, snapshot: RaftSnapshot) -> bool:
         """Save a local snapshot and drop the entries it covers. Return False on failure."""
         if snapshot.meta.index > self.state.base:
             with self.files:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, NoReturn
 from kvtop.workload.raft.membership import has_quorum
 from kvtop.workload.raft.types import (
     Entry,
-    Message,
     PreVote,
     PreVoteReply,
+    RaftMessage,
     RaftRole,
     Vote,
     VoteReply,
@@ -34,7 +34,7 @@ class Invariant:
     def after_event(self, node: Node) -> None:
         """Called after every step of ``node``."""
 
-    def on_message(self, message: Message) -> None:
+    def on_message(self, message: RaftMessage) -> None:
         """Called when a message is sent."""
 
     def on_apply(self, node: Node, entry: Entry) -> None:
@@ -81,7 +81,7 @@ class OneVote(Invariant):
         super().__init__(cluster)
         self._votes: dict[tuple[int, int, int], int] = {}
 
-    def on_message(self, message: Message) -> None:
+    def on_message(self, message: RaftMessage) -> None:
         if isinstance(message, Vote):
             candidate = message.sender
         elif isinstance(message, VoteReply) and message.granted:
@@ -287,7 +287,7 @@ class Monotonic(Invariant):
         )
         self.require(applied <= committed, f"node {node.id} applied past its commit index")
 
-    def on_message(self, message: Message) -> None:
+    def on_message(self, message: RaftMessage) -> None:
         if isinstance(message, (PreVote, PreVoteReply)):
             return
         durable = self.cluster.nodes[message.sender].disk.state.hard_state.term

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import product
 
-from kvtop.workload.raft.types import Message
+from kvtop.workload.raft.types import RaftMessage
 from tests.sim.parameters import NetworkQuality
 
 _STRAGGLER_FACTOR = 20
@@ -17,7 +17,10 @@ class Network:
     """Decides the fate of each message, and calls ``schedule(delay, message)`` to deliver it."""
 
     def __init__(
-        self, rng: random.Random, quality: NetworkQuality, schedule: Callable[[int, Message], None]
+        self,
+        rng: random.Random,
+        quality: NetworkQuality,
+        schedule: Callable[[int, RaftMessage], None],
     ) -> None:
         self.quality = quality
         self.sent: Counter[str] = Counter()
@@ -25,7 +28,7 @@ class Network:
         self._schedule = schedule
         self._blocked: set[tuple[int, int]] = set()
 
-    def send(self, message: Message) -> None:
+    def send(self, message: RaftMessage) -> None:
         self.sent[type(message).__name__] += 1
         if (message.sender, message.receiver) in self._blocked:
             return

@@ -11,12 +11,12 @@ from kvtop.workload.raft.core import Raft, Settings
 from kvtop.workload.raft.log import EntriesLost
 from kvtop.workload.raft.types import (
     Entry,
-    Message,
     NotLeader,
+    RaftMessage,
     RaftRole,
+    RaftSnapshot,
     ReadState,
     Ready,
-    Snapshot,
     SnapshotMeta,
 )
 from kvtop.workload.storage.wal import DamagedLog
@@ -98,7 +98,7 @@ class Node:
         self._syncing = 0
         """The number of queued writes that the sync in progress covers."""
         self._is_saving_snapshot = False
-        self._to_apply: deque[Entry | Snapshot] = deque()
+        self._to_apply: deque[Entry | RaftSnapshot] = deque()
         self._batch: list[tuple[bytes, Reply]] = []
         self._writes: dict[int, tuple[int, list[Reply]]] = {}
         """The term and the waiting clients of each proposed entry, by index."""
@@ -135,7 +135,7 @@ class Node:
             if self._backlog is None:
                 action()
 
-    def deliver(self, message: Message) -> None:
+    def deliver(self, message: RaftMessage) -> None:
         self._step(lambda: self.raft.step(message))
 
     def call(self, action: Callable[[Raft], object]) -> None:
@@ -259,7 +259,7 @@ class Node:
     def _apply(self) -> None:
         while self._to_apply:
             item = self._to_apply.popleft()
-            if isinstance(item, Snapshot):
+            if isinstance(item, RaftSnapshot):
                 self.machine = Machine.from_snapshot(item.data)
                 self.cluster.restored(self)
             else:
@@ -299,7 +299,7 @@ class Node:
         if self._is_saving_snapshot or applied - self.disk.state.base < every:
             return
         self._is_saving_snapshot = True
-        snapshot = Snapshot(self.raft.snapshot_meta(applied), self.machine.to_snapshot())
+        snapshot = RaftSnapshot(self.raft.snapshot_meta(applied), self.machine.to_snapshot())
 
         def save() -> None:
             self._is_saving_snapshot = False

@@ -20,8 +20,8 @@ from kvtop.workload.raft.types import (
     EntryKind,
     HardState,
     InstallSnapshot,
-    Message,
     PreVote,
+    RaftMessage,
     RaftRole,
     Ready,
     Vote,
@@ -59,7 +59,7 @@ class DoubleVote(Raft):
 class VoteForStaleLog(Raft):
     """The election restriction of section 5.4.1 is missing."""
 
-    def step(self, message: Message) -> None:
+    def step(self, message: RaftMessage) -> None:
         if isinstance(message, (Vote, PreVote)):
             last_index, last_term = self.log.last_index, self.log.last_term
             message = replace(message, last_index=last_index, last_term=last_term)
@@ -69,7 +69,7 @@ class VoteForStaleLog(Raft):
 class LongerLogWins(Raft):
     """Logs are compared by length alone, not by the last term first."""
 
-    def step(self, message: Message) -> None:
+    def step(self, message: RaftMessage) -> None:
         if isinstance(message, (Vote, PreVote)) and message.last_index >= self.log.last_index:
             message = replace(message, last_term=max(message.last_term, self.log.last_term))
         super().step(message)
@@ -111,7 +111,7 @@ class CommitBeyondMatched(Raft):
 class AckBeforeSync(Raft):
     """A follower acknowledges entries before they are durable."""
 
-    def _send(self, message: Message, after_sync: bool = False) -> None:
+    def _send(self, message: RaftMessage, after_sync: bool = False) -> None:
         super()._send(message, after_sync and not isinstance(message, AppendEntriesReply))
 
 
@@ -168,7 +168,7 @@ class NoConsistencyCheck(Raft):
 class OldTermAccepted(Raft):
     """AppendEntries from a deposed leader is accepted (Figure 2, rule 1)."""
 
-    def step(self, message: Message) -> None:
+    def step(self, message: RaftMessage) -> None:
         if isinstance(message, AppendEntries) and message.term < self.term:
             message = replace(message, term=self.term)
         super().step(message)
@@ -177,7 +177,7 @@ class OldTermAccepted(Raft):
 class VotesOfOldTermCount(Raft):
     """A candidate counts votes from its earlier terms."""
 
-    def step(self, message: Message) -> None:
+    def step(self, message: RaftMessage) -> None:
         if isinstance(message, VoteReply) and message.term < self.term:
             message = replace(message, term=self.term)
         super().step(message)

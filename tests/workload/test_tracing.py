@@ -18,26 +18,26 @@ from kvtop.workload.clerk.load import Load, Mix
 from kvtop.workload.node.batch_tracer import BatchTracer
 from kvtop.workload.node.pending import Proposal
 from kvtop.workload.rpc.frames import FrameReader, pack_frame
-from kvtop.workload.tracing import Cause, SlowestRows, Tracer
+from kvtop.workload.tracing import RequestTracer, SlowestRows, StallReason
 
 SO_ATTACH_FILTER = 26
 
 
 def test_every_cause_is_known_to_the_analysis() -> None:
-    assert set(Cause) <= set(STALL_NAMES.values())
+    assert set(StallReason) <= set(STALL_NAMES.values())
 
 
 @pytest.mark.parametrize("stall", [(-0.05, 0.0), (0.03, 0.04)], ids=["before", "during"])
 def test_a_batch_is_timed_from_its_start_or_from_an_earlier_stall(
     stall: tuple[float, float],
 ) -> None:
-    tracer = Tracer(lambda report: None)
+    tracer = RequestTracer(lambda report: None)
     tracer.slowest.threshold = 0.045
     writes = BatchTracer(tracer).writes
 
     writes.start(1, [Proposal(b"", (), True, print)])
     now = time.monotonic()
-    tracer.record_stall(Cause.GC, now + stall[0], now + stall[1])
+    tracer.record_stall(StallReason.GC, now + stall[0], now + stall[1])
     writes.finish(1, quorum_at=now + 0.05, now=now + 0.05, last_node=2)
 
     assert tracer.slowest.take(1)
@@ -65,7 +65,7 @@ def test_a_late_timer_is_classified_by_cpu_time_and_run_queue_delay(
     monkeypatch.setattr(time, "process_time", lambda: clocks.loop_cpu + clocks.other_cpu)
     monkeypatch.setattr(os, "pread", lambda *_: b"0 %d 0" % (clocks.run_queue * 1e9))
     stalls: list[tracing.Row] = []
-    tracer = Tracer(lambda report: stalls.extend(report["stalls"]))
+    tracer = RequestTracer(lambda report: stalls.extend(report["stalls"]))
 
     for tick in range(1, 400):
         clocks.now = now = start + tick / 100
@@ -86,14 +86,14 @@ def test_a_late_timer_is_classified_by_cpu_time_and_run_queue_delay(
 def test_a_stall_right_after_a_large_value_is_blamed_on_that_value() -> None:
     time.sleep(0.3)  # an earlier test may have received a large value
     causes: list[str] = []
-    tracer = Tracer(lambda rows: causes.extend(row[0] for row in rows["stalls"]))
+    tracer = RequestTracer(lambda rows: causes.extend(row[0] for row in rows["stalls"]))
     now = time.monotonic()
     for size in (1 << 20, 2 << 20):
         frame = pack_frame(1, bytes(size))
         reader = FrameReader()
         reader.feed(frame[:100])
         reader.feed(frame[100:])
-        tracer.record_stall(Cause.CODE, now, now + size / 1e8)
+        tracer.record_stall(StallReason.CODE, now, now + size / 1e8)
     tracer.tick(now, now)
     assert causes == ["a large value", "other code"]
 
@@ -107,7 +107,7 @@ def test_tcp_retransmits_are_reported_as_a_network_stall() -> None:
         socket.create_connection(server.getsockname()) as sender,
         server.accept()[0] as receiver,
     ):
-        tracer = Tracer(lambda rows: causes.extend(row[0] for row in rows["stalls"]))
+        tracer = RequestTracer(lambda rows: causes.extend(row[0] for row in rows["stalls"]))
         sender.send(b"arrives")
         receiver.recv(100)
         tracer.tick(now := time.monotonic(), now)

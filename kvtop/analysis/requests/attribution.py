@@ -28,9 +28,9 @@ from kvtop.analysis.requests.observed import (
 from kvtop.analysis.requests.stages import (
     NO_OWNER,
     Call,
-    Owner,
     Phase,
     Request,
+    RequestThread,
     Stage,
     Work,
     measured_stage,
@@ -73,7 +73,7 @@ class _Path(Struct, frozen=True):
     request: ObservedExchange
     """The request of the innermost server."""
     phase: Phase = Phase.WORKING
-    owner: Owner = NO_OWNER
+    owner: RequestThread = NO_OWNER
     hops: tuple[Hop, ...] = ()
     """The request's own calls."""
     other_hops: tuple[Hop, ...] = ()
@@ -82,11 +82,11 @@ class _Path(Struct, frozen=True):
     threads: tuple[int, ...] = ()
     """The threads that wait for this one, directly or not."""
 
-    def waiting(self, phase: Phase, owner: Owner = NO_OWNER) -> _Path:
+    def waiting(self, phase: Phase, owner: RequestThread = NO_OWNER) -> _Path:
         """Enter a phase, unless the work is for others already."""
         return self if self.phase.is_for_others else replace(self, phase=phase, owner=owner)
 
-    def calling(self, hop: Hop, owner: Owner) -> _Path:
+    def calling(self, hop: Hop, owner: RequestThread) -> _Path:
         if self.phase.is_for_others:
             return replace(self, other_hops=(*self.other_hops, hop))
         phase = Phase.CONNECTING if self.phase is Phase.CONNECTING else Phase.CALLING
@@ -189,7 +189,7 @@ class Attributor:
                 continue
             self._count(path, call, hop)
             sent = min(max(position, call.connecting or call.began), ended)
-            owner = Owner(call.pid, call.first_thread) if blocks else NO_OWNER
+            owner = RequestThread(call.pid, call.first_thread) if blocks else NO_OWNER
             logs_in = last is not None and last.is_handshake and call.is_handshake
             preparing = path.waiting(Phase.CONNECTING).calling(hop, owner) if logs_in else path
             before = list(self._before_call(preparing, call, position, sent))
@@ -243,7 +243,7 @@ class Attributor:
         return idle >= MIN_IDLE_SHARE_OF_PARKED * (ahead.read - since)
 
     def _own_call(
-        self, path: _Path, call: ObservedExchange, owner: Owner, began: float, ended: float
+        self, path: _Path, call: ObservedExchange, owner: RequestThread, began: float, ended: float
     ) -> Iterator[Stage]:
         """Explain a range from connecting until the response has been read."""
 
@@ -266,7 +266,7 @@ class Attributor:
                 yield from self._call(caller, call, owner, interval.start, interval.end)
 
     def _call(
-        self, path: _Path, call: ObservedExchange, owner: Owner, began: float, ended: float
+        self, path: _Path, call: ObservedExchange, owner: RequestThread, began: float, ended: float
     ) -> Iterator[Stage]:
         """Explain a wait for a call: by the server's own request, as far as that is known."""
         served, hop = self._seen.other_end(call), self._seen.hop(call)
@@ -436,7 +436,7 @@ class Attributor:
     def _on_own_thread(path: _Path, interval: ThreadInterval) -> _Path:
         """Make a thread of a target the owner. A call stays with the thread that sent it."""
         if path.phase in (Phase.WORKING, Phase.SENDING):
-            return replace(path, owner=Owner(interval.pid, interval.tid))
+            return replace(path, owner=RequestThread(interval.pid, interval.tid))
         return path
 
     def _stage(self, path: _Path, interval: ThreadInterval) -> Stage:

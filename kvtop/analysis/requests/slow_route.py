@@ -48,7 +48,7 @@ class Statistic(Enum):
 _OF_TAIL = Statistic.P99, Statistic.MAX
 
 
-class Latency(Struct, frozen=True):
+class RouteLatency(Struct, frozen=True):
     """How slow a route is."""
 
     statistic: Statistic
@@ -62,7 +62,7 @@ class SlowRoute:
 
     name: str
     """Empty if the slow requests have many routes."""
-    latency: Latency
+    latency: RouteLatency
     table: RouteTable = field(compare=False)
     row: Row
     """The largest of the table."""
@@ -163,14 +163,14 @@ def find_main_route(traffic: Traffic, functions: FunctionFinder) -> SlowRoute | 
     route = next((each for each in traffic.routes if not each.is_long_poll), None)
     if route is None or route.p50 is None or route.p50 < MIN_SECONDS_TO_DESCRIBE:
         return None
-    found = _with_largest_row(route, Latency(Statistic.P50, route.p50), traffic, functions)
+    found = _with_largest_row(route, RouteLatency(Statistic.P50, route.p50), traffic, functions)
     if found is None or found.row.phase is Phase.UNKNOWN:
         return None
     return found if found.share >= MIN_SHARE_OF_MAIN_ROW else None
 
 
 def _with_largest_row(
-    route: Route, latency: Latency, traffic: Traffic, functions: FunctionFinder
+    route: Route, latency: RouteLatency, traffic: Traffic, functions: FunctionFinder
 ) -> SlowRoute | None:
     is_tail = latency.statistic in _OF_TAIL
     part = None if is_tail else _part_with_latency(route, latency.seconds)
@@ -249,15 +249,15 @@ def _is_worth_naming(route: Route, traffic: Traffic) -> bool:
     return route is not traffic.total and not is_only_port
 
 
-def _latency(route: Route, threshold: float) -> Latency:
+def _latency(route: Route, threshold: float) -> RouteLatency:
     """Return the lowest of a route's percentiles that is slow."""
     longest = route.max or 0.0
     if route.unanswered > route.count:
-        return Latency(Statistic.UNANSWERED, longest, route.unanswered)
+        return RouteLatency(Statistic.UNANSWERED, longest, route.unanswered)
     for statistic, seconds in ((Statistic.P50, route.p50), (Statistic.P99, route.p99)):
         if seconds is not None and seconds >= threshold:
-            return Latency(statistic, seconds, route.unanswered)
-    return Latency(Statistic.MAX, longest, route.unanswered)
+            return RouteLatency(statistic, seconds, route.unanswered)
+    return RouteLatency(Statistic.MAX, longest, route.unanswered)
 
 
 def _count_episodes(slow: Iterable[Request]) -> int:

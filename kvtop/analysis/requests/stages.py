@@ -73,14 +73,14 @@ class Work(NamedTuple):
     """The calls of that other request which lead to the thread."""
 
 
-class Owner(Struct, frozen=True):
+class RequestThread(Struct, frozen=True):
     """The thread that has a request. Both fields are 0 while none has."""
 
     pid: int = 0
     thread: int = 0
 
 
-NO_OWNER = Owner()
+NO_OWNER = RequestThread()
 
 
 class Call(NamedTuple):
@@ -233,7 +233,11 @@ def total_duration(periods: Iterable[Cause | _BaseStage | _BaseRequest]) -> floa
 
 
 def measured_stage(
-    phase: Phase, hops: tuple[Hop, ...], work: Work, times: tuple[float, float], owner: Owner
+    phase: Phase,
+    hops: tuple[Hop, ...],
+    work: Work,
+    times: tuple[float, float],
+    owner: RequestThread,
 ) -> Stage:
     """Return a stage that the kernel measured, with the name that a waterfall shows."""
     name = _stage_name(phase, hops, work)

@@ -37,7 +37,7 @@ _Cause = tuple[KernelState, WaitObject | None, int]
 """A state, what the thread waits on, and its waker."""
 
 
-class Entry(NamedTuple):
+class AccountEntry(NamedTuple):
     """What a thread spent some of its time on."""
 
     state: KernelState | None
@@ -47,7 +47,7 @@ class Entry(NamedTuple):
     stack: int | None = None
 
 
-_RUNNING = Entry(KernelState.RUNNING)
+_RUNNING = AccountEntry(KernelState.RUNNING)
 
 
 class _SingleWait(Struct, frozen=True):
@@ -63,7 +63,7 @@ class _SingleWait(Struct, frozen=True):
 class ThreadAccount(Struct, eq=False):
     """The time of one thread. Accounts of different times, or of a pool's threads, can be added."""
 
-    seconds: dict[Entry, float] = field(default_factory=dict)
+    seconds: dict[AccountEntry, float] = field(default_factory=dict)
     """They add up to the thread's lifetime."""
     sightings: Sightings = field(default_factory=dict)
     """From polls of /proc and from a runtime's sampler."""
@@ -89,7 +89,7 @@ class SpanAccount(Struct, eq=False):
     threads: dict[int, ThreadAccount] = field(default_factory=dict)
     dormant: dict[int, ThreadAccount] = field(default_factory=dict)
     """The other threads, each in one wait throughout, with a shared account of one second of it."""
-    untraced: dict[int, dict[Entry, float]] = field(default_factory=dict)
+    untraced: dict[int, dict[AccountEntry, float]] = field(default_factory=dict)
     """By TID: the proportions of the part of its account whose order in time is unknown."""
     seconds_of_passing_threads: float = 0.0
     """For how long threads existed that did not last through the span, or were not told apart."""
@@ -139,7 +139,7 @@ def account_for(
 
 def _account_for_thread(
     measured: MeasuredTime, samples: ThreadSamples, traits: TraitsOf
-) -> tuple[ThreadAccount, dict[Entry, float]]:
+) -> tuple[ThreadAccount, dict[AccountEntry, float]]:
     sampled, unpaired = sampled_waits(measured, samples.runtime)
     untraced = _untraced_entries(measured, sampled)
     account = ThreadAccount(_traced_entries(_traced_seconds(measured), sampled), dict(sampled))
@@ -197,21 +197,23 @@ def _traced_seconds(measured: MeasuredTime) -> dict[_Cause, float]:
     return traced
 
 
-def _traced_entries(traced: Mapping[_Cause, float], sampled: Sightings) -> dict[Entry, float]:
+def _traced_entries(
+    traced: Mapping[_Cause, float], sampled: Sightings
+) -> dict[AccountEntry, float]:
     """Divide each traced wait among the samples that hit it."""
     if not traced:
         return {}
 
     waits = {(state, waits_on) for state, waits_on, _ in traced}
     if all(seen.stack is None and seen[:2] in waits for seen in sampled):  # They add nothing.
-        return {Entry(*key): seconds for key, seconds in traced.items() if seconds > 0}
+        return {AccountEntry(*key): seconds for key, seconds in traced.items() if seconds > 0}
 
-    index, entries = SightingIndex(sampled), defaultdict[Entry, float](float)
+    index, entries = SightingIndex(sampled), defaultdict[AccountEntry, float](float)
     traced_states = {state for state, _, _ in traced}
     traced_objects = {waits_on for _, waits_on, _ in traced} - {None}
     for (state, waits_on, waker), seconds in traced.items():
         if state in NOT_BLOCKED:
-            entries[Entry(state)] += seconds
+            entries[AccountEntry(state)] += seconds
             continue
         sightings = index.of_wait(state, waits_on)
         if waits_on is None:
@@ -225,23 +227,23 @@ def _traced_entries(traced: Mapping[_Cause, float], sampled: Sightings) -> dict[
         elif not sightings:
             sightings = index.without_object(state)
         for seen, part in divide(seconds, sightings or {Sighting(state, waits_on, None): 1.0}):
-            entries[Entry(seen.state, waits_on or seen.waits_on, waker, seen.stack)] += part
+            entries[AccountEntry(seen.state, waits_on or seen.waits_on, waker, seen.stack)] += part
     return dict(entries)
 
 
-def _untraced_entries(measured: MeasuredTime, sampled: Sightings) -> dict[Entry, float]:
+def _untraced_entries(measured: MeasuredTime, sampled: Sightings) -> dict[AccountEntry, float]:
     if not measured.untraced_seconds:
         return {}
     entries = {
-        Entry(KernelState.RUNNING): measured.cpu_seconds,
-        Entry(KernelState.RUNNABLE): measured.run_queue_seconds,
+        AccountEntry(KernelState.RUNNING): measured.cpu_seconds,
+        AccountEntry(KernelState.RUNNABLE): measured.run_queue_seconds,
     }
     blocked = measured.blocked_seconds
     for seen, seconds in divide(blocked, sampled):
-        entries[Entry(seen.state, seen.waits_on, stack=seen.stack)] = seconds
+        entries[AccountEntry(seen.state, seen.waits_on, stack=seen.stack)] = seconds
     if not sampled:
         was_busy = bool(measured.sampled) or blocked < measured.untraced_seconds / 2
-        entries[Entry(None if was_busy else KernelState.UNOBSERVED)] = blocked
+        entries[AccountEntry(None if was_busy else KernelState.UNOBSERVED)] = blocked
     return {entry: seconds for entry, seconds in entries.items() if seconds > _ROUNDING_ERROR}
 
 

@@ -12,7 +12,7 @@ from functools import cached_property
 
 from msgspec import Struct
 
-from kvtop.analysis.wall_time.accounts import Entry, ThreadAccount, divide
+from kvtop.analysis.wall_time.accounts import AccountEntry, ThreadAccount, divide
 from kvtop.analysis.wall_time.sightings import (
     NOT_BLOCKED,
     Sighting,
@@ -31,28 +31,28 @@ _MARGIN = 1.25
 """The two are sampled apart, so a small overlap may be a sampling error."""
 
 
-def with_known_states(account: ThreadAccount) -> dict[Entry, float]:
+def with_known_states(account: ThreadAccount) -> dict[AccountEntry, float]:
     """Return an account's seconds, with its unsampled waits divided like the sampled ones."""
     entries = _without_small_details(account)
-    if unsampled := entries.pop(Entry(None), 0.0):
+    if unsampled := entries.pop(AccountEntry(None), 0.0):
         seen = {key: value for key, value in account.sightings.items() if key.state is not None}
         unobserved = {Sighting(KernelState.UNOBSERVED, None, None): 1.0}
         for sighting, seconds in divide(unsampled, seen or unobserved):
-            entry = Entry(sighting.state, sighting.waits_on, stack=sighting.stack)
+            entry = AccountEntry(sighting.state, sighting.waits_on, stack=sighting.stack)
             entries[entry] = entries.get(entry, 0.0) + seconds
     return entries
 
 
-def _without_small_details(account: ThreadAccount) -> dict[Entry, float]:
+def _without_small_details(account: ThreadAccount) -> dict[AccountEntry, float]:
     min_seconds = MIN_SHARE_WITH_WAKER * sum(account.seconds.values())
     objects = (sighting.waits_on for sighting in account.sightings)
     sampled = {each.address for each in objects if isinstance(each, OnFutex)}
-    entries: dict[Entry, float] = {}
+    entries: dict[AccountEntry, float] = {}
     for entry, seconds in account.seconds.items():
         if seconds < min_seconds:
             state, waits_on, _, stack = entry
             is_unsampled = isinstance(waits_on, OnFutex) and waits_on.address not in sampled
-            entry = Entry(state, None if is_unsampled else waits_on, 0, stack)
+            entry = AccountEntry(state, None if is_unsampled else waits_on, 0, stack)
         entries[entry] = entries.get(entry, 0.0) + seconds
     return entries
 
@@ -60,13 +60,13 @@ def _without_small_details(account: ThreadAccount) -> dict[Entry, float]:
 class StackFinder(Struct, dict=True):
     """Finds the stacks of one thread's entries."""
 
-    entries: Mapping[Entry, float]
+    entries: Mapping[AccountEntry, float]
     sightings: Sightings
     traits: TraitsOf
     missed_seconds: float = 0.0
     """For how long the sampler of these stacks was not running. They say nothing about then."""
 
-    def waits(self) -> Iterator[tuple[Entry, float]]:
+    def waits(self) -> Iterator[tuple[AccountEntry, float]]:
         """Yield the thread's waits, each with a stack if one is known."""
         stackless = {}
         for entry, seconds in self.entries.items():
@@ -82,7 +82,9 @@ class StackFinder(Struct, dict=True):
             covered = covered_share * seconds if sightings else 0.0
             for seen, part in divide(covered, sightings):
                 yield (
-                    Entry(seen.state or entry.state, entry.waits_on, entry.waker, seen.stack),
+                    AccountEntry(
+                        seen.state or entry.state, entry.waits_on, entry.waker, seen.stack
+                    ),
                     part,
                 )
             if covered < seconds:
@@ -93,7 +95,7 @@ class StackFinder(Struct, dict=True):
         with_stack = {key: value for key, value in self.sightings.items() if key.stack is not None}
         return SightingIndex(with_stack)
 
-    def _sightings_of(self, entry: Entry) -> Sightings:
+    def _sightings_of(self, entry: AccountEntry) -> Sightings:
         state, waits_on = entry.state, entry.waits_on
         assert state is not None
         if waits_on is not None and (same_object := self._index.of_wait(state, waits_on)):

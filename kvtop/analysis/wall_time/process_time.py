@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.wall_time.accounts import Entry, SpanAccount, ThreadAccount, divide
+from kvtop.analysis.wall_time.accounts import AccountEntry, SpanAccount, ThreadAccount, divide
 from kvtop.analysis.wall_time.attribution import StackFinder, with_known_states
 from kvtop.analysis.wall_time.client_waits import ClientWaits
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
@@ -92,7 +92,7 @@ class ProcessTime:
         sources = replace(sources, running=running)
 
         for tid, thread in process.threads.items():
-            entries: defaultdict[Entry, float] = defaultdict(float)
+            entries: defaultdict[AccountEntry, float] = defaultdict(float)
             for entry, seconds in self._with_stacks(thread, sources):
                 if seconds > 0:
                     entries[entry] += seconds
@@ -112,11 +112,14 @@ class ProcessTime:
 
     def _with_stacks(
         self, thread: ThreadTotals, sources: StackSources
-    ) -> Iterator[tuple[Entry, float]]:
+    ) -> Iterator[tuple[AccountEntry, float]]:
         account, entries = self._accounts[thread.tid], self._entries[thread.tid]
         running = sources.running[thread.tid]
         yield from _spread(KernelState.RUNNING, thread.cpu_seconds, running)
-        yield Entry(KernelState.UNOBSERVED), thread.blocked_seconds.get(KernelState.UNOBSERVED, 0.0)
+        yield (
+            AccountEntry(KernelState.UNOBSERVED),
+            thread.blocked_seconds.get(KernelState.UNOBSERVED, 0.0),
+        )
 
         # To a runtime's sampler, a thread in the run queue is a running one. And a thread that
         # hardly blocks is there because it was preempted, wherever it happened to be running.
@@ -148,12 +151,12 @@ def _is_idle_in_runtime(traits: StackTraits) -> bool:
 
 def _spread(
     state: KernelState, seconds: float, stacks: Mapping[int, float]
-) -> Iterator[tuple[Entry, float]]:
+) -> Iterator[tuple[AccountEntry, float]]:
     if not any(stacks.values()):
-        yield Entry(state), seconds
+        yield AccountEntry(state), seconds
     elif seconds:
         for stack, part in divide(seconds, stacks):
-            yield Entry(state, None, 0, stack), part
+            yield AccountEntry(state, None, 0, stack), part
 
 
 def _with_pool(
@@ -176,5 +179,9 @@ def _with_pool(
         else:
             separate[tid] = account
     # The members that a sample hit stand for those that none did.
-    pool.add(ThreadAccount({Entry(None): pool.seconds.pop(Entry(KernelState.UNOBSERVED), 0.0)}))
+    pool.add(
+        ThreadAccount(
+            {AccountEntry(None): pool.seconds.pop(AccountEntry(KernelState.UNOBSERVED), 0.0)}
+        )
+    )
     return separate | {OTHER_THREADS: pool}

@@ -31,13 +31,13 @@ from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.flamegraph.baseline import Baseline
 from kvtop.widgets.flamegraph.comparisons import (
-    Comparison,
-    Difference,
+    FlameDifference,
+    ProfilePair,
     available_comparisons,
     compare,
 )
 from kvtop.widgets.flamegraph.diff import DiffGraph
-from kvtop.widgets.flamegraph.snapshot import Snapshot
+from kvtop.widgets.flamegraph.snapshot import FlameSnapshot
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from kvtop.widgets.keys import Key
 from kvtop.widgets.samples import location
@@ -105,15 +105,15 @@ class FlamegraphScreen(GraphScreen):
         super().__init__(viewer)
         self.clock = Clock.CPU
         self.is_live = False
-        self.snapshot = Snapshot(viewer)
+        self.snapshot = FlameSnapshot(viewer)
         self.grouping = default_split(self.state)
         self.native = NativeGraph(self.state.table, id="native")
         self.diff = DiffGraph(self.state.table, id="difference")
         for graph in self.native, self.diff:
             graph.display = False
             graph.locate = partial(location, viewer, detailed=True)
-        self.comparison: Comparison | None = None
-        self.difference: Difference | None = None
+        self.comparison: ProfilePair | None = None
+        self.difference: FlameDifference | None = None
         """The samples of both sides while `comparison` is set."""
         self._includes_idle = False
         self._shows_wakers = False
@@ -174,7 +174,7 @@ class FlamegraphScreen(GraphScreen):
 
     def _take_snapshot(self) -> None:
         self.snapshot.release()
-        self.snapshot = Snapshot(self.viewer)
+        self.snapshot = FlameSnapshot(self.viewer)
 
     @override
     def refresh_data(self) -> None:
@@ -390,7 +390,7 @@ class FlamegraphScreen(GraphScreen):
 
     # Comparisons
 
-    def _comparisons(self) -> list[Comparison]:
+    def _comparisons(self) -> list[ProfilePair]:
         viewer = self.viewer
         has_baseline = viewer.baseline is not None
         return available_comparisons(self.state, has_baseline, viewer.scope, viewer.label)

@@ -30,12 +30,12 @@ from kvtop.profile.neighbors import neighbors
 from kvtop.profile.scope import Scope
 from kvtop.util.formatting import duration_text, plural
 from kvtop.util.sanitize import safe_text
-from kvtop.widgets.flamegraph.snapshot import Snapshot
+from kvtop.widgets.flamegraph.snapshot import FlameSnapshot
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
 from kvtop.widgets.samples import (
     Caller,
-    Function,
+    FunctionWeights,
     function_in,
     location,
     self_stacks,
@@ -44,7 +44,7 @@ from kvtop.widgets.samples import (
 )
 from kvtop.widgets.source import SourceView, describe_listing, describe_missing_text
 from kvtop.widgets.time_labels import time_text
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row
+from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row
 from kvtop.widgets.viewer import RunViewer
 
 _MAX_CALLER_ROWS = _MAX_CALLEE_ROWS = 6
@@ -60,20 +60,22 @@ class Callers(LiveTable[Caller]):
     """The callers of a function, by CPU time, or by wall-clock time if it mostly waits."""
 
     NAME = "Callers"
-    COLUMNS: ClassVar[tuple[Column, ...]] = (
-        Column("share", "share", 6),
-        Column("caller", "caller", 20, align_right=False, grow=1),
-        Column("location", "location", 14, rank=1, align_right=False, grow=1, clip_middle=True),
-        Column("path", "called from", 20, rank=2, align_right=False, grow=2),
+    COLUMNS: ClassVar[tuple[ColumnLayout, ...]] = (
+        ColumnLayout("share", "share", 6),
+        ColumnLayout("caller", "caller", 20, align_right=False, grow=1),
+        ColumnLayout(
+            "location", "location", 14, rank=1, align_right=False, grow=1, clip_middle=True
+        ),
+        ColumnLayout("path", "called from", 20, rank=2, align_right=False, grow=2),
     )
     sort_key = "share"
 
-    def __init__(self, viewer: RunViewer, frame: Frame, snapshot: Snapshot | None) -> None:
+    def __init__(self, viewer: RunViewer, frame: Frame, snapshot: FlameSnapshot | None) -> None:
         super().__init__(viewer.state)
         self._viewer = viewer
         self._frame = frame
         self.snapshot = snapshot
-        self.function = self.self_time = Function(0, 0, [], {})
+        self.function = self.self_time = FunctionWeights(0, 0, [], {})
         self.wait_seconds: dict[ThreadState, float] = {}
         """Seconds by thread state; empty if the function mostly runs on the CPU."""
         self.wait_sites: dict[WaitSite, int] = {}
@@ -197,7 +199,9 @@ class FunctionScreen(PaneScreen):
     DEFAULT_CSS = "FunctionScreen > SourceView { height: 1fr; }"
     viewer: RunViewer
 
-    def __init__(self, viewer: RunViewer, frame: Frame, snapshot: Snapshot | None = None) -> None:
+    def __init__(
+        self, viewer: RunViewer, frame: Frame, snapshot: FlameSnapshot | None = None
+    ) -> None:
         super().__init__(viewer)
         self.frame = frame
         self.pane = self.callers = Callers(viewer, frame, snapshot)

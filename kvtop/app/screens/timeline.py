@@ -48,7 +48,7 @@ class TimelineEntry(Struct, frozen=True):
     """Whether the arrow keys stop there: they skip log lines."""
 
 
-class Timeline(Pane):
+class TimelineSlider(Pane):
     """Lets the user move the time window, which ends at ``end``."""
 
     NAME = "Timeline"
@@ -191,12 +191,12 @@ class TimelineScreen(PaneScreen):
 
     SEARCH = "Search events and log lines"
     FOOTER_LABELS: ClassVar[dict[str, str]] = {"enter": "select", "t": "", "f": "", "s": ""}
-    DEFAULT_CSS = "TimelineScreen > Timeline { height: 1fr; }"
+    DEFAULT_CSS = "TimelineScreen > TimelineSlider { height: 1fr; }"
     viewer: RunViewer
 
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer)
-        self.pane = self.timeline = Timeline(viewer)
+        self.pane = self.timeline = TimelineSlider(viewer)
 
     @override
     def reopen(self) -> None:

@@ -20,7 +20,7 @@ from kvtop.state.run_state import default_label
 from kvtop.util.formatting import count, duration_text, percent_text, size_text, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell, widened
+from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, value_cell, widened
 from kvtop.widgets.viewer import RunViewer
 
 _WINDOW_SECONDS = 10.0  # as in the views that have a collector
@@ -87,17 +87,17 @@ class TraceTable(LiveTable[TraceLine]):
         self.set_subtitle(*parts, self.columns_spec.note)
 
     @override
-    def columns(self) -> Sequence[Column]:
+    def columns(self) -> Sequence[ColumnLayout]:
         columns = []
         for key in self.grouping:
             title, width, grow = TEXT_COLUMNS[key]
-            column = Column(key, title, width, rank=grow, align_right=False, descending=False)
+            column = ColumnLayout(key, title, width, rank=grow, align_right=False, descending=False)
             column = replace(column, grow=grow, clip_middle=grow > 0)
             if key in ("who", "device"):
                 column = widened(column, (item.texts[key] for item in self.items))
             columns.append(column)
         metrics = enumerate(self.columns_spec.metrics.items())
-        return *columns, *(Column(key, title, 7, rank=rank) for rank, (key, title) in metrics)
+        return *columns, *(ColumnLayout(key, title, 7, rank=rank) for rank, (key, title) in metrics)
 
     @override
     def identity(self, item: TraceLine) -> tuple[str, ...]:

@@ -19,7 +19,7 @@ from kvtop.analysis.source_locations import SourceLocator
 from kvtop.cli.headless.missing_samples import reason_for_no_samples
 from kvtop.cli.headless.model import (
     CounterTotal,
-    LoadSummary,
+    LoadTotals,
     PercentileRange,
     ProfileSummary,
     ReportedFunction,
@@ -88,11 +88,11 @@ def run_outcome(state: RunState, seconds: float, interrupted: bool) -> RunOutcom
     return RunOutcome(state.info, seconds, interrupted, _load(state), totals)
 
 
-def _load(state: RunState) -> LoadSummary | None:
+def _load(state: RunState) -> LoadTotals | None:
     clients, history = client_totals(state), state.throughput
     if clients is None or history.last is None or state.serves_requests:
         return None
-    return LoadSummary(
+    return LoadTotals(
         operations=clients.operations,
         errors=history.last.total_errors,
         seconds=clients.seconds,

@@ -76,7 +76,7 @@ class PercentileRange(Struct, frozen=True):
     worst: float | None
 
 
-class LoadSummary(Struct, frozen=True):
+class LoadTotals(Struct, frozen=True):
     """The stress clients over the whole run. The fields are keys of ``--json``."""
 
     operations: float
@@ -103,7 +103,7 @@ class RunOutcome(Struct, frozen=True):
     info: RunInfo
     seconds: float
     interrupted: bool
-    load: LoadSummary | None
+    load: LoadTotals | None
     totals: Sequence[CounterTotal]
     recording: SavedRecording | None = None
     recording_error: str = ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvtop.collectors.bpf.tracer import Reading, Settings
+from kvtop.collectors.bpf.tracer import TracerReading, TracerSettings
 from kvtop.collectors.requests.records import Exchange
 
 SECONDS_PER_HOOK_CALL = 0.3e-6
@@ -50,7 +50,7 @@ def min_traced_seconds(requests: Sequence[Exchange]) -> float:
     return MIN_TRACED_TIME_PER_LATENCY * latency
 
 
-def adjust_sampling(settings: Settings, reading: Reading, scale: float) -> None:
+def adjust_sampling(settings: TracerSettings, reading: TracerReading, scale: float) -> None:
     """Choose the settings for the next interval.
 
     ``scale`` converts the counts of ``reading`` to those that are expected per second from now on.

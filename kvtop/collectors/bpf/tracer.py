@@ -15,7 +15,7 @@ from kvtop.collectors.requests.protocols.base import DecodingBudget
 from kvtop.collectors.requests.protocols.connections import Connections
 from kvtop.collectors.requests.records import CERTAIN, NS, Exchange
 from kvtop.collectors.requests.responses import Responses
-from kvtop.collectors.requests.streams import RECORD_FRAMES, Sampling, Streams
+from kvtop.collectors.requests.streams import RECORD_FRAMES, Streams, StreamSampling
 from kvtop.collectors.scheduler.records import RECORD_COARSE_SLICE, RECORD_FINE_SLICE, split_listing
 from kvtop.linux.procfs import INITIAL_PID_NAMESPACE
 
@@ -38,7 +38,7 @@ _U32 = struct.Struct("=I")
 _ONLY_KEY = _U32.pack(0)
 
 
-class Settings(Struct):
+class TracerSettings(Struct):
     """How much the kernel reports. Durations are in seconds."""
 
     keep_requests: float = 0.0
@@ -68,7 +68,7 @@ class ThreadRecords(Struct):
     life_events: list[bytes] = field(default_factory=list)
 
 
-class Reading(Struct):
+class TracerReading(Struct):
     """The exchanges, the fine slices and the counts since the previous reading."""
 
     exchanges: list[Exchange] = field(default_factory=list)
@@ -96,7 +96,7 @@ class Tracer:
 
         Without ``requests`` it loads faster, but can trace only threads.
         """
-        self.settings = Settings()
+        self.settings = TracerSettings()
         self.measures_requests = False
         self.since = _NEVER
         """When the measuring of requests last resumed."""
@@ -109,7 +109,7 @@ class Tracer:
         self._frames_budget = DecodingBudget()
         self._streams = Streams(self._frames_budget)
         self._templates = PathTemplates()
-        self._reading = Reading()
+        self._reading = TracerReading()
         self._thread_records = ThreadRecords()
         namespace = Path("/proc/self/ns/pid").stat().st_ino
         self._pid_namespace = 0 if namespace == INITIAL_PID_NAMESPACE else namespace
@@ -178,7 +178,7 @@ class Tracer:
         self._frames.clear()
         self._streams = Streams(self._frames_budget)
         self._responses = Responses()
-        self._count(Reading())
+        self._count(TracerReading())
         self.since = time.monotonic()
         self._threads_since = min(self._threads_since, self.since)
         self.apply_settings()
@@ -207,7 +207,7 @@ class Tracer:
                 self._thread_records.listed.append((name, data))
         self._consume_ring()
 
-    def read(self, is_last: bool = False) -> Reading:
+    def read(self, is_last: bool = False) -> TracerReading:
         """Poll, and return what concerns requests and pacing.
 
         With ``is_last``, responses that might still grow are taken to be over.
@@ -217,7 +217,7 @@ class Tracer:
             self._object.run(EXCHANGE_LISTING)
         now = time.monotonic()
         self._poll()
-        reading, self._reading = self._reading, Reading()
+        reading, self._reading = self._reading, TracerReading()
         raw, self._exchanges = self._exchanges, []
         self._connections.budget.renew(_MAX_CPU_SECONDS_TO_LABEL)
         exchanges = records.decode_exchanges(raw, now, MAX_EXCHANGES_PER_READING, self._connections)
@@ -230,10 +230,12 @@ class Tracer:
         del reading.slices[:-MAX_SLICES_PER_READING]
         return reading
 
-    def _decode_streams(self, reading: Reading, now: float) -> list[Exchange]:
+    def _decode_streams(self, reading: TracerReading, now: float) -> list[Exchange]:
         """Return the exchanges of HTTP/2, and add them to the counts of a reading."""
         frames, self._frames, settings = self._frames, [], self.settings
-        sampling = Sampling(settings.keep_requests, settings.keep_others, settings.sampled_share)
+        sampling = StreamSampling(
+            settings.keep_requests, settings.keep_others, settings.sampled_share
+        )
         self._frames_budget.renew(_MAX_CPU_SECONDS_FOR_FRAMES)
         started = time.thread_time()
         streams = self._streams.decode(frames, now, sampling)
@@ -263,7 +265,7 @@ class Tracer:
             else:
                 self._thread_records.life_events.append(data)
 
-    def _count(self, reading: Reading) -> None:
+    def _count(self, reading: TracerReading) -> None:
         """Add the increase of the kernel's counters to a reading."""
         counters = list(_COUNTERS.iter_unpack(self._counters.get(_ONLY_KEY) or b""))
         before = self._previous_counters or [(0, 0, 0, 0)] * len(counters)

@@ -34,7 +34,7 @@ from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.rewriter import Rewriter, chain_filters
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.short_run import FAST_EVENT, FAST_EVENT_NAMES, MAX_SECONDS, ShortRun
-from kvtop.collectors.perf.short_threads import Coverage, ProcessTreeFilter
+from kvtop.collectors.perf.short_threads import ProcessTreeFilter, SampleCoverage
 from kvtop.collectors.perf.stream import ENDED, Stream
 from kvtop.collectors.perf.stream_stats import StreamStats
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
@@ -154,7 +154,7 @@ class PerfRecord(StatusReporter):
         self._may_sample_all_cpus = may_sample_machine() and has_unlimited_mlock()
         self._all_cpus = all_cpus and self._may_sample_all_cpus and not is_large_machine()
         """Whether perf samples CPUs instead of threads, so that it sees short-lived ones."""
-        self._coverage = Coverage()
+        self._coverage = SampleCoverage()
         self._quality_window_start = 0.0, 0, 0
         """The start of the quality window: its time, and the total and truncated samples then."""
         self._missing_callers_before = 0
@@ -295,7 +295,7 @@ class PerfRecord(StatusReporter):
     async def _stream_once(self, pids: tuple[int, ...], emit: Emit) -> PerfFailure | None:
         """Run perf until it exits, and return why it did. Return None if a restart is needed."""
         delay = max(0.0, self._delay_until - time.monotonic())
-        all_cpus, self._coverage = self._all_cpus and self._samples_cpu_time, Coverage()
+        all_cpus, self._coverage = self._all_cpus and self._samples_cpu_time, SampleCoverage()
         # All CPUs of a large machine would produce too many stack copies for DWARF.
         unwound = (EVERY_PID, *pids) if all_cpus and is_large_machine() else pids
         before, call_graph = self.call_graph, self._unwinding.begin(unwound)

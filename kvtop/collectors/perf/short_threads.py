@@ -20,7 +20,7 @@ _MIN_CPU_SECONDS = 0.3
 _MIN_SAMPLED_SHARE = 0.75
 
 
-class Coverage:
+class SampleCoverage:
     """Compares the CPU time that the samples represent with the CPU time actually used."""
 
     def __init__(self) -> None:

@@ -8,7 +8,7 @@ from functools import lru_cache
 
 from msgspec import Struct, field
 
-from kvtop.collectors.proc.unwinder import NativeUnwinder, StackCopy
+from kvtop.collectors.proc.unwinder import NativeUnwinder, StackMemory
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.local_memory import LocalMemory
 from kvtop.linux.procfs import Memory, proc_bytes
@@ -86,7 +86,7 @@ def _read(
     """
     place = call.name, call.stack_pointer, call.program_counter
     size, callchain = process.places.get(place, (_FIRST_COPY_BYTES, None))
-    stack = StackCopy(memory, call.stack_pointer, size)
+    stack = StackMemory(memory, call.stack_pointer, size)
     if callchain is not None and call.name in _CALLS_WITH_ONE_KERNEL_STACK:
         kernel_functions = callchain.kernel_functions
     else:

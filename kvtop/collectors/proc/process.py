@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from kvtop.collectors.proc.network import NetworkMonitor
 from kvtop.collectors.proc.postgres import LockHolder, query_of, transaction_holder
 from kvtop.collectors.proc.sockets import MAX_PROGRAM_NAME_LENGTH, Sockets
-from kvtop.collectors.proc.thread_state import Wait
+from kvtop.collectors.proc.thread_state import PolledWait
 from kvtop.collectors.thread_names import ThreadNames, safe_name
 from kvtop.events import (
     ChildActivity,
@@ -113,7 +113,7 @@ class ProcessMonitor:
         """Record how many threads a poll has found."""
         self._thread_counts.append(count)
 
-    def record_wait(self, tid: int, wait: Wait) -> None:
+    def record_wait(self, tid: int, wait: PolledWait) -> None:
         """Record what a poll has found a thread doing."""
         self._states.add(wait.state)
         self._polled_tids.add(tid)

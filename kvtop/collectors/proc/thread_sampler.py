@@ -17,7 +17,7 @@ from operator import attrgetter
 from msgspec import Struct, field
 
 from kvtop.collectors.proc.blocked_stacks import BlockedStacks, Callchain
-from kvtop.collectors.proc.thread_state import RUNNING, Wait, WaitClassifier
+from kvtop.collectors.proc.thread_state import RUNNING, PolledWait, WaitClassifier
 from kvtop.collectors.thread_names import ThreadNames, read_command
 from kvtop.events import LifeEvent, ThreadExit, ThreadRename, ThreadStart
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
@@ -58,7 +58,7 @@ class StateSample(Struct):
     tid: int
     start: float
     end: float
-    wait: Wait
+    wait: PolledWait
     name: str = ""
     callchain: Callchain | None = None
 
@@ -70,7 +70,7 @@ class _Thread(Struct):
     name: str
     counters: bytes = b""
     """Its schedstat, just before ``wait`` was read."""
-    wait: Wait | None = None
+    wait: PolledWait | None = None
     callchain: Callchain | None = None
     wait_read_at: float = 0.0
     due_at: float = 0.0
@@ -170,7 +170,7 @@ class ThreadSampler:
                 self._sample_thread(thread, interval)
         return time.thread_time() - cpu_before
 
-    def latest_waits(self) -> list[tuple[int, int, Wait]]:
+    def latest_waits(self) -> list[tuple[int, int, PolledWait]]:
         """Return the PID, the TID and the most recent sample of each thread."""
         threads = self._threads.values()
         return [(thread.pid, thread.tid, thread.wait) for thread in threads if thread.wait]

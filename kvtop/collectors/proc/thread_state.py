@@ -71,7 +71,7 @@ _KERNEL_LOCK_FUNCTIONS = re.compile(rb"rwsem|mutex|m(un)?map|mprotect|madvise|do
 """Matches the kernel functions in which a thread waits for a lock, such as the mmap lock."""
 
 
-class Wait(Struct, frozen=True):
+class PolledWait(Struct, frozen=True):
     """What one look at a thread has shown."""
 
     state: KernelState
@@ -88,12 +88,12 @@ class Wait(Struct, frozen=True):
         )
 
 
-RUNNING = Wait(KernelState.RUNNING)
+RUNNING = PolledWait(KernelState.RUNNING)
 """On a CPU, or waiting for one. The kernel's counters tell how much of each."""
 
 
 class _File(Struct, frozen=True):
-    """The file that a call waits for. The other fields are those of `Wait`."""
+    """The file that a call waits for. The other fields are those of `PolledWait`."""
 
     kind: FileKind = FileKind.NONE
     waits_on: WaitObject | None = None
@@ -110,7 +110,7 @@ class WaitClassifier:
         self._is_postgres_by_pid: dict[int, bool] = {}
         self._caches_expire_at = 0.0
 
-    def classify(self, pid: int, tid: int, call: BlockedCall) -> Wait:
+    def classify(self, pid: int, tid: int, call: BlockedCall) -> PolledWait:
         """Classify a call that has just been read: its files may be closed soon."""
         if (now := time.monotonic()) > self._caches_expire_at:
             self._ports_by_pid.clear()
@@ -123,11 +123,11 @@ class WaitClassifier:
             sleep = Sleep.IO if is_disk else Sleep.INTERRUPTIBLE
         state = classify(call.name, call.arguments, file.kind, sleep)
         if state is KernelState.EVENTS and self._waits_for_transaction(pid):
-            return Wait(KernelState.TRANSACTION)
+            return PolledWait(KernelState.TRANSACTION)
         if state is KernelState.STOPPED:
-            return Wait(state)
+            return PolledWait(state)
         waits_on = file.waits_on or _object_in_arguments(pid, tid, call)
-        return Wait(state, waits_on, file.socket, file.is_certain)
+        return PolledWait(state, waits_on, file.socket, file.is_certain)
 
     def _awaited_file(self, pid: int, tid: int, call: BlockedCall) -> _File:
         if call.name in _CALLS_ON_A_FILE:
@@ -177,10 +177,10 @@ class WaitClassifier:
         return self._is_postgres_by_pid[pid] and process_title(pid).rstrip().endswith(b" waiting")
 
 
-def futex_wait(call: BlockedCall) -> Wait:
+def futex_wait(call: BlockedCall) -> PolledWait:
     """Classify a futex(2) call whose sleep is known to be interruptible. That takes no lookup."""
     state = classify(call.name, call.arguments, FileKind.NONE, Sleep.INTERRUPTIBLE)
-    return Wait(state, OnFutex(call.arguments[0] & MAX_USER_ADDRESS))
+    return PolledWait(state, OnFutex(call.arguments[0] & MAX_USER_ADDRESS))
 
 
 def _object_in_arguments(pid: int, tid: int, call: BlockedCall) -> WaitObject | None:

@@ -13,7 +13,7 @@ from kvtop.collectors.perf.callchains import CallchainNames
 from kvtop.collectors.proc.handover import Handover
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.thread_sampler import StateSample, ThreadSampler
-from kvtop.collectors.proc.thread_state import Wait, WaitClassifier
+from kvtop.collectors.proc.thread_state import PolledWait, WaitClassifier
 from kvtop.collectors.runtimes.pacing import JITTER
 from kvtop.events import (
     BLOCKED,
@@ -105,7 +105,7 @@ class ThreadMonitor:
         """How many threads are not sampled, because there are too many."""
         return self._sampler.skipped_threads
 
-    def latest_waits(self) -> list[tuple[int, int, Wait]]:
+    def latest_waits(self) -> list[tuple[int, int, PolledWait]]:
         """Return the PID, the TID and the most recent sample of each thread."""
         return self._sampler.latest_waits()
 

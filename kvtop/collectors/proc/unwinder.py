@@ -55,7 +55,7 @@ _RULE_BY_EPILOGUE = {
 """CPython's perf trampolines have no tables in memory, but return right after their one call."""
 
 
-class StackCopy:
+class StackMemory:
     """The memory from a stack pointer upward. More is read when it is needed."""
 
     def __init__(self, memory: Memory, start: int, size: int) -> None:
@@ -114,7 +114,7 @@ class NativeUnwinder:
         return self._code_at(address) is not None
 
     def unwind(
-        self, stack: StackCopy, program_counter: int, cpu_deadline: float
+        self, stack: StackMemory, program_counter: int, cpu_deadline: float
     ) -> tuple[int, ...]:
         """Return an address within each call instruction, the innermost first.
 
@@ -137,7 +137,7 @@ class NativeUnwinder:
         index = bisect_right(self._starts, address) - 1
         return self._code[index] if index >= 0 and address < self._code[index].end else None
 
-    def _read_rule(self, stack: StackCopy, address: int, cpu_deadline: float) -> bool:
+    def _read_rule(self, stack: StackMemory, address: int, cpu_deadline: float) -> bool:
         """Cache the rule for an address. Return False if there is no code."""
         code, memory, rule = self._code_at(address), stack.memory, None
         if code is None:
@@ -159,7 +159,7 @@ class NativeUnwinder:
         return True
 
     def _caller(
-        self, stack: StackCopy, rule: FrameRule | None, registers: _Registers
+        self, stack: StackMemory, rule: FrameRule | None, registers: _Registers
     ) -> _Registers | None:
         program_counter, stack_pointer, frame_pointer, is_exact = registers
         if rule is None or rule.return_address_at is None:
@@ -183,7 +183,7 @@ class NativeUnwinder:
         return _Registers(stack.word(cfa + rule.return_address_at), cfa, frame_pointer)
 
     def _caller_by_frame_pointer(
-        self, stack: StackCopy, registers: _Registers
+        self, stack: StackMemory, registers: _Registers
     ) -> _Registers | None:
         program_counter, stack_pointer, frame_pointer, _ = registers
         if frame_pointer is None:
@@ -201,7 +201,7 @@ class NativeUnwinder:
         above = frame_pointer + 2 * _WORD
         return _Registers(return_address, above, stack.word(frame_pointer), _IS_X86)
 
-    def _find_frame(self, stack: StackCopy, lowest: int, is_chained: bool) -> int:
+    def _find_frame(self, stack: StackMemory, lowest: int, is_chained: bool) -> int:
         """Return the address of the next saved frame pointer and return address, or 0.
 
         With ``is_chained``, the caller must have a frame pointer too.
@@ -213,7 +213,7 @@ class NativeUnwinder:
                 return address
         return 0
 
-    def _follows_call(self, stack: StackCopy, address: int) -> bool:
+    def _follows_call(self, stack: StackMemory, address: int) -> bool:
         if not self.is_code(address):
             return False
         return _CALL.search(stack.memory.at(address - _MAX_CALL_BYTES, _MAX_CALL_BYTES)) is not None

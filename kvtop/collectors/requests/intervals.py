@@ -11,7 +11,7 @@ from itertools import filterfalse, zip_longest
 from msgspec import Struct
 
 from kvtop.collectors.bpf.pacing import is_front_request
-from kvtop.collectors.bpf.tracer import Reading
+from kvtop.collectors.bpf.tracer import TracerReading
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.excerpts import Excerpt
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
@@ -76,7 +76,7 @@ class IntervalAnalyzer:
         self._multiplexing = MultiplexingDetector()
         self._long_polls = LongPollDetector(self._index, self._recent)
 
-    def analyze(self, reading: Reading, period: Period) -> IntervalResult:
+    def analyze(self, reading: TracerReading, period: Period) -> IntervalResult:
         """Count the requests that were answered in a period or are still open, and pick a few."""
         front = [exchange for exchange in reading.exchanges if is_front_request(exchange)]
         others = [exchange for exchange in reading.exchanges if not is_front_request(exchange)]

@@ -10,8 +10,8 @@ import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvtop.collectors.requests.protocols.base import CONTROL, Message, RequestLabel
-from kvtop.collectors.requests.protocols.connections import Connections, Listener, Turn
+from kvtop.collectors.requests.protocols.base import CONTROL, Payload, RequestLabel
+from kvtop.collectors.requests.protocols.connections import Connections, ServerEnd, Turn
 from kvtop.collectors.scheduler.waits import format_address
 from kvtop.events import PORT_PREFIX, UNIX_SOCKET
 
@@ -227,17 +227,17 @@ def _turn(raw: RawExchange, data: bytes) -> Turn:
     request_head = data[EXCHANGE.size + RESPONSE_HEAD_CAPACITY :][: raw.request_head_bytes]
     response = before_pause = listener = None
     if raw.response_parts:
-        response = Message(response_head, raw.response_bytes, raw.response_tail)
+        response = Payload(response_head, raw.response_bytes, raw.response_tail)
     if raw.paused:
-        before_pause = Message(response_head[: raw.paused_bytes], raw.paused_bytes, raw.paused_tail)
+        before_pause = Payload(response_head[: raw.paused_bytes], raw.paused_bytes, raw.paused_tail)
     if raw.type != RECORD_CALL:
-        listener = Listener(raw.port, raw.pid if raw.family == socket.AF_UNIX else 0)
+        listener = ServerEnd(raw.port, raw.pid if raw.family == socket.AF_UNIX else 0)
     return Turn(
         raw.inode,
         raw.id,
         raw.preceding,
         listener,
-        Message(request_head, raw.request_bytes, raw.request_tail),
+        Payload(request_head, raw.request_bytes, raw.request_tail),
         response,
         before_pause,
         has_unread_data=bool(raw.flags & UNREAD),

@@ -17,7 +17,7 @@ from msgspec import Struct, field
 
 from kvtop.collectors.requests.protocols import http2
 from kvtop.collectors.requests.protocols.base import CONTROL, DecodingBudget, Outcome, RequestLabel
-from kvtop.collectors.requests.protocols.http2 import Frame, GapError, Http2Reader
+from kvtop.collectors.requests.protocols.http2 import GapError, Http2Frame, Http2Reader
 from kvtop.collectors.requests.records import (
     CERTAIN,
     NS,
@@ -75,8 +75,8 @@ class RawFrames(NamedTuple):
     address: bytes = b""
 
 
-class Sampling(Struct, frozen=True):
-    """Which streams are passed on. `kvtop.collectors.bpf.tracer.Settings` explains the fields."""
+class StreamSampling(Struct, frozen=True):
+    """Which streams are passed on. The BPF tracer's `TracerSettings` explains the fields."""
 
     keep_requests: float = 0.0
     keep_others: float = 0.0
@@ -204,7 +204,7 @@ class _Connection:
             streams = self.open.values()
             yield from (each for each in streams if each.is_request_complete and not each.responded)
 
-    def _on_client_frame(self, frame: Frame, raw: RawFrames, time: float) -> None:
+    def _on_client_frame(self, frame: Http2Frame, raw: RawFrames, time: float) -> None:
         if frame.type == http2.HEADERS and frame.stream > self._last_number:
             self._begin_request(frame, raw, time)
         stream = self.open.get(frame.stream)
@@ -227,7 +227,7 @@ class _Connection:
             if stream.is_over:
                 self._end(frame.stream)
 
-    def _begin_request(self, frame: Frame, raw: RawFrames, time: float) -> None:
+    def _begin_request(self, frame: Http2Frame, raw: RawFrames, time: float) -> None:
         if not http2.is_request(frame.fields) or self._is_going_away:
             return
         self._last_number = frame.stream
@@ -246,7 +246,7 @@ class _Connection:
         else:
             stream.read = raw.time * NS
 
-    def _on_server_frame(self, frame: Frame, raw: RawFrames, time: float) -> None:
+    def _on_server_frame(self, frame: Http2Frame, raw: RawFrames, time: float) -> None:
         self._is_going_away |= frame.type == http2.GOAWAY
         if frame.type not in (http2.HEADERS, http2.DATA, http2.RST_STREAM):
             return
@@ -262,7 +262,9 @@ class _Connection:
         if frame.type == http2.DATA:
             self._last_data = time
 
-    def _extend_response(self, stream: _Stream, frame: Frame, raw: RawFrames, time: float) -> None:
+    def _extend_response(
+        self, stream: _Stream, frame: Http2Frame, raw: RawFrames, time: float
+    ) -> None:
         if frame.type == http2.RST_STREAM:
             stream.outcome = http2.reset_outcome(frame)
         elif frame.type == http2.HEADERS:
@@ -288,7 +290,9 @@ class _Connection:
             or stream.outcome.ends_at_first_byte
         )
 
-    def _wait_for_client(self, stream: _Stream, frame: Frame, raw: RawFrames, time: float) -> float:
+    def _wait_for_client(
+        self, stream: _Stream, frame: Http2Frame, raw: RawFrames, time: float
+    ) -> float:
         """Return the client's seconds between the previous frame of a response and this one."""
         held_until = stream.ended
         if frame.type == http2.DATA:
@@ -320,7 +324,7 @@ class _Connection:
         self._over.append(self.open.pop(number))
 
 
-def _read_response_fields(stream: _Stream, frame: Frame) -> None:
+def _read_response_fields(stream: _Stream, frame: Http2Frame) -> None:
     fields = frame.fields
     if stream.is_grpc is None:
         # Hardly anything else has trailers.
@@ -341,7 +345,9 @@ class Streams:
         self._connections: dict[bytes, _Connection] = {}
         """The least recently used first."""
 
-    def decode(self, records: Sequence[bytes], now: float, sampling: Sampling) -> StreamReading:
+    def decode(
+        self, records: Sequence[bytes], now: float, sampling: StreamSampling
+    ) -> StreamReading:
         """Decode all records of a reading. A connection that has none is gone.
 
         The connections with the least data come first, so that a flood spends only its own budget.
@@ -368,7 +374,7 @@ class Streams:
         return reading
 
     def _decode_connection(
-        self, key: bytes, records: Sequence[bytes], reading: StreamReading, sampling: Sampling
+        self, key: bytes, records: Sequence[bytes], reading: StreamReading, sampling: StreamSampling
     ) -> RawFrames | None:
         """Return the record that lists the connection as open, if there is one."""
         connection, listing = self._connections.get(key), None
@@ -440,7 +446,7 @@ def _draw(number: int) -> float:
 
 
 def _exchange(
-    connection: _Connection, stream: _Stream, sampling: Sampling, now: float = 0.0
+    connection: _Connection, stream: _Stream, sampling: StreamSampling, now: float = 0.0
 ) -> Exchange | None:
     """Return a stream that has ended, or that is unanswered ``now``, unless sampling drops it.
 

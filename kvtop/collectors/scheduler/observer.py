@@ -9,12 +9,12 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from kvtop.collectors.bpf.tracer import Settings, ThreadRecords
+from kvtop.collectors.bpf.tracer import ThreadRecords, TracerSettings
 from kvtop.collectors.scheduler.budget import Allowance, fit
 from kvtop.collectors.scheduler.records import (
     NO_PROGRESS,
     RECORD_EXIT,
-    Progress,
+    DecodedPart,
     decode_life_events,
     decode_slice,
     slice_range,
@@ -52,7 +52,7 @@ class ThreadObserver:
         self._life_events = Allowance(LIFE_EVENTS_PER_SECOND, BURST_OF_LIFE_EVENTS)
         self._exited: list[int] = []
         self._names: dict[int, str] = {}
-        self._progress: dict[int, Progress] = {}
+        self._progress: dict[int, DecodedPart] = {}
 
     def reduce_overhead(self) -> None:
         """Report less from now on."""
@@ -75,7 +75,7 @@ class ThreadObserver:
         self._life_events.refill(seconds)
         return ThreadObservations(now, tuple(intervals), life_events)
 
-    def adjust(self, settings: Settings) -> None:
+    def adjust(self, settings: TracerSettings) -> None:
         """Choose how much the kernel reports until the next reading."""
         threads = max(1, len(self._names))
         settings.life_events = self._life_events.left

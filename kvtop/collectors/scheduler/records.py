@@ -39,7 +39,7 @@ _MAX_SHARE_OF_CLOCK_ERROR = 0.01
 """A smaller difference between the time on a CPU and the CPU time is not reported as a delay."""
 
 
-class Progress(Struct, frozen=True):
+class DecodedPart(Struct, frozen=True):
     """How much of a slice has been decoded. Times are in microseconds."""
 
     began: int = 0
@@ -48,7 +48,7 @@ class Progress(Struct, frozen=True):
     timeslices: int = 0
 
 
-NO_PROGRESS = Progress()
+NO_PROGRESS = DecodedPart()
 
 
 def slice_range(data: bytes) -> tuple[int, int, float, float]:
@@ -80,8 +80,8 @@ def split_listing(listing: bytes) -> Iterator[tuple[str, bytes]]:
 
 
 def decode_slice(
-    data: bytes, before: Progress = NO_PROGRESS
-) -> tuple[list[ThreadInterval], Progress]:
+    data: bytes, before: DecodedPart = NO_PROGRESS
+) -> tuple[list[ThreadInterval], DecodedPart]:
     """Return the intervals of a slice, except for the part that has been decoded ``before``.
 
     They add up to its length even if the kernel was changing the slice while it was listed.
@@ -92,7 +92,7 @@ def decode_slice(
     if before.began == began:
         sums = b""
     else:
-        before = Progress(began, max(began, before.until))
+        before = DecodedPart(began, max(began, before.until))
     start = before.until
     ended = max(start, ended)
     slept = min(max(start, slept), ended)
@@ -123,7 +123,7 @@ def decode_slice(
     builder.add(ran, slept, later_delays, (KernelState.RUNNABLE, None, 0))
     builder.add(ran, slept, running, (KernelState.RUNNING, None, 0))
     builder.add(slept, ended, ended - slept, decode_wait(wait))
-    return builder.intervals, Progress(began, ended, before.cpu + running, timeslices)
+    return builder.intervals, DecodedPart(began, ended, before.cpu + running, timeslices)
 
 
 class _IntervalBuilder:

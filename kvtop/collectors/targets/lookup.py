@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, user_name
-from kvtop.collectors.targets.rules import Selection
+from kvtop.collectors.targets.rules import ProcessSelection
 from kvtop.collectors.targets.services import ServiceFinder, selection_of
 from kvtop.events import Service
 from kvtop.linux.listeners import ListeningSocket, listening_sockets
@@ -49,14 +49,14 @@ class _Port(Struct, frozen=True):
         return listening.port == self.number and (is_any or listening.address in self.addresses)
 
 
-def find_services(words: Sequence[str], owners: FirstOwners) -> Selection:
+def find_services(words: Sequence[str], owners: FirstOwners) -> ProcessSelection:
     """Return what attaches to the service of each name or port. Raises AttachError."""
     if not words:
-        return Selection()
+        return ProcessSelection()
     finder = ServiceFinder()
     services = [service for service in finder.scan() if service.pid != os.getpid()]
     found = [_select(word, finder, services, owners) for word in words]
-    return Selection(
+    return ProcessSelection(
         tuple(pid for each in found for pid in each.pids),
         sockets=frozenset(listening for each in found for listening in each.sockets),
     )
@@ -82,7 +82,7 @@ def pid_list(service: Service) -> str:
 
 def _select(
     word: str, finder: ServiceFinder, services: Sequence[Service], owners: FirstOwners
-) -> Selection:
+) -> ProcessSelection:
     shown = safe_text(word, _MAX_WORD_LENGTH)
     if address := _PORT.fullmatch(word):
         port = _Port(int(address["port"]), _local_addresses(address["host"]))
@@ -109,12 +109,14 @@ def _select(
     return _select_by_port(port, finder, service) if address else selection_of(service)
 
 
-def _select_by_port(port: _Port, finder: ServiceFinder, service: Service) -> Selection:
+def _select_by_port(port: _Port, finder: ServiceFinder, service: Service) -> ProcessSelection:
     """Leave out a user who does not listen there: root's master also holds other pools' ports."""
     held = [(pid, s) for pid in service.pids for s in finder.sockets_of(pid) if port.accepts(s)]
     users = {ROOT, *(user_of(pid) for pid, _ in held)}
     pids = tuple(pid for pid in selection_of(service).pids if user_of(pid) in users)
-    return Selection(pids or (held[0][0],), sockets=frozenset(listening for _, listening in held))
+    return ProcessSelection(
+        pids or (held[0][0],), sockets=frozenset(listening for _, listening in held)
+    )
 
 
 def _called(name: str, finder: ServiceFinder, services: Iterable[Service]) -> Iterator[Service]:

@@ -52,7 +52,7 @@ _PODMAN = (
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class ProcessSelection:
     """The user's choice of processes. A process is selected if it matches any of the fields."""
 
     pids: tuple[int, ...] = ()
@@ -84,7 +84,7 @@ class SelectedProcesses(Struct, frozen=True):
     warning: str = ""
 
 
-def find(selection: Selection) -> SelectedProcesses:
+def find(selection: ProcessSelection) -> SelectedProcesses:
     """Return the processes that match now. Raises AttachError if none does or none is permitted."""
     pids_in_order = dict.fromkeys(selection.pids)
     notes: list[str] = []
@@ -110,7 +110,7 @@ def _other_users_message(rule: str, pids: Sequence[int]) -> str:
     return f"the {len(pids):,} processes of {rule} belong to other users: {permission_hint()}"
 
 
-def _matches(selection: Selection) -> Iterator[tuple[str, list[int]]]:
+def _matches(selection: ProcessSelection) -> Iterator[tuple[str, list[int]]]:
     """Yield a description of each rule with its processes. Raises AttachError if it has none."""
     if selection.name:
         yield f"/{safe_text(selection.name, 60)}/", _by_name(selection.name, selection.first_owners)

@@ -27,7 +27,7 @@ from msgspec import Struct
 
 from kvtop.collectors.targets.attach import user_name
 from kvtop.collectors.targets.invocation import Invocation, parse_invocation
-from kvtop.collectors.targets.rules import Selection, cgroups_of, container_names
+from kvtop.collectors.targets.rules import ProcessSelection, cgroups_of, container_names
 from kvtop.events import Service
 from kvtop.linux.command_lines import read_command_lines
 from kvtop.linux.listeners import MAX_LISTENERS, ListeningSocket, listening_sockets
@@ -241,7 +241,7 @@ class ServiceFinder:
         )
 
 
-def selection_of(service: Service) -> Selection:
+def selection_of(service: Service) -> ProcessSelection:
     """Return the selection that attaches to a whole service, including its future workers.
 
     A selected process brings its descendants, so only those without a parent in the service count.
@@ -249,7 +249,7 @@ def selection_of(service: Service) -> Selection:
     members = set(service.pids)
     others = (read_stat(pid) for pid in service.pids[1:])
     orphans = (stat.pid for stat in others if stat is not None and stat.parent not in members)
-    return Selection((service.pid, *orphans))
+    return ProcessSelection((service.pid, *orphans))
 
 
 def as_it_is_now(service: Service) -> Service | None:

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from kvtop.collectors.proc.process_table import ProcessTable
 from kvtop.collectors.targets.attach import AttachError, comm_of, target_of
-from kvtop.collectors.targets.rules import Selection, find
+from kvtop.collectors.targets.rules import ProcessSelection, find
 from kvtop.events import (
     TARGETS,
     Emit,
@@ -87,7 +87,7 @@ class TargetWatch:
     def __init__(
         self,
         targets: Iterable[Target],
-        selection: Selection,
+        selection: ProcessSelection,
         attach_more: Callable[[tuple[int, ...]], None],
         strangers: Container[int] = (),
     ) -> None:

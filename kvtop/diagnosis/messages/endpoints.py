@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.requests.slow_route import Latency, SlowRoute, Statistic
+from kvtop.analysis.requests.slow_route import RouteLatency, SlowRoute, Statistic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, Row
 from kvtop.diagnosis.messages.base import Message, first_that_fits
@@ -96,7 +96,7 @@ def short_route(route: str) -> str:
     return route[: _MAX_ROUTE_IN_HEADLINE - 1] + "…"
 
 
-def _subject(route: str, latency: Latency, others: str = "Requests") -> str:
+def _subject(route: str, latency: RouteLatency, others: str = "Requests") -> str:
     duration = duration_text(latency.seconds)
     if latency.statistic is Statistic.UNANSWERED:
         return f"{route or others} unanswered for {duration}"

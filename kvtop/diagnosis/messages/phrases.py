@@ -7,7 +7,7 @@ from itertools import dropwhile
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import HotPath
-from kvtop.diagnosis.context import Blocker, Calls, Context, Relation, Wait, Waiter
+from kvtop.diagnosis.context import Blocker, Context, LibraryCalls, Relation, Wait, Waiter
 from kvtop.diagnosis.units import percent
 from kvtop.events import ThreadState
 from kvtop.profile.code_origin import MAX_NAME_LENGTH, CodeOrigin, code_origin, is_anonymous
@@ -201,7 +201,7 @@ def _short_name(symbol: str) -> str:
     return shorten(strip_arguments(symbol), MAX_NAME_LENGTH)
 
 
-def _call_path(calls: Calls) -> str:
+def _call_path(calls: LibraryCalls) -> str:
     entry_points = " and ".join(calls.entry_points)
     return f"{calls.innermost} via {entry_points}" if calls.innermost else entry_points
 

@@ -176,7 +176,7 @@ SUMMARIES: tuple[type[summary.Summary], ...] = (
     machine.MachineLoad,
     summary.EventHotspot,
     summary.CommandTime,
-    summary.Serving,
+    summary.ServesRequests,
     summary.RequestsUnknown,
     summary.Sleeping,
     summary.BriefChildren,

@@ -21,7 +21,7 @@ from kvtop.diagnosis.units import Unit, percent
 from kvtop.diagnosis.unnamed_code import busiest_own_threads, identify_unnamed_code
 from kvtop.events import ThreadState
 from kvtop.profile.frames import Frame
-from kvtop.profile.interpreters import Interpreter
+from kvtop.profile.interpreters import KnownInterpreter
 from kvtop.symbols.runtimes import JitRuntime
 
 
@@ -85,7 +85,7 @@ class InterpretedCode(BottleneckRule, frozen=True):
     kind = Kind.CPU
     has_own_headline = False
 
-    interpreter: Interpreter
+    interpreter: KnownInterpreter
     work: NativeWork | None
     """The interpreter's activity, if its own functions reveal it."""
 

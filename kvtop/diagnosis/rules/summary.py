@@ -48,7 +48,7 @@ class CommandTime(Summary, frozen=True):
         return Message(run_headline(self.account), _cores_sentence(self.account))
 
 
-class Serving(Summary, frozen=True):
+class ServesRequests(Summary, frozen=True):
     """A server's requests were measured, and are not slow."""
 
     id = "serving"

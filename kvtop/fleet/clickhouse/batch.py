@@ -64,7 +64,7 @@ def utc_day(unix_time: float) -> date:
     return datetime.fromtimestamp(unix_time, UTC).date()
 
 
-class Batch(Struct):
+class RowBatch(Struct):
     """Rows without the columns in `common_columns`. It includes all stacks that it refers to."""
 
     service: str
@@ -81,7 +81,7 @@ class Batch(Struct):
     incidents: list[Row] = field(default_factory=list)
 
     @classmethod
-    def empty(cls, destination: Destination, host: str, unix_time: float) -> Batch:
+    def empty(cls, destination: Destination, host: str, unix_time: float) -> RowBatch:
         """Return a batch with the destination's labels, whose host overrides ``host``."""
         host = destination.host or safe_text(host)
         labels, days = list(destination.labels), destination.retention_days
@@ -122,7 +122,7 @@ class Batch(Struct):
         return gzip.compress(json.dumps(values).encode(), compresslevel=3)
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Batch:
+    def from_bytes(cls, data: bytes) -> RowBatch:
         """Invert `to_bytes`. Raises ValueError if the data is damaged."""
         chunks = gunzip(io.BytesIO(data).read, max_ratio=inf, max_bytes=_MAX_UNPACKED_BYTES)
         text = b"".join(chunk.data for chunk in chunks)

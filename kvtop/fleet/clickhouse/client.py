@@ -92,14 +92,14 @@ def _error_message(body: bytes) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Credentials:
+class Login:
     """A ClickHouse user and the password."""
 
     user: str = "default"
     password: bytes = field(default=b"", repr=False)
 
     @classmethod
-    def from_environment(cls, environ: Mapping[str, str] = os.environ) -> Credentials:
+    def from_environment(cls, environ: Mapping[str, str] = os.environ) -> Login:
         """Read the variables, and the file that one of them may name. Raises StoreError."""
         user = environ.get(USER_VARIABLE) or "default"
         path = environ.get(PASSWORD_FILE_VARIABLE)
@@ -128,11 +128,11 @@ class Credentials:
         return data
 
 
-class Client(Struct, frozen=True):
+class ClickHouseClient(Struct, frozen=True):
     """Runs statements on the first server of an address. All methods raise StoreError."""
 
     address: Address
-    credentials: Credentials
+    credentials: Login
     timeout: float
     """The seconds that one statement may take."""
     max_response_bytes: int | None = None
@@ -143,7 +143,7 @@ class Client(Struct, frozen=True):
         """The server's name in messages."""
         return f"ClickHouse at {self.address.servers[0]}"
 
-    def for_each_server(self) -> list[Client]:
+    def for_each_server(self) -> list[ClickHouseClient]:
         """Return a client for each server of the address."""
         addresses = (replace(self.address, servers=(server,)) for server in self.address.servers)
         return [replace(self, address=address) for address in addresses]

@@ -14,7 +14,7 @@ from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.events import OTHER_ROUTES, TASK_CLOCK, WALL_CLOCK
 from kvtop.fleet.clickhouse.address import Destination
-from kvtop.fleet.clickhouse.batch import CPU_EVENT, OFF_CPU_EVENT, WALL_EVENT, Batch, frame_text
+from kvtop.fleet.clickhouse.batch import CPU_EVENT, OFF_CPU_EVENT, WALL_EVENT, RowBatch, frame_text
 from kvtop.fleet.clickhouse.client import Row
 from kvtop.profile.model import CountsByThread, Profile, total_weight
 from kvtop.profile.ring import SampleFilter
@@ -47,14 +47,14 @@ class BatchCutter:
         self._interval = interval
         self._start = state.info.started
 
-    def complete_batches(self, now: float) -> Iterator[Batch]:
+    def complete_batches(self, now: float) -> Iterator[RowBatch]:
         """Yield the intervals that have become complete since the last call."""
         newest_sample = self._state.perf.last_time or -inf
         complete_until = max(newest_sample - _SECONDS_OUT_OF_ORDER, now - _MAX_SAMPLE_DELAY_SECONDS)
         while (end := self._next_boundary()) <= complete_until:
             yield from self._cut(end)
 
-    def remaining_batches(self, now: float) -> Iterator[Batch]:
+    def remaining_batches(self, now: float) -> Iterator[RowBatch]:
         """Yield all that is left, at the end of the run."""
         while self._start < now:
             yield from self._cut(min(self._next_boundary(), now))
@@ -66,15 +66,15 @@ class BatchCutter:
         unix_end = (floor(self._unix_start() / self._interval) + 1) * self._interval
         return unix_end - self._state.info.wall_offset
 
-    def _cut(self, end: float) -> Iterator[Batch]:
-        batch = Batch.empty(self._destination, self._state.info.host, self._unix_start())
+    def _cut(self, end: float) -> Iterator[RowBatch]:
+        batch = RowBatch.empty(self._destination, self._state.info.host, self._unix_start())
         start, self._start = self._start, end
         fill_batch(batch, self._state, start, nextafter(end, -inf))
         if batch.profiles:
             yield batch
 
 
-def fill_batch(batch: Batch, state: RunState, start: float, last: float) -> None:
+def fill_batch(batch: RowBatch, state: RunState, start: float, last: float) -> None:
     """Add what was measured between two monotonic times, both inclusive."""
     request_seconds = 0.0
     if (traffic := measure_traffic(state, start, last)) is not None:
@@ -133,7 +133,7 @@ def _off_cpu(state: RunState, start: float, last: float) -> Profile:
     return replace(profile, duration=last - start)
 
 
-def _profile_row(batch: Batch, state: RunState, profile: Profile) -> Row:
+def _profile_row(batch: RowBatch, state: RunState, profile: Profile) -> Row:
     """Add the stacks to the batch, and return their weights. PIDs and threads are not stored."""
     table = state.table
 

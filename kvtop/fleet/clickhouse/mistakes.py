@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from kvtop.fleet.clickhouse import queries
 from kvtop.fleet.clickhouse.address import MAX_UNIX_TIME, LabelFilter, Query
 from kvtop.fleet.clickhouse.batch import OFF_CPU_EVENT, WALL_EVENT
-from kvtop.fleet.clickhouse.client import Client
+from kvtop.fleet.clickhouse.client import ClickHouseClient
 from kvtop.util.formatting import listing
 
 
-def unmatched_label_notes(client: Client, query: Query) -> Iterator[str]:
+def unmatched_label_notes(client: ClickHouseClient, query: Query) -> Iterator[str]:
     """Yield a warning for each label with values that have no effect on a query that has data.
 
     They are not errors, because a host may have been down during the time range.
@@ -35,7 +35,7 @@ def unmatched_label_notes(client: Client, query: Query) -> Iterator[str]:
             yield f"{text} {verb} nothing in this time range; {known}"
 
 
-def why_no_data(client: Client, query: Query, event: str) -> str:
+def why_no_data(client: ClickHouseClient, query: Query, event: str) -> str:
     """Return the error message for a query that matches no profile of an event."""
     at_any_time = replace(query, start=0, end=MAX_UNIX_TIME)
     whole_service = replace(at_any_time, filters=())
@@ -59,11 +59,11 @@ def why_no_data(client: Client, query: Query, event: str) -> str:
     )
 
 
-def _matches(client: Client, query: Query, label: LabelFilter) -> bool:
+def _matches(client: ClickHouseClient, query: Query, label: LabelFilter) -> bool:
     return queries.has_profiles(client, replace(query, filters=(label,)))
 
 
-def _unknown_service(client: Client, service: str) -> str:
+def _unknown_service(client: ClickHouseClient, service: str) -> str:
     services = queries.services(client)
     if not services:
         return f"{client.name} has no data yet; kvtop watch --push sends it every minute."
@@ -73,7 +73,7 @@ def _unknown_service(client: Client, service: str) -> str:
     return f"{client.name} has no service {service}; {known}."
 
 
-def _known_labels(client: Client, query: Query, name: str) -> str:
+def _known_labels(client: ClickHouseClient, query: Query, name: str) -> str:
     if values := queries.label_values(client, query, name):
         return f"the values of {name} include {', '.join(values)}"
     names = ", ".join(queries.label_names(client, query))

@@ -16,8 +16,8 @@ from math import inf
 
 from kvtop.config.safeguard import Safeguard
 from kvtop.fleet.clickhouse.address import Destination
-from kvtop.fleet.clickhouse.batch import Batch
-from kvtop.fleet.clickhouse.client import Client, Credentials
+from kvtop.fleet.clickhouse.batch import RowBatch
+from kvtop.fleet.clickhouse.client import ClickHouseClient, Login
 from kvtop.fleet.clickhouse.collect import BatchCutter
 from kvtop.fleet.clickhouse.errors import RejectedDataError
 from kvtop.fleet.clickhouse.schema import create_tables, drop_expired
@@ -53,13 +53,13 @@ class Pusher:
     def __init__(
         self,
         destination: Destination,
-        credentials: Credentials,
+        credentials: Login,
         spool: Spool,
         interval: float,
         notify: Callable[[str], None],
     ) -> None:
         self._destination = destination
-        self._client = Client(
+        self._client = ClickHouseClient(
             destination.address, credentials, _STATEMENT_SECONDS, _MAX_RESPONSE_BYTES
         )
         self._spool = spool
@@ -112,11 +112,11 @@ class Pusher:
 
     def add_incident(self, unix_time: float, text: str) -> None:
         """Queue a line of the incident log."""
-        batch = Batch.empty(self._destination, self._host, unix_time)
+        batch = RowBatch.empty(self._destination, self._host, unix_time)
         batch.incidents.append({"text": safe_text(text)})
         self.submit(batch)
 
-    def submit(self, batch: Batch) -> None:
+    def submit(self, batch: RowBatch) -> None:
         """Queue a batch, and return at once."""
         self._writer.submit(self._store, batch)
 
@@ -132,14 +132,14 @@ class Pusher:
                 f"{self._spool.directory}, which the next kvtop watch --push will send."
             )
 
-    def _submit_all(self, batches: Iterator[Batch]) -> None:
+    def _submit_all(self, batches: Iterator[RowBatch]) -> None:
         with self._cutting:
             for batch in batches:
                 self.submit(batch)
         if self._cutting.has_failed:
             self._count_loss()
 
-    def _store(self, batch: Batch) -> None:
+    def _store(self, batch: RowBatch) -> None:
         with self._storing:
             # In the other order, a full disk would cost the old batches as well as the new one.
             self._spool.add(batch)
@@ -194,7 +194,7 @@ class Pusher:
         for name in names:
             self._spool.remove(name)
 
-    def _read_batches(self, names: list[str]) -> list[Batch]:
+    def _read_batches(self, names: list[str]) -> list[RowBatch]:
         batches = []
         for name in names:
             try:

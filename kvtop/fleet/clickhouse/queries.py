@@ -14,9 +14,9 @@ from msgspec import Struct
 from kvtop.analysis.requests.routes import ALL_ROUTES, Route
 from kvtop.fleet.clickhouse.address import HOST_LABEL, LabelFilter, Query
 from kvtop.fleet.clickhouse.batch import CPU_EVENT, EVENTS, MAX_HASH, utc_day
-from kvtop.fleet.clickhouse.client import MAX_HASHES_PER_QUERY, Client, Row, quote
+from kvtop.fleet.clickhouse.client import MAX_HASHES_PER_QUERY, ClickHouseClient, Row, quote
 from kvtop.fleet.clickhouse.errors import ResultTooLargeError
-from kvtop.fleet.clickhouse.schema import INCIDENTS, PROFILES, REQUESTS, STACKS, Table
+from kvtop.fleet.clickhouse.schema import INCIDENTS, PROFILES, REQUESTS, STACKS, ClickHouseTable
 from kvtop.util.bounded import MAX_COUNTER, to_counter
 from kvtop.util.histogram import Histogram
 from kvtop.util.sanitize import safe_text
@@ -37,7 +37,7 @@ _MAX_BUCKET = 2000
 """Far beyond any real latency, and still far from overflowing a float."""
 
 
-class Coverage(Struct, frozen=True):
+class MatchedData(Struct, frozen=True):
     """How much data a query matches. The seconds are summed over all hosts."""
 
     batches: int
@@ -68,7 +68,7 @@ class StoredStack(Struct, frozen=True):
     frames: list[str]
 
 
-class Incident(Struct, frozen=True):
+class LoggedIncident(Struct, frozen=True):
     """A line of a host's incident log."""
 
     unix_time: int
@@ -84,14 +84,14 @@ class HostUsage(Struct, frozen=True):
     seconds: float
 
 
-class TimeSpan(NamedTuple):
+class BatchTimes(NamedTuple):
     """The Unix times at which the first and the last batch began."""
 
     first: int
     last: int
 
 
-def coverage(client: Client, query: Query, event: str) -> Coverage:
+def coverage(client: ClickHouseClient, query: Query, event: str) -> MatchedData:
     """Return how much data there is of an event."""
     rows = client.select(
         "SELECT count() AS batches, uniqExact(host) AS hosts, min(toUInt32(time)) AS first_time, "
@@ -100,9 +100,9 @@ def coverage(client: Client, query: Query, event: str) -> Coverage:
         f"max(is_multiplexed) AS any_multiplexed {_from_profiles(client, query, event)}"
     )
     if not rows:
-        return Coverage(0, 0, 0, 0, 0.0, 0.0, 0.0, False)
+        return MatchedData(0, 0, 0, 0, 0.0, 0.0, 0.0, False)
     row = rows[0]
-    return Coverage(
+    return MatchedData(
         to_counter(row["batches"]),
         to_counter(row["hosts"]),
         to_counter(row["first_time"], _MAX_UNIX_TIME),
@@ -114,7 +114,7 @@ def coverage(client: Client, query: Query, event: str) -> Coverage:
     )
 
 
-def stack_weights(client: Client, query: Query, event: str) -> dict[int | None, Weight]:
+def stack_weights(client: ClickHouseClient, query: Query, event: str) -> dict[int | None, Weight]:
     """Return the weight of each stack hash. The key None has those beyond `MAX_STACKS`."""
     rows = client.select(
         "SELECT stack, sum(stack_samples) AS all_samples, sum(stack_ns) AS all_ns "
@@ -142,7 +142,9 @@ def stack_weights(client: Client, query: Query, event: str) -> dict[int | None, 
     return weights
 
 
-def stacks(client: Client, query: Query, hashes: Collection[int]) -> Iterator[StoredStack]:
+def stacks(
+    client: ClickHouseClient, query: Query, hashes: Collection[int]
+) -> Iterator[StoredStack]:
     """Yield the stacks with these hashes. Each query covers another range of the sorting key."""
     remaining, per_query = sorted(hashes), MAX_HASHES_PER_QUERY
     while wanted := remaining[:per_query]:
@@ -160,7 +162,7 @@ def stacks(client: Client, query: Query, hashes: Collection[int]) -> Iterator[St
             )
 
 
-def _stack_rows(client: Client, query: Query, hashes: Collection[int]) -> list[Row]:
+def _stack_rows(client: ClickHouseClient, query: Query, hashes: Collection[int]) -> list[Row]:
     first_day, last_day = (quote(utc_day(time).isoformat()) for time in (query.start, query.end))
     return client.select(
         f"SELECT hash, program, frames FROM {client.table(STACKS.name)} "
@@ -170,7 +172,7 @@ def _stack_rows(client: Client, query: Query, hashes: Collection[int]) -> list[R
     )
 
 
-def routes(client: Client, query: Query, seconds: float) -> list[Route]:
+def routes(client: ClickHouseClient, query: Query, seconds: float) -> list[Route]:
     """Return the routes with the most responses. Their rates are responses per ``seconds``."""
     rows = client.select(
         f"SELECT route, is_long_poll, {_ROUTE_TOTALS} {_from(client, REQUESTS, query)} "
@@ -183,28 +185,28 @@ def routes(client: Client, query: Query, seconds: float) -> list[Route]:
     ]
 
 
-def all_requests(client: Client, query: Query, seconds: float) -> Route:
+def all_requests(client: ClickHouseClient, query: Query, seconds: float) -> Route:
     """Return all routes together, without long polls."""
     source = _from(client, REQUESTS, query)
     rows = client.select(f"SELECT {_ROUTE_TOTALS} {source} AND is_long_poll = 0")
     return _route(ALL_ROUTES, rows[0], seconds) if rows else Route(ALL_ROUTES)
 
 
-def incidents(client: Client, query: Query) -> list[Incident]:
+def incidents(client: ClickHouseClient, query: Query) -> list[LoggedIncident]:
     """Return the latest incidents, newest first."""
     rows = client.select(
         f"SELECT toUInt32(time) AS unix_time, host, text {_from(client, INCIDENTS, query)} "
         f"ORDER BY unix_time DESC, host LIMIT {MAX_INCIDENTS}"
     )
     return [
-        Incident(
+        LoggedIncident(
             to_counter(row["unix_time"], _MAX_UNIX_TIME), _text(row["host"]), _text(row["text"])
         )
         for row in rows[:MAX_INCIDENTS]
     ]
 
 
-def busiest_hosts(client: Client, query: Query) -> list[HostUsage]:
+def busiest_hosts(client: ClickHouseClient, query: Query) -> list[HostUsage]:
     """Return the hosts that used the most cores while they were recorded."""
     rows = client.select(
         "SELECT host, sum(arraySum(nanoseconds)) / 1e9 AS cpu_seconds, sum(seconds) AS all_seconds "
@@ -218,19 +220,19 @@ def busiest_hosts(client: Client, query: Query) -> list[HostUsage]:
     ]
 
 
-def has_profiles(client: Client, query: Query) -> bool:
+def has_profiles(client: ClickHouseClient, query: Query) -> bool:
     """Return whether a query matches a profile of any event."""
     return bool(client.select(f"SELECT host {_from_with_repeats(client, query)} LIMIT 1"))
 
 
-def event_spans(client: Client, query: Query) -> dict[str, TimeSpan]:
+def event_spans(client: ClickHouseClient, query: Query) -> dict[str, BatchTimes]:
     """Return the events that a query matches, and when they were recorded."""
     rows = client.select(
         "SELECT event, min(toUInt32(time)) AS first_time, max(toUInt32(time)) AS last_time "
         f"{_from_with_repeats(client, query)} GROUP BY event"
     )
     return {
-        row["event"]: TimeSpan(
+        row["event"]: BatchTimes(
             to_counter(row["first_time"], _MAX_UNIX_TIME),
             to_counter(row["last_time"], _MAX_UNIX_TIME),
         )
@@ -239,13 +241,13 @@ def event_spans(client: Client, query: Query) -> dict[str, TimeSpan]:
     }
 
 
-def label_names(client: Client, query: Query) -> list[str]:
+def label_names(client: ClickHouseClient, query: Query) -> list[str]:
     """Return the names of some labels, for a message."""
     name = "splitByChar('=', arrayJoin(labels))[1]"
     return [HOST_LABEL, *_names(client, name, _from_with_repeats(client, query))]
 
 
-def label_values(client: Client, query: Query, label: str) -> list[str]:
+def label_values(client: ClickHouseClient, query: Query, label: str) -> list[str]:
     """Return some values of a label, for a message."""
     source = _from_with_repeats(client, query)
     if label == HOST_LABEL:
@@ -255,12 +257,12 @@ def label_values(client: Client, query: Query, label: str) -> list[str]:
     return [text.removeprefix(prefix) for text in _names(client, pair, source)]
 
 
-def services(client: Client) -> list[str]:
+def services(client: ClickHouseClient) -> list[str]:
     """Return the names of some services, for an error message."""
     return _names(client, "service", f"FROM {client.table(PROFILES.name)}")
 
 
-def _names(client: Client, expression: str, source: str) -> list[str]:
+def _names(client: ClickHouseClient, expression: str, source: str) -> list[str]:
     rows = client.select(
         f"SELECT DISTINCT {expression} AS name {source} ORDER BY name LIMIT {_MAX_NAMES}"
     )
@@ -293,15 +295,15 @@ def _route(name: str, row: Row, seconds: float) -> Route:
     )
 
 
-def _from(client: Client, table: Table, query: Query) -> str:
+def _from(client: ClickHouseClient, table: ClickHouseTable, query: Query) -> str:
     return f"FROM {client.table(table.name)} FINAL WHERE {_conditions(query)}"
 
 
-def _from_profiles(client: Client, query: Query, event: str) -> str:
+def _from_profiles(client: ClickHouseClient, query: Query, event: str) -> str:
     return f"{_from(client, PROFILES, query)} AND event = {quote(event)}"
 
 
-def _from_with_repeats(client: Client, query: Query) -> str:
+def _from_with_repeats(client: ClickHouseClient, query: Query) -> str:
     """Select profiles without the cost of FINAL, for results that repeated rows do not change."""
     return f"FROM {client.table(PROFILES.name)} WHERE {_conditions(query)}"
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from kvtop.fleet.clickhouse.client import Client, quote
+from kvtop.fleet.clickhouse.client import ClickHouseClient, quote
 from kvtop.fleet.clickhouse.errors import StoreError
 
 _FIRST_VERSION_WITH_TTL = 20
@@ -26,7 +26,7 @@ _ENGINE = "ReplacingMergeTree"
 _USE_ANOTHER_DATABASE = "name another database in the URL"
 
 
-class Table(Struct, frozen=True):
+class ClickHouseTable(Struct, frozen=True):
     """A table. On a cluster, it is a Distributed table over one with `_LOCAL_SUFFIX`."""
 
     name: str
@@ -45,7 +45,7 @@ _BATCH_COLUMNS = {
     "batch": "UInt64",
     "expires": "Date",
 }
-PROFILES = Table(
+PROFILES = ClickHouseTable(
     "profiles",
     {
         **_BATCH_COLUMNS,
@@ -60,7 +60,7 @@ PROFILES = Table(
     sorting_key="service, event, time, batch",
     index_granularity=128,
 )
-STACKS = Table(
+STACKS = ClickHouseTable(
     "stacks",
     {
         "service": "String",
@@ -74,7 +74,7 @@ STACKS = Table(
     sharding_key="hash",
     index_granularity=1024,
 )
-REQUESTS = Table(
+REQUESTS = ClickHouseTable(
     "requests",
     {
         **_BATCH_COLUMNS,
@@ -89,13 +89,13 @@ REQUESTS = Table(
     sorting_key="service, time, batch, route, is_long_poll",
     index_granularity=1024,
 )
-INCIDENTS = Table(
+INCIDENTS = ClickHouseTable(
     "incidents", {**_BATCH_COLUMNS, "text": "String"}, sorting_key="service, time, batch"
 )
 TABLES = PROFILES, STACKS, REQUESTS, INCIDENTS
 
 
-def create_tables(client: Client) -> None:
+def create_tables(client: ClickHouseClient) -> None:
     """Create the missing tables on all listed servers, and check the others. Raises StoreError."""
     for server in client.for_each_server():
         engines = _checked_engines(server)
@@ -107,7 +107,7 @@ def create_tables(client: Client) -> None:
     client.select(f"SELECT count() AS found FROM {client.table(PROFILES.name)} WHERE service = ''")
 
 
-def require_tables(client: Client) -> None:
+def require_tables(client: ClickHouseClient) -> None:
     """Raise StoreError unless the first server has all tables, in the right form."""
     engines = _checked_engines(client)
     if any(table.name not in engines for table in TABLES):
@@ -117,7 +117,7 @@ def require_tables(client: Client) -> None:
         )
 
 
-def drop_expired(client: Client) -> None:
+def drop_expired(client: ClickHouseClient) -> None:
     """Drop the expired partitions on servers that are too old for TTL, by the servers' clocks."""
     names = [table.name + suffix for table in TABLES for suffix in ("", _LOCAL_SUFFIX)]
     for server in client.for_each_server():
@@ -134,7 +134,7 @@ def drop_expired(client: Client) -> None:
                 server.execute(f"ALTER TABLE {server.table(table)} DROP PARTITION {partition}")
 
 
-def _checked_engines(client: Client) -> dict[str, str]:
+def _checked_engines(client: ClickHouseClient) -> dict[str, str]:
     """Return the engine of each table in the database. Raises StoreError for a foreign one."""
     database = quote(client.address.database)
     tables = client.select(
@@ -165,7 +165,7 @@ def _checked_engines(client: Client) -> dict[str, str]:
     return engines
 
 
-def _check_sorting_key(subject: str, sorting_key: str, table: Table) -> None:
+def _check_sorting_key(subject: str, sorting_key: str, table: ClickHouseTable) -> None:
     """Refuse a key that lacks one of our columns: rows that differ only there would be merged."""
     if not set(re.findall(r"\w+", sorting_key)).issuperset(table.sorting_key.split(", ")):
         raise StoreError(
@@ -174,7 +174,7 @@ def _check_sorting_key(subject: str, sorting_key: str, table: Table) -> None:
         )
 
 
-def _require_distributed(client: Client, engines: Mapping[str, str]) -> None:
+def _require_distributed(client: ClickHouseClient, engines: Mapping[str, str]) -> None:
     if any(engines.get(table.name, _DISTRIBUTED) != _DISTRIBUTED for table in TABLES):
         raise StoreError(
             f"the tables of {client.name} were created without cluster=; remove it, or "
@@ -182,7 +182,7 @@ def _require_distributed(client: Client, engines: Mapping[str, str]) -> None:
         )
 
 
-def _create(client: Client, tables: list[Table]) -> None:
+def _create(client: ClickHouseClient, tables: list[ClickHouseTable]) -> None:
     database, cluster = client.address.database, client.address.cluster
     if cluster:
         _check_cluster(client)
@@ -205,7 +205,7 @@ def _create(client: Client, tables: list[Table]) -> None:
             )
 
 
-def _check_cluster(client: Client) -> None:
+def _check_cluster(client: ClickHouseClient) -> None:
     cluster = client.address.cluster
     servers = client.select(
         f"SELECT shard_num FROM system.clusters WHERE cluster = {quote(cluster)}"
@@ -221,7 +221,7 @@ def _check_cluster(client: Client) -> None:
         )
 
 
-def _supports_ttl(client: Client) -> bool:
+def _supports_ttl(client: ClickHouseClient) -> bool:
     rows = client.select("SELECT version() AS version")
     match = re.match(r"([0-9]{1,4})\.", str(rows[0].get("version"))) if rows else None
     if match is None:

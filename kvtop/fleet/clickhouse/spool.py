@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 from stat import S_ISREG
 
-from kvtop.fleet.clickhouse.batch import Batch
+from kvtop.fleet.clickhouse.batch import RowBatch
 from kvtop.linux.output_files import (
     open_own_file,
     prepare_data_directory,
@@ -53,7 +53,7 @@ class Spool:
                     self._sizes[path.name] = entry.st_size
             self._is_open = True
 
-    def add(self, batch: Batch) -> None:
+    def add(self, batch: RowBatch) -> None:
         """Store a batch durably, even if that exceeds the limit. Raises OSError."""
         self.open()
         name, data = f"{batch.time:012}-{batch.id:016x}.json.gz", batch.to_bytes()
@@ -85,10 +85,10 @@ class Spool:
                 names.append(name)
         return names
 
-    def read(self, name: str) -> Batch:
+    def read(self, name: str) -> RowBatch:
         """Return a batch. Raises OSError or ValueError."""
         with open_own_file(self.directory / name) as file:
-            return Batch.from_bytes(file.read())
+            return RowBatch.from_bytes(file.read())
 
     def remove(self, name: str) -> None:
         """Delete a batch, if it is still there. Raises OSError."""

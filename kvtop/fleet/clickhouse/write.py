@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from kvtop.fleet.clickhouse.batch import Batch
-from kvtop.fleet.clickhouse.client import MAX_HASHES_PER_QUERY, Client, Row, quote
+from kvtop.fleet.clickhouse.batch import RowBatch
+from kvtop.fleet.clickhouse.client import MAX_HASHES_PER_QUERY, ClickHouseClient, Row, quote
 from kvtop.fleet.clickhouse.schema import INCIDENTS, PROFILES, REQUESTS, STACKS
 
 
-def insert_batches(client: Client, batches: Sequence[Batch]) -> None:
+def insert_batches(client: ClickHouseClient, batches: Sequence[RowBatch]) -> None:
     """Insert the stacks first, so that a reader finds those of every profile. Raises StoreError."""
     _insert_new_stacks(client, batches)
     requests, profiles, incidents = list[Row](), list[Row](), list[Row]()
@@ -24,7 +24,7 @@ def insert_batches(client: Client, batches: Sequence[Batch]) -> None:
     client.insert(INCIDENTS.name, incidents)
 
 
-def _insert_new_stacks(client: Client, batches: Sequence[Batch]) -> None:
+def _insert_new_stacks(client: ClickHouseClient, batches: Sequence[RowBatch]) -> None:
     """Send only the stacks that no host of the service has sent for that day.
 
     Asking the server is cheaper than sending them, and unlike a local cache it cannot be stale.

@@ -20,7 +20,7 @@ from kvtop.diagnosis.rhythm import SECONDS_BETWEEN_ANALYSES
 from kvtop.events import REQUEST_TRACER, Health, LogLine, NodeStatus, ThreadState
 from kvtop.fleet.prometheus.raft import RaftCounters
 from kvtop.fleet.prometheus.requests import RequestCounters
-from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, Snapshot
+from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, MetricsSnapshot
 from kvtop.fleet.prometheus.stress import StressCounters
 from kvtop.fleet.prometheus.wall_time import BreakdownReader
 from kvtop.profile.scope import Scope
@@ -47,7 +47,7 @@ class Exporter:
     """Follows one session at a time."""
 
     def __init__(self) -> None:
-        self.snapshot = Snapshot()
+        self.snapshot = MetricsSnapshot()
         """It is replaced and never changed, so another thread may read it."""
         self._counters = Counters()
 
@@ -67,10 +67,10 @@ class Exporter:
                 with job, reading:
                     self.snapshot = reader.read()
                 if reading.has_failed:
-                    self.snapshot = Snapshot(expires_at=-inf)
+                    self.snapshot = MetricsSnapshot(expires_at=-inf)
                 await job.rest()
         finally:
-            self.snapshot = Snapshot()
+            self.snapshot = MetricsSnapshot()
 
 
 class _Cursor(Generic[_T]):
@@ -100,7 +100,7 @@ class SessionReader:
         self._analyzed_at = -inf
         self._findings: dict[str, Severity] | None = None
 
-    def read(self) -> Snapshot:
+    def read(self) -> MetricsSnapshot:
         """Count what is new, and return the values of all that is still being measured.
 
         A counter that nothing feeds is left out, because it would read as a rate of 0.
@@ -119,7 +119,7 @@ class SessionReader:
 
         raft = counters.raft.update(self._current_nodes())
         measures_threads = self._measures_threads()
-        return Snapshot(
+        return MetricsSnapshot(
             targets=len(state.targets),
             requests=counters.requests.totals() if self._measures_requests() else None,
             stress=counters.stress.totals() if self._measures_stress() else None,

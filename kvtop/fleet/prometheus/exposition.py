@@ -25,7 +25,13 @@ from prometheus_client.utils import floatToGoString
 from kvtop import __version__
 from kvtop.diagnosis.model import Severity
 from kvtop.events import NodeState, NodeStatus, Role, ThreadState
-from kvtop.fleet.prometheus.snapshot import Latencies, Raft, Requests, Snapshot, StressTotals
+from kvtop.fleet.prometheus.snapshot import (
+    Latencies,
+    MetricsSnapshot,
+    RaftMetrics,
+    Requests,
+    StressTotals,
+)
 from kvtop.fleet.push_status import PushStatus
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -33,20 +39,20 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _RAFT_ROLES = (Role.LEADER, Role.FOLLOWER, Role.CANDIDATE)
 
 
-def render(snapshot: Snapshot) -> bytes:
+def render(snapshot: MetricsSnapshot) -> bytes:
     """Return the body of the response to a scrape."""
     return generate_latest(_SnapshotCollector(snapshot))
 
 
 @dataclass(frozen=True)
 class _SnapshotCollector(Collector):
-    snapshot: Snapshot
+    snapshot: MetricsSnapshot
 
     def collect(self) -> list[Metric]:
         return [family for family in _families(self.snapshot) if family.samples]
 
 
-def _families(snapshot: Snapshot) -> Iterator[Metric]:
+def _families(snapshot: MetricsSnapshot) -> Iterator[Metric]:
     yield InfoMetricFamily("kvtop_build", "The version of kvtop.", {"version": __version__})
     yield GaugeMetricFamily("kvtop_targets", "Processes being profiled.", snapshot.targets)
     yield _thread_seconds(snapshot.thread_seconds)
@@ -161,7 +167,7 @@ def _stress(stress: StressTotals) -> Iterator[Metric]:
     )
 
 
-def _raft(raft: Raft) -> Iterator[Metric]:
+def _raft(raft: RaftMetrics) -> Iterator[Metric]:
     up = GaugeMetricFamily(
         "kvtop_raft_node_up", "Whether the node is running and responds.", labels=["node"]
     )

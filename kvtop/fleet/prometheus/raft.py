@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from kvtop.events import Marker, MarkerKind, NodeState, NodeStatus
-from kvtop.fleet.prometheus.snapshot import Raft
+from kvtop.fleet.prometheus.snapshot import RaftMetrics
 from kvtop.util.sanitize import safe_text
 
 MAX_NODES = 64
@@ -42,7 +42,7 @@ class RaftCounters:
         if marker.kind is MarkerKind.ELECTION:
             self._leaders_seen += 1
 
-    def update(self, statuses: Iterable[NodeStatus]) -> Raft | None:
+    def update(self, statuses: Iterable[NodeStatus]) -> RaftMetrics | None:
         """Take the nodes' current statuses, and return the cluster's state; None without any."""
         nodes = self._by_label(statuses)
         if not nodes:
@@ -58,7 +58,7 @@ class RaftCounters:
             fdatasyncs[name] = counter.calls, counter.seconds
         # The first leader may have been elected long before kvtop started.
         elections = self._leaders_seen - 1 if self._leaders_seen else None
-        return Raft(nodes, fdatasyncs, elections)
+        return RaftMetrics(nodes, fdatasyncs, elections)
 
     def _by_label(self, statuses: Iterable[NodeStatus]) -> dict[str, NodeStatus]:
         nodes = {}

@@ -25,7 +25,7 @@ import h11
 
 from kvtop.config.values import ListenAddress
 from kvtop.fleet.prometheus.exposition import CONTENT_TYPE, render
-from kvtop.fleet.prometheus.snapshot import Snapshot
+from kvtop.fleet.prometheus.snapshot import MetricsSnapshot
 from kvtop.util.async_tasks import cancel
 from kvtop.util.http_guard import refusal
 from kvtop.util.http_stream import encode_response, header_value
@@ -44,7 +44,7 @@ _READ_BYTES = 1024
 class MetricsServer:
     """Serves ``GET /metrics`` from its creation until `close`."""
 
-    def __init__(self, address: ListenAddress, latest: Callable[[], Snapshot]) -> None:
+    def __init__(self, address: ListenAddress, latest: Callable[[], MetricsSnapshot]) -> None:
         """Listen on an address. ``latest`` is called in another thread. Raises OSError."""
         host = ip_address(address.host)
         family = socket.AF_INET6 if host.version == 6 else socket.AF_INET
@@ -53,7 +53,7 @@ class MetricsServer:
         self.port: int = self._listener.getsockname()[1]
         self._is_loopback = host.is_loopback
         self._latest = latest
-        self._rendered: Snapshot | None = None
+        self._rendered: MetricsSnapshot | None = None
         self._response = b""
         self._connections: dict[asyncio.Task[None], None] = {}
         """Oldest first."""

@@ -48,7 +48,7 @@ class StressTotals(Struct, frozen=True):
     errors: int
 
 
-class Raft(Struct, frozen=True):
+class RaftMetrics(Struct, frozen=True):
     """The state of a cluster. The mappings are keyed by node name."""
 
     nodes: Mapping[str, NodeStatus]
@@ -58,7 +58,7 @@ class Raft(Struct, frozen=True):
     """None until a first leader has been seen."""
 
 
-class Snapshot(Struct, frozen=True):
+class MetricsSnapshot(Struct, frozen=True):
     """Everything that a scrape returns. The default describes a kvtop without a target."""
 
     targets: int = 0
@@ -67,7 +67,7 @@ class Snapshot(Struct, frozen=True):
     thread_seconds: Mapping[ThreadState, float] = field(default_factory=dict)
     findings: Mapping[str, Severity] | None = None
     """By rule ID. It is empty for a healthy program, and None without a diagnosis."""
-    raft: Raft | None = None
+    raft: RaftMetrics | None = None
     push: PushStatus | None = None
     expires_at: float = inf
     """The monotonic time after which these values no longer describe the present."""

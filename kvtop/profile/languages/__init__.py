@@ -12,7 +12,7 @@ from functools import lru_cache
 from kvtop.profile.languages.go import GO
 from kvtop.profile.languages.java import JAVA
 from kvtop.profile.languages.javascript import JAVASCRIPT
-from kvtop.profile.languages.language import Function, Language
+from kvtop.profile.languages.language import FrameName, Language
 from kvtop.profile.languages.php import PHP
 from kvtop.profile.languages.python import PYTHON
 from kvtop.profile.languages.ruby import RUBY
@@ -23,7 +23,7 @@ NO_LANGUAGE = Language(name="", title="native code")
 """C, C++, Rust, the kernel, and the runtimes' own native code."""
 
 
-def language_of(frame: Function) -> Language:
+def language_of(frame: FrameName) -> Language:
     """Return the language of a frame."""
     return LANGUAGES.get(frame.language, NO_LANGUAGE)
 

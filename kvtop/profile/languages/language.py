@@ -25,7 +25,7 @@ CHILD_WAITS = KernelState.CHILD, KernelState.POLL, KernelState.OTHER, KernelStat
 FILE_WAITS = KernelState.SYNC, KernelState.DISK
 
 
-class Function(Protocol):
+class FrameName(Protocol):
     """The part of a `Frame` that a language looks at."""
 
     @property
@@ -59,7 +59,7 @@ class Functions(Struct, frozen=True):
             for named, in_file, in_object in self.alternatives
         )
 
-    def __contains__(self, frame: Function) -> bool:
+    def __contains__(self, frame: FrameName) -> bool:
         return self.match(frame.symbol, frame.file, frame.object)
 
     def __or__(self, other: Functions) -> Functions:

@@ -11,7 +11,7 @@ from kvtop.profile.model import ProfileMeta, Split
 from kvtop.profile.scope import to_milliseconds
 from kvtop.profile.stacks import remap_counts
 from kvtop.profile.tree import Groups
-from kvtop.report.blocks import Block, Flamegraph
+from kvtop.report.blocks import Block, EmbeddedSvg
 from kvtop.report.source import ReportInput
 
 _VIEW = SvgView(inverted=True, show_runtime=False)
@@ -37,11 +37,11 @@ def others(source: ReportInput) -> list[Block]:
     return [*all_frames, *_off_cpu(source)]
 
 
-def _on_cpu(source: ReportInput, title: str, groups: Groups) -> Flamegraph:
+def _on_cpu(source: ReportInput, title: str, groups: Groups) -> EmbeddedSvg:
     if len(groups) == 1:  # A single process needs no frame of its own.
         groups = {"": next(iter(groups.values()))}
     svg = write_svg(groups, source.table, _meta(source, title), _VIEW)
-    return Flamegraph(title, _ON_CPU_CAPTION, svg)
+    return EmbeddedSvg(title, _ON_CPU_CAPTION, svg)
 
 
 def _off_cpu(source: ReportInput) -> list[Block]:
@@ -54,7 +54,7 @@ def _off_cpu(source: ReportInput) -> list[Block]:
         return []
     title = "Off-CPU"
     meta = replace(_meta(source, title), unit="ms", event="waiting", frequency="")
-    return [Flamegraph(title, _OFF_CPU_CAPTION, write_svg(groups, source.table, meta, _VIEW))]
+    return [EmbeddedSvg(title, _OFF_CPU_CAPTION, write_svg(groups, source.table, meta, _VIEW))]
 
 
 def _meta(source: ReportInput, title: str) -> ProfileMeta:

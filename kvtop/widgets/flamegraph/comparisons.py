@@ -34,7 +34,7 @@ class Selector(Struct, frozen=True):
     outside_window: bool = False
 
 
-class Comparison(Struct, frozen=True):
+class ProfilePair(Struct, frozen=True):
     """A pair of profiles that the differential flamegraph can show."""
 
     before: Selector
@@ -43,21 +43,21 @@ class Comparison(Struct, frozen=True):
 
 def available_comparisons(
     state: RunState, has_baseline: bool, scope: Scope, label: str | None = None
-) -> list[Comparison]:
+) -> list[ProfilePair]:
     """Return the comparisons that have data, the most relevant first."""
     sampled, current = state.perf, Selector(label=label)
     with_baseline, by_time, by_role = [], [], []
     if has_baseline:
-        with_baseline = [Comparison(Selector(baseline=True), current)]
+        with_baseline = [ProfilePair(Selector(baseline=True), current)]
     if sampled_seconds(sampled, scope, sampled.last_time) < _retained_seconds(
         sampled, sampled.last_time
     ):
-        by_time = [Comparison(replace(current, outside_window=True), current)]
+        by_time = [ProfilePair(replace(current, outside_window=True), current)]
     if {Role.LEADER, Role.FOLLOWER} <= {origin.role for origin in sampled.origins}:
-        by_role = [Comparison(Selector(role=Role.FOLLOWER), Selector(role=Role.LEADER))]
+        by_role = [ProfilePair(Selector(role=Role.FOLLOWER), Selector(role=Role.LEADER))]
     labels = [target.label for target in state.targets.values() if target.role is not Role.CLIENT]
     by_target = [
-        Comparison(Selector(label=before), Selector(label=after))
+        ProfilePair(Selector(label=before), Selector(label=after))
         for before, after in combinations(sorted(labels)[:_MAX_COMPARED_TARGETS], 2)
     ]
     if scope.range is not None:  # The user chose this time, probably because it stands out.
@@ -73,7 +73,7 @@ class NamedSide(Struct, frozen=True):
     remark: str = ""
 
 
-class Difference(Struct, frozen=True):
+class FlameDifference(Struct, frozen=True):
     """Everything needed to draw or save a differential flamegraph."""
 
     before: NamedSide
@@ -84,14 +84,14 @@ class Difference(Struct, frozen=True):
     options: TreeOptions
 
 
-def compare(viewer: RunViewer, comparison: Comparison, options: TreeOptions) -> Difference:
+def compare(viewer: RunViewer, comparison: ProfilePair, options: TreeOptions) -> FlameDifference:
     """Collect the trimmed stacks of both sides."""
     before = _trimmed(viewer, _select(viewer, comparison.before))
     after = _trimmed(viewer, _select(viewer, comparison.after))
     names = " → ".join(f"{side.name} ({side.side.weight:,} samples)" for side in (before, after))
     window = time_text(viewer.state, viewer.scope)
     caption = " · ".join(filter(None, (names, window, before.remark, after.remark)))
-    return Difference(before, after, "share", window, safe_text(caption), options)
+    return FlameDifference(before, after, "share", window, safe_text(caption), options)
 
 
 def _trimmed(viewer: RunViewer, named: NamedSide) -> NamedSide:

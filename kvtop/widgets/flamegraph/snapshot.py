@@ -18,7 +18,7 @@ _RANGE_END_MARGIN_S = 1e-6
 """A `TimeRange` excludes its end, but the newest sample may be exactly there."""
 
 
-class Snapshot:
+class FlameSnapshot:
     """The time window and the CPU samples that a viewer showed at one moment."""
 
     def __init__(self, viewer: Viewer) -> None:

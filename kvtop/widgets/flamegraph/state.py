@@ -9,7 +9,7 @@ from typing_extensions import override
 
 from kvtop.profile.diff import Change, Comparator, Side
 from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.layout import Box, Layout, layout
+from kvtop.profile.layout import Box, FlameLayout, layout
 from kvtop.profile.lazy_tree import LazyTree
 from kvtop.profile.stacks import PinnedStacks, StackTable
 from kvtop.profile.tree import ROOT, Groups, TreeOptions
@@ -19,7 +19,7 @@ _MIN_FRAME_CELLS = 0.5
 """A narrower frame would be exaggerated more than twofold if it were rounded up to a cell."""
 
 
-def snap_to_cells(exact: Layout) -> Layout:
+def snap_to_cells(exact: FlameLayout) -> FlameLayout:
     """Round the edges of all frames to cell boundaries, and drop the frames that vanish."""
     rows = []
     pruned = exact.pruned
@@ -30,7 +30,7 @@ def snap_to_cells(exact: Layout) -> Layout:
         if not visible:
             break
         rows.append(visible)
-    return Layout(tuple(rows), pruned)
+    return FlameLayout(tuple(rows), pruned)
 
 
 class FlameState:
@@ -50,7 +50,7 @@ class FlameState:
         self._zoom_history: list[tuple[Frame, ...]] = []
         self._selected_path: tuple[Frame, ...] = ()
         self._width = 0
-        self._layout = Layout((), 0)
+        self._layout = FlameLayout((), 0)
         self._layout_key: object = None
         self._renamed = table.rename_count
         self._match_cache: dict[Frame, bool] = {}
@@ -95,7 +95,7 @@ class FlameState:
         self._width = width
 
     @property
-    def layout(self) -> Layout:
+    def layout(self) -> FlameLayout:
         """The boxes of the present tree and zoom, also for a key that arrives before the paint."""
         key = self.revision, self.zoom, self._width
         if key != self._layout_key:

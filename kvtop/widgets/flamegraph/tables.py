@@ -17,7 +17,7 @@ from kvtop.profile.hotspots import Hotspot
 from kvtop.util.formatting import plural
 from kvtop.widgets.keys import Key
 from kvtop.widgets.samples import function_name, location, share_text
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row
+from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row
 from kvtop.widgets.viewer import Viewer
 
 _BAR_CELLS = 8
@@ -93,12 +93,12 @@ class TopFunctions(FunctionTable):
     """The same functions or symbols as in perf top, by self or total weight."""
 
     NAME = "Top functions"
-    COLUMNS: ClassVar[tuple[Column, ...]] = (
-        Column("self", "self", 6),
-        Column("total", "total", 6),
-        Column("bar", "", _BAR_CELLS, rank=2, align_right=False),
-        Column("function", "function", 24, align_right=False, grow=3, descending=False),
-        Column(
+    COLUMNS: ClassVar[tuple[ColumnLayout, ...]] = (
+        ColumnLayout("self", "self", 6),
+        ColumnLayout("total", "total", 6),
+        ColumnLayout("bar", "", _BAR_CELLS, rank=2, align_right=False),
+        ColumnLayout("function", "function", 24, align_right=False, grow=3, descending=False),
+        ColumnLayout(
             "location",
             "location",
             18,
@@ -195,10 +195,12 @@ class TopFunctions(FunctionTable):
 class NeighborTable(FunctionTable):
     """The direct callers or callees of a function, with the weight of those calls."""
 
-    COLUMNS: ClassVar[tuple[Column, ...]] = (
-        Column("total", "total", 6),
-        Column("function", "function", 18, align_right=False, grow=3),
-        Column("location", "location", 14, rank=1, align_right=False, grow=1, clip_middle=True),
+    COLUMNS: ClassVar[tuple[ColumnLayout, ...]] = (
+        ColumnLayout("total", "total", 6),
+        ColumnLayout("function", "function", 18, align_right=False, grow=3),
+        ColumnLayout(
+            "location", "location", 14, rank=1, align_right=False, grow=1, clip_middle=True
+        ),
     )
     SORTABLE = False
     DEFAULT_CSS = "NeighborTable:blur > .pane--cursor { background: $background; }"

@@ -36,7 +36,7 @@ COLUMN_GAP = 2
 _MAX_NAME_WIDTH = 24
 
 
-class Column(Struct, frozen=True):
+class ColumnLayout(Struct, frozen=True):
     """The layout of a table column.
 
     Attributes:
@@ -90,7 +90,7 @@ Item = TypeVar("Item")
 _EMPTY_CELL = Cell("")
 
 
-def _cell_spans(cell: Cell, column: Column, width: int) -> Sequence[Span]:
+def _cell_spans(cell: Cell, column: ColumnLayout, width: int) -> Sequence[Span]:
     if cell.draw is not None:
         return cell.draw(width)
     if cell.function:
@@ -102,7 +102,7 @@ def _cell_spans(cell: Cell, column: Column, width: int) -> Sequence[Span]:
     return [(fit(text, width, column.align_right), cell.style)]
 
 
-def fit_columns(columns: Sequence[Column], width: int) -> list[tuple[Column, int]]:
+def fit_columns(columns: Sequence[ColumnLayout], width: int) -> list[tuple[ColumnLayout, int]]:
     """Return the columns that fit into ``width`` cells, each with its actual width."""
     kept = list(columns)
     while len(kept) > 1 and sum(c.width for c in kept) + COLUMN_GAP * (len(kept) - 1) > width:
@@ -118,7 +118,7 @@ def fit_columns(columns: Sequence[Column], width: int) -> list[tuple[Column, int
     return result
 
 
-def widened(column: Column, names: Iterable[str]) -> Column:
+def widened(column: ColumnLayout, names: Iterable[str]) -> ColumnLayout:
     """Return the column made wide enough for these names, up to a limit."""
     longest = max(map(width_of, names), default=0)
     return replace(column, width=max(column.width, min(longest, _MAX_NAME_WIDTH)))
@@ -130,7 +130,7 @@ class LiveTable(Pane, Generic[Item]):
     Subclasses implement `identity` and `row`, and may override `filter_text` and `sort_value`.
     """
 
-    COLUMNS: ClassVar[tuple[Column, ...]] = ()
+    COLUMNS: ClassVar[tuple[ColumnLayout, ...]] = ()
     SORTABLE: ClassVar[bool] = True
     KEYS: ClassVar[tuple[Key, ...]] = (
         Key("up,k down,j", "cursor(-1) cursor(1)"),
@@ -153,13 +153,13 @@ class LiveTable(Pane, Generic[Item]):
         self.shown: list[Item] = []
         self._cursor = 0
         self._cursor_identity: Hashable | None = None
-        self._column_widths: list[tuple[Column, int]] = []
+        self._column_widths: list[tuple[ColumnLayout, int]] = []
         self._order_was_chosen = False
         """Whether the user chose the sort column, which is then marked with an arrow."""
 
     # Hooks for subclasses
 
-    def columns(self) -> Sequence[Column]:
+    def columns(self) -> Sequence[ColumnLayout]:
         """Return the columns. Override this if they depend on the data."""
         return self.COLUMNS
 
@@ -243,7 +243,7 @@ class LiveTable(Pane, Generic[Item]):
 
     # Drawing
 
-    def fitting_columns(self) -> list[tuple[Column, int]]:
+    def fitting_columns(self) -> list[tuple[ColumnLayout, int]]:
         """Return the columns that fit into the pane, each with its width."""
         return fit_columns(self.columns(), self.inner_width)
 

@@ -35,7 +35,7 @@ from kvtop.workload.process import die_with_parent
 from kvtop.workload.rpc.peers import NodeAddress, parse_peers
 from kvtop.workload.supervisor.control import listen_for_commands
 from kvtop.workload.supervisor.protocol import Command, SetLoad
-from kvtop.workload.tracing import Tracer, write_trace
+from kvtop.workload.tracing import RequestTracer, write_trace
 
 _TRACER_TICK_SECONDS = 0.1
 _DEADLINE_SECONDS = 5.0
@@ -124,7 +124,7 @@ async def _run(task: dict[str, Any]) -> None:
     target.apply(SetLoad(task["total_rate"]))
     listen_for_commands(target.apply)
     if task["trace"]:
-        tracer = Tracer(write_trace)
+        tracer = RequestTracer(write_trace)
         load.slowest = tracer.slowest
         _tick(tracer, time.monotonic())
     clients = asyncio.create_task(load.run())
@@ -134,7 +134,7 @@ async def _run(task: dict[str, Any]) -> None:
     await cluster.close()
 
 
-def _tick(tracer: Tracer, due: float) -> None:
+def _tick(tracer: RequestTracer, due: float) -> None:
     now = time.monotonic()
     tracer.tick(due, now)
     next_due = now + _TRACER_TICK_SECONDS

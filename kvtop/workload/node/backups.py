@@ -11,7 +11,7 @@ from msgspec import Struct
 from kvtop.workload.node.kvserver import KvServer
 from kvtop.workload.node.pending import error_result
 from kvtop.workload.rpc import kv_pb2 as kv
-from kvtop.workload.rpc.provider import Call
+from kvtop.workload.rpc.provider import PendingCall
 
 CHUNK_BYTES = 1 << 20
 MAX_OPEN_BACKUPS = 4
@@ -55,12 +55,12 @@ class Backups:
         self._open: dict[bytes, _OpenBackup] = {}
         """By token, least recently used first."""
 
-    def start(self, call: Call) -> None:
+    def start(self, call: PendingCall) -> None:
         """Start a backup, and reply with its first chunk."""
         # A linearizable read, so that the backup has every acknowledged write.
         self._server.read(self._start, call.connection, call.reply, call.reply)
 
-    def send_chunk(self, call: Call) -> None:
+    def send_chunk(self, call: PendingCall) -> None:
         """Reply with the next chunk of the backup whose token is the call's body."""
         call.reply(self._next_chunk(call.body))
 

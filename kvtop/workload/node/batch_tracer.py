@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvtop.workload.node.pending import PendingRead, Proposal
-from kvtop.workload.rpc.provider import Call
+from kvtop.workload.rpc.provider import PendingCall
 from kvtop.workload.status import node_name
-from kvtop.workload.tracing import SLOW_SECONDS, Tracer
+from kvtop.workload.tracing import SLOW_SECONDS, RequestTracer
 
 Requests = Sequence[Proposal] | Sequence[PendingRead]
 
@@ -27,7 +27,7 @@ class OpenBatches:
     A batch of writes is numbered by its last log index, and a batch of reads by its round.
     """
 
-    def __init__(self, tracer: Tracer, is_write: bool) -> None:
+    def __init__(self, tracer: RequestTracer, is_write: bool) -> None:
         self._tracer = tracer
         self._is_write = is_write
         self._batches: deque[_Batch] = deque()
@@ -56,9 +56,9 @@ class OpenBatches:
 
 
 class BatchTracer:
-    """Reports the slowest batches of writes and reads to a `Tracer`."""
+    """Reports the slowest batches of writes and reads to a `RequestTracer`."""
 
-    def __init__(self, tracer: Tracer) -> None:
+    def __init__(self, tracer: RequestTracer) -> None:
         self.tracer = tracer
         self.writes = OpenBatches(tracer, is_write=True)
         self.reads = OpenBatches(tracer, is_write=False)
@@ -78,7 +78,7 @@ def _call_ranges(requests: Requests) -> tuple[tuple[int, int, int], ...]:
     for request in requests:
         # For an RPC request, respond is the bound method Call.reply. RESP requests have no number.
         call = getattr(request.respond, "__self__", None)
-        if isinstance(call, Call):
+        if isinstance(call, PendingCall):
             first, _ = ranges.get(call.port, (call.number, 0))
             ranges[call.port] = first, call.number + len(call.bodies) - 1
     return tuple((port, first, last) for port, (first, last) in ranges.items())

@@ -62,9 +62,9 @@ from kvtop.workload.raft.types import (
     ConfigChange,
     Entry,
     EntryKind,
-    Message,
     NotLeader,
     PreVote,
+    RaftMessage,
     RaftRole,
     Ready,
     SnapshotMeta,
@@ -80,7 +80,7 @@ from kvtop.workload.storage.directory import REPLACE_NODE_HINT, Identity, load_o
 from kvtop.workload.storage.disk import Disk, DiskCallbacks, StorageFailed
 from kvtop.workload.storage.persister import Persister, Recovered
 from kvtop.workload.storage.wal import SEGMENT_SIZE
-from kvtop.workload.tracing import Cause, Tracer
+from kvtop.workload.tracing import RequestTracer, StallReason
 
 MAX_PENDING = 50_000
 """Pending writes, and separately pending reads. Further requests get OVERLOADED."""
@@ -204,7 +204,7 @@ class KvServer:
                 self.raft.tick()
         self._tick()
 
-    def trace(self, tracer: Tracer) -> None:
+    def trace(self, tracer: RequestTracer) -> None:
         """Report slow batches and stalls to ``tracer`` from now on. Call this after `start`."""
         self._batch_tracer = BatchTracer(tracer)
         self.persister.trace(tracer)
@@ -296,7 +296,7 @@ class KvServer:
 
     # --- messages from peers -------------------------------------------------------------------
 
-    def step(self, message: Message) -> None:
+    def step(self, message: RaftMessage) -> None:
         """Handle a Raft message from a peer."""
         if self.failure:
             return
@@ -333,7 +333,7 @@ class KvServer:
         else:
             self._fail(f"{error}. {REPLACE_NODE_HINT}")
 
-    def _send_all(self, messages: tuple[Message, ...]) -> None:
+    def _send_all(self, messages: tuple[RaftMessage, ...]) -> None:
         for message in messages:
             if not self.peers.send(message):
                 self.raft.report_unreachable(message.receiver)
@@ -408,10 +408,10 @@ class KvServer:
         if self.serving:
             return
         self.serving = True
-        self._record_stall(Cause.NO_LEADER, self._leaderless_since, loop=False)
+        self._record_stall(StallReason.NO_LEADER, self._leaderless_since, loop=False)
         self.on_change()
 
-    def _record_stall(self, cause: Cause, began: float, loop: bool = True) -> None:
+    def _record_stall(self, cause: StallReason, began: float, loop: bool = True) -> None:
         if self._batch_tracer is not None:
             self._batch_tracer.tracer.record_stall(cause, began, time.monotonic(), loop)
 
@@ -548,7 +548,7 @@ class KvServer:
                 break
         self.raft.applied(entry.index)
         if self._batch_tracer is not None:
-            self._batch_tracer.tracer.record_stall(Cause.APPLY, began, now)
+            self._batch_tracer.tracer.record_stall(StallReason.APPLY, began, now)
             if self.serving:
                 self._batch_tracer.writes.finish(entry.index, began, now, self.raft.committed_by)
         # A snapshot past a skipped entry means that later starts need no --skip-entry.
@@ -604,7 +604,7 @@ class KvServer:
         meta = self.raft.snapshot_meta(self.raft.applied_index)
         began = time.monotonic()
         self.disk.save_snapshot(meta, self.machine.snapshot_chunks())
-        self._record_stall(Cause.SNAPSHOT, began)
+        self._record_stall(StallReason.SNAPSHOT, began)
 
     def _entries_since_snapshot(self) -> int:
         snapshot = self.persister.snapshot

@@ -40,7 +40,7 @@ from kvtop.workload.storage.snapshots import DamagedSnapshot
 from kvtop.workload.storage.wal import SEGMENT_SIZE, DamagedLog
 from kvtop.workload.supervisor import protocol
 from kvtop.workload.supervisor.control import listen_for_commands
-from kvtop.workload.tracing import Tracer, write_trace
+from kvtop.workload.tracing import RequestTracer, write_trace
 
 PASSWORD_VARIABLE = "KVTOP_RESP_PASSWORD"
 """Holds the RESP password. It is not an option, because any user can read a command line."""
@@ -254,7 +254,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         logger.error("%s", error)
         return 2 if isinstance(error, DirectoryInUse) else 1
     if arguments.trace:
-        node.server.trace(Tracer(write_trace, max_rows=20, min_rows=10))
+        node.server.trace(RequestTracer(write_trace, max_rows=20, min_rows=10))
     if arguments.control:
         listen_for_commands(node.apply_fault)
     await stopping.wait()

@@ -19,7 +19,7 @@ from kvtop.workload.raft.types import ChangeKind, ChangeRefused, ConfigChange, N
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.parsing import BadRequest, parse
 from kvtop.workload.rpc.peers import ANNOUNCE, RAFT_MESSAGE
-from kvtop.workload.rpc.provider import Call, Provider
+from kvtop.workload.rpc.provider import PendingCall, Provider
 from kvtop.workload.status import NodeReport, node_name
 
 MAX_SCAN_PAIRS = 10_000
@@ -69,7 +69,7 @@ class KvService:
         with suppress(ValueError):  # The sender belongs to another cluster.
             self._server.on_announcement(parse(kv.Members, body))
 
-    def _write(self, call: Call) -> None:
+    def _write(self, call: PendingCall) -> None:
         """Handle one or more writes that a client process sent together."""
         # Concatenated kv.Batch messages parse as one batch with all their commands.
         data = b"".join(call.bodies)
@@ -83,15 +83,15 @@ class KvService:
             for single_call in call.split():
                 self._write(single_call)
 
-    def _get(self, call: Call) -> None:
+    def _get(self, call: PendingCall) -> None:
         key = parse(kv.Get, call.body, required=("key",)).key
         self._read(lambda max_bytes: self.read_key(key, max_bytes), call)
 
-    def _scan(self, call: Call) -> None:
+    def _scan(self, call: PendingCall) -> None:
         request = parse(kv.Scan, call.body, required=("limit",))
         self._read(lambda max_bytes: self.scan(request, max_bytes), call)
 
-    def _read(self, read: Read, call: Call) -> None:
+    def _read(self, read: Read, call: PendingCall) -> None:
         deadline = time.monotonic() + (call.timeout or math.inf)
 
         def read_in_time(max_bytes: int) -> bytes:
@@ -100,7 +100,7 @@ class KvService:
 
         self._server.read(read_in_time, call.connection, respond=call.reply, fail=call.reply)
 
-    def _change(self, call: Call) -> None:
+    def _change(self, call: PendingCall) -> None:
         request = parse(kv.Change, call.body, required=("kind", "node"))
         try:
             if request.kind == kv.Change.TRANSFER:
@@ -115,10 +115,10 @@ class KvService:
         except ChangeRefused as error:
             call.reply(error_result(kv.INVALID, str(error)))
 
-    def _members(self, call: Call) -> None:
+    def _members(self, call: PendingCall) -> None:
         call.reply_to_all(self._server.peers.members().SerializeToString())
 
-    def _status(self, call: Call) -> None:
+    def _status(self, call: PendingCall) -> None:
         call.reply_to_all(json.dumps(self._report().to_json()).encode())
 
     def read_key(self, key: bytes, max_bytes: int) -> bytes:

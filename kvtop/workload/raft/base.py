@@ -21,11 +21,11 @@ from kvtop.workload.raft.types import (
     EntryKind,
     HardState,
     InstallSnapshot,
-    Message,
     PreVote,
+    RaftMessage,
     RaftRole,
+    RaftSnapshot,
     Settings,
-    Snapshot,
     SnapshotMeta,
     SoftState,
 )
@@ -85,9 +85,9 @@ class RaftBase:
         self._incoming_snapshot: IncomingSnapshot | None = None
 
         # Output for the next Ready
-        self._messages: list[Message] = []
-        self._messages_after_sync: list[Message] = []
-        self._received_snapshot: Snapshot | None = None
+        self._messages: list[RaftMessage] = []
+        self._messages_after_sync: list[RaftMessage] = []
+        self._received_snapshot: RaftSnapshot | None = None
 
         # What earlier Readys have reported
         self._ready_number = 0
@@ -130,7 +130,7 @@ class RaftBase:
         """The current term and vote. They may not be durable yet."""
         return HardState(self.term, self.vote)
 
-    def _send(self, message: Message, after_sync: bool = False) -> None:
+    def _send(self, message: RaftMessage, after_sync: bool = False) -> None:
         """Queue a message for the next Ready.
 
         Invariant: no message reveals a term or vote that a crash could undo. Otherwise the node

@@ -29,10 +29,10 @@ from kvtop.workload.raft.types import (
     HeartbeatReply,
     InstallSnapshot,
     InstallSnapshotReply,
-    Message,
     NotLeader,
     PreVote,
     PreVoteReply,
+    RaftMessage,
     RaftRole,
     ReadState,
     Ready,
@@ -58,7 +58,7 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
     """One node of a cluster. It is not thread-safe."""
 
     @cached_property
-    def _handlers(self) -> dict[type[Message], Callable[[Any], None]]:
+    def _handlers(self) -> dict[type[RaftMessage], Callable[[Any], None]]:
         return {
             PreVote: self._on_pre_vote,
             PreVoteReply: self._on_pre_vote_reply,
@@ -96,7 +96,7 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
         else:
             self._tick_election()
 
-    def step(self, message: Message) -> None:
+    def step(self, message: RaftMessage) -> None:
         """Handle a message. Messages may be late, duplicated or lost.
 
         Raises EntriesLost or LogCorrupted if this node's data cannot be trusted.
@@ -272,7 +272,7 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
         if self._transferee is not None:
             raise NotLeader(self._transferee)
 
-    def _reconcile_term(self, message: Message) -> bool:
+    def _reconcile_term(self, message: RaftMessage) -> bool:
         """Apply the rules of section 5.1 to a message of another term. Return whether to handle it.
 
         Afterwards the handlers can assume that any message but a pre-vote has the current term.
@@ -290,7 +290,7 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
         self._become_follower(message.term, leader)
         return True
 
-    def _reject_stale_term(self, message: Message) -> None:
+    def _reject_stale_term(self, message: RaftMessage) -> None:
         """Tell a stale leader or candidate the current term, so that it steps down."""
         if isinstance(message, _FROM_LEADER):
             self._send(AppendEntriesReply(self.id, message.sender, self.term, False, 0))
@@ -298,7 +298,7 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
             self._send(VoteReply(self.id, message.sender, self.term, False))
 
 
-def _has_hypothetical_term(message: Message) -> bool:
+def _has_hypothetical_term(message: RaftMessage) -> bool:
     """Return whether the message carries a term that its pre-candidate has not started yet."""
     if isinstance(message, PreVoteReply):
         return message.granted

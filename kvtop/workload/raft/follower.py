@@ -16,16 +16,16 @@ from kvtop.workload.raft.types import (
     HeartbeatReply,
     InstallSnapshot,
     InstallSnapshotReply,
-    Message,
+    RaftMessage,
     RaftRole,
-    Snapshot,
+    RaftSnapshot,
 )
 
 
 class FollowerRules(RaftBase):
     """The handlers for messages from the leader of the current term."""
 
-    def _follow_sender(self, message: Message) -> bool:
+    def _follow_sender(self, message: RaftMessage) -> bool:
         """Accept the sender as leader and reset the election timer.
 
         Returns False if this node leads the same term, which a correct cluster never causes.
@@ -112,7 +112,7 @@ class FollowerRules(RaftBase):
             if len(data) < message.total:
                 self._reply_to_chunk(message, offset=len(data), done=False)
                 return
-            self._restore(Snapshot(meta, bytes(data)))
+            self._restore(RaftSnapshot(meta, bytes(data)))
         self._incoming_snapshot = None
         self._reply_to_chunk(message, offset=message.total, done=True)
 
@@ -123,7 +123,7 @@ class FollowerRules(RaftBase):
         self._incoming_snapshot.add(chunk)
         return self._incoming_snapshot.data
 
-    def _restore(self, snapshot: Snapshot) -> None:
+    def _restore(self, snapshot: RaftSnapshot) -> None:
         """Replace the log and the configuration with the snapshot's (rules 7 and 8)."""
         meta = snapshot.meta
         self._writes.invalidate_from(self.log.committed + 1)

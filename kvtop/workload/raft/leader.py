@@ -24,7 +24,7 @@ from kvtop.workload.raft.types import (
     HeartbeatReply,
     InstallSnapshot,
     InstallSnapshotReply,
-    Message,
+    RaftMessage,
     TimeoutNow,
 )
 
@@ -137,7 +137,7 @@ class LeaderRules(RaftBase):
 
     # --- replies -------------------------------------------------------------------------------
 
-    def _mark_active(self, reply: Message) -> Progress | None:
+    def _mark_active(self, reply: RaftMessage) -> Progress | None:
         """Record that the sender is alive. Return its progress, or None if it was removed."""
         progress = self.peers.get(reply.sender)
         if progress is not None:

@@ -118,14 +118,14 @@ class SnapshotMeta(Struct, frozen=True):
     config: Configuration
 
 
-class Snapshot(Struct, frozen=True):
+class RaftSnapshot(Struct, frozen=True):
     """A serialized state machine. The core never interprets ``data``."""
 
     meta: SnapshotMeta
     data: bytes
 
 
-class Message(Struct, frozen=True):
+class RaftMessage(Struct, frozen=True):
     """The fields common to all messages. ``term`` is the sender's term, except in pre-votes."""
 
     sender: int
@@ -133,7 +133,7 @@ class Message(Struct, frozen=True):
     term: int
 
 
-class PreVote(Message, frozen=True):
+class PreVote(RaftMessage, frozen=True):
     """Asks whether the receiver would vote for the sender in ``term``, the sender's next term.
 
     It changes nothing at the receiver (dissertation 9.6). The other fields are those of `Vote`.
@@ -144,13 +144,13 @@ class PreVote(Message, frozen=True):
     stored_index: int = 0
 
 
-class PreVoteReply(Message, frozen=True):
+class PreVoteReply(RaftMessage, frozen=True):
     """The reply to `PreVote`. ``term`` is the requested term if granted, else the sender's."""
 
     granted: bool
 
 
-class Vote(Message, frozen=True):
+class Vote(RaftMessage, frozen=True):
     """The RequestVote RPC of Figure 2."""
 
     last_index: int
@@ -161,13 +161,13 @@ class Vote(Message, frozen=True):
     """An index that the receiver is known to have stored. See `Configuration.bootstrapped`."""
 
 
-class VoteReply(Message, frozen=True):
+class VoteReply(RaftMessage, frozen=True):
     """The reply to `Vote`."""
 
     granted: bool
 
 
-class AppendEntries(Message, frozen=True):
+class AppendEntries(RaftMessage, frozen=True):
     """The AppendEntries RPC of Figure 2. Without entries, it only checks that the logs match."""
 
     prev_index: int
@@ -176,7 +176,7 @@ class AppendEntries(Message, frozen=True):
     commit: int
 
 
-class AppendEntriesReply(Message, frozen=True):
+class AppendEntriesReply(RaftMessage, frozen=True):
     """The reply to `AppendEntries`. An acceptance is sent only after the entries are durable."""
 
     accepted: bool
@@ -189,7 +189,7 @@ class AppendEntriesReply(Message, frozen=True):
     the leader skips a whole term per rejection (end of section 5.3)."""
 
 
-class Heartbeat(Message, frozen=True):
+class Heartbeat(RaftMessage, frozen=True):
     """Resets the follower's election timer and carries the commit index.
 
     Unlike the paper's empty AppendEntries it has no consistency check, so ``commit`` never exceeds
@@ -201,13 +201,13 @@ class Heartbeat(Message, frozen=True):
     """The number of the leader's latest ReadIndex round."""
 
 
-class HeartbeatReply(Message, frozen=True):
+class HeartbeatReply(RaftMessage, frozen=True):
     """Proves that the sender still followed the leader after round ``context`` had started."""
 
     context: int = 0
 
 
-class InstallSnapshot(Message, frozen=True):
+class InstallSnapshot(RaftMessage, frozen=True):
     """The chunk at ``offset`` of a snapshot of ``total`` bytes (Figure 13)."""
 
     meta: SnapshotMeta
@@ -216,7 +216,7 @@ class InstallSnapshot(Message, frozen=True):
     data: bytes
 
 
-class InstallSnapshotReply(Message, frozen=True):
+class InstallSnapshotReply(RaftMessage, frozen=True):
     """Reports that the first ``offset`` bytes of the snapshot at ``index`` have arrived."""
 
     index: int
@@ -225,7 +225,7 @@ class InstallSnapshotReply(Message, frozen=True):
     """The follower has durably stored everything up to ``index``, and needs no more chunks."""
 
 
-class TimeoutNow(Message, frozen=True):
+class TimeoutNow(RaftMessage, frozen=True):
     """Tells the target of a leadership transfer to start an election (dissertation 3.10)."""
 
 
@@ -270,11 +270,11 @@ class Ready(Struct, frozen=True):
     """Whether steps 2 and 3 have anything to store."""
     soft_state: SoftState | None
     hard_state: HardState | None
-    snapshot: Snapshot | None
+    snapshot: RaftSnapshot | None
     truncate_from: int | None
     entries: tuple[Entry, ...]
-    messages: tuple[Message, ...]
-    messages_after_sync: tuple[Message, ...]
+    messages: tuple[RaftMessage, ...]
+    messages_after_sync: tuple[RaftMessage, ...]
     committed: tuple[Entry, ...]
     reads: tuple[ReadState, ...]
 

@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping
 
 from msgspec import Struct
 
-from kvtop.workload.raft.types import AppendEntries, InstallSnapshot, Message
+from kvtop.workload.raft.types import AppendEntries, InstallSnapshot, RaftMessage
 from kvtop.workload.rpc.channel import Channel
 from kvtop.workload.rpc.kv_pb2 import Members
 from kvtop.workload.rpc.raft_messages import MessageCodec
@@ -68,7 +68,7 @@ class _Link:
         self._main.close()
         self._urgent.close()
 
-    def send(self, message: Message, body: bytes) -> bool:
+    def send(self, message: RaftMessage, body: bytes) -> bool:
         """Send ``body``, the encoded ``message``. Return False if it had to be dropped."""
         is_congested = self._main.is_congested
         if not isinstance(message, (AppendEntries, InstallSnapshot)):
@@ -127,7 +127,7 @@ class Peers:
         for link in self._links.values():
             link.close()
 
-    def send(self, message: Message) -> bool:
+    def send(self, message: RaftMessage) -> bool:
         """Send a Raft message. Return False if the peer is unknown, disconnected or too slow."""
         if self.partitioned:
             return True  # As in a real partition, the sender does not learn of the loss.

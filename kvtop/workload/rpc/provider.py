@@ -1,7 +1,7 @@
 """The RPC server: a `Provider` accepts connections and dispatches requests to registered handlers.
 
-A handler runs in the event loop and must not block. It responds through `Call.reply`, immediately
-or later, so a pending write needs no task of its own.
+A handler runs in the event loop and must not block. It responds through `PendingCall.reply`,
+immediately or later, so a pending write needs no task of its own.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ _OTHER_VERSION = (
 )
 
 
-class Call(Struct, eq=False):
+class PendingCall(Struct, eq=False):
     """A call that awaits its reply. For a batched method, it holds all calls of one request."""
 
     connection: FrameConnection
@@ -85,10 +85,10 @@ class Call(Struct, eq=False):
         """The client's port."""
         return self.connection.port
 
-    def split(self) -> Iterator[Call]:
+    def split(self) -> Iterator[PendingCall]:
         """Yield a separate call for each body."""
         for number, body in enumerate(self.bodies, self.number):
-            yield Call(self.connection, number, (body,), self.timeout, is_split=True)
+            yield PendingCall(self.connection, number, (body,), self.timeout, is_split=True)
 
     def reply(self, *bodies: bytes) -> None:
         """Send one reply body for each call. Nothing is sent if the client has disconnected."""
@@ -115,7 +115,7 @@ class Call(Struct, eq=False):
             self.connection.queue_frame(self.number + offset, reply)
 
 
-Handler = Callable[[Call], None]
+Handler = Callable[[PendingCall], None]
 
 
 class Listener:
@@ -178,12 +178,12 @@ class Provider(Listener):
         self._warned_of_unauthenticated = False
 
     def register(self, method: str, handler: Handler, *, batched: bool = False) -> None:
-        """Register a method. A ``batched`` handler gets all calls of a request as one `Call`."""
+        """Register a method. A ``batched`` handler gets a request's calls as one `PendingCall`."""
         self._handlers[method] = handler
         if batched:
             self._batched_methods.add(method)
 
-    def dispatch(self, method: str, call: Call) -> None:
+    def dispatch(self, method: str, call: PendingCall) -> None:
         """Run the handler of a method. If it raises an exception, only this call fails."""
         handler = self._handlers.get(method)
         if handler is None:
@@ -272,7 +272,7 @@ class _ServerConnection(FrameConnection):
             self._is_over_limit = False  # Peers are exempt from the limit.
             handler(body)
 
-    def _parse_request(self, number: int, payload: bytes) -> tuple[str, Call]:
+    def _parse_request(self, number: int, payload: bytes) -> tuple[str, PendingCall]:
         request = parse(Request, payload)
         if not 0 < len(request.bodies) <= MAX_CALLS:
             raise ValueError(f"a request must have 1 to {MAX_CALLS} bodies")
@@ -281,9 +281,9 @@ class _ServerConnection(FrameConnection):
             raise ValueError(f"batched calls may have at most {MAX_BATCH_BYTES} bytes")
         if self.congested and self.unsent > MAX_UNSENT:
             raise ValueError("the client does not read its replies")
-        return request.method, Call(self, number, request.bodies, request.timeout_ms / 1000)
+        return request.method, PendingCall(self, number, request.bodies, request.timeout_ms / 1000)
 
-    def _authenticate(self, method: str, call: Call) -> None:
+    def _authenticate(self, method: str, call: PendingCall) -> None:
         """Handle a call of the handshake in `secret`, and reject any other call."""
         if method == HELLO and self._is_valid_hello(call.body):
             server_nonce = os.urandom(NONCE_SIZE)

@@ -21,7 +21,7 @@ from kvtop.workload.raft.membership import decode_configuration, encode_configur
 
 _HEADER_FORMAT = "<BQIIQ"
 """Type code, cluster ID, sender, receiver, term."""
-_LAYOUTS: dict[type[raft.Message], struct.Struct] = {
+_LAYOUTS: dict[type[raft.RaftMessage], struct.Struct] = {
     message_type: struct.Struct(_HEADER_FORMAT + field_format)
     for message_type, field_format in (
         (raft.PreVote, "QQQ"),
@@ -40,7 +40,7 @@ _LAYOUTS: dict[type[raft.Message], struct.Struct] = {
 """The fixed-size part of each message. Its position here is its type code, so only append."""
 _TYPES = tuple(_LAYOUTS)
 _TYPE_CODES = {message_type: code for code, message_type in enumerate(_TYPES)}
-_FIELD_GETTERS: dict[type[raft.Message], Callable[[raft.Message], tuple[Any, ...]]] = {
+_FIELD_GETTERS: dict[type[raft.RaftMessage], Callable[[raft.RaftMessage], tuple[Any, ...]]] = {
     message_type: attrgetter(*message_type.__match_args__) for message_type in _TYPES
 }
 
@@ -53,7 +53,7 @@ class MessageCodec:
         self._cluster = cluster
         self._entry_codec = entry_codec
 
-    def encode(self, message: raft.Message) -> bytes:
+    def encode(self, message: raft.RaftMessage) -> bytes:
         """Serialize a message."""
         message_type = type(message)
         fields = _FIELD_GETTERS[message_type](message)
@@ -75,7 +75,7 @@ class MessageCodec:
         type_code = _TYPE_CODES[message_type]
         return _LAYOUTS[message_type].pack(type_code, self._cluster, *fields) + payload
 
-    def decode(self, data: bytes) -> raft.Message:
+    def decode(self, data: bytes) -> raft.RaftMessage:
         """Parse a message. Raises ValueError if it is malformed or from a different cluster."""
         try:
             message_type = _TYPES[data[0]]

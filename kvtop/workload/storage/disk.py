@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from kvtop.util.histogram import RollingHistogram
 from kvtop.workload.raft.entries import EntryCodec
-from kvtop.workload.raft.types import Message, Ready, SnapshotMeta
+from kvtop.workload.raft.types import RaftMessage, Ready, SnapshotMeta
 from kvtop.workload.storage.persister import (
     DiskFailed,
     DiskFull,
@@ -39,7 +39,7 @@ SNAPSHOT_RETRY_SECONDS = 5.0
 
 logger = logging.getLogger("node")
 
-Messages = tuple[Message, ...]
+Messages = tuple[RaftMessage, ...]
 
 
 class StorageFailed(Exception):

@@ -24,7 +24,7 @@ from kvtop.workload.process import start_thread
 from kvtop.workload.raft.base import bootstrap
 from kvtop.workload.raft.entries import EntryCodec
 from kvtop.workload.raft.log import entries_after
-from kvtop.workload.raft.types import Entry, HardState, Ready, Snapshot, SnapshotMeta
+from kvtop.workload.raft.types import Entry, HardState, RaftSnapshot, Ready, SnapshotMeta
 from kvtop.workload.storage import wal
 from kvtop.workload.storage.directory import (
     REPLACE_NODE_HINT,
@@ -45,7 +45,7 @@ from kvtop.workload.storage.wal_records import (
     restart_record,
     truncate_record,
 )
-from kvtop.workload.tracing import MIN_STALL_SECONDS, Tracer
+from kvtop.workload.tracing import MIN_STALL_SECONDS, RequestTracer
 
 _OUT_OF_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM)
 _FULL_DISK_RETRY_SECONDS = 0.5
@@ -117,7 +117,7 @@ class LogWrite(Struct, frozen=True):
     last_index: int
     """The highest entry index in the records, or 0."""
     hard_state: HardState | None = None
-    snapshot: Snapshot | None = None
+    snapshot: RaftSnapshot | None = None
 
 
 class _DeleteSegments(Struct, frozen=True):
@@ -178,7 +178,7 @@ class Persister:
             make_directory(path)
         sync_directory(directory)
         self._segment_size = segment_size
-        self._tracer: Tracer | None = None
+        self._tracer: RequestTracer | None = None
         self.sync_delay = 0.0
         """Seconds added to the fdatasync of each batch, to inject a slow disk."""
 
@@ -267,7 +267,7 @@ class Persister:
         self._report = report
         self._writer_thread = start_thread("wal", self._write_log)
 
-    def trace(self, tracer: Tracer) -> None:
+    def trace(self, tracer: RequestTracer) -> None:
         """Report slow syncs to ``tracer`` from now on. Call this after `start`."""
         assert self._writer_thread is not None
         tracer.watch_disk_thread(self._writer_thread)
@@ -367,7 +367,7 @@ class Persister:
         self._install_snapshot(last.snapshot)
         return self._retry_while_full(self._commit, [last])
 
-    def _install_snapshot(self, snapshot: Snapshot) -> None:
+    def _install_snapshot(self, snapshot: RaftSnapshot) -> None:
         """Store a snapshot from the leader and discard the log.
 
         The snapshot is durable before the restart record that refers to it, and that record is

@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 
 from kvtop.collectors.bpf import pacing
-from kvtop.collectors.bpf.tracer import Reading, Settings
+from kvtop.collectors.bpf.tracer import TracerReading, TracerSettings
 from kvtop.collectors.requests.records import Exchange
 from tests.collectors.requests.synthetic import call, request
 
 AFFORDABLE_CALLS = pacing.MAX_CPU_SHARE_OF_HOOKS / pacing.SECONDS_PER_HOOK_CALL
 
 
-def settings_after(*exchanges: Exchange) -> Settings:
-    settings = Settings(keep_requests=1.0, keep_others=1.0)
-    pacing.adjust_sampling(settings, Reading(list(exchanges)), scale=1.0)
+def settings_after(*exchanges: Exchange) -> TracerSettings:
+    settings = TracerSettings(keep_requests=1.0, keep_others=1.0)
+    pacing.adjust_sampling(settings, TracerReading(list(exchanges)), scale=1.0)
     return settings
 
 
@@ -26,7 +26,7 @@ def test_the_traced_share_keeps_the_hooks_within_their_budget(load: float, share
 
 
 def test_everything_is_reported_at_a_low_rate() -> None:
-    assert settings_after(request(1, 2), call(1, 2)) == Settings()
+    assert settings_after(request(1, 2), call(1, 2)) == TracerSettings()
 
 
 def test_sampling_aims_for_the_budget_and_keeps_slow_requests() -> None:
@@ -58,8 +58,10 @@ def test_many_calls_do_not_thin_out_the_targets_requests(other: Exchange) -> Non
     ],
 )
 def test_the_length_of_slices_follows_their_rate(before: float, load: float, after: float) -> None:
-    settings = Settings(min_fine_slice=before)
+    settings = TracerSettings(min_fine_slice=before)
 
-    pacing.adjust_sampling(settings, Reading(slices=[b""] * pacing.SLICES_PER_SECOND), scale=load)
+    pacing.adjust_sampling(
+        settings, TracerReading(slices=[b""] * pacing.SLICES_PER_SECOND), scale=load
+    )
 
     assert settings.min_fine_slice == after

@@ -20,8 +20,8 @@ from kvtop.collectors.perf.annotate.disassembly import InstructionBlock, annotat
 from kvtop.collectors.perf.annotate.resolver import NativeLines
 from kvtop.collectors.perf.annotate.source_lines import (
     AnnotateError,
-    Calls,
     CallSite,
+    FunctionSamples,
     Inlined,
     SampleRange,
     as_file_offset,
@@ -275,7 +275,9 @@ def test_a_sample_counts_once_per_line() -> None:
     assert inlined == [[find, serve], [serve], [Inlined("??", "", 0)]]
     one, two, three = (frozenset((CallSite(at, ""),)) for at in (1, 2, 3))
     places = dict(enumerate(inlined, 1))
-    calls = Calls({one | two: 7, two | three: 2, frozenset((CallSite(9, ""),)): 1}, places)
+    calls = FunctionSamples(
+        {one | two: 7, two | three: 2, frozenset((CallSite(9, ""),)): 1}, places
+    )
     assert calls.lines() == Counter({("/a/s.cc", 28): 9, ("/a/algo.h", 5): 7})
 
 
@@ -283,7 +285,7 @@ def test_inlined_application_functions_get_their_own_hottest_line() -> None:
     serve, tax = Inlined("serve", "/a/s.cc", 28), Inlined("_Z3taxi", "/a/tax.cc", 5)
     find = Inlined("std::find", "/usr/include/c++/14/algo.h", 5)
     chains = {frozenset((CallSite(1, ""),)): 7, frozenset((CallSite(2, "free"),)): 2}
-    calls = Calls(chains, {1: [find, tax, serve], 2: [serve]})
+    calls = FunctionSamples(chains, {1: [find, tax, serve], 2: [serve]})
     own, inner = calls.functions(Frame("serve", "store", FrameKind.NATIVE), 1.0)
     assert own.inlined == (InlinedPath("", ("tax",), 7), InlinedPath("free", (), 2))
     assert (own.file, own.line, own.inlined_into) == ("/a/s.cc", 28, "")

@@ -11,7 +11,7 @@ import pytest
 
 from kvtop.collectors.perf.pipe import FORK, SAMPLE, Record, as_record
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.perf.short_threads import Coverage, ProcessTreeFilter
+from kvtop.collectors.perf.short_threads import ProcessTreeFilter, SampleCoverage
 from kvtop.collectors.perf.synthetic_records import ROUND
 from kvtop.events import Health
 from tests.collectors.helpers import (
@@ -29,7 +29,7 @@ from tests.faults.helpers import put_before_perf
 
 
 def test_coverage_is_poor_only_after_two_undersampled_intervals() -> None:
-    coverage = Coverage()
+    coverage = SampleCoverage()
     for used, sampled, poor in (
         (5.0, 0.0, False),
         (6.0, 0.9, False),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvtop.collectors.bpf.tracer import Reading
+from kvtop.collectors.bpf.tracer import TracerReading
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.excerpts import MAX_SIZE
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
@@ -77,7 +77,7 @@ def observed_per_second(
     analyzer: IntervalAnalyzer, seconds: Sequence[Sequence[Exchange]]
 ) -> list[RequestObservations]:
     results = (
-        analyzer.analyze(Reading(list(exchanges)), Period(second, second + 1, 1))
+        analyzer.analyze(TracerReading(list(exchanges)), Period(second, second + 1, 1))
         for second, exchanges in enumerate(seconds)
     )
     return [result.observations for result in results if result.observations]

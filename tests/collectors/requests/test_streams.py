@@ -35,8 +35,8 @@ from kvtop.collectors.requests.streams import (
     LOST,
     MAX_OPEN_STREAMS,
     RawFrames,
-    Sampling,
     Streams,
+    StreamSampling,
 )
 from tests.collectors.requests.protocols.wire import SECRET, header_field, http2
 
@@ -97,7 +97,7 @@ class Peer:
     def read(self, now: float = 100.0) -> list[Exchange]:
         self.add(now, flags=OPEN)
         records, self.records = self.records, []
-        return self.streams.decode(records, now, Sampling()).exchanges
+        return self.streams.decode(records, now, StreamSampling()).exchanges
 
 
 def timed(exchanges: list[Exchange]) -> list[tuple[str, float]]:
@@ -393,7 +393,7 @@ def test_fast_streams_are_sampled_but_all_are_counted() -> None:
         peer.client(number, get(number))
         peer.server(number + 0.1, ok(number))
 
-    reading = peer.streams.decode(peer.records, 5000, Sampling(keep_requests=1))
+    reading = peer.streams.decode(peer.records, 5000, StreamSampling(keep_requests=1))
 
     assert reading.responses == 2000
     assert len(reading.exchanges) < 300

@@ -7,16 +7,16 @@ from pathlib import Path
 
 from kvtop.collectors.runtimes.driver.frames import frame_at
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
-from kvtop.collectors.runtimes.driver.protocol import LocationRow, Report
+from kvtop.collectors.runtimes.driver.protocol import LocationRow, SamplerReport
 from kvtop.collectors.runtimes.v8.unwinder import NODE
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
 from tests.symbols.bundles import deploy
 
-UNMAPPED = Report([LocationRow(NODE.name, 0, "plain", "/srv/plain.js", 1, 0)])
+UNMAPPED = SamplerReport([LocationRow(NODE.name, 0, "plain", "/srv/plain.js", 1, 0)])
 
 
-def report_of_minified_function(directory: Path) -> Report:
-    return Report([LocationRow(NODE.name, os.getpid(), *deploy(directory))])
+def report_of_minified_function(directory: Path) -> SamplerReport:
+    return SamplerReport([LocationRow(NODE.name, os.getpid(), *deploy(directory))])
 
 
 def queue_into(names: list[str]) -> MapQueue:

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 from kvtop.collectors.blocking_calls import FileKind, Sleep
-from kvtop.collectors.bpf.tracer import Settings, ThreadRecords
+from kvtop.collectors.bpf.tracer import ThreadRecords, TracerSettings
 from kvtop.collectors.scheduler import observer as limits
 from kvtop.collectors.scheduler.budget import fit
 from kvtop.collectors.scheduler.observer import ThreadObserver
@@ -153,8 +153,8 @@ def test_no_sum_covers_a_pause() -> None:
     assert {(each.start, each.end) for each in sums} == {(1, 1.05), (1.06, 1.11)}
 
 
-def settings_after(records: ThreadRecords) -> Settings:
-    observer, settings = ThreadObserver(1), Settings()
+def settings_after(records: ThreadRecords) -> TracerSettings:
+    observer, settings = ThreadObserver(1), TracerSettings()
     observer.observe(records, 2)
     observer.adjust(settings)
     return settings

@@ -14,7 +14,7 @@ import pytest
 
 from kvtop.collectors.targets import rules
 from kvtop.collectors.targets.attach import AttachError, children
-from kvtop.collectors.targets.rules import MAX_TARGETS, Selection, find
+from kvtop.collectors.targets.rules import MAX_TARGETS, ProcessSelection, find
 from kvtop.linux.procfs import descendants
 from tests.collectors.helpers import processes, read_line
 from tests.machine import NOBODY, make_process, on_machine
@@ -91,11 +91,11 @@ def group(request: pytest.FixtureRequest) -> Iterator[Cgroup]:
 def test_a_name_selects_all_matching_processes(
     mark: str, sleepers: list[subprocess.Popen[bytes]]
 ) -> None:
-    selected = find(Selection(name=f"{mark}$"))
+    selected = find(ProcessSelection(name=f"{mark}$"))
     assert set(selected.pids) == {process.pid for process in sleepers}
     assert selected.warning == ""
     with pytest.raises(AttachError, match="no process has a name or command line that matches"):
-        find(Selection(name=f"^{mark}"))
+        find(ProcessSelection(name=f"^{mark}"))
 
 
 def test_kvtop_and_its_ancestors_are_not_selected(mark: str) -> None:
@@ -114,7 +114,7 @@ def test_kvtop_and_its_ancestors_are_not_selected(mark: str) -> None:
 
 def test_a_name_skips_kvtop_and_tools_that_only_mention_the_program(tmp_path: Path) -> None:
     def named(pattern: str) -> tuple[int, ...]:
-        return on_machine({"/proc": tmp_path}, lambda: find(Selection(name=pattern)).pids)
+        return on_machine({"/proc": tmp_path}, lambda: find(ProcessSelection(name=pattern)).pids)
 
     for pid, parent, command in (
         (10, 1, "/usr/bin/python3 /usr/local/bin/kvtop --attach-name redis-server"),
@@ -138,14 +138,14 @@ def test_a_name_skips_kvtop_and_tools_that_only_mention_the_program(tmp_path: Pa
 def test_a_pattern_does_not_backtrack(tmp_path: Path) -> None:
     make_process(tmp_path, 10, 1, f"worker {'a' * 80}!")
     make_process(tmp_path, 11, 1, f"worker {'a' * 80}")
-    selected = on_machine({"/proc": tmp_path}, lambda: find(Selection(name="(a+)+$")))
+    selected = on_machine({"/proc": tmp_path}, lambda: find(ProcessSelection(name="(a+)+$")))
     assert selected.pids == (11,)
 
 
 def test_too_many_matches_are_capped_with_a_note(tmp_path: Path) -> None:
     for pid in range(10, 13 + MAX_TARGETS):
         make_process(tmp_path, pid, 1, "worker")
-    selected = on_machine({"/proc": tmp_path}, lambda: find(Selection(name="worker")))
+    selected = on_machine({"/proc": tmp_path}, lambda: find(ProcessSelection(name="worker")))
     assert selected.pids == tuple(range(10, 10 + MAX_TARGETS))
     assert selected.warning == "67 processes match, of which 64 are profiled."
 
@@ -172,28 +172,28 @@ def test_running_children_are_found() -> None:
 def test_a_cgroup_includes_its_subgroups(group: Cgroup) -> None:
     top = group.inner.rpartition("/")[0]
     for text in (group.inner, top, str(group.path), top.strip("/")):
-        assert find(Selection(cgroup=text)).pids == (group.process.pid,)
+        assert find(ProcessSelection(cgroup=text)).pids == (group.process.pid,)
     assert group.path is not None
     group.process.kill()
     group.process.wait()
     with pytest.raises(AttachError, match="no process runs in the cgroup"):
-        find(Selection(cgroup=group.inner))
+        find(ProcessSelection(cgroup=group.inner))
 
 
 def test_a_missing_cgroup_is_refused() -> None:
     with pytest.raises(AttachError, match="there is no cgroup /kvtop/nowhere"):
-        find(Selection(cgroup="/kvtop/nowhere"))
+        find(ProcessSelection(cgroup="/kvtop/nowhere"))
 
 
 def test_the_root_cgroup_is_refused() -> None:
     with pytest.raises(AttachError, match="-a profiles the whole machine"):
-        find(Selection(cgroup="/"))
+        find(ProcessSelection(cgroup="/"))
 
 
 @pytest.mark.parametrize("group", [f"/docker/{CONTAINER}"], ids=["docker"], indirect=True)
 def test_a_container_is_found_by_an_id_prefix(group: Cgroup) -> None:
     for text in (CONTAINER[:12], CONTAINER):
-        assert find(Selection(container=text)).pids == (group.process.pid,)
+        assert find(ProcessSelection(container=text)).pids == (group.process.pid,)
 
 
 @pytest.mark.parametrize(
@@ -203,24 +203,24 @@ def test_a_container_is_found_by_its_docker_name(group: Cgroup, tmp_path: Path) 
     directory = tmp_path / "docker" / "containers" / CONTAINER
     directory.mkdir(parents=True)
     (directory / "config.v2.json").write_text('{"Name": "/web"}')
-    selected = on_machine({"/var/lib": tmp_path}, lambda: find(Selection(container="web")))
+    selected = on_machine({"/var/lib": tmp_path}, lambda: find(ProcessSelection(container="web")))
     assert selected.pids == (group.process.pid,)
     with pytest.raises(AttachError, match="no process runs in a container db"):
-        find(Selection(container="db"))
+        find(ProcessSelection(container="db"))
 
 
 @pytest.mark.parametrize("group", ["/lxc.payload.kvtop-test"], indirect=True)
 def test_an_lxc_container_is_found_by_its_cgroup(group: Cgroup) -> None:
-    assert find(Selection(container="kvtop-test")).pids == (group.process.pid,)
+    assert find(ProcessSelection(container="kvtop-test")).pids == (group.process.pid,)
 
 
 @pytest.mark.parametrize("group", ["/kvtop.slice/kvtop-test.service"], indirect=True)
 def test_a_unit_is_found_with_and_without_its_suffix(group: Cgroup) -> None:
-    assert find(Selection(unit="kvtop-test")).pids == (group.process.pid,)
-    assert find(Selection(unit="kvtop-test.service")).pids == (group.process.pid,)
-    assert find(Selection(unit="kvtop.slice")).pids == (group.process.pid,)
+    assert find(ProcessSelection(unit="kvtop-test")).pids == (group.process.pid,)
+    assert find(ProcessSelection(unit="kvtop-test.service")).pids == (group.process.pid,)
+    assert find(ProcessSelection(unit="kvtop.slice")).pids == (group.process.pid,)
     with pytest.raises(AttachError, match=r"unit kvtop-te\.service; see systemctl status"):
-        find(Selection(unit="kvtop-te"))
+        find(ProcessSelection(unit="kvtop-te"))
 
 
 def user_unit(uid: int) -> str:
@@ -247,7 +247,7 @@ def test_a_unit_of_somebody_else_is_not_selected(
     place_in_cgroups(monkeypatch, {os.getpid(): path})
 
     with pytest.raises(AttachError, match="for one of another user, use --cgroup"):
-        find(Selection(unit="web"))
+        find(ProcessSelection(unit="web"))
 
 
 @pytest.mark.parametrize("root", ["", "/docker/abc"])
@@ -257,7 +257,7 @@ def test_a_unit_of_the_system_or_of_our_own_is_selected(
 ) -> None:
     place_in_cgroups(monkeypatch, {1: f"{root}/init.scope", os.getpid(): root + path})
 
-    assert find(Selection(unit="web")).pids == (os.getpid(),)
+    assert find(ProcessSelection(unit="web")).pids == (os.getpid(),)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
@@ -268,12 +268,12 @@ def test_a_container_that_another_user_has_named_is_not_selected(
     place_in_cgroups(monkeypatch, {os.getpid(): f"/delegated/{name}.scope"})
     monkeypatch.setattr(rules, "_cgroup_mounts", lambda: [str(tmp_path)])
     (tmp_path / "delegated").mkdir()
-    assert find(Selection(container=name)).pids == (os.getpid(),)
+    assert find(ProcessSelection(container=name)).pids == (os.getpid(),)
 
     os.chown(tmp_path / "delegated", NOBODY, NOBODY)
 
     with pytest.raises(AttachError, match="no process runs in a container"):
-        find(Selection(container=name))
+        find(ProcessSelection(container=name))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")

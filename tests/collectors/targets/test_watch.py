@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from kvtop.collectors.proc.machine_collector import MachineCollector
 from kvtop.collectors.targets import watch
 from kvtop.collectors.targets.attach import target_of
-from kvtop.collectors.targets.rules import Selection
+from kvtop.collectors.targets.rules import ProcessSelection
 from kvtop.collectors.targets.watch import MAX_LISTED, TargetWatch
 from kvtop.events import (
     Event,
@@ -68,7 +68,11 @@ def start_child(parent: Process) -> int:
 class Watched:
     """A TargetWatch and the events that it has emitted."""
 
-    def __init__(self, targets: list[Target], selection: Selection = Selection()) -> None:  # noqa: B008
+    def __init__(
+        self,
+        targets: list[Target],
+        selection: ProcessSelection = ProcessSelection(),  # noqa: B008
+    ) -> None:
         self.events: list[Event] = []
         self.attached: list[tuple[int, ...]] = []
         self.watch = TargetWatch(targets, selection, self.attached.append)
@@ -107,7 +111,9 @@ def test_a_recycled_worker_gets_a_marker_only_if_it_was_selected_by_its_pid(
     is_selected_by_pid: bool,
 ) -> None:
     with processes(["sleep", "60"]) as (worker,):
-        selection = Selection((worker.pid,)) if is_selected_by_pid else Selection(unit="web")
+        selection = (
+            ProcessSelection((worker.pid,)) if is_selected_by_pid else ProcessSelection(unit="web")
+        )
         watched = Watched([target_of(os.getpid()), target_of(worker.pid)], selection)
         worker.terminate()
         worker.wait()
@@ -133,7 +139,7 @@ async def test_of_a_helper_only_a_crash_gets_a_marker() -> None:
         resource.prlimit(crashed.pid, resource.RLIMIT_CORE, (0, 0))
         watched = Watched(
             [target_of(os.getpid()), *(target_of(child.pid) for child in children)],
-            Selection((os.getpid(),)),
+            ProcessSelection((os.getpid(),)),
         )
         async with watched.running():
             await until(lambda: watched.watch._workers)
@@ -257,7 +263,7 @@ async def test_a_later_match_of_the_selection_is_attached_to() -> None:
     mark = f"kvtop-{uuid.uuid4().hex}"
     argv = [sys.executable, "-c", "import time; time.sleep(60)", mark]
     with processes(argv) as (first,):
-        watched = Watched([target_of(first.pid)], Selection(name=mark))
+        watched = Watched([target_of(first.pid)], ProcessSelection(name=mark))
         async with watched.running():
             # This is not a child of the first, so perf does not follow it on its own.
             with processes(argv) as (second,):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.runtime_threads import own_thread_frames
-from kvtop.diagnosis.context import Calls
+from kvtop.diagnosis.context import LibraryCalls
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
     MemoryCopying,
@@ -108,7 +108,7 @@ def test_large_requests_are_not_called_small() -> None:
 def test_syscall_overhead_names_the_calls() -> None:
     scenario = cpu_bound().cpu_samples(900, *NATIVE_READ, SYSCALL, "ksys_read [kernel.kallsyms]")
     assert scenario.first.evidence == SyscallOverhead(1.0, ("read",))
-    assert scenario.context.calls == Calls(("read",))
+    assert scenario.context.calls == LibraryCalls(("read",))
 
 
 @pytest.mark.parametrize(("share", "expected"), [(0.51, True), (0.49, False)])

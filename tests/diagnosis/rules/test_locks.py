@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvtop.diagnosis.context import Calls, Wait
+from kvtop.diagnosis.context import LibraryCalls, Wait
 from kvtop.diagnosis.rules.locks import (
     FileLockWait,
     GilContention,
@@ -131,7 +131,7 @@ def test_a_sleep_inside_execute_is_a_locked_database_despite_other_rare_stacks()
     scenario = blocked(KernelState.SLEEP, package("Cursor.execute", "db/base.py"))
     scenario.wall_samples(20, app("sell", 4), HTTP_POST, app("pause", 7))
     assert scenario.first.rule_id == SqliteBusy.id
-    assert scenario.context.calls == Calls(("db.Cursor.execute",))
+    assert scenario.context.calls == LibraryCalls(("db.Cursor.execute",))
 
 
 def test_a_sleep_in_another_library_is_not_a_locked_database() -> None:

@@ -12,7 +12,7 @@ from kvtop.diagnosis.rules.cpu import CpuHotspot
 from kvtop.diagnosis.rules.event_loop import EventLoopBlocked
 from kvtop.diagnosis.rules.network import LargeResult, NPlusOneQueries
 from kvtop.diagnosis.rules.requests import FailingEndpoint, SlowEndpoint
-from kvtop.diagnosis.rules.summary import Idle, RequestsUnknown, Serving
+from kvtop.diagnosis.rules.summary import Idle, RequestsUnknown, ServesRequests
 from kvtop.events import (
     ON_CPU,
     REQUEST_TRACER,
@@ -234,7 +234,7 @@ def test_measured_latencies_replace_the_estimate_from_polls() -> None:
 def test_a_healthy_server_is_summarized_by_its_rate_and_latency() -> None:
     evidence = serve(light_server(), fast=100).summary.evidence
 
-    assert isinstance(evidence, Serving)
+    assert isinstance(evidence, ServesRequests)
     assert (evidence.rate, evidence.p50) == (100, pytest.approx(0.002, rel=0.02))
 
 
@@ -246,7 +246,7 @@ def test_long_polls_are_not_slow_requests() -> None:
 
     evidence = scenario.summary.evidence
 
-    assert isinstance(evidence, Serving) and evidence.p99 == pytest.approx(0.002, rel=0.02)
+    assert isinstance(evidence, ServesRequests) and evidence.p99 == pytest.approx(0.002, rel=0.02)
 
 
 @pytest.mark.parametrize(("multiplexed", "is_problem"), [((), False), (("port 443",), True)])
@@ -293,7 +293,7 @@ def test_a_worker_does_not_wait_for_the_traced_requests_of_another() -> None:
 def test_a_loop_is_not_busy_while_its_requests_wait_for_another_server() -> None:
     evidence = serve(proxy(), Calling(REMOTE, seconds=0.9)).summary.evidence
 
-    assert isinstance(evidence, Serving) and evidence.busy_share == 0
+    assert isinstance(evidence, ServesRequests) and evidence.busy_share == 0
 
 
 def test_a_server_is_not_called_idle_if_its_requests_cannot_be_traced() -> None:

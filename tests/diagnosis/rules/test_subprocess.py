@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvtop.diagnosis.context import Calls
+from kvtop.diagnosis.context import LibraryCalls
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
 )
@@ -45,7 +45,7 @@ POLL = stdlib("_PollLikeSelector.select", "selectors.py")
 def test_a_wait_for_an_unknown_child() -> None:
     scenario = blocked(KernelState.CHILD, COMMUNICATE, POLL, child_processes_started=1)
     assert scenario.rule_ids == [ChildWait.id]
-    assert scenario.context.calls == Calls(("subprocess.Popen._communicate",))
+    assert scenario.context.calls == LibraryCalls(("subprocess.Popen._communicate",))
 
 
 def test_a_long_lived_child_is_named_by_its_command() -> None:

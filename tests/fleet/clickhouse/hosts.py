@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from kvtop.events import RouteStats, SampleBatch, ServedRequests, StackSample
 from kvtop.fleet.clickhouse.address import parse_destination
-from kvtop.fleet.clickhouse.batch import Batch
-from kvtop.fleet.clickhouse.client import Client, Credentials
+from kvtop.fleet.clickhouse.batch import RowBatch
+from kvtop.fleet.clickhouse.client import ClickHouseClient, Login
 from kvtop.fleet.clickhouse.collect import BatchCutter
 from kvtop.fleet.clickhouse.schema import create_tables
 from kvtop.fleet.clickhouse.write import insert_batches
@@ -66,16 +66,16 @@ def serve(
     return state
 
 
-def batches_of(state: RunState, url: str = "clickhouse://db?service=shop") -> list[Batch]:
+def batches_of(state: RunState, url: str = "clickhouse://db?service=shop") -> list[RowBatch]:
     cutter = BatchCutter(state, parse_destination(url), INTERVAL)
     return list(cutter.remaining_batches(START + SECONDS))
 
 
-def client_for(url: str) -> Client:
-    return Client(parse_destination(url).address, Credentials(), TIMEOUT_SECONDS)
+def client_for(url: str) -> ClickHouseClient:
+    return ClickHouseClient(parse_destination(url).address, Login(), TIMEOUT_SECONDS)
 
 
-def send(url: str, batches: Sequence[Batch]) -> None:
+def send(url: str, batches: Sequence[RowBatch]) -> None:
     create_tables(client_for(url))
     insert_batches(client_for(url), batches)
 

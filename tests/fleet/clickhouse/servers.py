@@ -13,7 +13,7 @@ from pathlib import Path
 from xml.sax.saxutils import escape
 
 from kvtop.fleet.clickhouse.address import Address
-from kvtop.fleet.clickhouse.client import Client, Credentials
+from kvtop.fleet.clickhouse.client import ClickHouseClient, Login
 from kvtop.fleet.clickhouse.errors import UnavailableError
 
 PROGRAM = shutil.which("clickhouse-server", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
@@ -91,8 +91,8 @@ class Server:
         self.tls_port, self.certificate = tls_port, directory / "certificate.pem"
         self.directory, self.port, self.tcp_port = directory, http_port, tcp_port
         self.name = f"127.0.0.1:{http_port}"
-        self.client = Client(
-            Address((self.name,), False, "default"), Credentials(), TIMEOUT_SECONDS
+        self.client = ClickHouseClient(
+            Address((self.name,), False, "default"), Login(), TIMEOUT_SECONDS
         )
         self.process: subprocess.Popen[bytes] | None = None
         directory.mkdir(parents=True)

@@ -16,7 +16,7 @@ from kvtop.events import (
     StackSample,
 )
 from kvtop.fleet.clickhouse.address import parse_destination
-from kvtop.fleet.clickhouse.batch import CPU_EVENT, Batch, frame_text, parse_frame
+from kvtop.fleet.clickhouse.batch import CPU_EVENT, RowBatch, frame_text, parse_frame
 from kvtop.fleet.clickhouse.collect import MAX_ROUTES, BatchCutter
 from kvtop.profile.frames import Frame, FrameKind, managed_frame
 from kvtop.state.run_state import RunState
@@ -35,7 +35,7 @@ from tests.fleet.clickhouse.hosts import (
 DESTINATION = parse_destination("clickhouse://db?service=shop")
 
 
-def total(batches: list[Batch], column: str) -> int:
+def total(batches: list[RowBatch], column: str) -> int:
     return sum(sum(row[column]) for batch in batches for row in batch.profiles)
 
 

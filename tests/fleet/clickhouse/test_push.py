@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.fleet.clickhouse.address import parse_destination
-from kvtop.fleet.clickhouse.client import PASSWORD_VARIABLE, USER_VARIABLE, Credentials
+from kvtop.fleet.clickhouse.client import PASSWORD_VARIABLE, USER_VARIABLE, Login
 from kvtop.fleet.clickhouse.pusher import Pusher
 from kvtop.fleet.clickhouse.read import open_fleet
 from kvtop.fleet.clickhouse.schema import INCIDENTS, create_tables, drop_expired
@@ -47,9 +47,7 @@ PLENTY = 1e9
 
 @contextmanager
 def running_pusher(url: str, spool: Spool, lines: list[str]) -> Iterator[Pusher]:
-    pusher = Pusher(
-        parse_destination(url), Credentials.from_environment(), spool, 0.01, lines.append
-    )
+    pusher = Pusher(parse_destination(url), Login.from_environment(), spool, 0.01, lines.append)
     pusher.start()
     try:
         yield pusher

@@ -24,7 +24,7 @@ from kvtop.events import (
 )
 from kvtop.fleet.clickhouse import queries
 from kvtop.fleet.clickhouse.address import parse_destination
-from kvtop.fleet.clickhouse.batch import Batch
+from kvtop.fleet.clickhouse.batch import RowBatch
 from kvtop.fleet.clickhouse.client import USER_VARIABLE
 from kvtop.fleet.clickhouse.errors import StoreError
 from kvtop.fleet.clickhouse.read import MISSING_STACK, RARE_STACKS, open_fleet
@@ -178,7 +178,7 @@ def test_percentiles_weigh_a_partly_traced_host_by_its_real_requests(url: str) -
 @pytest.mark.e2e
 def test_a_report_has_the_diagnosis_endpoints_and_incidents(url: str, tmp_path: Path) -> None:
     batches = batches_of(serve(busy_host(MOSTLY_PARSE), {"GET /cart": 0.02}, 10), url)
-    incident = Batch.empty(parse_destination(url), "web7", batches[0].time)
+    incident = RowBatch.empty(parse_destination(url), "web7", batches[0].time)
     incident.incidents.append({"text": "p99 <b>84 ms</b>"})
     send(url, [*batches, incident])
 

@@ -15,7 +15,7 @@ import pytest
 
 from kvtop.cli.watch import Watch
 from kvtop.fleet.clickhouse.address import parse_destination
-from kvtop.fleet.clickhouse.client import PASSWORD_VARIABLE, USER_VARIABLE, Credentials
+from kvtop.fleet.clickhouse.client import PASSWORD_VARIABLE, USER_VARIABLE, Login
 from kvtop.fleet.clickhouse.errors import StoreError
 from kvtop.fleet.clickhouse.pusher import Pusher
 from kvtop.fleet.clickhouse.read import open_fleet
@@ -68,7 +68,7 @@ def test_a_session_is_pushed_with_its_incident(url: str, tmp_path: Path) -> None
     """The synthetic run has a p99 of 27 ms every 18 seconds."""
     session = PlayedSession(config("--duration", "20"), make_state())
     spool = Spool(tmp_path / "spool", 1e9)
-    pusher = Pusher(parse_destination(url), Credentials(), spool, 5, print)
+    pusher = Pusher(parse_destination(url), Login(), spool, 5, print)
     files, conditions = RecordingFiles(tmp_path, 1e9, 1e9), [parse_condition("p99>20ms")]
 
     async def watch() -> None:
@@ -104,7 +104,7 @@ def test_every_recorded_sample_arrives_once_although_the_server_is_killed(
         stop.touch()
     # On a busy machine, kvtop may exit before its last batches are delivered.
     spool = Spool(directory / "spool", 1e9)
-    pusher = Pusher(parse_destination(url), Credentials(), spool, 1, print)
+    pusher = Pusher(parse_destination(url), Login(), spool, 1, print)
     pusher.start()
     pusher.close(TIMEOUT_SECONDS)
 

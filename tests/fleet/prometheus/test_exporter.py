@@ -38,7 +38,7 @@ from kvtop.fleet.prometheus.requests import (
     MIN_INTERVALS_FOR_OWN_SERIES,
     RequestCounters,
 )
-from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, Snapshot
+from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, MetricsSnapshot
 from kvtop.fleet.push_status import PushStatus
 from kvtop.state.run_state import RunState
 from tests.collectors.helpers import until
@@ -408,7 +408,7 @@ async def test_the_metrics_of_a_finished_session_are_withdrawn(full_run: Run) ->
     following.cancel()
     await asyncio.wait([following])
 
-    assert exporter.snapshot == Snapshot()
+    assert exporter.snapshot == MetricsSnapshot()
 
 
 async def test_an_internal_error_fails_scrapes_but_not_the_run(

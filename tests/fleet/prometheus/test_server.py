@@ -14,7 +14,7 @@ import pytest
 from kvtop.config.values import InvalidValue, ListenAddress, listen_address
 from kvtop.fleet.prometheus import server as server_module
 from kvtop.fleet.prometheus.server import MAX_CONNECTIONS, MetricsServer
-from kvtop.fleet.prometheus.snapshot import Snapshot
+from kvtop.fleet.prometheus.snapshot import MetricsSnapshot
 from tests.collectors.helpers import kvtop
 
 ANY_PORT = ListenAddress("127.0.0.1", 0)
@@ -25,7 +25,7 @@ SCRAPE = b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[MetricsServer]:
     """Provide a server that never closes a connection just because of its age."""
     monkeypatch.setattr(server_module, "_CONNECTION_SECONDS", 3600)
-    snapshot = Snapshot(targets=3)
+    snapshot = MetricsSnapshot(targets=3)
     with closing(MetricsServer(ANY_PORT, lambda: snapshot)) as server:
         yield server
 
@@ -49,10 +49,10 @@ def exchange(server: MetricsServer, request: bytes) -> bytes:
 
 
 def test_a_scrape_gets_the_latest_snapshot() -> None:
-    snapshots = [Snapshot(targets=1)]
+    snapshots = [MetricsSnapshot(targets=1)]
     with closing(MetricsServer(ANY_PORT, lambda: snapshots[-1])) as server:
         exchange(server, SCRAPE)
-        snapshots.append(Snapshot(targets=2))
+        snapshots.append(MetricsSnapshot(targets=2))
 
         response = exchange(server, SCRAPE)
 
@@ -61,7 +61,7 @@ def test_a_scrape_gets_the_latest_snapshot() -> None:
 
 
 def test_outdated_values_are_not_served() -> None:
-    snapshot = Snapshot(expires_at=time.monotonic())
+    snapshot = MetricsSnapshot(expires_at=time.monotonic())
     with closing(MetricsServer(ANY_PORT, lambda: snapshot)) as server:
         assert exchange(server, SCRAPE).startswith(b"HTTP/1.1 503 ")
 
@@ -118,7 +118,7 @@ def test_an_idle_connection_times_out(
 
 
 def test_closing_does_not_wait_for_clients() -> None:
-    server = MetricsServer(ANY_PORT, Snapshot)
+    server = MetricsServer(ANY_PORT, MetricsSnapshot)
     with connect(server) as idle:
         exchange(server, SCRAPE)  # Connections are accepted in order.
 

@@ -8,7 +8,7 @@ from rich.color import Color
 from rich.style import Style
 from textual.strip import Strip
 
-from kvtop.profile.layout import Box, Layout
+from kvtop.profile.layout import Box, FlameLayout
 from kvtop.widgets.flamegraph.palette import FrameStyle
 from kvtop.widgets.flamegraph.rows import RIGHT_EDGE, draw_row
 from kvtop.widgets.flamegraph.state import snap_to_cells
@@ -22,7 +22,7 @@ UNFILLED = FrameStyle(Style(underline=True), None)
 
 def row(*edges: tuple[float, float], width: int = 12, style: FrameStyle = FILLED) -> Strip:
     boxes = tuple(Box(node, 0, x0, x1) for node, (x0, x1) in enumerate(edges))
-    snapped = [box for boxes in snap_to_cells(Layout((boxes,), 0)).rows for box in boxes]
+    snapped = [box for boxes in snap_to_cells(FlameLayout((boxes,), 0)).rows for box in boxes]
     return draw_row(
         snapped,
         width,

@@ -8,7 +8,7 @@ from collections.abc import Hashable
 import pytest
 
 from kvtop.state.run_state import RunState
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, fit_columns, value_cell
+from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, fit_columns, value_cell
 from tests.factories.run import make_state
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text
@@ -16,8 +16,8 @@ from tests.widgets.render import widget_text
 
 class Table(LiveTable[tuple[str, float]]):
     COLUMNS = (
-        Column("name", "name", 6, 0, align_right=False, descending=False),
-        Column("n", "n", 6, 1),
+        ColumnLayout("name", "name", 6, 0, align_right=False, descending=False),
+        ColumnLayout("n", "n", 6, 1),
     )
     sort_key = "n"
 
@@ -47,7 +47,11 @@ class Table(LiveTable[tuple[str, float]]):
 def test_columns_that_do_not_fit_are_dropped_by_priority(
     width: int, expected: list[tuple[str, int]]
 ) -> None:
-    columns = [Column("a", "a", 5, 0, grow=1), Column("b", "b", 5, 2), Column("c", "c", 5, 1)]
+    columns = [
+        ColumnLayout("a", "a", 5, 0, grow=1),
+        ColumnLayout("b", "b", 5, 2),
+        ColumnLayout("c", "c", 5, 1),
+    ]
 
     assert [(column.key, cells) for column, cells in fit_columns(columns, width)] == expected
 

@@ -24,7 +24,7 @@ from kvtop.workload.node.service import MAX_SCAN_PAIRS
 from kvtop.workload.node.state_machine import MAX_SESSIONS
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.peers import NodeAddress
-from kvtop.workload.rpc.provider import Call, Provider
+from kvtop.workload.rpc.provider import PendingCall, Provider
 from tests.workload.conftest import start_node
 
 
@@ -110,11 +110,11 @@ class _FakeNode:
     def __init__(self) -> None:
         self.received: list[kv.Command] = []
         self.provider = Provider()
-        self.on_write: Callable[[Call], None] = lambda call: self.respond(call, kv.OK)
+        self.on_write: Callable[[PendingCall], None] = lambda call: self.respond(call, kv.OK)
         self.provider.register("write", self._write)
         self.provider.register("get", lambda call: self.on_write(call))
 
-    def _write(self, call: Call) -> None:
+    def _write(self, call: PendingCall) -> None:
         [command] = kv.Batch.FromString(call.body).commands
         if command.operation == kv.OPEN_SESSION:
             _FakeNode.sessions += 1
@@ -124,7 +124,7 @@ class _FakeNode:
         self.on_write(call)
 
     @staticmethod
-    def respond(call: Call, status: kv.Status, **fields: object) -> None:
+    def respond(call: PendingCall, status: kv.Status, **fields: object) -> None:
         call.reply(kv.Result(status=status, **fields).SerializeToString())  # type: ignore[arg-type]
 
 

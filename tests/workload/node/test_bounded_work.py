@@ -23,7 +23,7 @@ from kvtop.workload.rpc.frames import (
     VERSION_PREFIX,
     pack_frame,
 )
-from kvtop.workload.rpc.provider import MAX_UNSENT, Call
+from kvtop.workload.rpc.provider import MAX_UNSENT, PendingCall
 from kvtop.workload.rpc.results import parse_result
 from tests.collectors.helpers import until
 from tests.workload.harness import PATIENCE
@@ -58,7 +58,7 @@ def test_clear_frees_expiry_times_in_batches() -> None:
 async def test_event_loop_runs_between_slow_requests_that_arrive_together(node: Node) -> None:
     events: list[str] = []
 
-    def slow(call: Call) -> None:
+    def slow(call: PendingCall) -> None:
         events.append("request")
         asyncio.get_running_loop().call_soon(events.append, "loop")
         time.sleep(TIME_SLICE_SECONDS)

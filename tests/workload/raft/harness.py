@@ -18,22 +18,22 @@ from kvtop.workload.raft.types import (
     Entry,
     EntryKind,
     HardState,
-    Message,
     PreVoteReply,
+    RaftMessage,
     RaftRole,
     ReadState,
     SnapshotMeta,
     VoteReply,
 )
 
-M = TypeVar("M", bound=Message)
+M = TypeVar("M", bound=RaftMessage)
 
 
 @dataclass(slots=True)
 class Output:
     """Everything that a core produced during one `drain`."""
 
-    messages: list[Message] = field(default_factory=list)
+    messages: list[RaftMessage] = field(default_factory=list)
     committed: list[Entry] = field(default_factory=list)
     reads: list[ReadState] = field(default_factory=list)
 
@@ -109,7 +109,7 @@ def drain(raft: Raft, *, sync: bool = True) -> Output:
     return output
 
 
-def deliver(raft: Raft, *messages: Message) -> Output:
+def deliver(raft: Raft, *messages: RaftMessage) -> Output:
     """Step the core with each message, then drain it."""
     for message in messages:
         raft.step(message)

@@ -14,10 +14,10 @@ from kvtop.workload.raft.types import (
     HardState,
     Heartbeat,
     HeartbeatReply,
-    Message,
     NotLeader,
     PreVote,
     PreVoteReply,
+    RaftMessage,
     RaftRole,
     TimeoutNow,
     Vote,
@@ -226,7 +226,7 @@ def test_a_node_that_lacks_committed_entries_only_votes_for_one_that_has_them() 
         *(AppendEntries(1, 0, MAX_TERM, 0, 0, (), 0), Heartbeat(1, 0, MAX_TERM, 0)),
     ],
 )
-def test_a_message_with_an_absurd_term_is_dropped(message: Message) -> None:
+def test_a_message_with_an_absurd_term_is_dropped(message: RaftMessage) -> None:
     """No leader could ever be elected after the largest term."""
     raft = make_node(term=3)
     assert deliver(raft, message).messages == []

@@ -25,9 +25,9 @@ from kvtop.workload.raft.types import (
     HardState,
     Heartbeat,
     HeartbeatReply,
-    Message,
     PreVote,
     PreVoteReply,
+    RaftMessage,
     RaftRole,
     TimeoutNow,
     Vote,
@@ -222,6 +222,6 @@ def test_a_new_cluster_records_which_members_have_stored_entries() -> None:
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_a_member_that_lost_its_log_stops(message: Message) -> None:
+def test_a_member_that_lost_its_log_stops(message: RaftMessage) -> None:
     with pytest.raises(EntriesLost, match="its log ends at 0"):
         make_node().step(message)

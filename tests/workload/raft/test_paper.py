@@ -17,8 +17,8 @@ from kvtop.workload.raft.types import (
     EntryKind,
     HardState,
     Heartbeat,
-    Message,
     NotLeader,
+    RaftMessage,
     RaftRole,
     Vote,
     VoteReply,
@@ -218,7 +218,7 @@ def test_committed_entries_are_applied_once_and_in_order() -> None:
     ids=lambda message: type(message).__name__,
 )
 @pytest.mark.parametrize("role", list(RaftRole))
-def test_a_higher_term_turns_any_role_into_a_follower(message: Message, role: RaftRole) -> None:
+def test_a_higher_term_turns_any_role_into_a_follower(message: RaftMessage, role: RaftRole) -> None:
     """Figure 2, all servers; section 5.1."""
     raft = make_leader() if role is RaftRole.LEADER else make_node()
     if role is RaftRole.PRE_CANDIDATE:

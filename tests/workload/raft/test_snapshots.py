@@ -18,7 +18,7 @@ from kvtop.workload.raft.types import (
     HeartbeatReply,
     InstallSnapshot,
     InstallSnapshotReply,
-    Snapshot,
+    RaftSnapshot,
     SnapshotMeta,
 )
 from tests.workload.raft.harness import (
@@ -68,7 +68,7 @@ def test_a_lagging_follower_gets_the_snapshot_in_chunks_and_then_entries() -> No
     follower = make_node(id=1)
     [message] = reject_as_empty_follower(raft)
     offsets = []
-    restored: list[Snapshot] = []
+    restored: list[RaftSnapshot] = []
     while True:
         offsets.append(message.offset)
         follower.step(message)
@@ -83,7 +83,7 @@ def test_a_lagging_follower_gets_the_snapshot_in_chunks_and_then_entries() -> No
             break
         message = output.only(InstallSnapshot)
     assert offsets == [0, 40, 80]
-    assert restored == [Snapshot(meta, DATA)]
+    assert restored == [RaftSnapshot(meta, DATA)]
     assert (follower.log.committed, follower.log.last_index, follower.configuration) == (
         8,
         8,

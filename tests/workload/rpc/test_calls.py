@@ -21,7 +21,7 @@ from kvtop.workload.rpc.flow import FlowControlled
 from kvtop.workload.rpc.frames import pack_frame
 from kvtop.workload.rpc.kv_pb2 import Get
 from kvtop.workload.rpc.parsing import parse
-from kvtop.workload.rpc.provider import Call, Provider
+from kvtop.workload.rpc.provider import PendingCall, Provider
 
 TIMEOUT = 5
 MAX_FRAME = 1 << 20
@@ -31,7 +31,7 @@ class Service:
     """A provider with test methods. ``hold`` keeps its calls for the test to reply to."""
 
     def __init__(self) -> None:
-        self.held_calls: list[Call] = []
+        self.held_calls: list[PendingCall] = []
         self.notes: list[bytes] = []
         self.provider = Provider(max_frame=MAX_FRAME)
         self.provider.register("echo", lambda call: call.reply(call.body))
@@ -40,7 +40,7 @@ class Service:
         self.provider.register("crash", self._crash)
         self.provider.one_way[b"note"] = self.notes.append
 
-    def _crash(self, call: Call) -> None:
+    def _crash(self, call: PendingCall) -> None:
         raise RuntimeError("a bug in the handler")
 
 

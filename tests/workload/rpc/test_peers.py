@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from kvtop.workload.raft.entries import EntryCodec
-from kvtop.workload.raft.types import AppendEntries, Entry, EntryKind, Heartbeat, Message
+from kvtop.workload.raft.types import AppendEntries, Entry, EntryKind, Heartbeat, RaftMessage
 from kvtop.workload.rpc.peers import (
     MAX_NODES,
     RAFT_MESSAGE,
@@ -97,7 +97,7 @@ async def test_connections_to_an_old_address_are_closed_immediately() -> None:
 
 async def test_large_message_is_sent_once_and_heartbeats_overtake_it() -> None:
     codec = MessageCodec(CLUSTER, EntryCodec())
-    received: asyncio.Queue[Message] = asyncio.Queue()
+    received: asyncio.Queue[RaftMessage] = asyncio.Queue()
     large_frames = 0
 
     async def read_until_large_frame(reader: asyncio.StreamReader, writer: object) -> None:

@@ -56,13 +56,13 @@ messages = st.one_of(
 
 
 @given(messages)
-def test_message_survives_a_round_trip(message: raft.Message) -> None:
+def test_message_survives_a_round_trip(message: raft.RaftMessage) -> None:
     codec = MessageCodec(7, EntryCodec())
     assert MessageCodec(7, EntryCodec()).decode(codec.encode(message)) == message
 
 
 def test_every_message_type_has_a_wire_format() -> None:
-    declared = {message_type.__name__ for message_type in raft.Message.__subclasses__()}
+    declared = {message_type.__name__ for message_type in raft.RaftMessage.__subclasses__()}
     assert {message_type.__name__ for message_type in raft_messages._LAYOUTS} == declared
 
 
@@ -79,7 +79,7 @@ def test_arbitrary_bytes_decode_or_raise_value_error(data: bytes) -> None:
 
 
 @given(messages, st.data())
-def test_truncated_message_is_rejected(message: raft.Message, data: st.DataObject) -> None:
+def test_truncated_message_is_rejected(message: raft.RaftMessage, data: st.DataObject) -> None:
     if isinstance(message, raft.InstallSnapshot):
         # A shorter chunk is a valid one: the follower counts the bytes, and asks for the rest.
         message = replace(message, data=b"")

@@ -16,7 +16,7 @@ from kvtop.workload.rpc.channel import CallFailed, Channel
 from kvtop.workload.rpc.envelope_pb2 import Request
 from kvtop.workload.rpc.frames import pack_frame
 from kvtop.workload.rpc.peers import NodeAddress
-from kvtop.workload.rpc.provider import Call, Provider
+from kvtop.workload.rpc.provider import PendingCall, Provider
 from kvtop.workload.rpc.secret import HELLO, NONCE_SIZE, PROVE
 from tests.collectors.helpers import until
 
@@ -31,7 +31,7 @@ async def note_server(secret: bytes) -> AsyncIterator[tuple[int, list[bytes]]]:
     """Yield a server's port and the bodies of the ``note`` calls and messages that it handled."""
     notes: list[bytes] = []
 
-    def note(call: Call) -> None:
+    def note(call: PendingCall) -> None:
         notes.append(call.body)
         call.reply(b"ok")
 

@@ -18,7 +18,7 @@ from kvtop.workload.raft.types import (
     Entry,
     EntryKind,
     HardState,
-    Snapshot,
+    RaftSnapshot,
     SnapshotMeta,
 )
 from kvtop.workload.storage import wal
@@ -65,7 +65,7 @@ class _Log:
         records: bytes = b"",
         last: int = 0,
         state: HardState | None = None,
-        snapshot: Snapshot | None = None,
+        snapshot: RaftSnapshot | None = None,
     ) -> PersisterEvent:
         self._number += 1
         write = LogWrite(self._number, records, last, state, snapshot)
@@ -183,7 +183,7 @@ def test_a_received_snapshot_discards_the_log(tmp_path: Path) -> None:
     log = _Log(tmp_path)
     log.append(1, [b"stale"] * 5)
     meta = SnapshotMeta(3, 7, CONFIG)
-    assert isinstance(log.write(snapshot=Snapshot(meta, b"received")), Durable)
+    assert isinstance(log.write(snapshot=RaftSnapshot(meta, b"received")), Durable)
     log.append(4, [b"new"], term=7)
     log.persister.stop()
     for _ in range(2):
@@ -198,7 +198,7 @@ def test_a_crash_right_after_saving_a_received_snapshot_still_discards_the_log(
 ) -> None:
     log = _Log(tmp_path)
     log.append(1, [b"stale"] * 5)
-    log.write(snapshot=Snapshot(SnapshotMeta(3, 7, CONFIG), b"received"))
+    log.write(snapshot=RaftSnapshot(SnapshotMeta(3, 7, CONFIG), b"received"))
     log.persister.stop()
     path = next((tmp_path / "log").glob("*.wal"))
     data = bytearray(path.read_bytes())
@@ -274,7 +274,7 @@ def test_only_the_newest_snapshot_is_kept(tmp_path: Path) -> None:
 def test_a_received_snapshot_does_not_replace_a_newer_one(tmp_path: Path) -> None:
     log = _Log(tmp_path)
     log.snapshot(5, b"own")
-    log.write(snapshot=Snapshot(SnapshotMeta(3, 1, CONFIG), b"received"))
+    log.write(snapshot=RaftSnapshot(SnapshotMeta(3, 1, CONFIG), b"received"))
     assert isinstance(log.snapshot(4, b"late"), SnapshotSaved)
     log.persister.stop()
     recovered = _reopen(tmp_path)
@@ -405,7 +405,7 @@ def test_a_damaged_snapshot_is_refused(tmp_path: Path, offset: int) -> None:
 
 def test_a_lost_snapshot_is_refused(tmp_path: Path) -> None:
     log = _Log(tmp_path)
-    log.write(snapshot=Snapshot(SnapshotMeta(30, 7, CONFIG), b"received"))
+    log.write(snapshot=RaftSnapshot(SnapshotMeta(30, 7, CONFIG), b"received"))
     log.persister.stop()
     next((tmp_path / "snapshots").iterdir()).unlink()
     with pytest.raises(wal.DamagedLog, match="snapshot at 30"):

@@ -22,7 +22,7 @@ from kvtop.collectors.perf.annotate import source_lines
 from kvtop.collectors.perf.annotate.source_lines import (
     UNKNOWN_LOCATION,
     AnnotateError,
-    Calls,
+    FunctionSamples,
     SampleRange,
     SourceLocation,
 )
@@ -86,7 +86,7 @@ async def _read_recording(
     debug_files: Mapping[CodeAddress, Path | None],
     frame: Frame,
     code: CodeAddress | None,
-) -> tuple[InstructionBlock, Calls]:
+) -> tuple[InstructionBlock, FunctionSamples]:
     """Return the samples in a function's instructions, and those in its callees."""
     debug = None if code is None else debug_files[code]
     symbol = frame.symbol if code is None else code.symbol
@@ -98,7 +98,7 @@ async def _read_recording(
     )
     if isinstance(calls, BaseException):
         raise calls
-    own_calls = calls[code] if code is not None else Calls()
+    own_calls = calls[code] if code is not None else FunctionSamples()
     if not isinstance(blocks, BaseException):
         return _select_block(blocks, frame), own_calls
     if isinstance(blocks, AnnotateError) and code is not None and own_calls.total:
@@ -175,7 +175,7 @@ async def _source_locations(
 
 
 def _source_files(
-    block: InstructionBlock, locations: Sequence[SourceLocation], calls: Calls, pid: int
+    block: InstructionBlock, locations: Sequence[SourceLocation], calls: FunctionSamples, pid: int
 ) -> tuple[SourceFile, ...]:
     """Return the function's source file, followed by the files of the code inlined into it."""
     # Both are by file and line. ``samples`` has self samples, ``totals`` includes callees.

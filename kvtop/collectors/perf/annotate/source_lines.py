@@ -163,7 +163,7 @@ class CallSite(NamedTuple):
     callee: str
 
 
-class Calls(Struct, frozen=True):
+class FunctionSamples(Struct, frozen=True):
     """The samples whose stacks contain one function, by their position in that function."""
 
     chains: Mapping[frozenset[CallSite], int] = {}
@@ -176,7 +176,7 @@ class Calls(Struct, frozen=True):
         """The number of samples."""
         return sum(self.chains.values())
 
-    def only(self, symbol: str) -> Calls:
+    def only(self, symbol: str) -> FunctionSamples:
         """Return the calls in one function, whether or not it is inlined."""
         locations = {
             address: own[:1]
@@ -187,7 +187,7 @@ class Calls(Struct, frozen=True):
         for calls, count in self.chains.items():
             if own_calls := frozenset(call for call in calls if call.address in locations):
                 chains[own_calls] += count
-        return Calls(chains, locations)
+        return FunctionSamples(chains, locations)
 
     def lines(self) -> Counter[SourceLocation]:
         """Return the samples per line. A sample counts once per line, even in recursion."""
@@ -235,12 +235,12 @@ def most_frequent(counts: Counter[SourceLocation]) -> SourceLocation:
 
 async def find_calls(
     data: Path, functions: Mapping[CodeAddress, Path | None], *perf_options: str
-) -> defaultdict[CodeAddress, Calls]:
+) -> defaultdict[CodeAddress, FunctionSamples]:
     """Return the call sites of each function. ``functions`` maps each to its debug file."""
     directory = data.parent
-    result: defaultdict[CodeAddress, Calls] = defaultdict(Calls)
+    result: defaultdict[CodeAddress, FunctionSamples] = defaultdict(FunctionSamples)
     script_output: dict[tuple[str, ...], tuple[list[MappedFile], str]] = {}
-    go_calls: dict[str, Calls] = {}
+    go_calls: dict[str, FunctionSamples] = {}
     """The calls of all functions, by the path of the program."""
     for code, debug in functions.items():
         command = *perf_command("script", debug, code.symbol, directory), "-i", str(data)
@@ -262,7 +262,7 @@ async def find_calls(
 
 async def _read_calls(
     code: CodeAddress, debug: Path | None, mappings: list[MappedFile], text: str, symbol: str | None
-) -> Calls:
+) -> FunctionSamples:
     """Return the call sites in a function of the object of ``code``, or with None in all."""
     pid, chains = await asyncio.to_thread(parse_chains, text, symbol, code.path)
     addresses = sorted({call.address for calls in chains for call in calls})
@@ -273,7 +273,7 @@ async def _read_calls(
     linked = await asyncio.to_thread(_link, code.path, pid, codes)
     # Use code.pid, not pid: the source files are later read with its permissions.
     functions = await functions_at(code, debug, list(linked.values()))
-    return Calls(chains, dict(zip(linked, functions, strict=False)))
+    return FunctionSamples(chains, dict(zip(linked, functions, strict=False)))
 
 
 def _go_function(code: CodeAddress, mappings: list[MappedFile]) -> str | None:

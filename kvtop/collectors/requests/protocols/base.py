@@ -66,7 +66,7 @@ UNKNOWN = RequestLabel(MessageKind.OPAQUE)
 CONTROL = RequestLabel(MessageKind.CONTROL)
 
 
-class Message(Struct, frozen=True):
+class Payload(Struct, frozen=True):
     """What is known of one direction of an exchange."""
 
     head: bytes
@@ -87,7 +87,7 @@ class Message(Struct, frozen=True):
         return self.tail.endswith(endings) if any(self.tail) else None
 
 
-class Request(Struct, frozen=True):
+class DecodedRequest(Struct, frozen=True):
     """A decoded request."""
 
     label: RequestLabel
@@ -148,7 +148,7 @@ class DecodingBudget:
         return self._labels[key]
 
 
-class Decoder(ABC):
+class ProtocolDecoder(ABC):
     """Decodes the exchanges of one connection, in order. Its state is bounded."""
 
     has_notifications: ClassVar[bool] = True
@@ -162,10 +162,10 @@ class Decoder(ABC):
         self._budget = budget
 
     @abstractmethod
-    def request(self, message: Message) -> Request | None:
+    def request(self, message: Payload) -> DecodedRequest | None:
         """Decode a request, or return None if it is not of this protocol."""
 
-    def response(self, message: Message) -> Outcome | None:
+    def response(self, message: Payload) -> Outcome | None:
         """Decode the response to the last request, or return None if it is of another protocol.
 
         This is called again whenever the response has grown.

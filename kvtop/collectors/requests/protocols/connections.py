@@ -15,12 +15,12 @@ from msgspec import Struct
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
     UNKNOWN,
-    Decoder,
+    DecodedRequest,
     DecodingBudget,
-    Message,
     MessageKind,
     Outcome,
-    Request,
+    Payload,
+    ProtocolDecoder,
     RequestLabel,
 )
 from kvtop.collectors.requests.protocols.fastcgi import FastCgi
@@ -32,7 +32,7 @@ from kvtop.collectors.requests.protocols.postgres import Postgres
 from kvtop.collectors.requests.protocols.redis import Redis
 from kvtop.collectors.requests.protocols.tls import Tls
 
-PROTOCOLS: tuple[type[Decoder], ...] = (
+PROTOCOLS: tuple[type[ProtocolDecoder], ...] = (
     Http1,
     Redis,
     Tls,
@@ -51,7 +51,7 @@ _K = TypeVar("_K")
 _V = TypeVar("_V")
 
 
-class Listener(Struct, frozen=True):
+class ServerEnd(Struct, frozen=True):
     """A TCP port, or else the process that has accepted a connection on a Unix socket."""
 
     port: int
@@ -65,11 +65,11 @@ class Turn(Struct, frozen=True):
     id: int
     preceding: int
     """The ID of the exchange before it on the connection, or 0 if that is unknown."""
-    listener: Listener | None
+    listener: ServerEnd | None
     """None for a call."""
-    request: Message
-    response: Message | None = None
-    before_pause: Message | None = None
+    request: Payload
+    response: Payload | None = None
+    before_pause: Payload | None = None
     """The response as it was when it first paused."""
     has_unread_data: bool = False
     """Whether the rest of the request may be waiting for the server."""
@@ -88,10 +88,10 @@ class DecodedTurn(Struct, frozen=True):
 
 
 class _Connection(Struct):
-    decoder: Decoder | None = None
+    decoder: ProtocolDecoder | None = None
     last_id: int = -1
     last_size: int = 0
-    last_request: Request | None = None
+    last_request: DecodedRequest | None = None
     """The kernel reports an exchange several times, but a decoder must see it once."""
 
 
@@ -101,7 +101,7 @@ class Connections:
     def __init__(self) -> None:
         self.budget = DecodingBudget()
         self._connections = OrderedDict[int, _Connection]()
-        self._listeners = OrderedDict[Listener, set[type[Decoder]]]()
+        self._listeners = OrderedDict[ServerEnd, set[type[ProtocolDecoder]]]()
 
     def decode(self, turn: Turn) -> DecodedTurn:
         """Return the label and the outcome of an exchange."""
@@ -111,7 +111,7 @@ class Connections:
         if (turn.id, turn.request.size) != (connection.last_id, connection.last_size):
             connection.last_request = self._decode_request(connection, turn)
             connection.last_id, connection.last_size = turn.id, turn.request.size
-        request = connection.last_request or Request(UNKNOWN)
+        request = connection.last_request or DecodedRequest(UNKNOWN)
         decoder = connection.decoder if connection.last_request else None
 
         ends_at_pause, outcome = turn.before_pause is not None, None
@@ -123,13 +123,13 @@ class Connections:
             outcome = decoder.response(turn.response)
 
         if _may_await_client(turn, request, decoder) or (outcome and outcome.is_clients_turn):
-            request = Request(CONTROL)
+            request = DecodedRequest(CONTROL)
         elif turn.listener is not None:
             protocol = type(decoder) if decoder else None
             request = self._check(request, protocol, turn.listener, outcome, bool(turn.response))
         return DecodedTurn(request.label, request.messages, outcome or Outcome(), ends_at_pause)
 
-    def _decode_request(self, connection: _Connection, turn: Turn) -> Request | None:
+    def _decode_request(self, connection: _Connection, turn: Turn) -> DecodedRequest | None:
         known = connection.decoder
         if known is not None:
             if connection.last_id not in (turn.preceding, turn.id):
@@ -147,12 +147,12 @@ class Connections:
 
     def _check(
         self,
-        request: Request,
-        protocol: type[Decoder] | None,
-        listener: Listener,
+        request: DecodedRequest,
+        protocol: type[ProtocolDecoder] | None,
+        listener: ServerEnd,
         outcome: Outcome | None,
         is_answered: bool,
-    ) -> Request:
+    ) -> DecodedRequest:
         """Return a request without its name, unless the listener may speak its protocol."""
         spoken = _recently_used(self._listeners, listener, set, MAX_LISTENERS)
         if protocol and outcome:
@@ -164,13 +164,13 @@ class Connections:
             return request
         if spoken:
             # Without a response, the server is still waiting for something that it understands.
-            return Request(UNKNOWN if is_answered else CONTROL)
+            return DecodedRequest(UNKNOWN if is_answered else CONTROL)
         if protocol and protocol.needs_confirmation:
-            return Request(request.label._replace(name=""))
+            return DecodedRequest(request.label._replace(name=""))
         return request
 
 
-def _may_await_client(turn: Turn, request: Request, decoder: Decoder | None) -> bool:
+def _may_await_client(turn: Turn, request: DecodedRequest, decoder: ProtocolDecoder | None) -> bool:
     """Return whether a request may have no response because its client has not finished it."""
     if turn.response is not None or turn.has_unread_data:
         return False

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from http import HTTPStatus
 
 from kvtop.collectors.requests.protocols.base import (
-    Decoder,
-    Message,
+    DecodedRequest,
     MessageKind,
     Outcome,
-    Request,
+    Payload,
+    ProtocolDecoder,
     RequestLabel,
     is_server_error,
 )
@@ -29,23 +29,23 @@ _EVENT_STREAM = re.compile(rb"(?:^|\n)content-type: *text/event-stream", re.IGNO
 _UNNAMED = RequestLabel(MessageKind.REQUEST, "FastCGI request")
 
 
-class FastCgi(Decoder):
+class FastCgi(ProtocolDecoder):
     """Names a request by its method and path."""
 
     has_notifications = False
 
-    def request(self, message: Message) -> Request | None:
+    def request(self, message: Payload) -> DecodedRequest | None:
         """Decode the parameters of a request."""
         head = message.head
         if not _BEGIN_REQUEST.match(head):
             return None
         method, uri = _METHOD.search(head), _URI.search(head)
         if method is None or uri is None:
-            return Request(_UNNAMED)
+            return DecodedRequest(_UNNAMED)
         length = int.from_bytes(uri[1][-2:], "big")
-        return Request(route_label(method[2][: method[1][0]], head[uri.end() :][:length]))
+        return DecodedRequest(route_label(method[2][: method[1][0]], head[uri.end() :][:length]))
 
-    def response(self, message: Message) -> Outcome | None:
+    def response(self, message: Payload) -> Outcome | None:
         """Decode the headers of a response. Without a status, it is 200."""
         if not _RESPONSE.match(message.head):
             return None

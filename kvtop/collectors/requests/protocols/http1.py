@@ -7,12 +7,12 @@ from http import HTTPStatus
 
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
-    Decoder,
+    DecodedRequest,
     DecodingBudget,
-    Message,
     MessageKind,
     Outcome,
-    Request,
+    Payload,
+    ProtocolDecoder,
     RequestLabel,
     is_server_error,
 )
@@ -38,7 +38,7 @@ _PIPELINE = RequestLabel(MessageKind.REQUEST, suffix=" (pipeline)")
 """Several requests that are timed as one. Any of their routes may be the slow one."""
 
 
-class Http1(Decoder):
+class Http1(ProtocolDecoder):
     """Names a request by its method and path."""
 
     has_notifications = False
@@ -52,20 +52,20 @@ class Http1(Decoder):
         """Whether the last response was "100 Continue"."""
         self._is_upgraded = False
 
-    def request(self, message: Message) -> Request | None:
+    def request(self, message: Payload) -> DecodedRequest | None:
         """Decode a request, or the body that the server has just asked for."""
         if self._is_upgraded:
-            return Request(CONTROL)
+            return DecodedRequest(CONTROL)
         awaits_body, self._awaits_body = self._awaits_body, False
         match = _REQUEST_LINE.match(message.head)
         if match is None:
-            return Request(self._label) if awaits_body and self._label else None
+            return DecodedRequest(self._label) if awaits_body and self._label else None
         self._method, self._label = match[1], route_label(match[1], match[2])
         if _is_pipeline(message):
-            return Request(_PIPELINE, is_complete=True)
-        return Request(self._label, self._is_request_complete(message))
+            return DecodedRequest(_PIPELINE, is_complete=True)
+        return DecodedRequest(self._label, self._is_request_complete(message))
 
-    def _is_request_complete(self, message: Message) -> bool | None:
+    def _is_request_complete(self, message: Payload) -> bool | None:
         headers, has_all_headers = _headers(message.head)
         if has_all_headers or _CONTENT_LENGTH.search(headers) or _CHUNKED.search(headers):
             return _has_whole_body(message, without_length=True)
@@ -75,7 +75,7 @@ class Http1(Decoder):
             return message.ends_with(b"\n\r\n", b"\n\n")
         return None
 
-    def response(self, message: Message) -> Outcome | None:
+    def response(self, message: Payload) -> Outcome | None:
         """Decode the status and the headers that say where the body ends."""
         interim = _INTERIM_RESPONSES.match(message.head)
         if interim and (skipped := interim.end()):
@@ -83,7 +83,7 @@ class Http1(Decoder):
             if skipped == len(message.head):
                 is_complete = None if message.is_cut else self._awaits_body
                 return Outcome(is_complete=is_complete, is_clients_turn=self._awaits_body)
-            message = Message(message.head[skipped:], message.size - skipped, message.tail)
+            message = Payload(message.head[skipped:], message.size - skipped, message.tail)
         match = _STATUS_LINE.match(message.head)
         if match is None:
             return None
@@ -115,7 +115,7 @@ def _headers(head: bytes) -> tuple[bytes, bool]:
     return (head, False) if end is None else (head[: end.end()], True)
 
 
-def _is_pipeline(message: Message) -> bool:
+def _is_pipeline(message: Payload) -> bool:
     """Return whether another request is seen to follow the first one."""
     headers, has_all_headers = _headers(message.head)
     if not has_all_headers or _CHUNKED.search(headers):
@@ -127,7 +127,7 @@ def _is_pipeline(message: Message) -> bool:
     return _REQUEST_LINE.match(message.head[end:].lstrip()) is not None
 
 
-def _has_whole_body(message: Message, without_length: bool) -> bool | None:
+def _has_whole_body(message: Payload, without_length: bool) -> bool | None:
     """``without_length`` is the result if the headers announce neither a length nor chunks."""
     headers, has_all_headers = _headers(message.head)
     if _CHUNKED.search(headers):

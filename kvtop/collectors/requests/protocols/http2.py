@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 from kvtop.collectors.requests.protocols import hpack
 from kvtop.collectors.requests.protocols.base import (
-    Decoder,
+    DecodedRequest,
     DecodingBudget,
-    Message,
     MessageKind,
     Outcome,
-    Request,
+    Payload,
+    ProtocolDecoder,
     RequestLabel,
     is_server_error,
     shortened,
@@ -70,30 +70,30 @@ _FRAME = re.compile(
 Fields = Mapping[bytes, bytes]
 
 
-class Http2(Decoder):
+class Http2(ProtocolDecoder):
     """Recognizes frames that the kernel has not followed, so that their turns are not timed."""
 
     def __init__(self, budget: DecodingBudget) -> None:
         super().__init__(budget)
         self._is_confirmed = False
 
-    def request(self, message: Message) -> Request | None:
+    def request(self, message: Payload) -> DecodedRequest | None:
         """Recognize the preface or a frame. Later messages may begin within a frame."""
         is_http2 = self._is_confirmed or message.head.startswith(_PREFACE) or _is_frame(message)
-        return Request(UNPAIRED) if is_http2 else None
+        return DecodedRequest(UNPAIRED) if is_http2 else None
 
-    def response(self, message: Message) -> Outcome | None:
+    def response(self, message: Payload) -> Outcome | None:
         """Only note that the server sends frames too."""
         self._is_confirmed |= _is_frame(message)
         return None
 
 
-def _is_frame(message: Message) -> bool:
+def _is_frame(message: Payload) -> bool:
     match = _FRAME.match(message.head)
     return match is not None and (match["stream"] is None or match["stream"][0] % 2 == 1)
 
 
-class Frame(NamedTuple):
+class Http2Frame(NamedTuple):
     """A frame. HEADERS includes the CONTINUATION frames that follow it."""
 
     type: int
@@ -119,10 +119,10 @@ class Http2Reader:
     def __init__(self) -> None:
         self._table = hpack.HeaderTable()
         self._partial_frame = b""
-        self._continued: Frame | None = None
+        self._continued: Http2Frame | None = None
         self._block = b""
 
-    def read(self, data: bytes, continues_payload: bool) -> Iterator[Frame]:
+    def read(self, data: bytes, continues_payload: bool) -> Iterator[Http2Frame]:
         """Yield the frames that end in a record. Raise `GapError` if a part is missing."""
         if continues_payload != bool(self._partial_frame):
             raise GapError
@@ -133,11 +133,13 @@ class Http2Reader:
             end = start + _HEADER.size
             if kind not in _WITH_PAYLOAD:
                 if kind in _WITHOUT_PAYLOAD:
-                    yield Frame(kind, flags, stream, length, number, offset)
+                    yield Http2Frame(kind, flags, stream, length, number, offset)
             elif (end := end + length) > len(data):
                 break
             else:
-                frame = Frame(kind, flags, stream, length, number, offset, data[end - length : end])
+                frame = Http2Frame(
+                    kind, flags, stream, length, number, offset, data[end - length : end]
+                )
                 if whole := frame if kind == RST_STREAM else self._add_to_block(frame):
                     yield whole
             start, number, offset = end, number + 1, offset + _HEADER.size + length
@@ -145,7 +147,7 @@ class Http2Reader:
         if len(self._partial_frame) + len(self._block) > MAX_BLOCK_BYTES:
             raise GapError
 
-    def _add_to_block(self, frame: Frame) -> Frame | None:
+    def _add_to_block(self, frame: Http2Frame) -> Http2Frame | None:
         """Return the frame that began a header block, once that is complete."""
         if (frame.type == CONTINUATION) != (self._continued is not None):
             raise GapError
@@ -156,10 +158,10 @@ class Http2Reader:
             return None
         fields, self._block, self._continued = self._table.decode(self._block), b"", None
         kind, flags, stream, length, number, offset, *_ = first
-        return Frame(kind, flags, stream, length, number, offset, fields=fields)
+        return Http2Frame(kind, flags, stream, length, number, offset, fields=fields)
 
 
-def _fragment(frame: Frame) -> bytes:
+def _fragment(frame: Http2Frame) -> bytes:
     """Return the part of a header block that is in HEADERS or PUSH_PROMISE."""
     payload = frame.payload
     if frame.flags & PADDED and payload:
@@ -169,7 +171,7 @@ def _fragment(frame: Frame) -> bytes:
     return payload[_PRIORITY_BYTES:] if frame.flags & PRIORITY else payload
 
 
-def may_open_all_windows(frame: Frame) -> bool:
+def may_open_all_windows(frame: Http2Frame) -> bool:
     """Return whether a frame may let any stream go on. SETTINGS can raise INITIAL_WINDOW_SIZE."""
     if frame.type == SETTINGS:
         return not frame.flags & ACK
@@ -228,6 +230,6 @@ def outcome(fields: Fields) -> Outcome:
     )
 
 
-def reset_outcome(frame: Frame) -> Outcome:
+def reset_outcome(frame: Http2Frame) -> Outcome:
     """Return the outcome of a stream that the server has reset."""
     return Outcome("reset", is_error=frame.payload in _RESETS_BY_FAILURE)

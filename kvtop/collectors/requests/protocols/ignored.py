@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import re
 
-from kvtop.collectors.requests.protocols.base import CONTROL, Decoder, Message, Request
+from kvtop.collectors.requests.protocols.base import (
+    CONTROL,
+    DecodedRequest,
+    Payload,
+    ProtocolDecoder,
+)
 
 _WEBSOCKET_FRAME = re.compile(rb"[\x81\x82\x88-\x8a\xc1\xc2][\x80-\xff]")
 
 
-class Ignored(Decoder):
+class Ignored(ProtocolDecoder):
     """Recognizes WebSocket frames (RFC 6455)."""
 
-    def request(self, message: Message) -> Request | None:
+    def request(self, message: Payload) -> DecodedRequest | None:
         """Recognize a message."""
         if _WEBSOCKET_FRAME.match(message.head):
-            return Request(CONTROL)
+            return DecodedRequest(CONTROL)
         return None

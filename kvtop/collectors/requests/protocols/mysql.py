@@ -7,11 +7,11 @@ import re
 from kvtop.collectors.requests.protocols import sql
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
-    Decoder,
+    DecodedRequest,
     DecodingBudget,
-    Message,
     Outcome,
-    Request,
+    Payload,
+    ProtocolDecoder,
     RequestLabel,
     database_outcome,
 )
@@ -53,7 +53,7 @@ _TOKEN = re.compile(
 _UNKNOWN_STATEMENT = sql.database_label("prepared statement")
 
 
-class MySql(Decoder):
+class MySql(ProtocolDecoder):
     """Names a request by its query, and remembers the statements that were prepared."""
 
     has_notifications = False
@@ -65,21 +65,21 @@ class MySql(Decoder):
         self._preparing: RequestLabel | None = None
         self._is_logging_in = False
 
-    def request(self, message: Message) -> Request | None:
+    def request(self, message: Payload) -> DecodedRequest | None:
         """Decode a command, or a step of the login."""
         head, self._preparing = message.head, None
         continues_login = self._is_logging_in and _MORE_AUTHENTICATION.match(head)
         begins_login = _LOGIN.match(head) and _is_one_packet_or_before_tls(message)
         self._is_logging_in = bool(begins_login or continues_login)
         if self._is_logging_in:
-            return Request(sql.CONNECT)
+            return DecodedRequest(sql.CONNECT)
         closes = _STATEMENT_CLOSES.match(head)
         skipped = closes.end() if closes else 0
         head = head[skipped:]
         if head.startswith(_QUIT) or (skipped and not head):
-            return Request(CONTROL)
+            return DecodedRequest(CONTROL)
         label = self._command(head)
-        return label and Request(label, message.size - skipped >= _packet_bytes(head))
+        return label and DecodedRequest(label, message.size - skipped >= _packet_bytes(head))
 
     def _command(self, head: bytes) -> RequestLabel | None:
         if match := _EXECUTE.match(head):
@@ -96,7 +96,7 @@ class MySql(Decoder):
         self._preparing = label
         return sql.preparation_of(label)
 
-    def response(self, message: Message) -> Outcome | None:
+    def response(self, message: Payload) -> Outcome | None:
         """Decode the first packet, and look for the end of the rows."""
         head = message.head
         if not _RESPONSE.match(head):
@@ -111,7 +111,7 @@ class MySql(Decoder):
         return database_outcome(kind == _ERR, is_complete or None)
 
 
-def _is_one_packet_or_before_tls(message: Message) -> bool:
+def _is_one_packet_or_before_tls(message: Payload) -> bool:
     # A client that asks for TLS sends its ClientHello without waiting for a reply.
     end = _packet_bytes(message.head)
     return message.size == end or message.head[end:].startswith(b"\x16\x03")

@@ -11,11 +11,11 @@ from msgspec import Struct
 from kvtop.collectors.requests.protocols import sql
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
-    Decoder,
+    DecodedRequest,
     DecodingBudget,
-    Message,
     Outcome,
-    Request,
+    Payload,
+    ProtocolDecoder,
     RequestLabel,
     database_outcome,
 )
@@ -53,7 +53,7 @@ class _Part(Struct, frozen=True):
     end: int
 
 
-class Postgres(Decoder):
+class Postgres(ProtocolDecoder):
     """Names a request by its query, and remembers the statements that were prepared."""
 
     needs_confirmation = True
@@ -64,13 +64,13 @@ class Postgres(Decoder):
         self._reusable_names: set[bytes] = set()
         self._awaits_ready_for_query = False
 
-    def request(self, message: Message) -> Request | None:
+    def request(self, message: Payload) -> DecodedRequest | None:
         """Decode a simple query, or the messages of an extended one."""
         self._awaits_ready_for_query = False
         if not _QUERY.match(message.head):
             if _STARTUP.match(message.head):
-                return Request(sql.CONNECT)
-            return Request(CONTROL) if _CONTROL.match(message.head) else None
+                return DecodedRequest(sql.CONNECT)
+            return DecodedRequest(CONTROL) if _CONTROL.match(message.head) else None
         parts = list(_parts(message.head))
         if len(parts) > 1 and parts[-1].type == b"B" and parts[-1].body.count(0) < _NAMES_IN_BIND:
             parts.pop()  # It is cut off before the name of its statement.
@@ -96,7 +96,7 @@ class Postgres(Decoder):
         if executed and unseen_bytes > _DESCRIBE_EXECUTE_AND_SYNC_BYTES:
             self.skip()
         is_complete = False if unseen_bytes < 0 else self._awaits_ready_for_query or None
-        return Request(label, is_complete, max(1, len(executed)))
+        return DecodedRequest(label, is_complete, max(1, len(executed)))
 
     def _execute(self, part: _Part) -> RequestLabel | None:
         """Apply a message to the prepared statements, and return the query that it runs."""
@@ -132,7 +132,7 @@ class Postgres(Decoder):
         label = sql.query_label(text.decode(errors="replace"), not has_end, self._budget)
         return label or sql.UNNAMED_QUERY
 
-    def response(self, message: Message) -> Outcome | None:
+    def response(self, message: Payload) -> Outcome | None:
         """Look for an ErrorResponse at the beginning, and for ReadyForQuery at the end."""
         if not _RESPONSE.match(message.head):
             return None

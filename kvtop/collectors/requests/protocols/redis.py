@@ -9,12 +9,12 @@ from msgspec import Struct
 
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
-    Decoder,
+    DecodedRequest,
     DecodingBudget,
-    Message,
     MessageKind,
     Outcome,
-    Request,
+    Payload,
+    ProtocolDecoder,
     RequestLabel,
     database_outcome,
 )
@@ -41,7 +41,7 @@ class _Values(Struct, frozen=True):
     """Whether the message ends where a value ends."""
 
 
-class Redis(Decoder):
+class Redis(ProtocolDecoder):
     """Names a request by its first command."""
 
     needs_confirmation = True
@@ -50,24 +50,24 @@ class Redis(Decoder):
         super().__init__(budget)
         self._replies_due: int | None = None
 
-    def request(self, message: Message) -> Request | None:
+    def request(self, message: Payload) -> DecodedRequest | None:
         """Decode a command or a pipeline."""
         match = _COMMAND.match(message.head)
         if match is None:
             self._replies_due = 1
             is_ping = message.head.upper() == b"PING\r\n"
-            return Request(_label("PING", is_pipeline=False), True) if is_ping else None
+            return DecodedRequest(_label("PING", is_pipeline=False), True) if is_ping else None
         commands = _values(message)
         count = len(commands.types)
         self._replies_due = count if commands.is_complete else None
         command = match[1].decode().upper()
         if command == "CLIENT" and _NO_REPLY.match(message.head, match.end()):
-            return Request(CONTROL)
+            return DecodedRequest(CONTROL)
         if command.startswith("XREAD") and _BLOCK_OPTION.search(message.head):
             command += " BLOCK"
-        return Request(_label(command, count > 1), commands.is_complete, count)
+        return DecodedRequest(_label(command, count > 1), commands.is_complete, count)
 
-    def response(self, message: Message) -> Outcome | None:
+    def response(self, message: Payload) -> Outcome | None:
         """Decode the replies. One error among them makes it an error."""
         if not _REPLY.match(message.head):
             return None
@@ -91,7 +91,7 @@ def _label(command: str, is_pipeline: bool) -> RequestLabel:
     return RequestLabel(kind, name, may_be_long_poll=False)
 
 
-def _values(message: Message) -> _Values:
+def _values(message: Payload) -> _Values:
     head, offset, nested, types = message.head, 0, 0, bytearray()
     while offset < len(head):
         if not nested:

@@ -6,11 +6,11 @@ import re
 
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
-    Decoder,
-    Message,
+    DecodedRequest,
     MessageKind,
     Outcome,
-    Request,
+    Payload,
+    ProtocolDecoder,
     RequestLabel,
 )
 
@@ -31,10 +31,10 @@ _HANDSHAKE = RequestLabel(MessageKind.HANDSHAKE, suffix=SUFFIX)
 _DATA = RequestLabel(MessageKind.OPAQUE, suffix=SUFFIX)
 
 
-class Tls(Decoder):
+class Tls(ProtocolDecoder):
     """Tells the handshake from the data."""
 
-    def request(self, message: Message) -> Request | None:
+    def request(self, message: Payload) -> DecodedRequest | None:
         """Decode the first record."""
         record = _RECORD.match(message.head)
         if record is None:
@@ -43,16 +43,20 @@ class Tls(Decoder):
         plaintext_bytes = length - _OVERHEAD
         is_complete = None if message.size >= _HEADER_BYTES + length else False
         if record[1] == _ALERT:
-            return Request(CONTROL)
+            return DecodedRequest(CONTROL)
         if record[1] != _APPLICATION_DATA:
             finished = _FINISHED.match(message.head)
             if finished is None:
-                return Request(_HANDSHAKE, is_complete)
+                return DecodedRequest(_HANDSHAKE, is_complete)
             # A client sends its first request without waiting for a reply to Finished.
             has_request = message.size > finished.end() + finished[1][0]
-            return Request(_DATA) if has_request else Request(_HANDSHAKE, is_complete=False)
+            return (
+                DecodedRequest(_DATA)
+                if has_request
+                else DecodedRequest(_HANDSHAKE, is_complete=False)
+            )
         if plaintext_bytes <= _ALERT_BYTES:
-            return Request(CONTROL)
+            return DecodedRequest(CONTROL)
         is_alone = message.size <= _HEADER_BYTES + length
         may_be_control = plaintext_bytes in _HTTP2_CONTROL_FRAME_BYTES
         if is_alone and (may_be_control or plaintext_bytes == _HTTP2_EMPTY_FRAME_BYTES):
@@ -61,8 +65,8 @@ class Tls(Decoder):
             is_short_record=plaintext_bytes < _SHORTEST_HTTP1_REQUEST,
             looks_multiplexed=may_be_control and not is_alone,
         )
-        return Request(label, is_complete)
+        return DecodedRequest(label, is_complete)
 
-    def response(self, message: Message) -> Outcome | None:
+    def response(self, message: Payload) -> Outcome | None:
         """Only recognize the protocol."""
         return Outcome() if _RECORD.match(message.head) else None

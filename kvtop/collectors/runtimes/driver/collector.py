@@ -23,8 +23,8 @@ from kvtop.collectors.runtimes.driver.protocol import (
     MAX_REPORT_BYTES,
     MAX_SAMPLED_PROCESSES,
     TARGET_FILES,
-    Command,
-    Report,
+    SamplerCommand,
+    SamplerReport,
     WaitRow,
 )
 from kvtop.collectors.runtimes.driver.search import RuntimeSearch
@@ -138,16 +138,16 @@ class RuntimeDriver:
         if new := set(self._pids).difference(before):
             self._family.add(new)
             self._has_new_targets.set()
-        self._send(Command.FOLLOW, *self._pids)
+        self._send(SamplerCommand.FOLLOW, *self._pids)
 
     def limit_cpu(self, share: float) -> None:
         """Let the sampler use this share (0..1) of one core in the long run."""
         self._cpu_share = share
-        self._send(Command.SET_CPU_SHARE, share)
+        self._send(SamplerCommand.SET_CPU_SHARE, share)
 
     def sample_faster(self) -> None:
         """Let the sampler exceed its CPU share for a while."""
-        self._send(Command.REFILL_BUDGET)
+        self._send(SamplerCommand.REFILL_BUDGET)
 
     async def wait_until_ready(self) -> None:
         """Return when the sampler reads stacks, has none to read yet, or has failed to start."""
@@ -158,7 +158,7 @@ class RuntimeDriver:
         """Stop sampling, and return when the last samples have been emitted."""
         self._is_finishing = True
         if self._processes is not None:
-            self._send(Command.FINISH)
+            self._send(SamplerCommand.FINISH)
             await set_within(self._has_exited, within)
         if self._map_queue is not None:
             self._map_queue.flush()
@@ -196,11 +196,14 @@ class RuntimeDriver:
         async with queue, running_sampler(with_helper=self._is_command) as processes:
             self._processes = processes
             to_helper = processes.to_helper.fileno()
-            self._send(Command.START, *self._credentials(), descriptors=[to_helper])
-            self._send(Command.AWAIT_EXEC if self._awaits_exec else Command.FOLLOW, *self._pids)
+            self._send(SamplerCommand.START, *self._credentials(), descriptors=[to_helper])
+            self._send(
+                SamplerCommand.AWAIT_EXEC if self._awaits_exec else SamplerCommand.FOLLOW,
+                *self._pids,
+            )
             self.limit_cpu(self._cpu_share)
             async for line in _lines(processes.reports):
-                self._handle_report(Report.decode(line), emit, queue)
+                self._handle_report(SamplerReport.decode(line), emit, queue)
             await queue.join()
             code = await processes.sampler.wait()
         if not self._is_finishing:
@@ -218,14 +221,16 @@ class RuntimeDriver:
         hides_processes = b"hidepid=" in proc_bytes("self/mounts")
         return NOBODY._replace(capabilities=CAP_SYS_PTRACE if hides_processes else 0)
 
-    def _send(self, command: Command, *arguments: object, descriptors: Iterable[int] = ()) -> None:
+    def _send(
+        self, command: SamplerCommand, *arguments: object, descriptors: Iterable[int] = ()
+    ) -> None:
         if self._processes is not None:
             # If the sampler has exited, `run` reports that. If it is stuck, kvtop must not wait.
             with suppress(OSError):
                 message = json.dumps([command, *arguments]).encode()
                 socket.send_fds(self._processes.control, [message], list(descriptors))
 
-    def _handle_report(self, report: Report, emit: Emit, queue: MapQueue) -> None:
+    def _handle_report(self, report: SamplerReport, emit: Emit, queue: MapQueue) -> None:
         report = self._family.own_part(report)
         is_attaching = report.open_requests or report.processes
         if report.reads or report.problems or not is_attaching:
@@ -250,7 +255,7 @@ class RuntimeDriver:
                     intervals.add(sampled_at, pid, tid, seconds, _cached_wait(WaitRow(*wait)))
             intervals.report(emit)
 
-    def _without_perfs_processes(self, report: Report) -> Report:
+    def _without_perfs_processes(self, report: SamplerReport) -> SamplerReport:
         """Leave out the processes whose functions perf can name itself."""
         if len(self._has_perf_map) > _MAX_REMEMBERED:
             self._has_perf_map.clear()
@@ -262,13 +267,13 @@ class RuntimeDriver:
                 self._has_perf_map[pid] = has_perf_map(pid)
         ignored = set(filter(self._has_perf_map.get, runtimes))
         for pid in ignored & self.sampled_pids:
-            self._send(Command.IGNORE, pid)
+            self._send(SamplerCommand.IGNORE, pid)
         return report._replace(
             samples=[sample for sample in report.samples if sample[1] not in ignored],
             problems=[problem for problem in report.problems if problem.pid not in ignored],
         )
 
-    def _report_statuses(self, report: Report, emit: Emit) -> None:
+    def _report_statuses(self, report: SamplerReport, emit: Emit) -> None:
         self.problem = ""
         hindered = {problem.pid for problem in report.problems}
         working = {runtime for pid, runtime in report.processes if pid not in hindered}
@@ -294,11 +299,11 @@ class RuntimeDriver:
         if is_followed and name in TARGET_FILES:
             with suppress(OSError):
                 descriptors.append(os.open(f"/proc/{pid}/{name}", os.O_RDONLY | os.O_CLOEXEC))
-        self._send(Command.OPENED, pid, name, descriptors=descriptors)
+        self._send(SamplerCommand.OPENED, pid, name, descriptors=descriptors)
         for descriptor in descriptors:
             os.close(descriptor)
 
-    def _emit_samples(self, emit: Emit, report: Report) -> None:
+    def _emit_samples(self, emit: Emit, report: SamplerReport) -> None:
         table = self._table
         frames = [frame_at(_RUNTIME_BY_NAME[at.runtime], at) for at in report.locations]
         frame_ids = [table.intern(frame) for frame in frames]
@@ -315,7 +320,7 @@ class RuntimeDriver:
             samples += (StackSample(at, pid, tid, name, e, weight, stack_id) for e in events)
         emit(RuntimeSampleBatch(tuple(samples)))
 
-    def _caveats(self, report: Report, runtime: Runtime) -> str:
+    def _caveats(self, report: SamplerReport, runtime: Runtime) -> str:
         caveats = [text for name, text in self._caveat_by_runtime.items() if name == runtime.name]
         if report.skipped_processes:
             caveats.append(f"Only {MAX_SAMPLED_PROCESSES} processes are sampled at a time.")

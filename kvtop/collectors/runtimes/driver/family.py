@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Container, Iterable
 
-from kvtop.collectors.runtimes.driver.protocol import Report
+from kvtop.collectors.runtimes.driver.protocol import SamplerReport
 from kvtop.linux import gateway
 from kvtop.linux.credentials import NOBODY
 from kvtop.linux.procfs import ancestors, earliest_new_start, live_task, proc_link, read_stat
@@ -50,7 +50,7 @@ class FollowedFamily:
             if len(self._members) > _MAX_MEMBERS:
                 del self._members[next(iter(self._members))]
 
-    def own_part(self, report: Report) -> Report:
+    def own_part(self, report: SamplerReport) -> SamplerReport:
         """Return a report without what it says about other processes."""
         pids = {pid for pid, _ in (*report.processes, *report.interpreter_locks)}
         pids.update(sample[1] for sample in report.samples)

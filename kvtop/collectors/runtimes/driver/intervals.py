@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtop.collectors.proc.thread_state import RUNNING, Wait
+from kvtop.collectors.proc.thread_state import RUNNING, PolledWait
 from kvtop.events import Emit, ThreadObservations
 
 _ROUNDING_SECONDS = 1e-6
@@ -12,9 +12,9 @@ class SampledIntervals:
     """Collects the intervals that go with one batch of wall-clock samples."""
 
     def __init__(self) -> None:
-        self._spans_by_thread: dict[tuple[int, int], list[tuple[float, float, Wait]]] = {}
+        self._spans_by_thread: dict[tuple[int, int], list[tuple[float, float, PolledWait]]] = {}
 
-    def add(self, time: float, pid: int, tid: int, seconds: float, wait: Wait) -> None:
+    def add(self, time: float, pid: int, tid: int, seconds: float, wait: PolledWait) -> None:
         """Add a sample. Consecutive ones of a running thread share an interval."""
         spans, start = self._spans_by_thread.setdefault((pid, tid), []), time - seconds
         if spans:

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Self
 
-from kvtop.collectors.runtimes.driver.protocol import Report
+from kvtop.collectors.runtimes.driver.protocol import SamplerReport
 from kvtop.linux import gateway
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS, Script
 from kvtop.util.async_tasks import cancel
@@ -23,12 +23,12 @@ _MAX_HELD_REPORTS = 150
 class MapQueue:
     """Passes on all reports in their order. Leaving the ``async with`` block ends the wait."""
 
-    def __init__(self, pass_on: Callable[[Report], None]) -> None:
+    def __init__(self, pass_on: Callable[[SamplerReport], None]) -> None:
         self._pass_on = pass_on
-        self._held: deque[Report] = deque()
+        self._held: deque[SamplerReport] = deque()
         self._loader: asyncio.Task[None] | None = None
 
-    def put(self, report: Report) -> None:
+    def put(self, report: SamplerReport) -> None:
         """Pass on a report, at once if possible."""
         scripts = _undecided_scripts(report)
         if not scripts and not self._held:
@@ -69,6 +69,6 @@ class MapQueue:
                 self._pass_on(self._held.popleft())
 
 
-def _undecided_scripts(report: Report) -> set[Script]:
+def _undecided_scripts(report: SamplerReport) -> set[Script]:
     scripts = {(at.pid, at.file) for at in report.locations if at.column}
     return {script for script in scripts if not MAPPED_SCRIPTS.is_decided(script)}

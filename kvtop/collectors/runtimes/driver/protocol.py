@@ -1,7 +1,7 @@
 """The messages between kvtop and its sampler process, both as JSON.
 
 kvtop sends commands, ``[NAME, ARGUMENT...]``, over a socket that is the sampler's standard input.
-The sampler writes one `Report` per line to its standard output.
+The sampler writes one `SamplerReport` per line to its standard output.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ TARGET_FILES = "maps", "mem"
 """The files in /proc/PID that the sampler may ask kvtop to open."""
 
 
-class Command(StrEnum):
+class SamplerCommand(StrEnum):
     """A command from kvtop to the sampler process."""
 
     START = "start"
@@ -53,7 +53,7 @@ class Question(StrEnum):
 
 
 class WaitRow(NamedTuple):
-    """A `Wait` as plain values (`wait_rows`). The sampler starts sooner without kvtop's events."""
+    """A `PolledWait` as plain values (`wait_rows`). The sampler starts sooner without events."""
 
     state: str
     is_certain: bool = True
@@ -86,7 +86,7 @@ class Problem(NamedTuple):
 SampleRow = tuple[float, int, int, float, str, bool, bool, int, WaitRow | None]
 
 
-class Report(NamedTuple):
+class SamplerReport(NamedTuple):
     """What has happened since the previous report."""
 
     locations: Sequence[LocationRow] = ()
@@ -115,7 +115,7 @@ class Report(NamedTuple):
         return json.dumps(self, separators=(",", ":")).encode() + b"\n"
 
     @classmethod
-    def decode(cls, line: bytes) -> Report:
+    def decode(cls, line: bytes) -> SamplerReport:
         """Parse a line that `encode` returned. Raises ValueError."""
         report = cls(*json.loads(line))
         report = report._replace(

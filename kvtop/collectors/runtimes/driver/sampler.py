@@ -29,10 +29,10 @@ from kvtop.collectors.runtimes.driver.process import Round, Sample, Tools
 from kvtop.collectors.runtimes.driver.protocol import (
     CPU_SHARE,
     MAX_COMMAND_BYTES,
-    Command,
     LocationRow,
-    Report,
+    SamplerCommand,
     SampleRow,
+    SamplerReport,
 )
 from kvtop.collectors.runtimes.driver.stack_copies import MAX_LOCKED_BYTES, StackCopies
 from kvtop.collectors.runtimes.driver.watchdog import ReaderError, Watchdog
@@ -90,7 +90,7 @@ class Sampler:
         self._is_short_of_budget = False
         self._full_rounds = FullRounds()
         self._reads = self._discarded = 0
-        self._last_report: Report | None = None
+        self._last_report: SamplerReport | None = None
         self._launcher: tuple[int, bytes] | None = None
         """The PID and command line of a process that is about to become the user's command."""
 
@@ -133,26 +133,26 @@ class Sampler:
         """Return False if the sampler has to stop."""
         while self._wait_for_command(due_at):
             message, descriptors, _, _ = socket.recv_fds(self._control, MAX_COMMAND_BYTES, 1)
-            command: list[Any] = json.loads(message) if message else [Command.FINISH]
+            command: list[Any] = json.loads(message) if message else [SamplerCommand.FINISH]
             match command:
-                case [Command.FINISH]:
+                case [SamplerCommand.FINISH]:
                     return False
-                case [Command.FOLLOW, *pids]:
+                case [SamplerCommand.FOLLOW, *pids]:
                     self._tree.follow(pids)
                     self._launcher, self._discovery_due_at = None, 0.0
-                case [Command.AWAIT_EXEC, pid]:
+                case [SamplerCommand.AWAIT_EXEC, pid]:
                     self._tree.follow([pid])
                     self._launcher = pid, proc_bytes(f"{pid}/cmdline")
-                case [Command.OPENED, pid, name]:
+                case [SamplerCommand.OPENED, pid, name]:
                     self._tree.receive_file(pid, name, descriptors[0] if descriptors else None)
                     self._discovery_due_at = 0.0
-                case [Command.IGNORE, pid]:
+                case [SamplerCommand.IGNORE, pid]:
                     self._tree.give_up(pid)
-                case [Command.SET_CPU_SHARE, share]:
+                case [SamplerCommand.SET_CPU_SHARE, share]:
                     self._copies.budget.share = _PART_FOR_STACK_COPIES * share
                     self._budget.share = share
                     self._discovery_budget.share = min(share, _MAX_CPU_SHARE_OF_DISCOVERY)
-                case [Command.REFILL_BUDGET]:
+                case [SamplerCommand.REFILL_BUDGET]:
                     self._budget.refill()
                     self._copies.budget.refill()
                     due_at = 0.0
@@ -252,7 +252,7 @@ class Sampler:
         tree, processes = self._tree, self._tree.sampled.values()
         period = self._copies.affordable_period(STEADY_INTERVAL_SECONDS)
         full_interval = self._interval * self._full_rounds.spacing
-        state = Report(
+        state = SamplerReport(
             processes=[(process.pid, process.runtime.name) for process in processes],
             problems=tree.problems,
             skipped_processes=tree.skipped,
@@ -277,9 +277,11 @@ class Sampler:
         self._reads = self._discarded = 0
 
 
-def _with_samples(first: Report, others: Report, samples: list[Sample]) -> list[Report]:
+def _with_samples(
+    first: SamplerReport, others: SamplerReport, samples: list[Sample]
+) -> list[SamplerReport]:
     """Return ``first`` with the samples, and copies of ``others`` for those that do not fit."""
-    reports: list[Report] = []
+    reports: list[SamplerReport] = []
     location_ids: dict[tuple[str, int, Location], int] = {}
     stack_ids: dict[tuple[int, Stack], int] = {}
     stacks: list[list[int]] = []

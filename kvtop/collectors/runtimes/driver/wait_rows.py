@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from kvtop.collectors.proc.thread_state import MAX_NAME_LENGTH, Wait
+from kvtop.collectors.proc.thread_state import MAX_NAME_LENGTH, PolledWait
 from kvtop.collectors.runtimes.driver.protocol import WaitRow
 from kvtop.events import KernelState, OnChild, OnFile, OnFutex, OnSocket, OnTimer, WaitObject
 from kvtop.util.sanitize import safe_text
 
 
-def encode_wait(wait: Wait) -> WaitRow:
+def encode_wait(wait: PolledWait) -> WaitRow:
     """Return a wait as plain values."""
     state, kind = wait.state.value, type(wait.waits_on).__name__
     match wait.waits_on:
@@ -21,7 +21,7 @@ def encode_wait(wait: Wait) -> WaitRow:
     return WaitRow(state, wait.is_certain)
 
 
-def decode_wait(row: WaitRow) -> Wait:
+def decode_wait(row: WaitRow) -> PolledWait:
     """Reverse `encode_wait`. Raises ValueError."""
     waits_on: WaitObject | None = None
     match row.kind:
@@ -35,4 +35,4 @@ def decode_wait(row: WaitRow) -> Wait:
             waits_on = OnSocket(safe_text(str(row.value), MAX_NAME_LENGTH))
         case "OnFile":
             waits_on = OnFile(safe_text(str(row.value), MAX_NAME_LENGTH))
-    return Wait(KernelState(row.state), waits_on, is_certain=row.is_certain)
+    return PolledWait(KernelState(row.state), waits_on, is_certain=row.is_certain)

@@ -25,7 +25,7 @@ _MAX_CACHED_FRAMES = 100_000
 _VIRTUAL_THREAD_ENTRY = "Continuation.enterSpecial"
 
 
-class Kind(Enum):
+class CodeKind(Enum):
     """What code does with the stack."""
 
     INTERPRETER = auto()
@@ -42,7 +42,7 @@ class Kind(Enum):
 class Site(NamedTuple):
     """One address in generated code."""
 
-    kind: Kind
+    kind: CodeKind
     frame_bytes: int
     """With the return address; 0 if the frame has no fixed size."""
     frames: tuple[Location, ...] = ()
@@ -150,29 +150,31 @@ class CodeCache:
         frame_words = vm.field_in(header, "CodeBlob._frame_size", 4)
         frame_bytes = 0 if frame_words >> 31 else WORD * frame_words
         if name == "Interpreter":
-            return Site(Kind.INTERPRETER, 0)
+            return Site(CodeKind.INTERPRETER, 0)
         if name.startswith("StubRoutines") and "continuation" in name.lower():
-            return Site(Kind.RETURN_BARRIER, 0)
+            return Site(CodeKind.RETURN_BARRIER, 0)
         if not name.endswith("nmethod"):
-            return Site(Kind.STUB, frame_bytes)
+            return Site(CodeKind.STUB, frame_bytes)
 
         method = self._methods.at(vm.field_in(header, "nmethod._method"))
         own_frames = self._methods.frames(method, 0)
         if method.function == _VIRTUAL_THREAD_ENTRY:
-            return Site(Kind.VIRTUAL_THREAD_ENTRY, frame_bytes, own_frames)
+            return Site(CodeKind.VIRTUAL_THREAD_ENTRY, frame_bytes, own_frames)
         info = self._debug_info(blob, header)
         if address in info.deoptimization_handlers:
             offset = vm.field_in(header, "nmethod._orig_pc_offset", 4)
-            return Site(Kind.DEOPTIMIZED, frame_bytes, own_frames, original_pc_offset=offset)
+            return Site(CodeKind.DEOPTIMIZED, frame_bytes, own_frames, original_pc_offset=offset)
         # The field has 16 bits in JDK 25, and no prologue is longer.
         if address - info.code < vm.field_in(header, "CodeBlob._frame_complete_offset", 2):
-            return Site(Kind.METHOD, frame_bytes, own_frames, is_in_prologue=True)
+            return Site(CodeKind.METHOD, frame_bytes, own_frames, is_in_prologue=True)
         described_at, scope = self._next_pc_desc(info, address)
         if scope <= 0:
             unknown_line = tuple(frame._replace(line=0) for frame in own_frames)
-            return Site(Kind.METHOD, frame_bytes, unknown_line, is_approximate=bool(method.file))
+            return Site(
+                CodeKind.METHOD, frame_bytes, unknown_line, is_approximate=bool(method.file)
+            )
         frames = self._frames_of_scope(info, scope)
-        return Site(Kind.METHOD, frame_bytes, frames, is_approximate=described_at != address)
+        return Site(CodeKind.METHOD, frame_bytes, frames, is_approximate=described_at != address)
 
     def _debug_info(self, blob: int, header: bytes) -> _DebugInfo:
         def pointer(name: str) -> int:

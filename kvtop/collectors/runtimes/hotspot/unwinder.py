@@ -11,7 +11,7 @@ import platform
 from collections.abc import Iterator
 from contextlib import suppress
 
-from kvtop.collectors.runtimes.hotspot.code_cache import CodeCache, Kind, Site
+from kvtop.collectors.runtimes.hotspot.code_cache import CodeCache, CodeKind, Site
 from kvtop.collectors.runtimes.hotspot.machine import (
     INSTRUCTION_BYTES,
     MACHINES,
@@ -147,9 +147,9 @@ class HotSpotUnwinder:
         site = self._code.site_at(found.pc)
         instructions = self._vm.read(found.pc, INSTRUCTION_BYTES)
         top = Top(found, instructions, link_register, bytecode_pointer)
-        if site.kind is Kind.VIRTUAL_THREAD_ENTRY:
+        if site.kind is CodeKind.VIRTUAL_THREAD_ENTRY:
             return site.frames
-        if site.kind is Kind.INTERPRETER:
+        if site.kind is CodeKind.INTERPRETER:
             with suppress(InconsistentReadError):  # Otherwise its frame is not built yet.
                 return self._unwind(found, stack, bytecode_pointer)
         self._samples_between_safepoints += site.is_approximate
@@ -196,14 +196,14 @@ class HotSpotUnwinder:
                 pc = pc or word(sp - WORD)
                 continue
             site = self._code.site_at(pc)
-            if site.kind is Kind.DEOPTIMIZED:
+            if site.kind is CodeKind.DEOPTIMIZED:
                 site = self._code.site_at(word(sp + site.original_pc_offset) & machine.address_mask)
             frames += site.frames
-            if site.kind is Kind.INTERPRETER:
+            if site.kind is CodeKind.INTERPRETER:
                 frames += self._interpreted_frames(stack, fp, bytecode_pointer)
                 pc, sp, fp = word(fp + WORD), word(fp + WORD * machine.sender_sp_slot), word(fp)
-            elif site.kind in (Kind.VIRTUAL_THREAD_ENTRY, Kind.RETURN_BARRIER):
-                return site.kind is Kind.VIRTUAL_THREAD_ENTRY
+            elif site.kind in (CodeKind.VIRTUAL_THREAD_ENTRY, CodeKind.RETURN_BARRIER):
+                return site.kind is CodeKind.VIRTUAL_THREAD_ENTRY
             elif site.frame_bytes:
                 sp += site.frame_bytes
                 pc, fp = word(sp - WORD), word(sp - 2 * WORD)

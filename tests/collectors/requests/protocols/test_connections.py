@@ -13,7 +13,7 @@ from kvtop.collectors.requests.protocols.base import CONTROL, MAX_LABEL_LENGTH, 
 from kvtop.collectors.requests.protocols.connections import (
     MAX_CONNECTIONS,
     Connections,
-    Listener,
+    ServerEnd,
     Turn,
 )
 from tests.collectors.requests.protocols.wire import (
@@ -284,7 +284,7 @@ def test_a_server_that_gives_up_on_its_client_is_not_late() -> None:
 
 def test_a_server_that_does_not_read_the_rest_of_a_request_is_late() -> None:
     headers = captured(b"POST /checkout HTTP/1.1\r\nContent-Length: 9\r\n\r\n")
-    turn = Turn(1, 1, 0, Listener(80), headers, has_unread_data=True)
+    turn = Turn(1, 1, 0, ServerEnd(80), headers, has_unread_data=True)
 
     assert Connections().decode(turn).label.name == "POST /checkout"
 
@@ -295,8 +295,10 @@ LONG_POST = b"POST /checkout HTTP/1.1\r\n" + LONG_HEADER + b"Content-Length: 2\r
 @pytest.mark.parametrize(
     "turn",
     [
-        pytest.param(Turn(1, 1, 0, Listener(80), captured(LONG_POST), captured(EMPTY)), id="reply"),
-        pytest.param(Turn(1, 1, 0, Listener(80), captured(LONG_POST), has_calls=True), id="call"),
+        pytest.param(
+            Turn(1, 1, 0, ServerEnd(80), captured(LONG_POST), captured(EMPTY)), id="reply"
+        ),
+        pytest.param(Turn(1, 1, 0, ServerEnd(80), captured(LONG_POST), has_calls=True), id="call"),
         pytest.param(Turn(1, 1, 0, None, captured(LONG_POST)), id="sent by the target"),
     ],
 )

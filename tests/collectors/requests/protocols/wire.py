@@ -5,8 +5,13 @@ from __future__ import annotations
 import struct
 from itertools import count
 
-from kvtop.collectors.requests.protocols.base import Message, RequestLabel
-from kvtop.collectors.requests.protocols.connections import Connections, DecodedTurn, Listener, Turn
+from kvtop.collectors.requests.protocols.base import Payload, RequestLabel
+from kvtop.collectors.requests.protocols.connections import (
+    Connections,
+    DecodedTurn,
+    ServerEnd,
+    Turn,
+)
 
 RESPONSE_HEAD_BYTES = 384
 _CONNECTION_IDS = count(1)
@@ -85,8 +90,8 @@ def header_field(name: str, value: str) -> bytes:
     return b"\x40" + b"".join(bytes([len(text)]) + text.encode() for text in (name, value))
 
 
-def captured(data: bytes, head_bytes: int = HEAD_BYTES) -> Message:
-    return Message(data[:head_bytes], len(data), data[-8:].rjust(8, b"\0"))
+def captured(data: bytes, head_bytes: int = HEAD_BYTES) -> Payload:
+    return Payload(data[:head_bytes], len(data), data[-8:].rjust(8, b"\0"))
 
 
 class Wire:
@@ -94,7 +99,7 @@ class Wire:
 
     def __init__(self, connections: Connections | None = None, port: int | None = None) -> None:
         self.connections = connections or Connections()
-        self._listener = None if port is None else Listener(port)
+        self._listener = None if port is None else ServerEnd(port)
         self._connection = next(_CONNECTION_IDS)
         self._id = 1
 
