@@ -20,8 +20,8 @@ import pyperf  # type: ignore[import-untyped]
 from kvtop import __version__
 from kvtop.bench.benchmark import CLUSTER, Benchmark
 from kvtop.linux.output_files import open_own_file, write_file, write_new_file
+from kvtop.util.process import die_with_parent
 from kvtop.workload.clerk.stress_worker import StressFailed
-from kvtop.workload.process import die_with_parent
 from kvtop.workload.supervisor.temporary_cluster import ClusterError
 
 BENCHMARKS = {benchmark.name: benchmark for benchmark in CLUSTER}

@@ -22,7 +22,7 @@ from kvtop.diagnosis.model import Diagnosis
 from kvtop.linux.memfd import memfd_create
 from kvtop.linux.output_files import write_new_file
 from kvtop.linux.subprocesses import Child, lower_limit
-from kvtop.workload.process import module_command
+from kvtop.util.process import module_command
 
 MAX_HEAP_MB = 400
 """The systemd unit allows 1 GB, which the recorder and perf need too."""

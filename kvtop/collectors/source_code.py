@@ -1,21 +1,56 @@
-"""Reads the source lines that sampled stacks refer to, in the background."""
+"""Reads a target's source files, and in the background the lines that sampled stacks refer to."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Iterable
+from io import FileIO
 
 from kvtop.events import Emit, SourceExcerpt, StackSample
 from kvtop.linux import gateway
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
+from kvtop.state.source_text import SourceText
 from kvtop.state.sources import MAX_ENTRIES, SourceIndex
-from kvtop.symbols.source_text import SourceError, SourceText, read_source
+from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
 from kvtop.util.async_tasks import set_within
+from kvtop.util.sanitize import safe_text
 
+MAX_BYTES = 4 << 20
 _MAX_REMEMBERED_STACKS = 100_000
 _MAX_FILES = 5000
+
+
+class SourceError(Exception):
+    """A source file cannot be shown; the message says why."""
+
+
+def read_source(pid: int, path: str) -> SourceText:
+    """Read a source file that process ``pid`` has named, with that process's permissions.
+
+    A copy in one of the process's source maps is preferred: it is the text that was compiled, and
+    the file is often not deployed. This blocks for a few seconds at most. Raises SourceError.
+    """
+    content = MAPPED_SCRIPTS.content(pid, path)
+    if content is not None and len(content) <= MAX_BYTES:
+        return SourceText(content)
+    shown = safe_text(path, 120)
+    if not path.startswith("/"):
+        raise SourceError(f"{shown or 'The file name'} is not an absolute path.")
+    try:
+        with FileIO(gateway.open_file(pid, path, MAX_BYTES)) as file:
+            if os.fstat(file.fileno()).st_size > MAX_BYTES:
+                raise SourceError(f"{shown} is larger than {MAX_BYTES >> 20} MiB.")
+            data = file.read(MAX_BYTES)
+    except PermissionError:
+        raise SourceError(f"{shown} is not shown, because the program may not read it.") from None
+    except OSError as error:
+        raise SourceError(f"{shown} cannot be read: {error.strerror}.") from None
+    if b"\0" in data:
+        raise SourceError(f"{shown} is not a text file.")
+    return SourceText(data.decode("utf-8", "replace"))
 
 
 class SourceCollector:

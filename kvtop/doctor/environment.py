@@ -8,7 +8,6 @@ import os
 import re
 import shutil
 import sys
-import sysconfig
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,6 +17,7 @@ from msgspec.structs import replace
 from kvtop.doctor.check import Area, Check, ok
 from kvtop.doctor.perf import adapt_fix, perf_checks
 from kvtop.doctor.requests import check_request_tracer
+from kvtop.linux.perf_jit import FIRST_PYTHON_WITH_PERF_JIT, has_perf_jit
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import read_mappings
 from kvtop.linux.subprocesses import output_of
@@ -32,7 +32,6 @@ _NO_DEBUG_SYMBOLS = "internal functions of system libraries have no symbols or s
 _DEBUGINFOD_TIMEOUT_SECONDS = 20
 _MIN_FREE_BYTES = 64 << 20
 _MIN_COLUMNS, _MIN_LINES = 80, 24
-_FIRST_PYTHON_WITH_PERF_JIT = (3, 13)
 _TOOLS = {
     "addr2line": ("binutils", "functions in C, C++ and Rust have no source lines"),
     "objdump": ("binutils", "no source view for compiled functions"),
@@ -61,19 +60,13 @@ async def _environment_checks() -> list[Check]:
     ]
 
 
-def has_perf_jit() -> bool:
-    """Return whether this interpreter supports ``-X perf_jit``."""
-    has_trampoline = bool(sysconfig.get_config_var("PY_HAVE_PERF_TRAMPOLINE"))
-    return sys.version_info >= _FIRST_PYTHON_WITH_PERF_JIT and has_trampoline
-
-
 def check_python_frames(version: tuple[int, int], perf_jit: bool) -> Check:
     """Check whether perf can see the Python functions of the built-in cluster."""
     python = f"Python {version[0]}.{version[1]}"
     check = ok(Area.PYTHON, "cluster frames", f"{python} with -X perf_jit")
     if perf_jit:
         return check
-    is_recent = version >= _FIRST_PYTHON_WITH_PERF_JIT
+    is_recent = version >= FIRST_PYTHON_WITH_PERF_JIT
     reason = "was built without perf support" if is_recent else "has no -X perf_jit"
     return check.degraded(
         f"{python} {reason}",

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from kvtop.doctor.check import Area, Check, ok
 from kvtop.linux.subprocesses import output_of
 from kvtop.util.formatting import plural
-from kvtop.workload.process import module_command
+from kvtop.util.process import module_command
 
 _FUNCTION = "compute"
 _PROGRAM = f"""\

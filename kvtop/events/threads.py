@@ -156,6 +156,14 @@ class ThreadInterval(Struct, frozen=True):
     """The longest single wait for a CPU, in a traced, runnable interval."""
 
 
+def with_range(interval: ThreadInterval, start: float, end: float) -> ThreadInterval:
+    """Return an interval like this one that fills another range."""
+    if start == interval.start and end == interval.end:
+        return interval
+    cause = interval.state, interval.precision, interval.waits_on, interval.waker
+    return ThreadInterval(interval.pid, interval.tid, start, end, end - start, *cause)
+
+
 class ThreadStart(Struct, frozen=True):
     """A thread was created, or was found alive. It is a process if ``tid`` equals ``pid``."""
 

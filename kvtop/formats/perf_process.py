@@ -26,7 +26,7 @@ from kvtop.collectors.perf.errors import perf_missing
 from kvtop.formats.model import ProfileError
 from kvtop.linux.procfs import proc_bytes, read_stat
 from kvtop.util import budget
-from kvtop.workload.process import die_with_parent
+from kvtop.util.process import die_with_parent
 
 MAX_BLOCKED_SECONDS = 10.0
 """Long enough for a disk to spin up."""

@@ -29,8 +29,8 @@ from kvtop.linux import scheduling, tracefs
 from kvtop.linux.confined import MAX_ADDRESS_SPACE_BYTES
 from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.util.async_tasks import result_within
+from kvtop.util.process import die_with_parent
 from kvtop.util.signals import stop_ignoring
-from kvtop.workload.process import die_with_parent
 
 _log = logging.getLogger("kvtop.children")
 _KILL_TIMEOUT_SECONDS = 2.0

@@ -41,8 +41,8 @@ from kvtop.events import (
 from kvtop.linux.scheduling import restore_priority
 from kvtop.util import redact
 from kvtop.util.async_tasks import result_within
+from kvtop.util.process import module_command, signal_name
 from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
-from kvtop.workload.process import module_command, signal_name
 from kvtop.workload.supervisor import protocol
 from kvtop.workload.supervisor.children import TemporaryFiles, kill_group
 

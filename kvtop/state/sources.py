@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 
 from kvtop.events import FunctionSource, SourceExcerpt, WaitSite
 from kvtop.profile.frames import Frame, FrameKind
-from kvtop.symbols.source_text import SourceText
+from kvtop.state.source_text import SourceText
 
 MAX_ENTRIES = 50_000
 """Lines and function positions. A large web application has about 10,000 in its stacks."""

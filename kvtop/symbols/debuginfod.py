@@ -19,8 +19,8 @@ from pathlib import Path
 from msgspec import Struct
 
 from kvtop.symbols.elf import ElfError, ElfFile, SymbolTable, symbol_table
+from kvtop.util.process import die_with_parent
 from kvtop.util.sanitize import safe_text
-from kvtop.workload.process import die_with_parent
 
 _log = logging.getLogger("kvtop.debuginfod")
 _download_lock = threading.Lock()

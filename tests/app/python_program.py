@@ -7,7 +7,7 @@ from pathlib import Path
 from kvtop.events import Role, SampleBatch, StackSample, Target, TargetsChanged
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.state.run_state import RunState
-from kvtop.symbols.source_text import SourceText
+from kvtop.state.source_text import SourceText
 from tests.factories.run import START, make_state
 
 SOURCE = """\

@@ -12,7 +12,6 @@ from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.stages import Work
 from kvtop.collectors.bpf.tracer import TracerReading
 from kvtop.collectors.privacy import PRIVATE, PRIVATE_SERVER, Privacy
-from kvtop.collectors.requests.activities import activity_of
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
 from kvtop.collectors.requests.records import Exchange
 from kvtop.events import (
@@ -27,6 +26,7 @@ from kvtop.events import (
     ThreadInterval,
     WaitObject,
 )
+from kvtop.events.activities import activity_of
 from kvtop.linux.owners import Owner, owner_of
 from kvtop.profile.frames import Frame, make_frame, managed_frame
 from kvtop.profile.stacks import StackTable

@@ -16,7 +16,7 @@ from kvtop.linux.procfs import descendants
 from kvtop.profile.scope import Scope
 from kvtop.session import make_session
 from kvtop.session.base import Session
-from kvtop.workload.process import module_command
+from kvtop.util.process import module_command
 from kvtop.workload.supervisor.protocol import RemoveHotspot
 from tests.collectors.helpers import needs_perf, until
 from tests.e2e.test_perf_guide import copy_test_conf

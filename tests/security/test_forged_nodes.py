@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from kvtop.collectors.cluster.store_processes import store_of
-from kvtop.workload.process import NODE_MODULE
+from kvtop.util.process import NODE_MODULE
 from kvtop.workload.status import RequestTotals
 
 

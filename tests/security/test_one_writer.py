@@ -16,7 +16,7 @@ EXEMPT = {
     "workload/storage/": "the store's data, in a directory that was checked before it started",
     "workload/supervisor/": "the same directory, and the jitdump files of the nodes",
     "workload/etcd/cluster.py": "the same directory",
-    "workload/process.py": "/proc/self/task/TID/comm",
+    "util/process.py": "/proc/self/task/TID/comm",
     "linux/scheduling.py": "/proc/PID/autogroup",
     "cli/streams.py": "/dev/null and the standard streams",
     "collectors/perf/annotate/source_lines.py": "a private temporary directory",

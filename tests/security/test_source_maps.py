@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.profile.frames import Frame, javascript_frame, make_frame
+from kvtop.state.source_text import SourceText
 from kvtop.symbols.mapped_scripts import MappedScripts
-from kvtop.symbols.source_text import SourceText
 from tests.collectors.helpers import read_line, send_line
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.symbols.bundles import deploy

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import kvtop
-from kvtop.workload.process import module_command
+from kvtop.util.process import module_command
 
 
 def plant_module(directory: Path, name: str) -> Path:

@@ -21,7 +21,7 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.reader import Recording
 from kvtop.session.recorder import Recorder
 from kvtop.session.replay import ReplaySession
-from kvtop.symbols.source_text import SourceText
+from kvtop.state.source_text import SourceText
 from tests.factories.run import START, make_state, play
 from tests.factories.session import config
 

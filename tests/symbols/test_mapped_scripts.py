@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.source_code import SourceError, read_source
 from kvtop.symbols import mapped_scripts
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS, MappedScripts
 from kvtop.symbols.source_maps import ScriptFunction
-from kvtop.symbols.source_text import SourceError, read_source
 from tests.symbols.bundles import MAP, deploy
 
 PID = os.getpid()

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 import redis.asyncio
 
+from kvtop.util.process import raise_open_file_limit
 from kvtop.workload.clerk.clerk import Clerk, Cluster, Refused
-from kvtop.workload.process import raise_open_file_limit
 from kvtop.workload.rpc.channel import Channel
 from kvtop.workload.rpc.peers import ANNOUNCE, NodeAddress, members
 from kvtop.workload.supervisor.plan import free_ports

@@ -35,8 +35,6 @@ from kvtop.analysis.requests.stages import (
     Work,
     measured_stage,
 )
-from kvtop.collectors.requests.activities import activity_of
-from kvtop.collectors.scheduler.recent import with_range
 from kvtop.events import (
     Hop,
     KernelState,
@@ -49,7 +47,9 @@ from kvtop.events import (
     ThreadInterval,
     ThreadState,
 )
+from kvtop.events.activities import activity_of
 from kvtop.events.exchanges import MAX_HOPS, MAX_WAKERS, MIN_SECONDS_TO_FOLLOW
+from kvtop.events.threads import with_range
 from kvtop.state.run_state import RunState
 from kvtop.state.threads import ObservedThread
 

@@ -16,8 +16,8 @@ from kvtop.config.values import number
 from kvtop.linux.output_files import unused_path, write_new_file
 from kvtop.report.blocks import Item, Items
 from kvtop.report.text import print_blocks
+from kvtop.util.process import module_command
 from kvtop.util.sanitize import safe_text
-from kvtop.workload.process import module_command
 
 TAKES_COMMAND = True  # The arguments after -- are passed to pyperf.
 _DESCRIPTION = """\

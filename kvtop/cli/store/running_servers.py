@@ -9,7 +9,7 @@ from pathlib import Path
 from kvtop.linux.output_files import invoking_user
 from kvtop.linux.owners import user_of
 from kvtop.linux.procfs import all_pids, arguments
-from kvtop.workload.process import NODE_MODULE
+from kvtop.util.process import NODE_MODULE
 
 CONFIG_OPTION = "--server-config"
 """``kvtop server`` passes the path of its config file to each node with this option."""

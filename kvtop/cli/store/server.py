@@ -17,9 +17,9 @@ from kvtop.cli.store.endpoints import fail, read_config
 from kvtop.cli.store.running_servers import CONFIG_OPTION
 from kvtop.config.settings import UsageError, prepare_store_directory
 from kvtop.config.values import MAX_PORT, integer
+from kvtop.util.process import NODE_MODULE, module_command
 from kvtop.util.signals import not_ignored, stop_ignoring
 from kvtop.workload.clerk.clerk import ClerkError, discover
-from kvtop.workload.process import NODE_MODULE, module_command
 from kvtop.workload.rpc.peers import NodeAddress, read_addresses
 from kvtop.workload.storage.backup import restore
 from kvtop.workload.storage.directory import Identity, lock_directory, read_identity

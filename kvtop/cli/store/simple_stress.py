@@ -15,8 +15,8 @@ import signal
 import time
 
 from kvtop.config.values import integer
+from kvtop.util.process import die_with_parent
 from kvtop.util.signals import stop_ignoring
-from kvtop.workload.process import die_with_parent
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -22,7 +22,7 @@ from kvtop.linux.procfs import (
     socket_inodes,
 )
 from kvtop.linux.sock_diag import tcp_listeners
-from kvtop.workload.process import NODE_MODULE
+from kvtop.util.process import NODE_MODULE
 from kvtop.workload.status import node_name
 
 _MAX_NODES = 64

@@ -13,13 +13,13 @@ from statistics import fmean
 
 from msgspec import Struct
 
-from kvtop.collectors.requests.activities import activity_of
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
 from kvtop.collectors.requests.protocols.base import MessageKind
 from kvtop.collectors.requests.records import Exchange
 from kvtop.collectors.requests.route_stats import MIN_UNANSWERED_SECONDS
 from kvtop.collectors.scheduler.recent import RecentIntervals
 from kvtop.events import ThreadInterval, ThreadState
+from kvtop.events.activities import activity_of
 from kvtop.events.exchanges import MAX_HOPS
 
 MIN_SECONDS = 0.1

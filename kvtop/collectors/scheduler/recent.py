@@ -10,6 +10,7 @@ from operator import itemgetter
 
 from kvtop.collectors.scheduler.records import busy_seconds, decode_slice, slice_range
 from kvtop.events import ThreadInterval
+from kvtop.events.threads import with_range
 
 MAX_SLICES_PER_RANGE = 3000
 """Bounds the cost of one long request. A thread reports at most 1,000 slices a second."""
@@ -63,14 +64,6 @@ class RecentIntervals:
         yield from (data for _, data in history[max(first, last - MAX_SLICES_PER_RANGE) : last + 1])
         if last == len(history) and tid in self._in_progress:
             yield self._in_progress[tid]
-
-
-def with_range(interval: ThreadInterval, start: float, end: float) -> ThreadInterval:
-    """Return an interval like this one that fills another range."""
-    if start == interval.start and end == interval.end:
-        return interval
-    cause = interval.state, interval.precision, interval.waits_on, interval.waker
-    return ThreadInterval(interval.pid, interval.tid, start, end, end - start, *cause)
 
 
 @lru_cache(maxsize=MAX_SLICES_PER_RANGE)

@@ -42,9 +42,9 @@ from kvtop.symbols.gopclntab import is_go_program
 from kvtop.symbols.runtimes import is_runtime
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
+from kvtop.util.process import die_with_parent, signal_name
 from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
 from kvtop.util.signals import IGNORED_AT_START
-from kvtop.workload.process import die_with_parent, signal_name
 
 _GRACE_SECONDS = 3.0
 _STDERR = 2

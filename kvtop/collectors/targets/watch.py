@@ -47,9 +47,9 @@ from kvtop.linux.procfs import (
     proc_link,
     read_stat,
 )
+from kvtop.util.process import signal_name
 from kvtop.util.sanitize import safe_text
 from kvtop.util.scheduler import Job
-from kvtop.workload.process import signal_name
 
 _HURRIED_INTERVAL, _INTERVAL, _LONGEST_INTERVAL = 0.5, 1.0, 3.0
 _FIRST_POLL_DELAYS = (0.05, 0.15)

@@ -19,6 +19,7 @@ import uvloop
 
 from kvtop.util.async_tasks import cancel
 from kvtop.util.http_client import HttpConnection, HttpError
+from kvtop.util.process import die_with_parent
 from kvtop.util.signals import not_ignored
 from kvtop.workload.clerk.clerk import (
     ATTEMPT_SECONDS,
@@ -31,7 +32,6 @@ from kvtop.workload.clerk.clerk import (
 )
 from kvtop.workload.clerk.load import Client, Load, Mix
 from kvtop.workload.etcd import api
-from kvtop.workload.process import die_with_parent
 from kvtop.workload.rpc.peers import NodeAddress, parse_peers
 from kvtop.workload.supervisor.control import listen_for_commands
 from kvtop.workload.supervisor.protocol import Command, SetLoad

@@ -28,9 +28,9 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from kvtop.util.histogram import Histogram
+from kvtop.util.process import die_with_parent, module_command
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
 from kvtop.workload.clerk.load import Load, Mix, split_evenly
-from kvtop.workload.process import die_with_parent, module_command
 from kvtop.workload.rpc.peers import NodeAddress
 
 _QUANTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p99.9": 0.999, "p99.99": 0.9999}

@@ -15,8 +15,8 @@ from pathlib import Path
 from msgspec import Struct, to_builtins
 
 from kvtop.util.http_client import HttpConnection, HttpError
+from kvtop.util.process import module_command
 from kvtop.workload.etcd.api import fetch_status, get
-from kvtop.workload.process import module_command
 from kvtop.workload.supervisor.plan import Plan, client_commands, free_ports
 from kvtop.workload.supervisor.protocol import Serving, Start, to_json
 
@@ -85,7 +85,7 @@ def member_command(ports: MemberPorts, node: int, directory: Path) -> list[str]:
     peer_url = f"http://127.0.0.1:{ports.peers[node]}"
     peers = ",".join(f"node{peer}=http://127.0.0.1:{port}" for peer, port in enumerate(ports.peers))
     return [
-        *(*module_command("kvtop.workload.process"), str(os.getpid())),
+        *(*module_command("kvtop.util.process"), str(os.getpid())),
         *("etcd", "--name", f"node{node}", "--data-dir", str(directory / f"node{node}")),
         *("--listen-client-urls", client_url, "--advertise-client-urls", client_url),
         *("--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url),

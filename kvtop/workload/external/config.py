@@ -22,6 +22,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from kvtop.util.process import module_command
 from kvtop.util.user_regex import PatternError, UserPattern
 from kvtop.workload.external.monitor import (
     METRICS,
@@ -30,7 +31,6 @@ from kvtop.workload.external.monitor import (
     ROLES,
     ExternalStore,
 )
-from kvtop.workload.process import module_command
 from kvtop.workload.supervisor.cluster_config import (
     ConfigError,
     config_error,
@@ -113,7 +113,7 @@ def make_external_plan(store: ExternalStore, no_stress: bool, directory: Path) -
         for number in range(store.clients):
             commands[f"client{number}"] = store.client.replace(NODE_NUMBER, str(number))
     # The wrapper makes each command exit when the supervisor does.
-    wrapper = [*module_command("kvtop.workload.process"), str(os.getpid())]
+    wrapper = [*module_command("kvtop.util.process"), str(os.getpid())]
     command_lines = {name: [*wrapper, *shlex.split(command)] for name, command in commands.items()}
     unknown_ports = dict.fromkeys(store.nodes, (0, 0))
     return Plan(unknown_ports, command_lines, directory)

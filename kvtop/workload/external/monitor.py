@@ -15,8 +15,8 @@ from msgspec import Struct, field
 
 from kvtop.util.bounded import to_counter
 from kvtop.util.http_fetch import fetch_json
+from kvtop.util.process import start_thread
 from kvtop.util.user_regex import UserPattern
-from kvtop.workload.process import start_thread
 from kvtop.workload.supervisor.protocol import Status
 
 ROLES = ("leader", "follower", "candidate")

@@ -22,11 +22,11 @@ from typing import Any, NoReturn
 
 import uvloop
 
+from kvtop.util.process import die_with_parent, raise_open_file_limit
 from kvtop.util.signals import not_ignored
 from kvtop.workload.node.kvserver import KvServer, Options
 from kvtop.workload.node.service import KvService
 from kvtop.workload.node.status_server import StatusServer, build_report, request_totals
-from kvtop.workload.process import die_with_parent, raise_open_file_limit
 from kvtop.workload.raft.core import Raft
 from kvtop.workload.raft.types import RaftRole
 from kvtop.workload.resp.commands import RespCommands

@@ -20,7 +20,7 @@ from typing import TypeVar
 
 from msgspec import Struct
 
-from kvtop.workload.process import start_thread
+from kvtop.util.process import start_thread
 from kvtop.workload.raft.base import bootstrap
 from kvtop.workload.raft.entries import EntryCodec
 from kvtop.workload.raft.log import entries_after

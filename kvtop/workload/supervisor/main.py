@@ -21,8 +21,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from kvtop.util.process import adopt_orphans
 from kvtop.util.signals import not_ignored
-from kvtop.workload.process import adopt_orphans
 from kvtop.workload.supervisor.child_output import INTERVAL, ChildOutputParser, OutputParser
 from kvtop.workload.supervisor.children import (
     UNKNOWN_EXIT_CODE,

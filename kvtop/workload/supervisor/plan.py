@@ -12,7 +12,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from kvtop.workload.process import module_command
+from kvtop.util.process import module_command
 from kvtop.workload.supervisor.protocol import Start
 
 LAUNCHER = "start"

@@ -6,7 +6,7 @@ import subprocess
 from contextlib import suppress
 from typing import IO
 
-from kvtop.workload.process import module_command
+from kvtop.util.process import module_command
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.supervisor.protocol import (
     Command,

@@ -14,7 +14,7 @@ import sys
 import time
 from contextlib import suppress
 
-from kvtop.workload.process import start_thread
+from kvtop.util.process import start_thread
 
 _IMPORTED_FIRST = (
     *("traceback", "typing", "opcode", "logging", "pickle", "datetime", "asyncio"),

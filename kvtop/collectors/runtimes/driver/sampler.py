@@ -49,7 +49,7 @@ from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.scheduling import request_prompt_wakeups
 from kvtop.linux.thread_probe import Wakeup, WakeupClock
-from kvtop.workload.process import die_with_parent
+from kvtop.util.process import die_with_parent
 
 _PART_FOR_STACK_COPIES = 0.6
 """How much of the CPU share the kernel's copies may take. The rounds get whatever is left."""

@@ -15,7 +15,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.symbols.source_text import MAX_BYTES, SourceError, SourceText, read_source
+from kvtop.collectors.source_code import MAX_BYTES, SourceError, read_source
+from kvtop.state.source_text import SourceText
 
 MODULE = '''\
 """Doc."""

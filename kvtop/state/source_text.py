@@ -1,4 +1,4 @@
-"""Reads a target's source files through the gateway, and finds Python functions in them.
+"""The text of a target's source file, and the Python functions in it.
 
 The text is untrusted, so it is never compiled: functions are found by their indentation. That also
 works for source that was written for another version of Python.
@@ -6,22 +6,17 @@ works for source that was written for another version of Python.
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator
 from functools import cached_property
-from io import FileIO
 from typing import NamedTuple
 
 from msgspec import Struct
 
-from kvtop.linux import gateway
-from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
 from kvtop.util.sanitize import safe_text
 
 _URL_DIRECTIVE = re.compile(r"([#@]\s*source(?:Mapping)?URL\s*=(?:data:)?).*", re.I | re.DOTALL)
 """In any kind of comment. Every URL is cut off, because a scheme has many spellings."""
-MAX_BYTES = 4 << 20
 _MAX_LINES = 200_000
 _MAX_LINE_LENGTH = 400
 _MAX_NESTING = 100  # CPython's limit on indentation levels
@@ -33,10 +28,6 @@ _KEYWORD_OF_EXPRESSION = {
 }
 _DEFINITION = re.compile(r"(?:async\s+)?(def|class)\s+(\w+)")
 _STRING_OR_COMMENT = re.compile(r'''"""|\'\'\'|"(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+'|#''')
-
-
-class SourceError(Exception):
-    """A source file cannot be shown; the message says why."""
 
 
 class LineRange(NamedTuple):
@@ -84,32 +75,6 @@ class SourceText:
     @cached_property
     def _definitions(self) -> dict[str, LineRange]:
         return _find_definitions(self._lines)
-
-
-def read_source(pid: int, path: str) -> SourceText:
-    """Read a source file that process ``pid`` has named, with that process's permissions.
-
-    A copy in one of the process's source maps is preferred: it is the text that was compiled, and
-    the file is often not deployed. This blocks for a few seconds at most. Raises SourceError.
-    """
-    content = MAPPED_SCRIPTS.content(pid, path)
-    if content is not None and len(content) <= MAX_BYTES:
-        return SourceText(content)
-    shown = safe_text(path, 120)
-    if not path.startswith("/"):
-        raise SourceError(f"{shown or 'The file name'} is not an absolute path.")
-    try:
-        with FileIO(gateway.open_file(pid, path, MAX_BYTES)) as file:
-            if os.fstat(file.fileno()).st_size > MAX_BYTES:
-                raise SourceError(f"{shown} is larger than {MAX_BYTES >> 20} MiB.")
-            data = file.read(MAX_BYTES)
-    except PermissionError:
-        raise SourceError(f"{shown} is not shown, because the program may not read it.") from None
-    except OSError as error:
-        raise SourceError(f"{shown} cannot be read: {error.strerror}.") from None
-    if b"\0" in data:
-        raise SourceError(f"{shown} is not a text file.")
-    return SourceText(data.decode("utf-8", "replace"))
 
 
 def _printable(line: str) -> str:

@@ -1,6 +1,6 @@
 """Helpers for child processes and threads. This module is cheap to import.
 
-``python -m kvtop.workload.process PID COMMAND...`` runs a command that dies with its parent, PID.
+``python -m kvtop.util.process PID COMMAND...`` runs a command that dies with its parent, PID.
 """
 
 from __future__ import annotations
