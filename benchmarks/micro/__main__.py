@@ -12,8 +12,8 @@ from functools import partial
 
 from benchmarks.micro.profile import profile_benchmarks
 from benchmarks.micro.store import STORE
-from kvtop.bench import __main__ as bench
-from kvtop.cli.store.bench import add_arguments, run
+from kvtop.cli.store.bench import __main__ as bench
+from kvtop.cli.store.bench.command import add_arguments, run
 from kvtop.config.settings import UsageError
 
 BENCHMARKS = {benchmark.name: benchmark for benchmark in (*STORE, *profile_benchmarks())}

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from benchmarks.micro.timer import repeat
-from kvtop.bench.benchmark import Benchmark, Timer
+from kvtop.cli.store.bench.benchmark import Benchmark, Timer
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.events import Role, StackSample
 from kvtop.formats.folded import read_folded, write_folded

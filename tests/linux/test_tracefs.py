@@ -12,11 +12,11 @@ from typing import TypeVar
 
 import pytest
 
+from kvtop.cli.doctor.check import CheckState
+from kvtop.cli.doctor.perf import check_tracepoints
 from kvtop.collectors.perf.errors import count_once
 from kvtop.collectors.trace.syscalls import Syscalls
 from kvtop.collectors.trace.tracepoints import read_formats
-from kvtop.doctor.check import CheckState
-from kvtop.doctor.perf import check_tracepoints
 from kvtop.events import Event
 from kvtop.events.trace import SyscallRow, TraceReading
 from kvtop.linux import tracefs

@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvtop.doctor.check import Area, Check, ok
+from kvtop.cli.doctor.check import Area, Check, ok
 from kvtop.linux.subprocesses import output_of
 from kvtop.util.formatting import plural
 from kvtop.util.process import module_command

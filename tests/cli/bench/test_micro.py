@@ -15,10 +15,10 @@ import pytest
 from benchmarks.micro.__main__ import BENCHMARKS
 from benchmarks.micro.profile import make_text, profile_benchmarks
 from benchmarks.micro.store import STORE
-from kvtop.bench.__main__ import BENCHMARKS as CLUSTER_BENCHMARKS
-from kvtop.bench.benchmark import Benchmark
 from kvtop.cli.main import command_parser
-from kvtop.cli.store.bench import select_benchmarks
+from kvtop.cli.store.bench.__main__ import BENCHMARKS as CLUSTER_BENCHMARKS
+from kvtop.cli.store.bench.benchmark import Benchmark
+from kvtop.cli.store.bench.command import select_benchmarks
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.profile.stacks import StackTable
 from tests.docs.pages import ROOT
@@ -55,7 +55,7 @@ def test_cluster_benchmarks_leave_no_process_behind(name: str) -> None:
 
 RUN_ONE = """
 import psutil, sys
-from kvtop.bench.__main__ import BENCHMARKS
+from kvtop.cli.store.bench.__main__ import BENCHMARKS
 timer = BENCHMARKS[sys.argv[1]].prepare()
 # Many more operations take longer, however many clients share them.
 assert 0 < timer(64) < timer(1920)

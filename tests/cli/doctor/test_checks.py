@@ -11,9 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.errors import tracefs_access_command, tracepoints_unreadable
-from kvtop.doctor.check import Check, CheckState
-from kvtop.doctor.environment import (
+from kvtop.cli.doctor.check import Check, CheckState
+from kvtop.cli.doctor.environment import (
     check_debug_information,
     check_debuginfod,
     check_python_frames,
@@ -21,7 +20,7 @@ from kvtop.doctor.environment import (
     check_terminal,
     check_tools,
 )
-from kvtop.doctor.perf import (
+from kvtop.cli.doctor.perf import (
     check_capabilities,
     check_cpu_limit,
     check_hardware,
@@ -33,6 +32,7 @@ from kvtop.doctor.perf import (
     container_kind,
     perf_checks,
 )
+from kvtop.collectors.perf.errors import tracefs_access_command, tracepoints_unreadable
 from kvtop.linux.permissions import Permissions, read_permissions
 from tests.machine import NOBODY, on_machine
 
@@ -183,7 +183,7 @@ def test_a_full_temporary_directory_is_reported() -> None:
 
 
 def test_the_lack_of_any_temporary_directory_is_reported() -> None:
-    script = "from kvtop.doctor import environment as e; print(e.check_temporary_files())"
+    script = "from kvtop.cli.doctor import environment as e; print(e.check_temporary_files())"
     command = ["prlimit", "--fsize=0", sys.executable, "-c", script]
     output = subprocess.check_output(command, text=True)
     assert "No usable temporary directory" in output

@@ -14,9 +14,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from kvtop.doctor.check import Area, Check, ok
-from kvtop.doctor.perf import adapt_fix, perf_checks
-from kvtop.doctor.requests import check_request_tracer
+from kvtop.cli.doctor.check import Area, Check, ok
+from kvtop.cli.doctor.perf import adapt_fix, perf_checks
+from kvtop.cli.doctor.requests import check_request_tracer
 from kvtop.linux.perf_jit import FIRST_PYTHON_WITH_PERF_JIT, has_perf_jit
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import read_mappings

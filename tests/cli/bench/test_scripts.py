@@ -16,7 +16,7 @@ import pytest
 from tests.environment import HAS_BPF
 from tests.fleet.clickhouse.servers import PROGRAM as CLICKHOUSE_SERVER
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 TIMEOUT_SECONDS = 500
 LIBRARY_MODULES = {"cpu_clock", "tables", "targets", "terminal_run"}
 PERF = ("perf",)

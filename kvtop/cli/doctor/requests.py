@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from kvtop.cli.doctor.check import Area, Check, ok
 from kvtop.collectors.bpf.program import why_unavailable
 from kvtop.collectors.bpf.tracer import Tracer
-from kvtop.doctor.check import Area, Check, ok
 from kvtop.events import REQUEST_TRACER
 
 _NOT_MEASURED = "the rate and latency of a server's requests are not measured"

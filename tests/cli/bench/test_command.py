@@ -10,9 +10,9 @@ import pyperf
 import pytest
 
 from benchmarks.micro.__main__ import BENCHMARKS
-from kvtop.bench.__main__ import BENCHMARKS as CLUSTER_BENCHMARKS
 from kvtop.cli.main import main
-from kvtop.cli.store.bench import compare, select_benchmarks
+from kvtop.cli.store.bench.__main__ import BENCHMARKS as CLUSTER_BENCHMARKS
+from kvtop.cli.store.bench.command import compare, select_benchmarks
 from tests.collectors.helpers import needs_perf
 
 QUICK = ["--", "-q", "--processes", "2", "--values", "2", "--warmups", "0", "--loops", "16"]

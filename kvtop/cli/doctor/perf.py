@@ -16,9 +16,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from kvtop.cli.doctor.check import Area, Check, CheckState, ok
 from kvtop.collectors.perf import errors as perf_errors
 from kvtop.collectors.perf.stack_quality import max_stack_depth
-from kvtop.doctor.check import Area, Check, CheckState, ok
 from kvtop.linux import tracefs
 from kvtop.linux.cgroups import most_limited_cpu_cgroup, read_cpu_limit
 from kvtop.linux.permissions import (

@@ -14,10 +14,10 @@ from itertools import groupby
 
 from msgspec import to_builtins
 
+from kvtop.cli.doctor.check import Area, Check, CheckState
+from kvtop.cli.doctor.environment import all_checks
+from kvtop.cli.doctor.trial_run import check_trial_run
 from kvtop.config.settings import OPTIONS, read_options
-from kvtop.doctor.check import Area, Check, CheckState
-from kvtop.doctor.environment import all_checks
-from kvtop.doctor.trial_run import check_trial_run
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 
+from kvtop.cli.doctor.check import CheckState
+from kvtop.cli.doctor.requests import check_request_tracer
 from kvtop.collectors.bpf.tracer import Tracer
-from kvtop.doctor.check import CheckState
-from kvtop.doctor.requests import check_request_tracer
 from tests.environment import needs_bpf
 
 

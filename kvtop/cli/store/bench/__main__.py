@@ -1,4 +1,4 @@
-"""The pyperf script: ``python -m kvtop.bench NAME ... [PYPERF OPTIONS]``.
+"""The pyperf script: ``python -m kvtop.cli.store.bench NAME ... [PYPERF OPTIONS]``.
 
 pyperf runs it again in each worker process, to calibrate, warm up and measure.
 """
@@ -18,7 +18,7 @@ from pathlib import Path
 import pyperf  # type: ignore[import-untyped]
 
 from kvtop import __version__
-from kvtop.bench.benchmark import CLUSTER, Benchmark
+from kvtop.cli.store.bench.benchmark import CLUSTER, Benchmark
 from kvtop.linux.output_files import open_own_file, write_file, write_new_file
 from kvtop.util.process import die_with_parent
 from kvtop.workload.clerk.stress_worker import StressFailed
@@ -29,7 +29,7 @@ BENCHMARKS = {benchmark.name: benchmark for benchmark in CLUSTER}
 
 def measure(
     argv: Sequence[str],
-    module: str = "kvtop.bench",
+    module: str = "kvtop.cli.store.bench",
     benchmarks: Mapping[str, Benchmark] = BENCHMARKS,
 ) -> pyperf.BenchmarkSuite:
     """Run the benchmarks named in ``argv``, in workers that pyperf starts as ``python -m module``.

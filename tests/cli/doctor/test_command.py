@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.cli import doctor
+from kvtop.cli.doctor import command as doctor
+from kvtop.cli.doctor.check import Area, Check, CheckState
 from kvtop.cli.main import main
-from kvtop.doctor.check import Area, Check, CheckState
 
 OK = Check(Area.PERF, "perf", CheckState.OK, "version 6.1", required=True)
 DEGRADED = Check(
@@ -121,7 +121,7 @@ def test_an_ordinary_user_sees_the_limits_that_apply_to_them() -> None:
     )
     if os.geteuid() or version.stdout != "True\n":
         pytest.skip("needs root to become somebody else, and the system's Python 3.11 or newer")
-    root = Path(doctor.__file__).parents[2]
+    root = Path(doctor.__file__).parents[3]
     become = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
     result = subprocess.run(
         [*become, python, "-B", "-m", "kvtop", "doctor", "--json"],

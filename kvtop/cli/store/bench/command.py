@@ -48,7 +48,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--profile", type=Path, metavar="DIR", help="also save a recording and flamegraph here")
 
 
-def run(arguments: argparse.Namespace, module: str = "kvtop.bench") -> int:
+def run(arguments: argparse.Namespace, module: str = "kvtop.cli.store.bench") -> int:
     """Measure, profile and compare; return the exit code. Raises UsageError."""
     suite = import_module(f"{module}.__main__")
     if arguments.fail_on is not None and arguments.baseline is None:
