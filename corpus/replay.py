@@ -14,12 +14,12 @@ from types import ModuleType
 from typing import Any
 
 from kvtop.cli import diff, flame
-from kvtop.cli.headless.data import make_report
-from kvtop.cli.headless.json_output import format_json
-from kvtop.cli.headless.model import RunReport
 from kvtop.config.settings import Config
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.recording.reader import Recording
+from kvtop.report.once.data import make_report
+from kvtop.report.once.json_output import format_json
+from kvtop.report.once.model import RunReport
 from kvtop.session.replay import ReplaySession
 
 Report = dict[str, Any]

@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 
 from jsonschema import Draft202012Validator
 
-from kvtop.formats.schemas import Schema
+from kvtop.report.schemas import Schema
 
 
 @cache

@@ -25,9 +25,9 @@ from kvtop.formats.write import (
     render,
 )
 from kvtop.linux.output_files import unused_path
-from kvtop.loader import is_directory, locate, open_recording
 from kvtop.profile.model import Profile, Split
 from kvtop.profile.units import SAMPLES_UNIT, parse_unit, split_unit
+from kvtop.report.loader import is_directory, locate, open_recording
 from kvtop.util.sanitize import safe_text
 
 _DESCRIPTION = f"""\

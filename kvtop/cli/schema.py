@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from kvtop.formats.schemas import SCHEMAS
+from kvtop.report.schemas import SCHEMAS
 
 _DESCRIPTION = """\
 Print the JSON Schema (draft 2020-12) of kvtop's JSON output. It covers --full too.

@@ -23,7 +23,7 @@ from kvtop.config.settings import Config, UsageError, add_options, load
 from kvtop.config.values import time_of_day
 from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.read import STDIN
-from kvtop.loader import locate, open_recording
+from kvtop.report.loader import locate, open_recording
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:

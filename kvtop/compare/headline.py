@@ -18,10 +18,10 @@ from kvtop.compare.run_time import RunTimeChange
 from kvtop.diagnosis.messages.phrases import function_location, function_name
 from kvtop.events import ThreadState
 from kvtop.formats.model import measures_cpu_time
-from kvtop.formats.route_table import calls_text
 from kvtop.profile.code_origin import MAX_NAME_LENGTH, is_package_code
 from kvtop.profile.modules import module_name
 from kvtop.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
+from kvtop.report.tables.route_table import calls_text
 from kvtop.util.formatting import duration_text, listing, span_text
 from kvtop.util.sanitize import safe_text
 

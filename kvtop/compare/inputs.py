@@ -31,7 +31,6 @@ from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.events import MarkerKind, PythonFrames, SampleBatch, StackSample
 from kvtop.formats.model import ReadOptions, RecordedProfile
 from kvtop.formats.url import is_clickhouse_url
-from kvtop.loader import load_profile
 from kvtop.profile.code_origin import is_compiled_python, is_package_code
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.matching import match_stacks, move_stacks
@@ -40,6 +39,7 @@ from kvtop.profile.ring import SampleRing
 from kvtop.profile.scope import is_clock_event
 from kvtop.profile.stacks import StackTable, remap_counts
 from kvtop.profile.units import SAMPLES_UNIT, common_unit
+from kvtop.report.loader import load_profile
 from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util.sanitize import safe_text
 

@@ -19,8 +19,8 @@ from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
 from kvtop.compare.routes import RouteChange
 from kvtop.compare.run_time import RunTimeChange
-from kvtop.formats.schemas import DIFF, finding_keys
 from kvtop.profile.frames import Frame
+from kvtop.report.schemas import DIFF, finding_keys
 
 
 def write_json(comparison: Comparison, is_full: bool, max_functions: int | None) -> str:

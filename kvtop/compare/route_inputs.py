@@ -15,8 +15,8 @@ from kvtop.analysis.requests.table import RouteTable, Row
 from kvtop.compare.blocks import MAX_BLOCKS
 from kvtop.compare.model import MAX_UNATTRIBUTED_SHARE, RouteBlock, RouteCost, RouteRun
 from kvtop.diagnosis.messages.rows import is_query
-from kvtop.formats.route_table import line_of
 from kvtop.profile.ring import SampleFilter
+from kvtop.report.tables.route_table import line_of
 from kvtop.state.run_state import RunState
 
 _MAX_ROUTES = 20

@@ -14,7 +14,6 @@ from kvtop.compare.headline import headline, path_text, route_sentence
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
 from kvtop.compare.routes import RouteChange, RowChange
-from kvtop.formats.route_table import MIN_SHARE_OF_ROW, calls_text
 from kvtop.profile.statistics import Difference
 from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.report.blocks import (
@@ -28,6 +27,7 @@ from kvtop.report.blocks import (
     number_columns,
     text_columns,
 )
+from kvtop.report.tables.route_table import MIN_SHARE_OF_ROW, calls_text
 from kvtop.util.formatting import MISSING, amount, duration_text, number, plural
 from kvtop.util.sanitize import safe_text
 

@@ -13,11 +13,11 @@ from kvtop.events import WALL_CLOCK
 from kvtop.fleet.clickhouse.read import FleetDetails, FleetProfile
 from kvtop.formats.model import RecordedProfile, measures_cpu_time
 from kvtop.formats.run import without_default_labels
-from kvtop.loader import load_profile
 from kvtop.profile.model import Profile
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.recording.meta import RecordingMeta
+from kvtop.report.loader import load_profile
 from kvtop.state.run_state import RunState
 
 

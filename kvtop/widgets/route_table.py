@@ -14,7 +14,7 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.analysis.requests.table import RouteTable
 from kvtop.events import PORT_PREFIX, REQUEST_TRACER, UNIX_SOCKET
-from kvtop.formats.route_table import (
+from kvtop.report.tables.route_table import (
     PART_MARK,
     LineCells,
     ShownTable,
@@ -22,7 +22,7 @@ from kvtop.formats.route_table import (
     route_title,
     shown_table,
 )
-from kvtop.formats.routes import RouteRow, errors_text, route_row
+from kvtop.report.tables.routes import RouteRow, errors_text, route_row
 from kvtop.util.formatting import duration_text, rounded_number
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks

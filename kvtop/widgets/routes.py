@@ -23,8 +23,8 @@ from kvtop.analysis.requests.routes import (
     part_of_route,
 )
 from kvtop.events import REQUEST_TRACER
-from kvtop.formats.route_table import PART_MARK
-from kvtop.formats.routes import RouteRow, errors_text, method_text, shares_text, traffic_rows
+from kvtop.report.tables.route_table import PART_MARK
+from kvtop.report.tables.routes import RouteRow, errors_text, method_text, shares_text, traffic_rows
 from kvtop.util.formatting import MISSING, duration_text, rounded_number
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks

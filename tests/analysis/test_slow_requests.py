@@ -30,7 +30,7 @@ from kvtop.events import (
     ThreadActivity,
     ThreadState,
 )
-from kvtop.formats.waterfall import lines
+from kvtop.report.tables.waterfall import lines
 from tests.factories.activity import process_activity
 from tests.factories.run import START, change, filled, make_state
 

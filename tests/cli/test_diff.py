@@ -13,7 +13,7 @@ import pytest
 
 from corpus.case import RECORDINGS
 from kvtop.cli.main import main
-from kvtop.formats.schemas import DIFF
+from kvtop.report.schemas import DIFF
 from tests.factories.compared import SyntheticRun, slower
 from tests.schemas import parse_valid
 

@@ -35,9 +35,9 @@ from kvtop.events import (
     ThreadInterval,
     ThreadObservations,
 )
-from kvtop.formats.schemas import DIFF
 from kvtop.profile.frames import managed_frame
 from kvtop.profile.stacks import StackTable
+from kvtop.report.schemas import DIFF
 from tests.diagnosis.served import route
 from tests.factories.observed import OTHER_THREAD as WORKER
 from tests.factories.observed import PID, Doing, WaitingFor, observed

@@ -10,10 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvtop.cli.headless.data import make_report, run_outcome
-from kvtop.cli.headless.json_output import format_json
 from kvtop.cli.headless.loop import print_reports
-from kvtop.cli.headless.text import format_report
 from kvtop.events import (
     REQUEST_TRACER,
     CollectorStatus,
@@ -35,7 +32,10 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.formats.schemas import REPORT
+from kvtop.report.once.data import make_report, run_outcome
+from kvtop.report.once.json_output import format_json
+from kvtop.report.once.text import format_report
+from kvtop.report.schemas import REPORT
 from kvtop.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 from tests.diagnosis.scenario import blocked

@@ -12,17 +12,17 @@ import pytest
 from jsonschema import Draft202012Validator, ValidationError
 from msgspec.structs import replace
 
-from kvtop.cli.headless.data import make_report
-from kvtop.cli.headless.json_output import format_json
 from kvtop.cli.headless.loop import print_reports
-from kvtop.cli.headless.model import RunReport
 from kvtop.cli.main import main
 from kvtop.diagnosis.detection import Detection
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.render import render
 from kvtop.events import REQUEST_TRACER, CollectorStatus, CommandExit, Health
-from kvtop.formats.schemas import DIFF, REPORT, SCHEMAS, Schema
 from kvtop.recording.reader import Recording
+from kvtop.report.once.data import make_report
+from kvtop.report.once.json_output import format_json
+from kvtop.report.once.model import RunReport
+from kvtop.report.schemas import DIFF, REPORT, SCHEMAS, Schema
 from kvtop.session.replay import ReplaySession
 from kvtop.state.run_state import RunState
 from tests.corpus.selection import RUNS

@@ -17,9 +17,9 @@ from kvtop.cli.main import main
 from kvtop.config.settings import UsageError
 from kvtop.config.values import time_of_day
 from kvtop.events import LogLine, TargetsChanged
-from kvtop.loader import locate
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.reader import Recording
+from kvtop.report.loader import locate
 from kvtop.session.replay import ReplaySession
 from kvtop.util.formatting import clock
 from tests.factories.recordings import META, write

@@ -14,7 +14,7 @@ from kvtop.compare.findings import diff_findings
 from kvtop.compare.headline import headline
 from kvtop.compare.inputs import open_pair
 from kvtop.compare.model import Selection
-from kvtop.formats.schemas import DIFF
+from kvtop.report.schemas import DIFF
 from tests.factories.shop import QUERY, Shop
 from tests.schemas import parse_valid
 

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from kvtop.app.replay_app import ReplayApp
-from kvtop.cli.headless.data import make_report
-from kvtop.cli.headless.text import format_report
 from kvtop.config.settings import Config
 from kvtop.events import MachineActivity, Service, ServiceActivity
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.recording.reader import Recording
 from kvtop.report.blocks import EmbeddedSvg
+from kvtop.report.once.data import make_report
+from kvtop.report.once.text import format_report
 from kvtop.report.sections import flamegraphs
 from kvtop.report.source import open_input
 from kvtop.session.replay import ReplaySession

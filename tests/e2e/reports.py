@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Callable
 from typing import Any
 
-from kvtop.formats.schemas import REPORT
+from kvtop.report.schemas import REPORT
 from tests.collectors.helpers import KVTOP
 from tests.schemas import parse_valid
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvtop.formats.schemas import DIFF
 from kvtop.linux.permissions import call_graph_options
+from kvtop.report.schemas import DIFF
 from tests.collectors.helpers import compiled, kvtop
 from tests.schemas import parse_valid
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.formats.schemas import REPORT
+from kvtop.report.schemas import REPORT
 from tests.collectors.helpers import kvtop, needs_perf, processes
 from tests.e2e.reports import Report
 from tests.faults.helpers import put_before_perf

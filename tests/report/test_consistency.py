@@ -16,11 +16,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvtop.cli.headless.data import make_report
-from kvtop.cli.headless.json_output import format_json
-from kvtop.cli.headless.text import format_report
 from kvtop.cli.main import main
 from kvtop.recording.reader import Recording
+from kvtop.report.once.data import make_report
+from kvtop.report.once.json_output import format_json
+from kvtop.report.once.text import format_report
 from kvtop.session.replay import ReplaySession
 from tests.corpus.selection import RUNS
 from tests.factories.session import config

@@ -16,7 +16,7 @@ from kvtop.analysis.requests.stages import AnyRequest, Request
 from kvtop.app.screens.base import PaneScreen
 from kvtop.diagnosis.messages.requests import describe_explanation, describe_slowest
 from kvtop.diagnosis.model import Diagnosis, Kind
-from kvtop.formats.routes import findings_about
+from kvtop.report.tables.routes import findings_about
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
 from kvtop.widgets.requests import RequestTable, Waterfall

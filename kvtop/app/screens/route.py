@@ -14,9 +14,9 @@ from kvtop.analysis.requests.table import RouteTable
 from kvtop.app.screens.base import PaneScreen, ProfileScreen
 from kvtop.app.screens.graph import GraphScreen
 from kvtop.app.screens.requests import RequestsScreen
-from kvtop.formats.route_table import line_of
 from kvtop.profile.stacks import StackTable, merge_counts
 from kvtop.profile.tree import Groups
+from kvtop.report.tables.route_table import line_of
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.diagnosis import RouteDiagnosisPane
 from kvtop.widgets.key_bar import KeyBar, KeyHint

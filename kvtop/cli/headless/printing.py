@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from kvtop.cli.headless.data import make_report, run_outcome
-from kvtop.cli.headless.json_output import format_json
-from kvtop.cli.headless.model import RunReport
-from kvtop.cli.headless.text import format_report
 from kvtop.config.settings import Config
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.profile.scope import WHOLE_RUN
+from kvtop.report.once.data import make_report, run_outcome
+from kvtop.report.once.json_output import format_json
+from kvtop.report.once.model import RunReport
+from kvtop.report.once.text import format_report
 from kvtop.report.text import stdout_width
 from kvtop.session.base import Session
 

@@ -17,7 +17,6 @@ from kvtop.analysis.run_metrics import (
 )
 from kvtop.analysis.services import machine_means
 from kvtop.events import Role
-from kvtop.formats.routes import total_row
 from kvtop.profile.units import SAMPLES_UNIT
 from kvtop.report.blocks import (
     Block,
@@ -32,6 +31,7 @@ from kvtop.report.blocks import (
 )
 from kvtop.report.sections.target import chart_marks
 from kvtop.report.source import RecordedRun, ReportInput
+from kvtop.report.tables.routes import total_row
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import (
     MISSING,

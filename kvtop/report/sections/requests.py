@@ -12,9 +12,11 @@ from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import served_traffic
 from kvtop.diagnosis.messages.requests import describe_explanation
 from kvtop.diagnosis.model import Finding
-from kvtop.formats import waterfall
-from kvtop.formats.route_table import ShownTable, main_tables
-from kvtop.formats.routes import (
+from kvtop.profile.ring import SampleFilter
+from kvtop.report.blocks import Block, Code, Table, Text, code_columns, number_columns, text_columns
+from kvtop.report.tables import waterfall
+from kvtop.report.tables.route_table import ShownTable, main_tables
+from kvtop.report.tables.routes import (
     RouteRow,
     errors_text,
     method_text,
@@ -22,8 +24,6 @@ from kvtop.formats.routes import (
     total_row,
     traffic_rows,
 )
-from kvtop.profile.ring import SampleFilter
-from kvtop.report.blocks import Block, Code, Table, Text, code_columns, number_columns, text_columns
 from kvtop.util.formatting import MISSING, duration_text, rounded_number
 from kvtop.util.sanitize import safe_text
 

@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterator, Mapping
 
 from kvtop.analysis.run_queue import run_queue_table
 from kvtop.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
-from kvtop.formats.trace_tables import (
+from kvtop.report.blocks import Section, Table, Text, code_columns, number_columns
+from kvtop.report.source import RecordedRun
+from kvtop.report.tables.trace_tables import (
     LAYOUTS,
     METRICS,
     TEXT_COLUMNS,
@@ -14,8 +16,6 @@ from kvtop.formats.trace_tables import (
     TraceLine,
     merged,
 )
-from kvtop.report.blocks import Section, Table, Text, code_columns, number_columns
-from kvtop.report.source import RecordedRun
 from kvtop.state.run_state import default_label
 from kvtop.util.formatting import (
     duration_text,

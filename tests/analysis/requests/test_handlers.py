@@ -19,9 +19,9 @@ from kvtop.events import (
     ServedRequests,
     StackSample,
 )
-from kvtop.formats.routes import main_routes, traffic_rows
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import SampleFilter
+from kvtop.report.tables.routes import main_routes, traffic_rows
 from kvtop.state.run_state import RunState
 from tests.diagnosis.scenario import PID, Scenario
 from tests.diagnosis.served import route

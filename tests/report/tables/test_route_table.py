@@ -11,9 +11,9 @@ from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import FunctionTimes, Reason, RouteTable, Row, Times
 from kvtop.events import Hop, ThreadState
-from kvtop.formats.route_table import ShownTable, route_title, shown_table
-from kvtop.formats.routes import errors_text
 from kvtop.profile.frames import Frame, FrameKind
+from kvtop.report.tables.route_table import ShownTable, route_title, shown_table
+from kvtop.report.tables.routes import errors_text
 
 
 def call(name: str, mean: float, slowest: float | None = None) -> Row:

@@ -16,8 +16,14 @@ from kvtop.analysis.requests.routes import served_traffic
 from kvtop.analysis.run_metrics import client_totals
 from kvtop.analysis.services import machine_means
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.cli.headless.missing_samples import reason_for_no_samples
-from kvtop.cli.headless.model import (
+from kvtop.diagnosis.analyzer import SECONDS_OF_MACHINE_MEANS
+from kvtop.diagnosis.explain import explain
+from kvtop.diagnosis.model import Diagnosis
+from kvtop.events import REQUEST_TRACER, Health
+from kvtop.profile.ring import SampleFilter
+from kvtop.profile.scope import Scope
+from kvtop.report.once.missing_samples import reason_for_no_samples
+from kvtop.report.once.model import (
     CounterTotal,
     LoadTotals,
     PercentileRange,
@@ -27,14 +33,8 @@ from kvtop.cli.headless.model import (
     RunOutcome,
     RunReport,
 )
-from kvtop.diagnosis.analyzer import SECONDS_OF_MACHINE_MEANS
-from kvtop.diagnosis.explain import explain
-from kvtop.diagnosis.model import Diagnosis
-from kvtop.events import REQUEST_TRACER, Health
-from kvtop.formats.route_table import main_tables
-from kvtop.formats.routes import route_row, total_row
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.scope import Scope
+from kvtop.report.tables.route_table import main_tables
+from kvtop.report.tables.routes import route_row, total_row
 from kvtop.session.base import Session
 from kvtop.state.run_state import RunState
 

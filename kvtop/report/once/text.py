@@ -6,13 +6,6 @@ from collections.abc import Iterator, Sequence
 
 from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.wall_time.rows import BreakdownRow
-from kvtop.cli.headless.model import (
-    ProfileSummary,
-    ReportedFunction,
-    RequestSummary,
-    RunOutcome,
-    RunReport,
-)
 from kvtop.collectors.runtimes.registry import STATUS_NAMES
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding, Kind, View
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
@@ -25,7 +18,6 @@ from kvtop.events import (
     ThreadState,
     is_cpu_time,
 )
-from kvtop.formats.routes import NOT_MEASURABLE, RouteRow, errors_text, method_text, shares_text
 from kvtop.profile.frames import FrameKind
 from kvtop.profile.interpreters import is_about_runtime_code
 from kvtop.profile.labels import object_name, shorten
@@ -40,9 +32,23 @@ from kvtop.report.blocks import (
     number_columns,
     text_columns,
 )
+from kvtop.report.once.model import (
+    ProfileSummary,
+    ReportedFunction,
+    RequestSummary,
+    RunOutcome,
+    RunReport,
+)
 from kvtop.report.sections.command import run_time_blocks
 from kvtop.report.sections.machine import machine_blocks
 from kvtop.report.sections.requests import route_table_block
+from kvtop.report.tables.routes import (
+    NOT_MEASURABLE,
+    RouteRow,
+    errors_text,
+    method_text,
+    shares_text,
+)
 from kvtop.report.text import MAX_WIDTH, write_text
 from kvtop.util.formatting import (
     MISSING,

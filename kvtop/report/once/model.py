@@ -19,8 +19,8 @@ from kvtop.events import (
     ProcessUsage,
     StressStats,
 )
-from kvtop.formats.route_table import TableOfRoute
-from kvtop.formats.routes import RouteRow
+from kvtop.report.tables.route_table import TableOfRoute
+from kvtop.report.tables.routes import RouteRow
 from kvtop.session.recorder import SavedRecording
 from kvtop.state.run_state import RunInfo
 

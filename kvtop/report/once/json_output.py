@@ -16,12 +16,6 @@ from kvtop import __version__
 from kvtop.analysis.command.parts import InChildren, InFunction, RunAccount, RunPart
 from kvtop.analysis.requests.routes import QUEUES
 from kvtop.analysis.wall_time.rows import BreakdownRow
-from kvtop.cli.headless.model import (
-    ProfileSummary,
-    RequestSummary,
-    RunOutcome,
-    RunReport,
-)
 from kvtop.diagnosis.messages.command import part_name
 from kvtop.diagnosis.model import Finding
 from kvtop.events import (
@@ -32,9 +26,15 @@ from kvtop.events import (
     StressStats,
     ThreadState,
 )
-from kvtop.formats.route_table import TableLine, TableOfRoute
-from kvtop.formats.routes import RouteRow
-from kvtop.formats.schemas import REPORT, finding_keys, source_location
+from kvtop.report.once.model import (
+    ProfileSummary,
+    RequestSummary,
+    RunOutcome,
+    RunReport,
+)
+from kvtop.report.schemas import REPORT, finding_keys, source_location
+from kvtop.report.tables.route_table import TableLine, TableOfRoute
+from kvtop.report.tables.routes import RouteRow
 
 _MACHINE_KEYS = (
     *("cpus", "busy_cores", "user_cores", "system_cores", "iowait_cores", "steal_cores"),
