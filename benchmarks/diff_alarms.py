@@ -34,9 +34,9 @@ from kvtop.compare.gate import GateStatus
 from kvtop.compare.headline import headline, main_culprit
 from kvtop.compare.inputs import open_pair
 from kvtop.compare.model import Block, Pair, Run, Selection
-from kvtop.profile.model import Profile
-from kvtop.profile.stacks import StackTable, merge_counts
-from kvtop.profile.statistics import Estimate, Observation, difference, estimate
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.stacks import StackTable, merge_counts
+from kvtop.model.profile.statistics import Estimate, Observation, difference, estimate
 
 CONDITIONS = ("cpu/op>5%", "ops/s<-5%", "p50>5%", "p99>10%", "p99.9>10%", "context-switches/op>5%")
 HOOK_DIRECTORY = Path(__file__).resolve().parent / "hooks" / "slow_apply"

@@ -17,8 +17,8 @@ from collections.abc import Callable
 from textual.app import App, ComposeResult
 
 from benchmarks.micro.profile import make_fold
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import TreeOptions
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import TreeOptions
 from kvtop.widgets.flamegraph.widget import Flamegraph
 
 WIDTH, HEIGHT = 200, 50

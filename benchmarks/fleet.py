@@ -32,7 +32,7 @@ from kvtop.fleet.clickhouse.batch import CPU_EVENT, RowBatch, frame_text
 from kvtop.fleet.clickhouse.client import ClickHouseClient, Login, Row
 from kvtop.fleet.clickhouse.schema import STACKS, TABLES, create_tables
 from kvtop.fleet.clickhouse.write import insert_batches
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 from kvtop.util.histogram import Histogram
 from tests.fleet.clickhouse.servers import PROGRAM, Server, cluster_url, running_shards
 

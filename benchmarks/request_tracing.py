@@ -35,12 +35,12 @@ from benchmarks.tables import Line, show
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.collectors.bpf.collector import BpfCollector
 from kvtop.collectors.bpf.tracer import Tracer, TracerSettings
-from kvtop.events import Event, PythonFrames, Role, Target
 from kvtop.linux.procfs import descendants
 from kvtop.linux.scheduling import yielding_cpu
-from kvtop.profile.ring import SampleRing
-from kvtop.profile.stacks import StackTable
-from kvtop.state.run_state import RunInfo, RunState
+from kvtop.model.events import Event, PythonFrames, Role, Target
+from kvtop.model.profile.ring import SampleRing
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.run_state import RunInfo, RunState
 
 REQUESTS_PER_SECOND = 200
 TURN_SECONDS = 0.08

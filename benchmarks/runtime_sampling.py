@@ -22,8 +22,8 @@ from pathlib import Path
 
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.collectors.runtimes.registry import RUNTIMES
-from kvtop.events import ON_CPU, WALL_CLOCK, Event, RuntimeSampleBatch
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import ON_CPU, WALL_CLOCK, Event, RuntimeSampleBatch
+from kvtop.model.profile.stacks import StackTable
 
 PYTHON = """
 import threading, time

@@ -15,8 +15,8 @@ from typing import Any
 
 from kvtop.cli import diff, flame
 from kvtop.config.settings import Config
-from kvtop.profile.scope import WHOLE_RUN
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.report.once.data import make_report
 from kvtop.report.once.json_output import format_json
 from kvtop.report.once.model import RunReport

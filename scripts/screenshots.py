@@ -22,7 +22,7 @@ from rich.cells import cell_len
 
 from kvtop.app.app import KvtopApp
 from kvtop.config.settings import Config
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
 from kvtop.session import make_session
 from kvtop.session.base import Session
 from kvtop.session.replay import ReplaySession

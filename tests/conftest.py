@@ -34,11 +34,12 @@ HEAVY_FILES = {
     *("app/test_app.py", "app/test_route_screen.py", "app/test_flamegraph_screen.py"),
     *("app/test_kept_screens.py", "app/test_server_dashboard.py", "app/test_threads_screen.py"),
     *("cli/test_replay.py", "cli/test_diff.py", "cli/test_diff_commands.py", "cli/test_flame.py"),
-    *("cli/test_json_schema.py", "cli/test_watch_failures.py", "cli/test_bench.py"),
+    *("cli/test_json_schema.py", "cli/test_watch_failures.py", "cli/bench/test_command.py"),
     *("security/test_watched_target.py", "security/test_followed_servers.py"),
     *("security/test_foreign_profiles.py", "security/test_file_bombs.py"),
-    *("recording/test_player.py", "recording/test_damage.py", "report/test_consistency.py"),
-    *("profile/test_statistics.py", "compare/test_routes.py", "test_enumerations.py"),
+    *("formats/recording/test_player.py", "formats/recording/test_damage.py"),
+    *("model/profile/test_statistics.py", "compare/test_routes.py", "test_enumerations.py"),
+    "report/test_consistency.py",
 }
 """These files take half of the gate's CPU time. ``make test`` runs them only in CI."""
 

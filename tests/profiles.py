@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvtop.events import PythonFrames
-from kvtop.profile.model import Profile, ProfileMeta, Split
-from kvtop.profile.ring import Origin, SampleFilter, SampleRing, Weight
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import Groups
-from kvtop.state.run_state import RunInfo, RunState
+from kvtop.model.events import PythonFrames
+from kvtop.model.profile.model import Profile, ProfileMeta, Split
+from kvtop.model.profile.ring import Origin, SampleFilter, SampleRing, Weight
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import Groups
+from kvtop.model.state.run_state import RunInfo, RunState
 
 
 def profile_from(groups: Groups, table: StackTable, meta: ProfileMeta, **fields: Any) -> Profile:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import get_args
 
 import kvtop
-from kvtop.events import STALL_NAMES, StepState
+from kvtop.model.events import STALL_NAMES, StepState
 
 INTENTIONALLY_PARTIAL = {
     "_SINGLE_EVENT_READERS",  # The other formats need options.

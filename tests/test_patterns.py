@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import TreeOptions
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import TreeOptions
 from kvtop.util.user_regex import PatternError, UserPattern, smart_case_pattern
 from kvtop.widgets.dialogs import compile_pattern
 from kvtop.widgets.flamegraph.state import FlameState

@@ -9,16 +9,16 @@ from typing import TypeVar
 from benchmarks.micro.timer import repeat
 from kvtop.cli.store.bench.benchmark import Benchmark, Timer
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.events import Role, StackSample
 from kvtop.formats.folded import read_folded, write_folded
 from kvtop.formats.svg.write import read_svg, write_svg
-from kvtop.profile.hotspots import hotspots
-from kvtop.profile.layout import FlameLayout, layout
-from kvtop.profile.lazy_tree import LazyTree
-from kvtop.profile.model import ProfileMeta
-from kvtop.profile.ring import SampleFilter, SampleRing
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import CallTree, call_tree
+from kvtop.model.events import Role, StackSample
+from kvtop.model.profile.hotspots import hotspots
+from kvtop.model.profile.layout import FlameLayout, layout
+from kvtop.model.profile.lazy_tree import LazyTree
+from kvtop.model.profile.model import ProfileMeta
+from kvtop.model.profile.ring import SampleFilter, SampleRing
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import CallTree, call_tree
 
 FUNCTIONS = 2000
 CALLEES = 12

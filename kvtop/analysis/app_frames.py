@@ -18,11 +18,16 @@ from typing import NamedTuple
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from kvtop.profile.code_origin import CodeOrigin, code_origin, is_dispatcher, representative_frames
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.labels import object_name
-from kvtop.profile.languages.javascript import V8_BUILTINS_FILE
-from kvtop.profile.stacks import StackTable, pack
+from kvtop.model.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    is_dispatcher,
+    representative_frames,
+)
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.labels import object_name
+from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
+from kvtop.model.profile.stacks import StackTable, pack
 
 MIN_DOMINANT_SHARE = 0.3
 """If no function has this total share, the time is spread out and none is to blame."""

@@ -11,8 +11,8 @@ from itertools import pairwise
 from math import inf
 
 from kvtop.analysis import time_series
-from kvtop.profile.series import Points
-from kvtop.state.run_state import RunState
+from kvtop.model.profile.series import Points
+from kvtop.model.state.run_state import RunState
 from kvtop.util.scheduler import STARTUP_SECONDS
 
 _NEW_READINGS = 2

@@ -10,8 +10,8 @@ from statistics import median
 
 from msgspec import Struct
 
-from kvtop.events import StressStats
-from kvtop.state.run_state import RunState
+from kvtop.model.events import StressStats
+from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import significant
 
 MIN_INTERVALS = 3

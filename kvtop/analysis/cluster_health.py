@@ -14,10 +14,10 @@ from statistics import median
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.events import Marker, MarkerKind, NodeState, NodeStatus, Role
-from kvtop.state.history import ClusterHistory
-from kvtop.state.leadership import Election
-from kvtop.state.run_state import RunState
+from kvtop.model.events import Marker, MarkerKind, NodeState, NodeStatus, Role
+from kvtop.model.state.history import ClusterHistory
+from kvtop.model.state.leadership import Election
+from kvtop.model.state.run_state import RunState
 
 MIN_SLOW_FDATASYNC_SECONDS = 0.025
 """etcd's documentation asks for a p99 below 10 ms, so a mean above this is clearly unhealthy."""

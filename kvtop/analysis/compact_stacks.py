@@ -13,9 +13,9 @@ from itertools import chain, pairwise
 
 from msgspec import Struct
 
-from kvtop.profile.categories import Category, category
-from kvtop.profile.frames import Frame
-from kvtop.profile.stacks import StackTable, pack
+from kvtop.model.profile.categories import Category, category
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.stacks import StackTable, pack
 
 _MIN_SHARE_TO_COLLAPSE = 0.9
 _MIN_SHARE_TO_STAY_COLLAPSED = 0.75

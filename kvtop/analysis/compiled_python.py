@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
-from kvtop.profile.code_origin import is_compiled_python
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.code_origin import is_compiled_python
+from kvtop.model.profile.stacks import StackTable
 
 MIN_PROVEN_OVERLAP = 0.2
 """The two shares must exceed 100% by this much, which sampling error alone does not explain."""

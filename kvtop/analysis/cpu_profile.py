@@ -10,13 +10,13 @@ from msgspec.structs import replace
 
 from kvtop.analysis.merge_stacks import with_runtime_names
 from kvtop.analysis.page_faults import fault_stacks, is_page_fault_event
-from kvtop.events import ON_CPU, TASKS, WALL_CLOCK, is_cpu_time
-from kvtop.profile.inlined import with_inlined
-from kvtop.profile.model import CountsByThread, Profile, ProfileMeta, RuntimeNaming
-from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, Weight
-from kvtop.profile.scope import is_clock_event, shown_event
-from kvtop.profile.units import apportion
-from kvtop.state.run_state import RunState
+from kvtop.model.events import ON_CPU, TASKS, WALL_CLOCK, is_cpu_time
+from kvtop.model.profile.inlined import with_inlined
+from kvtop.model.profile.model import CountsByThread, Profile, ProfileMeta, RuntimeNaming
+from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter, Weight
+from kvtop.model.profile.scope import is_clock_event, shown_event
+from kvtop.model.profile.units import apportion
+from kvtop.model.state.run_state import RunState
 
 _RUNTIME_EVENTS = frozenset((ON_CPU, WALL_CLOCK, TASKS))
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from kvtop.events import Marker
-from kvtop.state.run_state import RunState, default_label
-from kvtop.state.threads import ObservedThread
+from kvtop.model.events import Marker
+from kvtop.model.state.run_state import RunState, default_label
+from kvtop.model.state.threads import ObservedThread
 from kvtop.util.sanitize import safe_text
 
 

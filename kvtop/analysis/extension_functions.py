@@ -12,16 +12,16 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
-from kvtop.profile.code_origin import (
+from kvtop.model.profile.code_origin import (
     CodeOrigin,
     code_origin,
     is_compiled_python,
     is_in_extension_module,
     library_name,
 )
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.runtime_frames import is_bytecode_loop
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.runtime_frames import is_bytecode_loop
+from kvtop.model.profile.stacks import StackTable
 
 _C_LIBRARIES = "libc.so", "libc-", "libm.so", "libm-", "libpthread", "libstdc++", "ld-", "[vdso]"
 """``malloc`` and ``memcpy`` count for the function that calls them."""

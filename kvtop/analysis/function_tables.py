@@ -27,12 +27,12 @@ from kvtop.analysis.wall_time.slices import (
     microseconds_by_stack,
     seconds_by,
 )
-from kvtop.events import ThreadState
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.frames import Frame
-from kvtop.profile.hotspots import hotspots
-from kvtop.profile.model import Profile
-from kvtop.profile.stacks import StackTable, remap_counts
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.hotspots import hotspots
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.stacks import StackTable, remap_counts
 
 
 class CpuFunctions(Struct, frozen=True, dict=True):

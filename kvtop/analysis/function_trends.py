@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from kvtop.analysis.function_tables import shown_stacks
 from kvtop.analysis.profiles import Measure, profile_of
-from kvtop.profile.frames import Frame
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.scope import Scope, TimeRange
-from kvtop.profile.stacks import remap_counts
-from kvtop.state.run_state import RunState
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import Scope, TimeRange
+from kvtop.model.profile.stacks import remap_counts
+from kvtop.model.state.run_state import RunState
 
 SelfSamples = Mapping[Frame, int]
 _MAX_DELIVERY_DELAY_SECONDS = 2.0

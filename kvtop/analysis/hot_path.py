@@ -29,7 +29,7 @@ from kvtop.analysis.app_frames import (
     MIN_TOTAL_SHARE_OF_DISPATCHER,
     AppFunction,
 )
-from kvtop.profile.code_origin import (
+from kvtop.model.profile.code_origin import (
     CodeOrigin,
     code_origin,
     is_anonymous,
@@ -38,12 +38,12 @@ from kvtop.profile.code_origin import (
     is_package_code,
     is_placeholder,
 )
-from kvtop.profile.frames import Frame
-from kvtop.profile.labels import strip_arguments
-from kvtop.profile.languages.javascript import MODULE_LOADER
-from kvtop.profile.languages.python import IMPORT_MACHINERY
-from kvtop.profile.neighbors import usual_callers
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.labels import strip_arguments
+from kvtop.model.profile.languages.javascript import MODULE_LOADER
+from kvtop.model.profile.languages.python import IMPORT_MACHINERY
+from kvtop.model.profile.neighbors import usual_callers
+from kvtop.model.profile.stacks import StackTable
 
 MIN_SELF_SHARE = 0.2
 """A function with less self time does not stand out: at most five can have this much."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from kvtop.profile.frames import Frame
-from kvtop.profile.hotspots import count_by_tags
-from kvtop.profile.interpreters import INTERPRETERS, KnownInterpreter, interpreters_in
-from kvtop.profile.languages import LANGUAGES
-from kvtop.profile.model import Profile
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.hotspots import count_by_tags
+from kvtop.model.profile.interpreters import INTERPRETERS, KnownInterpreter, interpreters_in
+from kvtop.model.profile.languages import LANGUAGES
+from kvtop.model.profile.model import Profile
 
 MIN_INTERPRETER_SHARE = 0.3
 """Stacks that are truncated in a library never reach the interpreter, so a minority is enough."""

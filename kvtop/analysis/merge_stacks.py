@@ -29,16 +29,16 @@ from msgspec.structs import replace
 from kvtop.analysis.compiled_python import with_compiled_functions
 from kvtop.analysis.runtime_coverage import uncovered_samples
 from kvtop.analysis.runtime_threads import OWN_THREADS, own_thread_frames
-from kvtop.events import ON_CPU, WALL_CLOCK
-from kvtop.profile.frames import Frame, is_without_language
-from kvtop.profile.inlined import with_inlined
-from kvtop.profile.languages import LANGUAGES, language_run_by
-from kvtop.profile.model import CountsByThread, RuntimeNaming, total_weight
-from kvtop.profile.ring import Origin, SampleFilter, SampleRing, Weight
-from kvtop.profile.runtime_frames import is_bytecode_loop
-from kvtop.profile.stacks import StackTable, merge_counts
-from kvtop.state.run_state import RunState
-from kvtop.state.threads import ThreadHistory
+from kvtop.model.events import ON_CPU, WALL_CLOCK
+from kvtop.model.profile.frames import Frame, is_without_language
+from kvtop.model.profile.inlined import with_inlined
+from kvtop.model.profile.languages import LANGUAGES, language_run_by
+from kvtop.model.profile.model import CountsByThread, RuntimeNaming, total_weight
+from kvtop.model.profile.ring import Origin, SampleFilter, SampleRing, Weight
+from kvtop.model.profile.runtime_frames import is_bytecode_loop
+from kvtop.model.profile.stacks import StackTable, merge_counts
+from kvtop.model.state.run_state import RunState
+from kvtop.model.state.threads import ThreadHistory
 
 _MAX_UNNAMED_SHARE = 0.1
 """Even with -X perf, a few stacks lack Python frames. Up to this share, perf's stacks are kept."""

@@ -3,7 +3,7 @@
 A stack that contains ``filesort`` is sorting rows, whichever InnoDB function is at its top.
 Distributions strip their builds, so every activity lists exported functions or whole libraries.
 Stacks are often truncated, so it lists the functions that do the work as well as the entry points.
-The names in the runtimes of languages come from `kvtop.profile.languages`.
+The names in the runtimes of languages come from `kvtop.model.profile.languages`.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from functools import cached_property, lru_cache
 
 from msgspec import Struct
 
-from kvtop.profile.frames import Frame, FrameKind, strip_clone_suffix
-from kvtop.profile.hotspots import StackTags, count_by_tags
-from kvtop.profile.languages import LANGUAGES, php
-from kvtop.profile.languages.language import Compiler, RuntimeWork
-from kvtop.profile.model import Profile
+from kvtop.model.profile.frames import Frame, FrameKind, strip_clone_suffix
+from kvtop.model.profile.hotspots import StackTags, count_by_tags
+from kvtop.model.profile.languages import LANGUAGES, php
+from kvtop.model.profile.languages.language import Compiler, RuntimeWork
+from kvtop.model.profile.model import Profile
 
 MIN_SHARE = 0.2
 """An activity with fewer of the samples does not describe what a program is doing."""

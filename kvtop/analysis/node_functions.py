@@ -11,10 +11,10 @@ from kvtop.analysis.app_frames import AppFunction, with_application_names
 from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.events import ON_CPU
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.stacks import merge_counts
-from kvtop.state.run_state import RunState
+from kvtop.model.events import ON_CPU
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.stacks import merge_counts
+from kvtop.model.state.run_state import RunState
 
 MIN_SAMPLES_OF_NODE = 50
 """They give a share to within about 15 points. A busy machine yields few more in five seconds."""

@@ -16,11 +16,11 @@ from itertools import groupby
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.events import ON_CPU, WALL_CLOCK, StackSample, is_cpu_time
-from kvtop.profile.frames import FrameKind
-from kvtop.profile.ring import Origin, SampleFilter, SampleRing
-from kvtop.profile.stacks import StackTable
-from kvtop.state.run_state import RunState
+from kvtop.model.events import ON_CPU, WALL_CLOCK, StackSample, is_cpu_time
+from kvtop.model.profile.frames import FrameKind
+from kvtop.model.profile.ring import Origin, SampleFilter, SampleRing
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.run_state import RunState
 
 MAX_SECONDS_TO_RUNTIME_SAMPLE = 0.005
 """Half of the runtime samplers' usual interval."""

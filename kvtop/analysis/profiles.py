@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from kvtop.analysis.cpu_profile import cpu_profile, native_profile
 from kvtop.analysis.wall_profile import WaitOptions, wall_profile
-from kvtop.events import WALL_CLOCK
-from kvtop.profile.model import Profile
-from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, Weight
-from kvtop.state.run_state import RunState
+from kvtop.model.events import WALL_CLOCK
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter, Weight
+from kvtop.model.state.run_state import RunState
 
 
 class Measure(Enum):

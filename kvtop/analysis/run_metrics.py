@@ -12,9 +12,9 @@ from statistics import fmean, median
 
 from msgspec import Struct
 
-from kvtop.events import TASK_CLOCK
-from kvtop.profile.series import Cumulative
-from kvtop.state.run_state import RunState
+from kvtop.model.events import TASK_CLOCK
+from kvtop.model.profile.series import Cumulative
+from kvtop.model.state.run_state import RunState
 
 
 class ClientLoad(Struct, frozen=True):

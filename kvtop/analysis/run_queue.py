@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 from kvtop.analysis.timeline import Timeline, timeline_of
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
-from kvtop.events import OTHER_THREADS
-from kvtop.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
-from kvtop.profile.ring import SampleFilter
-from kvtop.state.run_state import RunState
+from kvtop.model.events import OTHER_THREADS
+from kvtop.model.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.run_state import RunState
 
 
 def run_queue_table(state: RunState, start: float, end: float) -> TraceReading | None:

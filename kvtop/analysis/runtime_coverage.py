@@ -16,8 +16,8 @@ from statistics import median
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.events import ON_CPU, WALL_CLOCK
-from kvtop.profile.ring import Origin, SampleFilter, SampleRing, Weight
+from kvtop.model.events import ON_CPU, WALL_CLOCK
+from kvtop.model.profile.ring import Origin, SampleFilter, SampleRing, Weight
 
 _SECONDS_COVERED_BEFORE_FIRST_SAMPLE = 0.02
 """Two sampling intervals."""

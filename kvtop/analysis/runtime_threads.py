@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.languages import LANGUAGES
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.languages import LANGUAGES
 
 OWN_THREADS = {
     Frame(threads.label, "", FrameKind.UNKNOWN, language=language.name): threads

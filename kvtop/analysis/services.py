@@ -12,12 +12,12 @@ from msgspec.structs import replace
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import hot_paths_for
-from kvtop.events import MachineActivity, ServiceActivity
-from kvtop.profile.model import Profile, Split
-from kvtop.profile.ring import Origin
-from kvtop.profile.stacks import StackTable, merge_counts
-from kvtop.profile.tree import Groups
-from kvtop.state.run_state import RunState
+from kvtop.model.events import MachineActivity, ServiceActivity
+from kvtop.model.profile.model import Profile, Split
+from kvtop.model.profile.ring import Origin
+from kvtop.model.profile.stacks import StackTable, merge_counts
+from kvtop.model.profile.tree import Groups
+from kvtop.model.state.run_state import RunState
 
 MIN_SAMPLES_FOR_FUNCTION = 20
 """With fewer, one stray sample moves a function's share by more than five points."""

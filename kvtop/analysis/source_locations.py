@@ -18,13 +18,13 @@ from math import inf, nextafter
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.stack_cache import StackCache
-from kvtop.events import ON_CPU, WaitSite
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.stacks import StackTable
-from kvtop.state.run_state import RunState
-from kvtop.state.sources import SourceIndex
+from kvtop.model.events import ON_CPU, WaitSite
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.run_state import RunState
+from kvtop.model.state.sources import SourceIndex
 
 MIN_SHARE_OF_CALL_SITE = 0.5
 """A line with more than this share of its function's time is certainly the busiest one."""

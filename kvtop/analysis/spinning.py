@@ -13,9 +13,9 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.frames import FrameKind
-from kvtop.profile.stacks import StackTable, pack
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.frames import FrameKind
+from kvtop.model.profile.stacks import StackTable, pack
 
 
 class CpuUse(StrEnum):

@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from kvtop.profile.frames import Frame
-from kvtop.state.run_state import RunState
+from kvtop.model.profile.frames import Frame
+from kvtop.model.state.run_state import RunState
 
 Value = TypeVar("Value")
 Source = TypeVar("Source")

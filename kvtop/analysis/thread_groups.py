@@ -20,12 +20,12 @@ from kvtop.analysis.wall_time.slices import (
     seconds_by,
     total_seconds,
 )
-from kvtop.events import OTHER_THREADS, KernelState, OnSocket, ThreadState
-from kvtop.profile.code_origin import CodeOrigin
-from kvtop.profile.labels import strip_arguments
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.scope import TimeRange
-from kvtop.state.run_state import RunState
+from kvtop.model.events import OTHER_THREADS, KernelState, OnSocket, ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin
+from kvtop.model.profile.labels import strip_arguments
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import TimeRange
+from kvtop.model.state.run_state import RunState
 
 MAX_IDLE_SHARE = 0.005
 """A thread that works for less of its time would be shown with 0%."""

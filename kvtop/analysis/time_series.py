@@ -13,9 +13,9 @@ from math import inf
 from operator import itemgetter, sub
 from typing import TypeVar
 
-from kvtop.events import TASK_CLOCK, MachineActivity, ProcessActivity, Role
-from kvtop.profile.series import Points, Series
-from kvtop.state.run_state import RunState
+from kvtop.model.events import TASK_CLOCK, MachineActivity, ProcessActivity, Role
+from kvtop.model.profile.series import Points, Series
+from kvtop.model.state.run_state import RunState
 
 MAX_AGE_SECONDS = 2.5
 """Readings normally arrive once a second. An older one is of a process that has exited."""

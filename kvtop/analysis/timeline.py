@@ -39,13 +39,21 @@ from kvtop.analysis.wall_time.stack_traits import SourceLine, StackTraits, inspe
 from kvtop.analysis.wall_time.task_waits import TaskStack, attribute_to_tasks
 from kvtop.analysis.wall_time.wakers import WakerSearch
 from kvtop.analysis.wall_time.wrappers import WrapperMarker
-from kvtop.events import ON_CPU, TASKS, KernelState, Precision, Role, ThreadInterval, WaitObject
-from kvtop.profile.frames import Frame
-from kvtop.profile.inlined import with_inlined
-from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter
-from kvtop.profile.scope import shown_event_other_than_time
-from kvtop.state.run_state import RunState
-from kvtop.state.threads import ObservedProcess, ObservedThread
+from kvtop.model.events import (
+    ON_CPU,
+    TASKS,
+    KernelState,
+    Precision,
+    Role,
+    ThreadInterval,
+    WaitObject,
+)
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.inlined import with_inlined
+from kvtop.model.profile.ring import ALL_SAMPLES, Origin, SampleFilter
+from kvtop.model.profile.scope import shown_event_other_than_time
+from kvtop.model.state.run_state import RunState
+from kvtop.model.state.threads import ObservedProcess, ObservedThread
 
 _NO_TRAITS = StackTraits()
 _WEIGHT_TO_DIVIDE = 1000

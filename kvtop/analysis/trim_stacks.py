@@ -17,11 +17,11 @@ from functools import lru_cache
 
 from msgspec import Struct
 
-from kvtop.profile.code_origin import CodeOrigin, code_origin, is_dispatcher
-from kvtop.profile.frames import CPYTHON_OBJECT, Frame, FrameKind, make_frame
-from kvtop.profile.languages.python import IMPORT_MACHINERY
-from kvtop.profile.runtime_frames import is_bytecode_loop, is_call_adapter, is_runtime_frame
-from kvtop.profile.stacks import StackTable, pack
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_dispatcher
+from kvtop.model.profile.frames import CPYTHON_OBJECT, Frame, FrameKind, make_frame
+from kvtop.model.profile.languages.python import IMPORT_MACHINERY
+from kvtop.model.profile.runtime_frames import is_bytecode_loop, is_call_adapter, is_runtime_frame
+from kvtop.model.profile.stacks import StackTable, pack
 
 _KERNEL_ENTRY = re.compile(
     r"entry_SYSCALL_\w+|do_syscall_64|x64_sys_call|asm_(exc|sysvec|common)_\w+"

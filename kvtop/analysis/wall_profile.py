@@ -9,12 +9,12 @@ from msgspec import Struct
 
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import Slice
-from kvtop.events import WALL_CLOCK, ThreadState
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.model import CountsByThread, Profile, ProfileMeta
-from kvtop.profile.ring import Origin, SampleFilter
-from kvtop.profile.stacks import merge_counts
-from kvtop.state.run_state import RunState
+from kvtop.model.events import WALL_CLOCK, ThreadState
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.model import CountsByThread, Profile, ProfileMeta
+from kvtop.model.profile.ring import Origin, SampleFilter
+from kvtop.model.profile.stacks import merge_counts
+from kvtop.model.state.run_state import RunState
 
 MAX_SEPARATE_POOL_THREADS = 16
 """More threads whose names differ only by a number would crowd a flamegraph, so they are merged."""

@@ -9,8 +9,8 @@ from typing_extensions import override
 
 from kvtop.app.base import ScreenApp
 from kvtop.app.shown_run import ShownRun
-from kvtop.events.trace import TraceView
-from kvtop.profile.scope import TimeRange, shown_event
+from kvtop.model.events.trace import TraceView
+from kvtop.model.profile.scope import TimeRange, shown_event
 from kvtop.session.base import Session
 from kvtop.widgets.dialogs import YES_OR_NO, AskScreen, TextScreen
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS, Key

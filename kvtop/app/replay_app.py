@@ -8,7 +8,7 @@ from typing import ClassVar
 from typing_extensions import override
 
 from kvtop.app.app import KvtopApp
-from kvtop.events.trace import TraceView
+from kvtop.model.events.trace import TraceView
 from kvtop.session.base import Session
 from kvtop.session.replay import ReplaySession
 from kvtop.widgets.keys import Key

@@ -23,10 +23,10 @@ from kvtop.app.saved_files import (
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.route import RouteGraphScreen
 from kvtop.app.shown_run import ShownRun
-from kvtop.events import WALL_CLOCK
-from kvtop.profile.scope import shown_event
-from kvtop.profile.tree import TreeOptions, ViewOptions
-from kvtop.recording.meta import RecordingError
+from kvtop.formats.recording.meta import RecordingError
+from kvtop.model.events import WALL_CLOCK
+from kvtop.model.profile.scope import shown_event
+from kvtop.model.profile.tree import TreeOptions, ViewOptions
 from kvtop.session.recorder import Recorder
 from kvtop.widgets.samples import shown_profile
 

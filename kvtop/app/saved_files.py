@@ -17,13 +17,13 @@ from kvtop.formats.folded import write_folded
 from kvtop.formats.svg.diff import DiffMeta, write_svg_delta, write_svg_diff
 from kvtop.formats.svg.write import SvgView, write_svg
 from kvtop.linux.output_files import OutputDirectory, new_directory, unused_path, write_new_file
-from kvtop.profile.differences import is_difference
-from kvtop.profile.model import ProfileMeta
-from kvtop.profile.scope import shown_event
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import TreeOptions, ViewOptions
+from kvtop.model.profile.differences import is_difference
+from kvtop.model.profile.model import ProfileMeta
+from kvtop.model.profile.scope import shown_event
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import TreeOptions, ViewOptions
+from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Session
-from kvtop.state.run_state import RunState
 from kvtop.util import redact
 from kvtop.util.formatting import clock
 from kvtop.widgets.flamegraph.comparisons import FlameDifference

@@ -20,13 +20,13 @@ from kvtop.app.base import ScreenApp
 from kvtop.app.screens.base import SCREENS, ProfileScreen
 from kvtop.app.screens.dashboard import DashboardScreen
 from kvtop.config.settings import UsageError
-from kvtop.events import Health, Service
-from kvtop.events.trace import TraceView
-from kvtop.profile.frames import Frame
-from kvtop.profile.scope import Scope
+from kvtop.model.events import Health, Service
+from kvtop.model.events.trace import TraceView
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.scope import Scope
+from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Session
 from kvtop.session.errors import StartError
-from kvtop.state.run_state import RunState
 from kvtop.util.async_tasks import first_completed
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.toolkit.errors import report_survived

@@ -11,14 +11,14 @@ from typing_extensions import override
 
 from kvtop.app.base import ScreenApp
 from kvtop.app.screens.graph import GraphScreen
-from kvtop.events import PythonFrames
 from kvtop.formats.model import RecordedProfile
-from kvtop.profile.frames import Frame
-from kvtop.profile.model import Profile, Split
-from kvtop.profile.ring import SampleRing
-from kvtop.profile.scope import Scope
-from kvtop.profile.stacks import merge_counts
-from kvtop.state.run_state import RunInfo, RunState
+from kvtop.model.events import PythonFrames
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.model import Profile, Split
+from kvtop.model.profile.ring import SampleRing
+from kvtop.model.profile.scope import Scope
+from kvtop.model.profile.stacks import merge_counts
+from kvtop.model.state.run_state import RunInfo, RunState
 from kvtop.util.formatting import amount, as_sentence
 from kvtop.widgets.dialogs import TextScreen
 from kvtop.widgets.keys import KEYS, Key

@@ -11,7 +11,7 @@ from importlib import import_module
 
 from kvtop.collectors.targets.services import as_it_is_now, selection_of
 from kvtop.config.settings import Config, NoTargetError
-from kvtop.events import Service
+from kvtop.model.events import Service
 from kvtop.session import make_session
 from kvtop.session.base import Session
 from kvtop.util.sanitize import safe_text

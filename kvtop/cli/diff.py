@@ -28,8 +28,8 @@ from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.read import STDIN
 from kvtop.formats.svg.diff import DiffMeta, Rates, write_svg_diff
 from kvtop.formats.url import URL_SCHEME, is_url
-from kvtop.profile.model import ProfileMeta
-from kvtop.profile.statistics import DEFAULT_CONFIDENCE
+from kvtop.model.profile.model import ProfileMeta
+from kvtop.model.profile.statistics import DEFAULT_CONFIDENCE
 from kvtop.report.markdown import write_markdown_blocks
 from kvtop.report.text import MAX_WIDTH, stdout_width, write_text
 from kvtop.util.sanitize import safe_text

@@ -14,7 +14,7 @@ from kvtop.config.values import InvalidValue, time_offset
 from kvtop.formats.detect import Format
 from kvtop.formats.model import ReadOptions
 from kvtop.formats.read import STDIN
-from kvtop.profile.model import Profile
+from kvtop.model.profile.model import Profile
 from kvtop.report.loader import load_profile
 from kvtop.util.user_regex import Pattern, PatternError, UserPattern, smart_case_pattern
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import InvalidValue, duration, storage_size
-from kvtop.events import is_cpu_time
+from kvtop.model.events import is_cpu_time
 
 if TYPE_CHECKING:
     from kvtop.fleet.clickhouse.pusher import Pusher

@@ -25,8 +25,8 @@ from kvtop.formats.write import (
     render,
 )
 from kvtop.linux.output_files import unused_path
-from kvtop.profile.model import Profile, Split
-from kvtop.profile.units import SAMPLES_UNIT, parse_unit, split_unit
+from kvtop.model.profile.model import Profile, Split
+from kvtop.model.profile.units import SAMPLES_UNIT, parse_unit, split_unit
 from kvtop.report.loader import is_directory, locate, open_recording
 from kvtop.util.sanitize import safe_text
 

@@ -24,7 +24,7 @@ from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from kvtop.collectors.targets.lookup import UnclearService
-    from kvtop.events import Service
+    from kvtop.model.events import Service
 
 PERF_COMMANDS = ("record", "stat", "top")
 DEFAULT_RECORDING = "perf.kvtop"

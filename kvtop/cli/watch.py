@@ -51,7 +51,7 @@ from kvtop.config.settings import (
 )
 from kvtop.config.values import duration, storage_size
 from kvtop.diagnosis.model import Finding
-from kvtop.events import REQUEST_TRACER, Health
+from kvtop.formats.recording.files import RecordingFiles
 from kvtop.linux.output_files import (
     ROOT_STATE_DIRECTORY,
     open_for_append,
@@ -59,8 +59,8 @@ from kvtop.linux.output_files import (
     write_file,
 )
 from kvtop.linux.procfs import process_exists
-from kvtop.profile.scope import Scope, TimeRange
-from kvtop.recording.files import RecordingFiles
+from kvtop.model.events import REQUEST_TRACER, Health
+from kvtop.model.profile.scope import Scope, TimeRange
 from kvtop.session.base import Session
 from kvtop.session.flight_recorder import FlightRecorder
 from kvtop.session.incidents import (

@@ -7,8 +7,8 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 
 from kvtop.collectors.perf.errors import PerfFailure
-from kvtop.events import CollectorStatus, Emit, Health
 from kvtop.linux.procfs import process_exists
+from kvtop.model.events import CollectorStatus, Emit, Health
 
 MAX_FAILURES_IN_A_ROW = 3
 ALL_EXITED = "Every profiled process has exited."

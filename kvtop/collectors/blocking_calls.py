@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import IntEnum
 
-from kvtop.events import KernelState
+from kvtop.model.events import KernelState
 
 
 class Sleep(IntEnum):

@@ -19,7 +19,8 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import (
+from kvtop.linux.owners import Owner, owner_of
+from kvtop.model.events import (
     UNIX_SOCKET,
     OnFile,
     OnFutex,
@@ -28,11 +29,10 @@ from kvtop.events import (
     ThreadInterval,
     WaitObject,
 )
-from kvtop.linux.owners import Owner, owner_of
-from kvtop.profile.frames import Frame
-from kvtop.profile.languages.javascript import REGEX_PREFIX
-from kvtop.profile.runtime_frames import COLLECTOR_THREADS
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.languages.javascript import REGEX_PREFIX
+from kvtop.model.profile.runtime_frames import COLLECTOR_THREADS
+from kvtop.model.profile.stacks import StackTable
 
 PRIVATE = "[private]"
 """Stands for a name that is withheld."""

@@ -8,13 +8,13 @@ import time
 from collections.abc import Iterable
 from io import FileIO
 
-from kvtop.events import Emit, SourceExcerpt, StackSample
+from kvtop.collectors.symbols.mapped_scripts import MAPPED_SCRIPTS
 from kvtop.linux import gateway
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.stacks import StackTable
-from kvtop.state.source_text import SourceText
-from kvtop.state.sources import MAX_ENTRIES, SourceIndex
-from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
+from kvtop.model.events import Emit, SourceExcerpt, StackSample
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.source_text import SourceText
+from kvtop.model.state.sources import MAX_ENTRIES, SourceIndex
 from kvtop.util.async_tasks import set_within
 from kvtop.util.sanitize import safe_text
 

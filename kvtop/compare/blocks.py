@@ -30,13 +30,13 @@ from kvtop.compare.model import (
     Block,
     Selection,
 )
-from kvtop.events import ON_CPU, StressStats, ThreadState
-from kvtop.profile.code_origin import MAX_NAME_LENGTH
-from kvtop.profile.model import Profile
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.scope import is_clock_event
-from kvtop.profile.series import Cumulative
-from kvtop.state.run_state import RunState
+from kvtop.model.events import ON_CPU, StressStats, ThreadState
+from kvtop.model.profile.code_origin import MAX_NAME_LENGTH
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import is_clock_event
+from kvtop.model.profile.series import Cumulative
+from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 
 _MIN_BLOCK_SECONDS = 2.0

@@ -22,15 +22,15 @@ from kvtop.analysis.requests.slow_route import SlowRoute, find_slow_route
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import microseconds_by_stack, total_seconds
 from kvtop.compare.model import MICROSECONDS_PER_SECOND, NOT_SAMPLED, Block, Timing
-from kvtop.events import WALL_CLOCK, CommandExit, ThreadState
 from kvtop.formats.model import measures_cpu_time
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.model import Profile, Split, total_weight
-from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter
-from kvtop.profile.scope import is_clock_event, shown_event
-from kvtop.profile.stacks import StackTable, merge_counts
-from kvtop.profile.units import NANOSECONDS_PER_UNIT, apportion
-from kvtop.state.run_state import RunState
+from kvtop.model.events import WALL_CLOCK, CommandExit, ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.model import Profile, Split, total_weight
+from kvtop.model.profile.ring import ALL_SAMPLES, Origin, SampleFilter
+from kvtop.model.profile.scope import is_clock_event, shown_event
+from kvtop.model.profile.stacks import StackTable, merge_counts
+from kvtop.model.profile.units import NANOSECONDS_PER_UNIT, apportion
+from kvtop.model.state.run_state import RunState
 
 _NOT_WAITS = ThreadState.ON_CPU, ThreadState.RUNNABLE, ThreadState.GIL, ThreadState.UNOBSERVED
 """While a thread waits for the GIL, the CPU time of another one counts."""

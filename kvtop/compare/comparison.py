@@ -21,8 +21,8 @@ from kvtop.compare.model import Pair
 from kvtop.compare.routes import RouteChange, route_changes, route_notes
 from kvtop.compare.run_time import RunTimeChange, run_time_change
 from kvtop.config.settings import UsageError
-from kvtop.profile.diff import Noise
-from kvtop.profile.statistics import DEFAULT_CONFIDENCE
+from kvtop.model.profile.diff import Noise
+from kvtop.model.profile.statistics import DEFAULT_CONFIDENCE
 
 _NOTEWORTHY_DETECTABLE_CHANGE = 0.1
 """If a change of 10 percentage points could go unnoticed, a note says so."""

@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 from msgspec import Struct
 
 from kvtop.compare.functions import Basis, FunctionChange, Normalizer
-from kvtop.profile.code_origin import is_placeholder
-from kvtop.profile.neighbors import usual_callers
+from kvtop.model.profile.code_origin import is_placeholder
+from kvtop.model.profile.neighbors import usual_callers
 
 _MIN_LOSS_TO_GAIN_RATIO = 1.5
 """A gain lowers all other shares, so a loss must be this much larger to be the culprit."""

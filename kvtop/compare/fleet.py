@@ -9,9 +9,9 @@ from kvtop.config.settings import UsageError
 from kvtop.fleet.clickhouse.batch import CPU_EVENT
 from kvtop.fleet.clickhouse.read import FleetReader, TimeSlice, open_fleet
 from kvtop.formats.model import ReadOptions
-from kvtop.profile.matching import move_stacks
-from kvtop.profile.model import Profile
-from kvtop.profile.stacks import StackTable, merge_counts
+from kvtop.model.profile.matching import move_stacks
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.stacks import StackTable, merge_counts
 from kvtop.util.histogram import Histogram
 
 _MAX_BLOCKS = 10

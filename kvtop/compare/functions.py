@@ -16,9 +16,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.compare.model import CPU, MICROSECONDS_PER_SECOND, OPS, Block, Pair, Run, total_counts
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.hotspots import Hotspot, hotspots
-from kvtop.profile.statistics import (
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.hotspots import Hotspot, hotspots
+from kvtop.model.profile.statistics import (
     MIN_BLOCKS,
     Observation,
     compare_counts,

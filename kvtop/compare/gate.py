@@ -21,7 +21,7 @@ from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import CPU_TIME, RUN_TIME, Pair
 from kvtop.compare.run_time import RunTimeChange
 from kvtop.config.settings import UsageError
-from kvtop.profile.statistics import sample_size_factor
+from kvtop.model.profile.statistics import sample_size_factor
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern
 

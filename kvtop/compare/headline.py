@@ -16,11 +16,11 @@ from kvtop.compare.model import MICROSECONDS_PER_SECOND, RUN_TIME, Pair, Run
 from kvtop.compare.routes import RouteChange
 from kvtop.compare.run_time import RunTimeChange
 from kvtop.diagnosis.messages.phrases import function_location, function_name
-from kvtop.events import ThreadState
 from kvtop.formats.model import measures_cpu_time
-from kvtop.profile.code_origin import MAX_NAME_LENGTH, is_package_code
-from kvtop.profile.modules import module_name
-from kvtop.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import MAX_NAME_LENGTH, is_package_code
+from kvtop.model.profile.modules import module_name
+from kvtop.model.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 from kvtop.report.tables.route_table import calls_text
 from kvtop.util.formatting import duration_text, listing, span_text
 from kvtop.util.sanitize import safe_text

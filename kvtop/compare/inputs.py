@@ -28,19 +28,19 @@ from kvtop.compare.model import NOT_SAMPLED, OPS, Block, Pair, Run, Selection, T
 from kvtop.compare.route_inputs import read_routes
 from kvtop.config.settings import UsageError
 from kvtop.diagnosis.messages import requests as request_messages
-from kvtop.events import MarkerKind, PythonFrames, SampleBatch, StackSample
 from kvtop.formats.model import ReadOptions, RecordedProfile
 from kvtop.formats.url import is_clickhouse_url
-from kvtop.profile.code_origin import is_compiled_python, is_package_code
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.matching import match_stacks, move_stacks
-from kvtop.profile.model import Profile
-from kvtop.profile.ring import SampleRing
-from kvtop.profile.scope import is_clock_event
-from kvtop.profile.stacks import StackTable, remap_counts
-from kvtop.profile.units import SAMPLES_UNIT, common_unit
+from kvtop.model.events import MarkerKind, PythonFrames, SampleBatch, StackSample
+from kvtop.model.profile.code_origin import is_compiled_python, is_package_code
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.matching import match_stacks, move_stacks
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.ring import SampleRing
+from kvtop.model.profile.scope import is_clock_event
+from kvtop.model.profile.stacks import StackTable, remap_counts
+from kvtop.model.profile.units import SAMPLES_UNIT, common_unit
+from kvtop.model.state.run_state import RunInfo, RunState
 from kvtop.report.loader import load_profile
-from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util.sanitize import safe_text
 
 _MAX_PERIOD_SPREAD = 1.05

@@ -19,7 +19,7 @@ from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
 from kvtop.compare.routes import RouteChange
 from kvtop.compare.run_time import RunTimeChange
-from kvtop.profile.frames import Frame
+from kvtop.model.profile.frames import Frame
 from kvtop.report.schemas import DIFF, finding_keys
 
 

@@ -21,8 +21,8 @@ from kvtop.compare.model import (
     Pair,
     Run,
 )
-from kvtop.events import ThreadState
-from kvtop.profile.statistics import Difference, Estimate, Observation, difference, estimate
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.statistics import Difference, Estimate, Observation, difference, estimate
 from kvtop.util.formatting import duration_text, number, percent_text, size_text
 
 MIN_WAIT_SHARE = 0.05

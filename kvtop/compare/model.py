@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
-from kvtop.events import TASK_CLOCK, FunctionLocation, ThreadState
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.model import Profile
-from kvtop.profile.stacks import StackTable, merge_counts, remap_counts
-from kvtop.profile.units import SAMPLES_UNIT
-from kvtop.state.sources import SourceIndex
+from kvtop.model.events import TASK_CLOCK, FunctionLocation, ThreadState
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.stacks import StackTable, merge_counts, remap_counts
+from kvtop.model.profile.units import SAMPLES_UNIT
+from kvtop.model.state.sources import SourceIndex
 from kvtop.util.histogram import Histogram
 from kvtop.util.sanitize import safe_text
 

@@ -15,9 +15,9 @@ from kvtop.analysis.requests.table import RouteTable, Row
 from kvtop.compare.blocks import MAX_BLOCKS
 from kvtop.compare.model import MAX_UNATTRIBUTED_SHARE, RouteBlock, RouteCost, RouteRun
 from kvtop.diagnosis.messages.rows import is_query
-from kvtop.profile.ring import SampleFilter
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.run_state import RunState
 from kvtop.report.tables.route_table import line_of
-from kvtop.state.run_state import RunState
 
 _MAX_ROUTES = 20
 """Those with the most time. The collector examines the requests of fewer in each second."""

@@ -10,8 +10,15 @@ from msgspec.structs import replace
 
 from kvtop.analysis.requests.stages import Phase
 from kvtop.compare.model import MAX_UNATTRIBUTED_SHARE, Pair, RouteBlock, RouteCost, RouteRun
-from kvtop.events import ThreadState
-from kvtop.profile.statistics import Difference, Estimate, Observation, difference, estimate, pool
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.statistics import (
+    Difference,
+    Estimate,
+    Observation,
+    difference,
+    estimate,
+    pool,
+)
 from kvtop.util.formatting import duration_text, listing, percent_text, rounded_number
 from kvtop.util.sanitize import safe_text
 

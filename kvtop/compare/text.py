@@ -14,8 +14,8 @@ from kvtop.compare.headline import headline, path_text, route_sentence
 from kvtop.compare.metrics import MetricChange
 from kvtop.compare.model import Run
 from kvtop.compare.routes import RouteChange, RowChange
-from kvtop.profile.statistics import Difference
-from kvtop.profile.units import SAMPLES_UNIT
+from kvtop.model.profile.statistics import Difference
+from kvtop.model.profile.units import SAMPLES_UNIT
 from kvtop.report.blocks import (
     Block,
     Headline,

@@ -27,10 +27,10 @@ from kvtop.diagnosis.rules import CLUSTER_REQUESTS_RULE
 from kvtop.diagnosis.rules.base import BottleneckRule, Rule
 from kvtop.diagnosis.snapshot import StackQueries, take_snapshot
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events import WALL_CLOCK, Health, ProcessUsage, ThreadState
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.scope import Scope
-from kvtop.state.run_state import RunState
+from kvtop.model.events import WALL_CLOCK, Health, ProcessUsage, ThreadState
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import Scope
+from kvtop.model.state.run_state import RunState
 
 SECONDS_FOR_SUMMARY = 3.0
 """A summary accuses nobody, so it can be shown as soon as its percentages are roughly right."""

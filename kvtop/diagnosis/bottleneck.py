@@ -24,9 +24,9 @@ from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
 from kvtop.diagnosis.thresholds import ratio
-from kvtop.events import ThreadState
-from kvtop.profile.code_origin import CodeOrigin, code_origin, is_placeholder
-from kvtop.profile.frames import Frame
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_placeholder
+from kvtop.model.profile.frames import Frame
 
 BLOCKING_STATES = frozenset(
     (

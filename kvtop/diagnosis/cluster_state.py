@@ -19,8 +19,8 @@ from kvtop.analysis.client_load import (
 from kvtop.analysis.cluster_health import ClusterHealth, assess_cluster
 from kvtop.analysis.node_functions import NodeFunction
 from kvtop.diagnosis.model import LoadVerdict
-from kvtop.events import MarkerKind
-from kvtop.state.run_state import RunState
+from kvtop.model.events import MarkerKind
+from kvtop.model.state.run_state import RunState
 
 SETTLE_SECONDS = 2.0
 """After a fault or its end, clients time out (1 s), find the leader and work off their backlog."""

@@ -28,7 +28,7 @@ from kvtop.diagnosis.rules.cpu import SlowImport
 from kvtop.diagnosis.rules.subprocess import ChildWait
 from kvtop.diagnosis.rules.summary import CommandTime
 from kvtop.diagnosis.statement import Tables
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 from kvtop.util.formatting import plural
 
 MAX_SECONDS_OF_SMALL_TASK = 0.1

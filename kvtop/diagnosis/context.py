@@ -19,10 +19,10 @@ from kvtop.diagnosis.metrics import ProgramMetrics, command_name
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import ratio
 from kvtop.diagnosis.unnamed_code import busiest_own_threads, identify_unnamed_code
-from kvtop.events import KernelState, OnSocket, ThreadState
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.frames import FrameKind
-from kvtop.profile.languages import language_of
+from kvtop.model.events import KernelState, OnSocket, ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.frames import FrameKind
+from kvtop.model.profile.languages import language_of
 
 LOCK_STATES = (ThreadState.LOCK, ThreadState.CONNECTION, ThreadState.GIL)
 

@@ -13,7 +13,7 @@ from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import Rule, StandaloneRule
 from kvtop.diagnosis.rules.services import ServiceRule
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.profile.frames import Frame
+from kvtop.model.profile.frames import Frame
 
 
 class SlowClients(Struct, frozen=True):

@@ -42,11 +42,11 @@ from kvtop.diagnosis.rules.subprocess import ProcessCrashed
 from kvtop.diagnosis.snapshot import StackQueries
 from kvtop.diagnosis.statement import Tables
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events import ThreadState
-from kvtop.profile.frames import Frame
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.scope import Scope, shown_event_other_than_time
-from kvtop.state.run_state import RunState
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import Scope, shown_event_other_than_time
+from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import duration_text, plural
 from kvtop.util.scheduler import Job
 

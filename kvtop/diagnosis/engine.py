@@ -43,7 +43,7 @@ from kvtop.diagnosis.summary import (
     summarize_machine,
 )
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 
 IMPACT_ID = "impact"
 """The ID under which ``--explain`` lists the checks of `kvtop.diagnosis.impact`."""

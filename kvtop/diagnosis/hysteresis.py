@@ -12,7 +12,7 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import HotPath
 from kvtop.diagnosis.bottleneck import INCUMBENT_ADVANTAGE
 from kvtop.diagnosis.detection import Detection
-from kvtop.profile.frames import FrameKind
+from kvtop.model.profile.frames import FrameKind
 from kvtop.util.records import PartlyCompared
 
 RELATIVE_TOLERANCE = 0.1

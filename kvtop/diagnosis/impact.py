@@ -19,7 +19,7 @@ from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import KernelState, ThreadState
+from kvtop.model.events import KernelState, ThreadState
 
 RELEASE_FACTOR = 0.5
 """Once a problem is shown, it stays until the measurements fall to this part of the thresholds."""

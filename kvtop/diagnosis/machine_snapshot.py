@@ -17,12 +17,12 @@ from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.diagnosis.metrics import HostMetrics
 from kvtop.diagnosis.snapshot import MAX_CHILD_COMMANDS, MIN_SHARE_OF_CHILD_COMMAND, StackQueries
-from kvtop.events import MachineActivity, ServiceActivity, ThreadState
-from kvtop.profile.languages import language_run_by
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.scope import shown_event_other_than_time
-from kvtop.profile.stacks import merge_counts
-from kvtop.state.run_state import RunState
+from kvtop.model.events import MachineActivity, ServiceActivity, ThreadState
+from kvtop.model.profile.languages import language_run_by
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import shown_event_other_than_time
+from kvtop.model.profile.stacks import merge_counts
+from kvtop.model.state.run_state import RunState
 
 MIN_SECONDS_IN_DISK_WAITS = 0.3
 """That is about 30 samples, which tell which function waits."""

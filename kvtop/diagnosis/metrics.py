@@ -15,7 +15,7 @@ from msgspec import Struct
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals, most_common_name
 from kvtop.analysis.wall_time.slices import Slice, concurrent_threads, total_seconds
 from kvtop.diagnosis.thresholds import ratio
-from kvtop.events import KernelState, MachineActivity, ProcessActivity
+from kvtop.model.events import KernelState, MachineActivity, ProcessActivity
 
 MIN_INTERVALS_WITH_UPSTREAM_CALLS = 5
 """A single poll often finds fewer connections in use than there usually are."""

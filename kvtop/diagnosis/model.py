@@ -12,7 +12,7 @@ from kvtop.analysis.command.parts import RunAccount, RunPart
 from kvtop.analysis.requests.cluster_stalls import Explanation
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events.trace import TraceView
+from kvtop.model.events.trace import TraceView
 
 MAX_FINDINGS_SHOWN = 3
 """Screens and ``--once`` show this many findings. JSON and reports have all of them."""

@@ -11,7 +11,7 @@ from kvtop.diagnosis.detection import Detection
 from kvtop.diagnosis.model import Finding
 from kvtop.diagnosis.render import render
 from kvtop.diagnosis.statement import Tables
-from kvtop.profile.scope import Scope
+from kvtop.model.profile.scope import Scope
 
 
 class Onset:

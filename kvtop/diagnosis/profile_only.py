@@ -15,8 +15,8 @@ from kvtop.diagnosis.render import render
 from kvtop.diagnosis.rules.cpu import CpuHotspot, FlatProfile, SlowImport
 from kvtop.diagnosis.rules.summary import EventHotspot
 from kvtop.diagnosis.statement import Tables
-from kvtop.events import ThreadState
-from kvtop.profile.model import Profile
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.model import Profile
 from kvtop.util.sanitize import safe_text
 
 MIN_SAMPLES = 50

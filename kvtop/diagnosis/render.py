@@ -22,7 +22,7 @@ from kvtop.diagnosis.model import Finding, Kind
 from kvtop.diagnosis.rules.base import FallbackRule
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.statement import Statement, Tables, make_statement
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 from kvtop.util.formatting import duration_text, significant
 from kvtop.util.sanitize import safe_text
 

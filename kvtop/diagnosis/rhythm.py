@@ -7,7 +7,7 @@ from contextlib import contextmanager, nullcontext
 from math import inf
 
 from kvtop.analysis.changes import SECONDS_TO_NOTICE, has_load_changed
-from kvtop.state.run_state import RunState
+from kvtop.model.state.run_state import RunState
 from kvtop.util.scheduler import Job
 
 SECONDS_BETWEEN_ANALYSES = 5.0

@@ -12,7 +12,7 @@ from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row
 from kvtop.diagnosis.bottleneck import Bottleneck, bottleneck_in
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 
 _OF_TASKS = (
     ThreadState.TASK,

@@ -28,7 +28,7 @@ from kvtop.analysis.wall_time.slices import (
     total_seconds,
 )
 from kvtop.diagnosis.metrics import HostMetrics, ProgramMetrics
-from kvtop.events import (
+from kvtop.model.events import (
     REQUEST_TRACER,
     TARGETS,
     WALL_CLOCK,
@@ -37,12 +37,12 @@ from kvtop.events import (
     StackIssue,
     ThreadState,
 )
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.model import CountsByThread, Profile
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.scope import shown_event_other_than_time
-from kvtop.state.run_state import RunState
-from kvtop.state.threads import ObservedThread
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.model import CountsByThread, Profile
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import shown_event_other_than_time
+from kvtop.model.state.run_state import RunState
+from kvtop.model.state.threads import ObservedThread
 
 MIN_RELEVANT_SHARE = 0.02
 """Anything that takes less than this share of one thread's time explains no slowness."""

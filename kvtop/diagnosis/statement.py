@@ -16,7 +16,7 @@ from kvtop.diagnosis.messages.phrases import (
     without_outer_scopes,
 )
 from kvtop.diagnosis.units import percent
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 
 MIN_SAMPLES_FOR_SHARE = 20
 """With fewer, one stray sample moves a function's share by more than five points."""

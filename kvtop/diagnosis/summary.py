@@ -32,8 +32,8 @@ from kvtop.diagnosis.rules.summary import (
 )
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
 from kvtop.diagnosis.statement import MIN_SAMPLES_FOR_SHARE
-from kvtop.events import KernelState, ThreadState
-from kvtop.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.events import KernelState, ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 
 MAX_IDLE_SHARE = 0.005
 """Anything less is shown as 0%."""

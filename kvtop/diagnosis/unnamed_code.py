@@ -11,14 +11,14 @@ from kvtop.analysis.interpreters import find_interpreter, has_named_functions
 from kvtop.analysis.native_work import recognize
 from kvtop.analysis.runtime_threads import OWN_THREADS
 from kvtop.analysis.wall_time.slices import Slice
+from kvtop.collectors.symbols.runtimes import JIT_RUNTIMES, JitRuntime
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.profile.code_origin import library_name
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.hotspots import leaves_of, share_with
-from kvtop.profile.interpreters import KnownInterpreter, interpreters_in
-from kvtop.profile.languages.javascript import V8_FUNCTION
-from kvtop.profile.model import Profile
-from kvtop.symbols.runtimes import JIT_RUNTIMES, JitRuntime
+from kvtop.model.profile.code_origin import library_name
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.hotspots import leaves_of, share_with
+from kvtop.model.profile.interpreters import KnownInterpreter, interpreters_in
+from kvtop.model.profile.languages.javascript import V8_FUNCTION
+from kvtop.model.profile.model import Profile
 
 JIT_FRAMES = rf"\[unknown.*|{V8_FUNCTION}|Interpreter"
 """The frames of a runtime that executes application code, as opposed to its own libraries."""

@@ -13,7 +13,8 @@ from itertools import count
 from math import inf
 from typing import Any
 
-from kvtop.events import (
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import (
     STALL_NAMES,
     CounterReading,
     Event,
@@ -26,9 +27,8 @@ from kvtop.events import (
     TargetsChanged,
     WaitBatch,
 )
-from kvtop.profile.frames import FrameKind
-from kvtop.profile.stacks import StackTable
-from kvtop.recording.reader import Recording
+from kvtop.model.profile.frames import FrameKind
+from kvtop.model.profile.stacks import StackTable
 from kvtop.util.sanitize import safe_text
 
 _TraceEvent = dict[str, Any]

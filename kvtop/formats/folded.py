@@ -14,18 +14,18 @@ from itertools import pairwise
 from math import isfinite
 
 from kvtop.formats.detect import AUSTIN_FULL_METRICS, FOLDED_WEIGHT
-from kvtop.profile.frames import (
+from kvtop.model.profile.frames import (
     NO_STACK,
     Frame,
     FrameKind,
     managed_frame,
     strip_clone_suffix,
 )
-from kvtop.profile.languages import language_of_file
-from kvtop.profile.languages.python import PYTHON, PYTHON_FILE
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import Groups
-from kvtop.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
+from kvtop.model.profile.languages import language_of_file
+from kvtop.model.profile.languages.python import PYTHON, PYTHON_FILE
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import Groups
+from kvtop.model.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 from kvtop.util.sanitize import safe_text
 
 _KERNEL_SUFFIX = "_[k]"

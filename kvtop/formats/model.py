@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from kvtop.config.settings import UsageError
-from kvtop.events import ON_CPU, StackSample, is_cpu_time
 from kvtop.formats.detect import Format
 from kvtop.formats.svg.write import DEFAULT_VIEW, SvgView
-from kvtop.profile.model import Profile, Split
-from kvtop.profile.stacks import MAX_STACK_BYTES
+from kvtop.model.events import ON_CPU, StackSample, is_cpu_time
+from kvtop.model.profile.model import Profile, Split
+from kvtop.model.profile.stacks import MAX_STACK_BYTES
 
 if TYPE_CHECKING:
-    from kvtop.recording.reader import Recording
-    from kvtop.state.run_state import RunState
+    from kvtop.formats.recording.reader import Recording
+    from kvtop.model.state.run_state import RunState
 
 SampleSink = Callable[[list[StackSample]], None]
 """Receives batches of timestamped samples, in file order, while a file is being read."""

@@ -11,19 +11,25 @@ from google.protobuf.message import DecodeError
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.events import WALL_CLOCK
 from kvtop.formats import pprof_pb2
 from kvtop.formats.detect import GZIP_MAGIC
 from kvtop.formats.model import measures_cpu_time
 from kvtop.formats.streams import gunzipped
-from kvtop.profile.demangle import demangle
-from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind, frame_from_source, make_frame
-from kvtop.profile.model import CountsByThread, Profile, ProfileMeta, Split
-from kvtop.profile.ring import Origin
-from kvtop.profile.scope import is_clock_event
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import Groups
-from kvtop.profile.units import SAMPLES_UNIT, TIME_UNIT_NAMES, integer_weights, parse_unit
+from kvtop.model.events import WALL_CLOCK
+from kvtop.model.profile.demangle import demangle
+from kvtop.model.profile.frames import (
+    UNKNOWN_SYMBOL,
+    Frame,
+    FrameKind,
+    frame_from_source,
+    make_frame,
+)
+from kvtop.model.profile.model import CountsByThread, Profile, ProfileMeta, Split
+from kvtop.model.profile.ring import Origin
+from kvtop.model.profile.scope import is_clock_event
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import Groups
+from kvtop.model.profile.units import SAMPLES_UNIT, TIME_UNIT_NAMES, integer_weights, parse_unit
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import PatternError, UserPattern
 

@@ -35,11 +35,11 @@ from kvtop.formats.pprof import read_pprof
 from kvtop.formats.speedscope import read_speedscope
 from kvtop.formats.streams import as_utf8, gunzipped, metered
 from kvtop.formats.svg.write import read_svg
-from kvtop.profile.differences import decreases_and_increases
-from kvtop.profile.model import Profile, ProfileMeta
-from kvtop.profile.ring import Origin
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.units import apportion, integer_weights
+from kvtop.model.profile.differences import decreases_and_increases
+from kvtop.model.profile.model import Profile, ProfileMeta
+from kvtop.model.profile.ring import Origin
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.units import apportion, integer_weights
 from kvtop.util import budget
 from kvtop.util.formatting import amount
 from kvtop.util.sanitize import safe_text

@@ -14,15 +14,15 @@ from math import inf, nextafter
 from msgspec.structs import replace
 
 from kvtop.analysis.profiles import Measure, profile_of
-from kvtop.events import TASKS, WALL_CLOCK
 from kvtop.formats.model import ProfileError, ReadOptions, RecordedProfile
 from kvtop.formats.perf.samples import other_events_note, unit_of_event, unknown_event_error
-from kvtop.profile.model import CountsByThread, ProfileMeta
-from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, Weight
-from kvtop.profile.scope import shown_event
-from kvtop.recording.meta import RecordingError
-from kvtop.recording.reader import Recording
-from kvtop.state.run_state import RunState, default_label
+from kvtop.formats.recording.meta import RecordingError
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import TASKS, WALL_CLOCK
+from kvtop.model.profile.model import CountsByThread, ProfileMeta
+from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter, Weight
+from kvtop.model.profile.scope import shown_event
+from kvtop.model.state.run_state import RunState, default_label
 
 
 def read_run(path: str, options: ReadOptions) -> RecordedProfile:

@@ -10,16 +10,16 @@ from typing import Any
 from msgspec import Struct
 
 from kvtop.formats.detect import MALFORMED_DATA_ERRORS, UNSUPPORTED_JSON_MESSAGE
-from kvtop.profile.frames import (
+from kvtop.model.profile.frames import (
     Frame,
     make_frame,
     managed_frame,
     strip_clone_suffix,
 )
-from kvtop.profile.languages import language_of_file
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import Groups
-from kvtop.profile.units import (
+from kvtop.model.profile.languages import language_of_file
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import Groups
+from kvtop.model.profile.units import (
     SAMPLES_UNIT,
     TIME_UNIT_NAMES,
     common_unit,

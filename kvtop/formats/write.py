@@ -10,9 +10,9 @@ from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
 from kvtop.formats.svg.diff import write_svg_delta
 from kvtop.formats.svg.write import write_svg
-from kvtop.profile.differences import decreases_and_increases
-from kvtop.profile.model import Profile, total_weight
-from kvtop.profile.units import split_unit
+from kvtop.model.profile.differences import decreases_and_increases
+from kvtop.model.profile.model import Profile, total_weight
+from kvtop.model.profile.units import split_unit
 
 
 class OutputFormat(StrEnum):

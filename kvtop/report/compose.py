@@ -10,8 +10,8 @@ from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.profile_only import diagnose_event, diagnose_profile
 from kvtop.formats.model import measures_cpu_time
-from kvtop.profile.scope import WHOLE_RUN
-from kvtop.profile.units import SAMPLES_UNIT
+from kvtop.model.profile.scope import WHOLE_RUN
+from kvtop.model.profile.units import SAMPLES_UNIT
 from kvtop.report.blocks import Report, Section
 from kvtop.report.sections import (
     command,

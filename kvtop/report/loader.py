@@ -13,11 +13,11 @@ from typing import NamedTuple
 from kvtop.config.values import TimeOfDay
 from kvtop.formats.model import ProfileError, ReadOptions, SampleSink
 from kvtop.formats.read import STDIN, open_profile
+from kvtop.formats.recording.files import recordings_in
+from kvtop.formats.recording.meta import RecordingError
+from kvtop.formats.recording.reader import Recording
 from kvtop.formats.url import is_clickhouse_url, is_url
-from kvtop.profile.model import Profile
-from kvtop.recording.files import recordings_in
-from kvtop.recording.meta import RecordingError
-from kvtop.recording.reader import Recording
+from kvtop.model.profile.model import Profile
 from kvtop.util.sanitize import safe_text
 
 

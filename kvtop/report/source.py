@@ -9,16 +9,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.profiles import Measure, profile_of
-from kvtop.events import WALL_CLOCK
 from kvtop.fleet.clickhouse.read import FleetDetails, FleetProfile
 from kvtop.formats.model import RecordedProfile, measures_cpu_time
+from kvtop.formats.recording.meta import RecordingMeta
 from kvtop.formats.run import without_default_labels
-from kvtop.profile.model import Profile
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.units import SAMPLES_UNIT
-from kvtop.recording.meta import RecordingMeta
+from kvtop.model.events import WALL_CLOCK
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.units import SAMPLES_UNIT
+from kvtop.model.state.run_state import RunState
 from kvtop.report.loader import load_profile
-from kvtop.state.run_state import RunState
 
 
 class RecordedRun(Struct):

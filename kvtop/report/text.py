@@ -12,7 +12,7 @@ import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 
-from kvtop.profile.labels import shorten
+from kvtop.model.profile.labels import shorten
 from kvtop.report.blocks import (
     Block,
     CellStyle,

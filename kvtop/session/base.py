@@ -11,8 +11,8 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvtop.events import WaitSite
 from kvtop.linux.output_files import OutputDirectory
+from kvtop.model.events import WaitSite
 from kvtop.session import debug_log
 from kvtop.session.errors import FaultError
 
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
     from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
     from kvtop.collectors.perf.annotate.resolver import NativeLines
     from kvtop.collectors.perf.annotate.source_lines import SampleRange
+    from kvtop.collectors.symbols.objects import CodeAddress
     from kvtop.config.settings import Config
     from kvtop.diagnosis.diagnoser import Diagnoser
     from kvtop.diagnosis.model import Diagnosis
-    from kvtop.events import Event, FunctionLocation
-    from kvtop.events.trace import TraceView
-    from kvtop.profile.frames import Frame
-    from kvtop.profile.listing import Listing
-    from kvtop.profile.scope import Scope
+    from kvtop.model.events import Event, FunctionLocation
+    from kvtop.model.events.trace import TraceView
+    from kvtop.model.profile.frames import Frame
+    from kvtop.model.profile.listing import Listing
+    from kvtop.model.profile.scope import Scope
+    from kvtop.model.state.run_state import RunState
     from kvtop.session.recorder import Recorder
-    from kvtop.state.run_state import RunState
-    from kvtop.symbols.objects import CodeAddress
     from kvtop.workload.supervisor.protocol import Fault
 
 _MIN_SHARE_FOR_LINE = 0.1

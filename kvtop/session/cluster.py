@@ -11,7 +11,8 @@ from kvtop.collectors.cluster.status import ClusterCollector, LogStatusCollector
 from kvtop.collectors.perf.errors import PerfSupport, permission_hint, probe
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.config.settings import Config, NoTargetError, UsageError, prepare_store_directory
-from kvtop.events import (
+from kvtop.linux.procfs import process_exists
+from kvtop.model.events import (
     PYTHON_SAMPLER,
     CollectorStatus,
     Event,
@@ -23,7 +24,6 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.linux.procfs import process_exists
 from kvtop.session.cluster_kinds import choose_kind
 from kvtop.session.errors import FaultError, StartError
 from kvtop.session.jobs import check_options

@@ -15,8 +15,8 @@ from msgspec import Struct
 
 from kvtop.collectors.cluster.status import ClusterCollector, EtcdCollector, LogStatusCollector
 from kvtop.config.settings import Config, UsageError
-from kvtop.events import PythonFrames
 from kvtop.linux.perf_jit import has_perf_jit
+from kvtop.model.events import PythonFrames
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:

@@ -29,7 +29,10 @@ from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.source_code import SourceCollector
 from kvtop.config.settings import Config
-from kvtop.events import (
+from kvtop.linux import gateway
+from kvtop.linux.output_files import OutputDirectory
+from kvtop.linux.permissions import buffer_size
+from kvtop.model.events import (
     TASK_CLOCK,
     CollectorStatus,
     Emit,
@@ -45,15 +48,12 @@ from kvtop.events import (
     WaitBatch,
     WaitSite,
 )
-from kvtop.events.trace import TraceView
-from kvtop.linux import gateway
-from kvtop.linux.output_files import OutputDirectory
-from kvtop.linux.permissions import buffer_size
-from kvtop.profile.frames import Frame, FrameKind
+from kvtop.model.events.trace import TraceView
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Collectors
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
 from kvtop.session.sampling_hints import pids_with_event_loop
-from kvtop.state.run_state import RunState
 from kvtop.util.async_tasks import cancel, set_within
 from kvtop.util.scheduler import CPU_BUDGET, SCHEDULER, STARTUP_SECONDS
 
@@ -61,12 +61,12 @@ if TYPE_CHECKING:
     from kvtop.collectors.bpf.collector import BpfCollector
     from kvtop.collectors.perf.annotate.source_lines import SampleRange
     from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
+    from kvtop.collectors.symbols.objects import CodeAddress
     from kvtop.collectors.trace.base import TraceCollector
     from kvtop.collectors.trace.memory import MemoryAccesses
-    from kvtop.profile.listing import Listing
+    from kvtop.model.profile.listing import Listing
     from kvtop.session.runtime_sampling import RuntimeSampling
     from kvtop.session.upstreams import UpstreamProfiler
-    from kvtop.symbols.objects import CodeAddress
 
 
 _REDUCED_SAMPLER_CPU_SHARE = 0.002
@@ -485,7 +485,7 @@ def _pids_to_annotate(
 ) -> frozenset[int] | None:
     """Return the processes whose samples make up a function's annotation; None means all."""
     if frame.kind is FrameKind.MANAGED or frame.file:
-        from kvtop.profile.hotspots import pids_with_function
+        from kvtop.model.profile.hotspots import pids_with_function
 
         return pids_with_function((state.ring, state.runtime_samples), frame, start, end, label)
     if label is None:

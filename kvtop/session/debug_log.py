@@ -18,8 +18,8 @@ from pathlib import Path
 
 from kvtop import __version__
 from kvtop.config.settings import UsageError
-from kvtop.events import CollectorStatus, Event, LogLine, Marker, TargetsChanged
 from kvtop.linux.output_files import open_for_append, open_own_file, rename_file
+from kvtop.model.events import CollectorStatus, Event, LogLine, Marker, TargetsChanged
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 

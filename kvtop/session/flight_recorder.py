@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from kvtop.recording.files import RecordingFiles
-from kvtop.recording.meta import RecordingError
+from kvtop.formats.recording.files import RecordingFiles
+from kvtop.formats.recording.meta import RecordingError
+from kvtop.model.state.run_state import RunState
 from kvtop.session.recorder import Recorder, SavedRecording
-from kvtop.state.run_state import RunState
 
 MAX_FILE_SECONDS = 1800.0
 """``kvtop replay`` reads a whole file, so a longer one would be slow to open."""

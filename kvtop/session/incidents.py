@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, parse_comparison
-from kvtop.events import MarkerKind
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.series import Series
-from kvtop.state.run_state import RunState
+from kvtop.model.events import MarkerKind
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.series import Series
+from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import duration_text, number, percent_text, size_text
 
 SECONDS_BETWEEN_INCIDENTS = 60.0

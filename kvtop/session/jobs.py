@@ -12,8 +12,8 @@ from typing import Generic, Protocol, TypeVar
 from kvtop.collectors.perf.events import check_sampling, split_events
 from kvtop.collectors.perf.stat import default_events, with_sampled
 from kvtop.config.settings import Config, UsageError
-from kvtop.events import CollectorStatus, Emit, Health, LogLine, Marker, MarkerKind, Target
 from kvtop.linux.permissions import call_graph_options
+from kvtop.model.events import CollectorStatus, Emit, Health, LogLine, Marker, MarkerKind, Target
 
 _log = logging.getLogger("kvtop.collecting")
 RESTART_DELAYS = (0.5, 1.0, 2.0, 5.0, 10.0)

@@ -17,7 +17,8 @@ from kvtop.collectors.targets.rules import MAX_TARGETS, ProcessSelection, find
 from kvtop.collectors.targets.services import Strangers
 from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.config.settings import Config, NoTargetError, UsageError
-from kvtop.events import (
+from kvtop.linux.procfs import descendants
+from kvtop.model.events import (
     TARGETS,
     Batch,
     CollectorStatus,
@@ -33,15 +34,19 @@ from kvtop.events import (
     ThreadObservations,
     UpstreamBatch,
 )
-from kvtop.linux.procfs import descendants
-from kvtop.profile.ring import SampleRing
-from kvtop.profile.stacks import MAX_LIVE_FRAMES, MAX_LIVE_NAME_BYTES, MAX_STACK_BYTES, StackTable
+from kvtop.model.profile.ring import SampleRing
+from kvtop.model.profile.stacks import (
+    MAX_LIVE_FRAMES,
+    MAX_LIVE_NAME_BYTES,
+    MAX_STACK_BYTES,
+    StackTable,
+)
+from kvtop.model.state.run_state import DEFAULT_POINTS, RunInfo, RunState
 from kvtop.session.base import Session
 from kvtop.session.collectors import LiveCollectors
 from kvtop.session.head_start import needs_sampler_at_once
 from kvtop.session.jobs import check_options
 from kvtop.session.recorder import open_recorder
-from kvtop.state.run_state import DEFAULT_POINTS, RunInfo, RunState
 from kvtop.util import redact
 from kvtop.util.async_tasks import first_completed
 from kvtop.util.sanitize import safe_text

@@ -10,10 +10,18 @@ from msgspec.structs import replace
 from kvtop.collectors.base import ALL_EXITED
 from kvtop.collectors.perf.errors import permission_hint, probe
 from kvtop.collectors.proc.machine_collector import MachineCollector
-from kvtop.events import CollectorStatus, Event, Health, PythonFrames, Role, Target, TargetsChanged
 from kvtop.linux.permissions import may_sample_machine
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import EVERY_PID
+from kvtop.model.events import (
+    CollectorStatus,
+    Event,
+    Health,
+    PythonFrames,
+    Role,
+    Target,
+    TargetsChanged,
+)
 from kvtop.session.jobs import check_options
 from kvtop.session.live import LiveSession
 from kvtop.util.formatting import plural

@@ -23,16 +23,16 @@ from kvtop import __version__
 from kvtop.config.crash_log import report_crash
 from kvtop.config.safeguard import Safeguard
 from kvtop.config.settings import Config, UsageError
-from kvtop.events import WALL_CLOCK, CollectorStatus, Event, FunctionSource, Health, LogLine
+from kvtop.formats.recording.history import EventHistory
+from kvtop.formats.recording.meta import RecordingError, RecordingMeta
+from kvtop.formats.recording.writer import RecordingWriter, starts_like_recording
 from kvtop.linux.output_files import open_own_file, rename_file
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.ring import SampleFilter
-from kvtop.recording.history import EventHistory
-from kvtop.recording.meta import RecordingError, RecordingMeta
-from kvtop.recording.writer import RecordingWriter, starts_like_recording
+from kvtop.model.events import WALL_CLOCK, CollectorStatus, Event, FunctionSource, Health, LogLine
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.run_state import RunState
 from kvtop.session.errors import StartError
-from kvtop.state.run_state import RunState
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
 from kvtop.util.sanitize import safe_text

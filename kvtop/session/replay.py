@@ -11,15 +11,15 @@ from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.collectors.runtimes.lines import line_samples, with_line_samples
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import TimeOfDay
-from kvtop.events import WALL_CLOCK, CollectorStatus, Health
-from kvtop.events.trace import TraceView
+from kvtop.formats.recording.meta import RecordingError
+from kvtop.formats.recording.player import Player
+from kvtop.formats.recording.reader import Recording
 from kvtop.linux.output_files import OutputDirectory
-from kvtop.profile.frames import Frame
-from kvtop.profile.listing import Listing, SourceFile
-from kvtop.profile.ring import SampleFilter
-from kvtop.recording.meta import RecordingError
-from kvtop.recording.player import Player
-from kvtop.recording.reader import Recording
+from kvtop.model.events import WALL_CLOCK, CollectorStatus, Health
+from kvtop.model.events.trace import TraceView
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.listing import Listing, SourceFile
+from kvtop.model.profile.ring import SampleFilter
 from kvtop.session.base import Collectors, Session
 from kvtop.util.formatting import clock, moment
 from kvtop.util.sanitize import safe_text

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.runtimes import lines
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.events import WALL_CLOCK
 from kvtop.linux.procfs import process_exists
-from kvtop.profile.frames import Frame
-from kvtop.profile.listing import Listing
-from kvtop.profile.ring import SampleFilter, SampleRing
+from kvtop.model.events import WALL_CLOCK
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.listing import Listing
+from kvtop.model.profile.ring import SampleFilter, SampleRing
 from kvtop.session.jobs import Collector
 
 SECONDS_AFTER_LAST_REQUEST = 4.0

@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 from kvtop.collectors.perf.downsampling import MIN_SAMPLES_PER_SECOND
 from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
-from kvtop.events import ON_CPU, Emit, PythonFrames
-from kvtop.profile.ring import SampleFilter
-from kvtop.state.run_state import RunState
+from kvtop.model.events import ON_CPU, Emit, PythonFrames
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.run_state import RunState
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
 LOW_CPU_SHARE = 0.015

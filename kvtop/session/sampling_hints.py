@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvtop.events import KernelState
-from kvtop.state.run_state import RunState
+from kvtop.model.events import KernelState
+from kvtop.model.state.run_state import RunState
 
 _RECENT_SECONDS = 3.0
 

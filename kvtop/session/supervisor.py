@@ -20,7 +20,8 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 from kvtop.config.settings import Config
-from kvtop.events import (
+from kvtop.linux.scheduling import restore_priority
+from kvtop.model.events import (
     STALL_NAMES,
     ClientRequest,
     CollectorStatus,
@@ -38,7 +39,6 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.linux.scheduling import restore_priority
 from kvtop.util import redact
 from kvtop.util.async_tasks import result_within
 from kvtop.util.process import module_command, signal_name

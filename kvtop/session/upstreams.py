@@ -17,10 +17,10 @@ from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.collectors.targets.attach import attachable, comm_of
 from kvtop.config.settings import Config
-from kvtop.events import Batch, Emit, Event, LogLine, StackSample, UpstreamBatch
 from kvtop.linux.procfs import ancestors, descendants, live_task, proc_link, process_exists
+from kvtop.model.events import Batch, Emit, Event, LogLine, StackSample, UpstreamBatch
+from kvtop.model.state.run_state import RunState
 from kvtop.session.jobs import Collector
-from kvtop.state.run_state import RunState
 
 MAX_SERVERS = 4
 MAX_PROCESSES_PER_SERVER = 64

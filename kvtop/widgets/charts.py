@@ -8,7 +8,7 @@ from typing import ClassVar
 from textual.strip import Strip
 from typing_extensions import override
 
-from kvtop.events import Marker, MarkerKind
+from kvtop.model.events import Marker, MarkerKind
 from kvtop.util.formatting import count, duration_text, size_text, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks

@@ -12,8 +12,8 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis.cluster_health import ClusterCondition, ClusterHealth, assess_cluster
-from kvtop.events import NodeState, NodeStatus, Role
-from kvtop.state.history import RoleChange
+from kvtop.model.events import NodeState, NodeStatus, Role
+from kvtop.model.state.history import RoleChange
 from kvtop.util.formatting import MISSING, duration_text, integer_text, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.charts import shown_seconds

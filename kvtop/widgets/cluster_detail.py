@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvtop.analysis import time_series
-from kvtop.events import NodeStatus
-from kvtop.state.run_state import RunState
+from kvtop.model.events import NodeStatus
+from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import clock, duration_text, integer_text, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.toolkit.line import Piece, width_of

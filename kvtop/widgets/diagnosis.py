@@ -15,7 +15,7 @@ from kvtop.analysis.hot_path import HotPath
 from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.diagnosis.messages.phrases import abbreviated_paths
 from kvtop.diagnosis.model import Diagnosis, Finding, Severity
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 from kvtop.report.tables.routes import findings_about
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key

@@ -14,10 +14,10 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis import time_series
-from kvtop.events import Health, MachineActivity, ProcessActivity
-from kvtop.profile.series import Points
-from kvtop.state.history import MIN_SHARE_NOT_MULTIPLEXED
-from kvtop.state.run_state import RunState
+from kvtop.model.events import Health, MachineActivity, ProcessActivity
+from kvtop.model.profile.series import Points
+from kvtop.model.state.history import MIN_SHARE_NOT_MULTIPLEXED
+from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import MISSING, integer_text, number, percent_text, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks

@@ -14,11 +14,11 @@ from typing_extensions import override
 from kvtop.analysis.function_tables import WaitFunction, listed_symbols
 from kvtop.analysis.function_trends import FunctionTrends
 from kvtop.analysis.profiles import Measure
-from kvtop.events import Health, ThreadState, is_cpu_time
-from kvtop.profile.categories import Category, category
-from kvtop.profile.frames import Frame
-from kvtop.profile.labels import object_name
-from kvtop.profile.scope import shown_event
+from kvtop.model.events import Health, ThreadState, is_cpu_time
+from kvtop.model.profile.categories import Category, category
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.labels import object_name
+from kvtop.model.profile.scope import shown_event
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern

@@ -10,8 +10,8 @@ from typing import ClassVar
 from typing_extensions import override
 
 from kvtop.analysis import time_series
-from kvtop.events import ProcessUsage
-from kvtop.profile.series import Points
+from kvtop.model.events import ProcessUsage
+from kvtop.model.profile.series import Points
 from kvtop.util.formatting import integer_text, plural, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks

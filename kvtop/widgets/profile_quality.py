@@ -7,7 +7,7 @@ from collections import deque
 
 from kvtop.analysis.profiles import has_runtime_stacks
 from kvtop.collectors.runtimes.registry import STATUS_NAMES
-from kvtop.events import (
+from kvtop.model.events import (
     ENOUGH_SAMPLES,
     SOURCE_LINES,
     TARGETS,
@@ -17,8 +17,8 @@ from kvtop.events import (
     StackIssue,
     StackIssueKind,
 )
-from kvtop.profile.interpreters import is_about_runtime_code
-from kvtop.state.run_state import RunState
+from kvtop.model.profile.interpreters import is_about_runtime_code
+from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import count, percent_text, size_text
 from kvtop.util.sanitize import safe_text
 

@@ -15,7 +15,7 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.stages import AnyRequest
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.profile.ring import SampleFilter
+from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.tables.waterfall import Bar, bars, longest_step, render_rows, title, wrapped
 from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text

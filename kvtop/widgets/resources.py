@@ -9,7 +9,7 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.analysis.services import intervals_between
-from kvtop.events import MachineActivity, ServiceActivity
+from kvtop.model.events import MachineActivity, ServiceActivity
 from kvtop.util.formatting import count, percent_text, plural, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.charts import ChartPane

@@ -13,7 +13,7 @@ from typing_extensions import override
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.routes import Route, measure_traffic
 from kvtop.analysis.requests.table import RouteTable
-from kvtop.events import PORT_PREFIX, REQUEST_TRACER, UNIX_SOCKET
+from kvtop.model.events import PORT_PREFIX, REQUEST_TRACER, UNIX_SOCKET
 from kvtop.report.tables.route_table import (
     PART_MARK,
     LineCells,

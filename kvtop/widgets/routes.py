@@ -22,7 +22,7 @@ from kvtop.analysis.requests.routes import (
     measure_traffic,
     part_of_route,
 )
-from kvtop.events import REQUEST_TRACER
+from kvtop.model.events import REQUEST_TRACER
 from kvtop.report.tables.route_table import PART_MARK
 from kvtop.report.tables.routes import RouteRow, errors_text, method_text, shares_text, traffic_rows
 from kvtop.util.formatting import MISSING, duration_text, rounded_number

@@ -10,13 +10,13 @@ from msgspec import Struct
 
 from kvtop.analysis.function_tables import shown_stacks
 from kvtop.analysis.profiles import Measure, profile_of
-from kvtop.profile.categories import Category, category
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.labels import object_name
-from kvtop.profile.model import Profile
-from kvtop.profile.stacks import StackTable
-from kvtop.state.sources import SourceIndex
+from kvtop.model.profile.categories import Category, category
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.labels import object_name
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.sources import SourceIndex
 from kvtop.util.formatting import percent_text
 from kvtop.widgets.viewer import Viewer
 

@@ -16,7 +16,7 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.diagnosis.model import Finding
 from kvtop.diagnosis.rules.machine import MachineRule
 from kvtop.diagnosis.rules.services import ServiceRule
-from kvtop.events import MACHINE_COLLECTOR, MachineActivity, ServiceActivity
+from kvtop.model.events import MACHINE_COLLECTOR, MachineActivity, ServiceActivity
 from kvtop.util.formatting import MISSING, count, plural, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern

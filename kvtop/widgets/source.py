@@ -12,7 +12,7 @@ from textual.geometry import Size
 from textual.strip import Strip
 from typing_extensions import override
 
-from kvtop.profile.listing import Instruction, Listing, SourceFile
+from kvtop.model.profile.listing import Instruction, Listing, SourceFile
 from kvtop.widgets.keys import NEXT_MATCH_HELP, Key
 from kvtop.widgets.samples import share_text
 from kvtop.widgets.toolkit.line import Piece, clip_middle, fit, strip_of, wrap

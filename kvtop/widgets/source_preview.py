@@ -9,8 +9,8 @@ from typing_extensions import override
 
 from kvtop.analysis.profiles import Measure
 from kvtop.analysis.wall_time.slices import microseconds_by_stack
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.state.sources import SourceIndex
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.state.sources import SourceIndex
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.perf_top import Mode, PerfTopPane
 from kvtop.widgets.samples import Caller, FunctionWeights, function_in, location, shown_profile

@@ -16,8 +16,8 @@ from typing_extensions import override
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.thread_groups import MainActivity, ThreadGroup, ThreadOverview
 from kvtop.diagnosis.messages.phrases import function_location, function_name
-from kvtop.events import ThreadState
-from kvtop.profile.scope import TimeRange
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.scope import TimeRange
 from kvtop.util.formatting import clock, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvtop.profile.scope import Scope, TimeRange
-from kvtop.state.run_state import RunState
+from kvtop.model.profile.scope import Scope, TimeRange
+from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import clock, span_text
 
 

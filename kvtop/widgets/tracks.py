@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtop.analysis import time_series
-from kvtop.state.run_state import RunState
+from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import duration_text, integer_text, percent_text, size_text
 from kvtop.widgets.toolkit.plot import Track
 from kvtop.widgets.viewer import RunViewer

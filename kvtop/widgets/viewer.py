@@ -10,11 +10,11 @@ if TYPE_CHECKING:
     from textual.screen import Screen
 
     from kvtop.diagnosis.model import Finding
-    from kvtop.events import Service
-    from kvtop.profile.frames import Frame
-    from kvtop.profile.scope import Scope
+    from kvtop.model.events import Service
+    from kvtop.model.profile.frames import Frame
+    from kvtop.model.profile.scope import Scope
+    from kvtop.model.state.run_state import RunState
     from kvtop.session.base import Session
-    from kvtop.state.run_state import RunState
     from kvtop.widgets.flamegraph.baseline import Baseline
     from kvtop.workload.supervisor.protocol import Fault
 

@@ -6,8 +6,8 @@ Any other stall shows up as a late timer, and `RequestTracer.tick` infers its ca
 time used meanwhile.
 
 Every two seconds the records are reported as rows and discarded. A row is a tuple of the fields of
-`ClientRequest`, `LeaderBatch` or `Stall` in kvtop/events/requests.py. Times are CLOCK_MONOTONIC
-seconds.
+`ClientRequest`, `LeaderBatch` or `Stall` in kvtop/model/events/requests.py. Times are
+CLOCK_MONOTONIC seconds.
 """
 
 from __future__ import annotations

@@ -6,11 +6,18 @@ from collections.abc import Sequence
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks
 from kvtop.analysis.profiles import profile_of
-from kvtop.events import ON_CPU, Role, StackSample, ThreadExit, ThreadObservations, ThreadStart
-from kvtop.profile import model
-from kvtop.profile.frames import Frame, FrameKind, make_frame, short_file_name
-from kvtop.profile.ring import SampleRing
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import (
+    ON_CPU,
+    Role,
+    StackSample,
+    ThreadExit,
+    ThreadObservations,
+    ThreadStart,
+)
+from kvtop.model.profile import model
+from kvtop.model.profile.frames import Frame, FrameKind, make_frame, short_file_name
+from kvtop.model.profile.ring import SampleRing
+from kvtop.model.profile.stacks import StackTable
 from tests.profiles import empty_state
 
 SAMPLE_TIME = 1.0

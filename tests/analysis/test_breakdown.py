@@ -15,10 +15,10 @@ from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
 from kvtop.analysis.wall_time.slices import total_seconds
-from kvtop.events import ThreadState
-from kvtop.profile.ring import SampleFilter
-from kvtop.recording.player import Player
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.player import Player
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.ring import SampleFilter
 
 PROGRAM = """
 import fcntl, os, queue, subprocess, tempfile, threading, time

@@ -16,11 +16,11 @@ from kvtop.analysis.cluster_health import (
     ProblemKind,
     assess_cluster,
 )
-from kvtop.events import NodeState, NodeStatus, ProcessUsage, Role
-from kvtop.recording.player import Player
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.player import Player
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import NodeState, NodeStatus, ProcessUsage, Role
+from kvtop.model.state.history import MAX_ROLE_CHANGES
 from kvtop.session.recorder import Recorder
-from kvtop.state.history import MAX_ROLE_CHANGES
 from tests.factories.cluster import ENTRIES_PER_POLL, POLL_SECONDS, QUICK_FDATASYNC, FakeCluster
 from tests.factories.run import START, make_state
 from tests.factories.session import config

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.analysis.compact_stacks import Compacted, compact
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack, stack_counts
 
 

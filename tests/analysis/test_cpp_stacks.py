@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.trim_stacks import StackTrimmer
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 
 BOUND = "std::_Bind<void (Pool::*(Pool*))()>"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.function_trends import FunctionTrends
-from kvtop.profile.scope import Scope
-from kvtop.state.run_state import RunState
+from kvtop.model.profile.scope import Scope
+from kvtop.model.state.run_state import RunState
 from tests.factories.run import START, change, filled, play
 
 TERM_AT = 1

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from kvtop.analysis.function_tables import listed_functions
 from kvtop.analysis.hot_path import HotPath, HotPathFinder
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.modules import module_name
-from kvtop.profile.stacks import StackTable, pack
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.modules import module_name
+from kvtop.model.profile.stacks import StackTable, pack
 from tests.analysis.profiles import Profile, python
 
 STDLIB = "/usr/lib/python3.13"

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.profiles import profile_of
-from kvtop.events import WALL_CLOCK
-from kvtop.profile.frames import managed_frame
-from kvtop.profile.ring import SampleFilter
+from kvtop.model.events import WALL_CLOCK
+from kvtop.model.profile.frames import managed_frame
+from kvtop.model.profile.ring import SampleFilter
 from tests.analysis.profiles import SAMPLE_TIME, Profile, python
 
 EVAL_LOOP = "_PyEval_EvalFrameDefault /usr/bin/python3.13"

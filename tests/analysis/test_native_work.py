@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.native_work import MIN_SHARE, TABLE_SCAN, recognize, share_of
-from kvtop.profile.frames import make_frame, managed_frame
-from kvtop.profile.model import Profile
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import make_frame, managed_frame
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.stacks import StackTable
 
 
 def profile(stacks: dict[str, int]) -> Profile:

@@ -9,8 +9,8 @@ import pytest
 
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
-from kvtop.events import OTHER_THREADS, KernelState
-from kvtop.profile.ring import SampleFilter
+from kvtop.model.events import OTHER_THREADS, KernelState
+from kvtop.model.profile.ring import SampleFilter
 from tests.diagnosis.scenario import Scenario
 from tests.factories.activity import PolledThread, process_activity
 

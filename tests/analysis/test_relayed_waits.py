@@ -6,9 +6,9 @@ import pytest
 
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import main_state, seconds_by
-from kvtop.events import KernelState, OnFutex, ThreadState
-from kvtop.profile.frames import Frame, make_frame
-from kvtop.profile.ring import SampleFilter
+from kvtop.model.events import KernelState, OnFutex, ThreadState
+from kvtop.model.profile.frames import Frame, make_frame
+from kvtop.model.profile.ring import SampleFilter
 from tests.diagnosis.scenario import PID, SERVER, Scenario
 
 HANDLER, RELAY, SLEEPER = range(PID, PID + 3)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.run_metrics import combined_rate, cpu_cores
-from kvtop.events import ProcessUsage
-from kvtop.profile.series import Cumulative
+from kvtop.model.events import ProcessUsage
+from kvtop.model.profile.series import Cumulative
 from tests.factories.run import START, make_state
 
 

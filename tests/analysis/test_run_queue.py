@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from kvtop.analysis.run_queue import run_queue_table
-from kvtop.events import KernelState, Precision, ThreadInterval, ThreadObservations
-from kvtop.events.trace import QueueRow
+from kvtop.model.events import KernelState, Precision, ThreadInterval, ThreadObservations
+from kvtop.model.events.trace import QueueRow
 from tests.factories.run import make_state
 
 

@@ -6,10 +6,10 @@ import pytest
 
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.runtime_coverage import gap_seconds
-from kvtop.events import ON_CPU, WALL_CLOCK, Role, StackSample
-from kvtop.profile.frames import Frame, frame_without_language, make_frame, managed_frame
-from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, SampleRing
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import ON_CPU, WALL_CLOCK, Role, StackSample
+from kvtop.model.profile.frames import Frame, frame_without_language, make_frame, managed_frame
+from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter, SampleRing
+from kvtop.model.profile.stacks import StackTable
 from tests.profiles import empty_state
 
 BYTECODE_LOOP = make_frame("_PyEval_EvalFrameDefault", "/usr/bin/python3.13")

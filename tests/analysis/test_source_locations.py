@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.events import ON_CPU, RuntimeSampleBatch, StackSample
+from kvtop.model.events import ON_CPU, RuntimeSampleBatch, StackSample
 from tests.diagnosis.scenario import PID, SCOPE, Scenario
 from tests.diagnosis.stacks import app
 

@@ -10,8 +10,8 @@ import pytest
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.stack_cache import StackCache
-from kvtop.profile.frames import Frame, managed_frame
-from kvtop.state.source_text import SourceText
+from kvtop.model.profile.frames import Frame, managed_frame
+from kvtop.model.state.source_text import SourceText
 from tests.factories.run import make_state
 
 

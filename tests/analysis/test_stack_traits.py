@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
-from kvtop.events import KernelState
-from kvtop.profile.frames import Frame
+from kvtop.model.events import KernelState
+from kvtop.model.profile.frames import Frame
 from tests.analysis.profiles import python
 
 STDLIB = "/usr/lib/python3.11"

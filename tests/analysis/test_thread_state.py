@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import classify_wait
-from kvtop.events import KernelState, OnFutex, ThreadState, WaitObject
-from kvtop.profile.code_origin import CodeOrigin
-from kvtop.profile.languages.language import CONDITION_WAITS, LOCK_WAITS, SOCKET_WAITS
+from kvtop.model.events import KernelState, OnFutex, ThreadState, WaitObject
+from kvtop.model.profile.code_origin import CodeOrigin
+from kvtop.model.profile.languages.language import CONDITION_WAITS, LOCK_WAITS, SOCKET_WAITS
 from tests.analysis.profiles import python
 from tests.factories.activity import process_activity
 

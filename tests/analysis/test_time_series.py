@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvtop.analysis.time_series import cpu_cores, latest, process_cpu_cores, sum_points
-from kvtop.events import CounterReading, ProcessUsage, Role, Target, TargetsChanged
-from kvtop.state.run_state import RunState
+from kvtop.model.events import CounterReading, ProcessUsage, Role, Target, TargetsChanged
+from kvtop.model.state.run_state import RunState
 from tests.factories.run import START, make_state
 
 

@@ -14,7 +14,7 @@ from kvtop.analysis.wall_time.accounts import account_for
 from kvtop.analysis.wall_time.measured_time import Span
 from kvtop.analysis.wall_time.slices import seconds_by
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.events import (
+from kvtop.model.events import (
     OTHER_THREADS,
     WALL_CLOCK,
     KernelState,
@@ -28,8 +28,8 @@ from kvtop.events import (
     ThreadStart,
     ThreadState,
 )
-from kvtop.profile.ring import ALL_SAMPLES, SampleFilter
-from kvtop.profile.scope import WHOLE_RUN
+from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter
+from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.util.thread_subset import MAX_FOLLOWED_THREADS
 from tests.diagnosis.scenario import PID, SECONDS, SLEEPING, Scenario
 from tests.diagnosis.stacks import app

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 
 from kvtop.analysis.trim_stacks import StackTrimmer
-from kvtop.profile.categories import Category, category
-from kvtop.profile.frames import KERNEL_OBJECT, Frame, make_frame, managed_frame
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.categories import Category, category
+from kvtop.model.profile.frames import KERNEL_OBJECT, Frame, make_frame, managed_frame
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack_counts
 
 OBJECTS = {

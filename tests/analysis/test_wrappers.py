@@ -7,7 +7,7 @@ import pytest
 from kvtop.analysis.app_frames import AppFunction, AppStacks
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.wrappers import WrapperMarker
-from kvtop.events import Event, FunctionLocation, WaitSite
+from kvtop.model.events import Event, FunctionLocation, WaitSite
 from tests.factories.run import make_state
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvtop.events import Role, SampleBatch, StackSample, Target, TargetsChanged
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.state.run_state import RunState
-from kvtop.state.source_text import SourceText
+from kvtop.model.events import Role, SampleBatch, StackSample, Target, TargetsChanged
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.state.run_state import RunState
+from kvtop.model.state.source_text import SourceText
 from tests.factories.run import START, make_state
 
 SOURCE = """\

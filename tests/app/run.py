@@ -8,7 +8,7 @@ from textual.pilot import Pilot
 
 from kvtop.app.app import KvtopApp
 from kvtop.app.shown_run import ShownRun
-from kvtop.state.run_state import RunState
+from kvtop.model.state.run_state import RunState
 from tests.factories.run import START, play
 from tests.factories.session import FakeSession, config
 from tests.widgets.render import screen_text

@@ -27,7 +27,8 @@ from kvtop.app.screens.timeline import TimelineScreen
 from kvtop.app.screens.trace import TraceScreen
 from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.diagnosis.model import Kind as FindingKind
-from kvtop.events import (
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import (
     ON_CPU,
     WALL_CLOCK,
     CpuActivity,
@@ -45,10 +46,9 @@ from kvtop.events import (
     ThreadObservations,
     ThreadState,
 )
-from kvtop.events.trace import TraceView
-from kvtop.profile.frames import Frame, FrameKind, make_frame
-from kvtop.profile.ring import SampleFilter
-from kvtop.recording.reader import Recording
+from kvtop.model.events.trace import TraceView
+from kvtop.model.profile.frames import Frame, FrameKind, make_frame
+from kvtop.model.profile.ring import SampleFilter
 from kvtop.widgets.keys import KEYS
 from kvtop.widgets.toolkit.pane import HasKeys
 from tests.analysis.test_slow_requests import FOLLOWER, Cluster

@@ -24,8 +24,8 @@ from kvtop.app.base import BaseApp
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.config.options import THEMES
 from kvtop.linux.procfs import schedstat
-from kvtop.profile.categories import LEGEND
-from kvtop.profile.frames import Frame, FrameKind
+from kvtop.model.profile.categories import LEGEND
+from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.widgets.flamegraph.palette import FrameStyle
 from kvtop.widgets.toolkit.contrast import contrast
 from tests.app.python_program import python_program

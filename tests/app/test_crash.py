@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvtop.events import Marker, MarkerKind, Role, Target, TargetsChanged
+from kvtop.model.events import Marker, MarkerKind, Role, Target, TargetsChanged
 from tests.app.run import Run
 from tests.factories.server import server_state
 

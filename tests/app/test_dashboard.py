@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvtop.app.screens.function import FunctionScreen
-from kvtop.events import (
+from kvtop.model.events import (
     Marker,
     MarkerKind,
     NodeState,
@@ -20,7 +20,7 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.profile.frames import managed_frame
+from kvtop.model.profile.frames import managed_frame
 from kvtop.widgets.dialogs import AskScreen
 from tests.app.run import Run
 from tests.diagnosis.scenario import cpu_bound

@@ -11,12 +11,12 @@ import pytest
 
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.function import FunctionScreen
-from kvtop.events import ON_CPU, ProcessUsage, RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.formats.svg.write import read_svg
-from kvtop.profile.frames import Frame, make_frame, managed_frame
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import ROOT
-from kvtop.state.run_state import RunState
+from kvtop.model.events import ON_CPU, ProcessUsage, RuntimeSampleBatch, SampleBatch, StackSample
+from kvtop.model.profile.frames import Frame, make_frame, managed_frame
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import ROOT
+from kvtop.model.state.run_state import RunState
 from kvtop.widgets.perf_top import PerfTopPane
 from tests.app.run import Run
 from tests.factories.run import START, make_state

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.events import (
+from kvtop.model.events import (
     ON_CPU,
     CollectorStatus,
     CommandExit,
@@ -19,8 +19,8 @@ from kvtop.events import (
     StackSample,
     TargetsChanged,
 )
-from kvtop.profile.frames import managed_frame
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import managed_frame
+from kvtop.model.profile.stacks import StackTable
 from kvtop.widgets.perf_top import PerfTopPane
 from tests.app.run import Run
 from tests.app.test_flamegraph_screen import c_program, dashboard

@@ -9,7 +9,7 @@ from textual.command import CommandList
 from textual.widgets._toast import Toast
 
 from kvtop.app.screens.flamegraph import FlamegraphScreen
-from kvtop.profile.tree import ROOT
+from kvtop.model.profile.tree import ROOT
 from tests.app.run import Run
 from tests.collectors.helpers import until
 

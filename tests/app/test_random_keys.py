@@ -25,7 +25,7 @@ from kvtop.app import visits
 from kvtop.app.app import KvtopApp
 from kvtop.app.replay_app import ReplayApp
 from kvtop.config.settings import Config
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
 from kvtop.session import make_session
 from kvtop.session.replay import ReplaySession
 from tests.app.test_app import classes_with_keys

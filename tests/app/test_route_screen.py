@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.app.screens.function import FunctionScreen
-from kvtop.events import Hop, KernelState, ProcessUsage
-from kvtop.state.run_state import RunState
+from kvtop.model.events import Hop, KernelState, ProcessUsage
+from kvtop.model.state.run_state import RunState
 from kvtop.widgets.key_bar import KeyBar
 from tests.app.run import Run
 from tests.diagnosis.scenario import PID, SECONDS, Scenario, proxy

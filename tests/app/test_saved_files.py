@@ -15,12 +15,12 @@ from kvtop.app.saved_files import (
     save_diff_file,
     save_svg_file,
 )
-from kvtop.events import SampleBatch, StackSample
-from kvtop.profile.diff import Side
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.scope import Scope, TimeRange
-from kvtop.profile.tree import TreeOptions, ViewOptions
-from kvtop.state.run_state import RunState
+from kvtop.model.events import SampleBatch, StackSample
+from kvtop.model.profile.diff import Side
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import Scope, TimeRange
+from kvtop.model.profile.tree import TreeOptions, ViewOptions
+from kvtop.model.state.run_state import RunState
 from kvtop.widgets.flamegraph.comparisons import FlameDifference, NamedSide
 from tests.factories.run import START, change, filled, make_state
 from tests.factories.session import FakeSession, config

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvtop.events import ServedRequests
-from kvtop.state.run_state import RunState
+from kvtop.model.events import ServedRequests
+from kvtop.model.state.run_state import RunState
 from tests.app.run import Run
 from tests.factories.run import filled
 from tests.factories.server import (

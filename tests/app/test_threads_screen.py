@@ -9,7 +9,7 @@ import pytest
 
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.threads import ThreadsScreen
-from kvtop.events import KernelState, OnFutex, Overhead, ThreadObservations, ThreadStart
+from kvtop.model.events import KernelState, OnFutex, Overhead, ThreadObservations, ThreadStart
 from tests.app.run import Run
 from tests.diagnosis.scenario import PID, Scenario
 from tests.diagnosis.stacks import app

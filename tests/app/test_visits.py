@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 
 from kvtop.app.screens.flamegraph import FlamegraphScreen
-from kvtop.profile.frames import Frame, FrameKind
+from kvtop.model.profile.frames import Frame, FrameKind
 from tests.app.run import Run
 from tests.factories.run import filled, make_state
 from tests.factories.session import FakeSession

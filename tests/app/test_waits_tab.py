@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from kvtop.events import KernelState, Overhead
+from kvtop.model.events import KernelState, Overhead
 from tests.app.run import Run
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.stacks import app

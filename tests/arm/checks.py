@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.events import RuntimeSampleBatch, SampleBatch, WaitBatch
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import RuntimeSampleBatch, SampleBatch, WaitBatch
 from kvtop.report.schemas import REPORT
 from tests.arm.emulator import PLAIN_CPU, SIGNING_CPU, run_emulated
 from tests.e2e.reports import Report

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from kvtop.cli.main import main
 from kvtop.compare.inputs import open_pair
 from kvtop.compare.model import Selection
-from kvtop.events import (
+from kvtop.model.events import (
     ON_CPU,
     WALL_CLOCK,
     CommandExit,
@@ -35,8 +35,8 @@ from kvtop.events import (
     ThreadInterval,
     ThreadObservations,
 )
-from kvtop.profile.frames import managed_frame
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import managed_frame
+from kvtop.model.profile.stacks import StackTable
 from kvtop.report.schemas import DIFF
 from tests.diagnosis.served import route
 from tests.factories.observed import OTHER_THREAD as WORKER

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.events import SampleBatch, StackSample
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import SampleBatch, StackSample
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.recordings import STARTED, write
 
 

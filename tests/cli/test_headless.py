@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvtop.cli.headless.loop import print_reports
-from kvtop.events import (
+from kvtop.model.events import (
     REQUEST_TRACER,
     CollectorStatus,
     CommandExit,
@@ -32,11 +32,11 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
+from kvtop.model.state.run_state import RunState
 from kvtop.report.once.data import make_report, run_outcome
 from kvtop.report.once.json_output import format_json
 from kvtop.report.once.text import format_report
 from kvtop.report.schemas import REPORT
-from kvtop.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 from tests.diagnosis.scenario import blocked
 from tests.factories.run import filled, make_state

@@ -17,14 +17,14 @@ from kvtop.cli.main import main
 from kvtop.diagnosis.detection import Detection
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.render import render
-from kvtop.events import REQUEST_TRACER, CollectorStatus, CommandExit, Health
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import REQUEST_TRACER, CollectorStatus, CommandExit, Health
+from kvtop.model.state.run_state import RunState
 from kvtop.report.once.data import make_report
 from kvtop.report.once.json_output import format_json
 from kvtop.report.once.model import RunReport
 from kvtop.report.schemas import DIFF, REPORT, SCHEMAS, Schema
 from kvtop.session.replay import ReplaySession
-from kvtop.state.run_state import RunState
 from tests.corpus.selection import RUNS
 from tests.diagnosis.test_messages import DETECTIONS, NATIVE, SELL, tables
 from tests.factories.run import filled, make_state

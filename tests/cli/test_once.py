@@ -19,7 +19,7 @@ from kvtop.analysis.cpu_profile import native_profile
 from kvtop.cli.headless.loop import print_reports
 from kvtop.cli.main import main
 from kvtop.config.settings import Config
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
 from kvtop.util.formatting import size_text
 from tests.collectors.helpers import KVTOP, SPIN, kvtop
 from tests.factories.run import filled

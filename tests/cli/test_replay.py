@@ -16,9 +16,9 @@ from kvtop.app.screens.timeline import TimelineScreen
 from kvtop.cli.main import main
 from kvtop.config.settings import UsageError
 from kvtop.config.values import time_of_day
-from kvtop.events import LogLine, TargetsChanged
-from kvtop.profile.stacks import StackTable
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import LogLine, TargetsChanged
+from kvtop.model.profile.stacks import StackTable
 from kvtop.report.loader import locate
 from kvtop.session.replay import ReplaySession
 from kvtop.util.formatting import clock

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.events import (
+from kvtop.formats.folded import write_folded
+from kvtop.model.events import (
     CollectorStatus,
     Event,
     Health,
@@ -19,8 +20,7 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.formats.folded import write_folded
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Table
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html

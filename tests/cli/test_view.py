@@ -18,9 +18,9 @@ from kvtop.app.view_app import ViewApp
 from kvtop.formats.model import ReadOptions
 from kvtop.formats.read import open_profile
 from kvtop.formats.svg.write import read_svg
-from kvtop.profile.frames import make_frame
-from kvtop.profile.model import Split
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import make_frame
+from kvtop.model.profile.model import Split
+from kvtop.model.profile.stacks import StackTable
 from kvtop.report.loader import load_profile
 from tests.collectors.helpers import kvtop
 from tests.e2e.terminal import Terminal

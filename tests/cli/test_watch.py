@@ -20,9 +20,9 @@ from kvtop.cli import watch
 from kvtop.cli.main import command_parser, main
 from kvtop.cli.watch import INDEX, Watch
 from kvtop.config.settings import Config
-from kvtop.recording.files import RecordingFiles, recordings_in
-from kvtop.recording.meta import RecordingError
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.files import RecordingFiles, recordings_in
+from kvtop.formats.recording.meta import RecordingError
+from kvtop.formats.recording.reader import Recording
 from kvtop.report.sections.environment import utc_text
 from kvtop.session.incidents import parse_condition
 from tests.collectors.helpers import processes, read_line

@@ -17,8 +17,8 @@ from kvtop.cli.main import main
 from kvtop.cli.streams import lossy_output
 from kvtop.config.settings import Config
 from kvtop.config.values import ListenAddress
-from kvtop.recording.files import recordings_in
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.files import recordings_in
+from kvtop.formats.recording.reader import Recording
 from kvtop.util.http_fetch import fetch
 from tests.cli.test_watch import run_watch, wait_until
 from tests.fleet.clickhouse.fake_server import fake_server

@@ -15,8 +15,8 @@ from typing import Any, Protocol, TypeVar
 import psutil
 import pytest
 
-from kvtop.events import CollectorStatus, Emit, Event, SampleBatch, StackSample
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import CollectorStatus, Emit, Event, SampleBatch, StackSample
+from kvtop.model.profile.stacks import StackTable
 from kvtop.util.async_tasks import cancel
 from tests.environment import HAS_TRACEFS, MAY_SAMPLE_KERNEL
 

@@ -14,7 +14,8 @@ from kvtop.collectors.bpf.tracer import TracerReading
 from kvtop.collectors.privacy import PRIVATE, PRIVATE_SERVER, Privacy
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import (
+from kvtop.linux.owners import Owner, owner_of
+from kvtop.model.events import (
     Hop,
     KernelState,
     OnFile,
@@ -26,10 +27,9 @@ from kvtop.events import (
     ThreadInterval,
     WaitObject,
 )
-from kvtop.events.activities import activity_of
-from kvtop.linux.owners import Owner, owner_of
-from kvtop.profile.frames import Frame, make_frame, managed_frame
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events.activities import activity_of
+from kvtop.model.profile.frames import Frame, make_frame, managed_frame
+from kvtop.model.profile.stacks import StackTable
 from tests.collectors.requests.synthetic import DATABASE, SERVER, call, request
 from tests.collectors.scheduler.synthetic import ADDRESS, running, waiting
 

@@ -9,9 +9,9 @@ from kvtop.compare.functions import Basis
 from kvtop.compare.headline import headline
 from kvtop.compare.model import CPU, Block, Pair, Run
 from kvtop.compare.text import assessment
-from kvtop.profile.frames import managed_frame
-from kvtop.profile.model import Profile
-from kvtop.profile.stacks import StackTable, merge_counts
+from kvtop.model.profile.frames import managed_frame
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.stacks import StackTable, merge_counts
 
 BLOCKS = 10
 

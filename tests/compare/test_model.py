@@ -11,9 +11,9 @@ from kvtop.compare.inputs import open_pair
 from kvtop.compare.metrics import metric_changes
 from kvtop.compare.model import MEMORY, RUN_TIME, Block, Pair, Run, Selection
 from kvtop.compare.text import assessment
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.model import Profile
-from kvtop.profile.stacks import StackTable, merge_counts
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.stacks import StackTable, merge_counts
 
 
 def run_with_rss(*sizes: float) -> Run:

@@ -15,7 +15,8 @@ from corpus.case import read_cases
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import seconds_by, total_seconds
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.events import (
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import (
     Event,
     FunctionSource,
     KernelState,
@@ -28,10 +29,9 @@ from kvtop.events import (
     ThreadObservations,
     ThreadState,
 )
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.scope import WHOLE_RUN
-from kvtop.recording.reader import Recording
-from kvtop.state.run_state import RunState
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import WHOLE_RUN
+from kvtop.model.state.run_state import RunState
 
 CASES = read_cases()
 IDLE_TIDS = range(4_000_000, 4_000_040)

@@ -19,9 +19,9 @@ from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.compare.functions import Basis, Normalizer, function_changes
 from kvtop.compare.inputs import open_pair
 from kvtop.compare.model import Selection
-from kvtop.profile.scope import Scope
-from kvtop.recording.player import Player
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.player import Player
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.profile.scope import Scope
 from kvtop.report.blocks import Table
 from kvtop.report.sections.functions import hot_functions
 from kvtop.report.source import open_input

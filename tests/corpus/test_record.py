@@ -12,7 +12,7 @@ import pytest
 from corpus.case import read_cases
 from corpus.record import HOST_NAME, record
 from corpus.workspace import SYSTEM_PATH, Workspace
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
 
 TOOLS = "perf", "g++", "ip", "unshare"
 

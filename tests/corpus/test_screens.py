@@ -10,9 +10,9 @@ import pytest
 
 from kvtop.app.replay_app import ReplayApp
 from kvtop.config.settings import Config
-from kvtop.events import MachineActivity, Service, ServiceActivity
-from kvtop.profile.scope import WHOLE_RUN
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import MachineActivity, Service, ServiceActivity
+from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.report.blocks import EmbeddedSvg
 from kvtop.report.once.data import make_report
 from kvtop.report.once.text import format_report

@@ -8,7 +8,7 @@ from typing import Self
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.messages.command import part_name
 from kvtop.diagnosis.model import Diagnosis
-from kvtop.events import (
+from kvtop.model.events import (
     CommandExit,
     KernelState,
     Precision,
@@ -26,11 +26,11 @@ from kvtop.events import (
     WaitBatch,
     WaitObject,
 )
-from kvtop.profile.frames import Frame
-from kvtop.profile.ring import SampleRing
-from kvtop.profile.scope import WHOLE_RUN
-from kvtop.profile.stacks import StackTable
-from kvtop.state.run_state import RunInfo, RunState
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.ring import SampleRing
+from kvtop.model.profile.scope import WHOLE_RUN
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.run_state import RunInfo, RunState
 
 ROOT = 10
 _PERIOD_SECONDS = 0.01

@@ -18,7 +18,7 @@ from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis, Finding
 from kvtop.diagnosis.rules.base import Rule
 from kvtop.diagnosis.snapshot import StackQueries
-from kvtop.events import (
+from kvtop.model.events import (
     BLOCKED,
     TASKS,
     WALL_CLOCK,
@@ -39,11 +39,11 @@ from kvtop.events import (
     WaitBatch,
     WaitObject,
 )
-from kvtop.profile.frames import Frame, make_frame
-from kvtop.profile.ring import SampleRing
-from kvtop.profile.scope import Scope
-from kvtop.profile.stacks import StackTable
-from kvtop.state.run_state import RunInfo, RunState
+from kvtop.model.profile.frames import Frame, make_frame
+from kvtop.model.profile.ring import SampleRing
+from kvtop.model.profile.scope import Scope
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.run_state import RunInfo, RunState
 from tests.diagnosis.stacks import app, asyncio_call
 from tests.factories.activity import PolledThread, polled, process_activity
 

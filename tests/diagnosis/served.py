@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from kvtop.events import (
+from kvtop.model.events import (
     RouteStats,
     ServedRequests,
 )

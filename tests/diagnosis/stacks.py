@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtop.profile.frames import Frame, FrameKind
+from kvtop.model.profile.frames import Frame, FrameKind
 
 STDLIB = "/usr/lib/python3.13"
 

@@ -26,13 +26,13 @@ from kvtop.diagnosis.rules.locks import (
 from kvtop.diagnosis.rules.postgres import (
     ExpensiveQuery,
 )
-from kvtop.events import (
+from kvtop.model.events import (
     FunctionLocation,
     InlinedPath,
     KernelState,
     ThreadState,
 )
-from kvtop.profile.frames import Frame
+from kvtop.model.profile.frames import Frame
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     IN_EPOLL,

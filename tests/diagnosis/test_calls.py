@@ -7,7 +7,7 @@ import pytest
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row, Times
 from kvtop.diagnosis.calls import counted_calls
-from kvtop.events import Hop
+from kvtop.model.events import Hop
 
 
 @pytest.mark.parametrize(("call_seconds", "expected"), [(1.29, True), (1.31, False)])

@@ -13,8 +13,8 @@ from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
 from kvtop.diagnosis.model import Diagnosis, Severity
 from kvtop.diagnosis.rules.cluster import NewLeader
-from kvtop.events import MachineActivity, MarkerKind, NodeState, SampleBatch, StackSample
-from kvtop.profile.scope import WHOLE_RUN, Scope
+from kvtop.model.events import MachineActivity, MarkerKind, NodeState, SampleBatch, StackSample
+from kvtop.model.profile.scope import WHOLE_RUN, Scope
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.stacks import app
 from tests.factories.cluster import POLL_SECONDS, RATE, FakeCluster

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from kvtop.diagnosis.messages.command import part_name
 from kvtop.diagnosis.model import Kind
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     Marker,
     MarkerKind,
@@ -18,7 +18,7 @@ from kvtop.events import (
     ThreadObservations,
     ThreadRename,
 )
-from kvtop.profile.frames import Frame, make_frame
+from kvtop.model.profile.frames import Frame, make_frame
 from kvtop.report.sections.command import run_time_blocks
 from kvtop.report.text import write_text
 from tests.diagnosis.command_run import ROOT, CommandRun

@@ -8,7 +8,8 @@ from kvtop.diagnosis.context import Blocker, LibraryCalls, Relation, Wait, Waite
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.disk import FsyncWait
 from kvtop.diagnosis.rules.runtimes import JitSymbolsMissing
-from kvtop.events import (
+from kvtop.formats.svg.write import write_svg
+from kvtop.model.events import (
     KernelState,
     Role,
     SourceExcerpt,
@@ -16,9 +17,8 @@ from kvtop.events import (
     TargetsChanged,
     ThreadState,
 )
-from kvtop.formats.svg.write import write_svg
-from kvtop.profile.frames import Frame, FrameKind, make_frame
-from kvtop.profile.model import ProfileMeta
+from kvtop.model.profile.frames import Frame, FrameKind, make_frame
+from kvtop.model.profile.model import ProfileMeta
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     PEER,

@@ -17,7 +17,7 @@ from kvtop.diagnosis.rules.cpu import (
 from kvtop.diagnosis.rules.resources import ProcessStopped
 from kvtop.diagnosis.rules.summary import Idle
 from kvtop.diagnosis.units import percent
-from kvtop.events import (
+from kvtop.model.events import (
     PYTHON_SAMPLER,
     CollectorStatus,
     CommandExit,
@@ -30,8 +30,8 @@ from kvtop.events import (
     TargetsChanged,
     ThreadState,
 )
-from kvtop.profile.frames import Frame
-from kvtop.profile.scope import Scope, TimeRange
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.scope import Scope, TimeRange
 from tests.diagnosis.scenario import (
     PID,
     READING,

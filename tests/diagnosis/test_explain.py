@@ -18,7 +18,7 @@ from kvtop.diagnosis.rules.base import (
     FallbackRule,
     Rule,
 )
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     ThreadState,
 )

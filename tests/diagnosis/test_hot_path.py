@@ -9,8 +9,8 @@ from kvtop.diagnosis.context import LibraryCalls
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.rules.cpu import CpuHotspot, FlatProfile, SlowImport
 from kvtop.diagnosis.rules.host import HostCpuSaturated
-from kvtop.events import CommandExit, SourceExcerpt, TargetsChanged
-from kvtop.profile.frames import managed_frame
+from kvtop.model.events import CommandExit, SourceExcerpt, TargetsChanged
+from kvtop.model.profile.frames import managed_frame
 from tests.diagnosis.command_run import CommandRun
 from tests.diagnosis.scenario import RUNNING, SCOPE, Scenario, cpu_bound
 from tests.diagnosis.stacks import app, package

@@ -17,11 +17,11 @@ from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
 )
 from kvtop.diagnosis.rules.summary import Busy, Sleeping
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     ThreadState,
 )
-from kvtop.profile.frames import Frame, managed_frame
+from kvtop.model.profile.frames import Frame, managed_frame
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     IN_EPOLL,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.events import KernelState, ThreadState
-from kvtop.profile.frames import Frame, managed_frame
+from kvtop.model.events import KernelState, ThreadState
+from kvtop.model.profile.frames import Frame, managed_frame
 from tests.diagnosis.scenario import SERVER, Scenario
 
 

@@ -12,9 +12,9 @@ from corpus.case import read_cases
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.rules import MACHINE_RULES, SERVICE_RULES
-from kvtop.events import MachineActivity, Service, ServiceActivity
-from kvtop.profile.scope import WHOLE_RUN
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import MachineActivity, Service, ServiceActivity
+from kvtop.model.profile.scope import WHOLE_RUN
 
 Fields = dict[str, Any]
 QUIET = MachineActivity(0.0, 1.0, 0.1, 4, memory_total=1000, memory_used=300, disk="vda")

@@ -36,6 +36,7 @@ from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, RouteTable, Row, Times
 from kvtop.analysis.runtime_threads import own_thread_frames
 from kvtop.analysis.spinning import CpuUse
+from kvtop.collectors.symbols.runtimes import JIT_RUNTIMES
 from kvtop.diagnosis import units
 from kvtop.diagnosis.calls import CallCount
 from kvtop.diagnosis.context import Blocker, Context, LibraryCalls, Relation, Wait, Waiter
@@ -141,17 +142,16 @@ from kvtop.diagnosis.rules.summary import (
 )
 from kvtop.diagnosis.rules.syscalls import SmallIo, SmallRequests, SyscallOverhead
 from kvtop.diagnosis.statement import Tables
-from kvtop.events import (
+from kvtop.model.events import (
     Hop,
     MemoryLimit,
     ThreadState,
 )
-from kvtop.profile.frames import Frame, FrameKind, make_frame
-from kvtop.profile.interpreters import interpreters_in
-from kvtop.profile.model import Profile
-from kvtop.profile.stacks import StackTable
-from kvtop.state.leadership import Election
-from kvtop.symbols.runtimes import JIT_RUNTIMES
+from kvtop.model.profile.frames import Frame, FrameKind, make_frame
+from kvtop.model.profile.interpreters import interpreters_in
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.leadership import Election
 from kvtop.util.formatting import rounded_number, size_text
 from tests.diagnosis.scenario import (
     PEER,

@@ -6,7 +6,7 @@ import pytest
 
 from kvtop.diagnosis.context import Relation, Wait
 from kvtop.diagnosis.rules.locks import SqliteBusy, ThreadWait
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     OnFutex,
     OnSocket,

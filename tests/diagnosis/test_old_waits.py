@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtop.profile.scope import Scope
+from kvtop.model.profile.scope import Scope
 from tests.diagnosis.scenario import IN_EPOLL, SLEEPING, Scenario
 
 SLEEP_STACK = (

@@ -10,7 +10,7 @@ from pathlib import Path
 DIAGNOSE_AND_LIST_ACCESSES = """
 import sys
 
-from kvtop.events import KernelState
+from kvtop.model.events import KernelState
 from tests.diagnosis.scenario import blocked, with_share
 
 scenarios = [blocked(channel) for channel in (KernelState.SYNC, KernelState.PEER)]

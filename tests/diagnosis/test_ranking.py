@@ -25,8 +25,8 @@ from kvtop.diagnosis.rules.locks import (
     LockContention,
     PoolExhausted,
 )
-from kvtop.events import ThreadState
-from kvtop.profile.scope import Scope
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.scope import Scope
 from tests.diagnosis.scenario import (
     IN_EPOLL,
     RUNNING,

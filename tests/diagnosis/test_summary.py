@@ -9,7 +9,7 @@ import pytest
 from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.rules.gc import GarbageCollection
 from kvtop.diagnosis.rules.summary import BriefChildren, Busy, Idle, Sleeping
-from kvtop.events import (
+from kvtop.model.events import (
     TARGETS,
     CollectorStatus,
     Health,
@@ -17,7 +17,7 @@ from kvtop.events import (
     SourceExcerpt,
     ThreadState,
 )
-from kvtop.profile.frames import Frame
+from kvtop.model.profile.frames import Frame
 from tests.diagnosis.scenario import (
     IN_EPOLL,
     PID,

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from kvtop.events import SampleBatch
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import SampleBatch
+from kvtop.model.profile.frames import Frame, FrameKind
 from tests.collectors.helpers import of_kind
 from tests.e2e.reports import Report, reports_until
 from tests.environment import MAY_SAMPLE_KERNEL, needs_perf_jit

@@ -13,7 +13,7 @@ import pytest
 from kvtop.app.visits import service_session
 from kvtop.collectors.targets.services import ServiceFinder
 from kvtop.linux.procfs import descendants
-from kvtop.profile.scope import Scope
+from kvtop.model.profile.scope import Scope
 from kvtop.session import make_session
 from kvtop.session.base import Session
 from kvtop.util.process import module_command

@@ -16,8 +16,8 @@ import pytest
 
 from corpus.case import GROUPS
 from kvtop.collectors.perf.short_run import FAST_FREQUENCY
+from kvtop.formats.recording.reader import Recording
 from kvtop.linux.procfs import process_exists
-from kvtop.recording.reader import Recording
 from tests.collectors.helpers import KVTOP, kvtop, needs_perf
 from tests.e2e.terminal import Terminal
 

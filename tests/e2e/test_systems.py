@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.events import RuntimeSampleBatch, SampleBatch, StackSample
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import RuntimeSampleBatch, SampleBatch, StackSample
+from kvtop.model.profile.frames import Frame, FrameKind
 from tests.collectors.helpers import compiled, kvtop, of_kind
 from tests.environment import HAS_PERF_JIT, needs_perf_jit
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.events import Precision, ThreadObservations
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import Precision, ThreadObservations
 from tests.collectors.helpers import kvtop
 from tests.environment import needs_bpf
 

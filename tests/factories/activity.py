@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import fields, replace
 
-from kvtop.events import (
+from kvtop.model.events import (
     Event,
     KernelState,
     OnSocket,

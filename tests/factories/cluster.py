@@ -7,8 +7,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvtop.analysis.cluster_health import ClusterHealth, assess_cluster
-from kvtop.events import Marker, MarkerKind, NodeState, NodeStatus, Role, StressStats
-from kvtop.state.run_state import RunState
+from kvtop.model.events import Marker, MarkerKind, NodeState, NodeStatus, Role, StressStats
+from kvtop.model.state.run_state import RunState
 from tests.factories.run import START, make_state
 
 POLL_SECONDS = 0.5

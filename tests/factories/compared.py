@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kvtop.events import (
+from kvtop.model.events import (
     CounterReading,
     Event,
     PipelineStats,
@@ -19,7 +19,7 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.recordings import META, STARTED, write
 from tests.factories.server import META_OF_SERVER, route
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any
 
-from kvtop.events import (
+from kvtop.model.events import (
     Hop,
     KernelState,
     NamedThread,

@@ -11,7 +11,10 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 from hypothesis import strategies as st
 from msgspec import Struct
 
-from kvtop.events import (
+from kvtop.formats.recording.codec import MAX_LINE_NUMBER
+from kvtop.formats.recording.meta import RecordingMeta
+from kvtop.formats.recording.writer import RecordingWriter
+from kvtop.model.events import (
     Event,
     KernelState,
     NamedThread,
@@ -31,11 +34,8 @@ from kvtop.events import (
     WaitBatch,
     WaitObject,
 )
-from kvtop.profile.stacks import StackTable
-from kvtop.recording.codec import MAX_LINE_NUMBER
-from kvtop.recording.meta import RecordingMeta
-from kvtop.recording.writer import RecordingWriter
-from kvtop.state.run_state import RunInfo
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.run_state import RunInfo
 
 STARTED = 1000.0
 RUN = RunInfo(

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from kvtop.events import (
+from kvtop.formats.recording.meta import RecordingMeta
+from kvtop.model.events import (
     BLOCKED,
     CollectorStatus,
     CounterReading,
@@ -34,7 +35,7 @@ from kvtop.events import (
     ThreadObservations,
     WaitBatch,
 )
-from kvtop.events.trace import (
+from kvtop.model.events.trace import (
     BlockRow,
     Latency,
     LockRow,
@@ -45,9 +46,8 @@ from kvtop.events.trace import (
     TraceReading,
     TraceView,
 )
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.stacks import StackTable
-from kvtop.recording.meta import RecordingMeta
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.recordings import META, STARTED, write
 
 SECONDS = 40

@@ -8,7 +8,7 @@ import random
 from collections.abc import Iterator
 from functools import cache
 
-from kvtop.events import (
+from kvtop.model.events import (
     ClientRequest,
     CollectorStatus,
     CounterReading,
@@ -36,9 +36,9 @@ from kvtop.events import (
     TargetsChanged,
     ThreadState,
 )
-from kvtop.profile.ring import SampleRing
-from kvtop.profile.stacks import StackTable
-from kvtop.state.run_state import RunInfo, RunState
+from kvtop.model.profile.ring import SampleRing
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.run_state import RunInfo, RunState
 from tests.factories.activity import PolledThread, polled, process_activity
 
 START = 1000.0

@@ -6,14 +6,14 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from kvtop.events import (
+from kvtop.model.events import (
     Event,
     Hop,
     KernelState,
     RouteStats,
     ServedRequests,
 )
-from kvtop.state.run_state import RunState
+from kvtop.model.state.run_state import RunState
 from kvtop.util.histogram import Histogram
 from tests.factories.observed import Calling, Doing, observed
 from tests.factories.recordings import META, RUN

@@ -12,16 +12,16 @@ from msgspec.structs import replace
 from kvtop.cli.main import build_parser
 from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.config.settings import Config, load
-from kvtop.events.trace import TraceView
 from kvtop.linux.output_files import OutputDirectory
-from kvtop.profile.frames import Frame
-from kvtop.profile.listing import Listing
-from kvtop.profile.ring import SampleFilter
+from kvtop.model.events.trace import TraceView
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.listing import Listing
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Session
 from kvtop.session.cluster import next_load
 from kvtop.session.collectors import LiveCollectors
 from kvtop.session.recorder import Recorder
-from kvtop.state.run_state import RunState
 from kvtop.workload.supervisor.protocol import Fault
 from tests.collectors.helpers import running
 from tests.factories.run import filled

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from kvtop.events import (
+from kvtop.model.events import (
     ON_CPU,
     WALL_CLOCK,
     Event,
@@ -24,9 +24,9 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.stacks import StackTable
-from kvtop.state.run_state import RunState
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.run_state import RunState
 from tests.factories.observed import PID, Calling, Doing, Part, observed
 from tests.factories.recordings import STARTED, write
 from tests.factories.run import START, filled

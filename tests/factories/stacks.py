@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import CallTree
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import CallTree
 
 ANY_TEXT = st.text(st.characters(exclude_categories=()))
 Stacks = dict[tuple[str, ...], int]

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from kvtop.app.app import KvtopApp
-from kvtop.events import Health
+from kvtop.model.events import Health
 from tests.collectors.helpers import SPIN, needs_perf, processes, until
 from tests.faults.helpers import attached, samples_of
 from tests.widgets.render import screen_text

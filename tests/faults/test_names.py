@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from kvtop.app.app import KvtopApp
-from kvtop.events import Health
+from kvtop.model.events import Health
 from tests.collectors.helpers import needs_perf, processes, read_line, send_line, until
 from tests.faults.helpers import attached, samples_of
 from tests.widgets.render import screen_text

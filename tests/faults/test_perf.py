@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from kvtop.collectors.perf.errors import probe
-from kvtop.events import Health, MarkerKind, SampleBatch
+from kvtop.model.events import Health, MarkerKind, SampleBatch
 from tests.collectors.helpers import SPIN, compiled, needs_perf, of_kind, processes, running, until
 from tests.collectors.perf.test_record import Live
 from tests.faults.helpers import attached, put_before_perf, samples_of

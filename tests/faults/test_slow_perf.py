@@ -11,9 +11,9 @@ import pytest
 
 from kvtop.analysis.cpu_profile import native_profile
 from kvtop.collectors.perf import errors
-from kvtop.events import Health
-from kvtop.events.trace import TraceView
 from kvtop.linux import tracefs
+from kvtop.model.events import Health
+from kvtop.model.events.trace import TraceView
 from kvtop.session import make_session
 from tests.collectors.helpers import needs_perf, until
 from tests.factories.session import config

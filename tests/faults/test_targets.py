@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from kvtop.app.app import KvtopApp
-from kvtop.events import Health
+from kvtop.model.events import Health
 from tests.collectors.helpers import (
     SPIN,
     compiled,

@@ -14,16 +14,16 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from kvtop.events import SampleBatch, StackSample
 from kvtop.formats.chrome_trace import write_chrome_trace
 from kvtop.formats.model import ProfileError, ReadOptions
 from kvtop.formats.read import open_profile
+from kvtop.formats.recording.meta import RecordingError
+from kvtop.formats.recording.reader import Recording
 from kvtop.formats.write import OutputFormat, render
 from kvtop.linux.memfd import memfd_create
-from kvtop.profile.model import Profile, Split
-from kvtop.profile.stacks import StackTable
-from kvtop.recording.meta import RecordingError
-from kvtop.recording.reader import Recording
+from kvtop.model.events import SampleBatch, StackSample
+from kvtop.model.profile.model import Profile, Split
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.perf_data import perf_data
 from tests.factories.recordings import STARTED, write
 from tests.factories.stacks import stack

@@ -7,7 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from kvtop.cli.main import main
-from kvtop.events import (
+from kvtop.formats.chrome_trace import write_chrome_trace
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import (
     ClientRequest,
     CounterReading,
     Event,
@@ -28,9 +30,7 @@ from kvtop.events import (
     ThreadState,
     WaitBatch,
 )
-from kvtop.formats.chrome_trace import write_chrome_trace
-from kvtop.profile.stacks import StackTable
-from kvtop.recording.reader import Recording
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.recordings import STARTED, write
 from tests.factories.stacks import stack
 

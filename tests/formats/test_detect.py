@@ -10,8 +10,8 @@ from kvtop.formats.folded import write_folded
 from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
 from kvtop.formats.svg.write import write_svg
-from kvtop.profile.model import ProfileMeta
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.model import ProfileMeta
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack_counts
 from tests.profiles import profile_from
 

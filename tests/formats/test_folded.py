@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from kvtop.formats.detect import Format, detect
 from kvtop.formats.folded import read_folded, split_difference, unit_of, write_folded
-from kvtop.profile.frames import Frame, FrameKind, strip_clone_suffix
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import Frame, FrameKind, strip_clone_suffix
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.stacks import ANY_TEXT, stack, symbols_of
 
 

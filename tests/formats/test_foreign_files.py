@@ -12,7 +12,7 @@ from kvtop.formats.detect import HEAD_SIZE, Format, UnknownFormatError, detect
 from kvtop.formats.folded import write_folded_groups
 from kvtop.formats.model import ProfileError, ReadOptions
 from kvtop.formats.read import open_profile
-from kvtop.profile.model import Profile, Split
+from kvtop.model.profile.model import Profile, Split
 from tests.formats.test_any_bytes import assert_read_or_rejected, damaged, try_open
 from tests.formats.test_foreign_profiles import pprof, sampled, speedscope
 from tests.formats.test_pprof import PROFILE

@@ -10,8 +10,8 @@ import pytest
 
 from kvtop.formats.read import open_profile
 from kvtop.formats.write import OutputFormat, render
-from kvtop.profile.model import Profile, Split
-from kvtop.profile.units import NANOSECONDS_PER_UNIT
+from kvtop.model.profile.model import Profile, Split
+from kvtop.model.profile.units import NANOSECONDS_PER_UNIT
 from tests.formats.test_pprof import PROFILE
 from tests.formats.test_svg_diff import boxes
 from tests.profiles import profile_from

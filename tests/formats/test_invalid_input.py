@@ -13,8 +13,8 @@ from kvtop.formats.detect import UnknownFormatError, detect
 from kvtop.formats.pprof import InvalidPprofError, read_pprof, write_pprof
 from kvtop.formats.speedscope import read_speedscope
 from kvtop.formats.svg.write import InvalidSvgError, read_svg
-from kvtop.profile.model import ProfileMeta
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.model import ProfileMeta
+from kvtop.model.profile.stacks import StackTable
 from tests.profiles import profile_from
 
 SPEEDSCOPE = '{"shared":{"frames":%s},"profiles":[%s]}'

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.formats.detect import Format, detect
 from kvtop.formats.perf.text import PerfText
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.stacks import symbols_of
 
 HEADER = b"""\

@@ -14,9 +14,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.formats.pprof import write_pprof
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.model import ProfileMeta
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.model import ProfileMeta
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack_counts
 from tests.profiles import profile_from
 

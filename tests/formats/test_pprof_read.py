@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 
 from kvtop.formats.pprof import InvalidPprofError, read_pprof, write_pprof
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.model import Profile, ProfileMeta
-from kvtop.profile.ring import Origin
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.model import Profile, ProfileMeta
+from kvtop.model.profile.ring import Origin
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack, stack_counts, symbols_of
 from tests.formats.test_pprof import PROFILE
 from tests.profiles import profile_from

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.events import StackSample
 from kvtop.formats.model import ProfileError, ReadOptions
 from kvtop.formats.read import open_profile
 from kvtop.formats.write import OutputFormat, render
-from kvtop.profile.model import Profile, Split
+from kvtop.model.events import StackSample
+from kvtop.model.profile.model import Profile, Split
 from tests.factories.perf_data import perf_data, record
 from tests.factories.stacks import symbols_of
 from tests.formats.test_foreign_profiles import perf, pprof

@@ -8,8 +8,8 @@ import pytest
 
 from kvtop.formats.read import open_profile
 from kvtop.formats.write import OutputFormat, render
-from kvtop.profile.model import Profile, ProfileMeta, Split
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.model import Profile, ProfileMeta, Split
+from kvtop.model.profile.stacks import StackTable
 from tests.profiles import profile_from
 
 STACKS = {("_start", "main", "work"): 3, ("_start", "main", "rest"): 1}

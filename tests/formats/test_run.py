@@ -10,7 +10,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvtop.events import (
+from kvtop.formats.detect import Format, UnknownFormatError, detect
+from kvtop.formats.model import ProfileError, ReadOptions
+from kvtop.formats.read import open_profile
+from kvtop.model.events import (
     ON_CPU,
     Event,
     NodeState,
@@ -23,11 +26,8 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.formats.detect import Format, UnknownFormatError, detect
-from kvtop.formats.model import ProfileError, ReadOptions
-from kvtop.formats.read import open_profile
-from kvtop.profile.model import Split
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.model import Split
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.recordings import META, RUN, STARTED, write
 from tests.formats.test_read import symbols
 

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 
 from kvtop.formats.speedscope import SCHEMA, read_speedscope, write_speedscope
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack_counts, symbols_of
 
 

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from kvtop.formats.speedscope import write_speedscope
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import Groups
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import Groups
 from tests.browser import browser as browser
 from tests.browser import needs_chromium
 from tests.factories.stacks import stack

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 
 from kvtop.formats.svg.write import InvalidSvgError, read_svg, write_svg
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.model import ProfileMeta
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.model import ProfileMeta
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, stack, stack_counts
 
 META = ProfileMeta(

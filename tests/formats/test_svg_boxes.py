@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.formats.svg.boxes import SvgBox, layout_boxes, layout_visible_boxes
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import CallTree, TreeOptions, call_tree
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import CallTree, TreeOptions, call_tree
 from tests.factories.stacks import STACKS, Stacks, stack_counts
 
 

@@ -12,10 +12,10 @@ import pytest
 from kvtop.formats.svg import write as svg
 from kvtop.formats.svg.static import WIDTH
 from kvtop.formats.svg.write import SvgView, write_svg
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.labels import shorten
-from kvtop.profile.model import ProfileMeta
-from kvtop.profile.stacks import StackTable, pack
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.labels import shorten
+from kvtop.model.profile.model import ProfileMeta
+from kvtop.model.profile.stacks import StackTable, pack
 from tests.browser import browser as browser
 from tests.browser import needs_chromium
 from tests.factories.stacks import stack

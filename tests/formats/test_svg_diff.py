@@ -10,10 +10,10 @@ from hypothesis import given, settings
 
 from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
 from kvtop.formats.svg.write import InvalidSvgError, read_svg
-from kvtop.profile.diff import Side, color_level
-from kvtop.profile.model import ProfileMeta
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import TreeOptions
+from kvtop.model.profile.diff import Side, color_level
+from kvtop.model.profile.model import ProfileMeta
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import TreeOptions
 from kvtop.widgets.flamegraph.state import DiffState
 from tests.factories.stacks import STACKS, Stacks, stack, stack_counts
 from tests.formats.test_svg import META, SVG, frames_of

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from kvtop.formats.svg.diff import DiffMeta, write_svg_delta, write_svg_diff
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 from tests.browser import browser as browser
 from tests.factories.stacks import stack
 from tests.formats.test_svg import META

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from kvtop.formats.svg.write import write_svg
-from kvtop.profile.model import ProfileMeta
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.model import ProfileMeta
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.stacks import stack
 from tests.formats.test_svg_browser import (
     box,

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
 from kvtop.formats.svg.write import read_svg, write_svg
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.model import ProfileMeta
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.model import ProfileMeta
+from kvtop.model.profile.stacks import StackTable
 
 SVG = "{http://www.w3.org/2000/svg}"
 META = ProfileMeta("title")

@@ -10,13 +10,20 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvtop.events import ON_CPU, Batch, RuntimeSampleBatch, SampleBatch, StackSample, WaitBatch
 from kvtop.formats.chrome_trace import write_chrome_trace
 from kvtop.formats.model import ReadOptions
 from kvtop.formats.perf.samples import PerfSamples
 from kvtop.formats.read import open_profile
-from kvtop.profile.stacks import StackTable
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import (
+    ON_CPU,
+    Batch,
+    RuntimeSampleBatch,
+    SampleBatch,
+    StackSample,
+    WaitBatch,
+)
+from kvtop.model.profile.stacks import StackTable
 from tests.factories.recordings import STARTED, write
 
 Case = tuple[list[int], ReadOptions]

@@ -17,11 +17,11 @@ from kvtop.cli.doctor.perf import check_tracepoints
 from kvtop.collectors.perf.errors import count_once
 from kvtop.collectors.trace.syscalls import Syscalls
 from kvtop.collectors.trace.tracepoints import read_formats
-from kvtop.events import Event
-from kvtop.events.trace import SyscallRow, TraceReading
 from kvtop.linux import tracefs
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.subprocesses import Child
+from kvtop.model.events import Event
+from kvtop.model.events.trace import SyscallRow, TraceReading
 from tests.collectors.helpers import collect, needs_perf, of_kind, processes
 from tests.environment import HAS_TRACEFS, Capability, needs_capability
 from tests.machine import NOBODY, on_machine

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
 from kvtop.report.once.data import make_report
 from kvtop.report.once.json_output import format_json
 from kvtop.report.once.text import format_report

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.events import (
+from kvtop.model.events import (
     TASK_CLOCK,
     CounterReading,
     Event,
@@ -24,8 +24,8 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.profile.scope import Scope, TimeRange
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.scope import Scope, TimeRange
+from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Block, Chart, EmbeddedSvg, Report, Table, Text
 from kvtop.report.compose import compose
 from kvtop.report.source import open_input

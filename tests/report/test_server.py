@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Block, Code, Report, Table, Text
 from kvtop.report.compose import compose
 from kvtop.report.source import open_input

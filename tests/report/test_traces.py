@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     Precision,
     Role,
@@ -17,8 +17,8 @@ from kvtop.events import (
     ThreadInterval,
     ThreadObservations,
 )
-from kvtop.events.trace import MemoryRow, TraceCoverage, TraceReading, TraceView
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events.trace import MemoryRow, TraceCoverage, TraceReading, TraceView
+from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Report, Table, Text
 from kvtop.report.compose import compose
 from kvtop.report.source import open_input

@@ -6,9 +6,9 @@ import gzip
 import json
 from collections.abc import Callable, Iterable
 
-from kvtop.events import Event, FunctionSource, Marker, MarkerKind
-from kvtop.recording.codec import dump_line
-from kvtop.recording.writer import schema
+from kvtop.formats.recording.codec import dump_line
+from kvtop.formats.recording.writer import schema
+from kvtop.model.events import Event, FunctionSource, Marker, MarkerKind
 from tests.factories.recordings import META, STARTED
 
 MB = 1 << 20

@@ -15,6 +15,8 @@ from kvtop.collectors.perf.jit.injector import JIT_OBJECT_DIRECTORY, JitDumps, J
 from kvtop.collectors.perf.pipe import MmapRecord, as_record
 from kvtop.collectors.perf.synthetic_records import make_mmap2
 from kvtop.collectors.source_code import SourceError, read_source
+from kvtop.collectors.symbols.elf import symbol_table
+from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.linux import gateway
 from kvtop.linux.credentials import (
     CAP_DAC_READ_SEARCH,
@@ -22,8 +24,6 @@ from kvtop.linux.credentials import (
     Credentials,
     without_gains_from_exec,
 )
-from kvtop.symbols.elf import symbol_table
-from kvtop.symbols.objects import ObjectSymbols
 from tests.collectors.helpers import needs_perf
 from tests.collectors.perf.test_jit import ATTR
 from tests.security.attacker import Sandbox

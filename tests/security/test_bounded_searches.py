@@ -21,8 +21,8 @@ from kvtop.collectors.targets import services
 from kvtop.collectors.targets.attach import AttachError, target_of
 from kvtop.collectors.targets.lookup import find_services
 from kvtop.collectors.targets.rules import ProcessSelection, find
-from kvtop.events import CollectorStatus, Event
 from kvtop.linux import command_lines, owners, procfs, sock_diag
+from kvtop.model.events import CollectorStatus, Event
 from tests.collectors.helpers import kvtop, needs_perf, of_kind, processes, running, until
 from tests.security.attacker import Sandbox
 from tests.security.targets import compile_c, wait_until_ready

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.events import FunctionSource
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import FunctionSource
 from tests.e2e.terminal import Terminal
 from tests.security.hostile_files import CAUGHT_BY_BUDGET, CAUGHT_BY_READERS
 from tests.security.measured import MB, Result, run_kvtop

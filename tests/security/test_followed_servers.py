@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvtop.collectors.privacy import PRIVATE
-from kvtop.recording.exchanges import EXCHANGES
+from kvtop.formats.recording.exchanges import EXCHANGES
 from tests.collectors.helpers import KVTOP, needs_perf, processes, read_line, until
 from tests.environment import needs_bpf
 from tests.security.attacker import Sandbox

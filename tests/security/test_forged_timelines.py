@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.thread_groups import ThreadOverview
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.events import (
+from kvtop.model.events import (
     Event,
     KernelState,
     OnChild,
@@ -24,11 +24,11 @@ from kvtop.events import (
     ThreadRename,
     ThreadStart,
 )
-from kvtop.profile.ring import ALL_SAMPLES
-from kvtop.profile.scope import WHOLE_RUN, TimeRange
+from kvtop.model.profile.ring import ALL_SAMPLES
+from kvtop.model.profile.scope import WHOLE_RUN, TimeRange
+from kvtop.model.state.run_state import RunState
 from kvtop.report.sections.command import run_time_blocks
 from kvtop.report.text import write_text
-from kvtop.state.run_state import RunState
 from tests.diagnosis.command_run import ROOT, CommandRun
 from tests.diagnosis.stacks import app
 from tests.factories.activity import process_activity

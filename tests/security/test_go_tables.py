@@ -12,7 +12,7 @@ import pytest
 from kvtop.collectors.runtimes import goroutines
 from kvtop.collectors.runtimes.async_tasks import read_task_stacks
 from kvtop.collectors.runtimes.goroutines import GoroutineReader
-from kvtop.symbols import gopclntab
+from kvtop.collectors.symbols import gopclntab
 from tests.collectors.helpers import processes, until
 
 SLEEPS = 'package main\nimport "time"\nfunc main() { time.Sleep(time.Hour) }\n'

@@ -26,15 +26,15 @@ from kvtop.collectors.perf.annotate.source_lines import (
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.events import ON_CPU, WALL_CLOCK, CollectorStatus, Event
+from kvtop.collectors.symbols import debuginfod
+from kvtop.collectors.symbols.elf import symbol_table
+from kvtop.collectors.symbols.objects import CodeAddress, ObjectSymbols
 from kvtop.linux import subprocesses
 from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY
 from kvtop.linux.procfs import proc_link, proc_text
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.stacks import StackTable
-from kvtop.symbols import debuginfod
-from kvtop.symbols.elf import symbol_table
-from kvtop.symbols.objects import CodeAddress, ObjectSymbols
+from kvtop.model.events import ON_CPU, WALL_CLOCK, CollectorStatus, Event
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import needs_perf, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
 from tests.security.attacker import ATTACKER, Sandbox

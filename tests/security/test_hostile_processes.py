@@ -176,7 +176,7 @@ async def test_a_helper_cannot_take_memory_without_bound() -> None:
 RUNS_PYTHON_SAMPLER = """
 import asyncio, sys
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 asyncio.run(RuntimeDriver(StackTable(), [int(sys.argv[1])]).run(lambda event: None))
 """
 

@@ -16,12 +16,12 @@ from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.life_events import MAX_STARTS_PER_SECOND, LifeEvents
 from kvtop.collectors.proc.blocked_stacks import BlockedStacks
 from kvtop.collectors.proc.thread_state import WaitClassifier
-from kvtop.events import Event, ThreadObservations, ThreadRename, WaitObject
+from kvtop.formats.recording.codec import Decoder, dump_line
+from kvtop.formats.recording.writer import schema
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.local_memory import LocalMemory, remote_ranges
 from kvtop.linux.procfs import proc_bytes, read_mappings
-from kvtop.recording.codec import Decoder, dump_line
-from kvtop.recording.writer import schema
+from kvtop.model.events import Event, ThreadObservations, ThreadRename, WaitObject
 from tests.collectors.helpers import of_kind, processes, read_line, until
 from tests.collectors.perf.test_jit import ATTR
 

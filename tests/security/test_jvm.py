@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.events import ON_CPU
+from kvtop.model.events import ON_CPU
 from tests.collectors.helpers import needs_perf, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
 from tests.security.attacker import Sandbox

@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.config.crash_log import report_crash
+from kvtop.formats.recording.files import RecordingFiles
+from kvtop.formats.recording.meta import RecordingError
 from kvtop.linux import output_files
 from kvtop.linux.output_files import (
     UnsafePathError,
@@ -22,8 +24,6 @@ from kvtop.linux.output_files import (
     write_file,
     write_new_file,
 )
-from kvtop.recording.files import RecordingFiles
-from kvtop.recording.meta import RecordingError
 from kvtop.session.debug_log import LogFileHandler
 from kvtop.session.recorder import back_up_existing
 from kvtop.workload.supervisor import children

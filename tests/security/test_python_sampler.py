@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.events import ON_CPU
+from kvtop.model.events import ON_CPU
 from tests.collectors.helpers import SPIN, processes, read_line, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
 
@@ -69,7 +69,7 @@ async def test_a_process_that_may_not_be_read_is_reported_with_the_fix() -> None
 import asyncio, sys
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.linux.credentials import Credentials, drop_privileges
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 drop_privileges(Credentials({os.geteuid()}, {os.getegid()}, {tuple(os.getgroups())}))
 def emit(status):
     if status.reason: print(status.reason, flush=True)

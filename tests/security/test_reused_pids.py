@@ -12,8 +12,8 @@ from kvtop.collectors.proc import process_table
 from kvtop.collectors.proc.process_table import ProcessTable
 from kvtop.collectors.targets.rules import ProcessSelection
 from kvtop.collectors.targets.watch import TargetWatch
-from kvtop.events import Event, Role, Target, TargetsChanged
 from kvtop.linux.procfs import ancestors, descendants
+from kvtop.model.events import Event, Role, Target, TargetsChanged
 from tests.collectors.helpers import KVTOP, needs_perf, of_kind
 from tests.machine import make_process, on_machine
 from tests.security.attacker import Sandbox

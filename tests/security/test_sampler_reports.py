@@ -15,8 +15,8 @@ from kvtop.collectors.runtimes.driver.family import FollowedFamily, descends_fro
 from kvtop.collectors.runtimes.driver.launch import SamplerProcesses
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
 from kvtop.collectors.runtimes.driver.protocol import LocationRow, SamplerReport
-from kvtop.events import ON_CPU
 from kvtop.linux import gateway
+from kvtop.model.events import ON_CPU
 from tests.collectors.helpers import processes, read_line, send_line
 from tests.collectors.runtimes.samples import RuntimeSamples
 from tests.security.attacker import Sandbox

@@ -15,7 +15,7 @@ import pytest
 from kvtop.collectors.proc.machine_collector import MachineCollector
 from kvtop.collectors.targets.attach import target_of
 from kvtop.config.crash_log import report_crash
-from kvtop.events import Event
+from kvtop.model.events import Event
 from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor import protocol
 from tests.collectors.helpers import KVTOP, kvtop, needs_perf, processes, running, until

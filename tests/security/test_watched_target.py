@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.recording.files import recordings_in
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.files import recordings_in
+from kvtop.formats.recording.reader import Recording
 from tests.cli.test_watch import wait_until
 from tests.collectors.helpers import KVTOP, processes, read_line
 from tests.security.attacker import Sandbox

@@ -8,7 +8,7 @@ from typing import get_args
 import pytest
 
 from kvtop.config.settings import DEFAULT_RATE, DEFAULT_RATE_ON_ONE_CPU
-from kvtop.events import NodeState
+from kvtop.model.events import NodeState
 from kvtop.session import make_session
 from kvtop.session.cluster import LOAD_STEPS, UNLIMITED, ClusterSession, next_load
 from kvtop.session.errors import FaultError

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.config.settings import UsageError
-from kvtop.events import CollectorStatus, Emit, Health, LogLine, Role, Target, TargetsChanged
+from kvtop.model.events import CollectorStatus, Emit, Health, LogLine, Role, Target, TargetsChanged
 from kvtop.session import debug_log
 from kvtop.session.jobs import keep_running
 from tests.collectors.helpers import SPIN, kvtop, needs_perf, processes

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtop.diagnosis.units import percent
-from kvtop.events import KernelState
+from kvtop.model.events import KernelState
 from tests.diagnosis.scenario import RUNNING, SCOPE, Scenario, blocked, cpu_bound
 from tests.diagnosis.stacks import app
 from tests.factories.session import FakeSession, config

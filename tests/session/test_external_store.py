@@ -11,8 +11,8 @@ import pytest
 
 from kvtop.cli.main import main
 from kvtop.config.settings import Config, UsageError
-from kvtop.events import PYTHON_SAMPLER, MarkerKind, NodeState, Role
 from kvtop.linux.procfs import process_exists
+from kvtop.model.events import PYTHON_SAMPLER, MarkerKind, NodeState, Role
 from kvtop.session import make_session
 from kvtop.session.cluster import ClusterSession, stress_text
 from kvtop.session.supervisor import Member, SupervisorProcess

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.analysis.cluster_health import ClusterCondition, ClusterHealth, assess_cluster
-from kvtop.events import MarkerKind, NodeStatus, Role, StressStats
-from kvtop.profile.scope import Scope
+from kvtop.model.events import MarkerKind, NodeStatus, Role, StressStats
+from kvtop.model.profile.scope import Scope
 from kvtop.session import make_session
 from kvtop.session.base import Session
 from kvtop.session.cluster import ClusterSession

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.recording.files import RecordingFiles, recordings_in
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.files import RecordingFiles, recordings_in
+from kvtop.formats.recording.reader import Recording
 from kvtop.session.flight_recorder import MAX_FILE_SECONDS, OVERLAP_SECONDS, FlightRecorder
 from kvtop.session.recorder import Recorder
 from tests.collectors.helpers import until

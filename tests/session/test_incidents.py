@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvtop.events import Marker, MarkerKind, ServedRequests
+from kvtop.model.events import Marker, MarkerKind, ServedRequests
+from kvtop.model.state.run_state import RunState
 from kvtop.session.incidents import (
     INCIDENT_SECONDS,
     METRICS,
@@ -13,7 +14,6 @@ from kvtop.session.incidents import (
     IncidentTracker,
     parse_condition,
 )
-from kvtop.state.run_state import RunState
 from tests.factories.run import START, fill, make_state
 from tests.factories.server import ITEMS, LONG_POLL, STUCK, route, server_state
 

@@ -19,7 +19,7 @@ from kvtop.app.app import KvtopApp
 from kvtop.collectors.perf.errors import perf_missing
 from kvtop.collectors.targets.attach import children
 from kvtop.config.settings import Config, UsageError
-from kvtop.events import (
+from kvtop.model.events import (
     PYTHON_SAMPLER,
     Emit,
     Event,
@@ -29,7 +29,7 @@ from kvtop.events import (
     NodeState,
     PythonFrames,
 )
-from kvtop.profile.ring import SampleFilter
+from kvtop.model.profile.ring import SampleFilter
 from kvtop.session import make_session
 from kvtop.session.cluster import ClusterSession
 from kvtop.session.collectors import LiveCollectors

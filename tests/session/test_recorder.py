@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.events import Health, MarkerKind, NodeState, NodeStatus, Role, TargetsChanged
-from kvtop.profile.model import Split
-from kvtop.profile.ring import ALL_SAMPLES, SampleRing
-from kvtop.recording.history import EventHistory
-from kvtop.recording.meta import RecordingError
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.history import EventHistory
+from kvtop.formats.recording.meta import RecordingError
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import Health, MarkerKind, NodeState, NodeStatus, Role, TargetsChanged
+from kvtop.model.profile.model import Split
+from kvtop.model.profile.ring import ALL_SAMPLES, SampleRing
+from kvtop.model.state.run_state import RunState
 from kvtop.session.recorder import Recorder, back_up_existing
-from kvtop.state.run_state import RunState
 from tests.factories.run import START, make_state, play, targets
 from tests.factories.server import served
 from tests.factories.session import config

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
-from kvtop.events import (
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.events import (
     ON_CPU,
     Role,
     RuntimeSampleBatch,
@@ -17,11 +18,10 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.recording.reader import Recording
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.state.source_text import SourceText
 from kvtop.session.recorder import Recorder
 from kvtop.session.replay import ReplaySession
-from kvtop.state.source_text import SourceText
 from tests.factories.run import START, make_state, play
 from tests.factories.session import config
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
-from kvtop.events import ON_CPU, PythonFrames, Role, StackSample
-from kvtop.profile.frames import make_frame
-from kvtop.profile.ring import SampleRing
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import ON_CPU, PythonFrames, Role, StackSample
+from kvtop.model.profile.frames import make_frame
+from kvtop.model.profile.ring import SampleRing
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.run_state import RunInfo, RunState
 from kvtop.session.sampler_budget import LOW_CPU_SHARE, SamplerBudget
-from kvtop.state.run_state import RunInfo, RunState
 
 
 def shares_after(*rates: int) -> list[float]:

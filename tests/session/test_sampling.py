@@ -11,7 +11,7 @@ import pytest
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.stat import EVENTS
 from kvtop.config import settings
-from kvtop.events import (
+from kvtop.model.events import (
     Health,
     PipelineStats,
 )

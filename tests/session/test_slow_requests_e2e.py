@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.analysis.requests.cluster_stalls import explain
-from kvtop.events import (
+from kvtop.model.events import (
     Event,
     RequestTrace,
     ThreadState,

@@ -7,8 +7,8 @@ import pytest
 from kvtop.analysis.client_load import MIN_SLOW_BOUND
 from kvtop.analysis.cluster_health import ClusterCondition
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.events import MarkerKind
-from kvtop.profile.scope import Scope
+from kvtop.model.events import MarkerKind
+from kvtop.model.profile.scope import Scope
 from kvtop.widgets.header import cluster_badge
 from tests.factories.cluster import FakeCluster
 

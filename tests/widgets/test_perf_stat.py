@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.events import CounterReading, Overhead, Role, Target, TargetsChanged
-from kvtop.state.run_state import RunState
+from kvtop.model.events import CounterReading, Overhead, Role, Target, TargetsChanged
+from kvtop.model.state.run_state import RunState
 from tests.app.run import Run
 from tests.factories.run import START, make_state
 from tests.widgets.render import widget_text

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 from textual.pilot import Pilot
 
-from kvtop.profile.listing import Instruction, Listing, SourceFile
+from kvtop.model.profile.listing import Instruction, Listing, SourceFile
 from kvtop.widgets.source import SourceView, describe_listing
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import screen_text

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvtop.events.requests import STALL_NAMES
+from kvtop.model.events.requests import STALL_NAMES
 from kvtop.workload import tracing
 from kvtop.workload.clerk.load import Load, Mix
 from kvtop.workload.node.batch_tracer import BatchTracer

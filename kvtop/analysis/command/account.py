@@ -17,10 +17,10 @@ from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_time import MAX_SEPARATE_SHORT_THREADS
 from kvtop.analysis.wall_time.slices import Slice, majority, seconds_by, total_seconds
-from kvtop.events import ThreadState
-from kvtop.profile.code_origin import CodeOrigin
-from kvtop.profile.scope import shown_event_other_than_time
-from kvtop.state.run_state import RunState
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin
+from kvtop.model.profile.scope import shown_event_other_than_time
+from kvtop.model.state.run_state import RunState
 
 MAX_PARTS = 8
 MAX_PARTS_IN_PARALLEL = 3

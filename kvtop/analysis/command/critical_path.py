@@ -31,8 +31,16 @@ from msgspec import Struct, field
 from kvtop.analysis.command.family import Family
 from kvtop.analysis.timeline import Timeline
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
-from kvtop.events import KernelState, OnChild, OnFile, OnFutex, OnTimer, ThreadInterval, ThreadState
-from kvtop.state.threads import ObservedThread
+from kvtop.model.events import (
+    KernelState,
+    OnChild,
+    OnFile,
+    OnFutex,
+    OnTimer,
+    ThreadInterval,
+    ThreadState,
+)
+from kvtop.model.state.threads import ObservedThread
 
 MAX_STEPS = 200
 """The order of events within a step is lost, which moves at most 0.5% of the run each time."""

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from math import inf
 
-from kvtop.events import OTHER_THREADS, CommandExit, Target
-from kvtop.profile.ring import SampleFilter
-from kvtop.state.threads import ObservedThread
+from kvtop.model.events import OTHER_THREADS, CommandExit, Target
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.threads import ObservedThread
 
 MIN_COMMANDS_OF_RUNNER = 4
 """A compiler driver starts up to three: the compiler, the assembler and the linker."""

@@ -19,10 +19,10 @@ from kvtop.analysis.wall_time.slices import (
     seconds_by,
     total_seconds,
 )
-from kvtop.events import ThreadState
-from kvtop.profile.code_origin import CodeOrigin, code_origin, is_placeholder
-from kvtop.profile.frames import Frame
-from kvtop.profile.languages.python import IMPORT_MACHINERY
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_placeholder
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.languages.python import IMPORT_MACHINERY
 
 _WITHOUT_FUNCTION = {
     ThreadState.RUNNABLE: Remainder.RUN_QUEUE,

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import MIN_SELF_SHARE, HotPath
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 
 MIN_NOTABLE_SECONDS = 0.03
 """Nobody notices a shorter part, and it has hardly any samples."""

@@ -11,9 +11,9 @@ from kvtop.analysis.command.critical_path import ThreadOnPath, critical_path
 from kvtop.analysis.command.family import Family
 from kvtop.analysis.timeline import Timeline, timeline_of
 from kvtop.analysis.wall_time.slices import Slice, total_seconds
-from kvtop.events import OTHER_THREADS, KernelState, ThreadState
-from kvtop.profile.ring import SampleFilter
-from kvtop.state.run_state import RunState
+from kvtop.model.events import OTHER_THREADS, KernelState, ThreadState
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.run_state import RunState
 
 MIN_SHARE_FOR_OWN_RANGE = 0.05
 """A thread with less of the path gets the stacks of its whole life, which saves a query."""

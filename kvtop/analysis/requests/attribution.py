@@ -35,7 +35,7 @@ from kvtop.analysis.requests.stages import (
     Work,
     measured_stage,
 )
-from kvtop.events import (
+from kvtop.model.events import (
     Hop,
     KernelState,
     ObservedExchange,
@@ -47,11 +47,11 @@ from kvtop.events import (
     ThreadInterval,
     ThreadState,
 )
-from kvtop.events.activities import activity_of
-from kvtop.events.exchanges import MAX_HOPS, MAX_WAKERS, MIN_SECONDS_TO_FOLLOW
-from kvtop.events.threads import with_range
-from kvtop.state.run_state import RunState
-from kvtop.state.threads import ObservedThread
+from kvtop.model.events.activities import activity_of
+from kvtop.model.events.exchanges import MAX_HOPS, MAX_WAKERS, MIN_SECONDS_TO_FOLLOW
+from kvtop.model.events.threads import with_range
+from kvtop.model.state.run_state import RunState
+from kvtop.model.state.threads import ObservedThread
 
 MAX_SECONDS_TO_NEAREST_CALL = 0.005
 """The time of a summed wait is known only to within its slice."""

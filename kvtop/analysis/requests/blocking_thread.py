@@ -23,13 +23,13 @@ from kvtop.analysis.requests.stages import Cause
 from kvtop.analysis.run_metrics import median_of_known
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ThreadTotals
-from kvtop.events import (
+from kvtop.model.events import (
     StallCause,
     ThreadState,
 )
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.stacks import merge_counts
-from kvtop.state.run_state import RunState
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.stacks import merge_counts
+from kvtop.model.state.run_state import RunState
 
 BASELINE_SECONDS = 600.0
 """The usual latency is the median over this much time, so that one incident hardly moves it."""

@@ -39,7 +39,7 @@ from kvtop.analysis.requests.stages import (
     total_duration,
 )
 from kvtop.analysis.requests.traces import TraceIndex
-from kvtop.events import (
+from kvtop.model.events import (
     ClientRequest,
     Marker,
     MarkerKind,
@@ -48,7 +48,7 @@ from kvtop.events import (
     StallKind,
     ThreadState,
 )
-from kvtop.state.leadership import LEADER_LOSS_MARKERS
+from kvtop.model.state.leadership import LEADER_LOSS_MARKERS
 
 MAX_REQUESTS = 200
 """Only this many of the slowest requests are examined, which bounds the work per call."""

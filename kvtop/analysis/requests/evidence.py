@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from kvtop.events import StallKind
+from kvtop.model.events import StallKind
 
 
 class Affected(Struct, frozen=True):

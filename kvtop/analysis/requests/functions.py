@@ -34,12 +34,20 @@ from kvtop.analysis.wall_time.slices import (
     seconds_by,
     total_seconds,
 )
-from kvtop.events import ON_CPU, WALL_CLOCK, Hop, KernelState, OnSocket, ThreadState, is_cpu_time
-from kvtop.profile.code_origin import CodeOrigin, code_origin, is_package_code
-from kvtop.profile.frames import Frame
-from kvtop.profile.model import Profile
-from kvtop.profile.ring import SampleFilter, SampleRing
-from kvtop.state.run_state import RunState
+from kvtop.model.events import (
+    ON_CPU,
+    WALL_CLOCK,
+    Hop,
+    KernelState,
+    OnSocket,
+    ThreadState,
+    is_cpu_time,
+)
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_package_code
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.ring import SampleFilter, SampleRing
+from kvtop.model.state.run_state import RunState
 
 MIN_SAMPLES = 10
 """A stall of 40 ms has about four samples, which say nothing. Several stalls must add up."""

@@ -15,9 +15,9 @@ from heapq import nlargest
 
 from kvtop.analysis.requests.stages import Stage, total_duration
 from kvtop.analysis.timeline import timeline_of
-from kvtop.events import TASKS, ObservedExchange, ThreadState
-from kvtop.profile.ring import SampleFilter
-from kvtop.state.run_state import RunState
+from kvtop.model.events import TASKS, ObservedExchange, ThreadState
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.run_state import RunState
 
 MAX_SECONDS_TO_RESUME = 0.001
 """From reading a response until the goroutine that waited for it acts. It usually takes 0.1 ms."""

@@ -14,9 +14,9 @@ from statistics import median
 from msgspec import Struct
 
 from kvtop.analysis.requests.stages import Request
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.frames import Frame
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.stacks import StackTable
 
 MIN_SHARE_OF_HANDLER = 0.6
 """Of the samples of a route or a request. With less, several handlers share its time."""

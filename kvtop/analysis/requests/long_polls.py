@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 
-from kvtop.events import OTHER_ROUTES, RouteStats, ServedRequests
+from kvtop.model.events import OTHER_ROUTES, RouteStats, ServedRequests
 
 _MIN_LONG_POLL_SECONDS = 0.1
 """The collector counts faster requests as ordinary ones, whatever their route."""

@@ -10,7 +10,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from kvtop.analysis.requests.goroutines import match_calls
-from kvtop.events import (
+from kvtop.model.events import (
     Hop,
     KernelState,
     ObservedExchange,
@@ -19,8 +19,8 @@ from kvtop.events import (
     ThreadInterval,
     ThreadState,
 )
-from kvtop.events.activities import activity_of
-from kvtop.events.threads import with_range
+from kvtop.model.events.activities import activity_of
+from kvtop.model.events.threads import with_range
 
 MAX_REACTION_SECONDS = 0.003
 """A server acts on a response or a finished job within this time. A client library needs no more

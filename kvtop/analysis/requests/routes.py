@@ -14,17 +14,17 @@ from kvtop.analysis.requests.handlers import MIN_REQUESTS_OF_HANDLER
 from kvtop.analysis.requests.long_polls import are_long_polls, long_poll_routes
 from kvtop.analysis.requests.stages import Phase, Request
 from kvtop.analysis.requests.table import Reason, RouteTable, Row, divide_latencies, tabulate
-from kvtop.events import (
+from kvtop.model.events import (
     PORT_PREFIX,
     UNIX_SOCKET,
     RouteStats,
     ServedRequests,
     ThreadState,
 )
-from kvtop.profile.frames import Frame
-from kvtop.profile.labels import strip_arguments
-from kvtop.profile.ring import SampleFilter
-from kvtop.state.run_state import RunState
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.labels import strip_arguments
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.run_state import RunState
 from kvtop.util.histogram import Histogram
 
 ALL_ROUTES = "all requests"

@@ -18,7 +18,7 @@ from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.stages import Phase, Request, total_duration
 from kvtop.analysis.requests.table import MAX_RATIO_OF_SIMILAR, Reason, RouteTable, Row
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 
 MIN_SHARE_OF_ONE_ROUTE = 0.6
 """A route with less of the slow requests' time is only one victim among others."""

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from kvtop.events import (
+from kvtop.model.events import (
     STEP_NAMES,
     Hop,
     KernelState,

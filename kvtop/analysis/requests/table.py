@@ -22,9 +22,9 @@ from msgspec.structs import replace
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.native_work import NativeWork
 from kvtop.analysis.requests.stages import Call, Phase, Request, Stage, Work, total_duration
-from kvtop.events import Hop, ThreadState
-from kvtop.profile.languages.java import SAFEPOINT_THREAD
-from kvtop.profile.runtime_frames import COLLECTOR_THREADS
+from kvtop.model.events import Hop, ThreadState
+from kvtop.model.profile.languages.java import SAFEPOINT_THREAD
+from kvtop.model.profile.runtime_frames import COLLECTOR_THREADS
 from kvtop.util.histogram import Histogram
 
 SLOWEST_SHARE = 0.05

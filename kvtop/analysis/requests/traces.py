@@ -22,7 +22,7 @@ from kvtop.analysis.requests.stages import (
     ClusterStage,
     total_duration,
 )
-from kvtop.events import (
+from kvtop.model.events import (
     ClientRequest,
     LeaderBatch,
     RequestTrace,

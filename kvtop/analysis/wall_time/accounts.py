@@ -21,9 +21,9 @@ from kvtop.analysis.wall_time.sightings import (
     read_samples,
     sampled_waits,
 )
-from kvtop.events import OTHER_THREADS, KernelState, ThreadInterval, WaitObject
-from kvtop.state.run_state import RunState
-from kvtop.state.threads import ObservedProcess
+from kvtop.model.events import OTHER_THREADS, KernelState, ThreadInterval, WaitObject
+from kvtop.model.state.run_state import RunState
+from kvtop.model.state.threads import ObservedProcess
 
 MIN_SHARE_OF_STALL = 0.9
 """A thread that is held up for this much of a span had no time for other requests."""

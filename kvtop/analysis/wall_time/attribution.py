@@ -20,7 +20,7 @@ from kvtop.analysis.wall_time.sightings import (
     Sightings,
     TraitsOf,
 )
-from kvtop.events import KernelState, OnFutex
+from kvtop.model.events import KernelState, OnFutex
 
 MIN_SHARE_WITH_WAKER = 0.005
 """Waits that take less of a thread's time lose their waker, and their futex if it was not sampled.

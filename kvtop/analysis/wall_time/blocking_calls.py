@@ -10,11 +10,11 @@ import re
 from collections.abc import Sequence
 from functools import lru_cache
 
-from kvtop.events import KernelState
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.languages import language_of
-from kvtop.profile.languages.language import (
+from kvtop.model.events import KernelState
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.languages import language_of
+from kvtop.model.profile.languages.language import (
     CONDITION_WAITS,
     FILE_WAITS,
     LOCK_WAITS,

@@ -11,7 +11,7 @@ from kvtop.analysis.wall_time.process_totals import (
     ProcessTotals,
 )
 from kvtop.analysis.wall_time.slices import Slice, total_seconds
-from kvtop.events import OTHER_THREADS, ThreadState
+from kvtop.model.events import OTHER_THREADS, ThreadState
 
 MIN_UNOBSERVED_SHARE = 0.05
 """The last moments before a thread's next sample are always unobserved."""

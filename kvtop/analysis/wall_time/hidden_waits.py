@@ -18,9 +18,9 @@ from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import spawns_frequently
-from kvtop.events import OTHER_THREADS, KernelState, ThreadState
-from kvtop.profile.code_origin import CodeOrigin
-from kvtop.profile.languages.language import CONDITION_WAITS
+from kvtop.model.events import OTHER_THREADS, KernelState, ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin
+from kvtop.model.profile.languages.language import CONDITION_WAITS
 
 MIN_RELIABLE_SLOW_REQUEST_SHARE = 0.7
 """A smaller share rests on few polls, so CPU time alone may be enough to account for it."""

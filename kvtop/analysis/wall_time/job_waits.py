@@ -9,9 +9,9 @@ import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.frames import Frame
-from kvtop.profile.languages import language_of
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.languages import language_of
 
 _MAX_FRAMES_OF_FINAL_WAIT = 3
 """Such a wait blocks within two further calls, as ``Queue.get`` does in ``Condition.wait``."""

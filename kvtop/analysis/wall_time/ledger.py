@@ -11,7 +11,7 @@ from msgspec import Struct, field
 
 from kvtop.analysis.wall_time.accounts import SpanAccount, ThreadAccount
 from kvtop.analysis.wall_time.measured_time import RESOLUTION_SECONDS, Span
-from kvtop.events import ProcessActivity
+from kvtop.model.events import ProcessActivity
 
 _MAX_RUNNING_SUMS = 3
 """One each for the diagnosis, the current screen and an exporter."""

@@ -9,11 +9,16 @@ import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
-from kvtop.profile.code_origin import CodeOrigin, code_origin, library_calls_at_leaf, library_name
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.languages import language_of
-from kvtop.profile.languages.javascript import V8_PLUMBING
-from kvtop.profile.runtime_frames import is_runtime_frame
+from kvtop.model.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    library_calls_at_leaf,
+    library_name,
+)
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.languages import language_of
+from kvtop.model.profile.languages.javascript import V8_PLUMBING
+from kvtop.model.profile.runtime_frames import is_runtime_frame
 
 _POOL_CHECKOUT = re.compile(
     # QueuePool._do_get and HikariPool.getConnection, but not ThreadPoolExecutor.getTask

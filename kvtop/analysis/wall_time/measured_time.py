@@ -12,14 +12,14 @@ from collections.abc import Iterable, Mapping
 
 from msgspec import Struct, field
 
-from kvtop.events import (
+from kvtop.model.events import (
     OTHER_THREADS,
     KernelState,
     Precision,
     ProcessActivity,
     ThreadInterval,
 )
-from kvtop.state.threads import ObservedProcess, ObservedThread
+from kvtop.model.state.threads import ObservedProcess, ObservedThread
 from kvtop.util.thread_subset import is_followed
 
 RESOLUTION_SECONDS = 1e-5

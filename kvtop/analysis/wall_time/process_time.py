@@ -16,8 +16,8 @@ from kvtop.analysis.wall_time.sightings import NOT_BLOCKED, TraitsOf
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import classify_wait
-from kvtop.events import OTHER_THREADS, KernelState
-from kvtop.state.threads import MAX_SECONDS_OF_SHORT_THREAD, ObservedProcess
+from kvtop.model.events import OTHER_THREADS, KernelState
+from kvtop.model.state.threads import MAX_SECONDS_OF_SHORT_THREAD, ObservedProcess
 
 MAX_SEPARATE_SHORT_THREADS = 8
 """More are a pool, as in a server with a thread for each request, and count as one population."""

@@ -14,7 +14,7 @@ from itertools import accumulate, pairwise
 from msgspec import Struct, field
 
 from kvtop.analysis.wall_time.client_waits import ClientWaits
-from kvtop.events import OTHER_THREADS, KernelState, ProcessActivity
+from kvtop.model.events import OTHER_THREADS, KernelState, ProcessActivity
 
 MIN_CPU_SHARE_OF_STALL = 0.9
 """A process that is on a CPU for this much of an interval had no time for other requests."""

@@ -8,9 +8,9 @@ from collections.abc import Collection
 from msgspec import Struct
 
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds, waiter_count
-from kvtop.events import ThreadState
-from kvtop.profile.code_origin import CodeOrigin
-from kvtop.profile.frames import Frame
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin
+from kvtop.model.profile.frames import Frame
 
 UNSYMBOLIZED_CODE = "unsymbolized code"
 

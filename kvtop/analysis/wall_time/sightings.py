@@ -12,7 +12,7 @@ from msgspec import Struct, field
 
 from kvtop.analysis.wall_time.measured_time import MeasuredTime, Span
 from kvtop.analysis.wall_time.stack_traits import StackTraits
-from kvtop.events import (
+from kvtop.model.events import (
     ON_CPU,
     WALL_CLOCK,
     KernelState,
@@ -21,7 +21,7 @@ from kvtop.events import (
     WaitObject,
     is_cpu_time,
 )
-from kvtop.state.run_state import RunState
+from kvtop.model.state.run_state import RunState
 
 NOT_BLOCKED = frozenset((KernelState.RUNNING, KernelState.RUNNABLE, KernelState.UNOBSERVED))
 MAX_SECONDS_PER_SAMPLE = 2.0

@@ -10,9 +10,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.wall_time.stack_traits import StackTraits
-from kvtop.events import KernelState, ThreadState, WaitObject
-from kvtop.profile.frames import Frame
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import KernelState, ThreadState, WaitObject
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.stacks import StackTable
 
 Key = TypeVar("Key")
 

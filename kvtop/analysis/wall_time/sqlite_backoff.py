@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from kvtop.analysis.wall_time.slices import Slice
-from kvtop.events import OnTimer, ThreadState
+from kvtop.model.events import OnTimer, ThreadState
 
 _DELAYS_MS = frozenset((1, 2, 5, 10, 15, 20, 25, 50, 100))
 """The successive sleeps of its default busy handler."""

@@ -19,8 +19,8 @@ from kvtop.analysis.wall_time.blocking_calls import (
     is_in_queue_put,
     states_of_blocking_call,
 )
-from kvtop.events import KernelState
-from kvtop.profile.code_origin import (
+from kvtop.model.events import KernelState
+from kvtop.model.profile.code_origin import (
     CodeOrigin,
     code_origin,
     is_dispatcher,
@@ -28,9 +28,9 @@ from kvtop.profile.code_origin import (
     representative_frames,
     runtime_callee,
 )
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.languages import NO_LANGUAGE, language_of
-from kvtop.profile.languages.language import KernelStates, Waits
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.languages import NO_LANGUAGE, language_of
+from kvtop.model.profile.languages.language import KernelStates, Waits
 
 SourceLine = Callable[[Frame], str | None]
 """Returns the source line that a frame was executing, or None if it was not recorded."""

@@ -24,9 +24,9 @@ from kvtop.analysis.wall_time.slices import (
 )
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import has_working_children
-from kvtop.events import ThreadState
-from kvtop.profile.code_origin import CodeOrigin
-from kvtop.profile.frames import Frame
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin
+from kvtop.model.profile.frames import Frame
 
 MIN_SLOW_REQUEST_SHARE = 0.1
 """If clients wait for this much of the time, the tasks are examined to find out why."""

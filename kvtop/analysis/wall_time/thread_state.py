@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.stack_traits import StackTraits
-from kvtop.events import KernelState, OnSocket, WaitObject
-from kvtop.events import ThreadState as ThreadState
-from kvtop.profile.code_origin import CodeOrigin
-from kvtop.profile.languages.language import LOCK_WAITS, SERVER_CALL_WAITS
+from kvtop.model.events import KernelState, OnSocket, WaitObject
+from kvtop.model.events import ThreadState as ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin
+from kvtop.model.profile.languages.language import LOCK_WAITS, SERVER_CALL_WAITS
 
 MIN_BUSY_SHARE = 0.3
 """A thread that works for less of its time is a daemon with periodic tasks."""

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from kvtop.analysis.wall_time.measured_time import traced_intervals
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
-from kvtop.events import OTHER_THREADS, KernelState, ThreadInterval, ThreadState
-from kvtop.profile.code_origin import CodeOrigin
-from kvtop.profile.languages.language import CONDITION_WAITS
-from kvtop.state.threads import ThreadHistory
+from kvtop.model.events import OTHER_THREADS, KernelState, ThreadInterval, ThreadState
+from kvtop.model.profile.code_origin import CodeOrigin
+from kvtop.model.profile.languages.language import CONDITION_WAITS
+from kvtop.model.state.threads import ThreadHistory
 
 MAX_EXAMINED_WAITS = 100
 """So many waits, spread evenly over the waiting time, give shares to within about five points."""

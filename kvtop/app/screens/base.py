@@ -12,7 +12,7 @@ from textual.app import ComposeResult
 from textual.screen import Screen
 from typing_extensions import override
 
-from kvtop.state.run_state import RunState
+from kvtop.model.state.run_state import RunState
 from kvtop.util.scheduler import Job
 from kvtop.widgets.dialogs import DismissesOnce, PromptScreen
 from kvtop.widgets.key_bar import KeyBar, KeyHint, hint_of

@@ -20,13 +20,13 @@ from kvtop.analysis.services import default_split, grouped
 from kvtop.analysis.wall_profile import WaitOptions, with_pools_merged
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.graph import GraphScreen
-from kvtop.events import Health
-from kvtop.profile.code_origin import is_placeholder
-from kvtop.profile.frames import Frame
-from kvtop.profile.model import Profile, Split
-from kvtop.profile.scope import to_milliseconds
-from kvtop.profile.stacks import merge_counts
-from kvtop.profile.tree import ROOT, Groups
+from kvtop.model.events import Health
+from kvtop.model.profile.code_origin import is_placeholder
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.model import Profile, Split
+from kvtop.model.profile.scope import to_milliseconds
+from kvtop.model.profile.stacks import merge_counts
+from kvtop.model.profile.tree import ROOT, Groups
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.flamegraph.baseline import Baseline

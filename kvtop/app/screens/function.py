@@ -21,13 +21,13 @@ from kvtop.analysis.wall_time.slices import seconds_by, slices_within
 from kvtop.app.screens.base import PaneScreen
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.collectors.runtimes.lines import SAMPLER
-from kvtop.events import ThreadState, WaitSite
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.labels import shorten
-from kvtop.profile.listing import Listing, SourceFile
-from kvtop.profile.model import Profile
-from kvtop.profile.neighbors import neighbors
-from kvtop.profile.scope import Scope
+from kvtop.model.events import ThreadState, WaitSite
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.labels import shorten
+from kvtop.model.profile.listing import Listing, SourceFile
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.neighbors import neighbors
+from kvtop.model.profile.scope import Scope
 from kvtop.util.formatting import duration_text, plural
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.flamegraph.snapshot import FlameSnapshot

@@ -21,10 +21,10 @@ from kvtop.analysis.function_tables import listed_functions, listed_symbols
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.app.screens.base import ProfileScreen
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.neighbors import neighbors
-from kvtop.profile.stacks import PinnedStacks, merge_counts
-from kvtop.profile.tree import ROOT, Groups, ViewOptions
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.neighbors import neighbors
+from kvtop.model.profile.stacks import PinnedStacks, merge_counts
+from kvtop.model.profile.tree import ROOT, Groups, ViewOptions
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.dialogs import PromptScreen
 from kvtop.widgets.flamegraph.tables import FunctionTable, NeighborTable, TopFunctions

@@ -14,8 +14,8 @@ from kvtop.analysis.requests.table import RouteTable
 from kvtop.app.screens.base import PaneScreen, ProfileScreen
 from kvtop.app.screens.graph import GraphScreen
 from kvtop.app.screens.requests import RequestsScreen
-from kvtop.profile.stacks import StackTable, merge_counts
-from kvtop.profile.tree import Groups
+from kvtop.model.profile.stacks import StackTable, merge_counts
+from kvtop.model.profile.tree import Groups
 from kvtop.report.tables.route_table import line_of
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.diagnosis import RouteDiagnosisPane

@@ -11,9 +11,9 @@ from textual.strip import Strip
 from typing_extensions import override
 
 from kvtop.app.screens.base import PaneScreen
-from kvtop.events import LogLine, Marker
-from kvtop.profile.scope import TimeRange
-from kvtop.profile.series import spikes
+from kvtop.model.events import LogLine, Marker
+from kvtop.model.profile.scope import TimeRange
+from kvtop.model.profile.series import spikes
 from kvtop.util.formatting import clock, duration_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key

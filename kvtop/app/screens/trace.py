@@ -13,10 +13,10 @@ from typing_extensions import override
 
 from kvtop.analysis.run_queue import run_queue_table
 from kvtop.app.screens.base import PaneScreen
-from kvtop.events import Health
-from kvtop.events.trace import TraceCoverage, TraceReading, TraceView
+from kvtop.model.events import Health
+from kvtop.model.events.trace import TraceCoverage, TraceReading, TraceView
+from kvtop.model.state.run_state import default_label
 from kvtop.report.tables.trace_tables import LAYOUTS, METRICS, TEXT_COLUMNS, TraceLine, merged
-from kvtop.state.run_state import default_label
 from kvtop.util.formatting import count, duration_text, percent_text, size_text, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key

@@ -17,11 +17,11 @@ from msgspec.structs import replace
 from kvtop.cli.doctor.check import Area, Check, ok
 from kvtop.cli.doctor.perf import adapt_fix, perf_checks
 from kvtop.cli.doctor.requests import check_request_tracer
+from kvtop.collectors.symbols.elf import ElfFile, read_object
 from kvtop.linux.perf_jit import FIRST_PYTHON_WITH_PERF_JIT, has_perf_jit
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import read_mappings
 from kvtop.linux.subprocesses import output_of
-from kvtop.symbols.elf import ElfFile, read_object
 from kvtop.util.formatting import size_text
 from kvtop.util.sanitize import safe_text
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from kvtop.cli.doctor.check import Area, Check, ok
 from kvtop.collectors.bpf.program import why_unavailable
 from kvtop.collectors.bpf.tracer import Tracer
-from kvtop.events import REQUEST_TRACER
+from kvtop.model.events import REQUEST_TRACER
 
 _NOT_MEASURED = "the rate and latency of a server's requests are not measured"
 _FIX_FOR_REFUSAL = "check that neither kernel lockdown, seccomp nor a security module blocks bpf(2)"

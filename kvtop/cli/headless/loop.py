@@ -21,12 +21,12 @@ from msgspec import Struct
 from kvtop.cli.headless.progress import ProgressLine
 from kvtop.cli.shutdown import stop_recording
 from kvtop.config.settings import DEFAULT_ONCE_SECONDS, Config
-from kvtop.events import Health
 from kvtop.linux.scheduling import idle_cpu_seconds
-from kvtop.profile.scope import WHOLE_RUN
+from kvtop.model.events import Health
+from kvtop.model.profile.scope import WHOLE_RUN
+from kvtop.model.state.run_state import RunState
 from kvtop.report.once.missing_samples import START_TIMEOUT_SECONDS, report_missing_samples
 from kvtop.session.base import Session
-from kvtop.state.run_state import RunState
 from kvtop.util.async_tasks import cancel, set_within
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from kvtop.config.settings import Config
 from kvtop.diagnosis.model import Diagnosis
-from kvtop.profile.scope import WHOLE_RUN
+from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.report.once.data import make_report, run_outcome
 from kvtop.report.once.json_output import format_json
 from kvtop.report.once.model import RunReport

@@ -19,8 +19,8 @@ from kvtop.collectors.bpf.session import TracingSession
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.intervals import IntervalResult
-from kvtop.events import REQUEST_TRACER, Emit, Health, LogLine, Target
 from kvtop.linux.procfs import live_task
+from kvtop.model.events import REQUEST_TRACER, Emit, Health, LogLine, Target
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
 _SECONDS_BETWEEN_SOCKET_CHECKS = 0.05

@@ -15,7 +15,7 @@ from kvtop.collectors.requests.intervals import (
     Period,
 )
 from kvtop.collectors.scheduler.observer import ThreadObserver
-from kvtop.events import ThreadObservations
+from kvtop.model.events import ThreadObservations
 
 INTERVAL_SECONDS = 1.0
 FIRST_INTERVAL_SECONDS = 0.05

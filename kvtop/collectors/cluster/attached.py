@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from kvtop.collectors.cluster.status import TIMEOUT, ClusterCollector, TargetsCallback, follow
 from kvtop.collectors.cluster.store_processes import NodeProcess, Store, nodes_of, status_host
 from kvtop.collectors.targets.attach import AttachError, target_of
-from kvtop.events import (
+from kvtop.linux.procfs import process_exists
+from kvtop.model.events import (
     CollectorStatus,
     Emit,
     Health,
@@ -22,7 +23,6 @@ from kvtop.events import (
     StressStats,
     Target,
 )
-from kvtop.linux.procfs import process_exists
 from kvtop.util.histogram import Histogram
 from kvtop.util.http_client import HttpError
 from kvtop.util.scheduler import Job

@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.collectors.base import StatusReporter
-from kvtop.events import Emit, Health, NodeState, NodeStatus, Role, Target, TargetsChanged
+from kvtop.model.events import Emit, Health, NodeState, NodeStatus, Role, Target, TargetsChanged
 from kvtop.util.async_tasks import set_within
 from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.util.sanitize import safe_text

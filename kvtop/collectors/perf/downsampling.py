@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from random import randrange
 
-from kvtop.events import StackSample
+from kvtop.model.events import StackSample
 from kvtop.util.scheduler import STARTUP_SECONDS
 
 MIN_SAMPLES_PER_SECOND = 25

@@ -8,8 +8,15 @@ from time import thread_time
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import EventAttr, Record
 from kvtop.collectors.thread_names import ThreadNames, read_command
-from kvtop.events import Emit, LifeEvent, ThreadExit, ThreadObservations, ThreadRename, ThreadStart
 from kvtop.linux.exit_events import FailedExits
+from kvtop.model.events import (
+    Emit,
+    LifeEvent,
+    ThreadExit,
+    ThreadObservations,
+    ThreadRename,
+    ThreadStart,
+)
 
 MAX_STARTS_PER_SECOND = 500
 """Further threads are left out, with their exits. That bounds kvtop's CPU time."""

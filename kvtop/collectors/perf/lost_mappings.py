@@ -12,9 +12,9 @@ from collections import Counter
 from collections.abc import Sequence
 
 from kvtop.collectors.perf.rewriter import Rewriter
-from kvtop.events import StackSample
-from kvtop.profile.frames import UNKNOWN_SYMBOL
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import StackSample
+from kvtop.model.profile.frames import UNKNOWN_SYMBOL
+from kvtop.model.profile.stacks import StackTable
 
 _MAX_TRACKED_PIDS = 1000
 _RESEND_AT_SAMPLE_COUNTS = (3, 30, 300, 3000)

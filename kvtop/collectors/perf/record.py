@@ -44,7 +44,16 @@ from kvtop.collectors.perf.unwinding import (
     Unwinding,
     is_large_machine,
 )
-from kvtop.events import (
+from kvtop.collectors.symbols.objects import CodeAddress, ObjectSymbols
+from kvtop.linux.permissions import has_unlimited_mlock, may_sample_machine
+from kvtop.linux.procfs import (
+    EVERY_PID,
+    cpu_seconds_with_children,
+    earliest_new_start,
+    process_exists,
+    started_since,
+)
+from kvtop.model.events import (
     ENOUGH_SAMPLES,
     Emit,
     FunctionLocation,
@@ -56,19 +65,10 @@ from kvtop.events import (
     WaitBatch,
     WaitSite,
 )
-from kvtop.linux.permissions import has_unlimited_mlock, may_sample_machine
-from kvtop.linux.procfs import (
-    EVERY_PID,
-    cpu_seconds_with_children,
-    earliest_new_start,
-    process_exists,
-    started_since,
-)
-from kvtop.profile.frames import Frame
-from kvtop.profile.listing import Listing
-from kvtop.profile.runtime_frames import is_idle
-from kvtop.profile.stacks import StackTable
-from kvtop.symbols.objects import CodeAddress, ObjectSymbols
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.listing import Listing
+from kvtop.model.profile.runtime_frames import is_idle
+from kvtop.model.profile.stacks import StackTable
 from kvtop.util.async_tasks import first_completed, set_within
 from kvtop.util.scheduler import Job
 

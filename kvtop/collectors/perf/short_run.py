@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from kvtop.events import PipelineStats, StackSample
+from kvtop.model.events import PipelineStats, StackSample
 
 FAST_FREQUENCY = 397
 """100 samples in a quarter of a second. It is prime, so it is in step with no timer."""

@@ -16,14 +16,14 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from kvtop.collectors.perf.errors import permission_hint
-from kvtop.events import StackIssue, StackIssueKind
+from kvtop.collectors.symbols.perf_map import has_perf_map
+from kvtop.collectors.symbols.runtimes import runtime_of
 from kvtop.linux.procfs import proc_text
-from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
-from kvtop.profile.interpreters import interpreters_in
-from kvtop.profile.languages import language_run_by
-from kvtop.profile.stacks import StackTable
-from kvtop.symbols.perf_map import has_perf_map
-from kvtop.symbols.runtimes import runtime_of
+from kvtop.model.events import StackIssue, StackIssueKind
+from kvtop.model.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
+from kvtop.model.profile.interpreters import interpreters_in
+from kvtop.model.profile.languages import language_run_by
+from kvtop.model.profile.stacks import StackTable
 
 IssueKey = tuple[StackIssueKind, str]
 """The kind of issue, and the object that is responsible for it."""

@@ -28,9 +28,9 @@ from kvtop.collectors.perf.pipe import HARDWARE
 from kvtop.collectors.perf.stream import open_pipe
 from kvtop.collectors.proc.counters import EVENTS as PROC_EVENTS
 from kvtop.collectors.proc.counters import read_counts
-from kvtop.events import EVENT_MODIFIERS, CounterReading, Emit, Event, Health, Target
 from kvtop.linux.procfs import EVERY_PID, process_exists, read_stat, started_since
 from kvtop.linux.subprocesses import Child, wait_readable
+from kvtop.model.events import EVENT_MODIFIERS, CounterReading, Emit, Event, Health, Target
 from kvtop.util.async_tasks import cancel
 from kvtop.util.sanitize import safe_text
 from kvtop.util.scheduler import Job

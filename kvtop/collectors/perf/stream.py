@@ -22,9 +22,9 @@ from kvtop.collectors.perf.errors import FailureKind, PerfFailure, explain, perf
 from kvtop.collectors.perf.pipe import PIPE_HEADER, PipeFormatError, PipeReader, Record
 from kvtop.collectors.perf.rewriter import BYTES_HELD_BY_PERF_SCRIPT, Rewriter
 from kvtop.collectors.perf.script import FIELDS, ScriptParser
-from kvtop.events import StackSample
 from kvtop.linux.output_files import OutputDirectory, invoking_user
 from kvtop.linux.subprocesses import Child, big_pipe, wait_readable, write_all
+from kvtop.model.events import StackSample
 from kvtop.util.async_tasks import cancel, result_within
 
 _READ_BYTES = 1 << 20

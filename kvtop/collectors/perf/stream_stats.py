@@ -11,7 +11,7 @@ from kvtop.collectors.perf.events import split_events
 from kvtop.collectors.perf.rewriter import Rewriter
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.unwinding import Unwinding
-from kvtop.events import PipelineStats, StackIssue, StackIssueKind, StackSample
+from kvtop.model.events import PipelineStats, StackIssue, StackIssueKind, StackSample
 
 
 class StreamStats:

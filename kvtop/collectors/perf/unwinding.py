@@ -22,12 +22,12 @@ from kvtop.collectors.perf.stack_quality import (
     TRY_FP,
     TRY_FP_IF_KEPT,
 )
+from kvtop.collectors.symbols.elf import ElfFile, read_object
+from kvtop.collectors.symbols.gopclntab import GO_TABLE_SECTIONS
+from kvtop.collectors.symbols.runtimes import runtime_of
 from kvtop.collectors.targets.attach import python_support
 from kvtop.linux.permissions import buffer_size
 from kvtop.linux.procfs import EVERY_PID, live_task, proc_link, started_since
-from kvtop.symbols.elf import ElfFile, read_object
-from kvtop.symbols.gopclntab import GO_TABLE_SECTIONS
-from kvtop.symbols.runtimes import runtime_of
 
 _MODE_BY_FIX = {TRY_DWARF: "dwarf", TRY_FP: "fp", COPY_MORE: "fp", TRY_FP_IF_KEPT: "fp"}
 _SWITCH_NOTES = {

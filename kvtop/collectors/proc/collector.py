@@ -24,9 +24,9 @@ from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.threads import ThreadMonitor
-from kvtop.events import Emit, Health, ProcessUsage, Role, Target
 from kvtop.linux.procfs import ProcStat, read_stat
 from kvtop.linux.sock_diag import MAX_SOCKETS
+from kvtop.model.events import Emit, Health, ProcessUsage, Role, Target
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
 
 INTERVAL = 1.0

@@ -11,7 +11,7 @@ import psutil
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.events import MachineActivity
+from kvtop.model.events import MachineActivity
 from kvtop.util.sanitize import safe_text
 
 _BYTES_PER_MEGABIT = 125_000

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from kvtop.events import ProcessActivity
+from kvtop.model.events import ProcessActivity
 
 _SECONDS_COMPARED = 5.0
 """Over a shorter time, the connections and threads of any busy server seem to grow."""

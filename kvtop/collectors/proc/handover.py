@@ -8,7 +8,7 @@ from math import inf
 from msgspec.structs import replace
 
 from kvtop.collectors.proc.thread_sampler import StateSample
-from kvtop.events import ThreadInterval
+from kvtop.model.events import ThreadInterval
 
 _SECONDS_TO_TAKE_BACK = 3.0
 """A runtime's sampler reports even an idle thread more often than this."""

@@ -16,9 +16,16 @@ from kvtop.collectors.proc.devices import DeviceMonitor
 from kvtop.collectors.proc.machine import MachineMonitor
 from kvtop.collectors.proc.services import ServiceMeter
 from kvtop.collectors.targets.attach import AttachError, target_of
-from kvtop.events import MACHINE_COLLECTOR, Emit, Health, MachineActivity, Target, TargetsChanged
 from kvtop.linux.command_lines import is_stuck
 from kvtop.linux.procfs import EVERY_PID
+from kvtop.model.events import (
+    MACHINE_COLLECTOR,
+    Emit,
+    Health,
+    MachineActivity,
+    Target,
+    TargetsChanged,
+)
 from kvtop.util.scheduler import SCHEDULER, Job
 
 INTERVAL = 1.0

@@ -17,9 +17,9 @@ from msgspec import Struct, field
 
 from kvtop.collectors.proc.postgres import LockHolder, is_running_query
 from kvtop.collectors.proc.sockets import NO_UPSTREAM, PacketCounts, SlowClient, Sockets, Upstream
-from kvtop.events import InboundActivity, OutboundActivity
 from kvtop.linux.procfs import descriptor_count, descriptors, live_task, socket_inodes
 from kvtop.linux.sock_diag import Connection
+from kvtop.model.events import InboundActivity, OutboundActivity
 
 _PORTS_INTERVAL = 5.0
 """Seconds between two lookups of a server's listening ports, which rarely change."""

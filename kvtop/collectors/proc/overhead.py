@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Mapping
 
 from msgspec import Struct
 
-from kvtop.events import Overhead
 from kvtop.linux.procfs import ProcStat, read_stat
+from kvtop.model.events import Overhead
 
 _SAMPLER_AVERAGING_SECONDS = 60.0
 """The runtime sampler may use less than a clock tick per reading, so it needs a long average."""

@@ -22,7 +22,16 @@ from kvtop.collectors.proc.postgres import LockHolder, query_of, transaction_hol
 from kvtop.collectors.proc.sockets import MAX_PROGRAM_NAME_LENGTH, Sockets
 from kvtop.collectors.proc.thread_state import PolledWait
 from kvtop.collectors.thread_names import ThreadNames, safe_name
-from kvtop.events import (
+from kvtop.linux import procfs
+from kvtop.linux.cgroups import (
+    most_limited_cpu_cgroup,
+    read_cpu_limit,
+    read_memory_headroom,
+    read_memory_pressure,
+)
+from kvtop.linux.process_tree import children_of
+from kvtop.linux.procfs import ProcStat, ThreadTimes, live_task, private_memory, proc_bytes
+from kvtop.model.events import (
     ChildActivity,
     CpuActivity,
     IoActivity,
@@ -33,15 +42,6 @@ from kvtop.events import (
     ProcessActivity,
     ThreadActivity,
 )
-from kvtop.linux import procfs
-from kvtop.linux.cgroups import (
-    most_limited_cpu_cgroup,
-    read_cpu_limit,
-    read_memory_headroom,
-    read_memory_pressure,
-)
-from kvtop.linux.process_tree import children_of
-from kvtop.linux.procfs import ProcStat, ThreadTimes, live_task, private_memory, proc_bytes
 from kvtop.util.thread_subset import is_followed
 
 CountStarted = Callable[[int, bool], int | None]

@@ -16,10 +16,10 @@ from kvtop.collectors.perf.machine_filter import ProcessLog
 from kvtop.collectors.proc.process_table import ProcessTable, ResourceUse
 from kvtop.collectors.proc.tcp_bytes import TcpBytes
 from kvtop.collectors.targets.services import ServiceFinder
-from kvtop.events import MachineActivity, Service, ServiceActivity
 from kvtop.linux.cgroups import most_limited_cpu_cgroup, read_cpu_limit
 from kvtop.linux.helpers import helper_pids
 from kvtop.linux.procfs import ThreadTimes, proc_text, schedstat
+from kvtop.model.events import MachineActivity, Service, ServiceActivity
 
 _SCANS_PER_FULL_LIST = 30
 """A recording that starts in the middle of a run lacks the idle services for this long."""

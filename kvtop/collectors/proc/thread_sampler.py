@@ -19,7 +19,6 @@ from msgspec import Struct, field
 from kvtop.collectors.proc.blocked_stacks import BlockedStacks, Callchain
 from kvtop.collectors.proc.thread_state import RUNNING, PolledWait, WaitClassifier
 from kvtop.collectors.thread_names import ThreadNames, read_command
-from kvtop.events import LifeEvent, ThreadExit, ThreadRename, ThreadStart
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import (
@@ -31,6 +30,7 @@ from kvtop.linux.procfs import (
     read_wait_status,
     threads_of,
 )
+from kvtop.model.events import LifeEvent, ThreadExit, ThreadRename, ThreadStart
 from kvtop.util.thread_subset import is_followed
 
 MAX_THREADS = 4096

@@ -23,17 +23,6 @@ from kvtop.collectors.blocking_calls import (
     classify,
 )
 from kvtop.collectors.proc.sockets import Sockets
-from kvtop.events import (
-    KernelState,
-    OnChild,
-    OnFile,
-    OnFutex,
-    OnSocket,
-    OnTimer,
-    Precision,
-    ThreadInterval,
-    WaitObject,
-)
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import (
@@ -43,6 +32,17 @@ from kvtop.linux.procfs import (
     process_title,
     socket_inode,
     socket_inodes,
+)
+from kvtop.model.events import (
+    KernelState,
+    OnChild,
+    OnFile,
+    OnFutex,
+    OnSocket,
+    OnTimer,
+    Precision,
+    ThreadInterval,
+    WaitObject,
 )
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text

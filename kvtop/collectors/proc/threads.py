@@ -15,7 +15,8 @@ from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.thread_sampler import StateSample, ThreadSampler
 from kvtop.collectors.proc.thread_state import PolledWait, WaitClassifier
 from kvtop.collectors.runtimes.pacing import JITTER
-from kvtop.events import (
+from kvtop.linux.process_tree import TaskCreationWatch
+from kvtop.model.events import (
     BLOCKED,
     Emit,
     KernelState,
@@ -28,7 +29,6 @@ from kvtop.events import (
     ThreadObservations,
     WaitBatch,
 )
-from kvtop.linux.process_tree import TaskCreationWatch
 from kvtop.util.scheduler import Job
 
 _MIN_INTERVAL_SECONDS = 0.005

@@ -21,9 +21,9 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from kvtop.collectors.symbols.call_frames import CallFrames, FrameRule
 from kvtop.linux.local_memory import remote_ranges
 from kvtop.linux.procfs import Memory, proc_bytes
-from kvtop.symbols.call_frames import CallFrames, FrameRule
 
 MAX_DEPTH = 512
 MAX_STACK_BYTES = 1 << 20

@@ -14,9 +14,9 @@ from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.exchange_index import ExchangeIndex
 from kvtop.collectors.requests.records import Exchange
 from kvtop.collectors.scheduler.recent import RecentIntervals
-from kvtop.events import NamedThread, ObservedExchange, RequestObservations, ThreadInterval
-from kvtop.events.exchanges import MAX_HOPS, MAX_WAKERS, MIN_SECONDS_TO_FOLLOW
-from kvtop.events.threads import with_range
+from kvtop.model.events import NamedThread, ObservedExchange, RequestObservations, ThreadInterval
+from kvtop.model.events.exchanges import MAX_HOPS, MAX_WAKERS, MIN_SECONDS_TO_FOLLOW
+from kvtop.model.events.threads import with_range
 
 MAX_SIZE = 12_000
 """Exchanges and intervals of one report. Its line in a recording then has under 400 kB."""

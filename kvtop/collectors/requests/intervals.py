@@ -26,7 +26,7 @@ from kvtop.collectors.requests.route_stats import (
 )
 from kvtop.collectors.scheduler.recent import RecentIntervals
 from kvtop.collectors.thread_names import ThreadNames
-from kvtop.events import RequestObservations, ServedRequests
+from kvtop.model.events import RequestObservations, ServedRequests
 
 HISTORY_SECONDS = 15.0
 """The beginning of a longer request is explained only if it was one long wait."""

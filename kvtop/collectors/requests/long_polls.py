@@ -18,9 +18,9 @@ from kvtop.collectors.requests.protocols.base import MessageKind
 from kvtop.collectors.requests.records import Exchange
 from kvtop.collectors.requests.route_stats import MIN_UNANSWERED_SECONDS
 from kvtop.collectors.scheduler.recent import RecentIntervals
-from kvtop.events import ThreadInterval, ThreadState
-from kvtop.events.activities import activity_of
-from kvtop.events.exchanges import MAX_HOPS
+from kvtop.model.events import ThreadInterval, ThreadState
+from kvtop.model.events.activities import activity_of
+from kvtop.model.events.exchanges import MAX_HOPS
 
 MIN_SECONDS = 0.1
 """Shorter requests are not examined: they do not distort the percentiles much."""

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from kvtop.collectors.requests.protocols.base import CONTROL, Payload, RequestLabel
 from kvtop.collectors.requests.protocols.connections import Connections, ServerEnd, Turn
 from kvtop.collectors.scheduler.waits import format_address
-from kvtop.events import PORT_PREFIX, UNIX_SOCKET
+from kvtop.model.events import PORT_PREFIX, UNIX_SOCKET
 
 NS = 1e-9
 RECORD_CALL = 1
@@ -73,7 +73,7 @@ class RawExchange(NamedTuple):
 class Exchange(NamedTuple):
     """A request that a process served, or a call that it made to another server.
 
-    `kvtop.events.ObservedExchange` is the part that may be recorded, and explains its fields.
+    `kvtop.model.events.ObservedExchange` is the part that may be recorded, and explains its fields.
     """
 
     id: int

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import OTHER_ROUTES, RouteStats
+from kvtop.model.events import OTHER_ROUTES, RouteStats
 from kvtop.util.histogram import Histogram
 
 MAX_ROUTES = 30

@@ -13,11 +13,11 @@ from pathlib import Path
 
 from kvtop.collectors.runtimes.goroutines import GoroutineReader
 from kvtop.collectors.runtimes.python.coroutines import CoroutineReader
-from kvtop.events import TASKS, Emit, RuntimeSampleBatch, StackSample
 from kvtop.linux.procfs import Memory
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.frames import Frame
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import TASKS, Emit, RuntimeSampleBatch, StackSample
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.stacks import StackTable
 from kvtop.util.formatting import plural
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
 

@@ -14,11 +14,11 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
+from kvtop.collectors.symbols.elf import ElfFile, ElfSection, read_object
+from kvtop.collectors.symbols.gopclntab import GoTable, go_frame, go_table
 from kvtop.linux.procfs import Memory, proc_link, read_mappings
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, make_frame
-from kvtop.symbols.elf import ElfFile, ElfSection, read_object
-from kvtop.symbols.gopclntab import GoTable, go_frame, go_table
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.frames import UNKNOWN_SYMBOL, Frame, make_frame
 from kvtop.util.sanitize import safe_text
 
 _WORD_BYTES = 8

@@ -14,10 +14,10 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 
+from kvtop.collectors.symbols.dynamic_symbols import DynamicSymbols
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.procfs import Memory
 from kvtop.linux.stack_sampler import StackCopy
-from kvtop.symbols.dynamic_symbols import DynamicSymbols
 
 _START_OF_FILE = re.compile(rb"^([0-9a-f]+)-\S+ \S+ 0+ \S+ \d+ +/", re.MULTILINE)
 _MAX_OBJECTS = 512

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.collectors.source_code import SourceError, read_source
 from kvtop.linux.procfs import process_exists
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.listing import Listing, SourceFile
-from kvtop.profile.ring import SampleFilter, SampleRing
-from kvtop.profile.units import apportion
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.listing import Listing, SourceFile
+from kvtop.model.profile.ring import SampleFilter, SampleRing
+from kvtop.model.profile.units import apportion
 from kvtop.util.sanitize import safe_text
 
 SAMPLER = "stack sampler"

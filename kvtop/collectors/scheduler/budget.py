@@ -10,7 +10,7 @@ from operator import attrgetter, itemgetter
 from msgspec import Struct
 
 from kvtop.collectors.scheduler.waits import Wait
-from kvtop.events import KernelState, ThreadInterval
+from kvtop.model.events import KernelState, ThreadInterval
 
 _RANGE = attrgetter("start", "end")
 _CAUSE = attrgetter("state", "waits_on", "waker")

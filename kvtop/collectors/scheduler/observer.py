@@ -19,7 +19,7 @@ from kvtop.collectors.scheduler.records import (
     decode_slice,
     slice_range,
 )
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     LifeEvent,
     ThreadExit,

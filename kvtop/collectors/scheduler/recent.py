@@ -9,8 +9,8 @@ from functools import lru_cache
 from operator import itemgetter
 
 from kvtop.collectors.scheduler.records import busy_seconds, decode_slice, slice_range
-from kvtop.events import ThreadInterval
-from kvtop.events.threads import with_range
+from kvtop.model.events import ThreadInterval
+from kvtop.model.events.threads import with_range
 
 MAX_SLICES_PER_RANGE = 3000
 """Bounds the cost of one long request. A thread reports at most 1,000 slices a second."""

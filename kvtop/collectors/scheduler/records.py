@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from kvtop.collectors.scheduler.waits import WAIT, Wait, decode_name, decode_wait
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     LifeEvent,
     Precision,

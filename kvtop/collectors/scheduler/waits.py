@@ -8,8 +8,8 @@ from enum import IntEnum
 from functools import lru_cache
 
 from kvtop.collectors.blocking_calls import MAX_USER_ADDRESS, FileKind, Sleep, classify
-from kvtop.events import KernelState, OnChild, OnFile, OnFutex, OnSocket, OnTimer, WaitObject
 from kvtop.linux import syscall_names
+from kvtop.model.events import KernelState, OnChild, OnFile, OnFutex, OnSocket, OnTimer, WaitObject
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from msgspec import Struct
 
 from kvtop.collectors.perf.errors import permission_hint
+from kvtop.collectors.symbols.perf_map import has_perf_map
 from kvtop.collectors.thread_names import safe_name
-from kvtop.events import Role, Target
 from kvtop.linux import gateway
 from kvtop.linux.permissions import may_profile
 from kvtop.linux.procfs import (
@@ -26,7 +26,7 @@ from kvtop.linux.procfs import (
     proc_text,
     process_exists,
 )
-from kvtop.symbols.perf_map import has_perf_map
+from kvtop.model.events import Role, Target
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 

@@ -30,16 +30,16 @@ from resource import struct_rusage
 from msgspec import Struct
 
 from kvtop.collectors.perf.unwinding import has_unwind_tables
+from kvtop.collectors.symbols.gopclntab import is_go_program
+from kvtop.collectors.symbols.runtimes import is_runtime
 from kvtop.collectors.targets.attach import AttachError, program_names
-from kvtop.events import CommandExit, Emit, LogLine, PythonFrames, Role, StackSample, Target
 from kvtop.linux import gateway
 from kvtop.linux.output_files import open_for_append
 from kvtop.linux.procfs import ProcStat, descendants, read_stat
 from kvtop.linux.scheduling import request_prompt_wakeups, restore_priority
 from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
 from kvtop.linux.terminal import has_controlling_terminal
-from kvtop.symbols.gopclntab import is_go_program
-from kvtop.symbols.runtimes import is_runtime
+from kvtop.model.events import CommandExit, Emit, LogLine, PythonFrames, Role, StackSample, Target
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
 from kvtop.util.process import die_with_parent, signal_name

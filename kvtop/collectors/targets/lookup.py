@@ -14,10 +14,10 @@ from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, user_name
 from kvtop.collectors.targets.rules import ProcessSelection
 from kvtop.collectors.targets.services import ServiceFinder, selection_of
-from kvtop.events import Service
 from kvtop.linux.listeners import ListeningSocket, listening_sockets
 from kvtop.linux.owners import ROOT, FirstOwners, user_of
 from kvtop.linux.procfs import proc_link, read_stat
+from kvtop.model.events import Service
 from kvtop.util.sanitize import safe_text
 
 _PORT = re.compile(r"\[?(?P<host>[^\[\]\s]*)\]?:(?P<port>[0-9]{1,5})")

@@ -6,7 +6,7 @@ import shutil
 from contextlib import closing
 from pathlib import Path
 
-from kvtop.symbols.elf import ElfError, ElfFile
+from kvtop.collectors.symbols.elf import ElfError, ElfFile
 
 _C_LIBRARY = b"libc."
 _STANDARD_LIBRARIES = (

@@ -28,7 +28,6 @@ from msgspec import Struct
 from kvtop.collectors.targets.attach import user_name
 from kvtop.collectors.targets.invocation import Invocation, parse_invocation
 from kvtop.collectors.targets.rules import ProcessSelection, cgroups_of, container_names
-from kvtop.events import Service
 from kvtop.linux.command_lines import read_command_lines
 from kvtop.linux.listeners import MAX_LISTENERS, ListeningSocket, listening_sockets
 from kvtop.linux.owners import ROOT, user_of, within_budget
@@ -42,6 +41,7 @@ from kvtop.linux.procfs import (
     read_stat,
     socket_inodes,
 )
+from kvtop.model.events import Service
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 from kvtop.util.scheduler import Job

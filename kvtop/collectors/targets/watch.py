@@ -23,7 +23,17 @@ from msgspec.structs import replace
 from kvtop.collectors.proc.process_table import ProcessTable
 from kvtop.collectors.targets.attach import AttachError, comm_of, target_of
 from kvtop.collectors.targets.rules import ProcessSelection, find
-from kvtop.events import (
+from kvtop.linux.exit_events import FailedExits
+from kvtop.linux.process_tree import TaskCreationWatch
+from kvtop.linux.procfs import (
+    MAX_COMM_LENGTH,
+    ancestors,
+    arguments,
+    nearest_roots,
+    proc_link,
+    read_stat,
+)
+from kvtop.model.events import (
     TARGETS,
     Emit,
     LifeEvent,
@@ -36,16 +46,6 @@ from kvtop.events import (
     ThreadExit,
     ThreadRename,
     ThreadStart,
-)
-from kvtop.linux.exit_events import FailedExits
-from kvtop.linux.process_tree import TaskCreationWatch
-from kvtop.linux.procfs import (
-    MAX_COMM_LENGTH,
-    ancestors,
-    arguments,
-    nearest_roots,
-    proc_link,
-    read_stat,
 )
 from kvtop.util.process import signal_name
 from kvtop.util.sanitize import safe_text

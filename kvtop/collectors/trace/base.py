@@ -20,9 +20,9 @@ from kvtop.collectors.perf.errors import PerfFailure
 from kvtop.collectors.perf.trace import TraceEvent, TraceStream
 from kvtop.collectors.thread_names import ThreadNames
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
-from kvtop.events import Emit, Health
-from kvtop.events.trace import Latency, Row, TraceCoverage, TraceReading, TraceView
 from kvtop.linux.procfs import EVERY_PID
+from kvtop.model.events import Emit, Health
+from kvtop.model.events.trace import Latency, Row, TraceCoverage, TraceReading, TraceView
 from kvtop.util.async_tasks import first_completed
 
 Key = TypeVar("Key", bound=Hashable)

@@ -16,10 +16,10 @@ from typing import ClassVar
 
 from kvtop.collectors.base import ALL_EXITED, RestartingCollector
 from kvtop.collectors.perf.errors import explain, perf_missing
-from kvtop.events import CollectorStatus, Emit, Health
-from kvtop.events.trace import MemoryRow, TraceCoverage, TraceReading, TraceView
 from kvtop.linux.procfs import process_exists
 from kvtop.linux.subprocesses import Child, output_of
+from kvtop.model.events import CollectorStatus, Emit, Health
+from kvtop.model.events.trace import MemoryRow, TraceCoverage, TraceReading, TraceView
 from kvtop.util.sanitize import safe_text
 
 _RECORDING_SECONDS = 2

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 
 COMMIT_SOONER = "commit sooner: do not keep a transaction open during other work"
 SET_NODELAY = "set TCP_NODELAY, or send each message with a single write"

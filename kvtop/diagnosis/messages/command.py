@@ -16,7 +16,7 @@ from kvtop.analysis.command.parts import (
 )
 from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, first_that_fits
 from kvtop.diagnosis.messages.phrases import STATE_NAMES, function_location, function_name
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
 

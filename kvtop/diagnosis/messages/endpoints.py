@@ -21,7 +21,7 @@ from kvtop.diagnosis.messages.rows import (
     work_text,
 )
 from kvtop.diagnosis.units import percent
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 from kvtop.util.formatting import duration_text, plural
 
 MIN_CALLS_TO_COUNT = 1.5

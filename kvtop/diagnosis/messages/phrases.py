@@ -9,10 +9,10 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.hot_path import HotPath
 from kvtop.diagnosis.context import Blocker, Context, LibraryCalls, Relation, Wait, Waiter
 from kvtop.diagnosis.units import percent
-from kvtop.events import ThreadState
-from kvtop.profile.code_origin import MAX_NAME_LENGTH, CodeOrigin, code_origin, is_anonymous
-from kvtop.profile.labels import shorten, strip_arguments
-from kvtop.profile.modules import installed_package
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.code_origin import MAX_NAME_LENGTH, CodeOrigin, code_origin, is_anonymous
+from kvtop.model.profile.labels import shorten, strip_arguments
+from kvtop.model.profile.modules import installed_package
 from kvtop.util.formatting import significant
 
 _SUBJECT_OF_BLOCKER = {

@@ -14,7 +14,7 @@ from kvtop.analysis.requests.evidence import (
 )
 from kvtop.analysis.requests.stages import ClusterRequest, Request
 from kvtop.diagnosis.messages.base import Message, first_that_fits
-from kvtop.events import STALL_NAMES, StallCause, ThreadState
+from kvtop.model.events import STALL_NAMES, StallCause, ThreadState
 from kvtop.util.formatting import duration_text, plural
 
 _STALLS = {

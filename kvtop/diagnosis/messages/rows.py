@@ -8,7 +8,7 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Reason, RouteTable, Row
 from kvtop.diagnosis.messages.phrases import function_location, function_name
-from kvtop.events import STEP_NAMES, Hop, ThreadState
+from kvtop.model.events import STEP_NAMES, Hop, ThreadState
 from kvtop.util.formatting import plural
 
 _AWAITED = {

@@ -7,7 +7,7 @@ from kvtop.diagnosis.machine_snapshot import ServiceName
 from kvtop.diagnosis.messages.base import first_that_fits
 from kvtop.diagnosis.messages.phrases import function_location, function_name
 from kvtop.diagnosis.units import percent
-from kvtop.profile.frames import FrameKind
+from kvtop.model.profile.frames import FrameKind
 from kvtop.util.formatting import significant, size_text
 
 

@@ -28,7 +28,7 @@ from kvtop.diagnosis.rules import (
     syscalls,
 )
 from kvtop.diagnosis.rules.base import BottleneckRule, HostRule, ProcessRule, Rule
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 
 BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
     ThreadState.ON_CPU: (

@@ -18,9 +18,9 @@ from kvtop.diagnosis.rules.base import ProcessRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Below, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.profile.code_origin import CodeOrigin, code_origin
-from kvtop.profile.languages import language_of
-from kvtop.profile.stacks import merge_counts
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
+from kvtop.model.profile.languages import language_of
+from kvtop.model.profile.stacks import merge_counts
 from kvtop.util.formatting import percent_text, plural
 
 _FUTILE_CALLS = {

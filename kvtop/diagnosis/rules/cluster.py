@@ -28,7 +28,7 @@ from kvtop.diagnosis.rules.base import StandaloneRule
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.thresholds import AtMost, Evaluation
 from kvtop.diagnosis.units import Unit
-from kvtop.state.leadership import Election, describe_election
+from kvtop.model.state.leadership import Election, describe_election
 from kvtop.util.formatting import duration_text, significant
 
 HAS_LEADER = "the cluster has a leader"

@@ -23,7 +23,7 @@ from kvtop.diagnosis.rules.base import StandaloneRule
 from kvtop.diagnosis.rules.cluster import HAS_LEADER, ClusterRule
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit, percent
-from kvtop.events import StallCause, StallKind
+from kvtop.model.events import StallCause, StallKind
 from kvtop.util.formatting import span_text
 
 

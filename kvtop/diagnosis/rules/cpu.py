@@ -16,10 +16,10 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit, percent
-from kvtop.profile.code_origin import is_in_extension_module, is_in_runtime
-from kvtop.profile.hotspots import leaves_of, share_with
-from kvtop.profile.languages import language_of
-from kvtop.profile.modules import installed_package, module_name
+from kvtop.model.profile.code_origin import is_in_extension_module, is_in_runtime
+from kvtop.model.profile.hotspots import leaves_of, share_with
+from kvtop.model.profile.languages import language_of
+from kvtop.model.profile.modules import installed_package, module_name
 
 _COPYING_BY_FILE_SUFFIX = {
     (".c", ".h"): "reuse buffers, and pass pointers instead of copying the data",

@@ -11,7 +11,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import KernelState
+from kvtop.model.events import KernelState
 from kvtop.util.formatting import size_text
 
 

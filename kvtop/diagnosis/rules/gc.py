@@ -13,8 +13,8 @@ from kvtop.diagnosis.rules.base import BottleneckRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit, percent
-from kvtop.events import ThreadState
-from kvtop.profile.runtime_frames import COLLECTOR_THREADS
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.runtime_frames import COLLECTOR_THREADS
 
 
 class GarbageCollection(BottleneckRule, frozen=True):

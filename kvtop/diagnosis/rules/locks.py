@@ -16,7 +16,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 from kvtop.util.formatting import duration_text
 
 _AVOID_GIL = "move CPU-bound work from threads to processes"

@@ -27,7 +27,7 @@ from kvtop.diagnosis.rules.services import (
 from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.thresholds import AtLeast, Below, Evaluation, ratio
 from kvtop.diagnosis.units import Unit, percent
-from kvtop.events import MachineActivity
+from kvtop.model.events import MachineActivity
 from kvtop.util.formatting import rounded_number, size_text
 
 MIN_SHARE_OF_MAIN_USER = 0.5

@@ -20,9 +20,9 @@ from kvtop.diagnosis.rules.base import ProcessRule
 from kvtop.diagnosis.snapshot import Snapshot, StackQueries
 from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
 from kvtop.diagnosis.units import Unit, percent
-from kvtop.events import MemoryLimit
-from kvtop.profile.languages import LANGUAGES, NO_LANGUAGE, language_run_by
-from kvtop.profile.stacks import merge_counts
+from kvtop.model.events import MemoryLimit
+from kvtop.model.profile.languages import LANGUAGES, NO_LANGUAGE, language_run_by
+from kvtop.model.profile.stacks import merge_counts
 from kvtop.util.formatting import listing, significant, size_text
 
 MIN_FAULT_SAMPLES = 20

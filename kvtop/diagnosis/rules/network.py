@@ -16,8 +16,8 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation
 from kvtop.diagnosis.units import Unit
-from kvtop.events import ThreadState
 from kvtop.linux.sock_diag import DNS_PORT_SUFFIX
+from kvtop.model.events import ThreadState
 from kvtop.util.formatting import size_text
 
 _CALLS_UPSTREAM = "the program waits for another server"

@@ -16,7 +16,7 @@ from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import StandaloneRule
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit, percent
-from kvtop.events.exchanges import DATABASE_ERROR
+from kvtop.model.events.exchanges import DATABASE_ERROR
 
 
 class SlowEndpoint(StandaloneRule, frozen=True):

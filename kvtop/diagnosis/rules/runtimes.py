@@ -10,6 +10,7 @@ from kvtop.analysis.native_work import COMPILING_PHP, NativeWork, recognize, sha
 from kvtop.analysis.runtime_threads import OWN_THREADS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import total_seconds
+from kvtop.collectors.symbols.runtimes import JitRuntime
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.messages.base import Message
 from kvtop.diagnosis.metrics import command_name
@@ -19,10 +20,9 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit, percent
 from kvtop.diagnosis.unnamed_code import busiest_own_threads, identify_unnamed_code
-from kvtop.events import ThreadState
-from kvtop.profile.frames import Frame
-from kvtop.profile.interpreters import KnownInterpreter
-from kvtop.symbols.runtimes import JitRuntime
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.interpreters import KnownInterpreter
 
 
 class JvmOverhead(BottleneckRule, frozen=True):

@@ -18,7 +18,7 @@ from kvtop.diagnosis.rules.memory import MemoryGrowth, find_allocators
 from kvtop.diagnosis.rules.resources import CpuThrottled
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit, percent
-from kvtop.events import MachineActivity, ServiceActivity
+from kvtop.model.events import MachineActivity, ServiceActivity
 from kvtop.util.formatting import listing, plural, rounded_number, significant, size_text
 
 SATURATED_SHARE = 0.9

@@ -15,8 +15,8 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, StandaloneR
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import KernelState
-from kvtop.profile.hotspots import share_with
+from kvtop.model.events import KernelState
+from kvtop.model.profile.hotspots import share_with
 from kvtop.util.formatting import duration_text, listing, rounded_number
 
 _SPEED_UP_CHILD = "speed up that process, or do other work while it runs"

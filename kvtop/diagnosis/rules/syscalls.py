@@ -11,7 +11,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, AtMost, Evaluation
 from kvtop.diagnosis.units import Unit, percent
-from kvtop.profile.hotspots import share_with, system_calls
+from kvtop.model.profile.hotspots import share_with, system_calls
 from kvtop.util.formatting import listing, plural, rounded_number
 
 

@@ -12,14 +12,14 @@ from msgspec.structs import replace
 from kvtop.analysis.cpu_profile import cpu_profile
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.requests.routes import Route, measure_traffic
-from kvtop.events import OTHER_ROUTES, TASK_CLOCK, WALL_CLOCK
 from kvtop.fleet.clickhouse.address import Destination
 from kvtop.fleet.clickhouse.batch import CPU_EVENT, OFF_CPU_EVENT, WALL_EVENT, RowBatch, frame_text
 from kvtop.fleet.clickhouse.client import Row
-from kvtop.profile.model import CountsByThread, Profile, total_weight
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.scope import shown_event_other_than_time
-from kvtop.state.run_state import RunState
+from kvtop.model.events import OTHER_ROUTES, TASK_CLOCK, WALL_CLOCK
+from kvtop.model.profile.model import CountsByThread, Profile, total_weight
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import shown_event_other_than_time
+from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 
 MAX_ROUTES = 100

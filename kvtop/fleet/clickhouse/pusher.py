@@ -24,7 +24,7 @@ from kvtop.fleet.clickhouse.schema import create_tables, drop_expired
 from kvtop.fleet.clickhouse.spool import Spool
 from kvtop.fleet.clickhouse.write import insert_batches
 from kvtop.fleet.push_status import PushStatus
-from kvtop.state.run_state import RunState
+from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 

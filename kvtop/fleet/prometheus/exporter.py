@@ -17,13 +17,13 @@ from msgspec import Struct, field
 from kvtop.config.safeguard import Safeguard
 from kvtop.diagnosis.model import Severity
 from kvtop.diagnosis.rhythm import SECONDS_BETWEEN_ANALYSES
-from kvtop.events import REQUEST_TRACER, Health, LogLine, NodeStatus, ThreadState
 from kvtop.fleet.prometheus.raft import RaftCounters
 from kvtop.fleet.prometheus.requests import RequestCounters
 from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, MetricsSnapshot
 from kvtop.fleet.prometheus.stress import StressCounters
 from kvtop.fleet.prometheus.wall_time import BreakdownReader
-from kvtop.profile.scope import Scope
+from kvtop.model.events import REQUEST_TRACER, Health, LogLine, NodeStatus, ThreadState
+from kvtop.model.profile.scope import Scope
 from kvtop.session.base import Session
 from kvtop.util.scheduler import Job
 

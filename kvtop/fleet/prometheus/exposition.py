@@ -24,7 +24,6 @@ from prometheus_client.utils import floatToGoString
 
 from kvtop import __version__
 from kvtop.diagnosis.model import Severity
-from kvtop.events import NodeState, NodeStatus, Role, ThreadState
 from kvtop.fleet.prometheus.snapshot import (
     Latencies,
     MetricsSnapshot,
@@ -33,6 +32,7 @@ from kvtop.fleet.prometheus.snapshot import (
     StressTotals,
 )
 from kvtop.fleet.push_status import PushStatus
+from kvtop.model.events import NodeState, NodeStatus, Role, ThreadState
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 """Every version of Prometheus reads this format."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from kvtop.events import Marker, MarkerKind, NodeState, NodeStatus
 from kvtop.fleet.prometheus.snapshot import RaftMetrics
+from kvtop.model.events import Marker, MarkerKind, NodeState, NodeStatus
 from kvtop.util.sanitize import safe_text
 
 MAX_NODES = 64

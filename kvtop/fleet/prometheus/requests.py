@@ -7,8 +7,8 @@ from collections import Counter, defaultdict
 from itertools import accumulate
 from math import inf
 
-from kvtop.events import OTHER_ROUTES, RouteStats, ServedRequests
 from kvtop.fleet.prometheus.snapshot import Latencies, Requests, RouteTotals
+from kvtop.model.events import OTHER_ROUTES, RouteStats, ServedRequests
 from kvtop.util.sanitize import safe_text
 
 BUCKET_BOUNDS = (

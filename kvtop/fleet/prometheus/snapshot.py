@@ -8,8 +8,8 @@ from math import inf
 from msgspec import Struct, field
 
 from kvtop.diagnosis.model import Severity
-from kvtop.events import NodeStatus, ThreadState
 from kvtop.fleet.push_status import PushStatus
+from kvtop.model.events import NodeStatus, ThreadState
 
 MAX_AGE_SECONDS = 30.0
 """Collectors report every second or two. One that is silent for this long has stopped measuring."""

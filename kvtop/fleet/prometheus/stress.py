@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from math import inf
 
-from kvtop.events import StressStats
 from kvtop.fleet.prometheus.snapshot import Latencies, StressTotals
+from kvtop.model.events import StressStats
 
 _BUCKET_EXPONENTS = range(6, 23)
 """The upper bounds run from 128 µs to 8.4 s, which is beyond the clients' deadline."""

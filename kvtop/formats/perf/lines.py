@@ -15,7 +15,7 @@ import re
 
 from msgspec import Struct
 
-from kvtop.events import EVENT_MODIFIERS
+from kvtop.model.events import EVENT_MODIFIERS
 
 _MAX_THREAD_BYTES = 256  # On longer text the regexes would backtrack for too long.
 # perf right-aligns numbers. These are the column widths, including the space before them.

@@ -14,12 +14,12 @@ from operator import attrgetter
 
 from msgspec import Struct, field
 
-from kvtop.events import StackSample
 from kvtop.formats.model import ProfileError, ReadOptions, SampleSink
-from kvtop.profile.model import CountsByThread
-from kvtop.profile.ring import Origin
-from kvtop.profile.scope import is_clock_event
-from kvtop.profile.units import SAMPLES_UNIT
+from kvtop.model.events import StackSample
+from kvtop.model.profile.model import CountsByThread
+from kvtop.model.profile.ring import Origin
+from kvtop.model.profile.scope import is_clock_event
+from kvtop.model.profile.units import SAMPLES_UNIT
 from kvtop.util.sanitize import safe_text
 
 _MIN_PERIOD_EVENNESS = 0.5

@@ -28,8 +28,8 @@ from kvtop.formats.perf.lines import (
     parse_untimed_header,
     strip_leading_fields,
 )
-from kvtop.profile.demangle import CLONE_SUFFIX
-from kvtop.profile.frames import DEMANGLED_CLONE
+from kvtop.model.profile.demangle import CLONE_SUFFIX
+from kvtop.model.profile.frames import DEMANGLED_CLONE
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 

@@ -11,9 +11,9 @@ from zlib import crc32
 
 from msgspec import Struct
 
-from kvtop.profile.categories import Category, category
-from kvtop.profile.frames import Frame
-from kvtop.profile.tree import ROOT, CallTree
+from kvtop.model.profile.categories import Category, category
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.tree import ROOT, CallTree
 
 _SHADES = 8
 """The number of colors per category."""

@@ -26,7 +26,7 @@ from kvtop.formats.svg.write import (
     sanitize_meta,
     sanitize_tree,
 )
-from kvtop.profile.diff import (
+from kvtop.model.profile.diff import (
     COUNTING_NOISE,
     UNKNOWN_NOISE,
     Change,
@@ -37,11 +37,11 @@ from kvtop.profile.diff import (
     aligned_trees,
     color_level,
 )
-from kvtop.profile.differences import decreases_and_increases
-from kvtop.profile.model import ProfileMeta
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import ROOT, CallTree, Groups
-from kvtop.profile.units import SAMPLES_UNIT
+from kvtop.model.profile.differences import decreases_and_increases
+from kvtop.model.profile.model import ProfileMeta
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import ROOT, CallTree, Groups
+from kvtop.model.profile.units import SAMPLES_UNIT
 from kvtop.util.formatting import amount
 from kvtop.util.sanitize import safe_text
 

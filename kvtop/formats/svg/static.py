@@ -11,9 +11,9 @@ from html import escape
 from msgspec import Struct
 
 from kvtop.formats.svg.boxes import SvgBox, fill_class, legend_class
-from kvtop.profile.categories import LEGEND, category
-from kvtop.profile.frames import Frame
-from kvtop.profile.labels import shorten
+from kvtop.model.profile.categories import LEGEND, category
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.labels import shorten
 from kvtop.util.formatting import amount
 
 WIDTH = 1200

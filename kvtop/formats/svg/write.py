@@ -23,12 +23,12 @@ from msgspec.structs import replace
 from kvtop.formats.detect import MALFORMED_DATA_ERRORS
 from kvtop.formats.svg.boxes import layout_boxes, layout_visible_boxes, shade, stylesheet
 from kvtop.formats.svg.static import WIDTH, Page, min_drawn_weight, render_static
-from kvtop.profile.categories import category
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.model import ProfileMeta
-from kvtop.profile.runtime_frames import is_runtime_frame
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import ROOT, CallTree, Groups, call_tree
+from kvtop.model.profile.categories import category
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.model import ProfileMeta
+from kvtop.model.profile.runtime_frames import is_runtime_frame
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import ROOT, CallTree, Groups, call_tree
 from kvtop.util.bounded import LimitError
 from kvtop.util.formatting import amount
 from kvtop.util.sanitize import safe_text

@@ -19,9 +19,10 @@ from kvtop.analysis.source_locations import SourceLocator
 from kvtop.diagnosis.analyzer import SECONDS_OF_MACHINE_MEANS
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
-from kvtop.events import REQUEST_TRACER, Health
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.scope import Scope
+from kvtop.model.events import REQUEST_TRACER, Health
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.scope import Scope
+from kvtop.model.state.run_state import RunState
 from kvtop.report.once.missing_samples import reason_for_no_samples
 from kvtop.report.once.model import (
     CounterTotal,
@@ -36,7 +37,6 @@ from kvtop.report.once.model import (
 from kvtop.report.tables.route_table import main_tables
 from kvtop.report.tables.routes import route_row, total_row
 from kvtop.session.base import Session
-from kvtop.state.run_state import RunState
 
 _MAX_FUNCTIONS = 100
 _MAX_TABLES = 3

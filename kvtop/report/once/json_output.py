@@ -18,7 +18,7 @@ from kvtop.analysis.requests.routes import QUEUES
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.messages.command import part_name
 from kvtop.diagnosis.model import Finding
-from kvtop.events import (
+from kvtop.model.events import (
     CommandExit,
     MachineActivity,
     PipelineStats,

@@ -6,7 +6,7 @@ import os
 import sys
 
 from kvtop.collectors.base import ALL_EXITED
-from kvtop.events import (
+from kvtop.model.events import (
     EVENT_MODIFIERS,
     TASK_CLOCK,
     Health,
@@ -14,8 +14,8 @@ from kvtop.events import (
     StackIssueKind,
     is_cpu_time,
 )
+from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Session
-from kvtop.state.run_state import RunState
 from kvtop.util.formatting import duration_text
 
 START_TIMEOUT_SECONDS = 60.0

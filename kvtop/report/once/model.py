@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.model import Diagnosis
-from kvtop.events import (
+from kvtop.model.events import (
     CollectorStatus,
     CommandExit,
     CounterReading,
@@ -19,10 +19,10 @@ from kvtop.events import (
     ProcessUsage,
     StressStats,
 )
+from kvtop.model.state.run_state import RunInfo
 from kvtop.report.tables.route_table import TableOfRoute
 from kvtop.report.tables.routes import RouteRow
 from kvtop.session.recorder import SavedRecording
-from kvtop.state.run_state import RunInfo
 
 
 class ReportedFunction(Struct, frozen=True):

@@ -9,7 +9,7 @@ from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.collectors.runtimes.registry import STATUS_NAMES
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding, Kind, View
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
-from kvtop.events import (
+from kvtop.model.events import (
     CommandExit,
     Health,
     NodeStatus,
@@ -18,9 +18,9 @@ from kvtop.events import (
     ThreadState,
     is_cpu_time,
 )
-from kvtop.profile.frames import FrameKind
-from kvtop.profile.interpreters import is_about_runtime_code
-from kvtop.profile.labels import object_name, shorten
+from kvtop.model.profile.frames import FrameKind
+from kvtop.model.profile.interpreters import is_about_runtime_code
+from kvtop.model.profile.labels import object_name, shorten
 from kvtop.report.blocks import (
     Block,
     Code,

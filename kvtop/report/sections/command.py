@@ -7,7 +7,7 @@ from math import ceil
 
 from kvtop.analysis.command.parts import InChildren, RunAccount, RunPart
 from kvtop.diagnosis.messages.command import part_name
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 from kvtop.report.blocks import Block, Code, Table, code_columns, number_columns, text_columns
 from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text

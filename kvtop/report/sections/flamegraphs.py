@@ -7,10 +7,10 @@ from msgspec.structs import replace
 from kvtop.analysis.function_tables import shown_stacks
 from kvtop.analysis.profiles import Measure
 from kvtop.formats.svg.write import SvgView, write_svg
-from kvtop.profile.model import ProfileMeta, Split
-from kvtop.profile.scope import to_milliseconds
-from kvtop.profile.stacks import remap_counts
-from kvtop.profile.tree import Groups
+from kvtop.model.profile.model import ProfileMeta, Split
+from kvtop.model.profile.scope import to_milliseconds
+from kvtop.model.profile.stacks import remap_counts
+from kvtop.model.profile.tree import Groups
 from kvtop.report.blocks import Block, EmbeddedSvg
 from kvtop.report.source import ReportInput
 

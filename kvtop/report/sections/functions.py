@@ -9,15 +9,15 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import listed_functions, listed_symbols
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.events import Role
-from kvtop.profile.frames import Frame
-from kvtop.profile.model import Split
-from kvtop.profile.ring import SampleFilter
-from kvtop.profile.stacks import merge_counts
-from kvtop.profile.tree import Groups
+from kvtop.model.events import Role
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.model import Split
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.profile.stacks import merge_counts
+from kvtop.model.profile.tree import Groups
+from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns
 from kvtop.report.source import ReportInput
-from kvtop.state.run_state import RunState
 from kvtop.util.formatting import amount, integer_text, percent_text
 
 _MAX_FUNCTIONS = 15

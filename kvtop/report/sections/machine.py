@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvtop.events import MachineActivity, ServiceActivity
+from kvtop.model.events import MachineActivity, ServiceActivity
 from kvtop.report.blocks import Block, Table, Text, number_columns, text_columns
 from kvtop.util.formatting import MISSING, percent_text, plural, size_text
 from kvtop.util.sanitize import safe_text

@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 from kvtop.analysis.requests.routes import Traffic, served_traffic
 from kvtop.analysis.run_metrics import median_of_known
 from kvtop.analysis.timeline import timeline_of
-from kvtop.events import CollectorStatus, Health, PipelineStats, StackIssueKind
+from kvtop.model.events import CollectorStatus, Health, PipelineStats, StackIssueKind
+from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns, text_columns
 from kvtop.report.source import RecordedRun, ReportInput
-from kvtop.state.run_state import RunState
 from kvtop.util.formatting import (
     amount,
     listing,

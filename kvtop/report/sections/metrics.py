@@ -16,8 +16,9 @@ from kvtop.analysis.run_metrics import (
     own_cpu_cores,
 )
 from kvtop.analysis.services import machine_means
-from kvtop.events import Role
-from kvtop.profile.units import SAMPLES_UNIT
+from kvtop.model.events import Role
+from kvtop.model.profile.units import SAMPLES_UNIT
+from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import (
     Block,
     Chart,
@@ -32,7 +33,6 @@ from kvtop.report.blocks import (
 from kvtop.report.sections.target import chart_marks
 from kvtop.report.source import RecordedRun, ReportInput
 from kvtop.report.tables.routes import total_row
-from kvtop.state.run_state import RunState
 from kvtop.util.formatting import (
     MISSING,
     amount,

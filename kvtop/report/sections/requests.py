@@ -12,7 +12,7 @@ from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import served_traffic
 from kvtop.diagnosis.messages.requests import describe_explanation
 from kvtop.diagnosis.model import Finding
-from kvtop.profile.ring import SampleFilter
+from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.blocks import Block, Code, Table, Text, code_columns, number_columns, text_columns
 from kvtop.report.tables import waterfall
 from kvtop.report.tables.route_table import ShownTable, main_tables

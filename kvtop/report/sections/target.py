@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from kvtop.analysis.crashes import as_at_exit
 from kvtop.analysis.run_metrics import client_totals
-from kvtop.events import Marker, MarkerKind, NodeState, Role
+from kvtop.model.events import Marker, MarkerKind, NodeState, Role
+from kvtop.model.state.run_state import RunState
 from kvtop.report.blocks import Block, Mark, Table, Text, code_columns, number_columns, text_columns
 from kvtop.report.source import RecordedRun
-from kvtop.state.run_state import RunState
 from kvtop.util.formatting import (
     MISSING,
     duration_text,

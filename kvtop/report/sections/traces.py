@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from kvtop.analysis.run_queue import run_queue_table
-from kvtop.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
+from kvtop.model.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
+from kvtop.model.state.run_state import default_label
 from kvtop.report.blocks import Section, Table, Text, code_columns, number_columns
 from kvtop.report.source import RecordedRun
 from kvtop.report.tables.trace_tables import (
@@ -16,7 +17,6 @@ from kvtop.report.tables.trace_tables import (
     TraceLine,
     merged,
 )
-from kvtop.state.run_state import default_label
 from kvtop.util.formatting import (
     duration_text,
     moment,

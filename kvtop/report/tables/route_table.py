@@ -17,7 +17,7 @@ from kvtop.analysis.requests.table import MAX_RATIO_OF_CLOSEST, Reason, RouteTab
 from kvtop.diagnosis.messages.phrases import function_name
 from kvtop.diagnosis.messages.rows import reason_text, row_title, work_text
 from kvtop.diagnosis.model import Finding
-from kvtop.events import ThreadState
+from kvtop.model.events import ThreadState
 from kvtop.report.tables.routes import main_routes
 from kvtop.util.formatting import duration_text, plural, rounded_number
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.requests.routes import Route, Traffic, whole_route
 from kvtop.diagnosis.model import Finding
-from kvtop.events import PORT_PREFIX, UNIX_SOCKET
+from kvtop.model.events import PORT_PREFIX, UNIX_SOCKET
 from kvtop.util.formatting import duration_text, percent_text
 
 NOT_MEASURABLE = "not measurable: multiplexed"

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from kvtop.events.trace import (
+from kvtop.model.events.trace import (
     BlockRow,
     Latency,
     LockRow,
@@ -19,7 +19,7 @@ from kvtop.events.trace import (
     TraceCoverage,
     TraceView,
 )
-from kvtop.profile.labels import object_name
+from kvtop.model.profile.labels import object_name
 
 ProcessNamer = Callable[[int, str], str]
 """Returns the label of a process, given its PID and command name."""

@@ -19,7 +19,7 @@ from kvtop.analysis.requests.stages import (
     total_duration,
 )
 from kvtop.diagnosis.messages.rows import place_text
-from kvtop.events import STALL_NAMES, ThreadState
+from kvtop.model.events import STALL_NAMES, ThreadState
 from kvtop.util.formatting import duration_text
 
 # Both are shares of the request's latency.

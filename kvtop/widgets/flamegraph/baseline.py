@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from kvtop.profile.diff import Side
-from kvtop.profile.ring import SampleIndex
-from kvtop.profile.scope import Scope
-from kvtop.profile.stacks import PinnedStacks
-from kvtop.state.run_state import RunState
+from kvtop.model.profile.diff import Side
+from kvtop.model.profile.ring import SampleIndex
+from kvtop.model.profile.scope import Scope
+from kvtop.model.profile.stacks import PinnedStacks
+from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import clock
 from kvtop.util.sanitize import safe_text
 

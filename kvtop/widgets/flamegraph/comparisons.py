@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from kvtop.analysis.profiles import profile_of
 from kvtop.analysis.trim_stacks import trimmer_for
-from kvtop.events import Role
-from kvtop.profile.diff import Normalise, Side
-from kvtop.profile.model import Split
-from kvtop.profile.ring import SampleFilter, SampleIndex
-from kvtop.profile.scope import Scope
-from kvtop.profile.tree import TreeOptions
-from kvtop.state.run_state import RunState
+from kvtop.model.events import Role
+from kvtop.model.profile.diff import Normalise, Side
+from kvtop.model.profile.model import Split
+from kvtop.model.profile.ring import SampleFilter, SampleIndex
+from kvtop.model.profile.scope import Scope
+from kvtop.model.profile.tree import TreeOptions
+from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.flamegraph.baseline import sampled_seconds
 from kvtop.widgets.time_labels import time_text

@@ -12,8 +12,8 @@ from rich.style import Style
 from textual.strip import Strip
 from typing_extensions import override
 
-from kvtop.profile.diff import Change, Side, color_level
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.diff import Change, Side, color_level
+from kvtop.model.profile.stacks import StackTable
 from kvtop.util.formatting import percent_text
 from kvtop.widgets.flamegraph.palette import FADED_OPACITY, Emphasis, FrameStyle, filled
 from kvtop.widgets.flamegraph.state import DiffState

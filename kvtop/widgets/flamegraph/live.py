@@ -10,8 +10,8 @@ from typing_extensions import override
 from kvtop.analysis.compact_stacks import Compacted, compact
 from kvtop.analysis.services import default_split, grouped
 from kvtop.analysis.trim_stacks import trimmer_for
-from kvtop.profile.frames import Frame
-from kvtop.profile.tree import ROOT
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.tree import ROOT
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from kvtop.widgets.samples import has_too_few_samples, location, shown_profile
 from kvtop.widgets.toolkit.errors import report_survived

@@ -11,8 +11,8 @@ from rich.color import Color as RichColor
 from rich.style import Style
 from textual.color import Color
 
-from kvtop.profile.categories import Category, category
-from kvtop.profile.frames import Frame
+from kvtop.model.profile.categories import Category, category
+from kvtop.model.profile.frames import Frame
 from kvtop.widgets.toolkit.contrast import black_or_white
 
 COMPONENT_OF_CATEGORY = {

@@ -14,7 +14,7 @@ from rich.segment import Segment
 from rich.style import Style
 from textual.strip import Strip
 
-from kvtop.profile.layout import Box
+from kvtop.model.profile.layout import Box
 from kvtop.widgets.flamegraph.palette import FrameStyle
 from kvtop.widgets.toolkit.line import fit, width_of
 

@@ -7,9 +7,9 @@ from functools import cached_property
 from msgspec.structs import replace
 
 from kvtop.analysis.profiles import Measure, profile_of
-from kvtop.profile.model import Profile
-from kvtop.profile.scope import TimeRange
-from kvtop.profile.stacks import PinnedStacks
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.scope import TimeRange
+from kvtop.model.profile.stacks import PinnedStacks
 from kvtop.util.formatting import clock
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.viewer import Viewer

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing_extensions import override
 
-from kvtop.profile.diff import Change, Comparator, Side
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.layout import Box, FlameLayout, layout
-from kvtop.profile.lazy_tree import LazyTree
-from kvtop.profile.stacks import PinnedStacks, StackTable
-from kvtop.profile.tree import ROOT, Groups, TreeOptions
+from kvtop.model.profile.diff import Change, Comparator, Side
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.layout import Box, FlameLayout, layout
+from kvtop.model.profile.lazy_tree import LazyTree
+from kvtop.model.profile.stacks import PinnedStacks, StackTable
+from kvtop.model.profile.tree import ROOT, Groups, TreeOptions
 from kvtop.util.user_regex import Pattern
 
 _MIN_FRAME_CELLS = 0.5

@@ -11,9 +11,9 @@ from textual.message import Message
 from typing_extensions import override
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.profile.categories import Category, category
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.hotspots import Hotspot
+from kvtop.model.profile.categories import Category, category
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.hotspots import Hotspot
 from kvtop.util.formatting import plural
 from kvtop.widgets.keys import Key
 from kvtop.widgets.samples import function_name, location, share_text

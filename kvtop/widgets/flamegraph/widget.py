@@ -18,11 +18,11 @@ from textual.message import Message
 from textual.strip import Strip
 from typing_extensions import override
 
-from kvtop.profile.categories import LEGEND, category
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.labels import object_name
-from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import ROOT, Groups, TreeOptions
+from kvtop.model.profile.categories import LEGEND, category
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.labels import object_name
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import ROOT, Groups, TreeOptions
 from kvtop.util.formatting import amount, duration_text, plural
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.flamegraph.palette import COMPONENT_OF_CATEGORY, Emphasis, FrameStyle, Palette

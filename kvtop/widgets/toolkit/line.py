@@ -11,7 +11,7 @@ from rich.segment import Segment
 from rich.style import Style
 from textual.strip import Strip
 
-from kvtop.profile import labels
+from kvtop.model.profile import labels
 
 Piece = tuple[str, Style]
 Span = tuple[str, str]

@@ -17,8 +17,8 @@ from textual.strip import Strip
 from textual.widget import Widget
 from typing_extensions import override
 
-from kvtop.events import Health
-from kvtop.state.run_state import RunState
+from kvtop.model.events import Health
+from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.keys import Key

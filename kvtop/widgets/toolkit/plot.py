@@ -14,10 +14,10 @@ from msgspec import Struct
 from rich.style import Style
 
 from kvtop.analysis.time_series import MAX_SLOWED_AGE_SECONDS
-from kvtop.events import Marker, MarkerKind
-from kvtop.profile.scope import TimeRange
-from kvtop.profile.series import Points
-from kvtop.state.run_state import RunState
+from kvtop.model.events import Marker, MarkerKind
+from kvtop.model.profile.scope import TimeRange
+from kvtop.model.profile.series import Points
+from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import clock, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.toolkit.glyphs import block_columns, sparkline

@@ -17,7 +17,7 @@ from textual.message import Message
 from textual.strip import Strip
 from typing_extensions import override
 
-from kvtop.state.run_state import RunState
+from kvtop.model.state.run_state import RunState
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.line import (

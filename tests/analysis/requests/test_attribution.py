@@ -14,9 +14,9 @@ from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.stages import Phase, Request, Stage, total_duration
 from kvtop.collectors.requests.protocols.base import MessageKind, RequestLabel
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import Hop, KernelState, OnFile, ThreadState
-from kvtop.events.exchanges import MAX_HOPS
-from kvtop.state.threads import ObservedThread
+from kvtop.model.events import Hop, KernelState, OnFile, ThreadState
+from kvtop.model.events.exchanges import MAX_HOPS
+from kvtop.model.state.threads import ObservedThread
 from tests.collectors.requests.synthetic import (
     DATABASE,
     DATABASE_ENDPOINT,

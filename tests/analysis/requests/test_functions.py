@@ -10,9 +10,9 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.requests.table import RouteTable
-from kvtop.events import Hop, KernelState, ThreadState
-from kvtop.profile.frames import managed_frame
-from kvtop.profile.ring import SampleFilter
+from kvtop.model.events import Hop, KernelState, ThreadState
+from kvtop.model.profile.frames import managed_frame
+from kvtop.model.profile.ring import SampleFilter
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import serve
 from tests.diagnosis.stacks import FLASK, SOCKET_READ, app

@@ -15,7 +15,7 @@ from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row
 from kvtop.collectors.requests.records import Exchange
 from kvtop.diagnosis.messages.rows import row_title
-from kvtop.events import (
+from kvtop.model.events import (
     TASKS,
     Hop,
     KernelState,
@@ -24,8 +24,8 @@ from kvtop.events import (
     StackSample,
     ThreadState,
 )
-from kvtop.profile.frames import make_frame
-from kvtop.profile.ring import SampleFilter
+from kvtop.model.profile.frames import make_frame
+from kvtop.model.profile.ring import SampleFilter
 from tests.collectors.requests.synthetic import SERVER, WORKER, call, observations_of, request
 from tests.collectors.scheduler.synthetic import raw_slice, waiting
 from tests.diagnosis.scenario import PID, RUNNING, Scenario

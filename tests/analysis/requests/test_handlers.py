@@ -11,7 +11,7 @@ import pytest
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Traffic, measure_traffic
 from kvtop.analysis.requests.slow_route import find_slow_route
-from kvtop.events import (
+from kvtop.model.events import (
     WALL_CLOCK,
     Hop,
     KernelState,
@@ -19,10 +19,10 @@ from kvtop.events import (
     ServedRequests,
     StackSample,
 )
-from kvtop.profile.frames import Frame
-from kvtop.profile.ring import SampleFilter
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.run_state import RunState
 from kvtop.report.tables.routes import main_routes, traffic_rows
-from kvtop.state.run_state import RunState
 from tests.diagnosis.scenario import PID, Scenario
 from tests.diagnosis.served import route
 from tests.diagnosis.stacks import FLASK, app

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from kvtop.analysis.requests.observed import Observed
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import KernelState
+from kvtop.model.events import KernelState
 from tests.collectors.requests.synthetic import SERVER, WORKER, call, observations_of, request
 from tests.collectors.scheduler.synthetic import raw_slice, running, waiting
 

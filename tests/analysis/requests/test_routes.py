@@ -6,7 +6,7 @@ import pytest
 
 from kvtop.analysis.requests.attribution import renamed_routes
 from kvtop.analysis.requests.routes import CPU, FOR_WORKER, Traffic, measure_traffic
-from kvtop.events import (
+from kvtop.model.events import (
     Hop,
     KernelState,
     RouteStats,

@@ -13,7 +13,7 @@ from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.stages import Phase, Request
 from kvtop.analysis.requests.table import RouteTable, Row, tabulate
 from kvtop.diagnosis.messages.rows import row_title
-from kvtop.events import Hop, KernelState, ThreadState
+from kvtop.model.events import Hop, KernelState, ThreadState
 from kvtop.util.histogram import GROWTH, Histogram
 from tests.factories.observed import Calling, Doing, Part, Queued, WaitingFor, observed
 

@@ -20,7 +20,7 @@ from kvtop.cli.store.bench.__main__ import BENCHMARKS as CLUSTER_BENCHMARKS
 from kvtop.cli.store.bench.benchmark import Benchmark
 from kvtop.cli.store.bench.command import select_benchmarks
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 from tests.docs.pages import ROOT
 
 

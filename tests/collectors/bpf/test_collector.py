@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvtop.collectors.bpf.collector import BpfCollector
-from kvtop.events import (
+from kvtop.model.events import (
     CollectorStatus,
     Event,
     Health,

@@ -9,7 +9,7 @@ import pytest
 
 from kvtop.collectors.cluster.endpoints import EndpointsCollector, find_listeners
 from kvtop.collectors.cluster.status import EtcdCollector
-from kvtop.events import Event, NodeState, NodeStatus, Role, TargetsChanged
+from kvtop.model.events import Event, NodeState, NodeStatus, Role, TargetsChanged
 from kvtop.workload.supervisor.plan import free_ports
 from kvtop.workload.supervisor.protocol import Start, Stress
 from tests.collectors.helpers import collect, needs_etcd

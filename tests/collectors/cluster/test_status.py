@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import fields
 
 from kvtop.collectors.cluster.status import TIMEOUT, ClusterCollector
-from kvtop.events import CollectorStatus, Health, NodeState, NodeStatus, Role
+from kvtop.model.events import CollectorStatus, Health, NodeState, NodeStatus, Role
 from kvtop.workload.status import NodeReport
 from tests.collectors.helpers import collect, of_kind
 

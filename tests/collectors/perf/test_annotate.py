@@ -34,11 +34,11 @@ from kvtop.collectors.perf.annotate.source_lines import (
 from kvtop.collectors.perf.pipe import EventAttr
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.events import FunctionLocation, InlinedPath
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.listing import Instruction, Listing
-from kvtop.profile.stacks import StackTable
-from kvtop.symbols.objects import CodeAddress
+from kvtop.collectors.symbols.objects import CodeAddress
+from kvtop.model.events import FunctionLocation, InlinedPath
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.listing import Instruction, Listing
+from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import FIXTURES, processes, running, until
 from tests.machine import on_machine
 

@@ -12,7 +12,7 @@ from kvtop.collectors.perf.rewriter import _MAX_TRACKED_EXECS, Rewriter
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.thread_names import _MAX_THREADS, ThreadNames
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 
 CACHE_SIZE = 10
 UNUSED_TID = 1 << 30

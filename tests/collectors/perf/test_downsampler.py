@@ -9,7 +9,7 @@ import pytest
 
 from kvtop.collectors.perf.downsampling import Downsampler
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.events import PipelineStats, StackSample
+from kvtop.model.events import PipelineStats, StackSample
 from tests.collectors.helpers import (
     SPIN,
     CollectedEvents,

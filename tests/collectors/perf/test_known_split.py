@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.events import Event, PipelineStats, Role, SampleBatch
-from kvtop.profile.hotspots import hotspots
-from kvtop.profile.ring import SampleRing
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import Event, PipelineStats, Role, SampleBatch
+from kvtop.model.profile.hotspots import hotspots
+from kvtop.model.profile.ring import SampleRing
+from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import collect, compiled, needs_perf, processes
 
 pytestmark = [pytest.mark.e2e, needs_perf]

@@ -15,8 +15,8 @@ import pytest
 from kvtop.collectors.base import ALL_EXITED
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.stat import PerfStat
-from kvtop.events import CollectorStatus, Health, Marker, Role, Target
 from kvtop.linux.procfs import arguments
+from kvtop.model.events import CollectorStatus, Health, Marker, Role, Target
 from tests.collectors.helpers import (
     SPIN,
     CollectedEvents,
@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.e2e, needs_perf]
 PRINT_PERF_PIDS = """
 import asyncio, sys
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 
 async def main():
     record = PerfRecord(StackTable(), [int(sys.argv[1])], frequency=99)

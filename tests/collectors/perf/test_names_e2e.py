@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.events import Event, PipelineStats
 from kvtop.linux.procfs import descendants
+from kvtop.model.events import Event, PipelineStats
 from kvtop.util.async_tasks import cancel
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import (

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.script import FIELDS, ScriptParser
-from kvtop.events import Role
 from kvtop.linux.permissions import call_graph_options
-from kvtop.profile.frames import FrameKind
-from kvtop.profile.hotspots import hotspots
-from kvtop.profile.ring import SampleRing
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import Role
+from kvtop.model.profile.frames import FrameKind
+from kvtop.model.profile.hotspots import hotspots
+from kvtop.model.profile.ring import SampleRing
+from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import compiled
 
 pytestmark = [

@@ -20,10 +20,10 @@ import pytest
 from kvtop.collectors.perf.pipe import LOST
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.stream import write_script_text
-from kvtop.events import Health, Marker, StackSample
 from kvtop.linux.output_files import existing_directory
 from kvtop.linux.permissions import call_graph_options
 from kvtop.linux.subprocesses import output_of
+from kvtop.model.events import Health, Marker, StackSample
 from tests.collectors.helpers import (
     FIXTURES,
     CollectedEvents,

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from kvtop.collectors.perf.pipe import EventAttr
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.synthetic_records import padding
-from kvtop.events import StackSample
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import StackSample
+from kvtop.model.profile.stacks import StackTable
 
 TEXT = b"""\
 python3.13 10344/10344  1640.824133968:   10101010 cpu-clock:pppH:\x20

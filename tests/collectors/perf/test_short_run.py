@@ -1,7 +1,7 @@
 """The choice between the normal and the fast event of a command."""
 
 from kvtop.collectors.perf.short_run import ShortRun
-from kvtop.events import PipelineStats, StackSample
+from kvtop.model.events import PipelineStats, StackSample
 
 NORMAL = StackSample(1.0, 7, 7, "app", "cpu-clock:u", 10_000_000, 0)
 FAST = StackSample(1.0, 7, 7, "app", "short_run:u", 2_500_000, 0)

@@ -13,7 +13,7 @@ from kvtop.collectors.perf.pipe import FORK, SAMPLE, Record, as_record
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.short_threads import ProcessTreeFilter, SampleCoverage
 from kvtop.collectors.perf.synthetic_records import ROUND
-from kvtop.events import Health
+from kvtop.model.events import Health
 from tests.collectors.helpers import (
     SPIN,
     CollectedEvents,

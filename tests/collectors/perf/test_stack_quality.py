@@ -8,8 +8,8 @@ import pytest
 
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.stack_quality import StackIssueCounts
-from kvtop.events import StackIssue, StackIssueKind
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import StackIssue, StackIssueKind
+from kvtop.model.profile.stacks import StackTable
 from tests.machine import NOBODY, on_machine
 
 FULL_TMP = {"/tmp": Path("/proc")}

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.perf.stat import PerfStat, StatParser, with_sampled
-from kvtop.events import CollectorStatus, CounterReading, Event, Health, Role, Target
+from kvtop.model.events import CollectorStatus, CounterReading, Event, Health, Role, Target
 from tests.collectors.helpers import (
     FIXTURES,
     SPIN,

@@ -22,8 +22,8 @@ from kvtop.collectors.perf.stack_quality import (
 )
 from kvtop.collectors.perf.unwinding import COPIES_MORE_NOTE, Unwinding
 from kvtop.collectors.targets.attach import comm_of
-from kvtop.events import Marker, PipelineStats, StackIssue, StackIssueKind
 from kvtop.linux.procfs import EVERY_PID, started_since
+from kvtop.model.events import Marker, PipelineStats, StackIssue, StackIssueKind
 from tests.collectors.helpers import (
     CollectedEvents,
     compiled,

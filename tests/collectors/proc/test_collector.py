@@ -13,7 +13,7 @@ import pytest
 
 from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.collectors.proc.sockets import Sockets
-from kvtop.events import (
+from kvtop.model.events import (
     Event,
     KernelState,
     MachineActivity,

@@ -8,7 +8,7 @@ import pytest
 
 from kvtop.collectors.proc import devices
 from kvtop.collectors.proc.devices import DeviceMonitor
-from kvtop.events import MachineActivity
+from kvtop.model.events import MachineActivity
 from tests.machine import on_machine
 
 TWO_SECONDS = MachineActivity(time=10.0, interval=2.0, busy_cores=0.0, cpus=1)

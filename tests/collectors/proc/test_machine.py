@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.proc.machine import MachineMonitor, TopProgram, TopProgramFinder
-from kvtop.events import MachineActivity
 from kvtop.linux.procfs import all_pids, ancestors, read_stat
+from kvtop.model.events import MachineActivity
 from tests.collectors.helpers import SPIN, processes
 from tests.machine import on_machine
 

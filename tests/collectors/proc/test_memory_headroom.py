@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.proc.process import memory_headrooms
-from kvtop.events import MemoryLimit
 from kvtop.linux.cgroups import memory_headroom_of
+from kvtop.model.events import MemoryLimit
 
 CGROUP_V2 = {
     "memory.max": "1000",

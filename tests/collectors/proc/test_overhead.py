@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.collectors.proc.overhead import OverheadMeter
-from kvtop.events import Event, Overhead, ProcessUsage, Role, Target
 from kvtop.linux.procfs import read_stat
+from kvtop.model.events import Event, Overhead, ProcessUsage, Role, Target
 from tests.collectors.helpers import SPIN, collect, of_kind, processes
 
 INTERVAL = 0.2

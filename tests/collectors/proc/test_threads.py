@@ -15,7 +15,7 @@ import pytest
 
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.proc.collector import ActivityCollector
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     LifeEvent,
     OnChild,

@@ -14,7 +14,7 @@ from kvtop.collectors.requests.exchange_index import ExchangeIndex
 from kvtop.collectors.requests.protocols.base import MessageKind, RequestLabel
 from kvtop.collectors.requests.records import NS, Exchange
 from kvtop.collectors.scheduler.recent import RecentIntervals
-from kvtop.events import RequestObservations
+from kvtop.model.events import RequestObservations
 
 SERVER, DATABASE = 100, 200
 """The PIDs of two processes, which are also the TIDs of their main threads."""

@@ -9,8 +9,8 @@ from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.excerpts import MAX_SIZE
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import KernelState, RequestObservations
-from kvtop.events.exchanges import MAX_WAKERS
+from kvtop.model.events import KernelState, RequestObservations
+from kvtop.model.events.exchanges import MAX_WAKERS
 from tests.collectors.requests.synthetic import (
     DATABASE,
     NAMES,

@@ -10,7 +10,7 @@ from kvtop.collectors.requests.long_polls import LongPollDetector
 from kvtop.collectors.requests.protocols.base import UNKNOWN
 from kvtop.collectors.requests.protocols.sql import database_label
 from kvtop.collectors.requests.records import Exchange
-from kvtop.events import KernelState
+from kvtop.model.events import KernelState
 from tests.collectors.requests.synthetic import (
     DATABASE,
     SERVER,

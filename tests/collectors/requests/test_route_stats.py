@@ -6,7 +6,7 @@ import pytest
 
 from kvtop.collectors.requests.records import Exchange
 from kvtop.collectors.requests.route_stats import MAX_ROUTES, calibrate_weights, count_routes
-from kvtop.events import OTHER_ROUTES, RouteStats
+from kvtop.model.events import OTHER_ROUTES, RouteStats
 from tests.collectors.requests.synthetic import request
 
 

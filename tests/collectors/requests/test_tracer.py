@@ -20,9 +20,9 @@ from kvtop.collectors.bpf import tracer as tracer_module
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.requests.intervals import IntervalResult
 from kvtop.collectors.scheduler.records import slice_range
-from kvtop.events import Hop, ThreadState
 from kvtop.linux.libbpf import load_library
 from kvtop.linux.procfs import proc_text
+from kvtop.model.events import Hop, ThreadState
 from tests.collectors.helpers import processes, read_line, send_line, until
 from tests.collectors.requests.live import (
     Server,

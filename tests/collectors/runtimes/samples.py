@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from kvtop.events import (
+from kvtop.model.events import (
     WALL_CLOCK,
     CollectorStatus,
     Event,
@@ -14,8 +14,8 @@ from kvtop.events import (
     ThreadInterval,
     ThreadObservations,
 )
-from kvtop.profile.frames import Frame
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.stacks import StackTable
 
 
 def runtime_samples_in(events: Iterable[Event]) -> list[StackSample]:

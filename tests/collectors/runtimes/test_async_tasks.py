@@ -25,7 +25,11 @@ from kvtop.collectors.runtimes.python.coroutines import (
     MAX_SCANNED_ADDRESS_SPACE_BYTES,
 )
 from tests.collectors.helpers import processes, read_line, until
-from tests.collectors.python.interpreters import installed_pythons, is_free_threaded, version_of
+from tests.collectors.runtimes.python.interpreters import (
+    installed_pythons,
+    is_free_threaded,
+    version_of,
+)
 
 PYTHON_PROGRAM = """import asyncio, contextlib, sys
 @contextlib.asynccontextmanager

@@ -15,9 +15,9 @@ from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.collectors.runtimes.driver.recognition import Recognizer
 from kvtop.collectors.runtimes.driver.search import RuntimeSearch
 from kvtop.collectors.runtimes.python.reader import PYTHON
-from kvtop.events import ON_CPU, Health
 from kvtop.linux import gateway
 from kvtop.linux.procfs import Memory, proc_bytes, proc_text, threads_of
+from kvtop.model.events import ON_CPU, Health
 from tests.collectors.helpers import SPIN, processes, read_line, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
 

@@ -9,8 +9,8 @@ from kvtop.collectors.runtimes.driver.frames import frame_at
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
 from kvtop.collectors.runtimes.driver.protocol import LocationRow, SamplerReport
 from kvtop.collectors.runtimes.v8.unwinder import NODE
-from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
-from tests.symbols.bundles import deploy
+from kvtop.collectors.symbols.mapped_scripts import MAPPED_SCRIPTS
+from tests.collectors.symbols.bundles import deploy
 
 UNMAPPED = SamplerReport([LocationRow(NODE.name, 0, "plain", "/srv/plain.js", 1, 0)])
 

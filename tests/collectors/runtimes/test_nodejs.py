@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.events import ON_CPU, WALL_CLOCK, KernelState
+from kvtop.model.events import ON_CPU, WALL_CLOCK, KernelState
 from tests.collectors.helpers import processes, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
 

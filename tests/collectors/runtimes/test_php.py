@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from kvtop.collectors.runtimes.frame_chain import MAX_DEPTH
 from kvtop.collectors.runtimes.interface import TRUNCATED, Stack, UnsupportedRuntimeError
 from kvtop.collectors.runtimes.php.stack_reader import MAX_TEXT_BYTES, PHP
-from kvtop.events import ON_CPU, WALL_CLOCK, Health
+from kvtop.model.events import ON_CPU, WALL_CLOCK, Health
 from tests.collectors.helpers import compiled, processes, read_line, send_line, until
 from tests.collectors.runtimes.forged_memory import ForgedMemory
 from tests.collectors.runtimes.interpreters import (

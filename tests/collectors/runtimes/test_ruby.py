@@ -18,7 +18,7 @@ from kvtop.collectors.runtimes.interface import (
 )
 from kvtop.collectors.runtimes.ruby.objects import MAX_TEXT_BYTES
 from kvtop.collectors.runtimes.ruby.stack_reader import MAX_DEPTH, RUBY
-from kvtop.events import ON_CPU, WALL_CLOCK, Health, KernelState
+from kvtop.model.events import ON_CPU, WALL_CLOCK, Health, KernelState
 from tests.collectors.helpers import processes, read_line, send_line, until
 from tests.collectors.runtimes.forged_memory import ForgedMemory
 from tests.collectors.runtimes.interpreters import (

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.events import ON_CPU
-from kvtop.profile.code_origin import is_package_code
+from kvtop.model.events import ON_CPU
+from kvtop.model.profile.code_origin import is_package_code
 from tests.collectors.helpers import processes, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
-from tests.symbols.bundles import bundle, needs_esbuild
+from tests.collectors.symbols.bundles import bundle, needs_esbuild
 
 pytestmark = [pytest.mark.e2e, needs_esbuild]
 

@@ -12,9 +12,9 @@ import pytest
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.collectors.runtimes.interface import Stack
 from kvtop.collectors.runtimes.v8.unwinder import V8Unwinder, debugger_constants
-from kvtop.events import ON_CPU
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.procfs import Memory
+from kvtop.model.events import ON_CPU
 from tests.collectors.helpers import processes, read_line, running, until
 from tests.collectors.runtimes.forged_memory import corrupted
 from tests.collectors.runtimes.interpreters import installed, loaded

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from kvtop.collectors.blocking_calls import FileKind, Sleep
 from kvtop.collectors.scheduler.records import RECORD_COARSE_SLICE, SLICE_HEADER, SUM
 from kvtop.collectors.scheduler.waits import SLEEP_PREEMPTED, WAIT, ObjectType
-from kvtop.events import KernelState
 from kvtop.linux import syscall_names
+from kvtop.model.events import KernelState
 
 ADDRESS = 0x1000
 _SYSCALLS = {name: number for number, name in syscall_names.names().items()}

@@ -14,7 +14,8 @@ import pytest
 
 from kvtop.collectors.bpf.collector import BpfCollector
 from kvtop.collectors.scheduler import observer
-from kvtop.events import (
+from kvtop.linux.procfs import proc_text, schedstat
+from kvtop.model.events import (
     Event,
     KernelState,
     OnChild,
@@ -28,8 +29,7 @@ from kvtop.events import (
     ThreadInterval,
     ThreadObservations,
 )
-from kvtop.linux.procfs import proc_text, schedstat
-from kvtop.state.threads import ObservedThread, ThreadHistory
+from kvtop.model.state.threads import ObservedThread, ThreadHistory
 from tests.collectors.helpers import of_kind, processes, read_line, running, send_line, until
 from tests.collectors.requests.live import get, serving, tracing
 from tests.environment import Capability, needs_bpf, needs_capability

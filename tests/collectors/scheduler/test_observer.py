@@ -21,7 +21,7 @@ from kvtop.collectors.scheduler.records import (
     decode_slice,
 )
 from kvtop.collectors.scheduler.waits import WAIT, ObjectType, decode_wait
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     OnFile,
     OnFutex,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.collectors.scheduler.recent import MAX_SLICES_PER_RANGE, RecentIntervals
-from kvtop.events import KernelState
+from kvtop.model.events import KernelState
 from tests.collectors.requests.synthetic import SERVER, recent_of
 from tests.collectors.scheduler.synthetic import raw_slice, running
 

@@ -13,8 +13,8 @@ import pytest
 
 from kvtop.collectors.perf.unwinding import choose_call_graph
 from kvtop.collectors.targets.attach import AttachError, python_support, resolve
-from kvtop.events import Role
 from kvtop.linux.procfs import arguments
+from kvtop.model.events import Role
 from tests.collectors.helpers import processes, read_line, until
 from tests.environment import needs_perf_jit
 

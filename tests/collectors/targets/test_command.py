@@ -17,7 +17,7 @@ import pytest
 
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.command import Command
-from kvtop.events import CommandExit, Event, LogLine, PythonFrames, StackSample
+from kvtop.model.events import CommandExit, Event, LogLine, PythonFrames, StackSample
 from tests.collectors.helpers import compiled, of_kind, until
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvtop.collectors.targets.attach import target_of
 from kvtop.collectors.targets.rules import ProcessSelection
 from kvtop.collectors.targets.watch import TargetWatch
-from kvtop.events import Event, StackSample, TargetsChanged
+from kvtop.model.events import Event, StackSample, TargetsChanged
 from tests.collectors.helpers import of_kind, processes, running, until
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from kvtop.collectors.targets.invocation import parse_invocation
 from kvtop.collectors.targets.services import ServiceFinder, as_it_is_now, selection_of
-from kvtop.events import Service
+from kvtop.model.events import Service
 from tests.collectors.helpers import processes, read_line
 from tests.machine import on_machine
 

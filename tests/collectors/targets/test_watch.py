@@ -22,7 +22,7 @@ from kvtop.collectors.targets import watch
 from kvtop.collectors.targets.attach import target_of
 from kvtop.collectors.targets.rules import ProcessSelection
 from kvtop.collectors.targets.watch import MAX_LISTED, TargetWatch
-from kvtop.events import (
+from kvtop.model.events import (
     Event,
     LogLine,
     Marker,

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.trace.block_io import BlockIo, bucket_of, operation
 from kvtop.collectors.trace.tracepoints import parse_format
-from kvtop.events import Event
-from kvtop.events.trace import BlockRow, TraceReading
+from kvtop.model.events import Event
+from kvtop.model.events.trace import BlockRow, TraceReading
 from tests.collectors.helpers import SPIN, needs_tracepoints, processes, running, until
 from tests.collectors.trace.test_tracepoints import RECORDED
 

@@ -14,10 +14,10 @@ from kvtop.collectors.perf.pipe import HEADER_ATTR, LOST, SAMPLE, Record
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.trace.lock_waits import FUTEX, LockPoint, LockWaits, split_period
 from kvtop.collectors.trace.locks import Locks, futex_caller, kernel_caller, kernel_kind
-from kvtop.events import Event
-from kvtop.events.trace import LockRow, TraceReading
-from kvtop.profile.frames import Frame, make_frame
-from kvtop.profile.stacks import StackTable
+from kvtop.model.events import Event
+from kvtop.model.events.trace import LockRow, TraceReading
+from kvtop.model.profile.frames import Frame, make_frame
+from kvtop.model.profile.stacks import StackTable
 from tests.collectors.helpers import needs_tracepoints, processes, running, until
 
 BEGIN, END, ENTER, EXIT = 408, 407, 522, 521

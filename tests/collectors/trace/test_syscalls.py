@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.trace.syscalls import OpenFiles, Syscalls, error_name
 from kvtop.collectors.trace.tracepoints import Field, TracepointFormat
-from kvtop.events import Event
-from kvtop.events.trace import SyscallRow, TraceReading
 from kvtop.linux.syscall_names import names
+from kvtop.model.events import Event
+from kvtop.model.events.trace import SyscallRow, TraceReading
 from tests.collectors.helpers import needs_tracepoints, processes, running, send_line, until
 
 ENTER, EXIT = 443, 442

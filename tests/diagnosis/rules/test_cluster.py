@@ -12,7 +12,7 @@ from kvtop.diagnosis.rules.cluster import NewLeader, NodeDown, NoQuorum
 from kvtop.diagnosis.rules.cluster_load import Overloaded, SlowRequests
 from kvtop.diagnosis.rules.cpu import CpuHotspot
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events import (
+from kvtop.model.events import (
     Marker,
     MarkerKind,
     NodeState,
@@ -23,7 +23,7 @@ from kvtop.events import (
     StressStats,
     ThreadState,
 )
-from kvtop.profile.scope import Scope, TimeRange
+from kvtop.model.profile.scope import Scope, TimeRange
 from tests.diagnosis.scenario import SCOPE, SECONDS, Scenario, cpu_bound
 from tests.diagnosis.stacks import app
 from tests.factories.cluster import FakeCluster

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.runtime_threads import own_thread_frames
+from kvtop.collectors.symbols.runtimes import JIT_RUNTIMES
 from kvtop.diagnosis.context import LibraryCalls
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
@@ -19,14 +20,13 @@ from kvtop.diagnosis.rules.runtimes import (
     SymbolsMissing,
 )
 from kvtop.diagnosis.rules.syscalls import SmallIo, SmallRequests, SyscallOverhead
-from kvtop.events import (
+from kvtop.model.events import (
     PipelineStats,
     StackIssue,
     StackIssueKind,
 )
-from kvtop.profile.frames import javascript_frame, managed_frame
-from kvtop.profile.interpreters import interpreters_in
-from kvtop.symbols.runtimes import JIT_RUNTIMES
+from kvtop.model.profile.frames import javascript_frame, managed_frame
+from kvtop.model.profile.interpreters import interpreters_in
 from tests.diagnosis.scenario import (
     IN_EPOLL,
     PID,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.diagnosis.rules.disk import DiskReads, DiskWait, FsyncWait, OutputBlocked
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
 )
 from tests.diagnosis.scenario import (

@@ -18,7 +18,7 @@ from kvtop.diagnosis.rules.event_loop import (
 from kvtop.diagnosis.rules.network import (
     UpstreamWait,
 )
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     ThreadState,
 )

@@ -9,11 +9,11 @@ from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
 )
 from kvtop.diagnosis.rules.gc import GarbageCollection
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     ThreadState,
 )
-from kvtop.profile.frames import Frame, FrameKind
+from kvtop.model.profile.frames import Frame, FrameKind
 from tests.diagnosis.scenario import (
     PARKED,
     PID,

@@ -11,7 +11,7 @@ from kvtop.diagnosis.rules.base import (
 )
 from kvtop.diagnosis.rules.disk import FsyncWait
 from kvtop.diagnosis.rules.host import CpuSteal, HostCpuSaturated, PacketLoss, Swapping
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     MachineActivity,
 )

@@ -16,11 +16,11 @@ from kvtop.diagnosis.rules.locks import (
     QueueFull,
     SqliteBusy,
 )
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     ThreadState,
 )
-from kvtop.profile.frames import Frame
+from kvtop.model.profile.frames import Frame
 from tests.diagnosis.scenario import (
     PID,
     RUNNING,

@@ -16,7 +16,7 @@ from kvtop.diagnosis.profile_only import diagnose_event
 from kvtop.diagnosis.rules.cpu import CpuHotspot
 from kvtop.diagnosis.rules.memory import MemoryGrowth
 from kvtop.diagnosis.rules.summary import EventHotspot
-from kvtop.events import (
+from kvtop.model.events import (
     ON_CPU,
     WALL_CLOCK,
     KernelState,
@@ -26,7 +26,7 @@ from kvtop.events import (
     StackSample,
     TargetsChanged,
 )
-from kvtop.profile.frames import Frame, make_frame
+from kvtop.model.profile.frames import Frame, make_frame
 from tests.diagnosis.rules.test_resources import MB, sleeper
 from tests.diagnosis.scenario import (
     PID,

@@ -22,7 +22,7 @@ from kvtop.diagnosis.rules.network import (
     UpstreamTimeout,
     UpstreamWait,
 )
-from kvtop.events import (
+from kvtop.model.events import (
     Hop,
     KernelState,
     ThreadState,

@@ -17,7 +17,7 @@ from kvtop.diagnosis.rules.postgres import (
     SlowQuery,
     TransactionLockWait,
 )
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
 )
 from tests.diagnosis.scenario import (

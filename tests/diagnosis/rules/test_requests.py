@@ -13,7 +13,7 @@ from kvtop.diagnosis.rules.event_loop import EventLoopBlocked
 from kvtop.diagnosis.rules.network import LargeResult, NPlusOneQueries
 from kvtop.diagnosis.rules.requests import FailingEndpoint, SlowEndpoint
 from kvtop.diagnosis.rules.summary import Idle, RequestsUnknown, ServesRequests
-from kvtop.events import (
+from kvtop.model.events import (
     ON_CPU,
     REQUEST_TRACER,
     WALL_CLOCK,
@@ -28,7 +28,7 @@ from kvtop.events import (
     ThreadState,
     UpstreamBatch,
 )
-from kvtop.profile.frames import Frame, make_frame
+from kvtop.model.profile.frames import Frame, make_frame
 from tests.diagnosis.scenario import (
     IN_EPOLL,
     PID,

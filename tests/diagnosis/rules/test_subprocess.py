@@ -16,7 +16,7 @@ from kvtop.diagnosis.rules.subprocess import (
     SlowChild,
     ThreadChurn,
 )
-from kvtop.events import (
+from kvtop.model.events import (
     KernelState,
     ThreadExit,
     ThreadObservations,

@@ -7,16 +7,16 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from kvtop.events import RouteStats, SampleBatch, ServedRequests, StackSample
 from kvtop.fleet.clickhouse.address import parse_destination
 from kvtop.fleet.clickhouse.batch import RowBatch
 from kvtop.fleet.clickhouse.client import ClickHouseClient, Login
 from kvtop.fleet.clickhouse.collect import BatchCutter
 from kvtop.fleet.clickhouse.schema import create_tables
 from kvtop.fleet.clickhouse.write import insert_batches
-from kvtop.profile.frames import managed_frame
-from kvtop.profile.model import Profile, Split
-from kvtop.state.run_state import RunState
+from kvtop.model.events import RouteStats, SampleBatch, ServedRequests, StackSample
+from kvtop.model.profile.frames import managed_frame
+from kvtop.model.profile.model import Profile, Split
+from kvtop.model.state.run_state import RunState
 from kvtop.util.histogram import Histogram
 from tests.factories.run import START, make_state
 from tests.fleet.clickhouse.servers import TIMEOUT_SECONDS

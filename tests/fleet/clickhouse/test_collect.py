@@ -5,7 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvtop.events import (
+from kvtop.fleet.clickhouse.address import parse_destination
+from kvtop.fleet.clickhouse.batch import CPU_EVENT, RowBatch, frame_text, parse_frame
+from kvtop.fleet.clickhouse.collect import MAX_ROUTES, BatchCutter
+from kvtop.model.events import (
     ON_CPU,
     OTHER_ROUTES,
     TASK_CLOCK,
@@ -15,11 +18,8 @@ from kvtop.events import (
     SampleBatch,
     StackSample,
 )
-from kvtop.fleet.clickhouse.address import parse_destination
-from kvtop.fleet.clickhouse.batch import CPU_EVENT, RowBatch, frame_text, parse_frame
-from kvtop.fleet.clickhouse.collect import MAX_ROUTES, BatchCutter
-from kvtop.profile.frames import Frame, FrameKind, managed_frame
-from kvtop.state.run_state import RunState
+from kvtop.model.profile.frames import Frame, FrameKind, managed_frame
+from kvtop.model.state.run_state import RunState
 from tests.factories.run import START, make_state
 from tests.fleet.clickhouse.hosts import (
     INTERVAL,

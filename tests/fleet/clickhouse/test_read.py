@@ -11,7 +11,15 @@ from urllib.parse import quote
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.events import (
+from kvtop.fleet.clickhouse import queries
+from kvtop.fleet.clickhouse.address import parse_destination
+from kvtop.fleet.clickhouse.batch import RowBatch
+from kvtop.fleet.clickhouse.client import USER_VARIABLE
+from kvtop.fleet.clickhouse.errors import StoreError
+from kvtop.fleet.clickhouse.read import MISSING_STACK, RARE_STACKS, open_fleet
+from kvtop.formats.model import ReadOptions
+from kvtop.formats.read import open_profile
+from kvtop.model.events import (
     BLOCKED,
     WALL_CLOCK,
     KernelState,
@@ -22,15 +30,7 @@ from kvtop.events import (
     ThreadObservations,
     WaitBatch,
 )
-from kvtop.fleet.clickhouse import queries
-from kvtop.fleet.clickhouse.address import parse_destination
-from kvtop.fleet.clickhouse.batch import RowBatch
-from kvtop.fleet.clickhouse.client import USER_VARIABLE
-from kvtop.fleet.clickhouse.errors import StoreError
-from kvtop.fleet.clickhouse.read import MISSING_STACK, RARE_STACKS, open_fleet
-from kvtop.formats.model import ReadOptions
-from kvtop.formats.read import open_profile
-from kvtop.profile.model import Split
+from kvtop.model.profile.model import Split
 from tests.factories.run import START
 from tests.fleet.clickhouse.hosts import (
     NS_PER_SECOND,

@@ -20,9 +20,9 @@ from kvtop.fleet.clickhouse.errors import StoreError
 from kvtop.fleet.clickhouse.pusher import Pusher
 from kvtop.fleet.clickhouse.read import open_fleet
 from kvtop.fleet.clickhouse.spool import Spool
-from kvtop.profile.model import Split
-from kvtop.recording.files import RecordingFiles, recordings_in
-from kvtop.recording.reader import Recording
+from kvtop.formats.recording.files import RecordingFiles, recordings_in
+from kvtop.formats.recording.reader import Recording
+from kvtop.model.profile.model import Split
 from kvtop.session.incidents import parse_condition
 from tests.cli.test_watch import PlayedSession
 from tests.factories.run import make_state

@@ -14,7 +14,19 @@ from msgspec.structs import replace
 
 from kvtop.config.settings import Config
 from kvtop.diagnosis.rhythm import SECONDS_BETWEEN_ANALYSES
-from kvtop.events import (
+from kvtop.fleet.prometheus.exporter import STACK_DELAY_SECONDS, Counters, Exporter, SessionReader
+from kvtop.fleet.prometheus.exposition import render
+from kvtop.fleet.prometheus.raft import MAX_NODES
+from kvtop.fleet.prometheus.requests import (
+    MAX_ROUTE_LENGTH,
+    MAX_ROUTES,
+    MAX_UNUSED_SECONDS,
+    MIN_INTERVALS_FOR_OWN_SERIES,
+    RequestCounters,
+)
+from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, MetricsSnapshot
+from kvtop.fleet.push_status import PushStatus
+from kvtop.model.events import (
     OTHER_ROUTES,
     REQUEST_TRACER,
     CollectorStatus,
@@ -28,19 +40,7 @@ from kvtop.events import (
     TargetsChanged,
     ThreadState,
 )
-from kvtop.fleet.prometheus.exporter import STACK_DELAY_SECONDS, Counters, Exporter, SessionReader
-from kvtop.fleet.prometheus.exposition import render
-from kvtop.fleet.prometheus.raft import MAX_NODES
-from kvtop.fleet.prometheus.requests import (
-    MAX_ROUTE_LENGTH,
-    MAX_ROUTES,
-    MAX_UNUSED_SECONDS,
-    MIN_INTERVALS_FOR_OWN_SERIES,
-    RequestCounters,
-)
-from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, MetricsSnapshot
-from kvtop.fleet.push_status import PushStatus
-from kvtop.state.run_state import RunState
+from kvtop.model.state.run_state import RunState
 from tests.collectors.helpers import until
 from tests.diagnosis.scenario import IN_EPOLL, RUNNING, Scenario
 from tests.docs.pages import ROOT

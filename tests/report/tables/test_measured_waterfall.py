@@ -6,8 +6,8 @@ import pytest
 
 from kvtop.analysis.requests.attribution import Attributor, measured_requests
 from kvtop.analysis.requests.functions import FunctionFinder
-from kvtop.events import Hop, KernelState
-from kvtop.profile.ring import SampleFilter
+from kvtop.model.events import Hop, KernelState
+from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.tables.waterfall import bars, lines, longest_step
 from tests.factories.observed import Calling, Doing, Part, observed
 from tests.factories.shop import QUERY, Shop

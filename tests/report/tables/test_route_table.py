@@ -10,8 +10,8 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.routes import Route
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import FunctionTimes, Reason, RouteTable, Row, Times
-from kvtop.events import Hop, ThreadState
-from kvtop.profile.frames import Frame, FrameKind
+from kvtop.model.events import Hop, ThreadState
+from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.report.tables.route_table import ShownTable, route_title, shown_table
 from kvtop.report.tables.routes import errors_text
 

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 from textual.pilot import Pilot
 
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from textual.pilot import Pilot
 
-from kvtop.events import SampleBatch, StackSample
-from kvtop.profile.tree import ROOT
-from kvtop.state.run_state import RunState
+from kvtop.model.events import SampleBatch, StackSample
+from kvtop.model.profile.tree import ROOT
+from kvtop.model.state.run_state import RunState
 from kvtop.widgets.flamegraph.live import LiveFlamegraph
 from tests.app.run import Run
 from tests.factories.run import START, make_state

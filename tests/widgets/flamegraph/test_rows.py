@@ -8,7 +8,7 @@ from rich.color import Color
 from rich.style import Style
 from textual.strip import Strip
 
-from kvtop.profile.layout import Box, FlameLayout
+from kvtop.model.profile.layout import Box, FlameLayout
 from kvtop.widgets.flamegraph.palette import FrameStyle
 from kvtop.widgets.flamegraph.rows import RIGHT_EDGE, draw_row
 from kvtop.widgets.flamegraph.state import snap_to_cells

@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.stacks import StackTable
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text

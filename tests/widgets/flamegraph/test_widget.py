@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 
 from textual.pilot import Pilot
 
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.stacks import StackTable
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.stacks import StackTable
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import screen_text, widget_text

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from rich.style import Style
 
-from kvtop.events import Marker, MarkerKind
-from kvtop.profile.series import Points
+from kvtop.model.events import Marker, MarkerKind
+from kvtop.model.profile.series import Points
 from kvtop.util.formatting import count
 from kvtop.widgets.toolkit.glyphs import block_columns
 from kvtop.widgets.toolkit.plot import (

@@ -7,7 +7,7 @@ from collections.abc import Hashable
 
 import pytest
 
-from kvtop.state.run_state import RunState
+from kvtop.model.state.run_state import RunState
 from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, fit_columns, value_cell
 from tests.factories.run import make_state
 from tests.widgets.app import WidgetApp

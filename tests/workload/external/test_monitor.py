@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.cluster.status import LogStatusCollector
-from kvtop.events import CollectorStatus, Event, Health, NodeState
+from kvtop.model.events import CollectorStatus, Event, Health, NodeState
 from kvtop.util.http_fetch import fetch_json
 from kvtop.workload.external.config import load_store
 from kvtop.workload.external.monitor import (

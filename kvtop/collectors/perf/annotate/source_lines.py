@@ -36,19 +36,19 @@ from msgspec.structs import replace
 
 from kvtop.collectors.perf.pipe import SAMPLE, EventAttr, as_record
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
-from kvtop.events import FunctionLocation, InlinedPath
+from kvtop.collectors.symbols.elf import ElfFile, is_held_by_kvtop, open_debug_info, read_object
+from kvtop.collectors.symbols.gopclntab import go_table
+from kvtop.collectors.symbols.objects import CodeAddress, debug_file, linked_address
 from kvtop.linux import gateway
 from kvtop.linux.confined import share_file
 from kvtop.linux.credentials import NOBODY
 from kvtop.linux.memfd import memfd_create
 from kvtop.linux.output_files import existing_directory
 from kvtop.linux.subprocesses import Child, Confinement, big_pipe, read_to_end
-from kvtop.profile.demangle import MANGLED_PREFIXES
-from kvtop.profile.frames import KERNEL_OBJECT, Frame, make_frame
-from kvtop.profile.labels import strip_arguments
-from kvtop.symbols.elf import ElfFile, is_held_by_kvtop, open_debug_info, read_object
-from kvtop.symbols.gopclntab import go_table
-from kvtop.symbols.objects import CodeAddress, debug_file, linked_address
+from kvtop.model.events import FunctionLocation, InlinedPath
+from kvtop.model.profile.demangle import MANGLED_PREFIXES
+from kvtop.model.profile.frames import KERNEL_OBJECT, Frame, make_frame
+from kvtop.model.profile.labels import strip_arguments
 from kvtop.util.sanitize import safe_text
 
 TOOL_SECONDS = 20.0

@@ -12,7 +12,7 @@ from typing import ClassVar, NamedTuple
 
 from msgspec import Struct
 
-from kvtop.events.exchanges import DATABASE_ERROR
+from kvtop.model.events.exchanges import DATABASE_ERROR
 
 MAX_LABEL_LENGTH = 120
 _MAX_REMEMBERED_LABELS = 1024

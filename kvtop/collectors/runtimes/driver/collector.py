@@ -32,16 +32,8 @@ from kvtop.collectors.runtimes.driver.wait_rows import decode_wait
 from kvtop.collectors.runtimes.interface import Runtime
 from kvtop.collectors.runtimes.pacing import STEADY_INTERVAL_SECONDS
 from kvtop.collectors.runtimes.registry import DRIVER, RUNTIMES
+from kvtop.collectors.symbols.perf_map import has_perf_map
 from kvtop.collectors.thread_names import ThreadNames
-from kvtop.events import (
-    ON_CPU,
-    WALL_CLOCK,
-    CollectorStatus,
-    Emit,
-    Health,
-    RuntimeSampleBatch,
-    StackSample,
-)
 from kvtop.linux.credentials import (
     CAP_SETGID,
     CAP_SETUID,
@@ -53,8 +45,16 @@ from kvtop.linux.credentials import (
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import proc_bytes, read_stat
 from kvtop.linux.subprocesses import PIPE_SIZE, wait_readable
-from kvtop.profile.stacks import StackTable
-from kvtop.symbols.perf_map import has_perf_map
+from kvtop.model.events import (
+    ON_CPU,
+    WALL_CLOCK,
+    CollectorStatus,
+    Emit,
+    Health,
+    RuntimeSampleBatch,
+    StackSample,
+)
+from kvtop.model.profile.stacks import StackTable
 from kvtop.util.async_tasks import set_within
 from kvtop.util.sanitize import safe_text
 

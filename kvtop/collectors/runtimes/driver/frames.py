@@ -6,7 +6,9 @@ from functools import lru_cache
 
 from kvtop.collectors.runtimes.driver.protocol import LocationRow
 from kvtop.collectors.runtimes.interface import Runtime
-from kvtop.profile.frames import (
+from kvtop.collectors.symbols.mapped_scripts import MAPPED_SCRIPTS
+from kvtop.collectors.symbols.source_maps import ScriptFunction
+from kvtop.model.profile.frames import (
     Frame,
     FrameKind,
     frame_without_language,
@@ -14,8 +16,6 @@ from kvtop.profile.frames import (
     managed_frame,
     v8_builtin_frame,
 )
-from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
-from kvtop.symbols.source_maps import ScriptFunction
 
 
 @lru_cache(maxsize=20_000)

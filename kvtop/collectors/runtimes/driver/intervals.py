@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtop.collectors.proc.thread_state import RUNNING, PolledWait
-from kvtop.events import Emit, ThreadObservations
+from kvtop.model.events import Emit, ThreadObservations
 
 _ROUNDING_SECONDS = 1e-6
 

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import Self
 
 from kvtop.collectors.runtimes.driver.protocol import SamplerReport
+from kvtop.collectors.symbols.mapped_scripts import MAPPED_SCRIPTS, Script
 from kvtop.linux import gateway
-from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS, Script
 from kvtop.util.async_tasks import cancel
 
 _MAX_HELD_REPORTS = 150

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from kvtop.collectors.runtimes.interface import Runtime
 from kvtop.collectors.runtimes.registry import RUNTIMES
+from kvtop.collectors.symbols.dynamic_symbols import DynamicSymbols
 from kvtop.linux.procfs import Memory
-from kvtop.symbols.dynamic_symbols import DynamicSymbols
 
 _START_OF_FILE = re.compile(rb"^([0-9a-f]+)-\S+ \S+ 0+ (\S+ \d+ +/.*)", re.MULTILINE)
 _CODE_OF_FILE = re.compile(rb" r-xp \S+ (\S+ \d+ +/.*)")

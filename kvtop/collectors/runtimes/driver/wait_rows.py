@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvtop.collectors.proc.thread_state import MAX_NAME_LENGTH, PolledWait
 from kvtop.collectors.runtimes.driver.protocol import WaitRow
-from kvtop.events import KernelState, OnChild, OnFile, OnFutex, OnSocket, OnTimer, WaitObject
+from kvtop.model.events import KernelState, OnChild, OnFile, OnFutex, OnSocket, OnTimer, WaitObject
 from kvtop.util.sanitize import safe_text
 
 

@@ -12,8 +12,8 @@ from collections.abc import Container, Iterable
 from kvtop.collectors.runtimes.hotspot.machine import Machine, Registers, StackWords
 from kvtop.collectors.runtimes.hotspot.vm import WORD, Vm
 from kvtop.collectors.runtimes.interface import InconsistentReadError
-from kvtop.symbols.call_frames import CallFrames, FrameRule
-from kvtop.symbols.dynamic_symbols import DynamicSymbols
+from kvtop.collectors.symbols.call_frames import CallFrames, FrameRule
+from kvtop.collectors.symbols.dynamic_symbols import DynamicSymbols
 
 _MAX_DEPTH = 128
 _MAX_CACHED_RULES = 20_000

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvtop.collectors.runtimes.interface import InconsistentReadError, UnsupportedRuntimeError
+from kvtop.collectors.symbols.dynamic_symbols import DynamicSymbols
 from kvtop.linux.procfs import Memory
-from kvtop.symbols.dynamic_symbols import DynamicSymbols
 
 WORD = 8
 SUPPORTED_VERSIONS = 11, 17, 21, 25

@@ -33,7 +33,7 @@ from kvtop.collectors.runtimes.python.code_objects import CodeObjects
 from kvtop.collectors.runtimes.python.interpreter import Interpreter, find_interpreter
 from kvtop.collectors.runtimes.python.stack_reader import POINTER_TAG_BITS
 from kvtop.linux.procfs import Memory, proc_bytes, read_mappings
-from kvtop.profile.frames import Frame, managed_frame
+from kvtop.model.profile.frames import Frame, managed_frame
 
 _MAX_CPU_SHARE_OF_HEAP_SCANS = 0.003
 _MAX_COROUTINES = 3000

@@ -29,10 +29,10 @@ from kvtop.collectors.runtimes.interface import (
 )
 from kvtop.collectors.runtimes.v8.heap import HEAP_OBJECT_TAG, SMI_SHIFT, WORD_BYTES, Heap
 from kvtop.collectors.runtimes.v8.inlining import INLINING_CONSTANTS, VARYING_CONSTANTS, Inlining
+from kvtop.collectors.symbols.script_lines import MAX_LINES, URL_COMMENT, ScriptLines, code_units
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.procfs import Memory
 from kvtop.linux.stack_sampler import STACK_BYTES, StackCopy
-from kvtop.symbols.script_lines import MAX_LINES, URL_COMMENT, ScriptLines, code_units
 
 _STRONG_POINTER_MASK = 3  # A weak reference has both of these bits set.
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
-from kvtop.events import ON_CPU, WALL_CLOCK
+from kvtop.model.events import ON_CPU, WALL_CLOCK
 from tests.collectors.helpers import processes, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
 

@@ -1,0 +1,148 @@
+"""Encodes `RequestObservations` as one line, whose exchanges and intervals are columns.
+
+After the time, the IDs of the requests and the names of the threads come the distinct kinds of
+exchanges (`_Kind`). Then there is a list of integer columns, and the intervals as in
+`recording.threads`. Times are in microseconds. An exchange's beginning is relative to the
+time of the report, and its other times to that beginning.
+"""
+
+from __future__ import annotations
+
+from operator import attrgetter
+
+from kvtop.formats.recording.codec import DecodeError, Decoder, decode_float
+from kvtop.formats.recording.samples import Line, decode_columns
+from kvtop.formats.recording.threads import (
+    MAX_AGE_SECONDS,
+    check_observations,
+    decode_intervals,
+    interval_columns,
+)
+from kvtop.model.events import (
+    NamedThread,
+    ObservedExchange,
+    RequestObservations,
+    ThreadObservations,
+)
+
+EXCHANGES = "exchanges"
+"""The type of these lines."""
+_KIND_FIELDS = (
+    "is_call",
+    "pid",
+    "first_thread",
+    "last_thread",
+    "endpoint",
+    "name",
+    "is_handshake",
+    "status",
+    "is_unanswered",
+    "has_all_calls",
+)
+_Kind = tuple[bool, int, int, int, str, str, bool, str, bool, bool]
+_KIND = attrgetter(*_KIND_FIELDS)
+_COLUMN_COUNT = 14
+_FIRST_INTERVAL_ITEM = 6
+_MAX_MESSAGES = 10_000_000
+
+
+def encode_requests(report: RequestObservations) -> Line:
+    """Return the line of a report."""
+    kinds: dict[object, int] = {}
+    rows = [
+        (kinds.setdefault(_KIND(exchange), len(kinds)), *_numbers(exchange, report.time))
+        for exchange in report.exchanges
+    ]
+    columns = [[row[index] for row in rows] for index in range(_COLUMN_COUNT)]
+    header = EXCHANGES, report.time, report.requests, report.thread_names
+    return [*header, list(kinds), columns, *interval_columns(report.intervals)]
+
+
+def _numbers(exchange: ObservedExchange, time: float) -> tuple[int, ...]:
+    began = _microseconds(exchange.began)
+    connecting = _microseconds(exchange.connecting or exchange.began)
+    connected = _microseconds(exchange.connected or exchange.began)
+    return (
+        exchange.id,
+        exchange.parent,
+        exchange.previous,
+        _microseconds(time) - began,
+        _microseconds(exchange.read) - began,
+        _microseconds(exchange.responded) - began,
+        _microseconds(exchange.ended) - began,
+        began - connecting,
+        began - connected,
+        exchange.messages,
+        exchange.response_parts,
+        exchange.response_bytes,
+        _microseconds(exchange.client_seconds),
+    )
+
+
+def _microseconds(seconds: float) -> int:
+    return round(seconds * 1e6)
+
+
+def decode_requests(line: Line, decoder: Decoder) -> RequestObservations:
+    """Decode a line of the type `EXCHANGES`. Raises DecodeError."""
+    intervals = decode_intervals(line[_FIRST_INTERVAL_ITEM:], decoder)
+    _, raw_time, requests, names, raw_kinds, raw_columns = line[:_FIRST_INTERVAL_ITEM]
+    time = decode_float(raw_time)
+    check_observations(ThreadObservations(time, intervals))
+    kinds: tuple[_Kind, ...] = decoder.value(tuple[_Kind, ...], raw_kinds)
+    if not isinstance(raw_columns, list):
+        raise DecodeError("expected a list of columns")
+    columns = decode_columns(raw_columns, _COLUMN_COUNT)
+    if len(set(map(len, columns))) != 1:
+        raise DecodeError("the columns have different lengths")
+    if not all(0 <= kind < len(kinds) for kind in columns[0]):
+        raise DecodeError("an exchange refers to an undefined kind")
+    rows = zip(*columns, strict=True)
+    return RequestObservations(
+        time,
+        decoder.value(tuple[int, ...], requests),
+        tuple(_exchange(kinds[kind], numbers, time) for kind, *numbers in rows),
+        intervals,
+        tuple(map(NamedThread._make, decoder.value(tuple[tuple[int, str], ...], names))),
+    )
+
+
+def _exchange(kind: _Kind, numbers: list[int], time: float) -> ObservedExchange:
+    is_call, pid, first_thread, last_thread, endpoint, name = kind[:6]
+    is_handshake, status, is_unanswered, has_all_calls = kind[6:]
+    number, parent, previous, age, read, responded, ended, connecting, connected = numbers[:9]
+    messages, parts, response_bytes, client = numbers[9:]
+    if min(read, responded, connecting, connected, messages, parts, response_bytes, client) < 0:
+        raise DecodeError("an exchange has a negative number")
+    if min(pid, first_thread, last_thread) < 0:
+        raise DecodeError("a thread ID is negative")
+    if max(abs(age), read, ended, connecting, client) > MAX_AGE_SECONDS * 1e6:
+        raise DecodeError("an exchange is out of range")
+    if responded > ended or connected > connecting or messages > _MAX_MESSAGES:
+        raise DecodeError("an exchange is inconsistent")
+    began = _microseconds(time) - age
+    return ObservedExchange(
+        number,
+        is_call,
+        pid,
+        first_thread,
+        last_thread,
+        began / 1e6,
+        (began + read) / 1e6,
+        (began + responded) / 1e6,
+        (began + ended) / 1e6,
+        endpoint,
+        name,
+        parent,
+        previous,
+        messages,
+        (began - connecting) / 1e6 if connecting else None,
+        (began - connected) / 1e6 if connecting else None,
+        is_handshake,
+        status,
+        parts,
+        response_bytes,
+        client / 1e6,
+        is_unanswered,
+        has_all_calls,
+    )

@@ -1,0 +1,114 @@
+"""Reconstructs the run state at any moment of a recording, for ``kvtop replay``.
+
+All samples are loaded once, into rings that hide whatever is later than the current position. The
+other events are applied up to the position; seeking backwards applies them again from the start.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from math import inf
+
+from kvtop.formats.recording.reader import Recording, times_of
+from kvtop.model.events import (
+    Batch,
+    Event,
+    FunctionLocation,
+    FunctionSource,
+    NodeStatus,
+    SourceExcerpt,
+    TargetsChanged,
+    ThreadObservations,
+    WaitSite,
+)
+from kvtop.model.events.trace import TraceReading, TraceView
+from kvtop.model.state.run_state import RunState
+
+_LOADED_ONCE = Batch | FunctionLocation | WaitSite | FunctionSource | SourceExcerpt
+"""Samples, and source information, which is valid at any position."""
+_LABELING_EVENTS = NodeStatus | TargetsChanged
+"""These decide which label and role the following samples get."""
+_SECONDS_BEFORE_SAMPLE = 2.0
+"""A sample that becomes visible may stand for this much of the time before it."""
+
+
+class Player:
+    """A position in a recording, and the `RunState` at that position."""
+
+    def __init__(self, recording: Recording) -> None:
+        """Read the whole recording, which may take a while. Raises RecordingError."""
+        self.recording = recording
+        self._preloaded = recording.empty_state()
+        self._events: list[Event] = []
+        self._times: list[float] = []
+        """When each event is due. This never decreases, so late events keep their order."""
+        self._load()
+        self.has_waits = any(isinstance(event, ThreadObservations) for event in self._events)
+        self.start, self.end = recording.span
+        self.position = self.start
+        self._applied_count = 0
+        self.state = self._initial_state()
+        """Always the same object, so widgets do not have to know about seeking."""
+        self.seek(self.start)
+
+    def seek(self, time: float) -> None:
+        """Move to a monotonic time, clamped to the span of the recording."""
+        time = min(max(time, self.start), self.end)
+        if time < self.position:
+            self._rewind()
+        self.state.threads.note_change(self.position - _SECONDS_BEFORE_SAMPLE)
+        self.position = time
+        due_count = bisect_right(self._times, time)
+        for event in self._events[self._applied_count : due_count]:
+            self.state.apply(event)
+        self._applied_count = due_count
+        for ring in (self.state.ring, self.state.runtime_samples, self.state.wait_samples):
+            ring.show_until(time)
+
+    def first_use_of(self, view: TraceView) -> float | None:
+        """Return the time of a trace view's first reading, or None if it was never opened."""
+        if not view.has_collector:
+            return self.start
+        for time, event in zip(self._times, self._events, strict=True):
+            if isinstance(event, TraceReading) and event.view is view:
+                return time
+        return None
+
+    def _load(self) -> None:
+        latest_time = -inf
+        for event in self.recording.events():
+            if isinstance(event, _LOADED_ONCE):
+                self._preloaded.apply(event)
+                continue
+            if isinstance(event, _LABELING_EVENTS):
+                self._preloaded.apply(event)
+            latest_time = max(latest_time, *times_of(event))
+            self._times.append(latest_time)
+            self._events.append(event)
+
+    def _initial_state(self) -> RunState:
+        state = self.recording.empty_state()
+        state.ring = self._preloaded.ring
+        state.runtime_samples = self._preloaded.runtime_samples
+        state.wait_samples = self._preloaded.wait_samples
+        state.upstream_samples = self._preloaded.upstream_samples
+        state.locations = self._preloaded.locations
+        state.wait_sites = self._preloaded.wait_sites
+        state.sources = self._preloaded.sources
+        return state
+
+    def _rewind(self) -> None:
+        """Reset the state in place. Its revisions keep increasing, so that widgets redraw."""
+        old, new = self.state, self._initial_state()
+        new.revision = old.revision + 1
+        new.counters.revision = old.counters.revision + 1
+        new.throughput.revision = old.throughput.revision + 1
+        new.requests.revision = old.requests.revision + 1
+        new.served.revision = old.served.revision + 1
+        new.processes.revision = old.processes.revision + 1
+        new.cluster.revision = old.cluster.revision + 1
+        new.markers.revision = old.markers.revision + 1
+        new.logs.revision = old.logs.revision + 1
+        new.threads.revision = old.threads.revision + 1
+        vars(old).update(vars(new))
+        self._applied_count = 0

@@ -1,0 +1,289 @@
+"""Reads a recording back as the events that were written to it.
+
+A truncated or corrupt file is read as far as it is intact. `_LineReader` decompresses the file,
+`_EventParser` turns its lines into events, and `Recording` is the public interface to both.
+"""
+
+from __future__ import annotations
+
+import fcntl
+from collections import deque
+from collections.abc import Iterator
+from math import inf
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from kvtop.formats.recording.codec import DecodeError, Decoder, Schema, decode_int
+from kvtop.formats.recording.lines import decode_event
+from kvtop.formats.recording.meta import MAGIC, VERSION, RecordingError, RecordingMeta
+from kvtop.formats.recording.samples import SampleDecoder
+from kvtop.formats.recording.writer import END, MAX_VALUES_PER_LINE
+from kvtop.model.events import Batch, Event
+from kvtop.model.events.trace import TraceReading
+from kvtop.model.profile.ring import SampleRing
+from kvtop.model.profile.stacks import MAX_STACK_BYTES, StackTable
+from kvtop.model.state.run_state import RunState
+from kvtop.model.state.threads import ThreadHistory
+from kvtop.util import budget
+from kvtop.util.bounded import (
+    DamagedGzip,
+    LimitError,
+    LineSplitter,
+    TruncatedGzip,
+    gunzip,
+    load_json,
+)
+from kvtop.util.sanitize import safe_text
+
+_UNLIMITED_SAMPLES = 1 << 62
+_MAX_POINTS = 1 << 20
+"""Six days at two readings per second."""
+_MAX_SECONDS_FROM_START = 1e8
+"""Three years. An event that is further from the start of the run is corrupt."""
+_MAX_MEMBER_BYTES = 64 << 20
+
+
+class Recording:
+    """A recording on disk. Events are not cached: each call of `events` reads the file again."""
+
+    def __init__(self, path: Path, meta: RecordingMeta, max_stack_bytes: int) -> None:
+        self.path = path
+        self.meta = meta
+        self.table = StackTable(max_stack_bytes)
+        """The stacks of the events that have been read so far."""
+        self.warning = ""
+        """After a complete read: a message if the file is truncated, corrupt or still growing."""
+        self.skipped = 0
+        """After a complete read: the number of events that could not be decoded."""
+        self._span: tuple[float, float] | None = None
+
+    @classmethod
+    def open(cls, path: Path | str, max_bytes: int = MAX_STACK_BYTES) -> Recording:
+        """Read the header of a file. ``max_bytes`` limits its stacks. Raises RecordingError."""
+        path = Path(path)
+        try:
+            with path.open("rb") as file:
+                first_line = next(_LineReader(file).lines(), b"")
+                is_empty = file.tell() == 0
+        except (OSError, LimitError) as error:
+            raise _unreadable(path, error) from error
+        if is_empty:
+            raise RecordingError(f"{_display_name(path)} is empty.")
+        _, meta = _parse_header(path, first_line)
+        return cls(path, meta, max_bytes)
+
+    def events(self) -> Iterator[Event]:
+        """Yield all events in the order in which they were written. Raises RecordingError."""
+        try:
+            with self.path.open("rb") as file:
+                line_reader = _LineReader(file, earns_budget=True)
+                lines = line_reader.lines()
+                decoder, self.meta = _parse_header(self.path, next(lines, b""))
+                parser = _EventParser(decoder, self.table, self.meta.run.started)
+                yield from parser.events(lines)
+                is_growing = not parser.saw_end and _is_locked(file)
+        except (OSError, LimitError) as error:
+            raise _unreadable(self.path, error) from error
+        budget.credit_parsed()
+        self.skipped = parser.skipped
+        self._span = parser.span or (self.meta.run.started, self.meta.run.started)
+        if is_growing:
+            self.warning = "kvtop is still recording this file, so later data is missing."
+        elif problem := line_reader.problem or parser.problem:
+            self.warning = f"The recording was cut off: {problem}."
+        elif not parser.saw_end:
+            self.warning = "The recording was cut off: its end marker is missing."
+        else:
+            self.warning = ""
+
+    def load_state(self) -> RunState:
+        """Read the whole file into a new `RunState`. Raises RecordingError."""
+        state = self.empty_state()
+        for event in self.events():
+            state.apply(event)
+        return state
+
+    def empty_state(self) -> RunState:
+        """Return a state for this run that, unlike a live one, does not discard old data."""
+        ring = SampleRing(self.table, inf, _UNLIMITED_SAMPLES)
+        state = RunState(self.meta.run, ring, _MAX_POINTS)
+        state.wait_samples = SampleRing(self.table, inf, _UNLIMITED_SAMPLES)
+        state.runtime_samples = SampleRing(self.table, inf, _UNLIMITED_SAMPLES)
+        state.threads = ThreadHistory(inf, _UNLIMITED_SAMPLES, _MAX_POINTS)
+        state.markers.items = deque(maxlen=_MAX_POINTS)
+        state.logs.items = deque(maxlen=_MAX_POINTS)
+        return state
+
+    @property
+    def notes(self) -> list[str]:
+        """Messages, without final periods, about what the last complete read had to leave out."""
+        notes = [self.warning.rstrip(".")] if self.warning else []
+        if self.skipped:
+            notes.append(f"skipped {self.skipped:,} events that this version of kvtop cannot read")
+        return notes
+
+    @property
+    def span(self) -> tuple[float, float]:
+        """The times of the first and last event. This reads the file, unless it has been read."""
+        if self._span is None:
+            for _ in self.events():
+                pass
+        assert self._span is not None
+        return self._span
+
+
+def times_of(event: Event) -> tuple[float, ...]:
+    """Return the time of an event. For a batch, return its earliest and latest time, if any."""
+    if isinstance(event, Batch):
+        times = [sample.time for sample in event.samples]
+        return (min(times), max(times)) if times else ()
+    if isinstance(event, TraceReading):
+        return (event.coverage.time,)
+    return (event.time,)
+
+
+class _LineReader:
+    """Decompresses a file into lines."""
+
+    def __init__(self, file: BinaryIO, earns_budget: bool = False) -> None:
+        """With ``earns_budget``, the bytes read are credited to `kvtop.util.budget`."""
+        self._file = file
+        self._earns_budget = earns_budget
+        self.problem = ""
+        """Why the lines ended early, if they did."""
+
+    def lines(self) -> Iterator[bytes]:
+        """Yield every complete line up to the first corrupt member. Raises LimitError."""
+        splitter = LineSplitter()
+        for chunk in self._verified_chunks():
+            yield from splitter.feed(chunk)
+        if splitter.has_partial_line and not self.problem:
+            self.problem = "its last line is incomplete"
+
+    def _verified_chunks(self) -> Iterator[bytes]:
+        """Yield the text of each gzip member, but only after its checksum has been verified."""
+        member: list[bytes] = []
+        member_size = 0
+        try:
+            for chunk in gunzip(self._read, budget.max_compression_ratio()):
+                member.append(chunk.data)
+                member_size += len(chunk.data)
+                if member_size > _MAX_MEMBER_BYTES:
+                    raise DamagedGzip("kvtop never writes a member of this size")
+                if chunk.ends_member:
+                    yield from member
+                    member, member_size = [], 0
+        except TruncatedGzip:
+            # This text has no checksum yet, but it contains every line that was flushed.
+            self.problem = "the file ends unexpectedly"
+            yield from member
+        except DamagedGzip:
+            self.problem = "the file is corrupt"
+
+    def _read(self, size: int) -> bytes:
+        data = self._file.read(size)
+        if self._earns_budget:
+            budget.credit_read(len(data), compressed=True)
+        return data
+
+
+class _EventParser:
+    """Turns the lines after the header into events."""
+
+    def __init__(self, decoder: Decoder, table: StackTable, run_started: float) -> None:
+        self._decoder = decoder
+        self._samples = SampleDecoder(table)
+        self._run_started = run_started
+        self.span: tuple[float, float] | None = None
+        self.skipped = 0
+        self.saw_end = False
+        self.problem = ""
+        """Why parsing stopped early, if it did."""
+
+    def events(self, lines: Iterator[bytes]) -> Iterator[Event]:
+        """Yield the events. Skip lines that cannot be decoded, but stop at invalid JSON."""
+        for raw_line in lines:
+            try:
+                line = load_json(raw_line, MAX_VALUES_PER_LINE)
+            except LimitError:
+                raise
+            except ValueError:
+                self.problem = "a line is not valid JSON"
+                return
+            try:
+                event = self._parse(line)
+            except DecodeError:
+                self.skipped += 1
+                continue
+            if event is not None:
+                yield event
+
+    def _parse(self, line: Any) -> Event | None:
+        """Return the event in a line, or None if the line has another purpose."""
+        if not isinstance(line, list) or not line or not isinstance(line[0], str):
+            raise DecodeError("expected an array that starts with a type")
+        if line[0] == END:
+            self.saw_end = True
+            return None
+        event = decode_event(line, self._decoder, self._samples)
+        if event is not None:
+            self._extend_span(times_of(event))
+        return event
+
+    def _extend_span(self, times: tuple[float, ...]) -> None:
+        if any(abs(time - self._run_started) > _MAX_SECONDS_FROM_START for time in times):
+            raise DecodeError("a timestamp is out of range")
+        if times:
+            all_times = *times, *(self.span or ())
+            self.span = min(all_times), max(all_times)
+
+
+def _parse_header(path: Path, line: bytes) -> tuple[Decoder, RecordingMeta]:
+    """Return a decoder for the file's events, and its metadata. Raises RecordingError."""
+    name = _display_name(path)
+    try:
+        header = load_json(line)
+        major, minor = map(decode_int, header[MAGIC])
+    except (ValueError, TypeError, KeyError):
+        raise RecordingError(f"{name} is not a recording of kvtop.") from None
+    if (major, minor) != VERSION:
+        raise RecordingError(
+            f"{name} has format {major}.{minor}, but this kvtop reads only "
+            f"{VERSION[0]}.{VERSION[1]}: open it with the kvtop that wrote it."
+        )
+    try:
+        decoder = Decoder(_parse_schema(header.get("schema")))
+        return decoder, RecordingMeta.from_header(header)
+    except DecodeError as error:
+        raise RecordingError(f"the header of {name} is corrupt: {error}.") from None
+
+
+def _parse_schema(schema: object) -> Schema:
+    if not isinstance(schema, dict):
+        raise DecodeError("the schema is missing")
+    for names in schema.values():
+        if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
+            raise DecodeError("the schema is invalid")
+    return schema
+
+
+def _is_locked(file: BinaryIO) -> bool:
+    """Return whether a `RecordingWriter` still has the file open."""
+    try:
+        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    except OSError:
+        pass  # Not every file system has locks.
+    return False
+
+
+def _unreadable(path: Path, error: OSError | LimitError) -> RecordingError:
+    name = _display_name(path)
+    if isinstance(error, LimitError):
+        return RecordingError(f"cannot read {name}: {error}, unlike any real recording.")
+    return RecordingError(f"cannot read {name}: {error.strerror or error}.")
+
+
+def _display_name(path: Path) -> str:
+    return safe_text(str(path))

@@ -1,0 +1,229 @@
+"""The events that collectors emit and the run state consumes, as frozen Structs.
+
+Events are plain data, so they can be recorded and replayed. There is one module per
+subject; this package re-exports all of them except `kvtop.model.events.trace`.
+
+Durations are in seconds and sizes in bytes. A value that could not be measured is None, never 0.
+
+Recordings store the names of classes and fields. A new field needs a default value, and a rename
+needs a new `kvtop.formats.recording.meta.VERSION`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvtop.model.events.activity import (
+    ChildActivity,
+    CpuActivity,
+    InboundActivity,
+    IoActivity,
+    MachineActivity,
+    MemoryActivity,
+    MemoryLimit,
+    OutboundActivity,
+    Overhead,
+    ProcessActivity,
+    ProcessUsage,
+    ThreadActivity,
+)
+from kvtop.model.events.cluster import NodeState, NodeStatus, StressStats
+from kvtop.model.events.exchanges import NamedThread, ObservedExchange, RequestObservations
+from kvtop.model.events.requests import (
+    OTHER_ROUTES,
+    PORT_PREFIX,
+    REQUEST_TRACER,
+    STALL_NAMES,
+    STEP_NAMES,
+    UNIX_SOCKET,
+    ClientRequest,
+    Hop,
+    LeaderBatch,
+    RequestTrace,
+    RouteStats,
+    ServedRequests,
+    Stall,
+    StallCause,
+    StallKind,
+    StepState,
+)
+from kvtop.model.events.samples import (
+    BLOCKED,
+    ENOUGH_SAMPLES,
+    EVENT_MODIFIERS,
+    ON_CPU,
+    PYTHON_SAMPLER,
+    SOURCE_LINES,
+    TASK_CLOCK,
+    TASKS,
+    WALL_CLOCK,
+    Batch,
+    CounterReading,
+    PipelineStats,
+    RuntimeSampleBatch,
+    SampleBatch,
+    StackIssue,
+    StackIssueKind,
+    StackSample,
+    UpstreamBatch,
+    WaitBatch,
+    is_cpu_time,
+)
+from kvtop.model.events.services import MACHINE_COLLECTOR, Service, ServiceActivity
+from kvtop.model.events.source import (
+    FunctionLocation,
+    FunctionSource,
+    InlinedPath,
+    SourceExcerpt,
+    WaitSite,
+)
+from kvtop.model.events.status import (
+    TARGETS,
+    CollectorStatus,
+    Health,
+    LogLine,
+    Marker,
+    MarkerKind,
+)
+from kvtop.model.events.targets import CommandExit, PythonFrames, Role, Target, TargetsChanged
+from kvtop.model.events.threads import (
+    OTHER_THREADS,
+    KernelState,
+    LifeEvent,
+    OnChild,
+    OnFile,
+    OnFutex,
+    OnSocket,
+    OnTimer,
+    Precision,
+    ThreadExit,
+    ThreadInterval,
+    ThreadObservations,
+    ThreadRename,
+    ThreadStart,
+    ThreadState,
+    WaitObject,
+)
+from kvtop.model.events.trace import TraceReading
+
+__all__ = [
+    "BLOCKED",
+    "ENOUGH_SAMPLES",
+    "EVENT_MODIFIERS",
+    "MACHINE_COLLECTOR",
+    "ON_CPU",
+    "OTHER_ROUTES",
+    "OTHER_THREADS",
+    "PORT_PREFIX",
+    "PYTHON_SAMPLER",
+    "REQUEST_TRACER",
+    "SOURCE_LINES",
+    "STALL_NAMES",
+    "STEP_NAMES",
+    "TARGETS",
+    "TASKS",
+    "TASK_CLOCK",
+    "UNIX_SOCKET",
+    "WALL_CLOCK",
+    "Batch",
+    "ChildActivity",
+    "ClientRequest",
+    "CollectorStatus",
+    "CommandExit",
+    "CounterReading",
+    "CpuActivity",
+    "Emit",
+    "Event",
+    "FunctionLocation",
+    "FunctionSource",
+    "Health",
+    "Hop",
+    "InboundActivity",
+    "InlinedPath",
+    "IoActivity",
+    "KernelState",
+    "LeaderBatch",
+    "LifeEvent",
+    "LogLine",
+    "MachineActivity",
+    "Marker",
+    "MarkerKind",
+    "MemoryActivity",
+    "MemoryLimit",
+    "NamedThread",
+    "NodeState",
+    "NodeStatus",
+    "ObservedExchange",
+    "OnChild",
+    "OnFile",
+    "OnFutex",
+    "OnSocket",
+    "OnTimer",
+    "OutboundActivity",
+    "Overhead",
+    "PipelineStats",
+    "Precision",
+    "ProcessActivity",
+    "ProcessUsage",
+    "PythonFrames",
+    "RequestObservations",
+    "RequestTrace",
+    "Role",
+    "RouteStats",
+    "RuntimeSampleBatch",
+    "SampleBatch",
+    "ServedRequests",
+    "Service",
+    "ServiceActivity",
+    "SourceExcerpt",
+    "StackIssue",
+    "StackIssueKind",
+    "StackSample",
+    "Stall",
+    "StallCause",
+    "StallKind",
+    "StepState",
+    "StressStats",
+    "Target",
+    "TargetsChanged",
+    "ThreadActivity",
+    "ThreadExit",
+    "ThreadInterval",
+    "ThreadObservations",
+    "ThreadRename",
+    "ThreadStart",
+    "ThreadState",
+    "UpstreamBatch",
+    "WaitBatch",
+    "WaitObject",
+    "WaitSite",
+    "is_cpu_time",
+]
+
+Event = (
+    Batch
+    | PipelineStats
+    | TraceReading
+    | CounterReading
+    | FunctionLocation
+    | WaitSite
+    | FunctionSource
+    | SourceExcerpt
+    | TargetsChanged
+    | CommandExit
+    | NodeStatus
+    | ProcessUsage
+    | ProcessActivity
+    | ThreadObservations
+    | MachineActivity
+    | Overhead
+    | StressStats
+    | RequestTrace
+    | RequestObservations
+    | ServedRequests
+    | Marker
+    | LogLine
+    | CollectorStatus
+)
+Emit = Callable[[Event], None]
+"""The callback through which a collector delivers its events."""

@@ -1,0 +1,255 @@
+"""What processes, their threads and the machine did in one interval, according to /proc.
+
+Unless a field says otherwise, counts and seconds are the increase during the interval.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+from msgspec import Struct
+
+from kvtop.model.events.services import ServiceActivity
+
+
+class ProcessUsage(Struct, frozen=True):
+    """The CPU and memory usage of a target, as top(1) would show it."""
+
+    time: float
+    label: str
+    pid: int
+    cpu_percent: float | None
+    """Percent of one core since the previous reading, or None for the first reading."""
+    rss: int
+    threads: int
+    status: str
+
+
+class ThreadActivity(Struct, frozen=True):
+    """The scheduler statistics of one thread.
+
+    The entry with ``tid`` 0 aggregates all threads that are not listed individually: those that
+    exited during the interval, and the least busy ones beyond a limit.
+    """
+
+    tid: int
+    name: str
+    cpu_seconds: float
+    run_queue_seconds: float
+    """The time spent runnable but waiting for a CPU."""
+    timeslices: int
+    """How many times the thread was put on a CPU."""
+    thread_count: float = 1.0
+    """The mean number of live threads that this entry stands for."""
+
+
+class CpuActivity(Struct, frozen=True):
+    """The CPU time of a process, and the CPU quota of its cgroup."""
+
+    user_seconds: float = 0.0
+    system_seconds: float = 0.0
+    quota_cores: float = 0.0
+    """The number of cores that the cgroup may use, or 0 without a quota."""
+    throttled_seconds: float = 0.0
+    """The time for which the cgroup had used up its quota."""
+
+
+class MemoryLimit(StrEnum):
+    """The kinds of limit on the memory of a process. The values are stored in recordings."""
+
+    HOST = "host"
+    """The host's available memory, without swap."""
+    CGROUP = "cgroup"
+    ADDRESS_SPACE = "address space"
+    """``RLIMIT_AS``, which ``ulimit -v`` sets."""
+
+
+class MemoryActivity(Struct, frozen=True):
+    """The memory of a process, and the memory pressure in its cgroup."""
+
+    rss: int = 0
+    """Current resident bytes, excluding shared memory."""
+    major_faults: int = 0
+    """Pages that had to be read from disk again because the cgroup is at its memory limit."""
+    reached_limit: int = 0
+    """The cgroup's memory limit in bytes if it is nearly reached, otherwise 0."""
+    headroom: int | None = None
+    """The bytes left until ``nearest_limit``. It is read only while the process grows."""
+    nearest_limit: MemoryLimit = MemoryLimit.HOST
+
+
+class IoActivity(Struct, frozen=True):
+    """The reads, writes and file descriptors of a process. None means not readable."""
+
+    calls: int | None = None
+    """Read and write system calls, on any kind of file descriptor."""
+    total_bytes: int | None = None
+    """The bytes that these calls transferred."""
+    disk_read_bytes: int = 0
+    """Bytes read from disk, as opposed to the page cache."""
+    open_files: int | None = None
+    """The current number of file descriptors."""
+    max_open_files: int | None = None
+    """The soft ``RLIMIT_NOFILE``."""
+
+
+class ChildActivity(Struct, frozen=True):
+    """The child processes of a process."""
+
+    started: int = 0
+    """New children. Without perf, most short-lived ones are missed."""
+    cpu_seconds: float = 0.0
+    present_seconds: float = 0.0
+    """The time in which the process had a child, estimated from polls while it was waiting."""
+
+
+class InboundActivity(Struct, frozen=True):
+    """A process in its role as a server, as far as its TCP sockets show."""
+
+    polls: int = 0
+    """How many times kvtop polled the sockets. It stays 0 if the process does not listen."""
+    polls_with_backlog: int = 0
+    """How many of these polls found unaccepted connections or unread requests."""
+    slow_clients: int = 0
+    """The number of clients that were waiting for a slow response at the same time."""
+    slow_latency: float = 0.0
+    """The mean number of seconds of those waits that had ended by the next poll, or 0."""
+    packets_received: int = 0
+    """Data packets from clients. They show that it has some, but not how many requests."""
+    dropped_connections: int = 0
+    """Connections that did not fit into the accept queue."""
+
+
+class OutboundActivity(Struct, frozen=True):
+    """A process in its role as a client of other servers.
+
+    A server is named ``ADDRESS:PORT``, or ``PROGRAM at ADDRESS:PORT`` if it runs on this host.
+    """
+
+    peer: str = ""
+    """The server that the process waited for most, or else the one that sent it the most data."""
+    upstream: str = ""
+    """The server that the process waited for while its own slow clients were waiting.
+
+    For a process without clients, this is the server that it is waiting for now.
+    """
+    pending_calls: int = 0
+    """The number of connections that were waiting for ``upstream`` at the same time."""
+    packets_sent: int = 0
+    """Data packets to servers. They show that it makes calls, but not how many."""
+    bytes_received: int = 0
+    new_connections: int = 0
+    """Most short-lived connections are missed, along with their packets."""
+    unresponsive_server: str = ""
+    """A server that accepts no connections, or whose response the process stopped waiting for."""
+    cannot_connect: bool = False
+    """Whether ``unresponsive_server`` accepts no connections."""
+    blocked_polls: int = 0
+    """How many polls found a thread blocked on a connection to a server."""
+
+
+class ProcessActivity(Struct, frozen=True):
+    """Everything that one process did in the ``interval`` seconds before ``time``."""
+
+    time: float
+    interval: float
+    label: str
+    pid: int
+    threads: tuple[ThreadActivity, ...] = ()
+    """The busiest threads, followed by one entry for all others."""
+    thread_count: int = 1
+    threads_started: int | None = None
+    """New threads, or None without perf."""
+    cpu: CpuActivity = CpuActivity()
+    memory: MemoryActivity = MemoryActivity()
+    io: IoActivity = IoActivity()
+    child_processes: ChildActivity = ChildActivity()
+    inbound: InboundActivity = InboundActivity()
+    outbound: OutboundActivity = OutboundActivity()
+    nagle_delays: int = 0
+    """How many polls found Nagle's algorithm holding back a small segment, in either direction."""
+    query: str = ""
+    """The SQL statement that a busy or blocked database process runs, or that a client awaits."""
+    lock_holder: str = ""
+    """The holder of the file lock or transaction that a thread waits for: ``rsync (PID 12)``."""
+    is_deadlocked: bool = False
+    """Whether `lock_holder` waits for a lock itself, as all other transactions do."""
+
+    @property
+    def run_queue_length(self) -> float:
+        """The mean number of threads that were runnable but waiting for a CPU."""
+        return sum(thread.run_queue_seconds for thread in self.threads) / self.interval
+
+
+class MachineActivity(Struct, frozen=True):
+    """The load on the whole machine in one interval. Rates are per second, and sizes in bytes.
+
+    The fields from ``memory_total`` on are measured only if the machine itself is the target.
+    """
+
+    time: float
+    interval: float
+    busy_cores: float
+    """The mean number of CPUs in use."""
+    cpus: int
+    top_program: str = ""
+    """The busiest program other than the targets, as "name" or "name(pid)".
+
+    It is looked up only while the CPUs are saturated.
+    """
+    top_program_cores: float = 0.0
+    steal_cores: float = 0.0
+    """CPUs that this virtual machine wanted but did not get from the hypervisor."""
+    swap_in_rate: float = 0.0
+    """Pages per second read back from swap."""
+    retransmit_rate: float = 0.0
+    """TCP segments per second retransmitted in the targets' network namespace."""
+    segment_rate: float = 0.0
+    """TCP segments per second sent for the first time."""
+    system_cores: float = 0.0
+    """The part of ``busy_cores`` in the kernel, including interrupts."""
+    iowait_cores: float = 0.0
+    """CPUs that were idle while a thread waited for a disk. They are not busy."""
+    fork_rate: float = 0.0
+    """New processes and threads."""
+    context_switch_rate: float = 0.0
+
+    memory_total: int = 0
+    memory_used: int = 0
+    """What is not available to new programs, as free(1) counts it."""
+    memory_cached: int = 0
+    swap_used: int = 0
+    disk: str = ""
+    """The name of the busiest disk."""
+    disk_busy_share: float = 0.0
+    """For how much of the time that disk had a request: the %util of iostat(1)."""
+    disk_read_rate: float = 0.0
+    disk_write_rate: float = 0.0
+    """Like ``disk_read_rate``, of all disks."""
+    receive_rate: float = 0.0
+    send_rate: float = 0.0
+    link_rate: float = 0.0
+    """What the interfaces can carry in each direction; 0 if they do not tell."""
+    own_cores: float = 0.0
+    """The part of ``busy_cores`` that kvtop and its helpers use. They belong to no service."""
+    services: tuple[ServiceActivity, ...] = ()
+    """Those that were active, are new or have changed. All others were idle."""
+    ended_services: tuple[int, ...] = ()
+    lists_all_services: bool = False
+
+    @property
+    def user_cores(self) -> float:
+        """The part of ``busy_cores`` in user space."""
+        return max(0.0, self.busy_cores - self.system_cores - self.steal_cores)
+
+
+class Overhead(Struct, frozen=True):
+    """The resources that kvtop itself uses. Percentages are of one core."""
+
+    time: float
+    cpu_percent: float
+    """The total, including perf and the runtime sampler."""
+    rss: int
+    perf_cpu_percent: float
+    sampler_cpu_percent: float = 0.0
+    """The runtime sampler's share, averaged over the last minute."""

@@ -1,0 +1,87 @@
+"""The status of a cluster's nodes, and the load that stress clients put on it."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+from msgspec import Struct
+
+from kvtop.model.events.targets import Role
+
+
+class NodeState(StrEnum):
+    """Whether the process of a node is running."""
+
+    STARTING = "starting"
+    UP = "up"
+    PAUSED = "paused"
+    DOWN = "down"
+    SILENT = "silent"
+    """The node does not respond. kvtop did not start it, so it cannot tell whether it is down."""
+
+
+class NodeStatus(Struct, frozen=True):
+    """The status that a Raft node reports, or what kvtop knows about one that is down or paused."""
+
+    time: float
+    name: str
+    pid: int | None
+    state: NodeState
+    role: Role = Role.UNKNOWN
+    term: int | None = None
+    leader: str | None = None
+    commit: int | None = None
+    applied: int | None = None
+    last_index: int | None = None
+    lag: int | None = None
+    """Entries behind the leader's commit index."""
+    fdatasync_p99: float | None = None
+    fdatasyncs: int | None = None
+    """The cumulative number of fdatasync calls."""
+    keys: int | None = None
+    error: str = ""
+    db_size: int | None = None
+    """The size of the database file in bytes, for stores that have one (etcd)."""
+    fdatasync_buckets: tuple[tuple[int, int], ...] = ()
+    """A histogram of the last 5 to 10 s: (N, calls that took 2**N to 2**(N+1) microseconds)."""
+    partitioned: bool = False
+    """Whether kvtop has cut the node off from its peers."""
+    disk_delay: float = 0.0
+    """Seconds that kvtop adds to each fdatasync of the node."""
+    fdatasync_seconds: float | None = None
+    """The cumulative duration of the ``fdatasyncs``."""
+    leader_seconds: float | None = None
+    """For how long the node has been the leader, if it is and reports that."""
+    hotspot: bool = False
+    """Whether kvtop has planted a hotspot in the node. The diagnosis does not read this."""
+
+
+class StressStats(Struct, frozen=True):
+    """The totals of all stress clients in one interval. Latencies are of successful operations.
+
+    With no ``clients``, the load is somebody else's, and it was measured at the server.
+    """
+
+    time: float
+    interval: float
+    operations: int
+    errors: int
+    reads: int
+    writes: int
+    p50: float | None
+    p99: float | None
+    p999: float | None
+    clients: int
+    total_operations: int
+    total_errors: int
+    target_rate: float | None = None
+    """Operations per second that the clients aim for: 0 for unlimited, None if unknown."""
+    buckets: tuple[tuple[int, int], ...] = ()
+    """A histogram: (N, operations that took 2**N to 2**(N+1) microseconds)."""
+    latency_seconds: float | None = None
+    """The sum of the latencies in ``buckets``, or None if they are not kvtop's own clients'."""
+
+    @property
+    def rate(self) -> float:
+        """Operations per second."""
+        return self.operations / self.interval if self.interval > 0 else 0.0

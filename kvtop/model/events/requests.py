@@ -1,0 +1,213 @@
+"""Statistics and traces of requests, and the stalls that may explain why they were slow."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Literal
+
+from msgspec import Struct
+
+from kvtop.model.events.threads import ThreadState
+from kvtop.util.histogram import Histogram
+from kvtop.util.records import PartlyCompared
+
+REQUEST_TRACER = "requests"
+"""The name of the collector that measures requests in the kernel."""
+OTHER_ROUTES = "other routes"
+"""The name under which the least important of too many routes are counted."""
+PORT_PREFIX, UNIX_SOCKET = "port ", "Unix socket"
+"""The names of routes start with one of these if the protocol is encrypted or unknown."""
+_MIN_TRACED_SECONDS = 0.001
+
+
+StepState = Literal[
+    ThreadState.ON_CPU,
+    ThreadState.RUNNABLE,
+    ThreadState.DISK,
+    ThreadState.KERNEL,
+    ThreadState.LOCK,
+    ThreadState.FILE_LOCK,
+    ThreadState.SLEEP,
+    ThreadState.INPUT,
+    ThreadState.OUTPUT,
+    ThreadState.CHILD,
+    ThreadState.STOPPED,
+    ThreadState.IDLE,
+    ThreadState.UPSTREAM,
+    ThreadState.CONNECTION,
+    ThreadState.UNOBSERVED,
+]
+"""The state of the thread that a request depended on.
+
+If that is idle, the request waited for a timer or an event. `ThreadState.UPSTREAM` is the time of a
+call that is not explained by the other server's own request.
+"""
+STEP_NAMES: dict[StepState, str] = {
+    ThreadState.ON_CPU: "on CPU",
+    ThreadState.RUNNABLE: "waiting for a CPU",
+    ThreadState.DISK: "waiting for the disk",
+    ThreadState.KERNEL: "blocked in the kernel",
+    ThreadState.LOCK: "waiting for a lock",
+    ThreadState.FILE_LOCK: "waiting for a file lock",
+    ThreadState.SLEEP: "sleeping",
+    ThreadState.INPUT: "blocked reading",
+    ThreadState.OUTPUT: "blocked writing",
+    ThreadState.CHILD: "waiting for a child process",
+    ThreadState.STOPPED: "stopped by a signal",
+    ThreadState.IDLE: "waiting for a timer or event",
+    ThreadState.UPSTREAM: "waiting for a response",
+    ThreadState.CONNECTION: "queued for a connection",
+    ThreadState.UNOBSERVED: "not traced",
+}
+
+
+class StallCause(StrEnum):
+    """What held up the requests of a cluster, if no state of a thread says it."""
+
+    GC = "garbage collection"
+    APPLY = "apply"
+    """The state machine was applying writes."""
+    SNAPSHOT = "snapshot"
+    NO_LEADER = "no leader"
+    """The cluster had no leader, as reported by the node that was elected next."""
+    CODE = "other code"
+    BLOCKED = "a blocking call"
+    LARGE = "a large value"
+    NETWORK = "the network"
+    """Packets were lost and retransmitted."""
+    QUEUE = "other requests"
+
+
+StallKind = (
+    StallCause
+    | Literal[ThreadState.DISK, ThreadState.RUNNABLE, ThreadState.STOPPED, ThreadState.GIL]
+)
+STALL_NAMES: dict[StallKind, str] = {
+    ThreadState.DISK: "fdatasync",
+    ThreadState.RUNNABLE: "no CPU",
+    ThreadState.STOPPED: "paused",
+    ThreadState.GIL: "the GIL",
+    **{cause: cause.value for cause in StallCause},
+}
+"""As the store reports them, and as waterfalls show them."""
+
+
+class Stall(Struct, frozen=True):
+    """A period in which a thread could not make progress. Stalls under 2 ms are not reported."""
+
+    kind: StallKind
+    began: float
+    ended: float
+    on_event_loop: bool
+    """Whether the event loop's thread stalled, which delays every request.
+
+    This has no meaning for ``NO_LEADER`` and ``NETWORK``.
+    """
+
+
+class ClientRequest(Struct, frozen=True):
+    """A request as its client saw it, including retries."""
+
+    began: float
+    ended: float
+    write: bool
+    port: int
+    """The client's local port in the last attempt."""
+    number: int
+    """The sequence number of the last attempt on its connection."""
+    sent_at: float
+    """When the last attempt was sent."""
+    retry_reason: str = ""
+    """Why the previous attempt failed, or "" if there was only one."""
+
+    @property
+    def seconds(self) -> float:
+        """The latency of the request."""
+        return self.ended - self.began
+
+
+class LeaderBatch(Struct, frozen=True):
+    """The writes or reads that the leader accepted in one iteration of its event loop."""
+
+    received_at: float
+    quorum_at: float
+    """When a majority had the writes on disk or, for reads, had confirmed the leadership."""
+    answered_at: float
+    completed_by: str
+    """The node whose acknowledgement completed the majority."""
+    write: bool
+    requests: tuple[tuple[int, int, int], ...]
+    """For each client: its port, and the numbers of its first and last request."""
+
+
+class Hop(PartlyCompared, frozen=True):
+    """A server that was called on behalf of a request."""
+
+    incidental = ("address",)
+
+    server: str
+    """The name of its process, or its address if the process is unknown."""
+    pid: int
+    """0 if it is on another machine, or was not followed."""
+    request: str = ""
+    """The route, command or query of the call; empty if the protocol is unknown."""
+    address: str = ""
+    """Its TCP address. Unlike the process, this is known before the server is followed."""
+
+
+class RequestTrace(Struct, frozen=True):
+    """The slowest requests of one second, plus a few typical ones, as one process saw them."""
+
+    time: float
+    label: str
+    requests: tuple[ClientRequest, ...] = ()
+    batches: tuple[LeaderBatch, ...] = ()
+    stalls: tuple[Stall, ...] = ()
+
+
+class RouteStats(Struct, frozen=True):
+    """The requests with one route, command or query in one interval."""
+
+    name: str
+    latencies: tuple[tuple[int, int], ...]
+    """The buckets and counts of a `Histogram`."""
+    max_seconds: float
+    abandoned: int = 0
+    """How many of these ended because the connection was closed."""
+    unanswered_seconds: tuple[float, ...] = ()
+    """The ages of the requests that have been waiting for long."""
+    is_long_poll: bool = False
+    errors: int = 0
+    """How many got a server error: HTTP's 5xx, or an error of SQL or Redis."""
+    min_seconds: float = 0.0
+    """0 if unknown."""
+
+    def histogram(self) -> Histogram:
+        """Return a new histogram of the requests that ended."""
+        return Histogram.from_buckets(self.latencies, self.max_seconds, self.min_seconds)
+
+    @property
+    def count(self) -> int:
+        """The number of requests that ended."""
+        return sum(count for _, count in self.latencies)
+
+
+class ServedRequests(Struct, frozen=True):
+    """The requests that the targets served in one interval."""
+
+    time: float
+    interval: float
+    traced_seconds: float
+    """The part of the interval that the counts cover. It is shorter on a busy machine."""
+    routes: tuple[RouteStats, ...] = ()
+    multiplexed: tuple[str, ...] = ()
+    """The ports whose requests cannot be measured, such as "port 8080 (HTTP/2)"."""
+    lost_records: int = 0
+    renamed_routes: tuple[tuple[str, str], ...] = ()
+    """Names from earlier intervals, each with the path template that it has turned out to have."""
+
+    @property
+    def scale(self) -> float:
+        """The factor that converts a count to an estimate for the whole interval."""
+        is_partial = _MIN_TRACED_SECONDS < self.traced_seconds < self.interval
+        return self.interval / self.traced_seconds if is_partial else 1.0

@@ -1,0 +1,178 @@
+"""Stack samples, statistics about the streams that carry them, and counter readings."""
+
+from __future__ import annotations
+
+import re
+from enum import StrEnum
+from typing import NamedTuple
+
+from msgspec import Struct
+
+ENOUGH_SAMPLES = 200
+"""The fewest samples to draw conclusions from: 30% of 200 has a 95% interval of ±6 points."""
+
+EVENT_MODIFIERS = re.compile(r":([ukhHGIpPSDWeb]+)$")
+"""Matches the modifiers after an event name, such as ``:u`` in ``cycles:u`` (perf-list(1))."""
+
+TASK_CLOCK = "task-clock"
+"""The perf event for CPU time. ``perf stat`` reports it in milliseconds."""
+
+WALL_CLOCK = "wall clock"
+"""The event name of runtime samples that cover all threads, whether running or waiting."""
+
+ON_CPU = "on-cpu"
+"""The event name of runtime samples of running threads. `WALL_CLOCK` covers that time too."""
+
+BLOCKED = "blocked"
+"""The event name of the samples in a `WaitBatch`."""
+
+PYTHON_SAMPLER = "python"
+"""The name of the collector that reads Python stacks."""
+SOURCE_LINES = "source_lines"
+"""The name of the collector that finds the lines of compiled functions."""
+
+TASKS = "tasks"
+"""The event name of samples of an event loop: each poll yields one sample per suspended task."""
+
+
+def is_cpu_time(event: str) -> bool:
+    """Return whether a perf event measures time on a CPU, as opposed to, say, cache misses."""
+    return event.partition(":")[0] in ("cpu-clock", TASK_CLOCK, "cycles", "cpu-cycles")
+
+
+class StackSample(NamedTuple):
+    """One sample: which thread was observed, when, and with which stack.
+
+    It is a tuple so that samples sort by time.
+    """
+
+    time: float
+    pid: int
+    tid: int
+    comm: str
+    event: str
+    period: int
+    """The event count that the sample stands for: nanoseconds for cpu-clock, cycles for cycles."""
+    stack: int
+    """An ID in the run's `kvtop.model.profile.stacks.StackTable`."""
+
+
+class SampleBatch(Struct, frozen=True):
+    """On-CPU samples from ``perf record``."""
+
+    samples: tuple[StackSample, ...]
+
+
+class RuntimeSampleBatch(Struct, frozen=True):
+    """Stacks reported by a language runtime (Python, Java, Node.js, Go) rather than by perf.
+
+    A sample's ``period`` is the nanoseconds of the thread's time that it stands for. Sampling rates
+    vary, so shares must be weighted by the period.
+    """
+
+    samples: tuple[StackSample, ...]
+
+
+class WaitBatch(Struct, frozen=True):
+    """Native stacks of blocked threads. Each stands for ``period`` nanoseconds up to ``time``.
+
+    A long wait is reported in several consecutive samples.
+    """
+
+    samples: tuple[StackSample, ...]
+
+
+class UpstreamBatch(Struct, frozen=True):
+    """Samples of the servers that the targets wait for, from perf and from runtimes."""
+
+    samples: tuple[StackSample, ...]
+
+
+Batch = SampleBatch | RuntimeSampleBatch | WaitBatch | UpstreamBatch
+
+
+class StackIssueKind(StrEnum):
+    """What is wrong with a sample's stack. The values are stored in recordings."""
+
+    TRUNCATED = "broken"
+    """The stack does not reach the thread's entry point."""
+    MISSING_CALLER = "caller missing"
+    """The unwinder skipped the direct caller of a library function."""
+    UNSYMBOLIZED_LEAF = "unresolved"
+    """The leaf frame has no symbol."""
+    UNSYMBOLIZED_CALLER = "caller unnamed"
+    """The leaf frame has a symbol, but a JIT-compiled caller has none."""
+    LOST = "lost"
+    """The kernel dropped the sample because the ring buffer was full."""
+
+    @property
+    def label(self) -> str:
+        """The name to show to the user."""
+        return {"broken": "cut stacks", "unresolved": "no name"}.get(self.value, self.value)
+
+
+class StackIssue(Struct, frozen=True):
+    """One kind of stack quality problem that one binary or library causes."""
+
+    kind: StackIssueKind
+    object: str
+    samples: int
+    """The number of affected samples since the stream started."""
+    cause: str
+    hint: str
+    """What the user can do about it."""
+    runtime: str = ""
+    """The runtime that generated the code, if ``object`` is a perf map."""
+
+
+class PipelineStats(Struct, frozen=True):
+    """The state of perf's sample stream. Counts are cumulative since the stream started."""
+
+    time: float
+    samples: int
+    lost: int
+    truncated: int
+    """Stacks that do not reach their thread's entry point."""
+    unsymbolized: int
+    """Samples whose leaf frame has no symbol."""
+    delay: float | None
+    """The age of the newest sample when it was parsed, in seconds."""
+    event: str
+    """All sampled events in one string, for display."""
+    frequency: int
+    call_graph: str
+    stack_issues: tuple[StackIssue, ...] = ()
+    """The causes of bad stacks, most frequent first."""
+    copied_bytes: int = 0
+    """The size of the samples, stacks included. A target stands still while they are copied."""
+    throttled: int = 0
+    """How many times the kernel paused sampling to limit its overhead."""
+    events: tuple[str, ...] = ()
+    """The events that the current stream samples."""
+    period: int = 0
+    """Events (nanoseconds for a clock) between two samples, or 0 if ``frequency`` applies."""
+    sampled_seconds: float = 0.0
+    """For how long the current stream has been sampling."""
+    unwind_every: int = 1
+    """Only one in this many of perf's samples is used. ``frequency`` is the rate of those."""
+
+    @property
+    def rate_text(self) -> str:
+        """The sampling rate for display: "99 Hz" or "every 1,000"."""
+        return f"every {self.period:,}" if self.period else f"{self.frequency} Hz"
+
+
+class CounterReading(Struct, frozen=True):
+    """How often a perf event occurred for one target in one interval."""
+
+    time: float
+    interval: float
+    label: str
+    event: str
+    value: float | None
+    """The count (milliseconds for task-clock), or None if the event was not counted."""
+    unit: str
+    supported: bool = True
+    """False if the machine does not have this event at all."""
+    running: float = 1.0
+    """The share of the interval (0..1) in which the counter was scheduled on the hardware."""

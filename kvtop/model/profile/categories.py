@@ -1,0 +1,43 @@
+"""The category of a frame, which decides its color in the terminal and in SVG files."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from functools import lru_cache
+
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_application_event_loop
+from kvtop.model.profile.frames import Frame, FrameKind
+
+
+class Category(IntEnum):
+    """The color group of a frame. SVG files store these numbers."""
+
+    APPLICATION = 0
+    """The program's functions, in any language."""
+    LIBRARY = 1
+    """Packages, standard and system libraries, and the language runtime."""
+    KERNEL = 2
+    INTERPRETER = 3
+    """CPython's call machinery between two Python frames."""
+    UNSYMBOLIZED = 4
+    GROUP = 5
+    """Not code: the root, or the process, thread or role that stacks are grouped by."""
+
+
+LEGEND = Category.APPLICATION, Category.LIBRARY, Category.KERNEL, Category.UNSYMBOLIZED
+_CATEGORY_OF_KIND = {
+    FrameKind.KERNEL: Category.KERNEL,
+    FrameKind.INTERPRETER: Category.INTERPRETER,
+    FrameKind.UNKNOWN: Category.UNSYMBOLIZED,
+    FrameKind.GROUP: Category.GROUP,
+}
+
+
+@lru_cache(maxsize=16384)
+def category(frame: Frame) -> Category:
+    """Classify a frame by its kind, and by its file or object if it is user-space code."""
+    if frame.kind in _CATEGORY_OF_KIND:
+        return _CATEGORY_OF_KIND[frame.kind]
+    if code_origin(frame) >= CodeOrigin.ENTRY_POINT or is_application_event_loop(frame):
+        return Category.APPLICATION
+    return Category.LIBRARY

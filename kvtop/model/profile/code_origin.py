@@ -1,0 +1,288 @@
+"""Tells application code from library, runtime and system code, using only names and paths.
+
+`code_origin` classifies one frame. `representative_frames` picks the frames that stand for a whole
+stack: in ``_start;main;handle;json.loads;memmove`` that is ``handle``. The remaining functions name
+the library or runtime work that the application caused.
+
+The names here are those of C, C++ and Rust. `kvtop.model.profile.languages` has the others.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from enum import IntEnum
+from functools import lru_cache
+
+from kvtop.model.profile.frames import Frame, FrameKind, make_frame, strip_clone_suffix
+from kvtop.model.profile.labels import shorten, strip_arguments
+from kvtop.model.profile.languages import LANGUAGES, NO_LANGUAGE, language_of, language_run_by
+from kvtop.model.profile.languages.javascript import REGEX_PREFIX, V8_BRIDGE, V8_TRANSITION
+from kvtop.model.profile.languages.python import COMPILED_NAME, EXTENSION_MODULE
+from kvtop.model.profile.runtime_frames import is_runtime_frame
+
+MAX_NAME_LENGTH = 40
+
+
+class CodeOrigin(IntEnum):
+    """Where a function's code comes from. A higher value is more relevant to the user."""
+
+    SYSTEM = 0
+    """The kernel, system libraries and unsymbolized code."""
+    RUNTIME = 1
+    """The interpreter and the event loop."""
+    LIBRARY = 2
+    """The language's standard library and installed packages."""
+    ENTRY_POINT = 3
+    """Application code without an informative name: ``main``, ``<module>``, lambdas."""
+    APPLICATION = 4
+
+
+OriginInfo = tuple[CodeOrigin, bool]
+"""The results of `code_origin` and `is_dispatcher` for one frame."""
+
+_TRUNCATED = "[truncated]"
+_RAFT_STORE_DIRECTORY = "/kvtop/workload/"
+"""The Raft store is the application even when kvtop is installed in site-packages."""
+_ENTRY_POINT = re.compile(r"(.*[.:#])?(main|_M_run)")
+_EXTENSION_MODULE = re.compile(EXTENSION_MODULE)
+_COMPILED_PYTHON_NAME = re.compile(COMPILED_NAME)
+_OTHER_RUNTIME_OBJECT = re.compile(
+    r"(lib)?(perl|lua|mono|coreclr|beam|deno|bun|bash|dash|zsh)[\w.+-]*"
+)
+# Installed libraries have a version, or a hash if a Python wheel bundles them. Extension modules do
+# not start with "lib". An unversioned lib*.so is taken to be part of the application.
+_SYSTEM_OBJECT = re.compile(
+    r"lib.*(-[0-9a-f]{8}\.so|\.so\.\d).*|lib(c|m)\.so|(?!lib).*\.(so(\.\d+)*|node)|\[(vdso|vsyscall)\]"
+)
+_LIBRARY_FUNCTION = re.compile(
+    # The standard libraries of C++ and Rust.
+    r"[<&]*(mut )?(std|core|alloc|hashbrown|__gnu_cxx|__cxxabiv1|compiler_builtins)::.*"
+    r"|__gthread_\w+"
+    # Only Rust's standard library has methods on a type without a module: `<str>::to_lowercase`.
+    r"|<[&*]*(mut |const )?\[?\w+\]?( as (std|core|alloc)::.*)?>::.*"
+    # Statically linked allocators.
+    r"|operator (new|delete).*|(je|mi|tc)_\w+|tcmalloc::.*|__rust_\w+|__rdl_\w+"
+)
+
+
+@lru_cache(maxsize=16384)
+def code_origin(frame: Frame) -> CodeOrigin:
+    """Classify a frame by what its language says about it, or else by its object and name."""
+    if frame.is_wrapper:
+        return CodeOrigin.LIBRARY
+    if frame.kind is FrameKind.INTERPRETER:
+        return CodeOrigin.RUNTIME
+    if frame.kind is FrameKind.MANAGED:
+        if is_runtime_frame(frame) or is_dispatcher(frame) or frame.symbol == _TRUNCATED:
+            return CodeOrigin.RUNTIME
+    elif frame.kind is not FrameKind.NATIVE:
+        return CodeOrigin.SYSTEM
+    elif not frame.file and (origin := _origin_of_binary(frame)) is not None:
+        return origin
+    return _origin_in_program(frame)
+
+
+def _origin_of_binary(frame: Frame) -> CodeOrigin | None:
+    """Classify native code that is outside of the program's own objects, or only starts it."""
+    if is_compiled_python(frame):
+        return CodeOrigin.LIBRARY
+    if _SYSTEM_OBJECT.fullmatch(frame.object) or frame.symbol.endswith("@plt"):
+        return CodeOrigin.SYSTEM
+    if is_in_runtime(frame) or frame.symbol.startswith(REGEX_PREFIX):
+        return CodeOrigin.RUNTIME
+    if frame.symbol != "main" and is_runtime_frame(frame):
+        return CodeOrigin.SYSTEM
+    return None
+
+
+def _origin_in_program(frame: Frame) -> CodeOrigin:
+    language = language_of(frame)
+    name = frame.symbol if frame.file else strip_arguments(strip_clone_suffix(frame.symbol))
+    if frame in language.runtime:
+        return CodeOrigin.RUNTIME
+    if frame in language.library and _RAFT_STORE_DIRECTORY not in frame.file:
+        return CodeOrigin.LIBRARY
+    if language is NO_LANGUAGE and _LIBRARY_FUNCTION.fullmatch(name):
+        return CodeOrigin.LIBRARY
+    if is_dispatcher(frame):
+        return CodeOrigin.RUNTIME
+    if _ENTRY_POINT.fullmatch(name) or frame in language.entry_points or is_anonymous(frame):
+        return CodeOrigin.ENTRY_POINT
+    return CodeOrigin.APPLICATION
+
+
+def is_in_runtime(frame: Frame) -> bool:
+    """Return whether a frame is in the executable or library of an interpreter or a JIT."""
+    is_known = language_run_by(frame.object) is not NO_LANGUAGE
+    return is_known or _OTHER_RUNTIME_OBJECT.fullmatch(frame.object) is not None
+
+
+def is_package_code(frame: Frame) -> bool:
+    """Return whether a frame is in an installed package, as opposed to the standard library."""
+    if code_origin(frame) is not CodeOrigin.LIBRARY:
+        return False
+    return frame in language_of(frame).packages or is_compiled_python(frame)
+
+
+@lru_cache(maxsize=16384)
+def is_compiled_python(frame: Frame) -> bool:
+    """Return whether mypyc or Cython compiled a function that is not part of an event loop."""
+    if frame.kind is not FrameKind.NATIVE or not _EXTENSION_MODULE.fullmatch(frame.object):
+        return False
+    has_python_name = _COMPILED_PYTHON_NAME.fullmatch(strip_clone_suffix(frame.symbol)) is not None
+    return has_python_name and not is_runtime_frame(frame)
+
+
+@lru_cache(maxsize=16384)
+def is_in_extension_module(frame: Frame) -> bool:
+    """Return whether a frame is in a runtime's native module, such as an addon of Node.js."""
+    runtimes = (language.native for language in LANGUAGES.values())
+    return any(re.fullmatch(runtime.extension_modules, frame.object) for runtime in runtimes)
+
+
+def is_placeholder(frame: Frame) -> bool:
+    """Return whether a frame stands for many functions, as ``[libc]`` does.
+
+    JavaScript has real functions with such names, like ``[Symbol.iterator]``, but they have a file.
+    """
+    return frame.symbol.startswith("[") and not frame.file
+
+
+def is_anonymous(frame: Frame) -> bool:
+    """Return whether a frame is a lambda, a comprehension or another unnamed function."""
+    return frame in language_of(frame).anonymous
+
+
+def representative_frames(frames: Sequence[OriginInfo]) -> tuple[CodeOrigin, list[int]]:
+    """Return the most relevant origin on a stack, and the indexes of the frames that represent it.
+
+    ``frames`` starts at the root. Application and library code is represented by all of its frames,
+    other code only by the innermost one. Frames above the last dispatcher are ignored, because
+    they only started the event loop or the thread.
+    """
+    start = max((index for index, (_, dispatches) in enumerate(frames) if dispatches), default=0)
+    best = max((origin for origin, _ in frames[start:]), default=CodeOrigin.SYSTEM)
+    indexes = [index for index in range(start, len(frames)) if frames[index][0] is best]
+    if best in (CodeOrigin.LIBRARY, CodeOrigin.APPLICATION):
+        return best, indexes
+    return best, indexes[-1:]
+
+
+_NATIVE_EVENT_LOOP = re.compile(
+    r"uv_run|aeMain|aeProcessEvents|ev_run|event_base_(loop|dispatch)|g_main_loop_run"
+    r"|ngx_(worker_process_cycle|process_events_and_timers)|ServerLoop"
+)
+
+
+@lru_cache(maxsize=16384)
+def is_dispatcher(frame: Frame) -> bool:
+    """Return whether a function runs callbacks: an event loop, or the entry point of a thread."""
+    if frame.kind is FrameKind.NATIVE and frame.symbol == "start_thread":
+        return True
+    return _is_native_event_loop(frame) or frame in language_of(frame).dispatchers
+
+
+@lru_cache(maxsize=16384)
+def is_event_loop(frame: Frame) -> bool:
+    """Return whether a function runs all callbacks on one thread, where each delays the others."""
+    return _is_native_event_loop(frame) or frame in language_of(frame).event_loops
+
+
+def _is_native_event_loop(frame: Frame) -> bool:
+    return frame.kind is FrameKind.NATIVE and _NATIVE_EVENT_LOOP.fullmatch(frame.symbol) is not None
+
+
+def is_application_event_loop(frame: Frame) -> bool:
+    """Return whether a frame is an event loop in the program's executable, like Redis's aeMain."""
+    if not _is_native_event_loop(frame) or _SYSTEM_OBJECT.fullmatch(frame.object):
+        return False
+    return not is_in_runtime(frame) and not is_runtime_frame(frame)
+
+
+# Functions that only bridge from one language to another, or to the library that does the work.
+_BRIDGE_FUNCTION = re.compile(f"main|worker|{V8_BRIDGE}")
+
+
+def library_calls_at_leaf(frames: Iterable[Frame]) -> list[Frame]:
+    """Return the native library functions at the leaf end of a stack, outermost first.
+
+    They describe the work that the application asked for: ``deflate``, ``sqlite3VdbeExec``.
+    ``frames`` starts at the leaf.
+    """
+    calls: list[Frame] = []
+    for index, frame in enumerate(frames):
+        if _is_managed_or_interpreter(frame):
+            break
+        if frame.kind is FrameKind.NATIVE:
+            if code_origin(frame) >= CodeOrigin.LIBRARY:
+                break
+            if is_runtime_frame(frame) or _BRIDGE_FUNCTION.fullmatch(frame.symbol):
+                break
+            calls.append(frame)
+        elif index > 0 and _is_jit_code(frame):
+            break
+    return calls[::-1]
+
+
+def _is_jit_code(frame: Frame) -> bool:
+    return frame.kind is FrameKind.UNKNOWN and not _SYSTEM_OBJECT.fullmatch(frame.object)
+
+
+@lru_cache(maxsize=16384)
+def _is_managed_or_interpreter(frame: Frame) -> bool:
+    if frame.kind is FrameKind.MANAGED:
+        return True
+    # On a stack without managed frames, interpreter frames are stored as native. Classify it again.
+    return make_frame(frame.symbol, frame.object).kind is FrameKind.INTERPRETER
+
+
+_V8_TRANSITION = re.compile(V8_TRANSITION)
+_V8_BUILTIN_PREFIX = re.compile(r"^(Builtin|Runtime)_")
+
+
+def runtime_callee(frames: Iterable[Frame]) -> str:
+    """Name the work on a stack whose application code is unsymbolized, or return ''.
+
+    ``frames`` starts at the root. The result is the runtime function that the innermost JIT code
+    called, such as ``StringAdd``. On a stack without JIT code, it is the library function that the
+    runtime called, such as ``BrotliEncoderCompressStream``.
+    """
+    frames = list(frames)
+    if any(frame.kind is FrameKind.UNKNOWN for frame in frames):
+        name = _callee_of_jit_code(frames)
+    else:
+        calls = library_calls_at_leaf(reversed(frames))
+        name = library_name(calls[0]) if calls and "Builtins_" not in calls[0].symbol else ""
+    return _V8_BUILTIN_PREFIX.sub("", name)
+
+
+def _callee_of_jit_code(frames: Iterable[Frame]) -> str:
+    callee = ""
+    below_jit_code = False
+    for frame in frames:
+        if frame.kind is FrameKind.UNKNOWN:
+            below_jit_code = True
+            # JIT code below a RegExp builtin is the compiled expression, so the builtin is kept.
+            if not callee.startswith("RegExp"):
+                callee = ""
+        elif below_jit_code and not callee and _is_runtime_work(frame):
+            callee = library_name(frame)
+    return callee
+
+
+def _is_runtime_work(frame: Frame) -> bool:
+    return is_in_runtime(frame) and _V8_TRANSITION.fullmatch(frame.symbol) is None
+
+
+_IMPLEMENTATION_AFFIX = re.compile(
+    r"^(Builtins_|v8::internal::(Builtin_)?|__(GI_+)?(libc_)?)|_(sse|ssse|avx|evex|erms|unaligned|movbe)\w*$"
+)
+
+
+@lru_cache(maxsize=4096)
+def library_name(frame: Frame) -> str:
+    """Return a library function's public name: ``memmove`` for ``__memmove_avx_unaligned_erms``."""
+    if frame.symbol.startswith(REGEX_PREFIX):
+        return shorten(frame.symbol, MAX_NAME_LENGTH)
+    return shorten(strip_arguments(_IMPLEMENTATION_AFFIX.sub("", frame.symbol)), MAX_NAME_LENGTH)

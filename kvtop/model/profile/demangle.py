@@ -1,0 +1,145 @@
+"""Demangles the symbols of C++, Rust and OCaml.
+
+C++ names (``_ZN3foo3barEi`` for ``foo::bar(int)``) are passed to the system's C++ runtime. Rust's
+legacy names look the same but end in a hash; its v0 names start with ``_R``. Symbols come from the
+target, so their length, and the length of the result, are limited.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import re
+import sys
+from functools import cache
+
+from kvtop.model.profile.rust_v0 import demangle_v0
+
+MANGLED_PREFIXES = "_Z", "_R", "__Z", "__R", "caml"
+CLONE_SUFFIX = (
+    r"\.(?:(?:lto_priv|constprop|isra|part|__part|llvm|clone|simdclone|__uniq|specialized|memprof|org"
+    r"|default)(?:\.\d+)+|(?:cold|localalias|cfi|argprom|argelim|retelim|avx\w*|sse\d\w*|arch_\w+)"
+    r"(?:\.\d+)?|abi0)"
+)
+"""A regex for the suffix that GCC, LLVM and Go add to a function that they split or specialize.
+
+Most alternatives require a number, because a Go function can be called ``main.part``.
+"""
+
+_MAX_SYMBOL_LENGTH = 4096
+_MAX_DEMANGLED_LENGTH = 1 << 16
+_SUBSTITUTION = re.compile(r"S[0-9A-Z]{0,2}_")
+"""A back-reference to an earlier part of a C++ name. Each one can double the demangled length."""
+_SUBSTITUTIONS_PER_STEP = 8
+_SUFFIX = re.compile(rf"(?:{CLONE_SUFFIX}|@+[\w.]+)+$")
+_RUST_LEGACY = re.compile(r"_ZN([\w.$]*)17h[0-9a-f]{16}E")
+_RUST_ESCAPE = re.compile(r"\$(SP|BP|RF|LT|GT|LP|RP|C|u[0-9a-f]{1,6})\$|\.\.")
+_RUST_ESCAPED_CHARACTERS = {
+    "SP": "@",
+    "BP": "*",
+    "RF": "&",
+    "LT": "<",
+    "GT": ">",
+    "LP": "(",
+    "RP": ")",
+    "C": ",",
+}
+
+
+def demangle(symbol: str) -> str:
+    """Return the readable form of a mangled symbol, or the symbol itself if it is not mangled."""
+    # The prefix matters: the C++ runtime also demangles bare types, so `f` would become `float`.
+    if len(symbol) > _MAX_SYMBOL_LENGTH or not symbol.startswith(MANGLED_PREFIXES):
+        return symbol
+    if symbol.startswith("caml"):
+        return _demangle_ocaml(symbol)
+    base = _SUFFIX.sub("", symbol, count=1)
+    suffix = symbol.removeprefix(base)
+    if base.startswith("__"):
+        base = base[1:]  # macOS prefixes every symbol with an underscore.
+    if base.startswith("_R"):
+        name = demangle_v0(base)
+    else:
+        name = _demangle_rust_legacy(base) or _demangle_cxx(base)
+    if not name:
+        return symbol
+    # Clone suffixes are kept, but `.llvm.123` only numbers a codegen unit.
+    return name if ".llvm" in suffix else name + suffix
+
+
+def _demangle_ocaml(symbol: str) -> str:
+    """Turn ``camlStdlib__List__map_154`` into ``Stdlib.List.map_154``, as perf does."""
+    name = symbol.removeprefix("caml")
+    return name.replace("__", ".") if name[:1].isupper() else symbol
+
+
+def _demangle_rust_legacy(symbol: str) -> str | None:
+    """Turn ``_ZN3std2rt17h0123456789abcdefE`` into ``std::rt``. Each part follows its length."""
+    match = _RUST_LEGACY.fullmatch(symbol)
+    if match is None:
+        return None
+    parts, remaining = [], match[1]
+    while remaining:
+        digits = re.match(r"\d+", remaining)
+        if digits is None:
+            return None
+        start, end = digits.end(), digits.end() + int(digits[0])
+        if end > len(remaining):
+            return None
+        part, remaining = remaining[start:end], remaining[end:]
+        if part.startswith("_$"):
+            part = part[1:]  # An identifier cannot start with an escape, so rustc adds this.
+        parts.append(_RUST_ESCAPE.sub(_unescape_rust, part))
+    return "::".join(parts) or None
+
+
+def _unescape_rust(match: re.Match[str]) -> str:
+    escape = match[1]
+    if escape is None:
+        return "::"
+    if escape.startswith("u"):
+        code_point = int(escape[1:], 16)
+        return chr(code_point) if code_point <= sys.maxunicode else match[0]
+    return _RUST_ESCAPED_CHARACTERS[escape]
+
+
+def _demangle_cxx(symbol: str) -> str | None:
+    """Demangle a C++ symbol. Return None if the result would be unreasonably long.
+
+    The C++ runtime has no limit, and a short symbol can expand exponentially. So the substitutions
+    are enabled a few at a time, with the harmless ``Sa`` (std::allocator) in place of the others.
+    """
+    ends = [substitution.end() for substitution in _SUBSTITUTION.finditer(symbol)]
+    for end in ends[_SUBSTITUTIONS_PER_STEP::_SUBSTITUTIONS_PER_STEP]:
+        partial = _cxa_demangle(symbol[:end] + _SUBSTITUTION.sub("Sa", symbol[end:]))
+        if partial is None or len(partial) > _MAX_DEMANGLED_LENGTH:
+            return None
+    name = _cxa_demangle(symbol)
+    if name is None or len(name) > _MAX_DEMANGLED_LENGTH:
+        return None
+    return name
+
+
+def _cxa_demangle(symbol: str) -> str | None:
+    library = _cxx_runtime()
+    if library is None or "\0" in symbol:
+        return None
+    pointer = library.__cxa_demangle(symbol.encode(), None, None, None)
+    if not pointer:
+        return None
+    name = ctypes.string_at(pointer).decode(errors="replace")
+    ctypes.CDLL(None).free(ctypes.c_void_p(pointer))
+    return name
+
+
+@cache
+def _cxx_runtime() -> ctypes.CDLL | None:
+    """Load the library that provides ``__cxa_demangle``, or return None if there is none."""
+    for name in ("libstdc++.so.6", "libc++abi.so.1"):
+        try:
+            library = ctypes.CDLL(name)
+            library.__cxa_demangle.restype = ctypes.c_void_p
+        except (OSError, AttributeError):
+            continue
+        library.__cxa_demangle.argtypes = [ctypes.c_char_p] + [ctypes.c_void_p] * 3
+        return library
+    return None

@@ -1,0 +1,145 @@
+"""Self and total weight per function, as in ``perf report`` and ``perf report --children``."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import Generic, TypeVar
+
+from msgspec import Struct
+
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.model import Profile
+from kvtop.model.profile.ring import SampleFilter, SampleRing
+from kvtop.model.profile.stacks import StackTable
+
+_RECENT_SECONDS = 60.0
+_SYSTEM_CALL = re.compile(r"(__(x64|arm64|se|do)_|k)sys_(?P<name>\w+)")
+_MIN_SYSTEM_CALL_SHARE = 0.03  # below it, a system call is not worth mentioning
+
+Tag = TypeVar("Tag")
+
+
+class Hotspot(Struct, frozen=True):
+    """A function and its weights, in the unit of the stack counts."""
+
+    frame_id: int
+    frame: Frame
+    self_weight: int
+    """The weight of the stacks in which it is the leaf."""
+    total: int
+    """The weight of the stacks that contain it. A recursive stack counts once."""
+
+
+def hotspots(table: StackTable, counts: Mapping[int, int]) -> list[Hotspot]:
+    """Return every function in the stack counts, sorted by descending self weight."""
+    self_weights: dict[int, int] = {}
+    totals: dict[int, int] = {}
+    for stack, weight in counts.items():
+        frames = table.frames(stack)
+        if not frames:
+            continue
+        self_weights[frames[-1]] = self_weights.get(frames[-1], 0) + weight
+        for frame in set(frames):
+            totals[frame] = totals.get(frame, 0) + weight
+    functions = (
+        Hotspot(frame, table.frame(frame), self_weights.get(frame, 0), total)
+        for frame, total in totals.items()
+    )
+    return sorted(functions, key=_heaviest_first)
+
+
+def _heaviest_first(hotspot: Hotspot) -> tuple[int, int, str, str]:
+    return -hotspot.self_weight, -hotspot.total, hotspot.frame.symbol, hotspot.frame.object
+
+
+def pids_with_function(
+    rings: Iterable[SampleRing], frame: Frame, start: float, end: float, label: str | None = None
+) -> frozenset[int]:
+    """Return the processes that had a function on their stack between two monotonic times.
+
+    The last minute is searched first, because that is fast and usually enough. The rest of the
+    range is searched only if no process was found there.
+    """
+    labels = None if label is None else frozenset((label,))
+    rings = tuple(rings)
+    for since in (max(start, end - _RECENT_SECONDS), start):
+        selection = SampleFilter(since, end, labels)
+        pids = frozenset(pid for ring in rings for pid in _pids_in_ring(ring, frame, selection))
+        if pids:
+            return pids
+    return frozenset()
+
+
+def _pids_in_ring(ring: SampleRing, frame: Frame, selection: SampleFilter) -> set[int]:
+    table = ring.table
+    function = frame.function
+    contains_function: dict[int, bool] = {}
+    pids: set[int] = set()
+    for sample, _, _ in ring.iter_samples(selection):
+        if sample.pid in pids:
+            continue
+        if sample.stack not in contains_function:
+            frames = map(table.frame, table.frames(sample.stack))
+            contains_function[sample.stack] = any(other.function == function for other in frames)
+        if contains_function[sample.stack]:
+            pids.add(sample.pid)
+    return pids
+
+
+class StackTags(Struct, Generic[Tag], frozen=True):
+    """The tags of all frames of a stack."""
+
+    tags: frozenset[Tag]
+    is_truncated: bool
+    """Whether the stack ends before the function in which its thread started."""
+
+
+class _StackTagger(Struct, Generic[Tag], frozen=True):
+    tags_of: Callable[[Frame], frozenset[Tag]]
+
+    def __call__(self, table: StackTable, stack: int) -> StackTags[Tag]:
+        frames = map(table.frame, set(table.frames(stack)))
+        tags = frozenset[Tag]().union(*map(self.tags_of, frames))
+        return StackTags(tags, table.is_truncated(stack))
+
+
+def share_with(profile: Profile, functions: str) -> float:
+    """Return the share (0..1) of the weight with a function that fully matches a regex."""
+    table, matches = profile.table, re.compile(functions).fullmatch
+    matching = {frame for frame in profile.frame_ids if matches(table.frame(frame).symbol)}
+    if not matching:
+        return 0.0
+    stacks = (stack for stack in profile.counts if not matching.isdisjoint(table.frames(stack)))
+    return sum(profile.counts[stack] for stack in stacks) / max(1, profile.total)
+
+
+def count_by_tags(
+    profile: Profile, tags_of: Callable[[Frame], frozenset[Tag]]
+) -> Counter[StackTags[Tag]]:
+    """Return the weight of each combination of tags. ``tags_of`` identifies a cache of them."""
+    tags_of_stack = profile.table.cached(_StackTagger(tags_of))
+    weights = Counter[StackTags[Tag]]()
+    for stack, weight in profile.counts.items():
+        weights[tags_of_stack(stack)] += weight
+    return weights
+
+
+def system_calls(profile: Profile) -> list[str]:
+    """Return the sorted names of the system calls that have a notable share of the weight."""
+    names = set()
+    for frame in profile.frame_ids:
+        call = _SYSTEM_CALL.fullmatch(profile.table.frame(frame).symbol)
+        if call is not None and share_with(profile, call[0]) >= _MIN_SYSTEM_CALL_SHARE:
+            names.add(call["name"])
+    return sorted(names)
+
+
+def leaves_of(profile: Profile) -> Counter[Frame]:
+    """Return the weight of each leaf function, under its display name."""
+    table, leaves = profile.table, Counter[Frame]()
+    for stack, weight in profile.counts.items():
+        if frames := table.frames(stack):
+            leaves[table.display_frame(table.frame(frames[-1]))] += weight
+    return leaves

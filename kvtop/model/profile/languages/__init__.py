@@ -1,0 +1,50 @@
+"""What kvtop knows about the functions of each language, as data.
+
+To add a language, describe it in a module of this package and list it in `LANGUAGES`. Analysis and
+diagnosis ask the language of a frame, and name none themselves.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+from kvtop.model.profile.languages.go import GO
+from kvtop.model.profile.languages.java import JAVA
+from kvtop.model.profile.languages.javascript import JAVASCRIPT
+from kvtop.model.profile.languages.language import FrameName, Language
+from kvtop.model.profile.languages.php import PHP
+from kvtop.model.profile.languages.python import PYTHON
+from kvtop.model.profile.languages.ruby import RUBY
+
+LANGUAGES = {language.name: language for language in (PYTHON, PHP, RUBY, JAVASCRIPT, JAVA, GO)}
+"""The first one that recognizes a file or a name gets it."""
+NO_LANGUAGE = Language(name="", title="native code")
+"""C, C++, Rust, the kernel, and the runtimes' own native code."""
+
+
+def language_of(frame: FrameName) -> Language:
+    """Return the language of a frame."""
+    return LANGUAGES.get(frame.language, NO_LANGUAGE)
+
+
+@lru_cache(maxsize=4096)
+def language_of_file(file: str) -> Language:
+    """Return the language that a source file's name shows."""
+    matches = (each for each in LANGUAGES.values() if re.search(each.source_files, file))
+    return next(matches, NO_LANGUAGE)
+
+
+def language_of_symbol(symbol: str, object_name: str) -> Language:
+    """Return the language that the name of a function without a source file shows."""
+    matches = (each for each in LANGUAGES.values() if each.symbols.match(symbol, "", object_name))
+    return next(matches, NO_LANGUAGE)
+
+
+@lru_cache(maxsize=4096)
+def language_run_by(object_name: str) -> Language:
+    """Return the language whose runtime an executable or a library belongs to."""
+    matches = (
+        each for each in LANGUAGES.values() if re.fullmatch(each.native.objects, object_name)
+    )
+    return next(matches, NO_LANGUAGE)

@@ -1,0 +1,79 @@
+"""Go. Its functions are native code, and their names start with the path of their package.
+
+The object of a function in another module than the program's is that module: ``[github.com/a/b]``.
+"""
+
+from __future__ import annotations
+
+from kvtop.model.events import KernelState, ThreadState
+from kvtop.model.profile.languages.language import (
+    Advice,
+    Language,
+    NativeSide,
+    RuntimeWork,
+    Waits,
+    functions,
+)
+
+# The runtime's assembly routines have no package in their names.
+_RUNTIME = functions(
+    r"runtime[./].*|((memeq|cmp|index|indexbyte|count|aeshash)body|gcWriteBarrier\w*|gogo)(\.abi0)?"
+)
+_STANDARD_LIBRARY = functions(
+    r"(archive|bufio|bytes|cmp|compress|container|context|crypto|database|debug|encoding|errors"
+    r"|expvar|fmt|go|hash|html|image|internal|io|iter|log|maps|math|mime|net|os|path|reflect|regexp"
+    r"|slices|sort|strconv|strings|sync|syscall|text|time|unicode|unique|vendor|weak"
+    r"|golang\.org/x|google\.golang\.org)(/[\w./-]+)?\.[A-Z(\[a-z].*"
+)
+_MODULES = functions(in_object=r"\[\w[\w.-]*/.*\]") | functions(in_file="/pkg/mod/(?!.*toolchain@)")
+_SCHEDULER = functions(r"runtime\.(mcall|schedule|stopm|sysmon)")
+
+GO = Language(
+    name="go",
+    title="Go",
+    source_files=r"\.go$",
+    symbols=_RUNTIME | _MODULES | functions(r"[a-z\d][\w.%-]*(/[\w.%~-]+)*\.[A-Za-z(].*"),
+    library=_STANDARD_LIBRARY | _MODULES,
+    packages=_MODULES,
+    runtime=_RUNTIME,
+    startup=functions(r"runtime\.(goexit|main|mstart[01]?)(\.abi0)?"),
+    thread_starts=functions(r"runtime\.goexit"),
+    dispatchers=_SCHEDULER,
+    event_loops=_SCHEDULER,
+    waits=Waits(
+        blocking_calls={functions(r"time\.Sleep"): (KernelState.SLEEP,)},
+        pauses=functions(
+            r"time\.Sleep|runtime\.(gopark|netpoll|sema|chan(send|recv)$).*"
+            r"|internal/poll\..*|.*\.runtime_\w+"
+        ),
+        job_waits=functions(r".*\.Accept|runtime\.futex.*"),
+        pool_checkouts=functions(r"database/sql\.\(\*DB\)\.[Cc]onn"),
+        task_states={
+            r"sql\.\(\*DB\)\.conn>\w+\.sel": ThreadState.CONNECTION,
+            r"sync\.\(\*(RW)?Mutex": ThreadState.LOCK,
+            r"runtime\.chansend": ThreadState.QUEUE,
+            r"poll\.\(\*FD\)\.Write": ThreadState.OUTPUT,
+            r"exec\.\(\*Cmd\)": ThreadState.CHILD,
+        },
+        stream_reads=r"netFD\)\.Read",
+    ),
+    native=NativeSide(
+        name="Go runtime",
+        work={
+            RuntimeWork.COLLECTING_GARBAGE: r"runtime\."
+            r"(gcBgMark|gcDrain|gcAssistAlloc|scanobj|bgsweep).*",
+            RuntimeWork.COMPRESSING: r"compress/flate\.\(\*compressor\)\..*",
+            RuntimeWork.DECOMPRESSING: r"compress/flate\.\(\*decompressor\)\..*",
+            RuntimeWork.GENERATING_JSON: r"encoding/json\.(Marshal|\(\*encodeState\)\..*)",
+            RuntimeWork.HASHING_PASSWORDS: r"golang\.org/x/crypto/"
+            r"(bcrypt|blowfish|scrypt|argon2|pbkdf2)\..*",
+            RuntimeWork.MATCHING_REGEXES: r"regexp\.\(\*(Regexp|machine)\)\..*",
+            RuntimeWork.PARSING_JSON: r"encoding/json\.(Unmarshal|\(\*decodeState\)\..*)",
+            RuntimeWork.TLS_HANDSHAKES: r"crypto/tls\.\(\*Conn\)\.(server|client)Handshake",
+        },
+    ),
+    advice=Advice(
+        copying="give slices their capacity in advance, and reuse buffers",
+        busy_polling="block on a channel or a timer",
+    ),
+)

@@ -1,0 +1,65 @@
+"""JavaScript and TypeScript, as V8 runs them in Node.js."""
+
+from __future__ import annotations
+
+from kvtop.model.profile.languages.language import (
+    Advice,
+    Language,
+    NativeSide,
+    RuntimeWork,
+    functions,
+)
+
+V8_BUILTINS_FILE = "node:v8"
+REGEX_PREFIX = "RegExp:"
+"""V8 names a compiled regular expression with this prefix, followed by its source."""
+MODULE_LOADER = functions(in_file="^node:internal/modules/")
+
+# Regexes for V8's native functions. They name the work where the JavaScript has no names.
+V8_FUNCTION = r"Builtins_.*|v8::internal::.*"
+V8_PLUMBING = r"(v8::|Builtins_)(?!\S*Prototype).*"
+"""All but the methods of JavaScript's built-in types."""
+V8_BRIDGE = (
+    r"(non-virtual thunk to )?node::.*"
+    r"|Builtins_(\w*(Trampoline|Entry|IC|Handler)\w*|(Call|Construct)\w*)"
+    r"|v8::internal::Builtin_(?!\w*Prototype)\w+"
+)
+"""They lead from JavaScript to the library that does the work."""
+V8_TRANSITION = (
+    r"\w*(Entry|Trampoline|Handler|Callback|Stub|(Load|Store)\w*IC)\w*"
+    r"|v8::internal::.*(HandleApiCall|FunctionCallback).*|(non-virtual thunk to )?node::.*"
+)
+"""They only enter compiled code or look up a property."""
+
+_PACKAGES = functions(in_file=r"(^|/)node_modules/|^(file://)?/usr/(share|lib)/node")
+_ANONYMOUS = functions(r"\(anonymous\)")
+
+JAVASCRIPT = Language(
+    name="javascript",
+    title="JavaScript",
+    source_files=r"\.[cm]?[jt]sx?$|^node:",
+    symbols=_ANONYMOUS,
+    library=_PACKAGES | functions(in_file="^node:|^<"),
+    packages=_PACKAGES,
+    package_name=r"(?:.*/)?node_modules/((?:@[^/]+/)?[^/]+)",
+    # The timers, the tick queue and the module loader.
+    startup=functions(in_file="^node:internal/(timers|process/|m)"),
+    anonymous=_ANONYMOUS,
+    native=NativeSide(
+        name="Node.js runtime",
+        objects=r"(lib)?node(js)?[\d.-]*(\.so[\d.]*)?",
+        extension_modules=r".*\.node",
+        startup=r"node::(Start|SpinEventLoop\w*|NodeMainInstance::Run|Environment::Run\w+)"
+        r"|v8::Function::Call|v8::internal::(Execution::Call|\(anonymous namespace\)::Invoke)"
+        r"|Builtins_JSEntry",
+        work={
+            RuntimeWork.COLLECTING_GARBAGE: r"(v8::internal::)?"
+            r"(Scaveng|MarkCompact|MarkingVisitor|Sweeper|Heap::CollectGarbage).*",
+            RuntimeWork.GENERATING_JSON: r"v8::internal::JsonStringif.*",
+            RuntimeWork.JIT_COMPILING: r"v8::internal::(compiler|maglev)::.*",
+            RuntimeWork.MATCHING_REGEXES: r"v8::.*RegExp.*",
+            RuntimeWork.PARSING_JSON: r"v8::internal::JsonParser.*",
+        },
+    ),
+    advice=Advice(busy_polling="await the event, or use a timer instead of setImmediate"),
+)

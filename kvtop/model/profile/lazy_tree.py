@@ -1,0 +1,229 @@
+"""The call tree of the terminal's flamegraphs, whose nodes are made only when they are visited.
+
+A screen shows a few hundred frames, and a large profile has a thousand times as many. So the packed
+stacks are only sorted. All stacks that pass through a node are then adjacent: a node is a range of
+them, its weight is the difference of two prefix sums, and its children are found by bisection.
+
+Files contain every frame, and are written from a `CallTree`.
+"""
+
+from __future__ import annotations
+
+import sys
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Set
+from functools import cached_property
+from heapq import heappop, heappush
+from itertools import accumulate, filterfalse
+from operator import itemgetter
+
+from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.stacks import FRAME_CODE, StackTable, pack
+from kvtop.model.profile.tree import (
+    NAME_ORDER,
+    ROOT,
+    ROOT_FRAME,
+    Groups,
+    common_prefix_length,
+    group_frame,
+)
+
+_BYTES_PER_FRAME = array(FRAME_CODE).itemsize
+_ROOT_FRAME_ID = (1 << 8 * _BYTES_PER_FRAME) - 1
+"""The groups get the IDs below it. A table counts its own up from 0."""
+
+
+class LazyTree:
+    """A call tree. A node is an index into the lists, which grow when `children` is called.
+
+    Each named group gets a node below the root. Interpreter frames are hidden, and their time
+    counts toward their callers. ``reverse`` puts the leaf functions first. The stacks must stay in
+    the table for as long as the tree is used.
+    """
+
+    def __init__(self, groups: Groups, table: StackTable, reverse: bool = False) -> None:
+        self._table = table
+        self._own_frames = {_ROOT_FRAME_ID: ROOT_FRAME}
+        group_ids: dict[Frame, int] = {}
+        paths: list[bytes] = []
+        weights: list[int] = []
+        for name, counts in groups.items():
+            stacks = _shown_stacks(table, counts, reverse)
+            if name:
+                frame = group_frame(name)
+                frame_id = group_ids.setdefault(frame, _ROOT_FRAME_ID - 1 - len(group_ids))
+                self._own_frames[frame_id] = frame
+                stacks = map(pack([frame_id]).__add__, stacks)
+            paths += stacks
+            weights += counts.values()
+        order = sorted(range(len(paths)), key=paths.__getitem__)
+        self._paths = list(map(paths.__getitem__, order))
+        self._weight_before = [0, *accumulate(map(weights.__getitem__, order))]
+
+        self.frame = [_ROOT_FRAME_ID]
+        """For each node, the ID of its frame."""
+        self.parent = [-1]
+        self.depth = [0]
+        self.total = [self._weight_before[-1]]
+        self.left = [0]
+        """For each node, the weight that a flamegraph has to the left of it."""
+        self.stacks = [range(len(paths))]
+        """For each node, the sorted stacks that pass through it."""
+        self._children: dict[int, range] = {}
+        self._call_counts: dict[int, int] = {}
+
+    # Nodes
+
+    def weight_of(self, stacks: range) -> int:
+        """Return the weight of some of the sorted stacks."""
+        return self._weight_before[stacks.stop] - self._weight_before[stacks.start]
+
+    def self_stacks(self, node: int) -> range:
+        """Return the sorted stacks that end at a node."""
+        return self._callees(node).get(b"", range(0))
+
+    def children(self, node: int) -> range:
+        """Return a node's children in name order."""
+        if node not in self._children:
+            first, left = len(self.frame), self.left[node]
+            callees = [
+                (int.from_bytes(packed_frame, sys.byteorder), stacks)
+                for packed_frame, stacks in self._callees(node).items()
+                if packed_frame
+            ]
+            if len(callees) > 1:
+                callees.sort(key=lambda callee: NAME_ORDER(self._frame(callee[0])))
+            for frame_id, stacks in callees:
+                self.frame.append(frame_id)
+                self.parent.append(node)
+                self.depth.append(self.depth[node] + 1)
+                self.total.append(self.weight_of(stacks))
+                self.left.append(left)
+                self.stacks.append(stacks)
+                left += self.total[-1]
+            self._children[node] = range(first, len(self.frame))
+        return self._children[node]
+
+    def _callees(self, node: int) -> dict[bytes, range]:
+        """Divide a node's stacks by their next packed frame, which is empty if they end there."""
+        offset = self.depth[node] * _BYTES_PER_FRAME
+        next_frame = itemgetter(slice(offset, offset + _BYTES_PER_FRAME))
+        start, end = self.stacks[node].start, self.stacks[node].stop
+        callees = {}
+        while start < end:
+            packed_frame = next_frame(self._paths[start])
+            stop = bisect_right(self._paths, packed_frame, start + 1, end, key=next_frame)
+            callees[packed_frame] = range(start, stop)
+            start = stop
+        return callees
+
+    def _frame(self, frame_id: int) -> Frame:
+        return self._own_frames.get(frame_id) or self._table.frame(frame_id)
+
+    def frame_at(self, node: int) -> Frame:
+        """Return a node's frame."""
+        return self._frame(self.frame[node])
+
+    def walk(self, min_weight: float = 0) -> Iterator[int]:
+        """Yield the root and all nodes with at least this total weight, depth first."""
+        pending = [ROOT]
+        while pending:
+            node = pending.pop()
+            yield node
+            children = reversed(self.children(node))
+            pending += (child for child in children if self.total[child] >= min_weight)
+
+    def path(self, node: int) -> list[int]:
+        """Return the nodes from the root to this node, including both."""
+        nodes = []
+        while node >= 0:
+            nodes.append(node)
+            node = self.parent[node]
+        return nodes[::-1]
+
+    def names(self, node: int) -> tuple[Frame, ...]:
+        """Return the frames on a node's path below the root. They identify it across rebuilds."""
+        return tuple(map(self.frame_at, self.path(node)[1:]))
+
+    def find(self, names: tuple[Frame, ...]) -> int:
+        """Return the node that best matches a path from `names`, even if the tree has changed.
+
+        A frame that is not a direct child is searched among all descendants. A frame that is not
+        found at all is skipped.
+        """
+        node = ROOT
+        for frame in names:
+            found = next((one for one in self.children(node) if self.frame_at(one) == frame), None)
+            if found is None and frame in self.frame_ids:
+                found = self.heaviest_below(node, {self.frame_ids[frame]})
+            node = node if found is None else found
+        return node
+
+    # Questions about all stacks, including those without nodes
+
+    @cached_property
+    def frame_ids(self) -> dict[Frame, int]:
+        """The ID of every frame below the root."""
+        return {self._frame(each): each for each in set(_frame_ids(b"".join(self._paths)))}
+
+    def weight_below(self, node: int, frame_ids: Set[int]) -> int:
+        """Return the weight of the stacks that have one of some frames below a node."""
+        before = self._weight_before
+        return sum(before[each + 1] - before[each] for each in self._stacks_with(node, frame_ids))
+
+    def heaviest_below(self, node: int, frame_ids: Set[int]) -> int | None:
+        """Return the heaviest descendant that has one of some frames; of equal ones the first."""
+        wanted = self._stacks_with(node, frame_ids)
+        pending: list[tuple[int, int, int]] = []
+        while True:
+            for child in self.children(node):
+                stacks = self.stacks[child]
+                if bisect_left(wanted, stacks.start) < bisect_left(wanted, stacks.stop):
+                    heappush(pending, (-self.total[child], self.left[child], child))
+            if not pending:
+                return None
+            *_, node = heappop(pending)  # No node that is still to come is heavier.
+            if self.frame[node] in frame_ids:
+                return node
+
+    def _stacks_with(self, node: int, frame_ids: Set[int]) -> list[int]:
+        paths, depth = self._paths, self.depth[node]
+        stacks: Iterable[int] = self.stacks[node]
+        if len(frame_ids) == 1:  # Rules out most stacks without unpacking them.
+            packed_frame = pack(list(frame_ids))
+            stacks = (each for each in stacks if packed_frame in paths[each])
+        return [one for one in stacks if not frame_ids.isdisjoint(_frame_ids(paths[one])[depth:])]
+
+    def call_count(self, frame_id: int) -> int:
+        """Return the number of nodes that a frame has in the whole tree."""
+        if frame_id not in self._call_counts:
+            packed_frame, count, previous = pack([frame_id]), 0, b""
+            for path in self._paths:
+                last = path.rfind(packed_frame)
+                if last >= 0 and not previous.startswith(path[: last + _BYTES_PER_FRAME]):
+                    shared = common_prefix_length(previous, path) // _BYTES_PER_FRAME
+                    count += _frame_ids(path)[shared:].count(frame_id)
+                    previous = path
+            self._call_counts[frame_id] = count
+        return self._call_counts[frame_id]
+
+
+def _frame_ids(packed: bytes) -> array[int]:
+    return array(FRAME_CODE, packed)
+
+
+def _shown_stacks(table: StackTable, stacks: Iterable[int], reverse: bool) -> Iterable[bytes]:
+    """Return stacks in packed form, without their hidden frames."""
+    hidden = table.interpreter_frames
+
+    def without_hidden(packed: bytes) -> bytes:
+        frames = _frame_ids(packed)
+        if hidden.isdisjoint(frames):
+            return packed
+        return pack(list(filterfalse(hidden.__contains__, frames)))
+
+    paths: Iterable[bytes] = map(table.packed, stacks)
+    if hidden:
+        paths = map(without_hidden, paths)
+    return (_frame_ids(path)[::-1].tobytes() for path in paths) if reverse else paths

@@ -1,0 +1,267 @@
+"""The profile: weighted stacks by thread, whether of a live run, a file or a fleet."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Set
+from enum import StrEnum
+from functools import cached_property
+from typing import Self
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from kvtop.model.profile.differences import is_difference, split_by_sign
+from kvtop.model.profile.ring import Origin
+from kvtop.model.profile.stacks import StackTable, merge_counts, remap_counts
+from kvtop.model.profile.tree import Groups
+from kvtop.model.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
+
+_MIN_SAMPLING_PERIOD_NS = 100_000
+"""That of 10 kHz. Real counts have rare stacks, so if no weight is smaller, they are periods."""
+
+
+class ProfileMeta(Struct, frozen=True):
+    """Describes a profile, for the title and footer. Empty fields are omitted.
+
+    The strings may be untrusted; writers sanitize them.
+    """
+
+    title: str = ""
+    command: str = ""
+    host: str = ""
+    kernel: str = ""
+    event: str = ""
+    frequency: str = ""
+    """With its unit: "99 Hz"."""
+    window: str = ""
+    """The time that the profile covers: "last 30 s"."""
+    version: str = ""
+    """The version of kvtop."""
+    unit: str = "samples"
+    """The unit of the weights, in the plural: "samples", "ms"."""
+
+
+class Split(StrEnum):
+    """What the stacks of a profile are grouped by."""
+
+    COMMAND = "command"
+    PROCESS = "process"
+    THREAD = "thread"
+    ROLE = "role"
+    NONE = "none"
+
+    def group_of(self, thread: Origin) -> str:
+        """Return the display name of the group that a thread belongs to."""
+        program = thread.label or thread.comm
+        match self:
+            case Split.ROLE:
+                return thread.role.value
+            case Split.COMMAND:
+                return program
+            case Split.PROCESS:
+                return f"{program} ({thread.pid})" if thread.pid else program
+            case Split.THREAD:
+                return f"{thread.comm} ({thread.tid})" if thread.tid else thread.comm
+            case Split.NONE:
+                return ""
+
+
+CountsByThread = dict[Origin, dict[int, int]]
+"""For each thread, the weight of each stack ID."""
+
+
+class RuntimeNaming(Struct, frozen=True):
+    """How much of a CPU profile has the stacks of a runtime's sampler instead of perf's."""
+
+    share: float = 0.0
+    """The share of the weight, from 0 to 1."""
+    samples: int = 0
+    """The number of runtime samples that this weight is based on."""
+    effective_samples: int = 0
+    """Kish's effective size of that sample. Few samples of a busy thread make it small."""
+    missed_share: float = 0.0
+    """The share from times at which the sampler took no samples. It keeps perf's stacks."""
+    unnamed_share: float = 0.0
+    """The share that shows only an interpreter's own functions, as for threads that rarely run."""
+
+
+class Profile(Struct, dict=True):
+    """Stacks by thread, with weights in ``meta.unit``. Views share it, so the weights are final."""
+
+    table: StackTable
+    meta: ProfileMeta = field(default_factory=ProfileMeta)
+    counts_by_thread: CountsByThread = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    """Warnings about omitted or doubtful data, each without a final period."""
+    start: float = 0.0
+    """The Unix time of the first sample, or 0 if unknown."""
+    duration: float = 0.0
+    """The seconds that the samples cover, or 0 if unknown."""
+    period: float = 0.0
+    """The mean number of events per sample (nanoseconds for cpu-clock), or 0 if unknown."""
+    samples_by_thread: CountsByThread = field(default_factory=dict)
+    """The number of samples behind each weight, if the weights are times and it is known."""
+    nanoseconds_by_thread: CountsByThread = field(default_factory=dict)
+    """The time that the samples stand for, if the weights are samples and it is known."""
+    runtime: RuntimeNaming = field(default_factory=RuntimeNaming)
+
+    @classmethod
+    def from_counts(
+        cls, table: StackTable, counts: Mapping[int, int], unit: str = SAMPLES_UNIT
+    ) -> Self:
+        """Return the profile of stacks whose threads are unknown."""
+        return cls(table, ProfileMeta(unit=unit), {Origin(): dict(counts)})
+
+    @cached_property
+    def counts(self) -> Mapping[int, int]:
+        """The weight of each stack ID, in all threads together."""
+        return merge_counts(self.counts_by_thread.values())
+
+    @cached_property
+    def total(self) -> int:
+        """The weight of all stacks."""
+        return total_weight(self.counts_by_thread)
+
+    @cached_property
+    def frame_ids(self) -> Set[int]:
+        """The frames of all stacks."""
+        return set[int]().union(*map(self.table.frames, self.counts))
+
+    @cached_property
+    def objects(self) -> frozenset[str]:
+        """The display names of all executables and libraries on the stacks."""
+        frames = map(self.table.frame, self.frame_ids)
+        return frozenset(self.table.display_frame(frame).object for frame in frames)
+
+    @property
+    def is_time(self) -> bool:
+        """Whether the weights are times."""
+        return self.meta.unit in NANOSECONDS_PER_UNIT
+
+    @property
+    def sample_count(self) -> int:
+        """The number of samples that determines the sampling error; 0 if it is unknown.
+
+        Where some samples stand for more time than others, this is Kish's effective sample size.
+        """
+        if self.meta.unit != SAMPLES_UNIT:
+            return self._effective_sample_size()
+        weights = [
+            weight for counts in self.counts_by_thread.values() for weight in counts.values()
+        ]
+        # Folded text has no unit, and databases and stackcollapse-perf.pl write periods into it.
+        are_periods = min(weights, default=0) >= _MIN_SAMPLING_PERIOD_NS
+        return 0 if are_periods else sum(weights)
+
+    @property
+    def stacks(self) -> set[int]:
+        """The IDs of all stacks that have a weight, samples or time."""
+        measures = self.counts_by_thread, self.samples_by_thread, self.nanoseconds_by_thread
+        return {stack for measure in measures for counts in measure.values() for stack in counts}
+
+    def scaled(self, factor: float, unit: str) -> Self:
+        """Return a copy whose weights are converted to another unit."""
+        threads = {
+            thread: {stack: round(weight * factor) for stack, weight in counts.items()}
+            for thread, counts in self.counts_by_thread.items()
+        }
+        return replace(self, meta=replace(self.meta, unit=unit), counts_by_thread=threads)
+
+    def remapped(self, table: StackTable, new_ids: Mapping[int, int]) -> Profile:
+        """Return only the weights, of all threads together, on other stacks of ``table``."""
+        threads = {Origin(): remap_counts(self.counts, new_ids)}
+        return Profile(table, self.meta, threads, runtime=self.runtime)
+
+    def with_only(self, stacks: Set[int]) -> Self:
+        """Return a copy without all other stacks."""
+        return replace(
+            self,
+            counts_by_thread=_only_stacks(self.counts_by_thread, stacks),
+            samples_by_thread=_only_stacks(self.samples_by_thread, stacks),
+            nanoseconds_by_thread=_only_stacks(self.nanoseconds_by_thread, stacks),
+        )
+
+    @property
+    def process_names(self) -> dict[int, str]:
+        """For each PID, the name of its main thread, or else that of its heaviest thread."""
+
+        def rank(thread: Origin) -> tuple[bool, int]:
+            return thread.pid == thread.tid, sum(self.counts_by_thread[thread].values())
+
+        # The best thread of a process comes last, and overwrites the others.
+        return {thread.pid: thread.comm for thread in sorted(self.counts_by_thread, key=rank)}
+
+    @property
+    def is_difference(self) -> bool:
+        """Whether this is a delta profile, which has negative weights."""
+        return is_difference(self.counts_by_thread)
+
+    @property
+    def splits(self) -> list[Split]:
+        """`Split.NONE`, followed by every split that gives more than one group."""
+        useful = [split for split in Split if len(set(self._group_names(split).values())) > 1]
+        return [Split.NONE, *useful]
+
+    def groups(self, split: Split) -> dict[str, dict[int, int]]:
+        """Return the stack counts of each group, sorted by the group's name."""
+        return self._grouped(self.counts_by_thread, split)
+
+    def sample_groups(self, split: Split) -> dict[str, dict[int, int]]:
+        """Like `groups`, for ``samples_by_thread``."""
+        return self._grouped(self.samples_by_thread, split)
+
+    def nanosecond_groups(self, split: Split) -> dict[str, dict[int, int]]:
+        """Like `groups`, for ``nanoseconds_by_thread``."""
+        return self._grouped(self.nanoseconds_by_thread, split)
+
+    def _effective_sample_size(self) -> int:
+        total, variance = 0, 0.0
+        for thread, samples in self.samples_by_thread.items():
+            weights = self.counts_by_thread.get(thread, {})
+            for stack, count in samples.items():
+                if count > 0:
+                    total += weights.get(stack, 0)
+                    variance += weights.get(stack, 0) ** 2 / count
+        return round(total**2 / variance) if variance else 0
+
+    def _grouped(self, measure: CountsByThread, split: Split) -> dict[str, dict[int, int]]:
+        groups: dict[str, dict[int, int]] = {}
+        names = self._group_names(split)
+        for thread, counts in measure.items():
+            group = groups.setdefault(names.get(thread, split.group_of(thread)), {})
+            for stack, weight in counts.items():
+                group[stack] = group.get(stack, 0) + weight
+        return dict(sorted(groups.items()))
+
+    def positive_groups(self, split: Split) -> Groups:
+        """Return `groups` without negative weights. A delta profile is split by sign."""
+        return split_by_sign(self.groups(split)) if self.is_difference else self.groups(split)
+
+    def name_of(self, split: Split) -> str:
+        """Return the word for a split. In a recording, commands are called targets."""
+        if split is Split.COMMAND and any(thread.label for thread in self.counts_by_thread):
+            return "target"
+        return split.value
+
+    def _group_names(self, split: Split) -> dict[Origin, str]:
+        if split is not Split.PROCESS:
+            return {thread: split.group_of(thread) for thread in self.counts_by_thread}
+        process_names = self.process_names
+        names = {}
+        for thread in self.counts_by_thread:
+            comm = process_names[thread.pid] if thread.pid else thread.comm
+            names[thread] = split.group_of(thread._replace(comm=comm))
+        return names
+
+
+def total_weight(threads: Mapping[Origin, Mapping[int, int]]) -> int:
+    """Return the weight of all stacks of all threads."""
+    return sum(sum(counts.values()) for counts in threads.values())
+
+
+def _only_stacks(measure: CountsByThread, kept: Set[int]) -> CountsByThread:
+    return {
+        thread: remaining
+        for thread, counts in measure.items()
+        if (remaining := {stack: weight for stack, weight in counts.items() if stack in kept})
+    }

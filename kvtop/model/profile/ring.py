@@ -1,0 +1,431 @@
+"""A bounded, time-ordered buffer of stack samples, from which profiles are built.
+
+Samples are stored in parallel arrays, at 28 bytes each. The attributes that many samples share
+(process, thread, event, label and role) are stored once, as an `Origin` with a small integer ID.
+"""
+
+from __future__ import annotations
+
+import copy
+from array import array
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import compress
+from math import inf
+from typing import Literal, NamedTuple, Protocol, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.model.events import Role, StackSample
+from kvtop.model.profile.stacks import StackTable
+
+Weight = Literal["samples", "period"]
+"""Whether a sample counts as 1, or as its period: the number of events that it stands for."""
+
+_Number = TypeVar("_Number", int, float)
+_MAX_EVICTED_SLOTS = 65536
+"""Evicted samples are deleted from the arrays in batches, because that moves all the others."""
+_APPENDS_PER_COMPACTION_CHECK = 256
+_MAX_CACHED_FILTERS = 16
+"""One profile asks several times with each of a few filters."""
+
+
+class Origin(NamedTuple):
+    """The thread that a sample was taken in, its perf event, and its target's label and role.
+
+    A file may lack any of them. If its format has only groups, ``comm`` is the group.
+    """
+
+    pid: int = 0
+    tid: int = 0
+    comm: str = ""
+    event: str = ""
+    label: str = ""
+    role: Role = Role.OTHER
+
+
+class SampleFilter(Struct, frozen=True):
+    """Selects samples. A field that is None accepts everything.
+
+    ``start`` and ``end`` are monotonic seconds, and both are inclusive.
+    """
+
+    start: float | None = None
+    end: float | None = None
+    labels: frozenset[str] | None = None
+    roles: frozenset[Role] | None = None
+    pids: frozenset[int] | None = None
+    tids: frozenset[int] | None = None
+    comms: frozenset[str] | None = None
+    events: frozenset[str] | None = None
+
+    def accepts(self, origin: Origin) -> bool:
+        """Return whether samples from an origin pass the filter, regardless of their time."""
+        return (
+            (self.labels is None or origin.label in self.labels)
+            and (self.roles is None or origin.role in self.roles)
+            and (self.pids is None or origin.pid in self.pids)
+            and (self.tids is None or origin.tid in self.tids)
+            and (self.comms is None or origin.comm in self.comms)
+            and (self.events is None or origin.event in self.events)
+        )
+
+
+ALL_SAMPLES = SampleFilter()
+
+
+class SampleIndex(Protocol):
+    """What was sampled, and when: the part of a `SampleRing` that has no stacks."""
+
+    def __len__(self) -> int: ...
+
+    @property
+    def first_time(self) -> float | None:
+        """The time of the oldest sample."""
+
+    @property
+    def last_time(self) -> float | None:
+        """The time of the newest sample."""
+
+    @property
+    def origins(self) -> Mapping[Origin, int]:
+        """The number of samples from each origin."""
+
+    @property
+    def events(self) -> list[str]:
+        """The events that have samples."""
+
+    @property
+    def event(self) -> str | None:
+        """The event that is counted, if there are several."""
+
+    def show_event(self, event: str) -> None:
+        """Count this event from now on."""
+
+    def times(self, filter: SampleFilter = ALL_SAMPLES) -> array[float]:
+        """Return the times of the selected samples."""
+
+
+class SampleRing:
+    """Holds the samples of the last ``seconds``, up to ``max_samples`` of them.
+
+    The ring retains the stack of each sample in ``table`` until the sample is evicted.
+    """
+
+    def __init__(
+        self, table: StackTable, seconds: float = 600.0, max_samples: int = 2_000_000
+    ) -> None:
+        if seconds <= 0 or max_samples < 1:
+            raise ValueError("a ring needs a positive time span and room for a sample")
+        self.table = table
+        self.seconds = seconds
+        self.max_samples = max_samples
+        self.revision = 0
+        """Increases with every change, so views know when to redraw."""
+        self.dropped = 0
+        """Samples that were lost: the ring was full, they came too late, or their stack was gone.
+
+        Samples that simply aged out are not counted.
+        """
+        # One entry per sample. The entries before `_first_index` have been evicted.
+        self._first_index = 0
+        self._times = array("d")
+        self._stacks = array("q")
+        self._periods = array("q")
+        self._origin_column = array("i")
+
+        self._origins: dict[int, Origin] = {}
+        self._origin_ids: dict[Origin, int] = {}
+        self._origin_ids_by_pid: dict[int, set[int]] = {}
+        self._samples_per_origin: dict[int, int] = {}
+        self._free_origin_ids: list[int] = []
+        self._accepted_by_filter: dict[SampleFilter, dict[int, bool]] = {}
+        self._last_mask: tuple[object, bytes] = None, b""
+        """With what it was made for. A query selects several columns in a row."""
+
+        self._visible_until = inf
+        self._separates_events = False
+        self._event: str | None = None
+
+    def __len__(self) -> int:
+        return self._end_index - self._first_index
+
+    @property
+    def _end_index(self) -> int:
+        """The index after the last visible sample."""
+        if self._visible_until == inf:
+            return len(self._times)
+        return bisect_right(self._times, self._visible_until, self._first_index)
+
+    @property
+    def first_time(self) -> float | None:
+        """The time of the oldest sample, or None if there is none."""
+        return self._times[self._first_index] if len(self) else None
+
+    @property
+    def last_time(self) -> float | None:
+        """The time of the newest visible sample, or None if there is none."""
+        return self._times[self._end_index - 1] if len(self) else None
+
+    @property
+    def origins(self) -> dict[Origin, int]:
+        """The number of samples from each origin."""
+        return {self._origins[key]: count for key, count in self._samples_per_origin.items()}
+
+    @property
+    def events(self) -> list[str]:
+        """The sorted names of the perf events that have samples."""
+        return sorted({origin.event for origin in self._origins.values()})
+
+    @property
+    def event(self) -> str | None:
+        """The only event that is counted, or None if all events are."""
+        return self._event
+
+    def show_until(self, time: float) -> None:
+        """Hide the samples after a monotonic time. A replay uses this to seek."""
+        old_end = self._end_index
+        self._visible_until = time
+        if self._end_index != old_end:
+            self.revision += 1
+
+    def separate_events(self) -> None:
+        """Never sum samples of different events, such as page faults and CPU cycles.
+
+        Only the first event is counted until `show_event` selects another. Call this before the
+        first sample is added.
+        """
+        self._separates_events = True
+        self.revision += 1
+
+    def show_event(self, event: str) -> None:
+        """Count only this event's samples, unless a filter asks for other events."""
+        self._event = event
+        self.revision += 1
+
+    def append(self, sample: StackSample, label: str, role: Role) -> None:
+        """Add a sample in time order. perf's per-CPU buffers deliver some samples late."""
+        time, times = sample.time, self._times
+        newest = times[-1] if len(times) > self._first_index else time
+        if time < newest - self.seconds:
+            self.dropped += 1
+            return
+        try:
+            self.table.retain(sample.stack)
+        except KeyError:
+            self.dropped += 1
+            return
+        origin_id = self._retain_origin(
+            Origin(sample.pid, sample.tid, sample.comm, sample.event, label, role)
+        )
+        if time >= newest:
+            newest = time
+            times.append(time)
+            self._stacks.append(sample.stack)
+            self._periods.append(sample.period)
+            self._origin_column.append(origin_id)
+        else:
+            index = bisect_right(times, time, self._first_index)
+            times.insert(index, time)
+            self._stacks.insert(index, sample.stack)
+            self._periods.insert(index, sample.period)
+            self._origin_column.insert(index, origin_id)
+        self.revision += 1
+        if times[self._first_index] < newest - self.seconds or len(self) > self.max_samples:
+            self._evict(older_than=newest - self.seconds)
+        if self.revision % _APPENDS_PER_COMPACTION_CHECK == 0:
+            self.table.maybe_compact()
+
+    def copy(self) -> SampleRing:
+        """Return a read-only snapshot. It does not retain its stacks in the table."""
+        snapshot = copy.copy(self)
+        snapshot._times = self._times[:]
+        snapshot._stacks = self._stacks[:]
+        snapshot._periods = self._periods[:]
+        snapshot._origin_column = self._origin_column[:]
+        snapshot._origins = dict(self._origins)
+        snapshot._accepted_by_filter = {}
+        snapshot._origin_ids_by_pid = {pid: {*ids} for pid, ids in self._origin_ids_by_pid.items()}
+        snapshot._samples_per_origin = dict(self._samples_per_origin)
+        return snapshot
+
+    def stack_counts(
+        self, filter: SampleFilter = ALL_SAMPLES, weight: Weight = "samples"
+    ) -> dict[int, int]:
+        """Return the number of samples, or the sum of their periods, by stack ID."""
+        if weight == "samples":
+            return dict(Counter(self._select(filter, self._stacks)))
+        counts: dict[int, int] = {}
+        stacks, periods = self._select(filter, self._stacks), self._select(filter, self._periods)
+        for stack, period in zip(stacks, periods, strict=True):
+            counts[stack] = counts.get(stack, 0) + period
+        return counts
+
+    def stack_counts_by_origin(
+        self, filter: SampleFilter = ALL_SAMPLES, weight: Weight = "samples"
+    ) -> dict[Origin, dict[int, int]]:
+        """Return separate `stack_counts` for each origin."""
+        origin_ids = self._select(filter, self._origin_column)
+        keys = zip(origin_ids, self._select(filter, self._stacks), strict=True)
+        weights: dict[tuple[int, int], int] = {}
+        if weight == "samples":
+            weights = Counter(keys)
+        else:
+            for key, period in zip(keys, self._select(filter, self._periods), strict=True):
+                weights[key] = weights.get(key, 0) + period
+        counts_by_origin: dict[Origin, dict[int, int]] = {}
+        for (origin_id, stack), total in weights.items():
+            counts_by_origin.setdefault(self._origins[origin_id], {})[stack] = total
+        return counts_by_origin
+
+    def period_counts(self, filter: SampleFilter = ALL_SAMPLES) -> Counter[int]:
+        """Return how many of the selected samples have each period."""
+        return Counter(self._select(filter, self._periods))
+
+    def periods(self, filter: SampleFilter = ALL_SAMPLES) -> dict[int, list[tuple[float, int]]]:
+        """Return the time and period of the selected samples by PID, oldest first.
+
+        Threads that were sampled together give one entry.
+        """
+        pid_of = {origin_id: origin.pid for origin_id, origin in self._origins.items()}
+        pids = map(pid_of.__getitem__, self._select(filter, self._origin_column))
+        times, periods = self._select(filter, self._times), self._select(filter, self._periods)
+        by_pid: dict[int, list[tuple[float, int]]] = {}
+        for pid, time, period in dict.fromkeys(zip(pids, times, periods, strict=True)):
+            by_pid.setdefault(pid, []).append((time, period))
+        return by_pid
+
+    def rows(self, pid: int, after: float, until: float) -> list[tuple[Origin, float, int, int]]:
+        """Return the origin, time, period and stack of one process's samples, of all events.
+
+        Unlike a filter, this does not visit every origin, so it suits short ranges.
+        """
+        own = self._origin_ids_by_pid.get(pid)
+        if own is None:
+            return []
+        low = bisect_right(self._times, after, self._first_index)
+        high = bisect_right(self._times, min(until, self._visible_until), low)
+        origin_ids = self._origin_column[low:high]
+        return [
+            (
+                self._origins[origin_ids[index - low]],
+                self._times[index],
+                self._periods[index],
+                self._stacks[index],
+            )
+            for index in compress(range(low, high), map(own.__contains__, origin_ids))
+        ]
+
+    def times(self, filter: SampleFilter = ALL_SAMPLES) -> array[float]:
+        """Return the times of the selected samples, oldest first."""
+        return array("d", self._select(filter, self._times))
+
+    def iter_samples(
+        self, filter: SampleFilter = ALL_SAMPLES
+    ) -> Iterator[tuple[StackSample, str, Role]]:
+        """Yield the selected samples with their label and role, oldest first.
+
+        `show_event` has no effect here. Do not append to the ring while iterating.
+        """
+        low, high = self._index_range(filter)
+        for index in self._select_indexes(low, high, filter):
+            pid, tid, comm, event, label, role = self._origins[self._origin_column[index]]
+            time, period, stack = self._times[index], self._periods[index], self._stacks[index]
+            yield StackSample(time, pid, tid, comm, event, period, stack), label, role
+
+    # Selection. It uses slices, `map` and `compress`, so that no Python code runs per sample.
+
+    def _select(self, filter: SampleFilter, column: array[_Number]) -> Iterable[_Number]:
+        """Return one column of the selected samples."""
+        low, high = self._index_range(filter)
+        mask = self._origin_mask(low, high, self._for_shown_event(filter))
+        return column[low:high] if mask is None else compress(column[low:high], mask)
+
+    def _select_indexes(self, low: int, high: int, filter: SampleFilter) -> Iterable[int]:
+        mask = self._origin_mask(low, high, filter)
+        return range(low, high) if mask is None else compress(range(low, high), mask)
+
+    def _origin_mask(self, low: int, high: int, filter: SampleFilter) -> bytes | None:
+        """Return whether each sample in a slice has an accepted origin, or None if all do."""
+        accepted = self._accepted_origins(replace(filter, start=None, end=None))
+        if all(accepted.values()):
+            return None
+        if (key := (low, high, filter, self.revision)) != self._last_mask[0]:
+            self._last_mask = key, bytes(map(accepted.__getitem__, self._origin_column[low:high]))
+        return self._last_mask[1]
+
+    def _accepted_origins(self, filter: SampleFilter) -> dict[int, bool]:
+        if filter not in self._accepted_by_filter:
+            if len(self._accepted_by_filter) >= _MAX_CACHED_FILTERS:
+                self._accepted_by_filter = {}
+            origins = self._origins.items()
+            self._accepted_by_filter[filter] = {key: filter.accepts(each) for key, each in origins}
+        return self._accepted_by_filter[filter]
+
+    def _for_shown_event(self, filter: SampleFilter) -> SampleFilter:
+        if self._event is None or filter.events is not None:
+            return filter
+        return replace(filter, events=frozenset((self._event,)))
+
+    def _time_range(self, filter: SampleFilter) -> tuple[float, float]:
+        start = -inf if filter.start is None else filter.start
+        end = inf if filter.end is None else filter.end
+        return start, min(end, self._visible_until)
+
+    def _index_range(self, filter: SampleFilter) -> tuple[int, int]:
+        start, end = self._time_range(filter)
+        low = bisect_left(self._times, start, self._first_index)
+        return low, bisect_right(self._times, end, low)
+
+    # Bookkeeping
+
+    def _retain_origin(self, origin: Origin) -> int:
+        """Count one more sample for an origin, and return its ID."""
+        origin_id = self._origin_ids.get(origin)
+        if origin_id is None:
+            origin_id = self._add_origin(origin)
+        self._samples_per_origin[origin_id] += 1
+        return origin_id
+
+    def _add_origin(self, origin: Origin) -> int:
+        if self._separates_events and self._event is None:
+            first_event = next(iter(self._origins.values()), origin).event
+            if origin.event != first_event:
+                self._event = first_event
+        origin_id = self._free_origin_ids.pop() if self._free_origin_ids else len(self._origins)
+        self._origins[origin_id] = origin
+        self._accepted_by_filter = {}
+        self._origin_ids[origin] = origin_id
+        self._origin_ids_by_pid.setdefault(origin.pid, set()).add(origin_id)
+        self._samples_per_origin[origin_id] = 0
+        return origin_id
+
+    def _remove_origin(self, origin_id: int) -> None:
+        origin = self._origins.pop(origin_id)
+        del self._origin_ids[origin]
+        del self._samples_per_origin[origin_id]
+        self._origin_ids_by_pid[origin.pid].remove(origin_id)
+        if not self._origin_ids_by_pid[origin.pid]:
+            del self._origin_ids_by_pid[origin.pid]
+        self._free_origin_ids.append(origin_id)
+
+    def _evict(self, older_than: float) -> None:
+        while len(self) > self.max_samples:
+            self._evict_oldest()
+            self.dropped += 1
+        while self._times[self._first_index] < older_than:
+            self._evict_oldest()
+        if self._first_index > min(_MAX_EVICTED_SLOTS, self.max_samples):
+            for column in (self._times, self._stacks, self._periods, self._origin_column):
+                del column[: self._first_index]
+            self._first_index = 0
+
+    def _evict_oldest(self) -> None:
+        self.table.release(self._stacks[self._first_index])
+        origin_id = self._origin_column[self._first_index]
+        self._samples_per_origin[origin_id] -= 1
+        if self._samples_per_origin[origin_id] == 0:
+            self._remove_origin(origin_id)
+        self._first_index += 1

@@ -1,0 +1,122 @@
+"""The time span that the profile views show: a moving window or a fixed range.
+
+All times are CLOCK_MONOTONIC seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf, nextafter
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.model.events import is_cpu_time
+from kvtop.model.profile.ring import SampleFilter, SampleIndex
+
+WINDOWS = (5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
+"""The window lengths that the user can step through, in seconds."""
+_NS_PER_MS = 1_000_000
+
+
+class TimeRange(Struct, frozen=True):
+    """The half-open interval from ``start`` to ``end``. Raises ValueError if it is empty."""
+
+    start: float
+    end: float
+
+    def __post_init__(self) -> None:
+        if not self.start < self.end:
+            raise ValueError(f"the range from {self.start} to {self.end} is empty")
+
+    @property
+    def last(self) -> float:
+        """The last time inside the range, for filters whose end is inclusive."""
+        return nextafter(self.end, -inf)
+
+
+class Scope(Struct, frozen=True):
+    """What the views show: a fixed ``range`` if one is set, else the last ``window`` seconds."""
+
+    window: float = 30.0
+    range: TimeRange | None = None
+    all_frames: bool = False
+    """Whether to show library, kernel and interpreter frames as well as the application's."""
+    tids: frozenset[int] | None = None
+    """The threads whose stacks are shown; None for all. The diagnosis is always about all."""
+
+    def bounds(self, newest: float | None) -> tuple[float | None, float | None]:
+        """Return the inclusive start and end, given the time of the newest sample.
+
+        Both are None for a moving window while there are no samples.
+        """
+        if self.range is not None:
+            return self.range.start, self.range.last
+        if newest is None:
+            return None, None
+        if self.window == inf:
+            return -inf, inf
+        return newest - self.window, newest
+
+    def filter(self, newest: float | None, label: str | None = None) -> SampleFilter:
+        """Return a filter for the samples in scope, optionally of only one target."""
+        start, end = self.bounds(newest)
+        labels = None if label is None else frozenset((label,))
+        return SampleFilter(start, end, labels, tids=self.tids)
+
+    def of_threads(self, tids: frozenset[int] | None) -> Scope:
+        """Return this scope for only some threads, or for all again for None."""
+        return replace(self, tids=tids)
+
+    def limited_to(self, time_range: TimeRange | None) -> Scope:
+        """Return this scope with a fixed range, or with a moving window again for None."""
+        return replace(self, range=time_range)
+
+    def longer(self) -> Scope:
+        """Return this scope with the next longer window. A fixed range keeps its end."""
+        longer_windows = (window for window in WINDOWS if window > self.window)
+        return self._with_window(min(longer_windows, default=self.window))
+
+    def shorter(self) -> Scope:
+        """Return this scope with the next shorter window. A fixed range keeps its end."""
+        shorter_windows = (window for window in WINDOWS if window < self.window)
+        return self._with_window(max(shorter_windows, default=self.window))
+
+    def _with_window(self, window: float) -> Scope:
+        if self.range is None:
+            return replace(self, window=window)
+        end = self.range.end
+        return replace(self, window=window, range=TimeRange(end - window, end))
+
+
+WHOLE_RUN = Scope(window=inf)
+
+
+def to_milliseconds(counts: Mapping[int, int]) -> dict[int, int]:
+    """Convert stack weights from nanoseconds to whole milliseconds.
+
+    Each rounding error is carried over to the next stack, so the total stays accurate.
+    """
+    rounded: dict[int, int] = {}
+    carry_ns = _NS_PER_MS // 2
+    for stack in sorted(counts):
+        milliseconds, carry_ns = divmod(counts[stack] + carry_ns, _NS_PER_MS)
+        if milliseconds:
+            rounded[stack] = milliseconds
+    return rounded
+
+
+def shown_event(sampled: SampleIndex) -> str:
+    """Return the perf event whose samples the views show, or '' if there are none."""
+    return sampled.event or next(iter(sampled.events), "")
+
+
+def shown_event_other_than_time(sampled: SampleIndex) -> str:
+    """Return the shown event if its samples say nothing about CPU time, and otherwise ''."""
+    event = shown_event(sampled)
+    return "" if is_cpu_time(event) else event
+
+
+def is_clock_event(event: str) -> bool:
+    """Return whether an event's periods are nanoseconds of CPU time."""
+    return event.partition(":")[0] in ("cpu-clock", "task-clock")

@@ -1,0 +1,442 @@
+"""Interns frames and stacks, so that samples, stack counts and trees can refer to them by ID.
+
+To keep memory bounded, `StackTable.compact` drops the stacks that nobody has retained. The sample
+ring retains the stacks of its samples. Each compaction starts a new generation, and an ID stays
+valid until the end of the generation after the one in which it was last interned. That is long
+enough for a batch of samples to get from the parser to the ring.
+
+Code that caches IDs for longer must clear its cache when ``generation`` changes. IDs are never
+reused: looking up a dropped one raises KeyError.
+"""
+
+from __future__ import annotations
+
+import re
+from array import array
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from functools import cache, lru_cache, partial
+from math import inf
+from typing import Any, Final, TypeVar
+
+from msgspec.structs import replace
+
+from kvtop.model.events import InlinedPath
+from kvtop.model.profile.frames import Frame, FrameKind, make_frame
+from kvtop.util.bounded import LimitError
+
+MAX_STACK_BYTES = 1 << 29
+"""The default memory limit for all stacks of a profile that is read from a file."""
+MAX_STACK_DEPTH = 1 << 16
+"""Profilers truncate stacks long before this: perf at 127 by default, async-profiler at 2,048."""
+MAX_LIVE_FRAMES = 250_000
+"""About 100 MB. A hostile program can invent any number of function names."""
+MAX_LIVE_NAME_BYTES = 32 << 20
+"""Enough for `MAX_LIVE_FRAMES` ordinary frames. Hostile ones can be 100 times as large."""
+OVERFLOW_FRAME = Frame("[too many functions]", "kvtop", FrameKind.UNKNOWN)
+FRAME_CODE: Final = "I"
+"""The `array` type code of a packed frame ID."""
+_BYTES_PER_FRAME = array(FRAME_CODE).itemsize
+_MIN_NEW_IDS_PER_COMPACTION = 4096
+
+_Fact = TypeVar("_Fact")
+
+
+def pack(frames: Sequence[int]) -> bytes:
+    """Encode frame IDs as the table stores them. Packed stacks can be concatenated."""
+    return array(FRAME_CODE, frames).tobytes()
+
+
+def unpack(packed: bytes) -> tuple[int, ...]:
+    """Decode the result of `pack`."""
+    return tuple(memoryview(packed).cast(FRAME_CODE))
+
+
+class StackTable:
+    """Maps frames and stacks to IDs and back. A stack is a sequence of frame IDs, root first.
+
+    If ``max_bytes`` is given, adding a stack raises LimitError once all stacks exceed it, or if the
+    stack is deeper than `MAX_STACK_DEPTH`. Frames beyond ``max_frames`` or ``max_name_bytes``
+    become `OVERFLOW_FRAME`.
+    """
+
+    def __init__(
+        self, max_bytes: float = inf, max_frames: float = inf, max_name_bytes: float = inf
+    ) -> None:
+        self._name_bytes_left = max_name_bytes
+        self._max_frames = max_frames
+        self._bytes_left = max_bytes
+        self._max_bytes_per_stack = inf if max_bytes == inf else MAX_STACK_DEPTH * _BYTES_PER_FRAME
+        self.generation = 0
+        """The number of compactions. Cached IDs must be discarded when it changes."""
+        self.rename_count = 0
+        """The number of frames symbolized late. Cached frames go stale when it changes."""
+        self.object_aliases: dict[str, str] = {}
+        """Display names of objects. On Debian, redis-server is a symlink to redis-check-rdb."""
+        self.inlined: dict[Frame, tuple[InlinedPath, ...]] = {}
+        """The functions that the compiler inlined into each function."""
+        self.interpreter_frames: set[int] = set()
+        """The IDs of all frames of the kind INTERPRETER."""
+
+        self._next_frame_id = 0
+        self._frames: dict[int, Frame] = {}
+        self._frame_ids: dict[Frame, int] = {}
+        self._frame_last_used: dict[int, int] = {}  # ID -> generation
+        self._frame_ids_by_raw_name: dict[tuple[str, str], int] = {}
+        self._managed_frames: set[int] = set()
+        self._native_twins: dict[int, int] = {}  # by interpreter frame; see `stack_id`
+
+        # Stacks dominate the memory use. Packed, they take half as much as tuples.
+        self._next_stack_id = 0
+        self._stacks: dict[int, bytes] = {}
+        self._stack_ids: dict[bytes, int] = {}
+        self._stack_last_used: dict[int, int] = {}  # ID -> generation
+        self._retain_counts: dict[int, int] = {}
+        self._cached_facts: dict[object, Callable[[int], Any]] = {}
+
+        self._next_ids_at_last_compaction = 0, 0  # stack, frame
+        self._new_ids_until_compaction = _MIN_NEW_IDS_PER_COMPACTION
+        self._refused_frames = 0
+        """Since the last compaction. They count as growth, or a full table would stay full."""
+
+    def __len__(self) -> int:
+        return len(self._stacks)
+
+    # Frames
+
+    @property
+    def frame_count(self) -> int:
+        """The number of frames in the table."""
+        return len(self._frames)
+
+    def frame_id(self, raw_symbol: str, raw_dso: str) -> int:
+        """Return the ID for a symbol and an object, as ``perf script`` prints them."""
+        key = raw_symbol, raw_dso
+        frame_id = self._frame_ids_by_raw_name.get(key)
+        if frame_id is None:
+            frame_id = self.intern(make_frame(raw_symbol, raw_dso))
+            self._frame_ids_by_raw_name[key] = frame_id
+        return frame_id
+
+    def intern(self, frame: Frame) -> int:
+        """Return the ID of a frame, adding it if it is new."""
+        frame_id = self._frame_ids.get(frame)
+        if frame_id is None and not self._has_room_for(frame):
+            self._refused_frames += 1
+            frame = OVERFLOW_FRAME
+            frame_id = self._frame_ids.get(frame)
+        if frame_id is None:
+            frame_id = self._next_frame_id
+            self._next_frame_id += 1
+            self._name_bytes_left -= frame.name_bytes
+            self._frames[frame_id] = frame
+            self._frame_ids[frame] = frame_id
+            if frame.kind is FrameKind.INTERPRETER:
+                self.interpreter_frames.add(frame_id)
+            elif frame.kind is FrameKind.MANAGED:
+                self._managed_frames.add(frame_id)
+        self._frame_last_used[frame_id] = self.generation
+        return frame_id
+
+    def _has_room_for(self, frame: Frame) -> bool:
+        return len(self._frames) < self._max_frames and frame.name_bytes <= self._name_bytes_left
+
+    def frame(self, frame_id: int) -> Frame:
+        """Return the frame with this ID."""
+        return self._frames[frame_id]
+
+    def display_frame(self, frame: Frame) -> Frame:
+        """Return the frame with its object's alias. Use the result for display only."""
+        alias = self.object_aliases.get(frame.object)
+        if alias is None or frame.kind is FrameKind.MANAGED:
+            return frame
+        symbol = f"[{alias}]" if frame.symbol == f"[{frame.object}]" else frame.symbol
+        return replace(frame, symbol=symbol, object=alias)
+
+    def is_thread_entry(self, frame_id: int) -> bool:
+        """Return whether a frame is a function in which threads start."""
+        return _is_thread_entry(self._frames[frame_id].symbol)
+
+    def symbolize_frames(self, symbols: Mapping[int, str]) -> None:
+        """Name unsymbolized frames in all existing stacks, then compact the table."""
+        for frame_id, symbol in symbols.items():
+            old = self._frames.get(frame_id)
+            if old is None:
+                continue
+            frame = make_frame(symbol, old.object)
+            if frame.kind is FrameKind.INTERPRETER:
+                # Some of its stacks may have no managed frames; see `stack_id`.
+                frame = replace(frame, kind=FrameKind.NATIVE)
+            # A frame has only one ID. If two functions share a name, the second stays unsymbolized.
+            if frame not in self._frame_ids:
+                del self._frame_ids[old]
+                self._name_bytes_left += old.name_bytes - frame.name_bytes
+                self._frames[frame_id] = frame
+                self._frame_ids[frame] = frame_id
+                self.rename_count += 1
+        self.compact()
+
+    # Stacks
+
+    def stack_id(self, frames: Sequence[int]) -> int:
+        """Return the ID of a stack of frame IDs, root first, adding it if it is new.
+
+        Views hide interpreter frames, because the Python functions around them say more. A process
+        without ``-X perf`` has no Python frames, so on such a stack they are stored as native.
+        """
+        interpreter = self.interpreter_frames
+        has_interpreter_frames = bool(interpreter) and not interpreter.isdisjoint(frames)
+        if has_interpreter_frames and self._managed_frames.isdisjoint(frames):
+            frames = [self._as_native(frame) if frame in interpreter else frame for frame in frames]
+        return self.packed_id(pack(frames))
+
+    def packed_id(self, packed: bytes) -> int:
+        """Return the ID of a packed stack. Unlike `stack_id`, this never replaces frames."""
+        stack = self._stack_ids.get(packed)
+        if stack is None:
+            if len(packed) > self._max_bytes_per_stack:
+                raise LimitError(f"a stack has more than {MAX_STACK_DEPTH:,} frames")
+            self._bytes_left -= len(packed)
+            if self._bytes_left < 0:
+                raise LimitError("its stacks are too many and too deep")
+            stack = self._next_stack_id
+            self._next_stack_id += 1
+            self._stacks[stack] = packed
+            self._stack_ids[packed] = stack
+        self._stack_last_used[stack] = self.generation
+        return stack
+
+    def frames(self, stack_id: int) -> tuple[int, ...]:
+        """Return the frame IDs of a stack, root first."""
+        return unpack(self._stacks[stack_id])
+
+    def packed(self, stack_id: int) -> bytes:
+        """Return the frame IDs of a stack in the form of `pack`."""
+        return self._stacks[stack_id]
+
+    def cached(self, fact: Callable[[StackTable, int], _Fact]) -> Callable[[int], _Fact]:
+        """Return a function of a stack or frame ID, with its results kept until a compaction.
+
+        ``fact`` identifies the cache, so it must not be a lambda or a nested function.
+        """
+        if fact not in self._cached_facts:
+            self._cached_facts[fact] = cache(partial(fact, self))
+        return self._cached_facts[fact]
+
+    def without_lines(self, stack_id: int) -> int:
+        """Return the same stack without the line numbers of its managed frames."""
+        if not self.has_managed_frames(stack_id):
+            return stack_id
+        functions = [self.intern(self._frames[frame].function) for frame in self.frames(stack_id)]
+        return self.packed_id(pack(functions))
+
+    def is_truncated(self, stack_id: int) -> bool:
+        """Return whether unwinding stopped before it reached the start of the thread.
+
+        The root of a complete stack is a thread entry point, such as ``_start``, ``clone3``,
+        ``ret_from_fork`` or ``runtime.goexit``. One ``[unknown]`` frame above it is allowed, as
+        frame pointer chains end that way. A stack with only kernel frames lacks its user part, so
+        it is truncated too, except during ``exit`` and ``exec``.
+        """
+        frames = memoryview(self._stacks[stack_id]).cast(FRAME_CODE)
+        if frames and self.is_thread_entry(frames[0]):
+            return False
+        return not _reaches_thread_entry([self._frames[frame] for frame in frames])
+
+    def has_unsymbolized_leaf(self, stack_id: int) -> bool:
+        """Return whether the function that was executing is unknown."""
+        frames = memoryview(self._stacks[stack_id]).cast(FRAME_CODE)
+        return not frames or self._frames[frames[-1]].kind is FrameKind.UNKNOWN
+
+    def has_managed_frames(self, stack_id: int) -> bool:
+        """Return whether a stack contains a function that a runtime has named."""
+        return not self._managed_frames.isdisjoint(self.frames(stack_id))
+
+    def managed_languages(self) -> set[str]:
+        """Return the languages in which a runtime has named functions."""
+        return {self._frames[frame].language for frame in self._managed_frames}
+
+    def _as_native(self, frame_id: int) -> int:
+        twin = self._native_twins.get(frame_id)
+        if twin is None:
+            twin = self.intern(replace(self._frames[frame_id], kind=FrameKind.NATIVE))
+            self._native_twins[frame_id] = twin
+        return twin
+
+    # Garbage collection
+
+    def retain(self, stack_id: int) -> None:
+        """Keep a stack until a matching `release`. Raises KeyError if it was already dropped."""
+        if stack_id not in self._stacks:
+            raise KeyError(stack_id)
+        self._retain_counts[stack_id] = self._retain_counts.get(stack_id, 0) + 1
+
+    def retain_all(self, stack_ids: Set[int]) -> None:
+        """Like `retain` for each of many stacks, but faster, and for all of them or none."""
+        if not self._stacks.keys() >= stack_ids:
+            raise KeyError(min(stack_ids - self._stacks.keys()))
+        counts = self._retain_counts
+        counts.update({stack: counts.get(stack, 0) + 1 for stack in stack_ids})
+
+    def release(self, stack_id: int) -> None:
+        """Undo one call of `retain`."""
+        remaining = self._retain_counts[stack_id] - 1
+        if remaining:
+            self._retain_counts[stack_id] = remaining
+        else:
+            del self._retain_counts[stack_id]
+
+    def maybe_compact(self) -> None:
+        """Compact if the table has grown by about a quarter."""
+        first_new_stack, first_new_frame = self._next_ids_at_last_compaction
+        new_ids = max(
+            self._next_stack_id - first_new_stack,
+            self._next_frame_id - first_new_frame + self._refused_frames,
+            len(self._frame_ids_by_raw_name),
+        )
+        if new_ids > self._new_ids_until_compaction:
+            self.compact()
+
+    def compact(self) -> None:
+        """Drop what is not retained and was not interned since the last compaction."""
+        self._drop_unused_stacks()
+        self._drop_unused_frames()
+        self._frame_ids_by_raw_name.clear()
+        self._native_twins.clear()
+        self._cached_facts.clear()
+        live_ids = max(len(self._retain_counts), len(self._frames))
+        self._new_ids_until_compaction = live_ids // 4 + _MIN_NEW_IDS_PER_COMPACTION
+        self._next_ids_at_last_compaction = self._next_stack_id, self._next_frame_id
+        self._refused_frames = 0
+        self.generation += 1
+
+    def _drop_unused_stacks(self) -> None:
+        retained, last_used = self._retain_counts, self._stack_last_used
+        unused = [
+            stack
+            for stack in self._stacks
+            if stack not in retained and last_used[stack] < self.generation
+        ]
+        for stack in unused:
+            packed = self._stacks.pop(stack)
+            self._bytes_left += len(packed)
+            del self._stack_ids[packed]
+            del last_used[stack]
+
+    def _drop_unused_frames(self) -> None:
+        on_a_stack: set[int] = set()
+        for packed in self._stacks.values():
+            on_a_stack.update(memoryview(packed).cast(FRAME_CODE))
+        last_used = self._frame_last_used
+        unused = [
+            frame
+            for frame in self._frames
+            if frame not in on_a_stack and last_used[frame] < self.generation
+        ]
+        for frame in unused:
+            self._name_bytes_left += self._frames[frame].name_bytes
+            del self._frame_ids[self._frames.pop(frame)]
+            del last_used[frame]
+            self.interpreter_frames.discard(frame)
+            self._managed_frames.discard(frame)
+
+
+_THREAD_ENTRY = re.compile(
+    r"_start|_dl_start(_user)?|__libc_start_(main|call_main)\w*|(__)?clone3?|__clone_internal"
+    r"|thread_start|start_thread"
+    r"|__start_?context|make_fcontext"  # the stack of a fiber: makecontext(3), Boost.Context
+    r"|ret_from_fork(_asm)?|ret_from_kernel_thread|kthread|(secondary|common)_startup\w*"
+    r"|start|libc_start_main_stage2|_(dl)?start_c"  # musl
+    r"|start_secondary|cpu_startup_entry|x86_64_start_kernel|start_kernel|__primary_switched"
+    r"|runtime\.(goexit|goexit\.abi0|mstart|mstart0|mstart1|rt0_go|mcall|systemstack|morestack)(\.abi0)?"
+    r"|_rt0_\w+"
+)
+# In these kernel functions a process is starting, exiting or in exec, and has no user stack.
+_NO_USER_STACK = re.compile(
+    r"do_exit|do_group_exit|(__)?(do_sys|__x64_sys|__arm64_sys|do)_?(exit|exit_group|execve\w*)"
+    r"|begin_new_exec|load_elf_binary|bprm_execve|schedule_tail"
+)
+_CALLER_OF_MAIN = "__libc_start_call_main"
+"""glibc may keep data in the frame pointer register here, which adds any number of bogus frames."""
+_MUSL_OBJECT = re.compile(r"ld-musl-.*|libc\.so|libc\.musl-.*")
+
+
+def _reaches_thread_entry(frames: Sequence[Frame]) -> bool:
+    if not frames:
+        return False
+    symbols = (frame.symbol for frame in frames if frame.kind is not FrameKind.UNKNOWN)
+    if next(symbols, "") == _CALLER_OF_MAIN:
+        return True
+    root = frames[0]
+    if root.kind is FrameKind.UNKNOWN and len(frames) > 1:
+        root = frames[1]
+    if _is_thread_entry(root.symbol) or _starts_in_musl(frames) or _starts_a_fiber(frames):
+        return True
+    if root.kind is not FrameKind.KERNEL:
+        return False
+    return any(_NO_USER_STACK.fullmatch(frame.symbol) for frame in frames)
+
+
+@lru_cache(maxsize=65536)
+def _is_thread_entry(symbol: str) -> bool:
+    return _THREAD_ENTRY.fullmatch(symbol.partition("@")[0]) is not None
+
+
+def _starts_a_fiber(frames: Sequence[Frame]) -> bool:
+    """Return whether the root is an address in glibc without a name, which calls the program.
+
+    makecontext(3) sets the return address to the first byte of ``__start_context``. Unwinders look
+    up the byte before it, which belongs to no function.
+    """
+    match frames:
+        case [root, callee, *_] if root.kind is FrameKind.UNKNOWN and root.object == "libc.so.6":
+            return callee.kind is FrameKind.NATIVE and callee.object != root.object
+    return False
+
+
+def _starts_in_musl(frames: Sequence[Frame]) -> bool:
+    """Return whether the root is a musl function that calls into the program.
+
+    Most distributions strip musl, so its thread entry points cannot be recognized by name.
+    """
+    if len(frames) == 1 or _MUSL_OBJECT.fullmatch(frames[0].object) is None:
+        return False
+    callee = frames[1]
+    return callee.kind is not FrameKind.KERNEL and _MUSL_OBJECT.fullmatch(callee.object) is None
+
+
+class PinnedStacks:
+    """Keeps a set of stacks in the table, even after every ring has evicted them."""
+
+    def __init__(self, table: StackTable, stacks: Iterable[int] = ()) -> None:
+        self._table = table
+        self._stacks: Set[int] = frozenset()
+        self.pin(stacks)
+
+    def pin(self, stacks: Iterable[int]) -> None:
+        """Pin these stacks instead of the ones that were pinned before."""
+        wanted = frozenset(stacks)
+        self._table.retain_all(wanted - self._stacks)
+        for stack in self._stacks - wanted:
+            self._table.release(stack)
+        self._stacks = wanted
+
+    def release(self) -> None:
+        """Unpin all stacks."""
+        self.pin(())
+
+
+def remap_counts(counts: Mapping[int, int], new_ids: Mapping[int, int]) -> dict[int, int]:
+    """Return stack counts under new IDs. Stacks that get the same ID are summed."""
+    remapped: dict[int, int] = {}
+    for stack, weight in counts.items():
+        remapped[new_ids[stack]] = remapped.get(new_ids[stack], 0) + weight
+    return remapped
+
+
+def merge_counts(all_counts: Iterable[Mapping[int, int]]) -> dict[int, int]:
+    """Return the sum of several stack counts."""
+    merged: dict[int, int] = {}
+    for counts in all_counts:
+        for stack, weight in counts.items():
+            merged[stack] = merged.get(stack, 0) + weight
+    return merged

@@ -1,0 +1,214 @@
+"""Builds the call tree from which flamegraphs are exported. The terminal uses `LazyTree`.
+
+The tree is stored as parallel lists, with the nodes in depth-first order. The stacks ``main``
+(5 samples), ``main;read`` (1) and ``main;write`` (3) become::
+
+    node          0    1     2     3
+    frame         all  main  read  write
+    depth         0    1     2     2
+    self_weight   0    5     1     3
+    total         9    9     1     3
+
+To build it, each stack is encoded as a string with one character per frame, because Python sorts
+and compares strings very quickly. In sorted order, each stack then adds only the nodes that it does
+not share with the previous one.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Mapping
+from functools import cached_property
+from itertools import accumulate, repeat
+from operator import attrgetter
+from typing import AnyStr
+
+from msgspec import Struct
+
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.stacks import FRAME_CODE, StackTable
+from kvtop.util.sanitize import safe_text
+
+Groups = Mapping[str, Mapping[int, int]]
+"""Stack counts by group name. An ungrouped profile has a single group named ''."""
+ROOT = 0
+
+ROOT_FRAME = Frame("all", "", FrameKind.GROUP)
+NAME_ORDER = attrgetter("symbol", "object", "file", "line", "kind")
+_HIDDEN = chr(0x10FFFF)
+"""The character that encodes hidden frames. No profile has enough frames to need it."""
+
+
+class TreeOptions(Struct, frozen=True):
+    """How stacks are turned into a tree. A hidden frame's time counts toward its caller."""
+
+    inverted: bool = False
+    """Whether the leaf functions are the root's children, with their callers below them."""
+
+    def hides(self, frame: Frame) -> bool:
+        """Return whether a frame is hidden. Interpreter frames always are."""
+        return frame.kind is FrameKind.INTERPRETER
+
+
+class ViewOptions(Struct, frozen=True):
+    """What a flamegraph shows: the stack counts, and how they are turned into a tree."""
+
+    groups: Groups
+    options: TreeOptions
+
+
+class CallTree(Struct, dict=True):
+    """A call tree. A node is an index into ``frame``, ``depth``, ``self_weight`` and ``total``.
+
+    Nodes are in depth-first order, starting with `ROOT`. Siblings are in name order.
+    """
+
+    frames: list[Frame]
+    """The distinct frames in name order, followed by the root's frame."""
+    frame: list[int]
+    """For each node, an index into ``frames``."""
+    depth: list[int]
+    self_weight: list[int]
+    total: list[int]
+
+    def __len__(self) -> int:
+        return len(self.frame)
+
+    @cached_property
+    def ends(self) -> list[int]:
+        """For each node, the index after its last descendant."""
+        size = len(self.depth)
+        depths = [*self.depth, -1]
+        ends = [size] * size
+        # A subtree ends at the next node that is not deeper. Going backwards, keep a stack of the
+        # nodes that can still be that end.
+        candidates = [size]
+        for node in range(size - 1, -1, -1):
+            depth = depths[node]
+            while depths[candidates[-1]] > depth:
+                candidates.pop()
+            ends[node] = candidates[-1]
+            candidates.append(node)
+        return ends
+
+    def children(self, node: int) -> list[int]:
+        """Return a node's children in name order."""
+        ends = self.ends
+        children = []
+        child, end = node + 1, ends[node]
+        while child < end:
+            children.append(child)
+            child = ends[child]
+        return children
+
+    def frame_at(self, node: int) -> Frame:
+        """Return a node's frame."""
+        return self.frames[self.frame[node]]
+
+
+def group_frame(name: str) -> Frame:
+    """Return the frame that stands for a named group."""
+    return Frame(safe_text(name), "", FrameKind.GROUP)
+
+
+def call_tree(
+    groups: Groups,
+    table: StackTable,
+    hides: Callable[[Frame], bool] = lambda frame: False,
+    reverse: bool = False,
+) -> CallTree:
+    """Build the call tree of grouped stack counts. Each named group gets a node below the root.
+
+    Frames for which ``hides`` returns True are omitted, and their time counts toward their callers.
+    ``reverse`` puts the leaf functions first, with their callers below them.
+    """
+    # Profiles have up to half a million frame occurrences, so all stacks are encoded in one pass
+    # and sliced apart afterwards.
+    packed_stacks = [table.packed(stack) for counts in groups.values() for stack in counts]
+    frame_ids = array(FRAME_CODE, b"".join(packed_stacks))
+    frames_by_id = {each: table.display_frame(table.frame(each)) for each in set(frame_ids)}
+    group_frames = {name: group_frame(name) for name in groups if name}
+    frames = sorted({*frames_by_id.values(), *group_frames.values()}, key=NAME_ORDER)
+    characters = {frame: chr(index) for index, frame in enumerate(frames)}
+
+    # Looking frame IDs up in a list is twice as fast as in a dict.
+    character_by_id = [""] * (max(frames_by_id, default=0) + 1)
+    for frame_id, frame in frames_by_id.items():
+        character_by_id[frame_id] = _HIDDEN if hides(frame) else characters[frame]
+    encoded = "".join(map(character_by_id.__getitem__, frame_ids))
+    has_hidden_frames = _HIDDEN in encoded
+
+    stack_ends = accumulate(len(stack) // frame_ids.itemsize for stack in packed_stacks)
+    paths: list[tuple[str, int]] = []
+    start = 0
+    for name, counts in groups.items():
+        prefix = characters[group_frames[name]] if name else ""
+        for weight, end in zip(counts.values(), stack_ends, strict=False):
+            path = encoded[start:end]
+            start = end
+            if has_hidden_frames:
+                path = path.replace(_HIDDEN, "")
+            paths.append((prefix + (path[::-1] if reverse else path), weight))
+    paths.sort()
+    return _tree_from_paths([*frames, ROOT_FRAME], paths)
+
+
+def _tree_from_paths(frames: list[Frame], paths: list[tuple[str, int]]) -> CallTree:
+    """Build a tree from sorted (path, weight) pairs. Each character is an index into ``frames``."""
+    new_nodes: list[str] = []
+    depths, self_weights = [0], [0]
+    previous = ""
+    for path, weight in paths:
+        if path == previous:
+            self_weights[-1] += weight
+            continue
+        length = len(path)
+        callers = path[:-1]
+        if previous.startswith(callers):
+            # Fast path: most stacks differ from the previous one only in the leaf.
+            new_nodes.append(path[-1])
+            depths.append(length)
+        else:
+            shared = common_prefix_length(previous, callers)
+            new_nodes.append(path[shared:])
+            depths += range(shared + 1, length + 1)
+            self_weights += repeat(0, length - shared - 1)
+        self_weights.append(weight)
+        previous = path
+    frame_indexes = [len(frames) - 1, *map(ord, "".join(new_nodes))]
+    return CallTree(frames, frame_indexes, depths, self_weights, _totals(depths, self_weights))
+
+
+def _totals(depths: list[int], self_weights: list[int]) -> list[int]:
+    """Return each node's weight including its descendants."""
+    totals = self_weights.copy()
+    # Going backwards, children come before their parent. This sums the siblings seen so far.
+    weight_at_depth = [0] * (max(depths) + 2)
+    for node in range(len(totals) - 1, -1, -1):
+        depth = depths[node]
+        if children_weight := weight_at_depth[depth + 1]:
+            weight_at_depth[depth + 1] = 0
+            totals[node] += children_weight
+        weight_at_depth[depth] += totals[node]
+    return totals
+
+
+def common_prefix_length(left: AnyStr, right: AnyStr) -> int:
+    """Return the length of the common prefix of two strings.
+
+    Neighboring paths usually differ near their end. So this gallops backwards from the end, and
+    then bisects the last step.
+    """
+    low = high = min(len(left), len(right))
+    step = 1
+    while left[:low] != right[:low]:
+        high = low - 1
+        low = max(0, low - step)
+        step *= 2
+    while low < high:
+        middle = (low + high + 1) // 2
+        if left[low:middle] == right[low:middle]:
+            low = middle
+        else:
+            high = middle - 1
+    return low

@@ -1,0 +1,460 @@
+"""The parts of `RunState`: one bounded history per subject, such as counters or node statuses.
+
+Where a part has a ``revision``, it increases whenever the part's data changes.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Collection
+from functools import partial
+from math import inf
+from typing import Generic, TypeVar
+
+from msgspec import Struct, field
+
+from kvtop.model.events import (
+    CounterReading,
+    MachineActivity,
+    NodeState,
+    NodeStatus,
+    ProcessActivity,
+    ProcessUsage,
+    RequestObservations,
+    Role,
+    ServedRequests,
+    StressStats,
+)
+from kvtop.model.events.trace import TraceReading, TraceView
+from kvtop.model.profile.series import Cumulative, Series
+from kvtop.model.state.leadership import LeaderTracker
+from kvtop.util.histogram import Histogram
+
+MIN_SHARE_NOT_MULTIPLEXED = 0.99
+"""A counter that ran for a smaller share of its interval was multiplexed, and is an estimate."""
+MAX_ROLE_CHANGES = 500
+"""Per node. An election causes about three."""
+_MAX_FDATASYNC_TOTALS = 40
+"""Per node: 20 seconds of status polls."""
+_MAX_EXITED_PROCESSES = 50
+_MAX_ACTIVE_PROCESSES = 50
+_MAX_TIME_SPANS = 100
+_MIN_RELATIVE_COVERAGE = 0.9
+"""A newer trace reading is preferred to an older one even if it covers slightly less time."""
+
+_T = TypeVar("_T")
+
+
+class EventList(Generic[_T]):
+    """The most recent events of one type, oldest first."""
+
+    def __init__(self, max_length: int) -> None:
+        self.items: deque[_T] = deque(maxlen=max_length)
+        self.revision = 0
+
+    def add(self, event: _T) -> None:
+        """Append an event, dropping the oldest if the list is full."""
+        self.items.append(event)
+        self.revision += 1
+
+
+class ObservedRequests:
+    """The recent observations of single requests, oldest first."""
+
+    MAX_SIZE = 150_000
+    """Exchanges and intervals: a minute at the collector's limit, and about 30 MB."""
+    MIN_SECONDS_KEPT = 30.0
+    """Of older reports, those with the slowest requests are kept longest."""
+
+    def __init__(self, seconds: float) -> None:
+        self.items: list[RequestObservations] = []
+        self.revision = 0
+        self._seconds = seconds
+        self._size = 0
+
+    def add(self, report: RequestObservations) -> None:
+        """Append a report, and drop others as needed."""
+        self.items.append(report)
+        self.revision += 1
+        self._size += report.size
+        while self.items[0].time < report.time - self._seconds:
+            self._drop(0)
+        while self._size > self.MAX_SIZE and len(self.items) > 1:
+            old = sum(item.time < report.time - self.MIN_SECONDS_KEPT for item in self.items)
+            self._drop(min(range(old), key=lambda index: self.items[index].longest, default=0))
+
+    def _drop(self, index: int) -> None:
+        self._size -= self.items.pop(index).size
+
+
+class CounterHistory:
+    """Time series of perf counters, by label (a target, thread or core) and event name."""
+
+    def __init__(self, points: int) -> None:
+        self.revision = 0
+        self.time: float | None = None
+        """The time of the newest reading."""
+        self._last: dict[tuple[str, str], CounterReading] = {}
+        self._rates: dict[tuple[str, str], Series] = defaultdict(partial(Series, points))
+        self._totals: dict[tuple[str, str], Cumulative] = defaultdict(partial(Cumulative, points))
+        self._multiplexed: set[tuple[str, str]] = set()
+
+    def add(self, reading: CounterReading) -> None:
+        """Add a reading, unless it is older than the previous one of the same counter."""
+        key = reading.label, reading.event
+        rates = self._rates[key]
+        if rates.last_time is not None and reading.time < rates.last_time:
+            return
+        rate = None
+        if reading.value is not None:
+            if reading.interval > 0:
+                rate = reading.value / reading.interval
+            self._totals[key].add(reading.time - reading.interval, reading.time, reading.value)
+            if reading.running < MIN_SHARE_NOT_MULTIPLEXED:
+                self._multiplexed.add(key)
+        rates.append(reading.time, rate)
+        self._last[key] = reading
+        self.time = reading.time if self.time is None else max(self.time, reading.time)
+        self.revision += 1
+
+    @property
+    def labels(self) -> list[str]:
+        """All labels that have readings, sorted."""
+        return sorted({label for label, _ in self._last})
+
+    @property
+    def events(self) -> list[str]:
+        """All event names, in the order of their first reading."""
+        return list(dict.fromkeys(event for _, event in self._last))
+
+    @property
+    def unsupported(self) -> list[str]:
+        """The events that cannot be counted for any label."""
+        supported = {reading.event for reading in self._last.values() if reading.supported}
+        return [event for event in self.events if event not in supported]
+
+    def last(self, label: str, event: str) -> CounterReading | None:
+        """Return the newest reading of a counter, or None."""
+        return self._last.get((label, event))
+
+    def series(self, label: str, event: str) -> Series | None:
+        """Return a counter's rate per second over time, or None before its first reading."""
+        return self._rates.get((label, event))
+
+    def total(self, label: str, event: str) -> Cumulative | None:
+        """Return a counter's running total over time, or None before its first value."""
+        return self._totals.get((label, event))
+
+    def was_multiplexed(self, label: str, event: str) -> bool:
+        """Return whether a counter was ever on the hardware for only part of an interval."""
+        return (label, event) in self._multiplexed
+
+    def forget_exited(self, live_labels: Collection[str], before: float) -> None:
+        """Drop the processes that exited before a given time, except for the most recent few."""
+        last_seen = {label: reading.time for (label, _), reading in self._last.items()}
+        exited = sorted(
+            (time, label)
+            for label, time in last_seen.items()
+            if label not in live_labels and time < before
+        )
+        forgotten = {label for _, label in exited[:-_MAX_EXITED_PROCESSES]}
+        for key in [(label, event) for label, event in self._last if label in forgotten]:
+            del self._last[key]
+            self._rates.pop(key, None)
+            self._totals.pop(key, None)
+            self._multiplexed.discard(key)
+
+
+class ThroughputHistory:
+    """The throughput and latency of the stress clients, or of measured requests, over time."""
+
+    def __init__(self, points: int) -> None:
+        self.revision = 0
+        self.last: StressStats | None = None
+        self.intervals: deque[StressStats] = deque(maxlen=points)
+        self.has_latencies = True
+        """False if the operations are not kvtop's own, but derived from the commit index."""
+        self.operations = Cumulative(points)
+        self.rate = Series(points)
+        self.p50 = Series(points)
+        self.p99 = Series(points)
+        self.p999 = Series(points)
+
+    def add(self, stats: StressStats) -> None:
+        """Add an interval, unless it is late. One without operations is a gap in the latencies."""
+        if self.last is not None and stats.time < self.last.time:
+            return
+        self.last = stats
+        self.intervals.append(stats)
+        if stats.operations:
+            self.has_latencies = stats.p50 is not None
+        self.operations.add(stats.time - stats.interval, stats.time, stats.operations)
+        self.rate.append(stats.time, stats.rate)
+        self.p50.append(stats.time, stats.p50)
+        self.p99.append(stats.time, stats.p99)
+        self.p999.append(stats.time, stats.p999)
+        self.revision += 1
+
+    def add_served(self, served: ServedRequests) -> None:
+        """Add the totals of an interval's requests, without long polls.
+
+        The series begin with the first request, so a program that serves none has no empty charts.
+        """
+        routes = [route for route in served.routes if not route.is_long_poll]
+        if not routes and (self.last is None or served.multiplexed):
+            return
+        histogram = Histogram()
+        for route in routes:
+            histogram.merge(route.histogram())
+        responses = round(histogram.count * served.scale)
+        abandoned = sum(route.abandoned for route in routes)
+        for route in routes:
+            for age in route.unanswered_seconds:
+                histogram.add(age)
+        stats = StressStats(
+            served.time,
+            served.interval,
+            operations=responses,
+            errors=abandoned,
+            reads=0,
+            writes=0,
+            p50=histogram.quantile(0.5),
+            p99=histogram.quantile(0.99),
+            p999=histogram.quantile(0.999),
+            clients=0,
+            total_operations=responses + (self.last.total_operations if self.last else 0),
+            total_errors=abandoned + (self.last.total_errors if self.last else 0),
+        )
+        self.add(stats)
+
+
+class TimeSpans:
+    """The periods in which something was being recorded."""
+
+    def __init__(self) -> None:
+        self._spans: deque[tuple[float, float]] = deque(maxlen=_MAX_TIME_SPANS)
+
+    def add(self, since: float, until: float) -> None:
+        """Add a period, merging it with the newest one if they overlap."""
+        if since >= until:
+            return
+        if self._spans and since <= self._spans[-1][1]:
+            newest_since, newest_until = self._spans.pop()
+            since, until = newest_since, max(until, newest_until)
+        self._spans.append((since, until))
+
+    @property
+    def first(self) -> float | None:
+        """The start of the oldest period."""
+        return self._spans[0][0] if self._spans else None
+
+    def within(self, start: float, end: float) -> float:
+        """Return how many seconds between ``start`` and ``end`` were recorded."""
+        return sum(max(0.0, min(end, until) - max(start, since)) for since, until in self._spans)
+
+
+class TraceReadings:
+    """The current table of each trace view."""
+
+    def __init__(self) -> None:
+        self._latest: dict[TraceView, TraceReading] = {}
+        self._most_complete: dict[TraceView, TraceReading] = {}
+
+    def add(self, reading: TraceReading) -> None:
+        """Replace a view's latest reading."""
+        self._latest[reading.view] = reading
+        best_seconds = self._most_complete.get(reading.view, reading).coverage.seconds
+        if reading.rows and reading.coverage.seconds >= _MIN_RELATIVE_COVERAGE * best_seconds:
+            self._most_complete[reading.view] = reading
+
+    def reading(self, view: TraceView) -> TraceReading | None:
+        """Return a view's latest reading, or None."""
+        return self._latest.get(view)
+
+    def most_complete(self, view: TraceView) -> TraceReading | None:
+        """Return the newest of the non-empty readings that cover the most time, or None."""
+        return self._most_complete.get(view)
+
+    def clear(self, view: TraceView) -> None:
+        """Drop a view's readings, as when its trace is restarted."""
+        self._latest.pop(view, None)
+        self._most_complete.pop(view, None)
+
+
+class ActivityHistory:
+    """The most recent intervals of machine and process activity, oldest first."""
+
+    def __init__(self, intervals: int) -> None:
+        self._max_intervals = intervals
+        self.machine: deque[MachineActivity] = deque(maxlen=intervals)
+        self.processes: dict[int, deque[ProcessActivity]] = {}
+        """By PID."""
+        self.has_server = False
+        """Whether a process has listened on a port."""
+
+    @property
+    def last_time(self) -> float:
+        """When the newest round of readings was taken; -inf before the first."""
+        return self.machine[-1].time if self.machine else -inf
+
+    def add(self, activity: ProcessActivity) -> None:
+        """Add an interval. A new process may evict the one that has been silent for longest."""
+        if activity.pid not in self.processes:
+            if len(self.processes) > _MAX_ACTIVE_PROCESSES:
+                stalest = min(self.processes, key=lambda pid: self.processes[pid][-1].time)
+                del self.processes[stalest]
+            self.processes[activity.pid] = deque(maxlen=self._max_intervals)
+        self.processes[activity.pid].append(activity)
+        if activity.inbound.polls:
+            self.has_server = True
+
+    def run_queue_percent(self, pid: int | None) -> float | None:
+        """Return a process's latest run-queue delay in percent of one core, if it is known."""
+        intervals = self.processes.get(pid or 0)
+        return 100 * intervals[-1].run_queue_length if intervals else None
+
+
+class UsageSeries(Struct):
+    """A process over time: CPU in percent of one core, resident bytes and number of threads."""
+
+    cpu: Series
+    rss: Series
+    threads: Series
+
+    def add(self, usage: ProcessUsage) -> None:
+        """Append one point to each series."""
+        self.cpu.append(usage.time, usage.cpu_percent)
+        self.rss.append(usage.time, usage.rss)
+        self.threads.append(usage.time, usage.threads)
+
+
+class RoleChange(Struct, frozen=True):
+    """The state and role of a node from ``time`` until the next change."""
+
+    time: float
+    state: NodeState
+    role: Role
+    partitioned: bool
+
+
+class FdatasyncTotal(Struct, frozen=True):
+    """The number and duration of a node's fdatasync calls from its start until ``time``."""
+
+    time: float
+    calls: int
+    seconds: float
+
+
+class ProcessHistory(Struct):
+    """The CPU and memory usage of the targets, by label."""
+
+    points: int
+    revision: int = 0
+    usage: dict[str, ProcessUsage] = field(default_factory=dict)
+    """The latest reading."""
+    usage_over_time: dict[str, UsageSeries] = field(default_factory=dict)
+
+    def add_usage(self, usage: ProcessUsage) -> None:
+        """Add a reading of a target's CPU and memory usage."""
+        self.usage[usage.label] = usage
+        if usage.label not in self.usage_over_time:
+            self.usage_over_time[usage.label] = UsageSeries(
+                cpu=Series(self.points), rss=Series(self.points), threads=Series(self.points)
+            )
+        self.usage_over_time[usage.label].add(usage)
+        self.revision += 1
+
+    def forget_exited(self, live_labels: Collection[str], before: float) -> None:
+        """Drop the usage of the processes that exited before a given time."""
+        for label, usage in list(self.usage.items()):
+            if usage.time < before and label not in live_labels:
+                del self.usage[label], self.usage_over_time[label]
+
+
+class ClusterHistory(Struct):
+    """The status of a cluster's nodes.
+
+    The dictionaries are keyed by node name, which is also the label of the node's target.
+    """
+
+    points: int
+    revision: int = 0
+    nodes: dict[str, NodeStatus] = field(default_factory=dict)
+    """The latest status."""
+    fdatasyncs: dict[str, Cumulative] = field(default_factory=dict)
+    """The number of calls over time."""
+    commits: dict[str, Series] = field(default_factory=dict)
+    """The commit index over time, since the node last started."""
+    fdatasync_p99: dict[str, Series] = field(default_factory=dict)
+    role_seconds: dict[str, dict[tuple[NodeState, Role], float]] = field(default_factory=dict)
+    """The total time spent in each state and role."""
+    role_history: dict[str, deque[RoleChange]] = field(default_factory=dict)
+    fdatasync_totals: dict[str, deque[FdatasyncTotal]] = field(default_factory=dict)
+    last_connected: dict[str, NodeStatus] = field(default_factory=dict)
+    """The newest status in which the node led or knew a leader, and was not partitioned."""
+    leaderless_since: dict[str, float] = field(default_factory=dict)
+    """For the nodes that report a term but no leader: since when they have done so."""
+    leadership: LeaderTracker = field(default_factory=LeaderTracker)
+
+    @property
+    def leader(self) -> str | None:
+        """The name of the live, unpartitioned leader with the highest term, or None."""
+        up = [node for node in self.nodes.values() if node.state is NodeState.UP]
+        leaders = [node for node in up if node.role is Role.LEADER and not node.partitioned]
+        return max(leaders, key=lambda node: node.term or 0).name if leaders else None
+
+    def add_status(self, status: NodeStatus) -> None:
+        """Add a node's status, and update everything that is derived from it."""
+        previous = self.nodes.get(status.name)
+        self.nodes[status.name] = status
+        self._add_role(status, previous)
+        self._add_commit(status, previous)
+        self._add_fdatasyncs(status)
+        self._add_connectivity(status)
+        leader = self.leader
+        if leader is None:
+            self.leadership.add_no_leader()
+        elif leader == status.name:
+            self.leadership.add_leader(status)
+        self.revision += 1
+
+    def _add_role(self, status: NodeStatus, previous: NodeStatus | None) -> None:
+        seconds = self.role_seconds.setdefault(status.name, {})
+        if previous is not None:
+            key = previous.state, previous.role
+            seconds[key] = seconds.get(key, 0.0) + status.time - previous.time
+        history = self.role_history.setdefault(status.name, deque(maxlen=MAX_ROLE_CHANGES))
+        current = status.state, status.role, status.partitioned
+        if not history or (history[-1].state, history[-1].role, history[-1].partitioned) != current:
+            history.append(RoleChange(status.time, *current))
+
+    def _add_commit(self, status: NodeStatus, previous: NodeStatus | None) -> None:
+        is_running = status.state in (NodeState.UP, NodeState.SILENT)
+        is_same_process = previous is not None and previous.pid == status.pid
+        if not (is_running and is_same_process):
+            self.commits[status.name] = Series(self.points)
+        if status.commit is not None:
+            self.commits[status.name].append(status.time, status.commit)
+
+    def _add_fdatasyncs(self, status: NodeStatus) -> None:
+        if status.fdatasync_p99 is not None:
+            p99 = self.fdatasync_p99.setdefault(status.name, Series(self.points))
+            p99.append(status.time, status.fdatasync_p99)
+        if status.fdatasyncs is not None:
+            calls = self.fdatasyncs.setdefault(status.name, Cumulative(self.points))
+            calls.add_total(status.time, status.fdatasyncs)
+        totals = self.fdatasync_totals.setdefault(status.name, deque(maxlen=_MAX_FDATASYNC_TOTALS))
+        if status.fdatasyncs is None or status.fdatasync_seconds is None:
+            totals.clear()  # The next totals may be another process's, or include a pause.
+        else:
+            totals.append(FdatasyncTotal(status.time, status.fdatasyncs, status.fdatasync_seconds))
+
+    def _add_connectivity(self, status: NodeStatus) -> None:
+        knows_leader = status.role is Role.LEADER or status.leader is not None
+        if knows_leader and not status.partitioned:
+            self.last_connected[status.name] = status
+        # An injected partition is known anyway, and the time since it was healed is what counts.
+        if knows_leader or status.term is None or status.partitioned:
+            self.leaderless_since.pop(status.name, None)
+        else:
+            self.leaderless_since.setdefault(status.name, status.time)

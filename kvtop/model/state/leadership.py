@@ -1,0 +1,95 @@
+"""Follows who leads a cluster, and measures how long it was without a leader."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from kvtop.model.events import Marker, MarkerKind, NodeStatus
+from kvtop.util.formatting import duration_text
+
+LEADER_LOSS_MARKERS = (MarkerKind.KILL, MarkerKind.EXIT, MarkerKind.PAUSE, MarkerKind.PARTITION)
+"""After one of these, a leader can no longer serve."""
+_IN_FLIGHT_SECONDS = 0.25
+"""A status this soon after a fault may have been requested before kvtop knew of the fault."""
+
+
+class Election(Struct, frozen=True):
+    """A new leader, or a new term of the same one."""
+
+    time: float
+    """When kvtop first saw the node lead in this term."""
+    leader: str
+    term: int | None
+    previous_leader: str | None = None
+    """None for the first leader that kvtop saw."""
+    leaderless_seconds: float | None = None
+    """From the loss of the previous leader to this election; None for the first leader."""
+    is_exact: bool = False
+    """Whether both ends have a timestamp of their own. Otherwise a status poll stands in for one,
+    and ``leaderless_seconds`` may be off by the poll interval."""
+
+
+def describe_election(election: Election) -> str:
+    """Return a short text: "node2 elected (term 2) after 480 ms"."""
+    if election.leaderless_seconds is None:
+        in_term = "" if election.term is None else f" in term {election.term}"
+        return f"{election.leader} is leader{in_term}"
+    term = "" if election.term is None else f" (term {election.term})"
+    if election.is_exact:
+        after = duration_text(election.leaderless_seconds)
+    else:
+        after = f"about {max(0.1, election.leaderless_seconds):.1f} s"
+    return f"{election.leader} elected{term} after {after}"
+
+
+class LeaderTracker:
+    """Derives elections from node statuses and fault markers, so that a replay finds the same."""
+
+    def __init__(self) -> None:
+        self.election: Election | None = None
+        """The latest one."""
+        self.led_since: float | None = None
+        """Since when there has been a leader without interruption; None while there is none."""
+        self.last_seen_at: float | None = None
+        """When a leader last reported that it leads."""
+        self._lost_at: float | None = None
+        """When a fault stopped the leader, if one did since it was last seen."""
+
+    def add_marker(self, marker: Marker) -> None:
+        """Take note of a fault, if it has stopped the current leader."""
+        if self.election is None or self._lost_at is not None:
+            return
+        if marker.kind in LEADER_LOSS_MARKERS and marker.label == self.election.leader:
+            self._lost_at = marker.time
+
+    def add_no_leader(self) -> None:
+        """Take note that no node is leading."""
+        self.led_since = None
+
+    def add_leader(self, status: NodeStatus) -> None:
+        """Take the status of the current leader."""
+        latest = self.election
+        if latest is None or (latest.leader, latest.term) != (status.name, status.term):
+            self.election = self._measure_election(status)
+            self.led_since = status.time
+            self._lost_at = None
+        elif self.led_since is None:
+            self.led_since = status.time
+        self.last_seen_at = status.time
+        if self._lost_at is not None and status.time > self._lost_at + _IN_FLIGHT_SECONDS:
+            self._lost_at = None  # The fault was undone before anybody else was elected.
+
+    def _measure_election(self, status: NodeStatus) -> Election:
+        if self.election is None or self.last_seen_at is None:
+            return Election(status.time, status.name, status.term)
+        lost_at = self.last_seen_at if self._lost_at is None else self._lost_at
+        elected_at = status.time - (status.leader_seconds or 0.0)
+        has_timestamps = self._lost_at is not None and status.leader_seconds is not None
+        return Election(
+            time=status.time,
+            leader=status.name,
+            term=status.term,
+            previous_leader=self.election.leader,
+            leaderless_seconds=max(0.0, elected_at - lost_at),
+            is_exact=has_timestamps and elected_at > lost_at,
+        )

@@ -1,0 +1,522 @@
+"""Everything that is known about a run.
+
+A session applies each event to its `RunState`; screens, reports and the diagnosis read from it.
+All parts are bounded. Most have a ``revision`` that increases whenever their data changes, so that
+a widget can skip redrawing.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from math import inf
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvtop.model.events import (
+    ON_CPU,
+    CollectorStatus,
+    CommandExit,
+    CounterReading,
+    Emit,
+    Event,
+    FunctionLocation,
+    FunctionSource,
+    Health,
+    LogLine,
+    MachineActivity,
+    Marker,
+    MarkerKind,
+    NodeStatus,
+    Overhead,
+    PipelineStats,
+    ProcessActivity,
+    ProcessUsage,
+    PythonFrames,
+    RequestObservations,
+    RequestTrace,
+    Role,
+    RuntimeSampleBatch,
+    SampleBatch,
+    ServedRequests,
+    SourceExcerpt,
+    StackSample,
+    StressStats,
+    Target,
+    TargetsChanged,
+    ThreadExit,
+    ThreadObservations,
+    ThreadStart,
+    UpstreamBatch,
+    WaitBatch,
+    WaitSite,
+)
+from kvtop.model.events.trace import TraceReading
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.ring import SampleIndex, SampleRing
+from kvtop.model.profile.series import Series
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.history import (
+    ActivityHistory,
+    ClusterHistory,
+    CounterHistory,
+    EventList,
+    ObservedRequests,
+    ProcessHistory,
+    ThroughputHistory,
+    TimeSpans,
+    TraceReadings,
+)
+from kvtop.model.state.leadership import Election, describe_election
+from kvtop.model.state.services import ServiceDirectory
+from kvtop.model.state.sources import SourceIndex, WaitSites
+from kvtop.model.state.threads import ThreadHistory
+from kvtop.util.formatting import plural
+
+DEFAULT_POINTS = 2400
+"""20 minutes at two readings per second."""
+_MAX_UPSTREAM_SAMPLES = 500_000
+_MAX_WAIT_SAMPLES = 500_000
+_MAX_MARKERS = 500
+_MAX_LOG_LINES = 2000
+_MAX_COLLECTOR_STATUSES = 1000
+_MAX_STREAMS = 1000
+_MAX_LABELS = 5000
+_MAX_TITLE_LENGTH = 1000
+_MAX_LOCATIONS = 5000
+_EXIT_MARKER_DELAY = 1.0
+"""A target's exit marker follows its last activity by up to this many seconds."""
+
+_ProfileEvent = (
+    SampleBatch
+    | RuntimeSampleBatch
+    | WaitBatch
+    | UpstreamBatch
+    | PipelineStats
+    | FunctionLocation
+    | WaitSite
+    | FunctionSource
+    | SourceExcerpt
+)
+_StatusEvent = TargetsChanged | CommandExit | Marker | LogLine | CollectorStatus
+
+
+class RunInfo(Struct, frozen=True):
+    """The facts about a run that never change. They are stored in a recording's header."""
+
+    title: str
+    host: str
+    kernel: str
+    perf_version: str
+    python_frames: PythonFrames
+    started: float
+    """The start of the run on the monotonic clock."""
+    wall_offset: float
+    """Unix time minus monotonic time, at the start."""
+    has_cluster: bool
+    readonly: bool = False
+    watched: bool = False
+    """Whether the cluster was already running, so that kvtop only observes it."""
+    is_machine: bool = False
+    """Whether the whole machine is measured by service. Its busiest processes are the targets."""
+
+
+def default_label(comm: str, pid: int) -> str:
+    """Return the label for a process that is not a target."""
+    return f"{comm}({pid})"
+
+
+class RunState:
+    """The accumulated events of a run. It is not thread-safe."""
+
+    def __init__(self, info: RunInfo, ring: SampleRing, points: int = DEFAULT_POINTS) -> None:
+        """Create an empty state that keeps ``points`` readings of each time series."""
+        self.info = info
+        self._title = info.title
+        self._title_counts_children = False
+        self.hook: Emit | None = None
+        """Receives each event before it is applied. The recorder uses this."""
+        self.event_count = 0
+        """How many events have been applied."""
+        self.revision = 0
+        """Covers ``collectors``, ``pipeline``, ``overhead`` and ``targets``."""
+
+        self.ring = ring
+        """The on-CPU samples from perf."""
+        ring.separate_events()
+        self.runtime_samples = SampleRing(ring.table, ring.seconds, ring.max_samples)
+        """Stacks that were read from a runtime. They are never added to perf's samples."""
+        self.runtime_samples.separate_events()
+        self.runtime_samples.show_event(ON_CPU)
+        self.wait_samples = SampleRing(ring.table, max_samples=_MAX_WAIT_SAMPLES)
+        """The native stacks of blocked threads, which the timeline joins with their intervals."""
+        self.upstream_samples = SampleRing(ring.table, max_samples=_MAX_UPSTREAM_SAMPLES)
+        """The stacks of the servers that slow requests wait for. Always select an event."""
+
+        self.pipeline: PipelineStats | None = None
+        """The latest statistics of perf's sample stream."""
+        self.streams: deque[PipelineStats] = deque(maxlen=_MAX_STREAMS)
+        """The latest statistics of every stream so far. Each restart of perf begins a new one."""
+        self.sample_rate = Series(points)
+        self.sampled_spans = TimeSpans()
+        """When perf was sampling."""
+        self._last_gap_at = -inf
+
+        self.counters = CounterHistory(points)
+        self.throughput = ThroughputHistory(points)
+        """The stress clients' load. Without a cluster, the totals of `served`."""
+        self.served = EventList[ServedRequests](points // 4)
+        """The requests that the kernel measured, for ten minutes."""
+        self.serves_requests = False
+        """Whether the kernel has seen a request yet, even one that cannot be measured."""
+        self.observed_requests = ObservedRequests(ring.seconds)
+        self.requests = EventList[RequestTrace](2 * points)
+        """Enough for ten minutes of a cluster with two client processes."""
+        self.activity = ActivityHistory(intervals=points // 4)
+        self.services = ServiceDirectory()
+        self.threads = ThreadHistory(ring.seconds)
+        self.traces = TraceReadings()
+        self.cluster = ClusterHistory(points)
+        self.processes = ProcessHistory(points)
+        self.overhead: Overhead | None = None
+        self.overhead_history: deque[Overhead] = deque(maxlen=points)
+
+        self.markers = EventList[Marker](_MAX_MARKERS)
+        self.logs = EventList[LogLine](_MAX_LOG_LINES)
+        self.collectors: dict[str, CollectorStatus] = {}
+        self.collector_log: deque[CollectorStatus] = deque(maxlen=_MAX_COLLECTOR_STATUSES)
+
+        self.locations: dict[tuple[str, str], FunctionLocation] = {}
+        """The source locations of native functions, by symbol and object."""
+        self.wait_sites = WaitSites()
+        self.sources = SourceIndex()
+
+        self.targets: dict[str, Target] = {}
+        """The live targets, by label."""
+        self.targets_exited_at = inf
+        """The time at which the last target exited; infinity while any is alive."""
+        self.command_exit: CommandExit | None = None
+        """How the command ended and how long it ran; None without one, or while it is running."""
+        self.all_targets: dict[tuple[str, int], Target] = {}
+        """All targets, including those that have exited, by label and PID."""
+        self._labels: dict[int, tuple[str, Role]] = {}
+        """The label and role to attach to new samples, by PID."""
+
+    def apply(self, event: Event) -> None:
+        """Add an event to the part of the state that it belongs to."""
+        if self.hook is not None:
+            self.hook(event)
+        self.event_count += 1
+        if isinstance(event, _ProfileEvent):
+            self._apply_profile_event(event)
+        elif isinstance(event, _StatusEvent):
+            self._apply_status_event(event)
+        else:
+            self._apply_measurement(event)
+
+    # Queries
+
+    @property
+    def title(self) -> str:
+        """The title of the run, with the targets' current names and number of children."""
+        targets = self.targets.values()
+        children = sum(target.is_prior_child or target.parent is not None for target in targets)
+        if not children or not self._title_counts_children:
+            return self._title
+        return f"{self._title} with {plural(children, 'child process', 'child processes')}"
+
+    @property
+    def table(self) -> StackTable:
+        """The frames and stacks that all sample rings refer to."""
+        return self.ring.table
+
+    @property
+    def perf(self) -> SampleIndex:
+        """What perf has sampled. `kvtop.analysis.profiles` has the stacks."""
+        return self.ring
+
+    @property
+    def runtimes(self) -> SampleIndex:
+        """What the samplers of language runtimes have sampled."""
+        return self.runtime_samples
+
+    def source_of(self, frame: Frame) -> str:
+        """Return ``file:line`` of a native function, or "" if it has not been looked up yet."""
+        sites = (site for site in self.wait_sites.of(frame).values() if site.line)
+        location = self.locations.get((frame.symbol, frame.object)) or next(sites, None)
+        return "" if location is None else f"{location.file}:{location.line}"
+
+    def sampled_as(self, frame: Frame) -> Frame:
+        """Return the frame that samples contain: for an inlined function, its physical caller."""
+        location = self.locations.get((frame.symbol, frame.object))
+        if location is None or not location.inlined_into:
+            return frame
+        return replace(frame, symbol=location.inlined_into)
+
+    def label_and_role(self, pid: int, name: str) -> tuple[str, Role]:
+        """Return those of a target, or else make them up from the name of the process."""
+        return self._labels.get(pid) or (default_label(name, pid), Role.OTHER)
+
+    def health(self, collector: str) -> CollectorStatus:
+        """Return the latest status of a collector, or ``STARTING`` if it has not reported yet."""
+        starting = CollectorStatus(self.info.started, collector, Health.STARTING)
+        return self.collectors.get(collector, starting)
+
+    @property
+    def is_perf_starting(self) -> bool:
+        """Whether perf has neither delivered anything nor failed yet."""
+        if self.pipeline is not None or self.ring.last_time is not None:
+            return False
+        return self.health("perf_record").health is Health.STARTING
+
+    @property
+    def ended(self) -> float | None:
+        """When the last target was last seen alive, or None while one is running."""
+        if self.targets or self.info.is_machine:
+            return None
+        return max((history[-1].time for history in self.activity.processes.values()), default=None)
+
+    @property
+    def command_succeeded(self) -> bool:
+        """Whether the run's command has exited with status 0."""
+        return self.command_exit is not None and self.command_exit.exit_status == 0
+
+    @property
+    def newest(self) -> float:
+        """The time that views treat as "now". It stops when the last target has exited."""
+        if self.ended is not None:
+            return self.ended + _EXIT_MARKER_DELAY
+        latest_events = self.pipeline, self.throughput.last, self.overhead
+        times = [self.info.started, *(event.time for event in latest_events if event is not None)]
+        times += [usage.time for usage in self.processes.usage.values()]
+        times += [status.time for status in self.cluster.nodes.values()]
+        if self.info.is_machine and self.activity.machine:
+            times.append(self.activity.machine[-1].time)
+        return max(times)
+
+    @property
+    def sampled_until(self) -> float:
+        """Where the moving window of a profile ends. Samples may be later than `newest`."""
+        return max(self.newest, self.ring.last_time or 0.0, self.runtime_samples.last_time or 0.0)
+
+    @property
+    def sample_revision(self) -> object:
+        """Changes whenever the CPU samples, their names or the IDs of derived stacks may have."""
+        names = self.table.generation, tuple(self.table.inlined.values())
+        return self.ring.revision, self.runtime_samples.revision, names
+
+    @property
+    def samples_and_lost(self) -> tuple[int, int]:
+        """How many samples perf has delivered, and how many it has lost, in the whole run."""
+        samples = sum(stream.samples for stream in self.streams)
+        return samples, sum(stream.lost for stream in self.streams)
+
+    def sampled_seconds(self, start: float = -inf, end: float = inf) -> float:
+        """Return how many seconds of a time range are covered by the samples in the ring."""
+        ring = self.ring
+        if ring.first_time is None or ring.last_time is None:
+            return self.sampled_spans.within(start, end)
+        oldest_kept = ring.first_time if ring.dropped else ring.last_time - ring.seconds
+        start = max(start, oldest_kept)
+        if seconds := self.sampled_spans.within(start, end):
+            return seconds
+        # There is no span before the first `PipelineStats`, so use the range of the samples.
+        return max(0.0, min(end, ring.last_time) - max(start, ring.first_time))
+
+    def wall_time(self, time: float) -> float:
+        """Convert a monotonic timestamp to Unix time."""
+        return time + self.info.wall_offset
+
+    # Event handlers
+
+    def _apply_profile_event(self, event: _ProfileEvent) -> None:
+        match event:
+            case SampleBatch():
+                self._add_perf_samples(event.samples)
+                self.threads.note_samples(event.samples, periods_are_time=False)
+            case RuntimeSampleBatch():
+                self._add_samples(self.runtime_samples, event.samples)
+                self.threads.note_samples(event.samples, periods_are_time=True)
+            case WaitBatch():
+                self._add_samples(self.wait_samples, event.samples)
+                self.threads.note_samples(event.samples, periods_are_time=True)
+            case UpstreamBatch():
+                self._add_samples(self.upstream_samples, event.samples)
+            case PipelineStats():
+                self._add_pipeline_stats(event)
+            case FunctionLocation():
+                self._add_location(event)
+            case WaitSite():
+                self.wait_sites.add(event)
+            case FunctionSource():
+                self.sources.add_function(event)
+            case SourceExcerpt():
+                self.sources.add_excerpt(event)
+
+    def _apply_status_event(self, event: _StatusEvent) -> None:
+        match event:
+            case TargetsChanged():
+                self._set_targets(event)
+            case CommandExit():
+                self._add_command_exit(event)
+            case Marker():
+                self._add_marker(event)
+            case LogLine():
+                self.logs.add(event)
+            case CollectorStatus():
+                self.collectors[event.collector] = event
+                self.collector_log.append(event)
+                self.revision += 1
+
+    def _add_requests(self, event: ServedRequests | RequestObservations | RequestTrace) -> None:
+        match event:
+            case ServedRequests():
+                self._add_served_requests(event)
+            case RequestObservations():
+                self.observed_requests.add(event)
+            case RequestTrace():
+                self._add_request_trace(event)
+
+    def _apply_measurement(self, event: Event) -> None:
+        match event:
+            case TraceReading():
+                self.traces.add(event)
+            case CounterReading():
+                self.counters.add(event)
+            case NodeStatus():
+                self._add_node_status(event)
+            case ProcessUsage():
+                self.processes.add_usage(event)
+            case ProcessActivity():
+                self.activity.add(event)
+                self.threads.add_reading(event)
+            case ThreadObservations():
+                self.threads.add(event)
+            case MachineActivity():
+                self.activity.machine.append(event)
+                if self.info.is_machine:
+                    self.services.add(event)
+            case StressStats():
+                self.throughput.add(event)
+            case ServedRequests() | RequestObservations() | RequestTrace():
+                self._add_requests(event)
+            case Overhead():
+                self.overhead = event
+                self.overhead_history.append(event)
+                self.revision += 1
+
+    def _add_command_exit(self, run: CommandExit) -> None:
+        """Keep it, also as the life of the command's process, which no collector may have seen."""
+        self.command_exit = run
+        if self.all_targets:
+            _, pid = next(iter(self.all_targets))
+            life = ThreadStart(run.started_at, pid, pid, ""), ThreadExit(run.time, pid, pid)
+            self.threads.add(ThreadObservations(run.time, life_events=life))
+
+    def _add_perf_samples(self, samples: tuple[StackSample, ...]) -> None:
+        self._add_samples(self.ring, samples)
+        if samples and (stats := self.pipeline) is not None:
+            self.sampled_spans.add(stats.time - stats.sampled_seconds, samples[-1].time)
+
+    def _add_samples(self, ring: SampleRing, samples: tuple[StackSample, ...]) -> None:
+        for sample in samples:
+            ring.append(sample, *self.label_and_role(sample.pid, sample.comm))
+
+    def _add_served_requests(self, served: ServedRequests) -> None:
+        self.served.add(served)
+        self.throughput.add_served(served)
+        if served.routes or served.multiplexed:
+            self.serves_requests = True
+
+    def _add_request_trace(self, trace: RequestTrace) -> None:
+        """Keep traces for as long as the samples that explain them."""
+        self.requests.add(trace)
+        while self.requests.items[0].time < trace.time - self.ring.seconds:
+            self.requests.items.popleft()
+
+    def _add_location(self, location: FunctionLocation) -> None:
+        key = location.symbol, location.object
+        self.locations[key] = location
+        if location.inlined:
+            self.table.inlined[Frame(*key, FrameKind.NATIVE)] = location.inlined
+        if len(self.locations) > _MAX_LOCATIONS:
+            oldest = next(iter(self.locations))
+            del self.locations[oldest]
+            self.table.inlined.pop(Frame(*oldest, FrameKind.NATIVE), None)
+
+    def _add_marker(self, marker: Marker) -> None:
+        if marker.kind is MarkerKind.GAP:
+            self._last_gap_at = max(marker.time, self.sample_rate.last_time or marker.time)
+            self.sample_rate.append(self._last_gap_at, None)
+        self.cluster.leadership.add_marker(marker)
+        self.markers.add(marker)
+
+    def _add_node_status(self, status: NodeStatus) -> None:
+        previous = self.cluster.nodes.get(status.name)
+        previous_election = self.cluster.leadership.election
+        self.cluster.add_status(status)
+        has_new_role = previous is None or previous.role is not status.role
+        if has_new_role and status.pid is not None:
+            self._labels[status.pid] = status.name, status.role
+        election = self.cluster.leadership.election
+        if election is not None and election is not previous_election:
+            self._mark_election(election)
+
+    def _mark_election(self, election: Election) -> None:
+        # A recording that was started in the middle of a run already contains the marker.
+        existing = ((marker.time, marker.kind, marker.label) for marker in self.markers.items)
+        if (election.time, MarkerKind.ELECTION, election.leader) not in existing:
+            text = describe_election(election)
+            self._add_marker(Marker(election.time, MarkerKind.ELECTION, text, election.leader))
+
+    def _add_pipeline_stats(self, stats: PipelineStats) -> None:
+        previous = self.pipeline
+        # The counts of a stream only grow, so a smaller one means that perf has restarted.
+        if previous is not None and stats.samples >= previous.samples:
+            self.streams.pop()
+            if self._last_gap_at < previous.time < stats.time:
+                rate = (stats.samples - previous.samples) / (stats.time - previous.time)
+                self.sample_rate.append(stats.time, rate)
+        self.streams.append(stats)
+        previous_events = () if previous is None else previous.events
+        if stats.events and stats.events != previous_events:
+            self._choose_shown_event(previous_events, stats.events)
+        self.sampled_spans.add(stats.time - stats.sampled_seconds, stats.time)
+        self.pipeline = stats
+        self.revision += 1
+
+    def _choose_shown_event(self, previous: tuple[str, ...], current: tuple[str, ...]) -> None:
+        """Show the first sampled event, unless the user chose another that is still sampled."""
+        if len(self.ring.events) <= 1:
+            return
+        is_users_choice = bool(previous) and self.ring.event != previous[0]
+        if is_users_choice and self.ring.event in current:
+            return
+        self.ring.show_event(current[0])
+
+    def _set_targets(self, change: TargetsChanged) -> None:
+        self.table.object_aliases |= change.object_aliases
+        old_labels = {target.pid: target.label for target in self.targets.values()}
+        for target in change.targets:
+            if old_label := old_labels.get(target.pid):
+                self._title = self._title.replace(old_label, target.label, 1)[:_MAX_TITLE_LENGTH]
+        self._title_counts_children |= any(target.is_prior_child for target in change.targets)
+        self.targets = {target.label: target for target in change.targets}
+        self.targets_exited_at = inf if change.targets else min(self.targets_exited_at, change.time)
+        for target in change.targets:
+            self.all_targets[target.label, target.pid] = target
+            node = self.cluster.nodes.get(target.label)
+            role = node.role if node is not None and node.pid == target.pid else target.role
+            self._labels[target.pid] = target.label, role
+        self._forget_exited(before=change.time - self.ring.seconds)
+        self.revision += 1
+
+    def _forget_exited(self, before: float) -> None:
+        """Drop the data of processes that exited long ago. A run of days sees many of them."""
+        self.counters.forget_exited(self.targets, before)
+        self.processes.forget_exited(self.targets, before)
+        if len(self._labels) > _MAX_LABELS:
+            live_pids = {target.pid for target in self.targets.values()}
+            for pid in list(self._labels)[: _MAX_LABELS // 2]:
+                if pid not in live_pids:
+                    del self._labels[pid]

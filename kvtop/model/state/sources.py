@@ -1,0 +1,121 @@
+"""The source code that is known in a run.
+
+Screens, reports and the diagnosis look source up here and never open a file. So a replay shows what
+was recorded, and cannot be made to read a file of the machine that it runs on.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterator, Mapping
+
+from kvtop.model.events import FunctionSource, SourceExcerpt, WaitSite
+from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.state.source_text import SourceText
+
+MAX_ENTRIES = 50_000
+"""Lines and function positions. A large web application has about 10,000 in its stacks."""
+_MAX_CHARACTERS_OF_FILES = 8 << 20
+_MAX_FUNCTION_LINES = 200
+
+
+class SourceIndex:
+    """Source lines and the positions of functions, by file name."""
+
+    def __init__(self) -> None:
+        self.revision = 0
+        self.functions: dict[tuple[str, str], FunctionSource] = {}
+        """The text of the functions that a recording holds, by function name and file."""
+        self._lines: dict[tuple[str, int], str] = {}
+        self._first_lines: dict[tuple[str, str], int] = {}
+        self._files: OrderedDict[str, SourceText] = OrderedDict()
+        """The most recently used whole files. Only a live, local run has them."""
+
+    def add_excerpt(self, excerpt: SourceExcerpt) -> None:
+        """Add the lines that stacks refer to. They are dropped once the index is full."""
+        if len(self._lines) + len(self._first_lines) >= MAX_ENTRIES:
+            return
+        for number, text in excerpt.lines:
+            self._lines[excerpt.file, number] = text
+        for function, number in excerpt.first_lines:
+            self._first_lines[excerpt.file, function] = number
+        self.revision += 1
+
+    def add_function(self, source: FunctionSource) -> None:
+        """Add the recorded text of a function."""
+        self.functions[source.symbol, source.file] = source
+        self._first_lines.setdefault((source.file, source.symbol), source.first_line)
+        self.revision += 1
+
+    def add_file(self, path: str, text: SourceText) -> None:
+        """Keep a whole file. It is never recorded."""
+        self._files[path] = text
+        while sum(file.size for file in self._files.values()) > _MAX_CHARACTERS_OF_FILES:
+            self._files.popitem(last=False)
+        self.revision += 1
+
+    def file(self, path: str) -> SourceText | None:
+        """Return a whole file, if it has been read and is still held."""
+        if path in self._files:
+            self._files.move_to_end(path)
+        return self._files.get(path)
+
+    def line(self, path: str, number: int) -> str | None:
+        """Return the text of a line, or None if it is unknown."""
+        if (path, number) in self._lines:
+            return self._lines[path, number]
+        file = self._files.get(path)
+        return None if file is None else file.line(number)
+
+    def excerpt(self, path: str) -> dict[int, str]:
+        """Return the text of those lines of a file that stacks refer to."""
+        return {number: text for (file, number), text in self._lines.items() if file == path}
+
+    def function_lines(self, path: str, function: str) -> list[tuple[int, str]]:
+        """Return the number and text of each line of a Python function; empty if it is unknown."""
+        source = self.functions.get((function, path))
+        if source is not None:
+            return list(enumerate(source.lines, source.first_line))
+        file = self._files.get(path)
+        if file is None:
+            return []
+        first, last = file.python_function(function)
+        numbers = range(first, min(last, first + _MAX_FUNCTION_LINES) + 1)
+        return [(number, text) for number in numbers if (text := file.line(number)) is not None]
+
+    def line_number(self, frame: Frame) -> int:
+        """Return the line of a frame, or else the first line of its function, or else 0."""
+        if frame.line or frame.kind is not FrameKind.MANAGED:
+            return frame.line
+        return self._first_lines.get((frame.file, frame.symbol), 0)
+
+    def excerpts(self, time: float) -> Iterator[SourceExcerpt]:
+        """Yield events that restore the lines in this index, for a recording that starts late."""
+        lines = defaultdict[str, list[tuple[int, str]]](list)
+        first_lines = defaultdict[str, list[tuple[str, int]]](list)
+        for (path, number), text in self._lines.items():
+            lines[path].append((number, text))
+        for (path, function), number in self._first_lines.items():
+            first_lines[path].append((function, number))
+        for path in sorted(lines.keys() | first_lines.keys()):
+            yield SourceExcerpt(time, path, tuple(lines[path]), tuple(first_lines[path]))
+
+
+class WaitSites:
+    """The lines at which native functions were found blocked."""
+
+    MAX_SITES = 5000
+
+    def __init__(self) -> None:
+        self.revision = 0
+        self._by_function: dict[tuple[str, str], dict[str, WaitSite]] = {}
+
+    def add(self, site: WaitSite) -> None:
+        """Store a site, unless there are too many."""
+        if self.revision < self.MAX_SITES:
+            self._by_function.setdefault((site.symbol, site.object), {})[site.callee] = site
+            self.revision += 1
+
+    def of(self, function: Frame) -> Mapping[str, WaitSite]:
+        """Return a function's sites by the name of the callee."""
+        return self._by_function.get((function.symbol, function.object), {})

@@ -1,0 +1,304 @@
+"""The observations of each thread of a run."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterable
+from itertools import groupby, islice, pairwise
+from math import inf
+from operator import attrgetter, itemgetter
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from kvtop.model.events import (
+    OTHER_THREADS,
+    KernelState,
+    LifeEvent,
+    Precision,
+    ProcessActivity,
+    StackSample,
+    ThreadExit,
+    ThreadInterval,
+    ThreadObservations,
+    ThreadRename,
+    ThreadStart,
+)
+
+MAX_INTERVALS = 200_000
+"""An interval takes about 200 bytes."""
+MAX_THREADS = 20_000
+MAX_SECONDS_OF_SHORT_THREAD = 2.0
+"""A thread that lives longer has readings of its counters, and enough samples of its own."""
+_SHARE_FORGOTTEN_AT_ONCE = 0.1
+"""Forgetting visits every thread, so it is done in steps of this much of the history."""
+_MAX_REMEMBERED_CHANGES = 10_000
+_MAX_PARTS_OF_WAIT = 10
+"""Parts last about a second. A worker that was idle for longer must not reopen all that time."""
+_MAX_COMMANDS_OF_THREAD = 8
+"""Wrappers such as env, nice and a start script make a chain of a few."""
+_MAX_SECONDS_AS_ZOMBIE = 5.0
+"""A poll may still find a thread that has exited. One that it finds later than this is new."""
+_END = attrgetter("end")
+
+
+class ObservedThread(Struct):
+    """One thread, from when it was first seen until its exit."""
+
+    pid: int
+    tid: int
+    start: float
+    end: float = inf
+    """Infinity unless its exit was seen. See `ObservedProcess.end_of`."""
+    name: str = ""
+    command: str = ""
+    """The command line of its latest execve(2), if one was seen."""
+    command_seen_at: float = -inf
+    commands: tuple[tuple[float, str], ...] = ()
+    """When each of its command lines was first seen, oldest first."""
+    creator: int = 0
+    wait_status: int | None = None
+    last_seen: float = -inf
+    has_life_events: bool = False
+    """Whether a collector follows its life, and so would have reported its exit."""
+    intervals: dict[Precision, list[ThreadInterval]] = field(default_factory=dict)
+    """Each list is in the order of the intervals' ends."""
+    longest_interval: float = 0.0
+
+    def overlapping(self, precision: Precision, start: float, end: float) -> list[ThreadInterval]:
+        """Return the intervals that lie at least partly in a time range."""
+        intervals = self.intervals.get(precision)
+        if not intervals:
+            return []
+        low = bisect_right(intervals, start, key=_END)
+        high = bisect_right(intervals, end + self.longest_interval, low, key=_END)
+        return [interval for interval in intervals[low:high] if interval.start < end]
+
+
+class ObservedProcess(Struct, eq=False):
+    """The threads of one process."""
+
+    pid: int
+    others: ObservedThread
+    """Holds the intervals of `OTHER_THREADS`."""
+    threads: dict[int, ObservedThread] = field(default_factory=dict)
+    start: float = inf
+    end: float = -inf
+    """When any of its threads was last seen."""
+
+    def end_of(self, thread: ObservedThread) -> float:
+        """Return until when a thread is known to have lived."""
+        return min(thread.end, self.end) if thread.has_life_events else thread.last_seen
+
+    def threads_between(self, start: float, end: float) -> list[ObservedThread]:
+        """Return the threads that lived during some of a time range."""
+        return [
+            thread
+            for thread in self.threads.values()
+            if thread.end > start and thread.start < end and self.end_of(thread) > start
+        ]
+
+
+class ThreadHistory:
+    """The threads of the last ``seconds``, or of less time if there are too many observations."""
+
+    def __init__(
+        self, seconds: float, max_intervals: int = MAX_INTERVALS, max_threads: int = MAX_THREADS
+    ) -> None:
+        self.by_tid: dict[int, ObservedThread] = {}
+        self.processes: dict[int, ObservedProcess] = {}
+        self.revision = 0
+        self.complete_since = -inf
+        """Intervals that ended before this time have been dropped."""
+        self._seconds = seconds
+        self._max_intervals = max_intervals
+        self._max_threads = max_threads
+        self._interval_count = 0
+        self._expired_until = -inf
+        self._changes = deque[float](maxlen=_MAX_REMEMBERED_CHANGES)
+
+    def was_short_lived(self, tid: int) -> bool:
+        """Return whether a thread ended soon after its start, or lived between two polls."""
+        thread = self.by_tid.get(tid)
+        if thread is None:
+            return True
+        if thread.has_life_events:
+            return thread.end - thread.start < MAX_SECONDS_OF_SHORT_THREAD
+        if thread.last_seen - thread.start >= MAX_SECONDS_OF_SHORT_THREAD:
+            return False
+        # Polls show an exit only by going on without the thread, or without its process.
+        polled = self.processes.values() if tid == thread.pid else [self.processes[thread.pid]]
+        return any(process.end > thread.last_seen for process in polled)
+
+    def add(self, observations: ThreadObservations) -> None:
+        """Store a collector's report. Several collectors may report the same start or exit."""
+        earliest = observations.time
+        for event in observations.life_events:
+            self._add_life_event(event)
+            earliest = min(earliest, event.time)
+        for interval in observations.intervals:
+            if interval.seconds <= 0 or interval.end <= interval.start:
+                continue
+            thread = self._see(interval.pid, interval.tid, interval.start, interval.end)
+            changed_from = _insert(thread.intervals.setdefault(interval.precision, []), interval)
+            thread.longest_interval = max(thread.longest_interval, interval.end - interval.start)
+            self._interval_count += 1
+            earliest = min(earliest, changed_from)
+        self.note_change(earliest)
+        self._keep_bounds(observations.time)
+
+    def add_reading(self, reading: ProcessActivity) -> None:
+        """Take note of the threads whose counters were read."""
+        start = reading.time - reading.interval
+        self._see(reading.pid, OTHER_THREADS, start, reading.time)
+        for counters in reading.threads:
+            self._see(reading.pid, counters.tid, start, reading.time).name = counters.name
+        self.note_change(start)
+        self._keep_bounds(reading.time)
+
+    def note_samples(self, samples: Iterable[StackSample], periods_are_time: bool) -> None:
+        """Take note that samples have arrived, which say something about the time before them."""
+        scale = 1e-9 if periods_are_time else 0.0
+        self.note_change(min((each.time - scale * each.period for each in samples), default=inf))
+
+    def note_change(self, time: float) -> None:
+        """Take note that more is known about the threads from a time on."""
+        self._changes.append(time)
+        self.revision += 1
+
+    def earliest_change_since(self, revision: int) -> float:
+        """Return the time up to which nothing has changed since an earlier `revision`."""
+        count = self.revision - revision
+        if not 0 <= count <= len(self._changes):
+            return -inf
+        return min(islice(reversed(self._changes), count), default=inf)
+
+    def was_seen_in(self, pid: int, state: KernelState, seconds: float) -> bool:
+        """Return whether a thread was in a state during a process's last seconds."""
+        process = self.processes.get(pid)
+        if process is None:
+            return False
+        return any(
+            interval.state is state
+            for thread in (process.others, *process.threads.values())
+            for precision in Precision
+            for interval in thread.overlapping(precision, process.end - seconds, inf)
+        )
+
+    def _see(self, pid: int, tid: int, since: float, until: float) -> ObservedThread:
+        process = self.processes.get(pid)
+        if process is None:
+            others = ObservedThread(pid, OTHER_THREADS, since, name="others")
+            process = self.processes[pid] = ObservedProcess(pid, others)
+        thread = process.others if tid == OTHER_THREADS else process.threads.get(tid)
+        if thread is None:
+            self._remove(tid)  # Another process may have had this TID.
+            thread = process.threads[tid] = self.by_tid[tid] = ObservedThread(pid, tid, since)
+        if not thread.creator:  # Otherwise the start is exact.
+            thread.start = min(thread.start, since)
+        thread.last_seen = max(thread.last_seen, until)
+        process.start = min(process.start, thread.start)
+        process.end = max(process.end, min(until, thread.end))
+        return thread
+
+    def _remove(self, tid: int) -> None:
+        if (thread := self.by_tid.pop(tid, None)) is not None:
+            del self.processes[thread.pid].threads[tid]
+
+    def _add_life_event(self, event: LifeEvent) -> None:
+        known = self.by_tid.get(event.tid)
+        if isinstance(event, ThreadStart) and known and _reuses_tid(event, known):
+            self._remove(event.tid)
+        thread = self._see(event.pid, event.tid, event.time, event.time)
+        thread.has_life_events = True
+        match event:
+            case ThreadStart():
+                thread.name = thread.name or event.name
+                if event.creator and not thread.creator:
+                    thread.creator, thread.start = event.creator, event.time
+            case ThreadRename():
+                thread.name = event.name
+                if event.command:
+                    _note_command(thread, event)
+            case ThreadExit() if event.time >= thread.command_seen_at:
+                thread.end = min(thread.end, event.time)
+                if event.wait_status is not None:
+                    thread.wait_status = event.wait_status
+
+    def _keep_bounds(self, now: float) -> None:
+        kept_share = 1 - _SHARE_FORGOTTEN_AT_ONCE
+        oldest_wanted = now - self._seconds
+        if oldest_wanted > self._expired_until + _SHARE_FORGOTTEN_AT_ONCE * self._seconds:
+            self._expired_until = oldest_wanted
+            self._forget_threads(oldest_wanted)
+            self._forget_intervals(oldest_wanted)
+        if max(len(self.by_tid), len(self.processes)) > self._max_threads:
+            times = sorted(thread.last_seen for thread in self.by_tid.values())
+            times += [process.end for process in self.processes.values() if not process.threads]
+            self._forget_threads(sorted(times)[-int(kept_share * self._max_threads) - 1])
+        if self._interval_count > self._max_intervals:
+            ends = sorted(each.end for intervals in self._interval_lists() for each in intervals)
+            dropped = ends[: -int(kept_share * self._max_intervals)]
+            self._forget_intervals(max(dropped, default=-inf))
+
+    def _forget_threads(self, last_seen_by: float) -> None:
+        for thread in list(self.by_tid.values()):
+            if thread.last_seen <= last_seen_by:
+                self._remove(thread.tid)
+        self.processes = {
+            pid: process
+            for pid, process in self.processes.items()
+            if process.threads or process.end > last_seen_by
+        }
+
+    def _forget_intervals(self, ended_by: float) -> None:
+        self.complete_since = max(self.complete_since, ended_by)
+        self._interval_count = 0
+        for intervals in self._interval_lists():
+            del intervals[: bisect_right(intervals, ended_by, key=_END)]
+            self._interval_count += len(intervals)
+
+    def _interval_lists(self) -> list[list[ThreadInterval]]:
+        threads = [*self.by_tid.values(), *(process.others for process in self.processes.values())]
+        return [intervals for thread in threads for intervals in thread.intervals.values()]
+
+
+def _reuses_tid(start: ThreadStart, known: ObservedThread) -> bool:
+    return start.time > known.end + (0.0 if start.creator else _MAX_SECONDS_AS_ZOMBIE)
+
+
+def _note_command(thread: ObservedThread, event: ThreadRename) -> None:
+    """If another thread calls execve(2), the main thread exits, and that one takes its place."""
+    thread.command = event.command
+    thread.command_seen_at = max(thread.command_seen_at, event.time)
+    if event.time > thread.end:
+        thread.end, thread.wait_status = inf, None
+    seen = sorted([*thread.commands, (event.time, event.command)])
+    changes = [next(same) for _, same in groupby(seen, key=itemgetter(1))]
+    if len(changes) > _MAX_COMMANDS_OF_THREAD:
+        briefest, _ = min(pairwise(changes), key=lambda pair: pair[1][0] - pair[0][0])
+        changes.remove(briefest)
+    thread.commands = tuple(changes)
+
+
+def _insert(intervals: list[ThreadInterval], new: ThreadInterval) -> float:
+    """Insert an interval, and return from when on the list has changed.
+
+    Only the last part of a long wait is reported with its waker, so the earlier ones get it now.
+    """
+    position, since = bisect_right(intervals, new.end, key=_END), new.start
+    intervals.insert(position, new)
+    if not new.waker or not _is_one_wait(new):
+        return since
+    for index in reversed(range(max(0, position - _MAX_PARTS_OF_WAIT), position)):
+        part = intervals[index]
+        is_same = (part.end, part.state, part.waits_on) == (since, new.state, new.waits_on)
+        if not is_same or part.waker or not _is_one_wait(part):
+            break
+        intervals[index], since = replace(part, waker=new.waker), part.start
+    return since
+
+
+def _is_one_wait(interval: ThreadInterval) -> bool:
+    return round(interval.end - interval.start - interval.seconds, 6) == 0
