@@ -17,7 +17,7 @@
     + "esc back  ·  0 reset  ·  c copy name  ·  i icicle  ·  r reverse  ·  a hide startup  ·  t theme";
   const DIFF_KEY_HELP = "  ·  w widths of before or after  ·  p shares or rates";
 
-  // Indexed by FrameKind (profile/frames.py) and Category (profile/categories.py).
+  // Indexed by FrameKind (model/profile/frames.py) and Category (model/profile/categories.py).
   const KIND_NAMES = ["managed", "native", "kernel", "interpreter", "unsymbolized", ""];
   const CATEGORY_NAMES = ["application", "library", "kernel", "interpreter", "unsymbolized", ""];
   const KIND_INTERPRETER = 3;
@@ -62,7 +62,7 @@
   let nodes = [];
   let search = { matches: null, weight: 0, isInvalid: false };
 
-  // Converts the depth-first columns of profile/tree.py back into stacks.
+  // Converts the depth-first columns of model/profile/tree.py back into stacks.
   function readStacks({ depth, frame, self, before = [] }) {
     const result = [];
     const path = [];
@@ -225,7 +225,7 @@
     return [...lines, text];
   }
 
-  // ---- Statistics. Searching and zooming need profile/statistics.py here; a test compares them. ----
+  // ---- Statistics. Searching and zooming need model/profile/statistics.py here; a test compares them. ----
 
   const MIN_EXPECTED_COUNT = 5;
   const MAX_RARE_COUNT = 60;
@@ -270,7 +270,7 @@
     return Math.max(1 - inside, 0);
   }
 
-  // ---- Differences, as in profile/diff.py. ----
+  // ---- Differences, as in model/profile/diff.py. ----
 
   function computeChange(before, after) {
     const root = nodes[0];
@@ -288,7 +288,7 @@
     return { rateBefore, rateAfter, mayBeNoise: scale > 0 && p >= diff.alpha * share };
   }
 
-  // The same as `color_level` in profile/diff.py.
+  // The same as `color_level` in model/profile/diff.py.
   function changeClass(node) {
     const change = computeChange(node.totalBefore, node.total);
     if (change.mayBeNoise || change.rateBefore === change.rateAfter) return "same";
@@ -321,7 +321,7 @@
     return [joinParts(parts), `${formatNumber(before)} → ${formatWeight(after)}`];
   }
 
-  // ---- Shortening names. profile/labels.py explains the rules; a test compares the two. ----
+  // ---- Shortening names. model/profile/labels.py explains the rules; a test compares the two. ----
 
   const OPERATOR = new RegExp(String.raw`\boperator(\(\)|\[\]|\s(new|delete)(\[\])?`
     + String.raw`|\s?(->\*?|<=>|<<=?|>>=?|[<>]=?|[^\w\s()<>\[\]{}]+))(\s(?=<))?`, "g");
