@@ -42,7 +42,7 @@ _RUNNERS = {
 _PIDS_OR_PORTS = re.compile(r"[0-9,]+|[^/\s]*:[0-9]+")
 _SHELL_SYNTAX = re.compile(r"""[$`;&|<>(){}!'"\\]""")
 _LOCAL_SERVER_URL = re.compile(r"https?://(?P<address>(localhost|127[0-9.]+|\[::1\]):[0-9]+)/?")
-"""With a path, a URL is that of a profile."""
+"""A URL with a path is taken for a profile, whose loader says how to pipe it in."""
 _MAX_CHOICES = 12
 """They fit on a small screen."""
 _MAX_DESCRIPTION_LENGTH = 100
