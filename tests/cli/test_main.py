@@ -69,7 +69,7 @@ def test_without_a_terminal_it_suggests_batch_mode() -> None:
         (["stress", "--keys", "none"], "--keys: must be a number"),
         (
             ["flame", "--split", "x"],
-            "'x' must be one of command, process, thread, host, role, none",
+            "'x' must be one of command, process, thread, role, none",
         ),
         (["server", "--config", "/nonexistent.conf"], "/nonexistent.conf"),
         (["--batch", "--attach", "999999999"], "999999999"),

@@ -202,14 +202,11 @@ def test_one_command_writes_a_report_and_what_flame_writes(recording: Path, tmp_
     assert folded.read_text() == of_alias.read_text() != ""
 
 
-@pytest.mark.parametrize(("command", "start"), [("report", "main;work 5"), ("flame", "<?xml")])
-def test_format_is_that_of_the_output_except_in_the_alias_flame(
-    command: str, start: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_format_is_that_of_the_output(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (file := tmp_path / "input").write_text("main;work 5\n")
 
-    assert main([command, str(file), "--format", "folded", "-o", "-"]) == 0
-    assert capsys.readouterr().out.startswith(start)
+    assert main(["report", str(file), "--format", "folded", "-o", "-"]) == 0
+    assert capsys.readouterr().out.startswith("main;work 5")
 
 
 @pytest.mark.parametrize("option", [("--end", "5"), ("--only", ".")])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -36,6 +37,8 @@ NEEDED_ONLY_LATER = (
     *("kvtop.workload.status", "textual", "rich", "pygments", "google.protobuf", "http."),
     "psutil",
 )
+NEEDED_AT_ONCE = re.compile(r"kvtop\.(formats(\.recording.*)?|report(\.once(\.missing_samples)?)?)")
+"""The parts of those packages that record the run, or say why it has no samples."""
 STARTS_PYTHON_UNSEEN = """
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -105,7 +108,8 @@ def test_the_command_starts_before_the_analysis_is_imported() -> None:
 
     modules = result.stdout.split()
     assert "kvtop.collectors.perf.record" in modules
-    assert [name for name in modules if name.startswith(NEEDED_ONLY_LATER)] == []
+    early = [name for name in modules if name.startswith(NEEDED_ONLY_LATER)]
+    assert [name for name in early if not NEEDED_AT_ONCE.fullmatch(name)] == []
     assert "true took" in result.stderr
 
 
