@@ -9,6 +9,7 @@ from typing_extensions import override
 
 from kvtop.app.base import ScreenApp
 from kvtop.app.shown_run import ShownRun
+from kvtop.model.events import REQUEST_TRACER, Health
 from kvtop.model.events.trace import TraceView
 from kvtop.model.profile.scope import TimeRange, shown_event
 from kvtop.session.base import Session
@@ -82,7 +83,10 @@ class KvtopApp(ScreenApp):
             return False
         if action == "open('requests')":
             has_requests = bool(state.requests.items) or state.serves_requests
-            return has_requests or state.activity.has_server or session.load is not None
+            is_untraced = state.health(REQUEST_TRACER).health is Health.UNAVAILABLE
+            # For a server that cannot be traced, the screen says why.
+            can_explain = is_untraced and state.activity.has_server
+            return has_requests or can_explain or session.load is not None
         if action == "toggle_hotspot":
             return PlantHotspot in session.supported_faults
         if action == "toggle_processes":

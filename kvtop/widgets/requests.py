@@ -15,6 +15,7 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.stages import AnyRequest
 from kvtop.analysis.source_locations import SourceLocator
+from kvtop.model.events import REQUEST_TRACER, Health
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.tables.waterfall import Bar, bars, longest_step, render_rows, title, wrapped
 from kvtop.util.formatting import duration_text
@@ -27,10 +28,6 @@ from kvtop.widgets.toolkit.table import Cell, ColumnLayout, LiveTable, Row, valu
 from kvtop.widgets.tracks import shown_time
 from kvtop.widgets.viewer import RunViewer
 
-_NO_REQUESTS = (
-    "No requests were traced. A server's routes need root, because kvtop traces them with BPF. "
-    "Press w to see what threads wait for."
-)
 _NO_SLOW_REQUESTS = "No slow request was traced in this time window."
 _SERVER_COLUMNS = (
     ColumnLayout("total", "total", 7),
@@ -127,7 +124,10 @@ class RequestTable(LiveTable[AnyRequest]):
     def empty_text(self, width: int) -> list[str]:
         if self.pattern:
             return super().empty_text(width)
-        return wrap(_NO_SLOW_REQUESTS if self.state.serves_requests else _NO_REQUESTS, width)
+        tracer = self.state.health(REQUEST_TRACER)
+        if tracer.health is Health.UNAVAILABLE:
+            return wrap(f"{tracer.text} Press w to see what threads wait for.", width)
+        return wrap(_NO_SLOW_REQUESTS, width)
 
 
 class Waterfall(Pane):

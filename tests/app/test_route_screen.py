@@ -10,7 +10,14 @@ from pathlib import Path
 import pytest
 
 from kvtop.app.screens.function import FunctionScreen
-from kvtop.model.events import Hop, KernelState, ProcessUsage
+from kvtop.model.events import (
+    REQUEST_TRACER,
+    CollectorStatus,
+    Health,
+    Hop,
+    KernelState,
+    ProcessUsage,
+)
 from kvtop.model.state.run_state import RunState
 from kvtop.widgets.key_bar import KeyBar
 from tests.app.run import Run
@@ -45,15 +52,17 @@ async def test_enter_shows_the_table_of_a_route(tmp_path: Path, size: tuple[int,
     assert re.search(r"enter source  esc back  f its flamegraph .* r slowest", text)
 
 
-async def test_r_says_that_routes_need_root_if_requests_are_not_traced(tmp_path: Path) -> None:
+async def test_r_says_why_the_requests_of_a_server_are_not_traced(tmp_path: Path) -> None:
     server = proxy().event(ProcessUsage(SECONDS, "shop", PID, 20.0, 1 << 20, 1, "running"))
+    reason = "Requests are not measured: that needs root."
+    server.event(CollectorStatus(SECONDS, REQUEST_TRACER, Health.UNAVAILABLE, reason))
     run = Run(tmp_path, "--attach", "1", state=server.state)
     async with run.app.run_test(size=(80, 24)) as run.pilot:
         await run.text()
         await run.press("r")
         text = await run.text()
 
-    assert "routes need root" in text
+    assert reason in text
 
 
 async def test_a_long_query_leaves_room_for_its_location(tmp_path: Path) -> None:
