@@ -24,7 +24,7 @@ program, or a program to start. Without a target, it starts a three-node Raft ke
 stress clients and profiles that.
 
 {TARGETS_HELP}
-Every value is measured. Anything that could not be measured is shown as missing, with the reason.
+Anything that could not be measured is shown as missing, with the reason.
 """
 _SYNOPSIS = r""".B kvtop
 [\fIOPTION\fR]... [\fIPID\fR | \fINAME\fR | [\fIHOST\fR]:\fIPORT\fR | \fIFILE\fR]
