@@ -30,8 +30,11 @@ from kvtop.diagnosis.model import Kind as FindingKind
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import (
     ON_CPU,
+    REQUEST_TRACER,
     WALL_CLOCK,
+    CollectorStatus,
     CpuActivity,
+    Health,
     KernelState,
     MachineActivity,
     PipelineStats,
@@ -188,7 +191,9 @@ async def test_the_waterfall_gives_way_to_the_table_when_no_request_is_left(run:
 
 
 async def test_the_requests_screen_repeats_the_diagnosis_of_the_dashboard(tmp_path: Path) -> None:
-    run = Run(tmp_path, "--attach", "1", state=filled(has_cluster=False))
+    state = filled(has_cluster=False)
+    state.apply(CollectorStatus(state.newest, REQUEST_TRACER, Health.UNAVAILABLE, "No BPF."))
+    run = Run(tmp_path, "--attach", "1", state=state)
     finding = Finding(
         "upstream-wait", FindingKind.NETWORK, Severity.WARNING, "load waits for a server"
     )

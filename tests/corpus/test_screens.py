@@ -129,7 +129,7 @@ async def test_enter_takes_the_service_that_was_drawn_under_the_cursor(
     session = ReplaySession(Config(), recording, start=inf)
     await session.start()
     app, attached = ReplayApp(session), []
-    monkeypatch.setattr(app.shown, "attach", lambda service, _host: attached.append(service.name))
+    monkeypatch.setattr(app.shown, "attach", lambda service: attached.append(service.name))
 
     async with app.run_test(size=(80, 24)) as pilot:
         await pilot.pause()

@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from kvtop.formats.detect import Format, UnknownFormatError, detect
 from kvtop.formats.model import ProfileError, ReadOptions
@@ -93,8 +92,8 @@ def test_without_perf_the_runtime_samples_are_the_profile(
 ) -> None:
     table = StackTable()
     stack = table.stack_id([table.frame_id(name, "a.py") for name in PYTHON])
-    batch = RuntimeSampleBatch((make_sample(1, 10, "py-spy", stack),))
-    path = write(tmp_path / "a", [batch], table, replace(META, version=(1, 2)))
+    batch = RuntimeSampleBatch((make_sample(1, 10, ON_CPU, stack),))
+    path = write(tmp_path / "a", [batch], table)
     profile = open_profile(str(path))
     assert symbols(profile) == {"": {PYTHON: 1}}
     assert (profile.meta.event, profile.notes) == (ON_CPU, [])

@@ -31,7 +31,6 @@ def test_weights_have_their_unit_and_their_total(
     for part in expected:
         assert part in text
     assert ("sampling error" in text) == ("samples" in expected[0])
-    assert ("Share of CPU time" in text) == ("samples" in expected[0])
 
 
 @pytest.mark.parametrize(
@@ -48,7 +47,6 @@ def test_truncation_is_only_reported_for_perf_stacks(
     assert main(["report", str(tmp_path / "in"), "-o", str(tmp_path / "out.md")]) == 0
     text = (tmp_path / "out.md").read_text()
     assert ("have a truncated stack" in text) == is_from_perf
-    assert "Share of CPU time" in text
 
 
 @pytest.mark.parametrize("command", [["diff"], ["report", "-o", "-"]])

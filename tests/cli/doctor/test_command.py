@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
-import os
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from kvtop.cli.doctor import command as doctor
 from kvtop.cli.doctor.check import Area, Check, CheckState
+from kvtop.cli.doctor.environment import all_checks
 from kvtop.cli.main import main
+from tests.machine import NOBODY, on_machine
 
 OK = Check(Area.PERF, "perf", CheckState.OK, "version 6.1", required=True)
 DEGRADED = Check(
@@ -111,35 +112,17 @@ def test_without_perf_it_says_what_to_install_and_fails(
 
 @pytest.mark.e2e
 def test_an_ordinary_user_sees_the_limits_that_apply_to_them() -> None:
-    """Run as nobody with the system's Python, because root's may not be readable by others."""
-    python = Path("/usr/bin/python3")
-    version = subprocess.run(
-        [python, "-c", "import sys; print(sys.version_info >= (3, 11))"],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    if os.geteuid() or version.stdout != "True\n":
-        pytest.skip("needs root to become somebody else, and the system's Python 3.11 or newer")
-    root = Path(doctor.__file__).parents[3]
-    become = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
-    result = subprocess.run(
-        [*become, python, "-B", "-m", "kvtop", "doctor", "--json"],
-        capture_output=True,
-        text=True,
-        check=False,
-        env={"PATH": os.environ["PATH"], "LC_ALL": "C.UTF-8", "PYTHONPATH": str(root)},
-    )
-    if "Permission denied" in result.stderr or "No module named kvtop" in result.stderr:
-        pytest.skip("other users cannot read the project directory")
-    checks = {check["name"]: check for check in json.loads(result.stdout)["checks"]}
+    results = on_machine({}, lambda: asyncio.run(all_checks()), user=NOBODY)
+
+    checks = {check.name: check for check in results}
     # The same kernel settings bind this user and not root.
     paranoid = int(Path("/proc/sys/kernel/perf_event_paranoid").read_text())
-    assert checks["other users"]["state"] == "degraded"
-    assert "sudo" in checks["other users"]["fix"]
-    assert checks["tracepoints"]["state"] == "degraded"
+    assert checks["other users"].state is CheckState.DEGRADED
+    assert "sudo" in checks["other users"].fix
+    assert checks["tracepoints"].state is CheckState.DEGRADED
     if paranoid > 2:
-        assert result.returncode == 1 and checks["own processes"]["state"] == "missing"
+        assert not doctor.usable(results)
+        assert checks["own processes"].state is CheckState.MISSING
     elif paranoid == 2:
         assert result.returncode == 0 and checks["own processes"]["state"] == "ok"
         assert "perf_event_paranoid=1" in checks["kernel"]["fix"]

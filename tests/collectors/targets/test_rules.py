@@ -101,9 +101,9 @@ def test_a_name_selects_all_matching_processes(
 def test_kvtop_and_its_ancestors_are_not_selected(mark: str) -> None:
     # The pattern is in its own command line, and in that of its parent.
     code = (
-        "import sys; from kvtop.collectors.targets.rules import Selection, find\n"
+        "import sys; from kvtop.collectors.targets.rules import ProcessSelection, find\n"
         "from kvtop.collectors.targets.attach import AttachError\n"
-        "try: print(find(Selection(name=sys.argv[1])).pids)\n"
+        "try: print(find(ProcessSelection(name=sys.argv[1])).pids)\n"
         "except AttachError as error: print(error)"
     )
     script = (
@@ -281,10 +281,10 @@ def test_processes_of_other_users_are_refused(
     mark: str, sleepers: list[subprocess.Popen[bytes]]
 ) -> None:
     code = (
-        "import os, sys; from kvtop.collectors.targets.rules import Selection, find\n"
+        "import os, sys; from kvtop.collectors.targets.rules import ProcessSelection, find\n"
         "from kvtop.collectors.targets.attach import AttachError\n"
         "os.setgroups([]); os.setgid(65534); os.setuid(65534)\n"
-        "try: find(Selection(name=sys.argv[1][::-1]))\n"
+        "try: find(ProcessSelection(name=sys.argv[1][::-1]))\n"
         "except AttachError as error: print(error)"
     )
     output = subprocess.check_output([sys.executable, "-c", code, mark[::-1]], text=True)
