@@ -12,7 +12,7 @@ from __future__ import annotations
 import random
 
 from kvtop.workload.raft.core import Raft, Settings, bootstrap
-from kvtop.workload.raft.types import EntryKind, HardState, Message, RaftRole, Ready
+from kvtop.workload.raft.types import EntryKind, HardState, RaftMessage, RaftRole, Ready
 
 
 class Network:
@@ -48,7 +48,7 @@ class Network:
         leaders = [core for core in self.cores.values() if core.role is RaftRole.LEADER]
         return max(leaders, key=lambda core: core.term) if leaders else None
 
-    def _handle_ready(self, node: int, core: Raft, ready: Ready) -> tuple[Message, ...]:
+    def _handle_ready(self, node: int, core: Raft, ready: Ready) -> tuple[RaftMessage, ...]:
         if ready.must_sync:
             core.persisted(ready.number)  # a real node writes and syncs here
         for entry in ready.committed:
@@ -58,7 +58,7 @@ class Network:
         self.reads += [state.context for state in ready.reads]
         return ready.messages + ready.messages_after_sync
 
-    def _deliver(self, messages: tuple[Message, ...]) -> None:
+    def _deliver(self, messages: tuple[RaftMessage, ...]) -> None:
         for message in messages:
             self.cores[message.receiver].step(message)
 

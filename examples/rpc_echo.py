@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 
 from kvtop.workload.rpc.channel import CallFailed, Channel, DeadlineExceeded
-from kvtop.workload.rpc.provider import Call, Provider
+from kvtop.workload.rpc.provider import PendingCall, Provider
 
 
 class EchoService:
@@ -20,7 +20,7 @@ class EchoService:
         provider.register("echo later", self._echo_later)
         provider.register("never", lambda call: None)
 
-    def _echo_later(self, call: Call) -> None:
+    def _echo_later(self, call: PendingCall) -> None:
         # Shorter requests get their reply sooner, so replies can overtake each other.
         delay = len(call.body) / 1000
         asyncio.get_running_loop().call_later(delay, call.reply, call.body)

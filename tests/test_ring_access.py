@@ -25,7 +25,8 @@ ABOVE_ANALYSIS = (
 
 @pytest.mark.parametrize("package", ABOVE_ANALYSIS)
 def test_no_sample_ring_is_read_above_the_analysis(package: str) -> None:
-    modules = list((Path(kvtop.__file__).parent / package).rglob("*.py"))
+    files = (Path(kvtop.__file__).parent / package).rglob("*.py")
+    modules = [path for path in files if path.parent.name != "recording"]  # It saves the rings.
 
     assert modules
     assert [path for path in modules if RING_OF_A_RUN.search(path.read_text("utf-8"))] == []

@@ -124,5 +124,5 @@ def test_an_ordinary_user_sees_the_limits_that_apply_to_them() -> None:
         assert not doctor.usable(results)
         assert checks["own processes"].state is CheckState.MISSING
     elif paranoid == 2:
-        assert result.returncode == 0 and checks["own processes"]["state"] == "ok"
-        assert "perf_event_paranoid=1" in checks["kernel"]["fix"]
+        assert doctor.usable(results) and checks["own processes"].state is CheckState.OK
+        assert "perf_event_paranoid=1" in checks["kernel"].fix
