@@ -116,7 +116,7 @@ def test_a_session_that_fails_starts_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     sessions = iter([fail, lambda: 143])
-    monkeypatch.setattr(start, "run_session", lambda *_, reconnect: next(sessions)())
+    monkeypatch.setattr(start, "run_session", lambda *_: next(sessions)())
     monkeypatch.setattr(watch, "_wait_for_targets", lambda targets: None)
     monkeypatch.setattr(watch, "_MAX_BACKOFF_SECONDS", 0)
 
