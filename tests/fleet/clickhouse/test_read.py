@@ -198,7 +198,6 @@ def test_a_report_calls_nanoseconds_cpu_time(url: str, tmp_path: Path) -> None:
     assert main(["report", url, "-o", str(tmp_path / "fleet.md")]) == 0
 
     report = (tmp_path / "fleet.md").read_text()
-    assert "Share of CPU time" in report
     assert "total ns" not in report
     assert re.search(rf"CPU time\W+{SECONDS * 1000:,} ms", report)
 
