@@ -167,6 +167,7 @@ YES_OR_NO = {"n": "No", "y": "Yes"}
 class TextScreen(DismissesOnce, ModalScreen[None]):
     """Shows scrollable text. The caller must have sanitized it."""
 
+    AUTO_FOCUS = "VerticalScroll"  # so that the arrow keys scroll it
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("escape,q,question_mark,enter,space", "dismiss", "close", show=False)
     ]
@@ -198,7 +199,3 @@ class TextScreen(DismissesOnce, ModalScreen[None]):
             box.border_title = Content(self._box_title)
             box.border_subtitle = Content("esc close  ↑↓ scroll")
             yield Static(Content(self._text))
-
-    def on_mount(self) -> None:
-        """Focus the text, so that the arrow keys scroll it."""
-        self.query_one(VerticalScroll).focus()

@@ -6,10 +6,12 @@ from pathlib import Path
 
 from textual import events
 from textual.command import CommandList
+from textual.containers import VerticalScroll
 from textual.widgets._toast import Toast
 
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.model.profile.tree import ROOT
+from kvtop.widgets.dialogs import TextScreen
 from tests.app.run import Run
 from tests.collectors.helpers import until
 
@@ -102,3 +104,21 @@ async def test_the_list_of_commands_may_be_closed_before_it_is_ready(tmp_path: P
         await run.app.pop_screen()
 
         assert run.app.screen is run.app.first
+
+
+async def test_kvtop_may_end_before_a_text_is_ready(tmp_path: Path) -> None:
+    run = Run(tmp_path)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        run.app.push_screen(TextScreen("text", "title"))
+        run.app.exit()
+
+    assert run.app.return_code == 0
+
+
+async def test_the_arrow_keys_scroll_a_text(tmp_path: Path) -> None:
+    run = Run(tmp_path)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        await run.app.push_screen(TextScreen("line\n" * 100, "title"))
+        await run.pilot.pause()
+
+        assert isinstance(run.app.focused, VerticalScroll)
