@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
-from kvtop.linux.procfs import descendants
 from tests.collectors.helpers import KVTOP, needs_perf, processes
 from tests.e2e.terminal import Terminal
 
@@ -17,6 +18,16 @@ pytestmark = [pytest.mark.e2e, needs_perf]
 HOG = "def crunch():\n    while True:\n        sum(range(1000))\n\ncrunch()\n"
 
 
+def helpers_of(terminal: Terminal) -> list[str]:
+    """Return kvtop's command lines, without the gateway's, which starts only on demand."""
+    commands = []
+    for process in psutil.Process(terminal.shell_pid).children(recursive=True):
+        with suppress(psutil.Error):
+            commands.append(" ".join(process.cmdline()))
+    return [command for command in commands if "gateway_worker" not in command]
+
+
+@pytest.mark.alone  # For another test's program, the machine's sampler may start its own helper.
 def test_enter_leads_to_the_source_line_and_escape_leaves_no_helper(tmp_path: Path) -> None:
     script = tmp_path / "planted.py"
     script.write_text(HOG)
@@ -25,7 +36,7 @@ def test_enter_leads_to_the_source_line_and_escape_leaves_no_helper(tmp_path: Pa
         Terminal([*KVTOP, "-a"], 120, 40, tmp_path) as terminal,
     ):
         terminal.wait_for(r"planted\.py .* crunch")
-        helpers = len(descendants(terminal.shell_pid))
+        helpers = len(helpers_of(terminal))
         terminal.keys("/")
         terminal.wait_for("Search")
         terminal.keys(*"planted", "Enter")
@@ -41,8 +52,8 @@ def test_enter_leads_to_the_source_line_and_escape_leaves_no_helper(tmp_path: Pa
         terminal.wait_for("Services")
 
         deadline = time.monotonic() + 30
-        while len(descendants(terminal.shell_pid)) > helpers:
-            assert time.monotonic() < deadline
+        while len(running := helpers_of(terminal)) > helpers:
+            assert time.monotonic() < deadline, running
             time.sleep(0.2)
         terminal.keys("q")
         assert terminal.wait_exit() == 0
