@@ -15,7 +15,7 @@ from rich.text import Text
 from textual import constants, events, on
 from textual._context import active_message_pump
 from textual._xterm_parser import XTermParser
-from textual.app import App
+from textual.app import App, ComposeResult
 from textual.await_complete import AwaitComplete
 from textual.binding import Binding, BindingType
 from textual.command import CommandList, CommandPalette, DiscoveryHit, Hit, Hits, Provider
@@ -194,8 +194,21 @@ def _pane_that_raised(error: Exception) -> LineWidget | None:
     return panes[-1] if panes else None
 
 
+class _CommandList(CommandList):
+    @override
+    async def _on_click(self, event: events.Click) -> None:
+        """Drop a click on a row that is still painted, but that a new search has removed."""
+        if event.style.meta.get("option", 0) >= self.option_count:
+            event.prevent_default().stop()  # The palette would take it for a click beside the list.
+
+
 class _Palette(DismissesOnce, CommandPalette):
     """Textual's list of commands, made safe for quick keys and small terminals."""
+
+    @override
+    def compose(self) -> ComposeResult:
+        for widget in super().compose():
+            yield _CommandList() if isinstance(widget, CommandList) else widget
 
     @override
     def _on_mount(self, event: events.Mount) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from rich.style import Style
 from textual import events
 from textual.command import CommandList
 from textual.containers import VerticalScroll
@@ -122,3 +123,18 @@ async def test_the_arrow_keys_scroll_a_text(tmp_path: Path) -> None:
         await run.pilot.pause()
 
         assert isinstance(run.app.focused, VerticalScroll)
+
+
+async def test_a_click_on_a_command_that_is_no_longer_listed_is_dropped(tmp_path: Path) -> None:
+    run = Run(tmp_path)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        await run.press("?")
+        palette = run.app.screen
+        commands, stale = palette.query_one(CommandList), Style.from_meta({"option": 1000})
+        x, y = commands.region.offset
+        click = events.Click(commands, x, y, 0, 0, 1, False, False, False, x, y, stale)
+
+        commands.post_message(click)
+        await run.pilot.pause()
+
+        assert run.app.screen is palette
