@@ -57,6 +57,7 @@ from kvtop.widgets.toolkit.pane import HasKeys
 from tests.analysis.test_slow_requests import FOLLOWER, Cluster
 from tests.app.python_program import python_program
 from tests.app.run import Run
+from tests.collectors.helpers import until
 from tests.factories.activity import PolledThread, polled
 from tests.factories.run import START, filled, make_state
 from tests.widgets import golden
@@ -570,8 +571,7 @@ async def test_the_application_exits_after_the_duration(tmp_path: Path) -> None:
         assert run.app.return_code is None, "the duration starts with the first data"
         stats = PipelineStats(START, 0, 0, 0, 0, None, "cpu-clock", 99, "fp")
         run.session.state.apply(stats)
-        while run.app.return_code is None:
-            await run.pilot.pause(0.05)
+        await until(lambda: run.app.return_code is not None)
     assert run.app.return_code == 0
 
 
