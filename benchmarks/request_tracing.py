@@ -37,7 +37,7 @@ from kvtop.collectors.bpf.collector import BpfCollector
 from kvtop.collectors.bpf.tracer import Tracer, TracerSettings
 from kvtop.linux.procfs import descendants
 from kvtop.linux.scheduling import yielding_cpu
-from kvtop.model.events import Event, PythonFrames, Role, Target
+from kvtop.model.events import Event, Role, Target
 from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunInfo, RunState
@@ -176,7 +176,7 @@ def send_load(
 
 def trace(pid: int, seconds: float) -> RunState:
     """Run the request collector on a process and its children, until it has covered the time."""
-    info = RunInfo("", "", "", "", PythonFrames.OFF, time.monotonic(), 0.0, has_cluster=False)
+    info = RunInfo("", "", "", "", time.monotonic(), 0.0, has_cluster=False)
     state = RunState(info, SampleRing(StackTable()))
     targets = [Target(str(member), member, Role.OTHER) for member in (pid, *descendants(pid))]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvtop.model.events import PythonFrames
 from kvtop.model.profile.model import Profile, ProfileMeta, Split
 from kvtop.model.profile.ring import Origin, SampleFilter, SampleRing, Weight
 from kvtop.model.profile.stacks import StackTable
@@ -20,9 +19,7 @@ def profile_from(groups: Groups, table: StackTable, meta: ProfileMeta, **fields:
 
 def empty_state(table: StackTable) -> RunState:
     """Return a run in which nothing has happened yet."""
-    return RunState(
-        RunInfo("app", "", "", "", PythonFrames.OFF, 0.0, 0.0, has_cluster=False), SampleRing(table)
-    )
+    return RunState(RunInfo("app", "", "", "", 0.0, 0.0, has_cluster=False), SampleRing(table))
 
 
 def grouped(

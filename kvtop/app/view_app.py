@@ -12,7 +12,6 @@ from typing_extensions import override
 from kvtop.app.base import ScreenApp
 from kvtop.app.screens.graph import GraphScreen
 from kvtop.formats.model import RecordedProfile
-from kvtop.model.events import PythonFrames
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.model import Profile, Split
 from kvtop.model.profile.ring import SampleRing
@@ -138,7 +137,6 @@ def _empty_state(profile: Profile) -> RunState:
         host=platform.node(),
         kernel=platform.release(),
         perf_version="",
-        python_frames=PythonFrames.OFF,
         started=0.0,
         wall_offset=0.0,
         has_cluster=False,

@@ -30,7 +30,7 @@ from kvtop.config.settings import UsageError
 from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.formats.model import ReadOptions, RecordedProfile
 from kvtop.formats.url import is_clickhouse_url
-from kvtop.model.events import MarkerKind, PythonFrames, SampleBatch, StackSample
+from kvtop.model.events import MarkerKind, SampleBatch, StackSample
 from kvtop.model.profile.code_origin import is_compiled_python, is_package_code
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.matching import match_stacks, move_stacks
@@ -246,7 +246,7 @@ def _state_from_samples(profile: Profile, samples: list[StackSample]) -> RunStat
     samples = [sample for sample in samples if sample.event == profile.meta.event]
     if profile.meta.unit != SAMPLES_UNIT or len({sample.time for sample in samples}) <= 1:
         return None
-    info = RunInfo(profile.meta.title, "", "", "", PythonFrames.OFF, 0.0, 0.0, has_cluster=False)
+    info = RunInfo(profile.meta.title, "", "", "", 0.0, 0.0, has_cluster=False)
     state = RunState(info, SampleRing(profile.table, inf, len(samples)))
     state.apply(SampleBatch(tuple(samples)))
     return state

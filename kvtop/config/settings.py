@@ -32,7 +32,7 @@ DEFAULT_WATCH_FREQUENCY = 19
 
 _DEFAULT_LOG = "auto"
 """The value of ``--debug`` that stands for `log_path`."""
-_RUNTIME_FRAME_MODES = ("auto", "jit", "off")
+_RUNTIME_FRAME_MODES = ("auto", "off")
 _COMBINABLE_TARGETS = ("attach", "attach_name", "cgroup", "container", "unit")
 _TARGET_OPTIONS = (*_COMBINABLE_TARGETS, "endpoints", "all")
 _BUILT_IN_STORE_OPTIONS = ("nodes", "clients", "mix", "value_size", "keys", "rate")
@@ -160,8 +160,8 @@ class Config:
     )] = "auto"
     runtime_frames: Annotated[str, Option(
         Group.PROFILE,
-        "name the functions of Python, Java, Node.js, PHP and Ruby: auto, off, or jit to insist "
-        "on -X perf_jit for the cluster (default: {default})",
+        "name the functions of Python, Java, Node.js, PHP and Ruby: auto or off "
+        "(default: {default})",
         "MODE", values.choice(*_RUNTIME_FRAME_MODES), choices=_RUNTIME_FRAME_MODES,
     )] = "auto"
     no_requests: Annotated[bool, Option(

@@ -13,13 +13,10 @@ from kvtop.collectors.targets.attach import AttachError
 from kvtop.config.settings import Config, NoTargetError, UsageError, prepare_store_directory
 from kvtop.linux.procfs import process_exists
 from kvtop.model.events import (
-    PYTHON_SAMPLER,
     CollectorStatus,
     Event,
     Health,
-    LogLine,
     NodeState,
-    PythonFrames,
     SampleBatch,
     Target,
     TargetsChanged,
@@ -53,10 +50,6 @@ if TYPE_CHECKING:
 
 MAX_SECONDS_TO_SERVE = 20.0
 """A cluster that has no leader by then has failed to start."""
-_PYTHON_IS_SAMPLED_SEPARATELY = (
-    "Python stacks are sampled separately from native ones: "
-    "perf can name Python functions only with Python 3.13 or newer."
-)
 _WATCHED_WITHOUT_STRESS = "kvtop starts no stress clients on a cluster that it only watches."
 _NO_LOCAL_MEMBER = (
     "No endpoint is a local process that kvtop may profile. Run kvtop on a member's host, with "
@@ -102,12 +95,12 @@ class ClusterSession(LiveSession):
         config = self.config = kind.config
         self._status = kind.collector
         external = self._external_store
-        cluster = SupervisorProcess(self.emit, self._on_member_changed, kind.jit)
+        cluster = SupervisorProcess(self.emit, self._on_member_changed)
         self._cluster = self._owned = cluster
         supervisor, perf = await asyncio.gather(cluster.spawn(), probe())
         self._supervisor_pid = supervisor
         title = f"{kind.title}, {stress_text(config)}" if external is None else kind.title
-        self._create_state(title, perf, kind.python_frames, has_cluster=True)
+        self._create_state(title, perf, has_cluster=True)
         if reason := _why_no_stress(config, external):
             self.emit(CollectorStatus(time.monotonic(), "stress", Health.UNAVAILABLE, reason))
         self.collectors.launch_perf(perf, (supervisor,))
@@ -121,11 +114,6 @@ class ClusterSession(LiveSession):
         except OSError as error:
             raise StartError(f"cannot create a temporary directory: {error}.") from error
         await self._wait_until_ready(cluster)
-        if kind.python_frames is PythonFrames.SAMPLED:
-            self.emit(
-                LogLine(time.monotonic(), PYTHON_SAMPLER, "info", _PYTHON_IS_SAMPLED_SEPARATELY)
-            )
-        # Even where perf names Python functions, only the sampler knows their lines.
         if config.cluster != "etcd" and config.runtime_frames != "off":
             self.collectors.launch_runtime_samplers()
         if config.hotspot:
@@ -284,9 +272,7 @@ class WatchedSession(LiveSession):
             self._perf, targets = await asyncio.gather(probe(), watch.discover_targets())
         except AttachError as error:
             raise UsageError(f"{error}.") from None
-        has_perf_frames = any(target.python_frames for target in targets)
-        frames = PythonFrames.PERF if has_perf_frames else PythonFrames.OFF
-        self._create_state(watch.title, self._perf, frames, has_cluster=True, watched=True)
+        self._create_state(watch.title, self._perf, has_cluster=True, watched=True)
         now = time.monotonic()
         self.emit(CollectorStatus(now, "stress", Health.UNAVAILABLE, _WATCHED_WITHOUT_STRESS))
         self.collectors.report_perf(Health.UNAVAILABLE, _NO_LOCAL_MEMBER)
@@ -336,11 +322,10 @@ class AttachedStoreSession(WatchedSession):
         self._perf, targets = await asyncio.gather(probe(), nodes.discover_targets())
         if not targets:
             raise NoTargetError(f"no node of this cluster may be profiled: {permission_hint()}.")
-        frames = PythonFrames.OFF if self.config.runtime_frames == "off" else PythonFrames.SAMPLED
-        self._create_state(nodes.title, self._perf, frames, has_cluster=True, watched=True)
+        self._create_state(nodes.title, self._perf, has_cluster=True, watched=True)
         self.emit(TargetsChanged(time.monotonic(), targets))
         self.collectors.launch(nodes)
-        if frames is PythonFrames.SAMPLED:
+        if self.config.runtime_frames != "off":
             self.collectors.launch_runtime_samplers()
             if self.config.once:  # Earlier samples of perf would stay without function names.
                 await self.collectors.wait_for_runtime_samplers()

@@ -15,8 +15,6 @@ from msgspec import Struct
 
 from kvtop.collectors.cluster.status import ClusterCollector, EtcdCollector, LogStatusCollector
 from kvtop.config.settings import Config, UsageError
-from kvtop.linux.perf_jit import has_perf_jit
-from kvtop.model.events import PythonFrames
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
@@ -39,54 +37,33 @@ class ClusterKind(Struct, frozen=True):
     """The user's options, adjusted for this store."""
     collector: ClusterCollector
     """Reports the status of its nodes."""
-    python_frames: PythonFrames
-    jit: bool
-    """Whether its Python processes are started with ``-X perf_jit``."""
 
 
 async def choose_kind(config: Config, external: ExternalStore | None = None) -> ClusterKind:
     """Return the settings for the store that the options select.
 
     Raises:
-        UsageError: The store, or the requested kind of Python frames, is not available.
+        UsageError: The store is not available.
     """
     if external is not None:
         from kvtop.workload.external.monitor import why_no_leader
 
         title = f"{len(external.nodes)}-node store of {safe_text(Path(config.cluster).name, 40)}"
         explain_no_leader = partial(why_no_leader, external, _store_directory(config))
-        return ClusterKind(
-            title,
-            _with_absolute_paths(config),
-            LogStatusCollector(explain_no_leader),
-            PythonFrames.OFF,
-            jit=False,
-        )
-    has_jit = has_perf_jit()
-    if config.runtime_frames == "jit" and not has_jit:
-        raise UsageError(
-            "--runtime-frames jit: Python frames of the cluster need Python 3.13 or newer, "
-            "built with perf support."
-        )
+        collector = LogStatusCollector(explain_no_leader)
+        return ClusterKind(title, _with_absolute_paths(config), collector)
     if config.cluster == "etcd":
         return await _etcd(config)
-    title = f"{config.nodes}-node Raft cluster"
-    if config.runtime_frames == "off":
-        return ClusterKind(title, config, ClusterCollector(), PythonFrames.OFF, jit=False)
-    frames = PythonFrames.PERF if has_jit else PythonFrames.SAMPLED
-    return ClusterKind(title, config, ClusterCollector(), frames, has_jit)
+    return ClusterKind(f"{config.nodes}-node Raft cluster", config, ClusterCollector())
 
 
 async def _etcd(config: Config) -> ClusterKind:
     version = await asyncio.to_thread(find_etcd_version)
-    # Python frames need DWARF unwinding, which truncates etcd's stacks: Go has frame pointers but
-    # no unwind tables. Only the stress clients are Python, so etcd wins unless the user insists.
-    jit = config.runtime_frames == "jit"
-    if config.call_graph == "auto" and not jit:
+    # perf attaches to the supervisor, which is Python, and would choose DWARF for it. That
+    # truncates etcd's stacks: Go has frame pointers but no unwind tables.
+    if config.call_graph == "auto":
         config = replace(config, call_graph="fp")
-    title = f"{config.nodes}-node etcd {version}"
-    frames = PythonFrames.PERF if jit else PythonFrames.OFF
-    return ClusterKind(title, config, EtcdCollector(), frames, jit)
+    return ClusterKind(f"{config.nodes}-node etcd {version}", config, EtcdCollector())
 
 
 def find_etcd_version() -> str:

@@ -40,7 +40,6 @@ from kvtop.model.events import (
     FunctionLocation,
     Health,
     LogLine,
-    PythonFrames,
     RuntimeSampleBatch,
     SampleBatch,
     Target,
@@ -117,11 +116,13 @@ class LiveCollectors(Collectors):
         pids: tuple[int, ...],
         first_graph: str = "",
         starts_go: bool = False,
+        polls_python: bool = False,
     ) -> None:
         """Attach perf to some processes. If it cannot work, report why and continue without it.
 
         ``first_graph`` is the call graph mode to start with if the options leave it to kvtop.
-        ``starts_go`` says that the target is about to execute a Go program.
+        ``starts_go`` says that the target is about to execute a Go program, and ``polls_python``
+        that it is about to execute Python code which the runtime sampler has to name.
         """
         config = self._config
         health = Health.STARTING if perf.works else Health.UNAVAILABLE
@@ -129,6 +130,7 @@ class LiveCollectors(Collectors):
         if not perf.works:
             self._emit(LogLine(time.monotonic(), "perf", "error", perf.problem))
             return
+        may_sample_faster = not polls_python and self._may_sample_faster()
         self.record = PerfRecord(
             self._state.table,
             pids,
@@ -141,7 +143,7 @@ class LiveCollectors(Collectors):
             starts_go=starts_go,
             may_downsample=not config.keeps_rates,
             all_cpus=not perf.hardware,
-            short_run=ShortRun(perf.hardware) if self._may_sample_faster() else None,
+            short_run=ShortRun(perf.hardware) if may_sample_faster else None,
         )
         # perf stat slows down a program that runs already, but hardly one that starts under it.
         self._stat.uses_proc = not perf.hardware and not config.command
@@ -157,8 +159,7 @@ class LiveCollectors(Collectors):
         config = self._config
         if not config.command or not config.once or config.delay or self._has_explicit_rate():
             return False
-        has_own_sampler = self._state.info.python_frames is PythonFrames.SAMPLED
-        return not has_own_sampler and buffer_size() >= MIN_BUFFER_BYTES
+        return buffer_size() >= MIN_BUFFER_BYTES
 
     def _has_explicit_rate(self) -> bool:
         config = self._config

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from kvtop.collectors.perf.errors import PerfSupport, probe
-from kvtop.collectors.targets.attach import AttachError, children, python_support, resolve
+from kvtop.collectors.targets.attach import AttachError, children, resolve
 from kvtop.collectors.targets.rules import MAX_TARGETS, ProcessSelection, find
 from kvtop.collectors.targets.services import Strangers
 from kvtop.collectors.targets.watch import TargetWatch
@@ -26,7 +26,6 @@ from kvtop.model.events import (
     Event,
     Health,
     LogLine,
-    PythonFrames,
     SampleBatch,
     StackSample,
     Target,
@@ -107,7 +106,6 @@ class LiveSession(Session):
         self,
         title: str,
         perf: PerfSupport,
-        python_frames: PythonFrames,
         *,
         has_cluster: bool = False,
         watched: bool = False,
@@ -119,7 +117,6 @@ class LiveSession(Session):
             host=platform.node(),
             kernel=platform.release(),
             perf_version=perf.version,
-            python_frames=python_frames,
             started=now,
             wall_offset=time.time() - now,
             has_cluster=has_cluster,
@@ -185,7 +182,7 @@ class AttachedSession(LiveSession):
         finally:
             # Await it even after an error: asyncio hangs at exit if a process is being spawned.
             perf = await probing
-        self._create_state(title, perf, self._python_frames(targets))
+        self._create_state(title, perf)
         self._watch = TargetWatch(
             targets, selection(self.config), self.collectors.attach, self._strangers
         )
@@ -200,7 +197,8 @@ class AttachedSession(LiveSession):
         if is_perf_second:
             self.collectors.launch_runtime_samplers()
             await self.collectors.wait_for_runtime_samplers()
-        self.collectors.launch_perf(perf, pids, first_graph, is_go)
+        polls_python = samples_runtimes and command is not None and command.is_plain_python
+        self.collectors.launch_perf(perf, pids, first_graph, is_go, polls_python)
         if samples_runtimes and command is None and not is_perf_second:
             self.collectors.launch_runtime_samplers()
         await self._report_opened()
@@ -266,17 +264,6 @@ class AttachedSession(LiveSession):
             self._warnings.append(f"Only {room} of {count:,} child processes are profiled.")
         prior_children = (replace(child, is_prior_child=True) for child in found[:room])
         return _title(selected), (*selected, *prior_children)
-
-    def _python_frames(self, targets: tuple[Target, ...]) -> PythonFrames:
-        """Return where Python function names come from."""
-        if self.config.runtime_frames == "off":
-            return PythonFrames.OFF
-        if any(target.python_frames for target in targets):
-            return PythonFrames.PERF
-        if self._command is not None:
-            return self._command.python_frames
-        has_python = any(python_support(target.pid).is_python for target in targets)
-        return PythonFrames.SAMPLED if has_python else PythonFrames.OFF
 
     @property
     def epilogue(self) -> str:

@@ -17,7 +17,6 @@ from kvtop.model.events import (
     CollectorStatus,
     Event,
     Health,
-    PythonFrames,
     Role,
     Target,
     TargetsChanged,
@@ -42,10 +41,8 @@ class MachineSession(LiveSession):
         await check_options(self.config)
         machine, perf = MachineCollector(), await probe()
         self._samples_all = may_sample_machine()
-        samples_runtimes = self.config.runtime_frames != "off"
         title = f"the whole machine, {plural(os.cpu_count() or 1, 'core')}"
-        frames = PythonFrames.SAMPLED if samples_runtimes else PythonFrames.OFF
-        self._create_state(title, perf, frames, is_machine=True)
+        self._create_state(title, perf, is_machine=True)
         self.emit(TargetsChanged(time.monotonic(), ()))
         self._report_what_is_missing(machine.name, perf.problem)
         self.collectors.launch(machine)
@@ -54,7 +51,7 @@ class MachineSession(LiveSession):
             machine.services.log = self.collectors.record.process_log
         await self._report_opened()
         self.collectors.launch_process_monitors()
-        if samples_runtimes:
+        if self.config.runtime_frames != "off":
             self.collectors.launch_runtime_samplers()
 
     def _report_what_is_missing(self, collector: str, perf_problem: str) -> None:

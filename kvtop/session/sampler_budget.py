@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from kvtop.collectors.perf.downsampling import MIN_SAMPLES_PER_SECOND
 from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
-from kvtop.model.events import ON_CPU, Emit, PythonFrames
+from kvtop.model.events import ON_CPU, Emit
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 from kvtop.util.scheduler import STARTUP_SECONDS, Job
@@ -47,9 +47,8 @@ class SamplerBudget:
     def _has_enough_samples(self, since: float) -> bool:
         """Only samples on a CPU are scarce: a lightly loaded server is rarely found running."""
         state = self._state
-        if state.info.python_frames is PythonFrames.PERF or not state.perf.times(
-            SampleFilter(since)
-        ):
+        has_perf_names = any(target.python_frames for target in state.targets.values())
+        if has_perf_names or not state.perf.times(SampleFilter(since)):
             return True  # perf has the names itself, or there is nothing to name.
         running = state.runtimes.times(SampleFilter(since, events=frozenset([ON_CPU])))
         share = _SHARE_OF_MINIMUM_TO_STAY_LOW if self._is_low else 1.0

@@ -94,14 +94,8 @@ def _describe_signal(number: int) -> str:
 class SupervisorProcess:
     """The supervisor as a child process of kvtop. Call `spawn`, `start`, and finally `stop`."""
 
-    def __init__(
-        self, emit: Emit, on_change: Callable[[Member], None], python_frames: bool
-    ) -> None:
-        """Prepare to run a supervisor.
-
-        ``on_change`` is called with each member whose state has changed. With ``python_frames``,
-        the members are started so that perf can name their Python functions.
-        """
+    def __init__(self, emit: Emit, on_change: Callable[[Member], None]) -> None:
+        """``on_change`` is called with each member whose state has changed."""
         self.members: dict[str, Member] = {}
         self.started = asyncio.Event()
         """Set once the first member has been started."""
@@ -116,7 +110,6 @@ class SupervisorProcess:
         self.errors: list[str] = []
         self._emit = emit
         self._on_change = on_change
-        self._python_frames = python_frames
         self._process: asyncio.subprocess.Process | None = None
         self._readers: list[asyncio.Task[None]] = []
         self._stopping = False
@@ -160,7 +153,6 @@ class SupervisorProcess:
                 rate=config.rate,
                 dir=str(directory.absolute()),
                 is_temporary=config.dir is None,
-                python_frames="jit" if self._python_frames else "off",
                 no_stress=config.no_stress,
                 cluster=config.cluster,
                 trace=True,
@@ -186,8 +178,6 @@ class SupervisorProcess:
         await asyncio.gather(*self._readers, return_exceptions=True)
         _log.info("PID %d (the supervisor) ended: %s", process.pid, process.returncode)
         self._process = None
-        for member in self.members.values():
-            self._leftovers.add_dead(member.pid)
         self._leftovers.remove_all()
 
     def send(self, command: protocol.Command) -> None:
@@ -370,10 +360,7 @@ class SupervisorProcess:
     def _emit_targets(self, time: float) -> None:
         targets = tuple(
             Target(
-                member.name,
-                member.pid,
-                Role.CLIENT if member.kind == "client" else Role.UNKNOWN,
-                python_frames=self._python_frames,
+                member.name, member.pid, Role.CLIENT if member.kind == "client" else Role.UNKNOWN
             )
             for member in self.members.values()
             if member.state is not NodeState.DOWN

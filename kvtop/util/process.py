@@ -26,13 +26,13 @@ _libc = ctypes.CDLL(None)
 """Loaded at import time, because dlopen is not safe between fork and exec."""
 
 
-def module_command(module: str, *python_options: str) -> list[str]:
+def module_command(module: str) -> list[str]:
     """Return the command line that runs a module in a child of this interpreter.
 
     Plain ``python -m`` puts the current directory first on ``sys.path``, so a stray ``asyncio.py``
     there would run with our privileges. ``-P`` leaves that directory out.
     """
-    return [sys.executable, "-P", *python_options, "-m", module]
+    return [sys.executable, "-P", "-m", module]
 
 
 def die_with_parent(parent: int, by: signal.Signals = signal.SIGKILL) -> None:

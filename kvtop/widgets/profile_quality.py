@@ -13,7 +13,6 @@ from kvtop.model.events import (
     TARGETS,
     Health,
     PipelineStats,
-    PythonFrames,
     StackIssue,
     StackIssueKind,
 )
@@ -133,8 +132,6 @@ class ProfileQuality:
                 "Kernel code is not sampled: start kvtop with sudo, or run "
                 "sudo sysctl kernel.perf_event_paranoid=1"
             )
-        if state.info.python_frames is PythonFrames.SAMPLED:
-            lines.append("Python functions: sampled")
         reasons = (state.health(name).reason for name in STATUS_NAMES)
         lines += [safe_text(reason, 300) for reason in dict.fromkeys(reasons) if reason]
         lines += self._cost_lines()

@@ -12,7 +12,6 @@ from kvtop.model.events import (
     CommandExit,
     KernelState,
     Precision,
-    PythonFrames,
     Role,
     SampleBatch,
     StackSample,
@@ -40,7 +39,7 @@ class CommandRun:
     """Each thread is started, and then does one thing after another until its exit."""
 
     def __init__(self, command: str, knows_wakers: bool = True, is_traced: bool = True) -> None:
-        info = RunInfo(command, "lab", "6.1", "6.1", PythonFrames.PERF, 0.0, 0.0, False)
+        info = RunInfo(command, "lab", "6.1", "6.1", 0.0, 0.0, False)
         self.state = RunState(info, SampleRing(StackTable()))
         self.state.apply(TargetsChanged(0.0, (Target("root", ROOT, Role.OTHER, command),)))
         self._knows_wakers = knows_wakers

@@ -27,7 +27,6 @@ from kvtop.model.events import (
     KernelState,
     MachineActivity,
     Precision,
-    PythonFrames,
     Role,
     RuntimeSampleBatch,
     SampleBatch,
@@ -85,7 +84,7 @@ class Scenario:
 
     def __init__(self, seconds: int = SECONDS, has_cluster: bool = False, **host: Any) -> None:
         """``host`` has fields of `MachineActivity`."""
-        info = RunInfo("shop", "lab", "6.1", "6.1", PythonFrames.PERF, 0.0, 0.0, has_cluster)
+        info = RunInfo("shop", "lab", "6.1", "6.1", 0.0, 0.0, has_cluster)
         self.state = RunState(info, SampleRing(StackTable()))
         self.seconds = seconds
         self._host = replace(MachineActivity(0.0, 1.0, busy_cores=0.4, cpus=2), **host)

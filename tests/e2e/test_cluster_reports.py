@@ -8,11 +8,10 @@ from typing import Any
 import pytest
 
 from kvtop.formats.recording.reader import Recording
-from kvtop.model.events import SampleBatch
+from kvtop.model.events import RuntimeSampleBatch, SampleBatch
 from kvtop.model.profile.frames import Frame, FrameKind
-from tests.collectors.helpers import of_kind
 from tests.e2e.reports import Report, reports_until
-from tests.environment import MAY_SAMPLE_KERNEL, needs_perf_jit
+from tests.environment import MAY_SAMPLE_KERNEL
 
 pytestmark = pytest.mark.e2e
 
@@ -31,15 +30,15 @@ def has_enough_samples(reports: list[Report]) -> bool:
 
 
 def recorded_frames(path: Path) -> list[Frame]:
-    """Return the frames of all stacks that perf sampled."""
+    """Return the frames of all stacks that perf or the runtime sampler took."""
     recording = Recording.open(path)
-    batches = of_kind(recording.events(), SampleBatch)
+    kinds = SampleBatch, RuntimeSampleBatch
+    batches = [event for event in recording.events() if isinstance(event, kinds)]
     stacks = {sample.stack for batch in batches for sample in batch.samples}
     table = recording.table
     return [table.frame(frame) for stack in stacks for frame in table.frames(stack)]
 
 
-@needs_perf_jit
 def test_stacks_are_complete_and_have_python_native_and_kernel_frames(tmp_path: Path) -> None:
     recording = tmp_path / "run.kvtop"
 

@@ -20,7 +20,6 @@ from kvtop.model.events import (
     NamedThread,
     ObservedExchange,
     Precision,
-    PythonFrames,
     RequestObservations,
     RuntimeSampleBatch,
     SampleBatch,
@@ -38,9 +37,7 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunInfo
 
 STARTED = 1000.0
-RUN = RunInfo(
-    "a run", "host", "6.1.0", "6.1.1", PythonFrames.PERF, STARTED, 1.7e9, has_cluster=True
-)
+RUN = RunInfo("a run", "host", "6.1.0", "6.1.1", STARTED, 1.7e9, has_cluster=True)
 META = RecordingMeta(
     kvtop="1.1.0",
     host="host",

@@ -26,13 +26,9 @@ from kvtop.linux.output_files import (
 )
 from kvtop.session.debug_log import LogFileHandler
 from kvtop.session.recorder import back_up_existing
-from kvtop.workload.supervisor import children
-from kvtop.workload.supervisor.children import SupervisedChild, claim_jit_dump, remove_perf_files
-from kvtop.workload.supervisor.plan import PYTHON_WITH_JIT
 from tests.collectors.helpers import KVTOP, compiled, kvtop, needs_perf, processes
 from tests.corpus.selection import RUNS
 from tests.e2e.terminal import Terminal
-from tests.environment import needs_perf_jit
 from tests.security.attacker import ATTACKER, Sandbox
 
 SUDO_USER = 54322
@@ -556,50 +552,3 @@ def test_watch_prunes_only_files_with_its_own_names(tmp_path: Path) -> None:
     RecordingFiles(tmp_path, 1e9, keep=0).next_path(time.time())
 
     assert (tmp_path / "2026-release.kvtop").exists()
-
-
-# --- /tmp/jit-PID.dump ---------------------------------------------------------------------------
-
-
-@needs_perf_jit
-def test_node_does_not_write_its_jitdump_through_a_planted_symlink(
-    sandbox: Sandbox, victim: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    before = victim.read_bytes()
-
-    def plant_then_claim() -> None:
-        """Stand in for an attacker who has guessed the child's PID."""
-        sandbox.plant("symlink", Path(f"/tmp/jit-{os.getpid()}.dump"), victim)
-        claim_jit_dump()
-
-    monkeypatch.setattr(children, "claim_jit_dump", plant_then_claim)
-    node = SupervisedChild("node0", "node", [*PYTHON_WITH_JIT, "kvtop.workload.node.main", "-h"])
-    node.process.communicate()
-    dump = Path(f"/tmp/jit-{node.pid}.dump")
-    status = dump.lstat()
-    dump.unlink()
-
-    assert victim.read_bytes() == before
-    assert status.st_mode == stat.S_IFREG | 0o600
-    assert status.st_size > 0
-
-
-def test_node_runs_without_a_jitdump_if_its_name_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse() -> None:
-        raise PermissionError
-
-    monkeypatch.setattr(children, "claim_jit_dump", refuse)
-    node = SupervisedChild("node0", "node", [*PYTHON_WITH_JIT, "kvtop.workload.node.main", "-h"])
-    output, _ = node.process.communicate()
-
-    assert b"usage" in output
-    assert "perf_jit" not in node.process.args
-
-
-def test_cleanup_keeps_a_jitdump_of_another_user(sandbox: Sandbox, victim: Path) -> None:
-    sandbox.plant("file", sandbox.directory / "jit-7.dump", victim)
-    (sandbox.directory / "perf-7.map").touch()
-
-    remove_perf_files(7, sandbox.directory)
-
-    assert [path.name for path in sandbox.directory.glob("*-7.*")] == ["jit-7.dump"]

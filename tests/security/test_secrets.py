@@ -175,7 +175,7 @@ async def test_the_services_of_the_whole_machine_are_redacted(pid: int) -> None:
 def test_output_of_a_node_is_redacted(message: protocol.Event) -> None:
     events: list[Event] = []
 
-    SupervisorProcess(events.append, lambda member: None, python_frames=False)._handle(message)
+    SupervisorProcess(events.append, lambda member: None)._handle(message)
 
     assert "app:***@db" in repr(events)
 

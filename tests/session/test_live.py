@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import sysconfig
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -27,7 +26,6 @@ from kvtop.model.events import (
     LogLine,
     MarkerKind,
     NodeState,
-    PythonFrames,
 )
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.session import make_session
@@ -131,16 +129,9 @@ async def test_a_warning_counts_the_processes_beyond_the_target_limit(tmp_path: 
 
 
 @pytest.mark.e2e
-async def test_the_python_sampler_names_the_functions_of_a_cluster_that_perf_cannot_name(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setitem(sysconfig.get_config_vars(), "PY_HAVE_PERF_TRAMPOLINE", 0)
+async def test_the_python_sampler_names_the_functions_of_the_cluster() -> None:
     async with started(make_session(config())) as session:
         state = session.state
-        assert state.info.python_frames is PythonFrames.SAMPLED
-        assert "3.13" in next(
-            line.text for line in state.logs.items if line.source == PYTHON_SAMPLER
-        )
 
         def functions() -> set[str]:
             stacks = state.runtime_samples.stack_counts(SampleFilter())
@@ -241,7 +232,7 @@ async def test_faults_are_refused_for_an_attached_process() -> None:
 @pytest.mark.parametrize("fault", [Kill, Pause, Resume, Restart])
 async def test_readonly_refuses_every_fault(fault: type[Kill | Pause | Resume | Restart]) -> None:
     session = ClusterSession(config("--readonly"))
-    session._cluster = SupervisorProcess(session.emit, lambda member: None, python_frames=False)
+    session._cluster = SupervisorProcess(session.emit, lambda member: None)
 
     with pytest.raises(FaultError, match="--readonly"):
         session.inject(fault("node0"))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
-from kvtop.model.events import ON_CPU, PythonFrames, Role, StackSample
+from kvtop.model.events import ON_CPU, Role, StackSample, Target, TargetsChanged
 from kvtop.model.profile.frames import make_frame
 from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.stacks import StackTable
@@ -11,13 +11,14 @@ from kvtop.model.state.run_state import RunInfo, RunState
 from kvtop.session.sampler_budget import LOW_CPU_SHARE, SamplerBudget
 
 
-def shares_after(*rates: int) -> list[float]:
+def shares_after(*rates: int, python_frames: bool = False) -> list[float]:
     """Return the budgets that are set while each ten seconds have samples at the given rate."""
     table, shares = StackTable(), list[float]()
     state = RunState(
-        RunInfo("app", "lab", "6.1", "6.1", PythonFrames.SAMPLED, 0.0, 0.0, False),
+        RunInfo("app", "lab", "6.1", "6.1", 0.0, 0.0, False),
         SampleRing(table),
     )
+    state.apply(TargetsChanged(0.0, (Target("app", 1, Role.OTHER, python_frames=python_frames),)))
     stack = table.stack_id([table.intern(make_frame("serve", "app"))])
     budget = SamplerBudget(state, shares.append)
     for phase, rate in enumerate(rates):
@@ -35,6 +36,10 @@ def test_the_budget_is_lowered_once_for_a_busy_program() -> None:
 
 def test_a_lightly_loaded_server_keeps_the_full_budget() -> None:
     assert shares_after(5, 5) == []
+
+
+def test_a_server_that_names_its_functions_to_perf_gets_the_low_budget() -> None:
+    assert shares_after(5, 5, python_frames=True) == [LOW_CPU_SHARE]
 
 
 def test_an_idle_program_gets_the_full_budget_back_with_its_first_load() -> None:

@@ -41,7 +41,7 @@ async def test_slow_writes_are_blamed_on_fdatasync(
             if explain(traces, -inf, inf, median_seconds=0.02).kind is ThreadState.DISK:
                 is_diagnosed.set()
 
-    cluster = SupervisorProcess(on_event, lambda member: None, python_frames=False)
+    cluster = SupervisorProcess(on_event, lambda member: None)
     await cluster.spawn()
     try:
         cluster.start(config("--rate", "20", "--mix", "0:100"))

@@ -7,7 +7,6 @@ import contextlib
 import sys
 from collections.abc import Callable
 from functools import cached_property
-from pathlib import Path
 from typing import TypeVar
 
 from kvtop.linux.procfs import process_exists
@@ -130,16 +129,6 @@ class SupervisedCluster:
         assert self.process.stdout is not None
         while line := await self.process.stdout.readline():
             self.events.append(event_from_json(line))
-
-
-def perf_files(pids: list[int]) -> list[Path]:
-    """Return the perf map and jitdump files of these processes that still exist."""
-    return [
-        path
-        for pid in pids
-        for pattern in (f"jit-{pid}.dump", f"jitted-{pid}-*.so", f"perf-{pid}.map")
-        for path in Path("/tmp").glob(pattern)
-    ]
 
 
 async def wait_all_gone(pids: list[int]) -> None:

@@ -35,7 +35,7 @@ from kvtop.workload.supervisor.protocol import (
     Stopped,
     Stress,
 )
-from tests.workload.harness import PATIENCE, SupervisedCluster, perf_files, wait_all_gone
+from tests.workload.harness import PATIENCE, SupervisedCluster, wait_all_gone
 
 pytestmark = pytest.mark.e2e
 QUIET = Start(no_stress=True)
@@ -100,8 +100,7 @@ async def test_the_target_rate_is_not_exceeded() -> None:
     "stopped_by", ["stop", "end of input", "SIGTERM", "SIGINT", "SIGHUP", "SIGKILL"]
 )
 async def test_no_process_or_file_outlives_the_supervisor(tmp_path: Path, stopped_by: str) -> None:
-    frames = "jit" if sys.version_info >= (3, 13) and stopped_by == "stop" else "off"
-    start = Start(clients=2, python_frames=frames, dir=str(tmp_path / "data"), is_temporary=True)
+    start = Start(clients=2, dir=str(tmp_path / "data"), is_temporary=True)
     async with SupervisedCluster(start) as cluster:
         await cluster.wait_for(Stress, lambda e: e.operations > 0)
         data = [Path(p) for p in _data_directories(cluster)]
@@ -109,8 +108,6 @@ async def test_no_process_or_file_outlives_the_supervisor(tmp_path: Path, stoppe
         follower = next(n for n in ("node0", "node1") if n != cluster.all(Serving)[-1].leader)
         cluster.send(Pause(follower))  # a stopped process must not survive either
         await cluster.wait_for(Paused)
-        if frames == "jit":
-            assert perf_files(cluster.pids)
         if stopped_by == "stop":
             cluster.send(Stop())
         elif stopped_by == "end of input":
@@ -119,7 +116,6 @@ async def test_no_process_or_file_outlives_the_supervisor(tmp_path: Path, stoppe
             os.kill(cluster.process.pid, signal.Signals[stopped_by])
         assert await cluster.process.wait() == (-9 if stopped_by == "SIGKILL" else 0)
         await wait_all_gone(cluster.pids)
-        assert not perf_files(cluster.pids)
         if stopped_by == "SIGKILL":
             # A killed supervisor cannot delete the data directory.
             for path in set(data):

@@ -18,7 +18,6 @@ from kvtop.cli.doctor.check import Area, Check, ok
 from kvtop.cli.doctor.perf import adapt_fix, perf_checks
 from kvtop.cli.doctor.requests import check_request_tracer
 from kvtop.collectors.symbols.elf import ElfFile, read_object
-from kvtop.linux.perf_jit import FIRST_PYTHON_WITH_PERF_JIT, has_perf_jit
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import read_mappings
 from kvtop.linux.subprocesses import output_of
@@ -51,28 +50,12 @@ async def _environment_checks() -> list[Check]:
     is_terminal = sys.stdout.isatty()
     size = shutil.get_terminal_size((0, 0)) if is_terminal else None
     return [
-        check_python_frames(sys.version_info[:2], has_perf_jit()),
         await asyncio.to_thread(check_request_tracer),
         await _check_libc_symbols(),
         *check_tools({name: shutil.which(name) is not None for name in _TOOLS}),
         check_temporary_files(),
         *check_terminal(os.environ, is_terminal, locale.getpreferredencoding(False), size),
     ]
-
-
-def check_python_frames(version: tuple[int, int], perf_jit: bool) -> Check:
-    """Check whether perf can see the Python functions of the built-in cluster."""
-    python = f"Python {version[0]}.{version[1]}"
-    check = ok(Area.PYTHON, "cluster frames", f"{python} with -X perf_jit")
-    if perf_jit:
-        return check
-    is_recent = version >= FIRST_PYTHON_WITH_PERF_JIT
-    reason = "was built without perf support" if is_recent else "has no -X perf_jit"
-    return check.degraded(
-        f"{python} {reason}",
-        impact="Python stacks are sampled separately, so they lack native and kernel frames",
-        fix="make install PYTHON=python3.13",
-    )
 
 
 async def _check_libc_symbols() -> Check:

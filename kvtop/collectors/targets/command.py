@@ -39,7 +39,7 @@ from kvtop.linux.procfs import ProcStat, descendants, read_stat
 from kvtop.linux.scheduling import request_prompt_wakeups, restore_priority
 from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
 from kvtop.linux.terminal import has_controlling_terminal
-from kvtop.model.events import CommandExit, Emit, LogLine, PythonFrames, Role, StackSample, Target
+from kvtop.model.events import CommandExit, Emit, LogLine, Role, StackSample, Target
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
 from kvtop.util.process import die_with_parent, signal_name
@@ -173,17 +173,19 @@ class Command:
             self.pid,
             Role.OTHER,
             safe_text(redact.command_line(self.argv, 200), 200),
+            python_frames=self._has_perf_option and _is_python(self._program),
             executable=executable,
             started_as=started_as,
         )
 
     @property
-    def python_frames(self) -> PythonFrames:
-        """The source of Python frames."""
-        if not _is_python(self._program):
-            return PythonFrames.OFF
-        has_perf_option = _PERF_OPTION.search(" ".join(self.argv))
-        return PythonFrames.PERF if has_perf_option else PythonFrames.SAMPLED
+    def is_plain_python(self) -> bool:
+        """Whether the program is Python, without an option that names its functions to perf."""
+        return _is_python(self._program) and not self._has_perf_option
+
+    @property
+    def _has_perf_option(self) -> bool:
+        return _PERF_OPTION.search(" ".join(self.argv)) is not None
 
     @property
     def is_go(self) -> bool:

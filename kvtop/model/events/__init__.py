@@ -85,7 +85,7 @@ from kvtop.model.events.status import (
     Marker,
     MarkerKind,
 )
-from kvtop.model.events.targets import CommandExit, PythonFrames, Role, Target, TargetsChanged
+from kvtop.model.events.targets import CommandExit, Role, Target, TargetsChanged
 from kvtop.model.events.threads import (
     OTHER_THREADS,
     KernelState,
@@ -165,7 +165,6 @@ __all__ = [
     "Precision",
     "ProcessActivity",
     "ProcessUsage",
-    "PythonFrames",
     "RequestObservations",
     "RequestTrace",
     "Role",

@@ -18,16 +18,6 @@ class Role(StrEnum):
     UNKNOWN = "unknown"
 
 
-class PythonFrames(StrEnum):
-    """Where the names of a run's Python functions come from."""
-
-    PERF = "on"
-    """They are in perf's stacks, because Python runs with ``-X perf`` or ``-X perf_jit``."""
-    SAMPLED = "sampled"
-    """The runtime sampler reads them."""
-    OFF = "off"
-
-
 class Target(Struct, frozen=True):
     """A profiled process."""
 
@@ -37,6 +27,7 @@ class Target(Struct, frozen=True):
     role: Role
     command: str = ""
     python_frames: bool = False
+    """Whether it names its Python functions to perf, under ``-X perf`` or ``-X perf_jit``."""
     parent: int | None = None
     """The target that this one descends from, and whose counters therefore include it."""
     executable: str = ""

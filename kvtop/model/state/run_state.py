@@ -32,7 +32,6 @@ from kvtop.model.events import (
     PipelineStats,
     ProcessActivity,
     ProcessUsage,
-    PythonFrames,
     RequestObservations,
     RequestTrace,
     Role,
@@ -108,7 +107,6 @@ class RunInfo(Struct, frozen=True):
     host: str
     kernel: str
     perf_version: str
-    python_frames: PythonFrames
     started: float
     """The start of the run on the monotonic clock."""
     wall_offset: float

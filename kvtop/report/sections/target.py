@@ -112,15 +112,8 @@ def _processes(state: RunState) -> list[Block]:
     if not targets:
         return []
     shown = targets[:_MAX_PROCESSES]
-    columns = text_columns("Process") + number_columns("PID") + text_columns("Python frames")
-    rows = [
-        [
-            target.label,
-            str(target.pid),
-            "via perf" if target.python_frames else MISSING,
-        ]
-        for target in shown
-    ]
+    columns = text_columns("Process") + number_columns("PID")
+    rows = [[target.label, str(target.pid)] for target in shown]
     if any(target.command for target in shown):  # The built-in cluster records none.
         columns += code_columns("Command")
         for row, target in zip(rows, shown, strict=True):

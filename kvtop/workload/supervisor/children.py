@@ -14,54 +14,12 @@ from typing import IO
 
 from msgspec import Struct
 
-from kvtop.workload.supervisor.plan import PYTHON_WITH_JIT, PYTHON_WITHOUT_JIT
 from kvtop.workload.supervisor.protocol import Command, to_json
 
 MAX_LINE_BYTES = 1 << 20
-MAX_DEAD_WITH_FILES = 20
-"""The most recent dead children keep their perf files, because perf may still need the symbols."""
 UNKNOWN_EXIT_CODE = 256
 """The exit code of a process that its own parent reaped before we could read the real one."""
 _READ_BYTES = 1 << 16
-
-
-def _start(arguments: list[str], directory: Path | None, stdin: int) -> subprocess.Popen[bytes]:
-    """Start a child. If it cannot safely create its jitdump file, run it without -X perf_jit."""
-    if arguments[: len(PYTHON_WITH_JIT)] != PYTHON_WITH_JIT:
-        return _spawn(arguments, directory, stdin)
-    try:
-        return _spawn(arguments, directory, stdin, before_exec=claim_jit_dump)
-    except subprocess.SubprocessError:
-        return _spawn([*PYTHON_WITHOUT_JIT, *arguments[len(PYTHON_WITH_JIT) :]], directory, stdin)
-
-
-def _spawn(
-    arguments: list[str],
-    directory: Path | None,
-    stdin: int,
-    before_exec: Callable[[], None] | None = None,
-) -> subprocess.Popen[bytes]:
-    return subprocess.Popen(
-        arguments,
-        stdin=stdin,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        process_group=0,
-        cwd=directory,
-        bufsize=0,
-        preexec_fn=before_exec,
-    )
-
-
-def claim_jit_dump() -> None:
-    """Create /tmp/jit-PID.dump for this process, before Python opens it. Raises OSError.
-
-    Under -X perf_jit, CPython truncates whatever that predictable name leads to, even through a
-    symlink. Once the file is ours, the sticky bit of /tmp keeps other users from replacing it.
-    """
-    path = Path(f"/tmp/jit-{os.getpid()}.dump")
-    path.unlink(missing_ok=True)
-    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
 
 
 class SupervisedChild:
@@ -78,8 +36,15 @@ class SupervisedChild:
         """With ``takes_commands``, the child's standard input is a pipe that `send` writes to."""
         self.name = name
         self.kind = kind
-        stdin = subprocess.PIPE if takes_commands else subprocess.DEVNULL
-        self.process = _start(arguments, directory, stdin)
+        self.process = subprocess.Popen(
+            arguments,
+            stdin=subprocess.PIPE if takes_commands else subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            process_group=0,
+            cwd=directory,
+            bufsize=0,
+        )
         self.pid = self.process.pid
         if self.process.stdin is not None:
             # A paused child reads nothing, and must not block the supervisor.
@@ -238,40 +203,20 @@ class LineReader:
 
 
 class TemporaryFiles:
-    """The files to delete at the end of a run: given paths, and dead processes' perf files."""
+    """The files to delete at the end of a run."""
 
     def __init__(self) -> None:
-        self._dead_pids: list[int] = []
         self._paths: list[Path] = []
 
     def add_path(self, path: Path) -> None:
         """Register a file or a directory tree."""
         self._paths.append(path)
 
-    def add_dead(self, pid: int) -> None:
-        """Register the perf files of a dead process. If many pile up, the oldest are deleted."""
-        self._dead_pids.append(pid)
-        while len(self._dead_pids) > MAX_DEAD_WITH_FILES:
-            remove_perf_files(self._dead_pids.pop(0))
-
     def remove_all(self) -> None:
         """Delete everything that was registered."""
-        for pid in self._dead_pids:
-            remove_perf_files(pid)
-        self._dead_pids.clear()
         for path in self._paths:
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path, ignore_errors=True)
             else:
                 path.unlink(missing_ok=True)
         self._paths.clear()
-
-
-def remove_perf_files(pid: int, directory: Path = Path("/tmp")) -> None:
-    """Remove what -X perf, -X perf_jit and ``perf inject --jit`` write for one process."""
-    paths = [directory / f"jit-{pid}.dump", directory / f"perf-{pid}.map"]
-    for path in [*paths, *directory.glob(f"jitted-{pid}-*.so")]:
-        with suppress(OSError):
-            # The PID is free again, so the name may be another user's by now.
-            if path.lstat().st_uid == os.geteuid():
-                path.unlink()

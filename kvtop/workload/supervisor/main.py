@@ -34,7 +34,6 @@ from kvtop.workload.supervisor.children import (
     kill_orphans,
     living_children,
     reap_orphans,
-    remove_perf_files,
 )
 from kvtop.workload.supervisor.event_writer import EventWriter
 from kvtop.workload.supervisor.plan import LAUNCHER, Plan, make_plan
@@ -339,7 +338,6 @@ class Supervisor:
                 continue
             self._close_pipes(child)
             del self._children[name]
-            self._temporary_files.add_dead(child.pid)
             self._report_exit(child, code)
 
     def _report_exit(self, child: Child, code: int) -> None:
@@ -398,10 +396,7 @@ class Supervisor:
             with suppress(PermissionError):
                 child.kill()
         kill_orphans()
-        pids = [child.pid for child in self._children.values()]
         self._reap()
-        for pid in pids:
-            remove_perf_files(pid)
         self._temporary_files.remove_all()
         self._emit(Stopped(time.monotonic()))
         self._writer.finish(_FINAL_FLUSH_SECONDS)

@@ -12,13 +12,11 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from kvtop.util.process import module_command
+from kvtop.util.process import NODE_MODULE, module_command
 from kvtop.workload.supervisor.protocol import Start
 
 LAUNCHER = "start"
 """The child name of a launcher: one program that starts all nodes of an external store."""
-PYTHON_WITH_JIT = module_command("kvtop.workload.supervisor.traced", "-X", "perf_jit")
-PYTHON_WITHOUT_JIT = module_command("kvtop.workload.supervisor.traced")
 
 _MAX_CLIENT_PROCESSES = 2
 _CLUSTER_ID_BITS = 63
@@ -47,10 +45,9 @@ def make_plan(options: Start, directory: Path, interval: float) -> Plan:
     status_ports = free_ports(options.nodes, node_ports)
     peers = ",".join(f"{node}=127.0.0.1:{port}" for node, port in enumerate(node_ports))
     cluster = cluster_id(directory)
-    python = _python_with_frames(options)
     commands = {
         f"node{node}": [
-            *(*python, "kvtop.workload.node.main", "--id", str(node), "--peers", peers),
+            *(*module_command(NODE_MODULE), "--id", str(node), "--peers", peers),
             *("--dir", str(directory / f"node{node}"), "--status-port", str(status_ports[node])),
             *("--cluster", str(cluster), "--parent", str(os.getpid()), "--control"),
             *(("--trace",) if options.trace else ()),
@@ -62,11 +59,6 @@ def make_plan(options: Start, directory: Path, interval: float) -> Plan:
     pairs = zip(node_ports, status_ports, strict=True)
     ports = {f"node{node}": pair for node, pair in enumerate(pairs)}
     return Plan(ports, commands, controlled=frozenset(commands))
-
-
-def _python_with_frames(options: Start) -> list[str]:
-    """Return the start of a command line that runs a module, with or without -X perf_jit."""
-    return PYTHON_WITH_JIT if options.python_frames == "jit" else PYTHON_WITHOUT_JIT
 
 
 def client_commands(options: Start, targets: str, interval: float) -> dict[str, list[str]]:
@@ -91,8 +83,8 @@ def client_commands(options: Start, targets: str, interval: float) -> dict[str, 
             "value_size": options.value_size,
             "keys": options.keys,
         }
-        program = "kvtop.workload.clerk.stress", json.dumps(task | {"mix": mix})
-        commands[f"client{number}"] = [*_python_with_frames(options), *program]
+        program = module_command("kvtop.workload.clerk.stress")
+        commands[f"client{number}"] = [*program, json.dumps(task | {"mix": mix})]
     return commands
 
 

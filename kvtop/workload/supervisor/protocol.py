@@ -33,8 +33,6 @@ class Start(Struct, frozen=True):
     """The data directory. None means a new temporary one."""
     is_temporary: bool = False
     """Whether to delete ``dir`` at the end."""
-    python_frames: str = "off"
-    """With "jit", the children run under -X perf_jit so that perf sees Python functions."""
     no_stress: bool = False
     cluster: str = "raft"
     """Either "raft" (the built-in store), "etcd", or the path of an external store's TOML file."""

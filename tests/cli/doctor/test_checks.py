@@ -15,7 +15,6 @@ from kvtop.cli.doctor.check import Check, CheckState
 from kvtop.cli.doctor.environment import (
     check_debug_information,
     check_debuginfod,
-    check_python_frames,
     check_temporary_files,
     check_terminal,
     check_tools,
@@ -142,12 +141,6 @@ def test_a_perf_without_an_unwinder_is_reported_but_not_fatal() -> None:
     assert check_unwinding(built).state is CheckState.OK
     assert check_unwinding(none).state is CheckState.MISSING
     assert not check_unwinding(none).required
-
-
-def test_python_frames_need_perf_jit() -> None:
-    assert check_python_frames((3, 13), True).state is CheckState.OK
-    assert "3.13" in check_python_frames((3, 11), False).fix
-    assert "built" in check_python_frames((3, 13), False).detail
 
 
 def test_debug_symbols_are_found_by_build_id(tmp_path: Path) -> None:

@@ -14,10 +14,11 @@ from pathlib import Path
 
 import psutil
 import pytest
+from msgspec import Struct
 
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.command import Command
-from kvtop.model.events import CommandExit, Event, LogLine, PythonFrames, StackSample
+from kvtop.model.events import CommandExit, Event, LogLine, StackSample
 from tests.collectors.helpers import compiled, of_kind, until
 
 
@@ -249,11 +250,18 @@ def test_the_program_gets_the_locale_that_kvtop_was_given(locale: dict[str, str]
     assert output.strip() == locale.get("LC_CTYPE", "unset")
 
 
-async def choices_for(*argv: str | Path) -> tuple[str, PythonFrames]:
-    """Return the call graph and the source of Python frames that are chosen for a command."""
+class Choices(Struct, frozen=True):
+    """What is chosen for a command before it runs."""
+
+    call_graph: str
+    is_plain_python: bool = False
+    python_frames: bool = False
+
+
+async def choices_for(*argv: str | Path) -> Choices:
     command = Command([str(argument) for argument in argv])
     try:
-        return command.call_graph, command.python_frames
+        return Choices(command.call_graph, command.is_plain_python, command.target.python_frames)
     finally:
         await command.stop()
 
@@ -261,15 +269,13 @@ async def choices_for(*argv: str | Path) -> tuple[str, PythonFrames]:
 @pytest.mark.parametrize(
     ("argv", "expected"),
     [
-        (["sleep"], ("dwarf", PythonFrames.OFF)),
-        ([sys.executable], ("dwarf", PythonFrames.SAMPLED)),
-        ([sys.executable, "-X", "perf_jit", "app.py"], ("dwarf", PythonFrames.PERF)),
-        ([sys.executable, "-X", "perf", "app.py"], ("fp", PythonFrames.PERF)),
+        (["sleep"], Choices("dwarf")),
+        ([sys.executable], Choices("dwarf", is_plain_python=True)),
+        ([sys.executable, "-X", "perf_jit", "app.py"], Choices("dwarf", python_frames=True)),
+        ([sys.executable, "-X", "perf", "app.py"], Choices("fp", python_frames=True)),
     ],
 )
-async def test_the_call_graph_suits_the_command(
-    argv: list[str], expected: tuple[str, PythonFrames]
-) -> None:
+async def test_the_call_graph_suits_the_command(argv: list[str], expected: Choices) -> None:
     assert await choices_for(*argv) == expected
 
 
@@ -278,16 +284,16 @@ async def test_a_python_script_is_recognized_by_its_shebang(tmp_path: Path) -> N
     script.write_text("#!/usr/bin/env -S python3 -u\n")
     script.chmod(0o755)
 
-    assert await choices_for(script) == ("dwarf", PythonFrames.SAMPLED)
+    assert await choices_for(script) == Choices("dwarf", is_plain_python=True)
 
 
 async def test_a_program_without_unwind_tables_uses_frame_pointers(tmp_path: Path) -> None:
     program = compiled(tmp_path, "spin.c", "-Wl,--no-eh-frame-hdr")
 
-    assert await choices_for(program) == ("fp", PythonFrames.OFF)
+    assert await choices_for(program) == Choices("fp")
 
 
 async def test_a_jit_runtime_uses_frame_pointers(tmp_path: Path) -> None:
     node = shutil.copy("/bin/sleep", tmp_path / "node")
 
-    assert await choices_for(node) == ("fp", PythonFrames.OFF)
+    assert await choices_for(node) == Choices("fp")

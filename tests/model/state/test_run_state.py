@@ -18,7 +18,6 @@ from kvtop.model.events import (
     Overhead,
     PipelineStats,
     ProcessUsage,
-    PythonFrames,
     Role,
     SampleBatch,
     StackSample,
@@ -32,7 +31,7 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunInfo, RunState
 from tests.profiles import grouped
 
-INFO = RunInfo("t", "host", "6.1", "6.1", PythonFrames.PERF, 100.0, 1_000_000.0, has_cluster=True)
+INFO = RunInfo("t", "host", "6.1", "6.1", 100.0, 1_000_000.0, has_cluster=True)
 
 
 @pytest.fixture

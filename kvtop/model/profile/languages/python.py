@@ -31,8 +31,8 @@ _LIBRARY = rf"{_PACKAGES}|/lib(64)?/python3?[\d.]*/|python\d+\.zip/|^<(?!stdin|c
 _STARTUP = (
     # Only the standard library's asyncio: packages have such directories too (redis/asyncio/).
     r"^(?!.*-packages/).*\basyncio/\w+\.py$|(^|/)(selectors\.py|threading\.py"
-    r"|concurrent/futures/\w+\.py|(uvloop|trio|anyio|gevent|eventlet)/.*\.py|runpy\.py"
-    r"|kvtop/workload/supervisor/traced\.py)$|^<frozen (runpy|importlib)"
+    r"|concurrent/futures/\w+\.py|(uvloop|trio|anyio|gevent|eventlet)/.*\.py|runpy\.py)$"
+    r"|^<frozen (runpy|importlib)"
     r"|^__init__$"  # The shim through which Python 3.13 calls __init__.
 )
 _EVENT_LOOPS = functions(r"(.*\.)?(run_forever|run_until_complete|_run_once)|Runner\.run", _LIBRARY)
