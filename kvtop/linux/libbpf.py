@@ -27,6 +27,8 @@ _PROTOTYPES = {
     "bpf_object__close": (None, c_void_p),
     "bpf_object__find_program_by_name": (c_void_p, c_void_p, c_char_p),
     "bpf_object__find_map_fd_by_name": (c_int, c_void_p, c_char_p),
+    "bpf_map__name": (c_char_p, c_void_p),
+    "bpf_map__reuse_fd": (c_int, c_void_p, c_int),
     "bpf_program__set_autoload": (c_int, c_void_p, c_bool),
     "bpf_program__attach": (c_void_p, c_void_p),
     "bpf_program__fd": (c_int, c_void_p),
@@ -59,6 +61,17 @@ def load_library() -> ctypes.CDLL | None:
     return None
 
 
+def _next_map(library: ctypes.CDLL, bpf_object: int, previous: int | None) -> int | None:
+    """Return the first map after ``previous``. libbpf 0.6 renamed the function for that."""
+    prototype = ctypes.CFUNCTYPE(c_void_p, c_void_p, c_void_p)
+    found: int | None
+    if hasattr(library, "bpf_object__next_map"):
+        found = prototype(("bpf_object__next_map", library))(bpf_object, previous)
+    else:
+        found = prototype(("bpf_map__next", library))(previous, bpf_object)
+    return found
+
+
 def _os_error(code: int, action: str) -> OSError:
     return OSError(code, f"cannot {action}: {os.strerror(code)}")
 
@@ -85,8 +98,13 @@ class BpfMap:
 class BpfObject:
     """The programs and maps of one object file. It is not thread-safe. Methods raise OSError."""
 
-    def __init__(self, image: bytes, without: Collection[str] = ()) -> None:
-        """Load the object into the kernel, except for the programs named in ``without``."""
+    def __init__(
+        self, image: bytes, without: Collection[str] = (), maps_of: BpfObject | None = None
+    ) -> None:
+        """Load the object into the kernel, except for the programs named in ``without``.
+
+        With ``maps_of``, the programs share the maps of that earlier load of the same image.
+        """
         library = load_library()
         if library is None:
             raise _os_error(errno.ENOENT, "find libbpf")
@@ -101,9 +119,19 @@ class BpfObject:
         self._object = self._checked(opened, "open BPF")
         for name in without:
             library.bpf_program__set_autoload(self._program(name), False)
-        if code := library.bpf_object__load(self._object):
+        code = 0 if maps_of is None else self._share_maps(maps_of)
+        if code := code or library.bpf_object__load(self._object):
             self.close()
             raise _os_error(-code, "load the BPF program")
+
+    def _share_maps(self, owner: BpfObject) -> int:
+        """Return 0, or a negated errno."""
+        each = None
+        while each := _next_map(self._library, self._object, each):
+            fd = owner._map_fd(self._library.bpf_map__name(each).decode())
+            if code := self._library.bpf_map__reuse_fd(each, fd):
+                return int(code)
+        return 0
 
     @property
     def possible_cpus(self) -> int:

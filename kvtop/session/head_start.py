@@ -1,4 +1,4 @@
-"""Starts the helper processes of a command's run, and loads BPF, before the slow imports.
+"""Starts the helper processes of a command's run before the slow imports.
 
 A command waits until everything that measures it is ready. All this takes about as long as
 importing the collectors does, so both happen side by side.
@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
-from kvtop.collectors.bpf.program import program_loaded_ahead, request_hooks
 from kvtop.collectors.runtimes.driver.launch import sampler_started_ahead
 from kvtop.collectors.targets.program import may_run_runtime
 from kvtop.config.settings import Config
@@ -25,9 +24,6 @@ async def head_start(config: Config) -> AsyncIterator[None]:
             stack.callback(gateway.stop_worker)
             if needs_sampler_at_once(config):
                 await stack.enter_async_context(sampler_started_ahead())
-            if not config.no_bpf:
-                hooks = request_hooks() if config.traces_requests else ()
-                stack.enter_context(program_loaded_ahead(hooks))
         yield
 
 

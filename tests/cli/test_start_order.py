@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.bpf.program import _loaded_ahead, program_loaded_ahead, why_unavailable
+from kvtop.collectors.bpf.program import EXCHANGE_LISTING, request_hooks, why_unavailable
 from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.targets.program import may_run_runtime
 from tests.collectors.helpers import kvtop, needs_perf
@@ -154,19 +154,16 @@ def test_a_runtime_that_appears_unexpectedly_is_sampled_too(tmp_path: Path) -> N
 
 @pytest.mark.skipif(why_unavailable() is not None, reason="needs BPF")
 @pytest.mark.slow
-def test_the_tracer_takes_over_the_program_that_was_loaded_ahead() -> None:
+def test_the_hooks_for_requests_are_loaded_only_to_measure_requests() -> None:
     def loaded_programs() -> int:
         with os.scandir("/proc/self/fd") as descriptors:
             return [Path(each).readlink().name for each in descriptors].count("anon_inode:bpf-prog")
 
     before = loaded_programs()
-    with closing(Tracer(requests=False)):
-        expected = loaded_programs()
-
-    with program_loaded_ahead(()):
-        tracer = Tracer(requests=False)
-        assert loaded_programs() == expected > before
-        assert not _loaded_ahead
-    tracer.close()
+    with closing(Tracer()) as tracer:
+        tracer.resume(requests=False)
+        for_threads = loaded_programs()
+        tracer.resume(requests=True)
+        assert loaded_programs() == for_threads + len((*request_hooks(), EXCHANGE_LISTING))
 
     assert loaded_programs() == before

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 
 from kvtop.cli.doctor.check import Area, Check, ok
 from kvtop.collectors.bpf.program import why_unavailable
@@ -23,7 +24,8 @@ def check_request_tracer(
         reason, fix = obstacle
         return check.degraded(reason, _NOT_MEASURED, fix)
     try:
-        load().close()
+        with closing(load()) as tracer:
+            tracer.load_request_hooks()
     except OSError as error:
         fix = _FIX_FOR_REFUSAL if isinstance(error, PermissionError) else ""
         return check.degraded(f"kvtop {error.strerror or error}", _NOT_MEASURED, fix)

@@ -46,7 +46,7 @@ class BpfCollector(StatusReporter):
         targets: Sequence[Target],
         max_hops: int | None,
         profile_upstreams: Callable[[Sequence[int]], None] = lambda pids: None,
-        load: Callable[..., Tracer] = Tracer,
+        load: Callable[[], Tracer] = Tracer,
         launcher: int = 0,
         may_lower_rates: bool = False,
     ) -> None:
@@ -107,9 +107,8 @@ class BpfCollector(StatusReporter):
     async def _trace(self, emit: Emit) -> None:
         session = TracingSession(self._max_hops or 0, Privacy(lambda: self._pids))
         launcher, self._launcher = self._launcher, 0  # After a restart, it is the program.
-        with_requests = self._max_hops is not None
         try:
-            await self._call(lambda: session.open(self._load(requests=with_requests), launcher))
+            await self._call(lambda: session.open(self._load(), launcher))
             self._running = session, emit
             while True:
                 await self._trace_interval(session, emit)

@@ -1,11 +1,9 @@
-"""Loads the BPF program into the kernel, where that is possible. This module is quick to import."""
+"""Loads the BPF program into the kernel, where that is possible."""
 
 from __future__ import annotations
 
 import platform
-from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from collections.abc import Collection
 from enum import Enum
 from functools import cache
 from pathlib import Path
@@ -19,9 +17,7 @@ SOCKET_HOOKS = ("data_ready", "received", "sent")
 SYSCALL_HOOKS = ("tcp_segment", "syscall_exit")
 _TCP_HOOKS = ("state_changed", "acknowledged")
 EXCHANGE_LISTING = "list_exchanges"
-
-_loaded_ahead: dict[tuple[str, ...], Future[BpfObject]] = {}
-"""By their request hooks."""
+REQUEST_PROGRAMS = (*SOCKET_HOOKS, *SYSCALL_HOOKS, *_TCP_HOOKS, EXCHANGE_LISTING)
 
 
 class KernelFeature(Enum):
@@ -72,30 +68,7 @@ def request_hooks(use_socket_hooks: bool | None = None) -> tuple[str, ...]:
     return *(SOCKET_HOOKS if use_socket_hooks else SYSCALL_HOOKS), *_TCP_HOOKS
 
 
-def load_program(hooks: tuple[str, ...]) -> BpfObject:
-    """Return the program with these `request_hooks`, or none. Nothing is attached yet.
-
-    Raises OSError.
-    """
-    loading = _loaded_ahead.pop(hooks, None)
-    return _load(hooks) if loading is None else loading.result()
-
-
-@contextmanager
-def program_loaded_ahead(hooks: tuple[str, ...]) -> Iterator[None]:
-    """Load the program in a thread, for a `load_program` within the block."""
-    with ThreadPoolExecutor(1, "bpf-load") as executor:
-        if why_unavailable() is None:
-            _loaded_ahead[hooks] = executor.submit(_load, hooks)
-        try:
-            yield
-        finally:
-            if (unused := _loaded_ahead.pop(hooks, None)) is not None:
-                with suppress(OSError):
-                    unused.result().close()
-
-
-def _load(hooks: tuple[str, ...]) -> BpfObject:
+def load_program(without: Collection[str], maps_of: BpfObject | None = None) -> BpfObject:
+    """Load the program, as `BpfObject` does. Nothing is attached yet. Raises OSError."""
     code = Path(__file__).with_name(OBJECT_BY_MACHINE[platform.machine()]).read_bytes()
-    optional = {*SOCKET_HOOKS, *SYSCALL_HOOKS, *_TCP_HOOKS, EXCHANGE_LISTING}
-    return BpfObject(code, without=optional.difference(hooks, [EXCHANGE_LISTING] if hooks else []))
+    return BpfObject(code, without, maps_of)

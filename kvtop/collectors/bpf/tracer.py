@@ -8,7 +8,12 @@ from pathlib import Path
 
 from msgspec import Struct, field
 
-from kvtop.collectors.bpf.program import EXCHANGE_LISTING, load_program, request_hooks
+from kvtop.collectors.bpf.program import (
+    EXCHANGE_LISTING,
+    REQUEST_PROGRAMS,
+    load_program,
+    request_hooks,
+)
 from kvtop.collectors.requests import records
 from kvtop.collectors.requests.path_templates import PathTemplates
 from kvtop.collectors.requests.protocols.base import DecodingBudget
@@ -17,6 +22,7 @@ from kvtop.collectors.requests.records import CERTAIN, NS, Exchange
 from kvtop.collectors.requests.responses import Responses
 from kvtop.collectors.requests.streams import RECORD_FRAMES, Streams, StreamSampling
 from kvtop.collectors.scheduler.records import RECORD_COARSE_SLICE, RECORD_FINE_SLICE, split_listing
+from kvtop.linux.libbpf import BpfObject
 from kvtop.linux.procfs import INITIAL_PID_NAMESPACE
 
 _SCHEDULER_HOOKS = ("switched", "waking")
@@ -91,11 +97,8 @@ class TracerReading(Struct):
 class Tracer:
     """The BPF program. It starts paused. It is not thread-safe, and its methods raise OSError."""
 
-    def __init__(self, use_socket_hooks: bool | None = None, requests: bool = True) -> None:
-        """Load the program. By default it uses the cheapest hooks that the kernel has.
-
-        Without ``requests`` it loads faster, but can trace only threads.
-        """
+    def __init__(self, use_socket_hooks: bool | None = None) -> None:
+        """Load the hooks for threads. For requests, the default is the kernel's cheapest."""
         self.settings = TracerSettings()
         self.measures_requests = False
         self.since = _NEVER
@@ -115,7 +118,8 @@ class Tracer:
         self._pid_namespace = 0 if namespace == INITIAL_PID_NAMESPACE else namespace
         self._previous_counters: list[tuple[int, ...]] = []
 
-        self._object = bpf = load_program(self._request_hooks if requests else ())
+        self._object = bpf = load_program(without=REQUEST_PROGRAMS)
+        self._request_object: BpfObject | None = None
         self._settings = bpf.map("settings", _SETTINGS.size)
         self._counters = bpf.map("counters", _COUNTERS.size * bpf.possible_cpus)
         self._watched = bpf.map("watched", _U32.size)
@@ -130,7 +134,20 @@ class Tracer:
 
     def close(self) -> None:
         """Remove the program from the kernel."""
+        if self._request_object is not None:
+            self._request_object.close()
         self._object.close()
+
+    def load_request_hooks(self) -> BpfObject:
+        """Load what measures requests, unless that has been done.
+
+        Verifying it takes twice as long as the rest, and many programs never have a socket.
+        """
+        if self._request_object is None:
+            others = {*_SCHEDULER_HOOKS, *_PERMANENT_HOOKS, *REQUEST_PROGRAMS}
+            others -= {*self._request_hooks, EXCHANGE_LISTING}
+            self._request_object = load_program(without=others, maps_of=self._object)
+        return self._request_object
 
     @property
     def is_paused(self) -> bool:
@@ -170,7 +187,11 @@ class Tracer:
     def resume(self, requests: bool = True) -> None:
         """Start tracing threads, and perhaps requests. Those in progress are never reported."""
         self.measures_requests = requests
-        for hook in (*_SCHEDULER_HOOKS, *(self._request_hooks if requests else ())):
+        if requests:
+            request_object = self.load_request_hooks()
+            for hook in self._request_hooks:
+                request_object.attach(hook)
+        for hook in _SCHEDULER_HOOKS:
             self._object.attach(hook)
         # Whatever was measured while the hooks came and went is incomplete.
         self._consume_ring()
@@ -188,8 +209,11 @@ class Tracer:
         """Detach from the hooks that are called often, so that tracing costs nothing."""
         self.since = self._threads_since = _NEVER
         self.apply_settings()
-        for hook in (*_SCHEDULER_HOOKS, *self._request_hooks):
+        for hook in _SCHEDULER_HOOKS:
             self._object.detach(hook)
+        if self._request_object is not None:
+            for hook in self._request_hooks:
+                self._request_object.detach(hook)
 
     def poll_all_threads(self) -> None:
         """Fetch what every thread has done, even if it is not its turn."""
@@ -214,7 +238,7 @@ class Tracer:
         """
         self._count(self._reading)
         if self.measures_requests:
-            self._object.run(EXCHANGE_LISTING)
+            self.load_request_hooks().run(EXCHANGE_LISTING)
         now = time.monotonic()
         self._poll()
         reading, self._reading = self._reading, TracerReading()
