@@ -61,15 +61,14 @@ def load_library() -> ctypes.CDLL | None:
     return None
 
 
-def _next_map(library: ctypes.CDLL, bpf_object: int, previous: int | None) -> int | None:
-    """Return the first map after ``previous``. libbpf 0.6 renamed the function for that."""
+def _next_map(library: ctypes.CDLL, bpf_object: int, previous: int) -> int:
+    """Return the map after ``previous``; 0 stands for none. libbpf 0.6 renamed the function for that."""
     prototype = ctypes.CFUNCTYPE(c_void_p, c_void_p, c_void_p)
-    found: int | None
     if hasattr(library, "bpf_object__next_map"):
-        found = prototype(("bpf_object__next_map", library))(bpf_object, previous)
+        name, arguments = "bpf_object__next_map", (bpf_object, previous)
     else:
-        found = prototype(("bpf_map__next", library))(previous, bpf_object)
-    return found
+        name, arguments = "bpf_map__next", (previous, bpf_object)
+    return int(prototype((name, library))(*arguments) or 0)
 
 
 def _os_error(code: int, action: str) -> OSError:
@@ -126,7 +125,7 @@ class BpfObject:
 
     def _share_maps(self, owner: BpfObject) -> int:
         """Return 0, or a negated errno."""
-        each = None
+        each = 0
         while each := _next_map(self._library, self._object, each):
             fd = owner._map_fd(self._library.bpf_map__name(each).decode())
             if code := self._library.bpf_map__reuse_fd(each, fd):
