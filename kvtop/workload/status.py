@@ -13,8 +13,6 @@ from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
 from msgspec import Struct, to_builtins
 
-from kvtop.util.http_client import HttpConnection, HttpError
-
 _T = TypeVar("_T")
 
 
@@ -174,6 +172,8 @@ async def fetch_request_totals(host: str, port: int, timeout: float) -> RequestT
 
 
 async def _fetch(host: str, port: int, path: str, parse: Callable[[Any], _T], timeout: float) -> _T:
+    from kvtop.util.http_client import HttpConnection, HttpError  # h11 is slow to import.
+
     # A node refuses Host names that it does not know, and ours may be a DNS alias.
     connection = HttpConnection(host, port, host_header="localhost")
     try:
