@@ -30,8 +30,9 @@ _PING_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
 On its own, perf waits until a buffer is half full. With --no-buffering it wakes up for every sample
 and wakes the whole pipeline, which takes CPU time from the targets on a busy machine.
 """
-_FIRST_INTERVAL, _FIRST_SECONDS = 0.05, 2.0
-"""Frequent pings at startup get the first samples on the screen sooner."""
+_FIRST_INTERVAL = 0.05
+_INTERVAL_PER_SECOND_OF_AGE = 0.4
+"""The first samples get on the screen soon. Later ones matter less, the more there are already."""
 _MAX_STOPPED_SECONDS = 0.15
 """A stopped perf does not drain its buffers, so it must be resumed often."""
 _MIN_SPIN_CPU_NS, _MIN_SPIN_CPU_SHARE = 5_000_000, 0.1
@@ -116,11 +117,10 @@ class Control:
             await self._execute(*commands, "ping")
 
     def _ping_interval(self, age: float) -> float:
-        if age < _FIRST_SECONDS:
-            return _FIRST_INTERVAL
+        longest = _PING_INTERVAL if age < STARTUP_SECONDS else _LATER_INTERVAL
         if self._stop_when_idle:
-            return _MAX_STOPPED_SECONDS
-        return _PING_INTERVAL if age < STARTUP_SECONDS else _LATER_INTERVAL
+            longest = _MAX_STOPPED_SECONDS
+        return min(longest, max(_FIRST_INTERVAL, _INTERVAL_PER_SECOND_OF_AGE * age))
 
     async def _execute(self, *commands: str) -> None:
         """Send commands and wait for each acknowledgement. Raises ConnectionError if perf exits."""
