@@ -62,7 +62,7 @@ def load_library() -> ctypes.CDLL | None:
 
 
 def _next_map(library: ctypes.CDLL, bpf_object: int, previous: int) -> int:
-    """Return the map after ``previous``; 0 stands for none. libbpf 0.6 renamed the function for that."""
+    """Return the map after ``previous``; 0 stands for none. libbpf 0.6 renamed this function."""
     prototype = ctypes.CFUNCTYPE(c_void_p, c_void_p, c_void_p)
     if hasattr(library, "bpf_object__next_map"):
         name, arguments = "bpf_object__next_map", (bpf_object, previous)
