@@ -90,10 +90,10 @@ class Analyzer(Struct, frozen=True):
         if state.info.is_machine:
             return self._analyze_machine(scope, previous)
         start, end = self.time_range(scope)
-        analysis.traffic = measure_traffic(state, start, self._requests_end(scope, end))
+        analysis.traffic = measure_traffic(state, start, self.requests_end(scope, end))
         summary = self._analyze_program(analysis, scope, _headline_of(previous.shown))
 
-        analysis.requests = explain_slow_requests(state, start, self._requests_end(scope, end))
+        analysis.requests = explain_slow_requests(state, start, self.requests_end(scope, end))
         # A live diagnosis leaves out what led up to the last fault, which may have been undone.
         recent = start if self.is_complete(scope) else max(start, self.cluster.settled_at())
         if summary is not None:
@@ -130,7 +130,7 @@ class Analyzer(Struct, frozen=True):
         analysis.problems = stabilize(previous.problems, by_cost)
         return analysis
 
-    def _requests_end(self, scope: Scope, end: float) -> float:
+    def requests_end(self, scope: Scope, end: float) -> float:
         """Include the newest measured requests, which may be later than the last poll of /proc."""
         served = self.state.served.items
         return max(end, served[-1].time) if served and scope.range is None else end

@@ -15,10 +15,12 @@ from kvtop.analysis.crashes import as_at_exit
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
 from kvtop.analysis.node_functions import NodeFunction, hottest_node_function
 from kvtop.analysis.profiles import profile_of
+from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.config.crash_log import report_crash
+from kvtop.diagnosis import reasons
 from kvtop.diagnosis.analyzer import (
     CLUSTER_WARM_UP_SECONDS,
     SECONDS_FOR_PROBLEMS,
@@ -28,7 +30,7 @@ from kvtop.diagnosis.analyzer import (
     awaited_language,
     stopped_targets,
 )
-from kvtop.diagnosis.cluster_state import ClusterMonitor, ClusterState
+from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor, ClusterState
 from kvtop.diagnosis.command import command_findings, command_summary
 from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.engine import diagnose_cluster
@@ -36,7 +38,7 @@ from kvtop.diagnosis.model import Diagnosis, Finding, Kind
 from kvtop.diagnosis.onset import Onset
 from kvtop.diagnosis.ranking import pair_with_cpu_saturation
 from kvtop.diagnosis.render import render
-from kvtop.diagnosis.rhythm import MAX_SECONDS_BETWEEN_ANALYSES, SECONDS_BETWEEN_ANALYSES, Rhythm
+from kvtop.diagnosis.rhythm import MAX_SECONDS_BETWEEN_CHECKS, SECONDS_BETWEEN_CHECKS, Rhythm
 from kvtop.diagnosis.rules.resources import ProcessStopped
 from kvtop.diagnosis.rules.subprocess import ProcessCrashed
 from kvtop.diagnosis.snapshot import StackQueries
@@ -53,7 +55,7 @@ from kvtop.util.scheduler import Job
 RECENT_SECONDS = 5.0
 """A hot function in a node is noticed, and forgotten, within this time."""
 _SECONDS_SHOWN = 2.0
-"""A table of waits counts as shown for this long after it was asked for."""
+"""A table of waits or of slow requests counts as shown for this long after it was asked for."""
 MAX_CACHED_SCOPES = 4
 """Enough for switching back and forth between a few time windows."""
 
@@ -64,6 +66,11 @@ class _ScopeCache(Struct):
     rhythm: Rhythm
     analysis: Analysis = field(default_factory=Analysis)
     analysis_revision: object = None
+    analyzed_functions: CpuFunctions | None = None
+    """perf top at the time of the analysis."""
+    moved_at: float = -inf
+    """When a row of perf top was last found to have moved."""
+    details_shown_at: float = -inf
     onset: Onset | None = None
     cluster_settled_at: float = -inf
     hottest: NodeFunction | None = None
@@ -79,7 +86,7 @@ class _ScopeCache(Struct):
     slices: Sequence[Slice] = ()
     """What the tables of waits add up: the analysis's, or newer ones while they are shown."""
     slices_until: float = -inf
-    slices_job: Job = field(default_factory=lambda: Job(1.0, MAX_SECONDS_BETWEEN_ANALYSES))
+    slices_job: Job = field(default_factory=lambda: Job(1.0, MAX_SECONDS_BETWEEN_CHECKS))
 
 
 class Diagnoser:
@@ -126,10 +133,14 @@ class Diagnoser:
                 self._failure = repr(error), Diagnosis(pending=message)
             return self._failure[1]
 
+    def keep_details_fresh(self, scope: Scope) -> None:
+        """Say that the slow requests or the breakdown are shown, which only the rules renew."""
+        self._cache(scope.of_threads(None)).details_shown_at = self._state.newest
+
     def recent_diagnosis(self, scope: Scope) -> Diagnosis | None:
         """Return the last result of `diagnosis`, or None if it is out of date. No rule runs."""
         state, cache = self._state, self._cache(scope.of_threads(None))
-        is_recent = 0 <= state.newest - cache.diagnosed_at < SECONDS_BETWEEN_ANALYSES
+        is_recent = 0 <= state.newest - cache.diagnosed_at < SECONDS_BETWEEN_CHECKS
         return cache.diagnosis if is_recent and cache.diagnosed_event == state.perf.event else None
 
     def cpu_functions(self, scope: Scope, label: str | None = None) -> CpuFunctions:
@@ -153,6 +164,7 @@ class Diagnoser:
     def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[WaitFunction, ...]:
         """Return where threads are blocked, for one target or for all."""
         self.diagnosis(scope)
+        self.keep_details_fresh(scope)
         cache = self._cache(scope.of_threads(None))
         cache.slices_job.hurry(_SECONDS_SHOWN)
         if scope.tids is None and not self._state.info.is_machine:
@@ -192,13 +204,16 @@ class Diagnoser:
     def _update(self, scope: Scope, cache: _ScopeCache) -> None:
         revision = self._analysis_revision()
         is_first = self._awaits_first_result(scope, cache.analysis)
-        is_new_analysis = cache.rhythm.is_due(is_first) or revision != cache.analysis_revision
+        is_due = cache.rhythm.is_due(is_first, lambda: self._has_reason(scope, cache))
+        is_new_analysis = is_due or revision != cache.analysis_revision
         if is_new_analysis:
             with cache.rhythm.analyzing():
                 cache.analysis = self._analyzer.analyze(scope, cache.analysis)
                 self._update_onset(scope, cache, is_due=True)
             cache.analysis_revision = revision
             self._set_slices(cache, cache.analysis.breakdown.slices)
+            if not self._analyzer.is_complete(scope) and not self._state.info.is_machine:
+                cache.analyzed_functions = self.cpu_functions(scope)
         else:
             self._update_shown_waits(scope, cache)
             self._update_onset(scope, cache, is_due=False)
@@ -211,6 +226,49 @@ class Diagnoser:
         if is_new_analysis or diagnosis != cache.diagnosis:
             cache.diagnosis = diagnosis
         cache.diagnosed_at, cache.diagnosed_event = self._state.newest, self._state.perf.event
+
+    def _has_reason(self, scope: Scope, cache: _ScopeCache) -> bool:
+        """Return whether the rules may come to another result than the last time."""
+        state, analysis = self._state, cache.analysis
+        if state.info.is_machine or state.newest - cache.details_shown_at < _SECONDS_SHOWN:
+            return True
+        # perf top tells when a hot function cools down. Only its rule knows when another ends.
+        if any(each.kind is not Kind.CPU or each.route for each in analysis.problems):
+            return True
+        if not state.activity.machine:
+            return False
+        start, end = self._analyzer.time_range(scope)
+        if reasons.is_resource_short(state, start, end):
+            return True
+        if state.info.has_cluster:
+            # While the stress clients are served well, whatever else the rules find is dropped.
+            impact = self._cluster.client_impact(max(start, self._cluster.settled_at()), end)
+            return bool(analysis.problems) or impact is not ClientImpact.NONE
+
+        changed_at = max(cache.rhythm.changed_at, cache.moved_at)
+        if changed_at > max(start, state.info.started):
+            return True  # The window is still filling with the time since then.
+        traffic = measure_traffic(state, start, self._analyzer.requests_end(scope, end))
+        if reasons.do_clients_suffer(state, traffic, start, end):
+            return True
+        if self._has_row_moved(scope, cache):
+            cache.moved_at = end
+            return True
+        return reasons.has_traffic_moved(analysis.traffic, traffic)
+
+    def _has_row_moved(self, scope: Scope, cache: _ScopeCache) -> bool:
+        """Compare the functions and the waits of perf top with those that the rules saw."""
+        analysis, functions = cache.analysis, cache.analyzed_functions
+        if functions is not None and reasons.have_functions_moved(
+            functions, self.cpu_functions(scope)
+        ):
+            return True
+        timeline, window = self._stacks.timeline, SampleFilter(*self._analyzer.time_range(scope))
+        measured = (each.seconds for each in timeline.processes(window) if each.intervals)
+        return reasons.have_threads_moved(
+            reasons.threads_by_row(analysis.breakdown.slices, analysis.seconds),
+            reasons.threads_by_row(timeline.slices(window), max(measured, default=0.0)),
+        )
 
     def _set_slices(self, cache: _ScopeCache, slices: Sequence[Slice]) -> None:
         cache.slices, cache.wait_tables = slices, {}
@@ -362,7 +420,7 @@ class Diagnoser:
             return None
         observed = state.sample_revision, state.threads.revision
         # Children that it left running keep adding samples, but not to its run.
-        is_settled = state.newest > state.command_exit.time + SECONDS_BETWEEN_ANALYSES
+        is_settled = state.newest > state.command_exit.time + SECONDS_BETWEEN_CHECKS
         lines = state.sources.revision, tuple(state.locations.values())
         return state.command_exit, is_settled or observed, lines
 

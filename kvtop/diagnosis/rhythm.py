@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from math import inf
 
@@ -10,67 +10,76 @@ from kvtop.analysis.changes import SECONDS_TO_NOTICE, has_load_changed
 from kvtop.model.state.run_state import RunState
 from kvtop.util.scheduler import Job
 
-SECONDS_BETWEEN_ANALYSES = 5.0
-SECONDS_BETWEEN_MACHINE_ANALYSES = 2.0
+SECONDS_BETWEEN_CHECKS = 5.0
+"""This often, the measurements are searched for a reason to run the rules."""
+SECONDS_BETWEEN_MACHINE_CHECKS = 2.0
 """The rules for a whole machine are cheaper, and new causes appear at any time."""
-MAX_SECONDS_BETWEEN_ANALYSES = 15.0
-"""While nothing changes and CPU time is short. It is half of the default time window."""
+MAX_SECONDS_BETWEEN_CHECKS = 15.0
+"""For a target that makes the rules expensive. It is half of the default time window."""
+MAX_SECONDS_BETWEEN_ANALYSES = 30.0
+"""Without a reason. By then, the default time window has none of the data that was analyzed."""
 _MAX_REST_PER_SECOND_UNCHANGED = 0.5
-"""A change takes a while to outweigh the rest of the window: look after 1, 2, 4 and 8 seconds."""
+"""Rules need some seconds of a new load: they run whenever the time since a change has doubled."""
 _MAX_CPU_SHARE_AFTER_CHANGE = 0.1
+"""Of a core. A target whose load changes every second must not keep the rules running."""
 
 
 class Rhythm:
     """The times of the analyses of one scope, on the clock of the run's readings."""
 
     def __init__(self, state: RunState, is_live: bool) -> None:
-        """Only a live run is slowed down by the scheduler: a replay must not depend on the CPU."""
+        """Only a live run is slowed down by its cost: a replay must not depend on the CPU."""
         self._state = state
+        self._is_live = is_live
         is_machine = state.info.is_machine
-        self._interval = (
-            SECONDS_BETWEEN_MACHINE_ANALYSES if is_machine else SECONDS_BETWEEN_ANALYSES
-        )
-        self._job = Job(self._interval, MAX_SECONDS_BETWEEN_ANALYSES) if is_live else None
-        self._analyzed_until = self._analyzed_at = -inf
-        """The time of the last reading that was analyzed, and the time of the run then."""
-        self._changed_at = state.info.started
+        interval = SECONDS_BETWEEN_MACHINE_CHECKS if is_machine else SECONDS_BETWEEN_CHECKS
+        self._job = Job(interval, MAX_SECONDS_BETWEEN_CHECKS)
+        self._analyzed_until = self._checked_until = -inf
+        """The time of the last reading that was analyzed, and of the last that was checked."""
+        self.changed_at = state.info.started
+        """When a change of the load or a marker was last noticed, or else the start of the run."""
         self.load_changed_at = -inf
         """When the load last began to change."""
-        self._checked_second = 0
+        self._compared_second = 0
         self._markers = state.markers.revision
 
-    def is_due(self, is_first: bool) -> bool:
+    def is_due(self, is_first: bool, has_reason: Callable[[], bool]) -> bool:
         """Return whether to analyze now. Until the ``is_first`` diagnosis, every reading counts."""
         self._look_for_change()
-        now = self._state.activity.last_time
-        if now <= self._analyzed_until or is_first:
-            return now != self._analyzed_until  # A replay may also have gone back.
-        rest = _MAX_REST_PER_SECOND_UNCHANGED * max(0.0, now - self._changed_at)
-        if self._job is None:
-            return now - self._analyzed_until >= min(rest, self._interval)
-        interval = self._job.shortened_interval(rest, _MAX_CPU_SHARE_AFTER_CHANGE)
-        # Readings may be far apart too. To wait for the next one could double the interval.
-        return max(now - self._analyzed_until, self._state.newest - self._analyzed_at) >= interval
+        last_reading = self._state.activity.last_time
+        if last_reading <= self._analyzed_until or is_first:
+            return last_reading != self._analyzed_until  # A replay may also have gone back.
+        # Readings may be far apart. To wait for the next one could double the interval.
+        now = max(last_reading, self._state.newest) if self._is_live else last_reading
+        rest = max(
+            _MAX_REST_PER_SECOND_UNCHANGED * (now - self.changed_at),
+            self._job.cost / _MAX_CPU_SHARE_AFTER_CHANGE,
+        )
+        if now - self._analyzed_until >= min(rest, MAX_SECONDS_BETWEEN_ANALYSES):
+            return True
+        if 0 <= now - self._checked_until < self._job.interval:
+            return False
+        self._checked_until = now
+        return has_reason()
 
     @contextmanager
     def analyzing(self) -> Iterator[None]:
         """Note the time and the cost of an analysis."""
-        self._analyzed_until, self._analyzed_at = self._state.activity.last_time, self._state.newest
-        with self._job or nullcontext():
+        self._analyzed_until = self._checked_until = self._state.activity.last_time
+        with self._job if self._is_live else nullcontext():
             yield
 
     def _look_for_change(self) -> None:
         state = self._state
-        if (second := int(state.newest)) == self._checked_second:
+        if (second := int(state.newest)) == self._compared_second:
             return
-        if second < self._checked_second:  # A replay has gone back, maybe to before the change.
-            self._changed_at, self.load_changed_at = state.info.started, -inf
-        self._checked_second, markers, self._markers = second, self._markers, state.markers.revision
+        if second < self._compared_second:  # A replay has gone back, maybe to before the change.
+            self.changed_at, self.load_changed_at = state.info.started, -inf
+        self._compared_second = second
+        markers, self._markers = self._markers, state.markers.revision
         if has_changed := has_load_changed(state):
             began_at = state.newest - SECONDS_TO_NOTICE
             if began_at > self.load_changed_at + SECONDS_TO_NOTICE:  # Else it is the same change.
                 self.load_changed_at = began_at
         if has_changed or markers != self._markers:
-            self._changed_at = state.newest
-            if self._job is not None:
-                self._job.scheduler.wake_all()
+            self.changed_at = state.newest

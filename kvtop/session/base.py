@@ -182,6 +182,10 @@ class Session(ABC):
         """
         return self._diagnoser.diagnosis(scope)
 
+    def keep_details_fresh(self, scope: Scope) -> None:
+        """Say that the slow requests of `diagnosis` are shown. Call it on every refresh."""
+        self._diagnoser.keep_details_fresh(scope)
+
     def recent_diagnosis(self, scope: Scope) -> Diagnosis | None:
         """Return the last `diagnosis` unless it is out of date, for a key that must not wait."""
         return self._diagnoser.recent_diagnosis(scope)

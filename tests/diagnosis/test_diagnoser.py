@@ -202,15 +202,6 @@ def test_two_scopes_do_not_evict_each_other() -> None:
     assert diagnoser.diagnosis(SCOPE) is first
 
 
-@pytest.mark.parametrize(("seconds", "expected"), [(5, True), (4, False)])
-def test_the_rules_run_again_every_five_seconds(seconds: int, expected: bool) -> None:
-    scenario = young(SECONDS)
-    diagnoser = Diagnoser(scenario.state)
-    before = diagnoser.diagnosis(SCOPE).breakdown
-    scenario.extend(seconds, RUNNING, cpu=1.0)
-    assert (diagnoser.diagnosis(SCOPE).breakdown is not before) is expected
-
-
 def use_cpu(scenario: Scenario, seconds: int, cpu: float, **fields: Any) -> None:
     """Let the run go on, with the readings that the CPU chart shows."""
     for _ in range(seconds):

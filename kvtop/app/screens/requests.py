@@ -85,6 +85,7 @@ class RequestsScreen(PaneScreen):
 
     @override
     def refresh_data(self) -> None:
+        self.viewer.session.keep_details_fresh(self.viewer.scope)
         diagnosis = self.viewer.session.diagnosis(self.viewer.scope)
         if self.table.awaits_items or diagnosis.requests is not self.explanation:
             self._show(diagnosis)

@@ -16,7 +16,7 @@ from msgspec import Struct, field
 
 from kvtop.config.safeguard import Safeguard
 from kvtop.diagnosis.model import Severity
-from kvtop.diagnosis.rhythm import SECONDS_BETWEEN_ANALYSES
+from kvtop.diagnosis.rhythm import SECONDS_BETWEEN_CHECKS
 from kvtop.fleet.prometheus.raft import RaftCounters
 from kvtop.fleet.prometheus.requests import RequestCounters
 from kvtop.fleet.prometheus.snapshot import MAX_AGE_SECONDS, MetricsSnapshot
@@ -112,7 +112,7 @@ class SessionReader:
             counters.stress.add(stats)
         for marker in self._markers.unread(state.markers.revision):
             counters.raft.add_marker(marker)
-        if now - self._analyzed_at >= SECONDS_BETWEEN_ANALYSES:
+        if now - self._analyzed_at >= SECONDS_BETWEEN_CHECKS:
             self._analyzed_at = now
             self._count_thread_time(now - STACK_DELAY_SECONDS)
             self._findings = self._diagnose()
