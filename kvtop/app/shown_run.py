@@ -134,7 +134,7 @@ class ShownRun:
     def tick(self, only_due: bool = False) -> None:
         """Refresh the footer and, unless paused, the data of the top screen.
 
-        With ``only_due``, leave out what the scheduler has slowed down.
+        With ``only_due``, skip the data of a screen that has to rest.
         """
         if not self._is_in_front:
             return

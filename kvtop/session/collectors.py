@@ -54,7 +54,7 @@ from kvtop.session.base import Collectors
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
 from kvtop.session.sampling_hints import pids_with_event_loop
 from kvtop.util.async_tasks import cancel, set_within
-from kvtop.util.scheduler import CPU_BUDGET, SCHEDULER, STARTUP_SECONDS
+from kvtop.util.scheduler import STARTUP_SECONDS
 
 if TYPE_CHECKING:
     from kvtop.collectors.bpf.collector import BpfCollector
@@ -69,7 +69,6 @@ if TYPE_CHECKING:
 
 
 _REDUCED_SAMPLER_CPU_SHARE = 0.002
-_REDUCED_CPU_BUDGET = CPU_BUDGET / 3
 _HURRIED_SECONDS_AT_FULL_RATES = 30.0
 """A report cannot wait for later samples, as a live view does."""
 
@@ -362,8 +361,7 @@ class LiveCollectors(Collectors):
         return [target.pid for target in self._state.targets.values()]
 
     def reduce_overhead(self) -> None:
-        """Keep no raw samples, and lower the budgets of all periodic work and of the samplers."""
-        SCHEDULER.budget = _REDUCED_CPU_BUDGET
+        """Keep no raw samples, and lower the budgets of the tracer and of the samplers."""
         if self._tracer is not None:
             self._tracer.reduce_overhead()
         if self.record is not None:

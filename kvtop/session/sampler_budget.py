@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable
 
@@ -10,7 +11,7 @@ from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
 from kvtop.model.events import ON_CPU, Emit
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
-from kvtop.util.scheduler import STARTUP_SECONDS, Job
+from kvtop.util.scheduler import STARTUP_SECONDS, seconds_until_tick
 
 LOW_CPU_SHARE = 0.015
 _SECONDS_BETWEEN_CHECKS = 2.0
@@ -30,13 +31,10 @@ class SamplerBudget:
 
     async def run(self, emit: Emit) -> None:
         """Check regularly, from the end of the start until cancelled."""
-        job = Job(_SECONDS_BETWEEN_CHECKS)
-        job.hurry()
+        await asyncio.sleep(STARTUP_SECONDS)
         while True:
-            await job.rest()
-            if not job.is_hurried:
-                with job:
-                    self.check(time.monotonic())
+            self.check(time.monotonic())
+            await asyncio.sleep(seconds_until_tick(_SECONDS_BETWEEN_CHECKS))
 
     def check(self, now: float) -> None:
         """Change the budget if the last seconds call for that."""

@@ -13,7 +13,7 @@ from textual.screen import Screen
 from typing_extensions import override
 
 from kvtop.model.state.run_state import RunState
-from kvtop.util.scheduler import Job
+from kvtop.util.scheduler import HURRIED_SHARE, Job
 from kvtop.widgets.dialogs import DismissesOnce, PromptScreen
 from kvtop.widgets.key_bar import KeyBar, KeyHint, hint_of
 from kvtop.widgets.keys import Key
@@ -40,13 +40,15 @@ class ProfileScreen(SurvivesErrors, DismissesOnce, HasKeys, Screen[None]):
     BLANK = True
     HAS_HEADER: ClassVar[bool] = False
     """Whether a header says which threads are selected. If not, the footer does."""
+    REFRESH_SHARE: ClassVar[float] = HURRIED_SHARE
+    """The share of a core above which the screen is refreshed less often."""
     FOOTER_LABELS: ClassVar[Mapping[str, str]] = {}
     """Footer labels of global keys that differ on this screen; '' hides the key."""
 
     def __init__(self, viewer: Viewer) -> None:
         super().__init__()
         self.viewer = viewer
-        self._job = Job(1.0, _LONGEST_REFRESH_INTERVAL)
+        self._job = Job(1.0, _LONGEST_REFRESH_INTERVAL, share=self.REFRESH_SHARE)
         self._banner = ""
         self._styled_for_theme = ""
 
@@ -154,7 +156,7 @@ class ProfileScreen(SurvivesErrors, DismissesOnce, HasKeys, Screen[None]):
         """Show new data."""
 
     def refresh_due(self) -> None:
-        """Show new data if the scheduler allows it. Runs on every tick of the top screen."""
+        """Show new data, unless that costs too much. Runs on every tick of the top screen."""
         self._job.run_if_due(self.refresh_data)
 
     def on_scope_changed(self) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import ClassVar
 
@@ -14,7 +13,6 @@ from typing_extensions import override
 
 from kvtop.app.dashboard_layout import Slot, dashboard_layout, numbered_slots
 from kvtop.app.screens.base import ProfileScreen
-from kvtop.util.scheduler import Job
 from kvtop.widgets.charts import CpuChart, LatencyChart, MemoryChart, ThroughputChart
 from kvtop.widgets.cluster import ClusterPane
 from kvtop.widgets.diagnosis import DiagnosisPane
@@ -36,8 +34,6 @@ from kvtop.widgets.viewer import RunViewer
 
 DashboardPane = Pane | LiveFlamegraph
 _HEADER_LINES = _FOOTER_LINES = 1
-_LONGEST_INTERVAL_OF_SLOW_PANES = 4.0
-"""Seconds. The others, such as perf top, perf stat and the charts, are refreshed on every tick."""
 _ALL_NUMBERS = f"0-{len(Slot) - 1}"
 
 
@@ -70,6 +66,8 @@ class DashboardScreen(ProfileScreen):
 
     AUTO_FOCUS = None
     HAS_HEADER = True
+    REFRESH_SHARE = 0.25
+    """Only a huge profile comes near it: the dashboard is what has to be live."""
     FOOTER_LABELS: ClassVar[dict[str, str]] = {"enter": "", "esc": ""}
     KEYS: ClassVar[tuple[Key, ...]] = (
         Key(
@@ -103,11 +101,6 @@ class DashboardScreen(ProfileScreen):
         self.source = SourcePreview(viewer, self.perf_top)
         self.perf_stat = PerfStatPane(viewer)
         self.flamegraph = FlamegraphPane(viewer)
-        self._jobs = defaultdict[DashboardPane, Job](lambda: Job(1.0))
-        for pane in (self.routes, self.source, self.flamegraph):
-            self._jobs[pane] = Job(1.0, _LONGEST_INTERVAL_OF_SLOW_PANES)
-        if not self.state.info.has_cluster:
-            self._jobs[self.targets] = Job(1.0, _LONGEST_INTERVAL_OF_SLOW_PANES)
         self.maximized_slot: Slot | None = None
         self._layout: dict[Slot, Region] = {}
         """Where the panes are while none is maximized. Their numbers follow from it."""
@@ -213,20 +206,10 @@ class DashboardScreen(ProfileScreen):
 
     @override
     def refresh_data(self) -> None:
-        for pane in self._panes_to_refresh():
-            pane.refresh_data()
-
-    @override
-    def refresh_due(self) -> None:
-        for pane in self._panes_to_refresh():
-            self._jobs[pane].run_if_due(pane.refresh_data)
-
-    def _panes_to_refresh(self) -> list[DashboardPane]:
-        """Lay the panes out, and return the header and those that are visible."""
-        if not self.header.is_mounted:
-            return []
-        self._place_panes()
-        return [self.header, *self._regions]
+        if self.header.is_mounted:
+            self._place_panes()
+            for pane in (self.header, *self._regions):
+                pane.refresh_data()
 
     def refresh_cluster_state(self) -> None:
         """Refresh only the panes that show the state of the cluster."""

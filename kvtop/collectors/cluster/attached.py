@@ -25,7 +25,7 @@ from kvtop.model.events import (
 )
 from kvtop.util.histogram import Histogram
 from kvtop.util.http_client import HttpError
-from kvtop.util.scheduler import Job
+from kvtop.util.scheduler import seconds_until_tick
 from kvtop.workload.status import RequestTotals, fetch_request_totals
 
 _NO_TOTALS = "No node reports its requests. Check that the nodes respond: kvtop kv status."
@@ -81,7 +81,7 @@ class AttachedStoreCollector(ClusterCollector):
         """Emit what all nodes have answered since the previous poll."""
         previous: dict[NodeProcess, RequestTotals] = {}
         polled_at, operations = time.monotonic(), 0
-        health, job = Health.STARTING, Job(self.interval)
+        health = Health.STARTING
         while True:
             nodes = list(self._processes.values())
             began, polled_at = polled_at, time.monotonic()
@@ -100,7 +100,7 @@ class AttachedStoreCollector(ClusterCollector):
                         CollectorStatus(polled_at, "stress", health, "" if current else _NO_TOTALS)
                     )
             previous = current
-            await job.rest()
+            await asyncio.sleep(seconds_until_tick(self.interval))
 
 
 def _checked_host(node: NodeProcess) -> str:

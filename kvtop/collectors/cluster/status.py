@@ -15,7 +15,7 @@ from kvtop.model.events import Emit, Health, NodeState, NodeStatus, Role, Target
 from kvtop.util.async_tasks import set_within
 from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.util.sanitize import safe_text
-from kvtop.util.scheduler import Job
+from kvtop.util.scheduler import seconds_until_tick
 from kvtop.workload.etcd.api import fetch_metrics, fetch_raft_state
 from kvtop.workload.etcd.api import fetch_status as fetch_member
 from kvtop.workload.etcd.prometheus import Metrics, RecentQuantile, parse
@@ -120,7 +120,6 @@ class ClusterCollector(StatusReporter):
 
     async def run(self, emit: Emit) -> None:
         """Poll all nodes until cancelled."""
-        job = Job(self.interval)
         while True:
             self._changed.clear()
             nodes = sorted(self._nodes.values(), key=lambda node: node.name)
@@ -132,7 +131,7 @@ class ClusterCollector(StatusReporter):
                     emit(status)
             if len(statuses) == len(nodes):
                 self._report_health(statuses, emit)
-            await set_within(self._changed, job.delay)
+            await set_within(self._changed, seconds_until_tick(self.interval))
 
     async def fetch_node_status(
         self, name: str, pid: int | None, host: str, port: int

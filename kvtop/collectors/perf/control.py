@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.subprocesses import Child
-from kvtop.util.scheduler import STARTUP_SECONDS, Job
+from kvtop.util.scheduler import STARTUP_SECONDS, seconds_until_tick
 
 _PING_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
 """Seconds between the pings that make perf flush its buffers, early in a run and later on.
@@ -109,10 +109,10 @@ class Control:
         if self._delay:
             await asyncio.sleep(self._delay)
             await self._execute("enable")
-        began_at, job = time.monotonic(), Job(_LATER_INTERVAL)
+        began_at = time.monotonic()
         while True:
-            job.wanted_interval = self._ping_interval(time.monotonic() - began_at)
-            await job.rest()
+            interval = self._ping_interval(time.monotonic() - began_at)
+            await asyncio.sleep(seconds_until_tick(interval))
             commands, self._queued_commands = self._queued_commands, []
             await self._execute(*commands, "ping")
 

@@ -70,7 +70,6 @@ from kvtop.model.profile.listing import Listing
 from kvtop.model.profile.runtime_frames import is_idle
 from kvtop.model.profile.stacks import StackTable
 from kvtop.util.async_tasks import first_completed, set_within
-from kvtop.util.scheduler import Job
 
 _STATS_INTERVAL = 1.0
 _BACKOFF = (0.5, 1.0, 2.0, 4.0, 8.0)
@@ -390,12 +389,10 @@ class PerfRecord(StatusReporter):
         self.callchains.attached_at = time.monotonic()
         await asyncio.sleep(max(0.0, self._delay_until - time.monotonic()))
         self._sampling_since = time.monotonic()
-        job = Job(_STATS_INTERVAL)
         while True:
-            with job:
-                seconds = min(time.monotonic(), self._finished_at) - self._sampling_since
-                self._check(seconds, mappings, emit)
-            await asyncio.sleep(job.interval)  # Not aligned: a report counts whole seconds.
+            seconds = min(time.monotonic(), self._finished_at) - self._sampling_since
+            self._check(seconds, mappings, emit)
+            await asyncio.sleep(_STATS_INTERVAL)  # Not aligned: a report counts whole seconds.
 
     def _check(self, sampled_seconds: float, mappings: LostMappings, emit: Emit) -> None:
         if sampled_seconds >= MAX_SECONDS:

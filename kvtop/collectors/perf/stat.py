@@ -33,7 +33,7 @@ from kvtop.linux.subprocesses import Child, wait_readable
 from kvtop.model.events import EVENT_MODIFIERS, CounterReading, Emit, Event, Health, Target
 from kvtop.util.async_tasks import cancel
 from kvtop.util.sanitize import safe_text
-from kvtop.util.scheduler import Job
+from kvtop.util.scheduler import Job, seconds_until_tick
 
 EVENTS = "task-clock", "context-switches", "cpu-migrations", "page-faults", *HARDWARE[:6]
 TOPDOWN = ("slots", "topdown-retiring", "topdown-bad-spec", "topdown-fe-bound", "topdown-be-bound")
@@ -212,7 +212,6 @@ class PerfStat(StatusReporter):
         self._children: dict[str, int] = {}
         self._parents: frozenset[int | None] = frozenset()
         self._began_at = time.clock_gettime(time.CLOCK_BOOTTIME)
-        self._ticks = Job(self.interval)
         self._proc_job = Job(self.interval, _LONGEST_PROC_INTERVAL)
         """Reading /proc once for all targets."""
 
@@ -321,7 +320,7 @@ class PerfStat(StatusReporter):
     async def _wait_for_turn(self, pid: int, deadline: float) -> None:
         """If not all targets can be read in each interval, take turns, so that their sum moves."""
         while True:
-            await self._ticks.rest()
+            await asyncio.sleep(seconds_until_tick(self.interval))
             tick = round(time.monotonic() / self.interval)
             turns = round(self._proc_job.interval / self.interval)
             if (tick + pid) % turns == 0 or tick >= round(deadline / self.interval):

@@ -80,7 +80,6 @@ class ActivityCollector(StatusReporter):
         self._tally_due_at = self._sockets_due_at = 0.0
         self._hurried_seconds = hurried_seconds
         self._growth = GrowthWatch()
-        self._usage_job = Job(interval)
         self._activity_job = Job(interval, _LONGEST_ACTIVITY_INTERVAL)
         self._sockets_job = Job(_STEADY_POLL_PAUSE, _LONGEST_POLL_PAUSE, _STARTUP_POLL_PAUSE)
 
@@ -108,8 +107,7 @@ class ActivityCollector(StatusReporter):
             await self._poll_until(usage_emitted_at + interval, emit)
 
             now = time.monotonic()
-            with self._usage_job:
-                self._emit_usage(emit, now, now - usage_emitted_at)
+            self._emit_usage(emit, now, now - usage_emitted_at)
             usage_emitted_at = now
             rest = now - activity_emitted_at
             if self._activity_job.is_due or rest >= self._longest_rest(now - started_at):

@@ -7,7 +7,6 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from heapq import nlargest
-from math import inf
 
 from msgspec.structs import replace
 
@@ -26,7 +25,7 @@ from kvtop.model.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.util.scheduler import SCHEDULER, Job
+from kvtop.util.scheduler import HURRIED_SHARE, Job
 
 INTERVAL = 1.0
 _FIRST_INTERVAL = 0.3
@@ -53,8 +52,8 @@ class MachineCollector(StatusReporter):
         self._machine = MachineMonitor()
         self._devices = DeviceMonitor()
         self._read_at = time.monotonic()
-        self._job = Job(INTERVAL, _LONGEST_INTERVAL)
-        self._job.hurry(inf)  # Most of the screen shows these readings.
+        # Most of the screen shows these readings.
+        self._job = Job(INTERVAL, _LONGEST_INTERVAL, share=HURRIED_SHARE)
         self._targets: dict[tuple[int, float], Target] = {}
         """By `ProcStat.identity`."""
         self._busy_at: dict[int, float] = {}
@@ -92,7 +91,7 @@ class MachineCollector(StatusReporter):
 
     def read(self) -> MachineActivity | None:
         """Return the activity since the previous reading, or None if no clock tick has passed."""
-        now, cpu_before = time.monotonic(), SCHEDULER.uncharged_cpu_seconds()
+        now, cpu_before = time.monotonic(), time.thread_time()
         activity = self._machine.read(now, now - self._read_at)
         if activity is None:
             return None
@@ -100,7 +99,7 @@ class MachineCollector(StatusReporter):
         activity = self.services.add_to(self._devices.add_to(activity))
         self._choose_targets(now, activity.interval)
         if not activity.lists_all_services:  # Those readings are rare, and far more expensive.
-            self._job.note_run(now, SCHEDULER.uncharged_cpu_seconds() - cpu_before)
+            self._job.note_run(now, time.thread_time() - cpu_before)
         return activity
 
     def _choose_targets(self, now: float, interval: float) -> None:

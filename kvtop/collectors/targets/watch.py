@@ -49,7 +49,7 @@ from kvtop.model.events import (
 )
 from kvtop.util.process import signal_name
 from kvtop.util.sanitize import safe_text
-from kvtop.util.scheduler import Job
+from kvtop.util.scheduler import Job, seconds_until_tick
 
 _HURRIED_INTERVAL, _INTERVAL, _LONGEST_INTERVAL = 0.5, 1.0, 3.0
 _FIRST_POLL_DELAYS = (0.05, 0.15)
@@ -152,7 +152,8 @@ class TargetWatch:
         creation = TaskCreationWatch(max_seconds_between_scans=math.inf)
         while self._alive:
             is_early = polls < len(_FIRST_POLL_DELAYS)
-            await asyncio.sleep(_FIRST_POLL_DELAYS[polls] if is_early else job.delay)
+            delay = _FIRST_POLL_DELAYS[polls] if is_early else seconds_until_tick(job.interval)
+            await asyncio.sleep(delay)
             with job:
                 before = dict(self._alive)
                 self._selection.first_owners.follow_user_changes()

@@ -6,6 +6,7 @@ whenever its service restarts, and the counters then continue where they were.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import deque
 from itertools import islice
@@ -25,7 +26,7 @@ from kvtop.fleet.prometheus.wall_time import BreakdownReader
 from kvtop.model.events import REQUEST_TRACER, Health, LogLine, NodeStatus, ThreadState
 from kvtop.model.profile.scope import Scope
 from kvtop.session.base import Session
-from kvtop.util.scheduler import Job
+from kvtop.util.scheduler import seconds_until_tick
 
 _UPDATE_SECONDS = 1.0
 STACK_DELAY_SECONDS = 2.0
@@ -61,14 +62,13 @@ class Exporter:
             "The metrics are unavailable",
             lambda text: session.emit(LogLine(session.now, "metrics", "error", text)),
         )
-        job = Job(_UPDATE_SECONDS)
         try:
             while True:
-                with job, reading:
+                with reading:
                     self.snapshot = reader.read()
                 if reading.has_failed:
                     self.snapshot = MetricsSnapshot(expires_at=-inf)
-                await job.rest()
+                await asyncio.sleep(seconds_until_tick(_UPDATE_SECONDS))
         finally:
             self.snapshot = MetricsSnapshot()
 
