@@ -130,14 +130,16 @@ class Forkable(Protocol):
         """Return the reader of a forked copy of the process, without searching its memory."""
 
 
+Attach = Callable[[LoadedProgram], FrameListReader | Unwinder | None]
+"""Returns a runtime's reader, or None for another program. Raises `InconsistentReadError` while the
+runtime is still starting, so that it is tried again, and `UnsupportedRuntimeError`."""
+
+
 class Runtime(NamedTuple):
     """A runtime that kvtop can read. `registry` lists them."""
 
     language: str
     """The `Frame.language` of its functions."""
-    attach: Callable[[LoadedProgram], FrameListReader | Unwinder | None]
-    """Returns None for another program. Raises `InconsistentReadError` while the runtime is still
-    starting, so that it is tried again, and `UnsupportedRuntimeError`."""
     symbol: str
     """What the runtime exports in every version, and nothing else does."""
     name: str

@@ -20,6 +20,7 @@ from kvtop.collectors.runtimes.interface import (
     Stack,
     UnsupportedRuntimeError,
 )
+from kvtop.collectors.runtimes.readers import ATTACH_BY_RUNTIME
 from kvtop.linux.procfs import Memory, proc_bytes, threads_of
 from tests.collectors.helpers import processes, running
 from tests.collectors.runtimes.forged_memory import ForgedMemory
@@ -41,7 +42,7 @@ def loaded(pid: int, memory: Memory) -> LoadedProgram:
 def reader_of(runtime: Runtime, pid: int) -> Iterator[FrameListReader]:
     """Attach to an interpreter that has started."""
     with Memory(pid) as memory:
-        reader = runtime.attach(loaded(pid, memory))
+        reader = ATTACH_BY_RUNTIME[runtime](loaded(pid, memory))
         assert isinstance(reader, FrameListReader)
         yield reader
 
@@ -59,7 +60,7 @@ def forged_stacks(runtime: Runtime, pid: int, seed: int, share: float) -> list[S
     with ForgedMemory(pid, seed) as memory:
         memory.share = share if seed % 2 else 0.0
         with suppress(InconsistentReadError, UnsupportedRuntimeError):
-            reader = runtime.attach(loaded(pid, memory))
+            reader = ATTACH_BY_RUNTIME[runtime](loaded(pid, memory))
             if isinstance(reader, FrameListReader):
                 memory.share = share
                 stacks = [stack_of(reader, tid) for tid in 10 * threads_of(pid)]

@@ -21,7 +21,7 @@ from kvtop.collectors.runtimes.driver.process import (
 from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
 from kvtop.collectors.runtimes.driver.stack_copies import StackCopies
 from kvtop.collectors.runtimes.driver.watchdog import Watchdog
-from kvtop.collectors.runtimes.python.reader import PYTHON
+from kvtop.collectors.runtimes.registry import PYTHON
 from kvtop.linux.procfs import Memory, threads_of
 from tests.collectors.helpers import processes, read_line, until
 from tests.collectors.runtimes.interpreters import reader_of

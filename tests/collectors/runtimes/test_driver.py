@@ -14,7 +14,7 @@ import pytest
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
 from kvtop.collectors.runtimes.driver.recognition import Recognizer
 from kvtop.collectors.runtimes.driver.search import RuntimeSearch
-from kvtop.collectors.runtimes.python.reader import PYTHON
+from kvtop.collectors.runtimes.registry import PYTHON
 from kvtop.linux import gateway
 from kvtop.linux.procfs import Memory, proc_bytes, proc_text, threads_of
 from kvtop.model.events import ON_CPU, Health

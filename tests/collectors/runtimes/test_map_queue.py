@@ -8,7 +8,7 @@ from pathlib import Path
 from kvtop.collectors.runtimes.driver.frames import frame_at
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
 from kvtop.collectors.runtimes.driver.protocol import LocationRow, SamplerReport
-from kvtop.collectors.runtimes.v8.unwinder import NODE
+from kvtop.collectors.runtimes.registry import NODE
 from kvtop.collectors.symbols.mapped_scripts import MAPPED_SCRIPTS
 from tests.collectors.symbols.bundles import deploy
 

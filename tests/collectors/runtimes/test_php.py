@@ -13,7 +13,9 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.runtimes.frame_chain import MAX_DEPTH
 from kvtop.collectors.runtimes.interface import TRUNCATED, Stack, UnsupportedRuntimeError
-from kvtop.collectors.runtimes.php.stack_reader import MAX_TEXT_BYTES, PHP
+from kvtop.collectors.runtimes.php.stack_reader import MAX_TEXT_BYTES
+from kvtop.collectors.runtimes.readers import ATTACH_BY_RUNTIME
+from kvtop.collectors.runtimes.registry import PHP
 from kvtop.model.events import ON_CPU, WALL_CLOCK, Health
 from tests.collectors.helpers import compiled, processes, read_line, send_line, until
 from tests.collectors.runtimes.forged_memory import ForgedMemory
@@ -167,7 +169,7 @@ def test_other_builds_are_refused(pid: int, module_header: bytes, reason: str) -
         memory.replaced[memory.number(buckets)] = module_header
 
         with pytest.raises(UnsupportedRuntimeError, match=reason):
-            PHP.attach(program)
+            ATTACH_BY_RUNTIME[PHP](program)
 
 
 @settings(max_examples=60, deadline=None)

@@ -16,8 +16,10 @@ from kvtop.collectors.runtimes.interface import (
     Stack,
     UnsupportedRuntimeError,
 )
+from kvtop.collectors.runtimes.readers import ATTACH_BY_RUNTIME
+from kvtop.collectors.runtimes.registry import RUBY
 from kvtop.collectors.runtimes.ruby.objects import MAX_TEXT_BYTES
-from kvtop.collectors.runtimes.ruby.stack_reader import MAX_DEPTH, RUBY
+from kvtop.collectors.runtimes.ruby.stack_reader import MAX_DEPTH
 from kvtop.model.events import ON_CPU, WALL_CLOCK, Health, KernelState
 from tests.collectors.helpers import processes, read_line, send_line, until
 from tests.collectors.runtimes.forged_memory import ForgedMemory
@@ -208,7 +210,7 @@ def test_other_versions_are_refused(pid: int, variable: str, value: bytes, reaso
         memory.replaced[library.address_of(variable)] = value
 
         with pytest.raises(UnsupportedRuntimeError, match=reason):
-            RUBY.attach(program)
+            ATTACH_BY_RUNTIME[RUBY](program)
 
 
 @settings(max_examples=40, deadline=None)

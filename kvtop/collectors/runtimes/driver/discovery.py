@@ -21,6 +21,7 @@ from kvtop.collectors.runtimes.interface import (
     LoadedProgram,
     Runtime,
 )
+from kvtop.collectors.runtimes.readers import ATTACH_BY_RUNTIME
 from kvtop.linux.process_tree import (
     PF_FORKNOEXEC,
     STAT_FLAGS,
@@ -291,7 +292,7 @@ class ProcessTree:
     ) -> None:
         starting_since, process.starting_since = process.starting_since or now, None
         try:
-            reader = self._tools.watchdog.call(runtime.attach, program)
+            reader = self._tools.watchdog.call(ATTACH_BY_RUNTIME[runtime], program)
         except InconsistentReadError:
             process.starting_since = starting_since
             if now - starting_since > _MAX_SECONDS_TO_START:

@@ -30,10 +30,10 @@ from kvtop.collectors.runtimes.interface import (
     InconsistentReadError,
     LoadedProgram,
     Location,
-    Runtime,
     Stack,
     UnsupportedRuntimeError,
 )
+from kvtop.collectors.runtimes.registry import JAVA
 from kvtop.linux.blocked_call import BlockedCall
 from kvtop.linux.stack_sampler import StackCopy
 
@@ -41,7 +41,6 @@ MONITOR_WAIT = Location("synchronized", "", 0)
 """The innermost frame of a thread that is blocked on a monitor."""
 MAX_DEPTH = 1024  # as in Java's own stack traces (MaxJavaStackTraceDepth)
 _MAX_BLOCKED_STACK_BYTES = 128 << 10
-_SYMBOL = "gHotSpotVMStructs"
 _SAMPLES_TO_MENTION_SAFEPOINTS = 20
 """With fewer samples between safepoints, none of them can mislead much."""
 _SAFEPOINT_CAVEAT = (
@@ -53,7 +52,7 @@ _ANCHOR_FIELDS = tuple(f"JavaFrameAnchor._last_Java_{name}" for name in Register
 
 def attach(program: LoadedProgram) -> HotSpotUnwinder | None:
     """Return the unwinder for a program that has loaded HotSpot."""
-    library = program.exporter_of(_SYMBOL)
+    library = program.exporter_of(JAVA.symbol)
     if library is None:
         return None
     if platform.machine() not in MACHINES:
@@ -222,6 +221,3 @@ class HotSpotUnwinder:
         if bytecode_pointer not in method.bytecodes:
             raise InconsistentReadError("not an interpreted frame")
         return self._methods.frames(method, bytecode_pointer - method.bytecodes.start)
-
-
-JAVA = Runtime("java", attach, symbol=_SYMBOL, name="java", title="Java")

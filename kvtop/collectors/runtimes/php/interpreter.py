@@ -12,9 +12,9 @@ from kvtop.collectors.runtimes.interface import (
     UnsupportedRuntimeError,
 )
 from kvtop.collectors.runtimes.php.layout_table import LAYOUT_TABLE
+from kvtop.collectors.runtimes.registry import PHP
 from kvtop.collectors.runtimes.structs import read_exactly
 
-SYMBOL = "zend_execute"
 # These two are read before the version is known. They are the same since PHP 7.0.
 _HASH_TABLE = struct.Struct("<16xQI")  # arData, nNumUsed
 _MODULE_ENTRY = struct.Struct("<4xI??78xQ")  # zend_api, zend_debug, zts, version
@@ -58,8 +58,8 @@ class Interpreter(NamedTuple):
 
 
 def find_interpreter(program: LoadedProgram) -> Interpreter | None:
-    """Return None if the program is not PHP. Raises the errors of `Runtime.attach`."""
-    php = program.exporter_of(SYMBOL)
+    """Return None if the program is not PHP. Raises the errors of `Attach`."""
+    php = program.exporter_of(PHP.symbol)
     if php is None or not (modules := php.address_of("module_registry")):
         return None
     memory = program.memory

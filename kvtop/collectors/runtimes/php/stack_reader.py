@@ -12,10 +12,9 @@ from kvtop.collectors.runtimes.interface import (
     LoadedProgram,
     Location,
     RawFrames,
-    Runtime,
     Stack,
 )
-from kvtop.collectors.runtimes.php.interpreter import SYMBOL, Interpreter, find_interpreter
+from kvtop.collectors.runtimes.php.interpreter import Interpreter, find_interpreter
 from kvtop.collectors.runtimes.structs import Members
 from kvtop.linux.procfs import Memory
 
@@ -144,9 +143,7 @@ class StackReader:
         return data[start : start + length].partition(b"\0")[0].decode(errors="replace")
 
 
-def _attach(program: LoadedProgram) -> StackReader | None:
+def attach(program: LoadedProgram) -> StackReader | None:
+    """Return the reader of a program, as `Attach` says."""
     interpreter = find_interpreter(program)
     return None if interpreter is None else StackReader(program.memory, interpreter)
-
-
-PHP = Runtime("php", _attach, symbol=SYMBOL, name="php", title="PHP", is_single_threaded=True)

@@ -9,7 +9,6 @@ from kvtop.collectors.runtimes.interface import (
     LoadedProgram,
     Location,
     RawFrames,
-    Runtime,
     Stack,
 )
 from kvtop.collectors.runtimes.python.caches import Cache
@@ -109,11 +108,9 @@ class PythonReader:
         return True
 
 
-def _attach(program: LoadedProgram) -> PythonReader | None:
+def attach(program: LoadedProgram) -> PythonReader | None:
+    """Return the reader of a program, as `Attach` says."""
     interpreter = find_interpreter(program)
     if interpreter is None:
         return None
     return PythonReader(program.memory, interpreter, CodeObjects(interpreter))
-
-
-PYTHON = Runtime("python", _attach, symbol="Py_Initialize", name="python", title="Python")

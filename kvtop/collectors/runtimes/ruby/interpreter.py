@@ -11,13 +11,13 @@ from kvtop.collectors.runtimes.interface import (
     LoadedProgram,
     UnsupportedRuntimeError,
 )
+from kvtop.collectors.runtimes.registry import RUBY
 from kvtop.collectors.runtimes.ruby.layout_table import LAYOUT_TABLE
 from kvtop.linux.procfs import Memory
 
 Steps = tuple[int, ...]
 """The offsets of the pointers that lead to a member in another struct, and then its own."""
 
-SYMBOL = "ruby_init"
 _VERSION = re.compile(rb"\d{1,2}\.\d{1,2}(?=\.)")
 _VERSION_BYTES = 8
 _PATCHLEVEL_OF_PREVIEWS = 0xFFFFFFFF
@@ -120,8 +120,8 @@ class Interpreter(NamedTuple):
 
 
 def find_interpreter(program: LoadedProgram) -> Interpreter | None:
-    """Return None if the program is not Ruby. Raises the errors of `Runtime.attach`."""
-    ruby = program.exporter_of(SYMBOL)
+    """Return None if the program is not Ruby. Raises the errors of `Attach`."""
+    ruby = program.exporter_of(RUBY.symbol)
     if ruby is None:
         return None
     memory = program.memory

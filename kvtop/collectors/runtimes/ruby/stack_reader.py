@@ -11,7 +11,6 @@ from kvtop.collectors.runtimes.interface import (
     LoadedProgram,
     Location,
     RawFrames,
-    Runtime,
     Stack,
 )
 from kvtop.collectors.runtimes.ruby.frame_names import (
@@ -20,7 +19,7 @@ from kvtop.collectors.runtimes.ruby.frame_names import (
     FrameNames,
     ReturnedError,
 )
-from kvtop.collectors.runtimes.ruby.interpreter import SYMBOL, Interpreter, find_interpreter
+from kvtop.collectors.runtimes.ruby.interpreter import Interpreter, find_interpreter
 from kvtop.collectors.runtimes.ruby.threads import Threads
 from kvtop.collectors.runtimes.structs import Members, read_exactly
 from kvtop.linux.procfs import Memory
@@ -110,9 +109,7 @@ class StackReader:
         return self._names.of_c_method(method) if ep else TRUNCATED
 
 
-def _attach(program: LoadedProgram) -> StackReader | None:
+def attach(program: LoadedProgram) -> StackReader | None:
+    """Return the reader of a program, as `Attach` says."""
     interpreter = find_interpreter(program)
     return None if interpreter is None else StackReader(program.memory, interpreter)
-
-
-RUBY = Runtime("ruby", _attach, symbol=SYMBOL, name="ruby", title="Ruby", shares_lock_futex=True)

@@ -23,7 +23,6 @@ from typing import NamedTuple
 from kvtop.collectors.runtimes.interface import (
     LoadedProgram,
     Location,
-    Runtime,
     Stack,
     UnsupportedRuntimeError,
 )
@@ -375,16 +374,6 @@ def _constant_name(symbol: str) -> str:
     return "__".join(parts[:2]) if parts[0].startswith("class_") else parts[0]
 
 
-def _attach(program: LoadedProgram) -> V8Unwinder:
+def attach(program: LoadedProgram) -> V8Unwinder:
+    """Return the reader of a program, as `Attach` says."""
     return V8Unwinder(program.memory, debugger_constants(program))
-
-
-NODE = Runtime(
-    "javascript",
-    _attach,
-    symbol="node_module_register",
-    name="node",
-    title="JavaScript",
-    event_loop="uv_run",
-    prefers_perf_map=True,
-)

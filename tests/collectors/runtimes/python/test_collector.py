@@ -17,7 +17,8 @@ import pytest
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver, SamplerError
 from kvtop.collectors.runtimes.frame_chain import MAX_DEPTH
 from kvtop.collectors.runtimes.interface import TRUNCATED, FrameListReader, LoadedProgram
-from kvtop.collectors.runtimes.python.reader import PYTHON
+from kvtop.collectors.runtimes.readers import ATTACH_BY_RUNTIME
+from kvtop.collectors.runtimes.registry import PYTHON
 from kvtop.collectors.targets.command import Command
 from kvtop.linux.procfs import Memory, proc_bytes, threads_of
 from kvtop.model.events import ON_CPU, WALL_CLOCK, Health, KernelState, OnFutex
@@ -197,7 +198,7 @@ wait()
 def test_a_deep_stack_is_named_although_the_thread_has_returned_since() -> None:
     with processes(python_program(DEEP_AND_BACK)) as (process,), Memory(process.pid) as memory:
         assert read_line(process)
-        reader = PYTHON.attach(LoadedProgram(memory, proc_bytes(f"{process.pid}/maps")))
+        reader = ATTACH_BY_RUNTIME[PYTHON](LoadedProgram(memory, proc_bytes(f"{process.pid}/maps")))
         assert isinstance(reader, FrameListReader)
         reader.capture(process.pid)
         frames = reader.capture(process.pid)

@@ -17,7 +17,8 @@ from kvtop.collectors.runtimes.python import caches, coroutines
 from kvtop.collectors.runtimes.python.code_objects import MAX_FILE_LENGTH, MAX_NAME_LENGTH
 from kvtop.collectors.runtimes.python.coroutines import CoroutineReader
 from kvtop.collectors.runtimes.python.layout_table import LAYOUT_TABLE
-from kvtop.collectors.runtimes.python.reader import PYTHON
+from kvtop.collectors.runtimes.readers import ATTACH_BY_RUNTIME
+from kvtop.collectors.runtimes.registry import PYTHON
 from kvtop.linux.procfs import Memory, threads_of
 from tests.collectors.helpers import processes, read_line
 from tests.collectors.runtimes.forged_memory import ForgedMemory
@@ -104,7 +105,7 @@ def test_a_preview_that_publishes_no_offsets_is_refused(pid: int) -> None:
         memory.replaced[address_of(pid, memory, "_PyRuntime")] = bytes(8)
 
         with pytest.raises(UnsupportedRuntimeError, match="previews"):
-            PYTHON.attach(loaded(pid, memory))
+            ATTACH_BY_RUNTIME[PYTHON](loaded(pid, memory))
 
 
 DEEP_THREADS = """
