@@ -14,8 +14,8 @@ import platform
 import re
 import resource
 import struct
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from kvtop.linux.procfs import live_task, proc_text
 
@@ -114,8 +114,7 @@ def perf_errno() -> int:
     return 0
 
 
-@dataclass(frozen=True, slots=True)
-class Permissions:
+class Permissions(NamedTuple):
     """What this process may do, from /proc/self/status."""
 
     capabilities: frozenset[str]

@@ -11,7 +11,6 @@ import struct
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
 from io import FileIO
 from itertools import islice
 from pathlib import Path
@@ -54,8 +53,7 @@ EVERY_PID = 0
 """Stands for all processes in a list of PIDs: perf is then started with -a instead of -p."""
 
 
-@dataclass(frozen=True, slots=True)
-class ProcStat:
+class ProcStat(NamedTuple):
     """One reading of /proc/PID/stat. Times are in seconds, and ``comm`` is not sanitized."""
 
     pid: int
@@ -137,7 +135,7 @@ def read_stat(pid: int) -> ProcStat | None:
     if stat is None or survivor is None:
         return stat
     # The file describes the exited main thread, except for the CPU time and page faults.
-    return replace(stat, state=survivor.state, rss=survivor.rss, threads=stat.threads - 1)
+    return stat._replace(state=survivor.state, rss=survivor.rss, threads=stat.threads - 1)
 
 
 def live_task(pid: int) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from dataclasses import replace
 from errno import EACCES, ENOSYS, EPERM
 from pathlib import Path
 
@@ -119,8 +118,8 @@ CONTAINER = Permissions(frozenset(), 0, 0, root_capabilities=frozenset({"SYS_PTR
         (0, -1, USER, "start kvtop with sudo"),
         (EACCES, 4, CONTAINER, "--cap-add PERFMON"),
         (0, 2, CONTAINER, "--cap-add PERFMON"),
-        (0, 2, replace(CONTAINER, in_user_namespace=True), "of your own, or"),
-        (EPERM, 2, replace(CONTAINER, seccomp=2), "A seccomp filter forbids perf"),
+        (0, 2, CONTAINER._replace(in_user_namespace=True), "of your own, or"),
+        (EPERM, 2, CONTAINER._replace(seccomp=2), "A seccomp filter forbids perf"),
         (ENOSYS, None, USER, "no perf events"),
     ],
 )
