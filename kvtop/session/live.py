@@ -6,6 +6,7 @@ import asyncio
 import platform
 import time
 from collections.abc import Container, Sequence
+from importlib import import_module
 from itertools import filterfalse, islice
 from typing import TYPE_CHECKING
 
@@ -42,7 +43,6 @@ from kvtop.model.profile.stacks import (
 )
 from kvtop.model.state.run_state import DEFAULT_POINTS, RunInfo, RunState
 from kvtop.session.base import Session
-from kvtop.session.collectors import LiveCollectors
 from kvtop.session.head_start import needs_sampler_at_once
 from kvtop.session.jobs import check_options
 from kvtop.session.recorder import open_recorder
@@ -52,6 +52,7 @@ from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from kvtop.collectors.targets.command import Command
+    from kvtop.session.collectors import LiveCollectors
     from kvtop.session.supervisor import SupervisorProcess
 
 
@@ -61,6 +62,7 @@ _SECONDS_KEPT = 600.0
 """The longest time window of the UI."""
 _SECONDS_KEPT_OF_COMMAND = 3600.0
 """A command's one report is about its whole run, even if that is a build or a test suite."""
+_COLLECTORS_MODULE = "kvtop.session.collectors"
 _MAX_LABELS_IN_TITLE = 3
 _MAX_TITLE_LENGTH = 60
 
@@ -111,6 +113,8 @@ class LiveSession(Session):
         watched: bool = False,
         is_machine: bool = False,
     ) -> None:
+        from kvtop.session.collectors import LiveCollectors
+
         now = time.monotonic()
         info = RunInfo(
             title=title,
@@ -174,14 +178,15 @@ class AttachedSession(LiveSession):
         """Find the targets or prepare the command, and launch the collectors."""
         config = self.config
         await check_options(config)
-        probing = asyncio.create_task(probe())
+        # The imports take about as long as the start of perf and of a command's launcher.
+        probing = asyncio.gather(probe(), asyncio.to_thread(import_module, _COLLECTORS_MODULE))
         try:
             title, targets = await self._find_targets()
         except AttachError as error:
             raise NoTargetError(f"{error}.") from None
         finally:
             # Await it even after an error: asyncio hangs at exit if a process is being spawned.
-            perf = await probing
+            perf, _ = await probing
         self._create_state(title, perf)
         self._watch = TargetWatch(
             targets, selection(self.config), self.collectors.attach, self._strangers
