@@ -34,14 +34,8 @@ _PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}.get(platform.machine())
 _PERF_FLAG_FD_CLOEXEC = 1 << 3
 _ATTR_BYTES = 112
 _DISABLED, _EXCLUDE_KERNEL, _EXCLUDE_HV = 1 << 0, 1 << 5, 1 << 6
-_TASK_CLOCK_ATTR = struct.pack(
-    "=IIQ24xQ",
-    1,  # the type: PERF_TYPE_SOFTWARE
-    _ATTR_BYTES,
-    1,  # config: PERF_COUNT_SW_TASK_CLOCK
-    _DISABLED | _EXCLUDE_KERNEL | _EXCLUDE_HV,
-).ljust(_ATTR_BYTES, b"\0")
-"""The ``struct perf_event_attr`` of task-clock:u, which needs the fewest privileges."""
+_TASK_CLOCK = 1, 1  # PERF_TYPE_SOFTWARE, PERF_COUNT_SW_TASK_CLOCK
+_CYCLES = 0, 0  # PERF_TYPE_HARDWARE, PERF_COUNT_HW_CPU_CYCLES
 _INITIAL_UID_MAP = ["0", "0", "4294967295"]
 """/proc/self/uid_map outside of any user namespace."""
 
@@ -99,14 +93,27 @@ def read_paranoid() -> int | None:
     return int(text) if text else None
 
 
-def perf_errno() -> int:
-    """Try perf_event_open(2) on this process, and return its errno, or 0 if it works."""
+def has_cycle_counter() -> bool | None:
+    """Return whether cycles can be counted, or None if this process cannot open any event."""
+    if _PERF_EVENT_OPEN is None or perf_errno():
+        return None
+    return not perf_errno(_CYCLES)
+
+
+def perf_errno(event: tuple[int, int] = _TASK_CLOCK) -> int:
+    """Try perf_event_open(2) on this process, and return its errno, or 0 if it works.
+
+    The event counts only in user space, which needs the fewest privileges.
+    """
     if _PERF_EVENT_OPEN is None:
         return 0
+    kind, config = event
+    flags = _DISABLED | _EXCLUDE_KERNEL | _EXCLUDE_HV
+    attr = struct.pack("=IIQ24xQ", kind, _ATTR_BYTES, config, flags).ljust(_ATTR_BYTES, b"\0")
     libc = ctypes.CDLL(None, use_errno=True)
     this_process, any_cpu, no_group = 0, -1, -1
     descriptor = libc.syscall(
-        _PERF_EVENT_OPEN, _TASK_CLOCK_ATTR, this_process, any_cpu, no_group, _PERF_FLAG_FD_CLOEXEC
+        _PERF_EVENT_OPEN, attr, this_process, any_cpu, no_group, _PERF_FLAG_FD_CLOEXEC
     )
     if descriptor < 0:
         return ctypes.get_errno()

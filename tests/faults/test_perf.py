@@ -9,7 +9,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvtop.collectors.perf.errors import probe
+from kvtop.collectors.perf.errors import count_once, probe
+from kvtop.linux.permissions import has_cycle_counter
 from kvtop.model.events import Health, MarkerKind, SampleBatch
 from tests.collectors.helpers import SPIN, compiled, needs_perf, of_kind, processes, running, until
 from tests.collectors.perf.test_record import Live
@@ -25,6 +26,13 @@ elif sys.argv[1] == "stat":
     print("1.5,msec,task-clock:u,1,100.00,,", file=sys.stderr)
 else:
     sys.exit("Error: unknown option `no-such'")
+"""
+
+PERF_WITHOUT_STAT = """
+import os, sys
+if sys.argv[1] == "stat":
+    sys.exit("perf stat was run")
+os.execv(REAL, ["perf", *sys.argv[1:]])
 """
 
 STALLING_PERF = """
@@ -100,6 +108,19 @@ async def test_an_old_perf_is_reported_as_too_old(
             status = session.state.health(name)
             assert status.health is Health.UNAVAILABLE
             assert "perf 4.19.37 is too old" in status.reason and "5.12" in status.reason
+
+
+@pytest.mark.skipif(has_cycle_counter() is None, reason="needs perf_event_open")
+async def test_the_probe_knows_of_hardware_counters_without_perf_stat(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, unsupported = await count_once("cycles:u")
+    put_before_perf(tmp_path, PERF_WITHOUT_STAT, monkeypatch)
+
+    support = await probe()
+
+    assert support.works
+    assert support.hardware == (not unsupported)
 
 
 async def test_a_stream_that_stalls_inside_a_record_continues(

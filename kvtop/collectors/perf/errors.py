@@ -5,7 +5,6 @@ The dashboard, batch mode and ``kvtop doctor`` all take these messages from here
 
 from __future__ import annotations
 
-import asyncio
 import os
 import platform
 import re
@@ -18,7 +17,13 @@ from pathlib import Path
 from msgspec import Struct
 
 from kvtop.linux import tracefs
-from kvtop.linux.permissions import Permissions, perf_errno, read_paranoid, read_permissions
+from kvtop.linux.permissions import (
+    Permissions,
+    has_cycle_counter,
+    perf_errno,
+    read_paranoid,
+    read_permissions,
+)
 from kvtop.linux.subprocesses import output_of
 from kvtop.util.sanitize import safe_text
 
@@ -293,14 +298,15 @@ async def count_once(events: str, within: float = PROBE_SECONDS) -> tuple[str, l
 
 
 async def probe() -> PerfSupport:
-    """Check that perf is installed, recent enough and permitted, by running it."""
+    """Check that perf is installed, recent enough and permitted."""
     if shutil.which("perf") is None:
         return PerfSupport("", perf_missing())
     try:
-        (_, version_text, version_error), (stat_error, unsupported) = await asyncio.gather(
-            output_of(["perf", "--version"], PROBE_SECONDS),
-            count_once("task-clock:u,cycles:u", PROBE_SECONDS),
-        )
+        _, version_text, version_error = await output_of(["perf", "--version"], PROBE_SECONDS)
+        stat_error, has_cycles = "", has_cycle_counter()
+        if has_cycles is None:  # With file capabilities, perf may do more than kvtop.
+            stat_error, unsupported = await count_once("task-clock:u,cycles:u", PROBE_SECONDS)
+            has_cycles = not unsupported
     except TimeoutError:
         problem = (
             f"perf did not answer within {PROBE_SECONDS:g} s: check that perf stat true works."
@@ -314,4 +320,4 @@ async def probe() -> PerfSupport:
         return PerfSupport(version, explain(version_error + stat_error).message)
     if match is not None and (int(match[2]), int(match[3])) < OLDEST_PERF:
         return PerfSupport(version, perf_too_old(version))
-    return PerfSupport(version, hardware=not unsupported)
+    return PerfSupport(version, hardware=has_cycles)
