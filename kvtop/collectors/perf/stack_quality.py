@@ -48,7 +48,7 @@ _MAX_DISTINCT_ISSUES = 64
 _THEN_RESTART = "then restart kvtop"
 _UNFLUSHED_SYMBOLS = (
     "Python has not written all function names yet",
-    "wait, or in your own program call ctypes.CDLL(None).fflush(None) once a second",
+    "wait, or run it without -X perf_jit, which kvtop does not need",
 )
 _DWARF_GRAPH = "--call-graph dwarf"
 TRY_DWARF = f"try {_DWARF_GRAPH}"
@@ -219,7 +219,7 @@ def _explain_missing_frame_pointers(culprit: str) -> tuple[str, str]:
     # Under -X perf, Python functions have no unwind tables either.
     subject = "this Python" if culprit == _PYTHON_CODE else culprit
     cause = f"{subject} keeps no frame pointers"
-    return cause, f"use python3.13 -X perf_jit, or {_DWARF_GRAPH} without -X perf"
+    return cause, f"{TRY_DWARF} without -X perf"
 
 
 def _explain_dwarf_failure(culprit: str, jit_dumps: bool) -> tuple[str, str]:
@@ -228,7 +228,8 @@ def _explain_dwarf_failure(culprit: str, jit_dumps: bool) -> tuple[str, str]:
     if jit_dumps:
         return _explain_full_tmp() or _UNFLUSHED_SYMBOLS
     if culprit == _PYTHON_CODE:
-        return "python -X perf writes no unwind tables", "use python3.13 -X perf_jit instead"
+        cause = "python -X perf writes no unwind tables"
+        return cause, "run it without -X perf, which kvtop does not need"
     if _PYTHON.fullmatch(culprit):
         return "the stack is deeper than perf copies", f"try {_DWARF_GRAPH},65528"
     cause = f"{culprit} has no unwind tables, or the stack is deeper than perf copies"
@@ -268,7 +269,7 @@ def _explain_unsymbolized_jit(culprit: str, jit_dumps: bool) -> tuple[str, str]:
         return _UNFLUSHED_SYMBOLS
     return (
         "compiled by a JIT without a map",
-        "try node --perf-basic-prof, python -X perf_jit, jcmd PID Compiler.perfmap for Java",
+        "try node --perf-basic-prof, or jcmd PID Compiler.perfmap for Java",
     )
 
 

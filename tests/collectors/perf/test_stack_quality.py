@@ -41,7 +41,7 @@ def test_a_complete_symbolized_stack_has_no_issues() -> None:
             "--perf-basic-prof",
         ),
         ("7f2a [unknown] (//anon)", "anon", "compiled by a JIT", "Compiler.perfmap"),
-        ("7f2a [unknown] ([heap])", "[heap]", "compiled by a JIT", "python -X perf"),
+        ("7f2a [unknown] ([heap])", "[heap]", "compiled by a JIT", "--perf-basic-prof"),
         ("7f2a [unknown] (/bin/x (deleted))", "x (deleted)", "x was replaced", "restart"),
         ("7f2a [unknown] ([unknown])", "[unknown]", "outside of every mapped file", "dwarf"),
         ("ffffffff81000000 [unknown] ([unknown])", "[kernel]", "kernel", ""),
@@ -86,7 +86,7 @@ def test_the_fix_mentions_debuginfod_when_it_is_configured(
     [
         ("fp", False, "x keeps no frame pointers", "dwarf"),
         ("dwarf", False, "unwind tables", "--call-graph fp"),
-        ("dwarf", True, "not written", "fflush"),
+        ("dwarf", True, "not written", "without -X perf_jit"),
     ],
 )
 def test_a_truncated_stack_is_explained(
@@ -104,10 +104,10 @@ def test_a_truncated_stack_is_explained(
 @pytest.mark.parametrize(
     ("culprit", "graph", "cause", "hint"),
     [
-        ("libpython3.12.so.1.0", "fp", "libpython3.12.so.1.0 keeps no frame", "-X perf_jit"),
+        ("libpython3.12.so.1.0", "fp", "libpython3.12.so.1.0 keeps no frame", "without -X perf"),
         ("python3.12", "fp", "python3.12 keeps no frame", "dwarf without -X perf"),
-        ("py", "fp", "this Python keeps no frame", "-X perf_jit"),
-        ("py", "dwarf", "python -X perf writes no unwind tables", "-X perf_jit"),
+        ("py", "fp", "this Python keeps no frame", "without -X perf"),
+        ("py", "dwarf", "python -X perf writes no unwind tables", "without -X perf"),
         ("pythonic", "dwarf", "pythonic has no unwind tables", "-fno-omit-frame-pointer"),
     ],
 )
@@ -125,7 +125,7 @@ def test_truncated_python_stacks_get_python_specific_fixes(
 )
 def test_a_program_with_a_jit_dump_is_not_told_to_write_a_perf_map(frames: list[str]) -> None:
     for issue in issues_of(frames, "dwarf", True):
-        assert "not written" in issue.cause and "fflush" in issue.hint
+        assert "not written" in issue.cause and "without -X perf_jit" in issue.hint
 
 
 def test_an_empty_stack_suggests_sudo_only_to_ordinary_users() -> None:
