@@ -3,8 +3,7 @@
 `Rewriter.feed` takes records and returns the bytes to forward. Most records pass unchanged, but:
 
 - Mappings for JIT-compiled functions are inserted, each before the first record that is newer than
-  the function. Compilers write their dumps late, so while code is being compiled, all records are
-  delayed briefly.
+  the function. While code is being compiled, the dumps are read before each batch of records.
 - The callchains of blocked threads are inserted likewise, to be named (`CallchainNames`).
 - Records that would mislead perf script are changed or dropped.
 - Event names get a random marker. perf script prints symbols and paths verbatim, so a name with
@@ -45,8 +44,6 @@ BYTES_HELD_BY_PERF_SCRIPT = 4096
 _MARK_BYTES = 12
 _POLL_INTERVAL = 0.25
 _CALLCHAIN_POLL_INTERVAL = 1.0
-_JIT_DELAY_SECONDS = 0.1
-"""Twice the interval at which kvtop's own programs flush their JIT dumps."""
 _COMPILING_SECONDS_AFTER_DUMP = 5.0
 _COMPILING_SECONDS_AFTER_FUNCTION = 1.0
 """How long more functions are expected after a new dump, and after a new function."""
@@ -85,14 +82,14 @@ class Rewriter:
         self.downsampler = Downsampler()
         self._newest_sample: Record | None = None
 
-        self._held: deque[tuple[float, Record]] = deque()
-        """Records that have not been forwarded yet, with their arrival times."""
+        self._added_mappings: list[Record] = []
+        """Those of `add_mappings` that have not been forwarded yet."""
         self.dumps = JitDumps(substitutes.jit)
         self._anonymous_code = AnonymousCode()
         self._known_dumps = 0
         self._next_poll_at = 0.0
         self._compiling_until = 0.0
-        """Until this time, more JIT functions are expected, so records are delayed."""
+        """Until this time, more JIT functions are expected, so dumps are read for each batch."""
         self._jit_mappings: list[tuple[int, bytes]] = []
         """A heap of JIT functions newer than the last record: time (ns) and mapping record."""
         self._exec_time_ns: dict[int, int] = {}
@@ -125,19 +122,16 @@ class Rewriter:
         self._samples_read += len([record for record in records if record.type == pipe.SAMPLE])
         if self._filter is not None:
             records = self._filter(records)
-        self._held.extend((now, record) for record in records)
         forwarded_before = self.forwarded
-        output = self._release(now)
+        output = self._rewrite(records, now)
         if self._life_events is not None and self.attr is not None:
             self._life_events.feed(records, self.attr, now)
-        if not self._held:
-            overdue = self._overdue_callchains(now, now)
-            output += overdue
-            if overdue and not records:
-                self._perf_has_more = False  # perf ends no round for targets that never run.
+        overdue = self._overdue_callchains(now, now)
+        output += overdue
+        if overdue and not records:
+            self._perf_has_more = False  # perf ends no round for targets that never run.
         self._script_holds_samples |= self.forwarded > forwarded_before
-        is_idle = not self._perf_has_more and not self._held
-        if self._script_holds_samples and is_idle and self.attr is not None:
+        if self._script_holds_samples and not self._perf_has_more and self.attr is not None:
             # perf script prints a round's samples only at the end of the following round.
             output += ROUND + ROUND + padding(self.attr, BYTES_HELD_BY_PERF_SCRIPT)
             self._script_holds_samples = False
@@ -145,12 +139,12 @@ class Rewriter:
 
     def finish(self, now: float) -> bytes:
         """Return what is left to forward when perf has exited."""
-        return self._release(now + _JIT_DELAY_SECONDS) + self._overdue_callchains(inf, now)
+        return self._overdue_callchains(inf, now)
 
-    def timeout(self, now: float) -> float | None:
+    def timeout(self) -> float | None:
         """Return the seconds until `feed` has work without new records, or None for never."""
-        if self._held:
-            return max(0.0, self._held[0][0] + _JIT_DELAY_SECONDS - now)
+        if self._added_mappings:
+            return 0.0
         if self.dumps.pids or self._filter is not None:
             return _POLL_INTERVAL
         return None if self._callchains is None else _CALLCHAIN_POLL_INTERVAL
@@ -165,18 +159,17 @@ class Rewriter:
         self.dumps.discover((pid,))
         if self.attr is not None:
             # Backdate them: perf script accepts late records, but an early one ends its round.
-            records = mappings(pid, self.attr, int((now - 1) * 1e9))
-            self._held.extend((now, record) for record in records)
+            self._added_mappings += mappings(pid, self.attr, int((now - 1) * 1e9))
 
-    def _release(self, now: float) -> bytes:
-        """Return the records that are due, each preceded by the JIT mappings that it may need."""
+    def _rewrite(self, records: list[Record], now: float) -> bytes:
+        """Return the records, each preceded by the JIT mappings that it may need."""
+        added, self._added_mappings = self._added_mappings, []
         self._notice_new_dump(now)
         is_compiling = now < self._compiling_until
-        if now >= self._next_poll_at or (is_compiling and self._has_due_record(now)):
+        if now >= self._next_poll_at or (is_compiling and records):
             self._poll_dumps(now)
         parts: list[bytes] = []
-        while self._has_due_record(now):
-            _, record = self._held.popleft()
+        for record in (*added, *records):
             self._insert_callchains(record, now, parts)
             self._insert_jit_mappings(record, now, parts)
             self._forward(record, now, parts)
@@ -187,11 +180,6 @@ class Rewriter:
             if self._notice_new_dump(now):
                 self._poll_dumps(now)
         return b"".join(parts)
-
-    def _has_due_record(self, now: float) -> bool:
-        """Return whether the oldest held record has been delayed long enough."""
-        seconds = _JIT_DELAY_SECONDS if now < self._compiling_until else 0.0
-        return bool(self._held) and now - self._held[0][0] >= seconds
 
     def _notice_new_dump(self, now: float) -> bool:
         if self.dumps.opened == self._known_dumps:

@@ -179,7 +179,7 @@ class Stream(RecordStream):
 
     def timeout(self) -> float | None:
         """Return the seconds until the rewriter has work to do without new records."""
-        return self.rewriter.timeout(time.monotonic())
+        return self.rewriter.timeout()
 
     async def take(self, records: list[Record]) -> None:
         """Rewrite the records and write them to ``perf script``."""

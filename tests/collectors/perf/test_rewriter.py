@@ -60,22 +60,15 @@ def forward(rewriter: Rewriter, *records: Record, now: float) -> list[str | int]
     return ["name" if isinstance(item, str) and item.isdigit() else item for item in forwarded]
 
 
-def test_samples_wait_for_the_symbols_of_a_new_dump(rewriter: Rewriter, tmp_path: Path) -> None:
+def test_a_new_dump_is_read_before_each_batch(rewriter: Rewriter, tmp_path: Path) -> None:
     dump = tmp_path / "jit-7.dump"
     dump.write_bytes(HEADER)
     dump_mapping = mmap2(os.getpid(), os.fsencode(dump))
-    assert forward(rewriter, sample(1), now=100) == [1]
-    assert forward(rewriter, sample(2), dump_mapping, sample(5), now=100) == [2, "jit-7.dump"]
-    assert forward(rewriter, sample(6), now=100) == []
-    assert rewriter.forwarded == 2
+    assert forward(rewriter, sample(2), dump_mapping, now=100) == [2, "jit-7.dump"]
+
     dump.write_bytes(HEADER + load(b"py::f:/x.py", time=4))
-    assert forward(rewriter, sample(7), now=100.2) == ["name", 5, 6]
-    # Records are delayed only while the dump is new or functions were compiled recently.
-    with dump.open("ab") as file:
-        file.write(load(b"py::g:/x.py", 0x9000, time=8))
-    assert forward(rewriter, now=104.9) == [7]
-    assert forward(rewriter, sample(8), now=105.5) == []
-    assert forward(rewriter, sample(9), now=106.5) == ["name", 8, 9]
+
+    assert forward(rewriter, sample(5), now=100.01) == ["name", 5]
 
 
 def test_lost_samples_are_scaled_by_the_downsampling_factor(rewriter: Rewriter) -> None:
@@ -118,8 +111,8 @@ def test_jit_mappings_are_interleaved_with_samples_by_time(
         as_record(ROUND),
         sample(6),
     ]
-    assert forward(rewriter, *records, now=1) == ["jit-7.dump"]
-    assert forward(rewriter, now=60) == [3, "name", 5, "round", "name", "name", 6]
+    forwarded = forward(rewriter, *records, now=1)
+    assert forwarded == ["jit-7.dump", 3, "name", 5, "round", "name", "name", 6]
     assert forward(rewriter, sample(10), now=120) == ["name", 10]
 
 
