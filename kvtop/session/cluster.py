@@ -108,14 +108,14 @@ class ClusterSession(LiveSession):
         self.collectors.launch_tracer(requests=False, launcher=supervisor)
         self.collectors.launch(self._status)
         self.collectors.launch_process_monitors()
+        if config.cluster != "etcd" and config.runtime_frames != "off":
+            self.collectors.launch_runtime_samplers()
         await self.wait_attached()
         try:
             cluster.start(config)
         except OSError as error:
             raise StartError(f"cannot create a temporary directory: {error}.") from error
         await self._wait_until_ready(cluster)
-        if config.cluster != "etcd" and config.runtime_frames != "off":
-            self.collectors.launch_runtime_samplers()
         if config.hotspot:
             self.inject(PlantHotspot(cluster.leader))
 
