@@ -81,6 +81,8 @@ class LagTrend(StrEnum):
     STUCK = "stuck"
     GROWING = "growing"
     SHRINKING = "shrinking"
+    UNKNOWN = "unknown"
+    """It has been a follower for less than `MIN_TREND_SECONDS`."""
 
 
 class Lag(Struct, frozen=True):
@@ -385,7 +387,7 @@ def _lag_trend(cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus) ->
     """Compare the progress of the two. A follower's pace before it rejoined says nothing."""
     since = max(node.time - MIN_LAG_SECONDS, cluster.role_history[node.name][-1].time)
     if node.time - since < MIN_TREND_SECONDS:
-        return LagTrend.SHRINKING
+        return LagTrend.UNKNOWN
     progress, leader_progress = (
         (each.commit or 0) - (cluster.commits[each.name].value_at(since) or 0)
         for each in (node, leader)

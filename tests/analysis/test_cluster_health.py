@@ -328,17 +328,18 @@ def test_a_lagging_follower_is_reported_with_its_trend(pace: int, trend: LagTren
     assert problem.lag.entries == cluster.commit - cluster.overrides["node1"]["commit"]
 
 
-def test_a_follower_whose_partition_was_just_healed_is_catching_up() -> None:
+@pytest.mark.parametrize("pace", [0, 2 * ENTRIES_PER_POLL])
+def test_a_follower_whose_partition_was_just_healed_has_no_trend_yet(pace: int) -> None:
     cluster = FakeCluster()
     cluster.partition("node1")
     cluster.run(20)
     commit = cluster.overrides["node1"]["commit"]
 
     cluster.overrides["node1"] = {"commit": commit}
-    follow_at(cluster, 2 * ENTRIES_PER_POLL, seconds=1)
+    follow_at(cluster, pace, seconds=1)
 
     (problem,) = cluster.health.problems
-    assert problem.lag is not None and problem.lag.trend is LagTrend.SHRINKING
+    assert problem.lag is not None and problem.lag.trend is LagTrend.UNKNOWN
 
 
 def test_a_follower_that_stays_slow_after_its_partition_is_not_catching_up() -> None:

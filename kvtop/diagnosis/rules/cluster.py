@@ -47,6 +47,13 @@ _LAG_TRENDS = {
     LagTrend.STUCK: "it commits no new entries",
     LagTrend.GROWING: "it cannot keep up",
     LagTrend.SHRINKING: "it is catching up",
+    LagTrend.UNKNOWN: "it has only just become a follower",
+}
+_LAG_RECOMMENDATIONS = {
+    LagTrend.STUCK: "check the log, disk and CPU of {node}",
+    LagTrend.GROWING: "check the log, disk and CPU of {node}",
+    LagTrend.SHRINKING: "wait for {node} to catch up",
+    LagTrend.UNKNOWN: "wait a few seconds to see whether {node} catches up",
 }
 
 
@@ -452,8 +459,7 @@ def _recommend(problem: NodeProblem) -> str:
         case ProblemKind.SLOW_DISK:
             return f"find out what else writes to the disk of {node}, or use a faster one"
         case ProblemKind.LAGGING:
-            is_catching_up = problem.lag is not None and problem.lag.trend is LagTrend.SHRINKING
-            check = f"check the log, disk and CPU of {node}"
-            return f"wait for {node} to catch up" if is_catching_up else check
+            trend = LagTrend.UNKNOWN if problem.lag is None else problem.lag.trend
+            return _LAG_RECOMMENDATIONS[trend].format(node=node)
         case _:
             assert_never(problem.kind)
