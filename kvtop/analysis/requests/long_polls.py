@@ -6,9 +6,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable
 
 from kvtop.model.events import OTHER_ROUTES, RouteStats, ServedRequests
-
-_MIN_LONG_POLL_SECONDS = 0.1
-"""The collector counts faster requests as ordinary ones, whatever their route."""
+from kvtop.model.events.requests import MIN_LONG_POLL_SECONDS
 
 
 def long_poll_routes(intervals: Iterable[ServedRequests]) -> set[str]:
@@ -27,4 +25,4 @@ def are_long_polls(stats: RouteStats, routes: Collection[str]) -> bool:
 
 
 def _has_waits(stats: RouteStats) -> bool:
-    return stats.max_seconds >= _MIN_LONG_POLL_SECONDS or bool(stats.unanswered_seconds)
+    return stats.max_seconds >= MIN_LONG_POLL_SECONDS or bool(stats.unanswered_seconds)

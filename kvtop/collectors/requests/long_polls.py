@@ -21,9 +21,8 @@ from kvtop.collectors.scheduler.recent import RecentIntervals
 from kvtop.model.events import ThreadInterval, ThreadState
 from kvtop.model.events.activities import activity_of
 from kvtop.model.events.exchanges import MAX_HOPS
+from kvtop.model.events.requests import MIN_LONG_POLL_SECONDS
 
-MIN_SECONDS = 0.1
-"""Shorter requests are not examined: they do not distort the percentiles much."""
 MIN_IDLE_SHARE = 0.9
 SECONDS_OF_TIMEOUT = 5.0
 """Long polls time out after 10 to 60 s, while rate limits reject requests long before that."""
@@ -77,7 +76,7 @@ class LongPollDetector:
         Fast requests always count. Otherwise one idle client would hide a route, or a TLS port.
         For the same reason, an answered request is judged by answered ones, if there are any.
         """
-        if request.seconds < MIN_SECONDS or not request.label.may_be_long_poll:
+        if request.seconds < MIN_LONG_POLL_SECONDS or not request.label.may_be_long_poll:
             return False
         verdicts: Sequence[_Verdict] = self._verdicts.get(request.name, ())
         if _is_answered(request):
@@ -119,7 +118,7 @@ class LongPollDetector:
             routes.clear()
         for request in requests:
             fast = routes[request.name]
-            if request.seconds >= MIN_SECONDS:
+            if request.seconds >= MIN_LONG_POLL_SECONDS:
                 if _corroborated(fast, request) < MIN_FAST_IN_A_ROW:
                     fast.clear()
             elif not request.is_unanswered and len(fast) <= MIN_FAST_IN_A_ROW:
@@ -142,7 +141,7 @@ class LongPollDetector:
 
         # A long poll outlasts the history of its thread, so its beginning may be unknown.
         intervals = self._recent.overlapping(request.last_thread, request.read, request.responded)
-        known = max(MIN_SECONDS, _seconds(intervals, request))
+        known = max(MIN_LONG_POLL_SECONDS, _seconds(intervals, request))
         idle = [interval for interval in intervals if self._awaits_event(interval, request)]
         has_event_loop = sum(activity_of(interval) is ThreadState.IDLE for interval in idle) > 1
         min_share = MIN_IDLE_SHARE_OF_EVENT_LOOP if has_event_loop else MIN_IDLE_SHARE
@@ -173,7 +172,7 @@ class LongPollDetector:
             for other in others
             if other.is_call and (other.endpoint, other.label) == (call.endpoint, call.label)
         )
-        return seconds >= MIN_IDLE_SHARE * max(MIN_SECONDS, call.began - request.read)
+        return seconds >= MIN_IDLE_SHARE * max(MIN_LONG_POLL_SECONDS, call.began - request.read)
 
     def _awaits_event(self, wait: ThreadInterval, request: Exchange) -> bool:
         """Return whether a thread waits for a timer, or for a publisher that is idle itself."""
@@ -199,7 +198,8 @@ def _to_judge(requests: Sequence[Exchange]) -> list[Exchange]:
     slow = [
         request
         for request in requests
-        if request.seconds >= (MIN_UNANSWERED_SECONDS if request.is_unanswered else MIN_SECONDS)
+        if request.seconds
+        >= (MIN_UNANSWERED_SECONDS if request.is_unanswered else MIN_LONG_POLL_SECONDS)
     ]
     routes: dict[str, list[Exchange]] = {}
     for request in sorted(slow, key=lambda request: (not _is_answered(request), -request.seconds)):
@@ -255,7 +255,7 @@ def _is_stall(request: Exchange, answered: Sequence[Exchange], was_fast: bool) -
     for other in answered:
         if other.name != request.name:
             continue
-        if other.seconds < MIN_SECONDS:
+        if other.seconds < MIN_LONG_POLL_SECONDS:
             fast[other.connection] += other.weight
         else:
             slow_count += other.weight
@@ -297,7 +297,7 @@ def _waited_by_design(
 
 def _shows_broadcast(request: Exchange, ended_with_it: Exchange) -> bool:
     """Return whether two requests waited for one event, and not each for the same delay."""
-    if ended_with_it.name != request.name or ended_with_it.seconds < MIN_SECONDS:
+    if ended_with_it.name != request.name or ended_with_it.seconds < MIN_LONG_POLL_SECONDS:
         return False
     return abs(ended_with_it.read - request.read) > MAX_JITTER_OF_DELAY * request.seconds
 
@@ -308,9 +308,9 @@ def _follows_publisher(request: Exchange, reads: Sequence[_Moment]) -> bool:
     routes = {other.name for other in just_before} - {request.name}
     if not routes:
         return False
-    start = request.ended - MIN_SECONDS
+    start = request.ended - MIN_LONG_POLL_SECONDS
     counts = Counter(other.name for other in _between(reads, start, request.ended))
-    max_count = MAX_CHANCE_OF_COINCIDENCE * MIN_SECONDS / MAX_SECONDS_AFTER_EVENT
+    max_count = MAX_CHANCE_OF_COINCIDENCE * MIN_LONG_POLL_SECONDS / MAX_SECONDS_AFTER_EVENT
     return any(counts[route] <= max_count for route in routes)
 
 

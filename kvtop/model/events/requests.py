@@ -17,6 +17,8 @@ OTHER_ROUTES = "other routes"
 """The name under which the least important of too many routes are counted."""
 PORT_PREFIX, UNIX_SOCKET = "port ", "Unix socket"
 """The names of routes start with one of these if the protocol is encrypted or unknown."""
+MIN_LONG_POLL_SECONDS = 0.1
+"""Faster requests count as ordinary ones, whatever their route: they hardly distort percentiles."""
 _MIN_TRACED_SECONDS = 0.001
 
 

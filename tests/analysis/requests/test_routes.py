@@ -12,6 +12,7 @@ from kvtop.model.events import (
     RouteStats,
     ServedRequests,
 )
+from kvtop.model.events.requests import MIN_LONG_POLL_SECONDS
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import SLOW_ROUTE, route, serve
 from tests.factories.observed import Calling, Doing, Queued, observed
@@ -77,6 +78,18 @@ def test_a_route_stays_a_long_poll_if_one_interval_disagrees() -> None:
         scenario.event(ServedRequests(second, 1.0, 1.0, (polls,)))
 
     assert traffic_of(scenario).total.count == 0
+
+
+@pytest.mark.parametrize(("factor", "ordinary"), [(0.9, 5), (1.1, 0)])
+def test_only_requests_that_the_collector_examines_count_as_long_polls(
+    factor: float, ordinary: int
+) -> None:
+    polls = route("GET /poll", 3.0, 5, is_long_poll=True)
+    brief = route("GET /poll", factor * MIN_LONG_POLL_SECONDS, 5)
+    scenario = Scenario().event(ServedRequests(1, 1.0, 1.0, (polls,)))
+    scenario.event(ServedRequests(2, 1.0, 1.0, (brief,)))
+
+    assert traffic_of(scenario).total.count == ordinary
 
 
 def test_a_fast_route_does_not_change_the_calls_per_request_of_another() -> None:
