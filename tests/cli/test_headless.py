@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from collections.abc import Mapping
 from typing import Any
 
 import pytest
@@ -38,7 +39,7 @@ from kvtop.report.once.json_output import format_json
 from kvtop.report.once.text import format_report
 from kvtop.report.schemas import REPORT
 from kvtop.util.sanitize import safe_text
-from tests.diagnosis.scenario import blocked
+from tests.diagnosis.scenario import IN_EPOLL, RUNNING, SERVER, Scenario, blocked
 from tests.factories.run import filled, make_state
 from tests.factories.server import HTTP2_PORT, ITEMS, LONG_POLL, ORDERS, STUCK, server_state
 from tests.factories.session import FakeSession, config
@@ -394,6 +395,19 @@ def test_a_multiplexed_port_has_no_rate() -> None:
     requests = server_report(server_state([], (HTTP2_PORT,)))["requests"]
 
     assert (requests["total"]["rate"], requests["not_measurable"]) == (None, [HTTP2_PORT])
+
+
+@pytest.mark.parametrize(("thread", "cpu"), [(IN_EPOLL, 0.0), (RUNNING, 0.5)])
+def test_text_says_once_that_requests_are_not_measured(
+    thread: Mapping[KernelState, int], cpu: float
+) -> None:
+    reason = "Requests are not measured: that needs root."
+    server = Scenario().process(thread, cpu=cpu, **SERVER).cpu_samples(10, "serve shop")
+    server.event(CollectorStatus(0.0, REQUEST_TRACER, Health.UNAVAILABLE, reason, "use sudo"))
+
+    text = report_text(session("--attach", "1", state=server.state))
+
+    assert text.lower().count("requests are not measured") == text.count("use sudo") == 1
 
 
 def test_json_says_why_requests_are_not_measured() -> None:

@@ -89,7 +89,7 @@ class RequestsUnknown(Summary, frozen=True):
                 f"Requests on {listing(self.multiplexed)} are multiplexed.",
                 "look up their latency in the server's access log or traces",
             )
-        headline = f"Busy {percent(self.busy_share)}; requests are not measured"
+        headline = f"Busy {percent(self.busy_share)}; request latency is unknown"
         return Message(headline, self.reason, self.fix)
 
 

@@ -8,6 +8,7 @@ from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.collectors.runtimes.registry import STATUS_NAMES
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding, Kind, View
+from kvtop.diagnosis.rules.summary import RequestsUnknown
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
 from kvtop.model.events import (
     CommandExit,
@@ -91,13 +92,7 @@ def report_blocks(report: RunReport, is_full: bool) -> Iterator[Block]:
     The account of a command's run time replaces the tables of functions, unless ``is_full``.
     """
     account = report.diagnosis.account
-    if account is None:
-        yield Text(f"{clock(report.unix_time)}  {report.target}")
-        yield (
-            Text(report.no_findings) if report.no_findings else _findings(report.diagnosis.findings)
-        )
-    else:
-        yield from _run_time(report.diagnosis, account)
+    yield from _diagnosis(report) if account is None else _run_time(report.diagnosis, account)
     if report.command is not None:
         yield _command(report.command)
     if report.machine is not None:
@@ -122,6 +117,14 @@ def report_blocks(report: RunReport, is_full: bool) -> Iterator[Block]:
         yield from _outcome(report.outcome, has_run_time=report.command is not None)
     if report.explain:
         yield Code(["RULES", *report.explain])
+
+
+def _diagnosis(report: RunReport) -> Iterator[Block]:
+    """Yield the title, and the findings or else the summary."""
+    yield Text(f"{clock(report.unix_time)}  {report.target}")
+    yield Text(report.no_findings) if report.no_findings else _findings(report.diagnosis.findings)
+    if (unknown := _summary_of_unknown_requests(report)) is not None and unknown.recommendation:
+        yield Text(f"Try: {unknown.recommendation}")
 
 
 def _run_time(diagnosis: Diagnosis, account: RunAccount) -> Iterator[Block]:
@@ -346,6 +349,8 @@ def _sample_count(report: RunReport) -> str:
 def _collector_problems(report: RunReport) -> Iterator[str]:
     """Yield each distinct reason for which a collector does not work, or a sampler is imprecise."""
     printed = {report.profile.no_samples, ""}
+    if report.requests is not None and _summary_of_unknown_requests(report) is not None:
+        printed.add(report.requests.not_measured)
     moot_objects = {issue.object for issue in _moot_issues(report.profile)}
     for name, status in report.collectors.items():
         has_problem = status.health in (Health.DEGRADED, Health.UNAVAILABLE)
@@ -354,6 +359,14 @@ def _collector_problems(report: RunReport) -> Iterator[str]:
         if (has_problem or has_caveat) and not is_moot and status.text not in printed:
             printed.add(status.text)
             yield f"{name}: {status.text}"
+
+
+def _summary_of_unknown_requests(report: RunReport) -> Finding | None:
+    """Return the printed summary, if it says why a server's requests cannot be seen."""
+    summary = report.diagnosis.summary
+    if summary is None or not report.no_findings or report.diagnosis.account is not None:
+        return None
+    return summary if summary.rule_id == RequestsUnknown.id else None
 
 
 def _moot_issues(profile: ProfileSummary) -> list[StackIssue]:
