@@ -147,7 +147,7 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
 
     @property
     def is_server(self) -> bool:
-        """Whether any process listens on a socket."""
+        """Whether any process listens on a TCP socket."""
         return any(process.is_server for process in self.processes)
 
     @property

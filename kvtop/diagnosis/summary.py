@@ -160,8 +160,9 @@ def _event_hotspot(snapshot: Snapshot) -> EventHotspot | None:
 
 def _unknown_requests(snapshot: Snapshot, busy_share: float) -> RequestsUnknown | None:
     """Keep a server that seems idle from being called so, unless its requests were measured."""
-    traffic = snapshot.traffic
-    if not snapshot.program.is_server or busy_share >= MAX_MOSTLY_IDLE_SHARE:
+    traffic, processes = snapshot.traffic, snapshot.program.processes
+    listens = any(process.is_server or process.has_unix_listener for process in processes)
+    if not listens or busy_share >= MAX_MOSTLY_IDLE_SHARE:
         return None
     if traffic is None:
         if (status := snapshot.why_untraced) is not None:

@@ -72,6 +72,8 @@ _IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 # linux/unix_diag.h
 _UNIX_DIAG_NAME = 0
 _UNIX_DIAG_PEER = 2
+_UNIX_DIAG_REQ = struct.Struct("=B3xIII8s")  # family, states, inode, attributes to show, cookie
+_UNIX_INODE = slice(4, 8)
 _UNIX_DIAG_MSG_BYTES = 16
 _ANY_COOKIE = b"\xff" * 8
 
@@ -457,6 +459,15 @@ def tcp_listeners() -> list[Connection]:
     return []
 
 
+def unix_listeners(netlink: socket.socket) -> frozenset[int]:
+    """Return the inodes of the listening Unix sockets. Raises TooManySocketsError."""
+    request = _UNIX_DIAG_REQ.pack(socket.AF_UNIX, 1 << _TCP_LISTEN, 0, 0, _ANY_COOKIE)
+    messages = list(islice(_query(netlink, request, dump=True), MAX_SOCKETS + 1))
+    if len(messages) > MAX_SOCKETS:
+        raise TooManySocketsError
+    return frozenset(int.from_bytes(message[_UNIX_INODE], sys.byteorder) for message in messages)
+
+
 def unix_path(netlink: socket.socket, inode: int) -> str | None:
     """Return the path of a Unix socket, "" if it is unbound, or None for another kind of socket."""
     name = _unix_attribute(netlink, inode, _UNIX_DIAG_NAME)
@@ -474,9 +485,8 @@ def unix_peer(netlink: socket.socket, inode: int) -> int:
 
 def _unix_attribute(netlink: socket.socket, inode: int, attribute: int) -> bytes | None:
     """Return an attribute of a Unix socket, b"" if it is missing, or None for another socket."""
-    # struct unix_diag_req: family, states, inode, attributes to show, cookie
-    request = struct.pack(
-        "=B3xIII8s", socket.AF_UNIX, _ALL_STATES_BUT_TIME_WAIT, inode, 1 << attribute, _ANY_COOKIE
+    request = _UNIX_DIAG_REQ.pack(
+        socket.AF_UNIX, _ALL_STATES_BUT_TIME_WAIT, inode, 1 << attribute, _ANY_COOKIE
     )
     message = next(_query(netlink, request), None)
     if message is None:

@@ -137,8 +137,13 @@ class ProcessTotals(Struct, dict=True):
 
     @cached_property
     def is_server(self) -> bool:
-        """Whether it listens on a socket."""
+        """Whether it listens on a TCP socket."""
         return any(interval.inbound.polls for interval in self.intervals)
+
+    @property
+    def has_unix_listener(self) -> bool:
+        """Whether it listens on a Unix socket."""
+        return any(interval.inbound.has_unix_listener for interval in self.intervals)
 
     @cached_property
     def receives_requests(self) -> bool:

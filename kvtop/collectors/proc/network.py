@@ -151,6 +151,7 @@ class NetworkMonitor:
             slow_latency=fmean(latencies) if latencies else 0.0,
             packets_received=tally.packets_from_clients,
             dropped_connections=tally.dropped_connections,
+            has_unix_listener=self._sockets.has_unix_listener(self._pid, self._inodes),
         )
 
     def _read_outbound(self, tally: _Tally, peer: str, upstream: Upstream) -> OutboundActivity:

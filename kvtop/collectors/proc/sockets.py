@@ -187,6 +187,10 @@ class Sockets:
         local_ports = {connection.port for connection in namespace.connections(inodes)}
         return namespace.listening_ports & local_ports
 
+    def has_unix_listener(self, pid: int, inodes: Iterable[int]) -> bool:
+        """Return whether one of these sockets is a listening Unix socket."""
+        return not self._namespace(pid).unix_listeners.isdisjoint(inodes)
+
     def has_backlog(self, pid: int, inodes: Collection[int], ports: frozenset[int]) -> bool:
         """Return whether these sockets have unaccepted connections or unread requests.
 
@@ -414,6 +418,8 @@ class _Namespace:
         self.previous_table: dict[int, Connection] = {}
         self.listening_ports = frozenset[int]()
         """Connections on these local ports were opened by the other end."""
+        self.unix_listeners = frozenset[int]()
+        """The inodes of the listening Unix sockets."""
         self.push_connections = set[int]()
         """Connections on which the server sends unprompted, so that it owes no responses."""
         self.back_to_back_streaks = Counter[int]()
@@ -477,6 +483,7 @@ class _Namespace:
         try:
             self._replace_table(sock_diag.all_connections(self.netlink))
             self._count_overflows(_read_listen_overflows(pid))
+            self.unix_listeners = sock_diag.unix_listeners(self.netlink)
             self.is_too_large = False
         except sock_diag.TooManySocketsError:
             self._replace_table([])

@@ -104,7 +104,7 @@ class ChildActivity(Struct, frozen=True):
 
 
 class InboundActivity(Struct, frozen=True):
-    """A process in its role as a server, as far as its TCP sockets show."""
+    """A process in its role as a server, as far as its sockets show."""
 
     polls: int = 0
     """How many times kvtop polled the sockets. It stays 0 if the process does not listen."""
@@ -118,6 +118,8 @@ class InboundActivity(Struct, frozen=True):
     """Data packets from clients. They show that it has some, but not how many requests."""
     dropped_connections: int = 0
     """Connections that did not fit into the accept queue."""
+    has_unix_listener: bool = False
+    """Whether it listens on a Unix socket. Polls see nothing of the clients there."""
 
 
 class OutboundActivity(Struct, frozen=True):

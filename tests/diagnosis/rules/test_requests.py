@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -296,9 +298,12 @@ def test_a_loop_is_not_busy_while_its_requests_wait_for_another_server() -> None
     assert isinstance(evidence, ServesRequests) and evidence.busy_share == 0
 
 
-def test_a_server_is_not_called_idle_if_its_requests_cannot_be_traced() -> None:
+@pytest.mark.parametrize("listener", [SERVER, {"has_unix_listener": True}])
+def test_a_server_is_not_called_idle_if_its_requests_cannot_be_traced(
+    listener: dict[str, Any],
+) -> None:
     reason = "Requests are not measured: measuring needs root."
-    scenario = Scenario().process(IN_EPOLL, **SERVER)
+    scenario = Scenario().process(IN_EPOLL, **listener)
     scenario.event(
         CollectorStatus(0.0, REQUEST_TRACER, Health.UNAVAILABLE, reason, "run kvtop with sudo")
     )
