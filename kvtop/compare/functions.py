@@ -142,7 +142,7 @@ def function_changes(normalizer: Normalizer) -> list[FunctionChange]:
     for frame_id, self_time in self_times.items():
         frame = pair.table.frame(frame_id)
         line = pair.hottest_lines.get(frame) or pair.after[0].sources.line_number(frame)
-        frame = replace(frame, line=line)
+        frame = pair.table.display_frame(replace(frame, line=line))
         changes.append(FunctionChange(frame_id, frame, self_time, total_times[frame_id]))
     return sorted(changes, key=_largest_change_first)
 

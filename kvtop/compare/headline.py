@@ -314,8 +314,8 @@ def _describe_share(comparison: Comparison, culprit: Culprit) -> str:
 
 def as_app_function(pair: Pair, function: FunctionChange) -> AppFunction:
     """Return a function with its source location, which for compiled code is the new run's."""
-    frame = function.frame
-    location = pair.after[0].locations.get((frame.symbol, frame.object), frame)
+    frame, without_alias = function.frame, pair.table.frame(function.frame_id)
+    location = pair.after[0].locations.get((without_alias.symbol, without_alias.object), frame)
     return AppFunction(frame, location.file, location.line or frame.line)
 
 

@@ -71,6 +71,17 @@ def test_a_lack_of_samples_is_not_reported_as_no_change(
     assert result["headline"] == "Cannot compare functions: idle.kvtop has no samples"
 
 
+def test_a_program_has_the_name_of_the_link_that_started_it(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    recording = str(RECORDINGS / "redis-server.kvtop")
+
+    _, result = diff_as_json(capsys, recording, recording)
+
+    objects = {function["object"] for function in result["functions"]}
+    assert "redis-server" in objects and "redis-check-rdb" not in objects
+
+
 def test_a_sampling_rate_that_falls_within_the_runs_hides_no_regression(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
