@@ -1,5 +1,5 @@
 #!/bin/sh
-# Compiles the BPF program for x86-64 and AArch64. Users get the compiled objects with kvtop.
+# Compiles the BPF programs for x86-64 and AArch64. Users get the compiled objects with kvtop.
 #
 #   scripts/build-bpf.sh [DIRECTORY]     needs Debian's clang, llvm and libbpf-dev, on x86-64
 #
@@ -12,11 +12,13 @@ for tool in clang llvm-objcopy; do
 done
 scratch=$(mktemp -d)
 trap 'rm -r "$scratch"' EXIT
-{ cat tracer.bpf.c ./*.h | sha256sum; clang --version | head -n 1; } >"$scratch/origin"
-for machine in x86_64 aarch64; do
-    # The headers of x86-64 serve both: they only supply integer types, which are the same.
-    clang -target bpf -DFOR_$machine -D__x86_64__ -I/usr/include/x86_64-linux-gnu -O2 -g -Wall -Werror \
-        -fdebug-compilation-dir=. -c tracer.bpf.c -o "$scratch/object"
-    llvm-objcopy --strip-debug --add-section .kvtop.origin="$scratch/origin" "$scratch/object" \
-        "$output/tracer.$machine.bpf.o"
+for program in tracer python_stacks; do
+    { cat $program.bpf.c ./*.h | sha256sum; clang --version | head -n 1; } >"$scratch/origin"
+    for machine in x86_64 aarch64; do
+        # The headers of x86-64 serve both: they only supply integer types, which are the same.
+        clang -target bpf -DFOR_$machine -D__x86_64__ -I/usr/include/x86_64-linux-gnu -O2 -g -Wall -Werror \
+            -fdebug-compilation-dir=. -c $program.bpf.c -o "$scratch/object"
+        llvm-objcopy --strip-debug --add-section .kvtop.origin="$scratch/origin" "$scratch/object" \
+            "$output/$program.$machine.bpf.o"
+    done
 done

@@ -1,6 +1,8 @@
 """Gives perf's samples the function names that a runtime sampler knows.
 
-Without ``-X perf``, perf sees only the interpreter: ``_PyEval_EvalFrameDefault``. The runtime
+A process whose Python frames BPF has read at each sample needs none of this, and is left alone.
+
+Otherwise, perf sees only the interpreter: ``_PyEval_EvalFrameDefault``. The runtime
 sampler sees the Python functions of the same threads, but not their CPU time. Each thread's perf
 weight is therefore distributed in the proportions of its runtime samples: 90 perf samples, and
 runtime samples in ``parse`` and ``load`` at two to one, become 60 in ``parse`` and 30 in ``load``.
@@ -41,7 +43,7 @@ from kvtop.model.state.run_state import RunState
 from kvtop.model.state.threads import ThreadHistory
 
 _MAX_UNNAMED_SHARE = 0.1
-"""Even with -X perf, a few stacks lack Python frames. Up to this share, perf's stacks are kept."""
+"""Even with BPF or -X perf, a few stacks lack Python frames. Up to this share, all are kept."""
 _MIN_SAMPLED_SIBLINGS = 10
 """Fewer short-lived threads or forks say too little about those that the runtime sampler missed."""
 _MAX_WEIGHT_IN_SIBLINGS = 5
@@ -85,16 +87,21 @@ def with_runtime_names(
     ``sample_weight``.
     """
     table, runtime_samples = state.table, state.runtime_samples
-    uncovered = uncovered_samples(state.ring, runtime_samples, samples, weight)
-    covered, missed = dict(measured), CountsByThread()
-    for origin in filter(measured.__contains__, uncovered):
-        covered[origin] = dict(Counter(measured[origin]) - uncovered[origin])
-        missed[origin] = dict(Counter(measured[origin]) & uncovered[origin])
-    covered = with_inlined(table, covered, sample_weight)
-    threads = dict(covered)
-    for origin, counts in with_inlined(table, missed, sample_weight).items():
-        threads[origin] = merge_counts((covered[origin], counts))
-    naming = _name_stacks(state, threads, covered, samples, fallback)
+    complete, incomplete = _split_by_completeness(table, measured)
+    threads, naming = with_inlined(table, complete, sample_weight), RuntimeNaming()
+    uncovered: Mapping[Origin, Counter[int]] = {}
+    if incomplete:
+        of_incomplete = replace(samples, pids=frozenset(origin.pid for origin in incomplete))
+        uncovered = uncovered_samples(state.ring, runtime_samples, of_incomplete, weight)
+        covered, missed = dict(incomplete), CountsByThread()
+        for origin in filter(incomplete.__contains__, uncovered):
+            covered[origin] = dict(Counter(incomplete[origin]) - uncovered[origin])
+            missed[origin] = dict(Counter(incomplete[origin]) & uncovered[origin])
+        covered = with_inlined(table, covered, sample_weight)
+        threads |= covered
+        for origin, counts in with_inlined(table, missed, sample_weight).items():
+            threads[origin] = merge_counts((covered[origin], counts))
+        naming = _name_stacks(state, threads, covered, samples, fallback)
     total = total_weight(measured) or 1
     unnamed = _filter_stacks(threads, table.cached(_is_unnamed_bytecode))
     return threads, replace(
@@ -102,6 +109,23 @@ def with_runtime_names(
         missed_share=total_weight(uncovered) / total,
         unnamed_share=total_weight(unnamed) / total,
     )
+
+
+def _split_by_completeness(
+    table: StackTable, measured: CountsByThread
+) -> tuple[CountsByThread, CountsByThread]:
+    """Return the threads of the processes whose frames BPF has read, and all other threads."""
+    has_lines, is_unnamed = table.cached(StackTable.has_lines), table.cached(_is_unnamed_bytecode)
+    named, unnamed = Counter[int](), Counter[int]()
+    for origin, counts in measured.items():
+        for stack, weight in counts.items():
+            if has_lines(stack):
+                named[origin.pid] += weight
+            elif is_unnamed(stack):
+                unnamed[origin.pid] += weight
+    pids = {pid for pid in named if unnamed[pid] <= _MAX_UNNAMED_SHARE * named[pid]}
+    complete = {origin: counts for origin, counts in measured.items() if origin.pid in pids}
+    return complete, {origin: measured[origin] for origin in measured if origin not in complete}
 
 
 def runtime_threads(

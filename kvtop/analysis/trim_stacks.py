@@ -18,7 +18,11 @@ from functools import lru_cache
 from msgspec import Struct
 
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_dispatcher
-from kvtop.model.profile.frames import CPYTHON_OBJECT, Frame, FrameKind, make_frame
+from kvtop.model.profile.frames import (
+    CPYTHON_OBJECT,
+    FrameKind,
+    is_interpreter_call,
+)
 from kvtop.model.profile.languages.python import IMPORT_MACHINERY
 from kvtop.model.profile.runtime_frames import is_bytecode_loop, is_call_adapter, is_runtime_frame
 from kvtop.model.profile.stacks import StackTable, pack
@@ -107,7 +111,7 @@ class StackTrimmer:
             owner=frame_owner,
             is_dispatcher=dispatches,
             is_startup=dispatches or is_managed_runtime or is_runtime_frame(frame),
-            is_interpreter_call=_is_interpreter_call(frame),
+            is_interpreter_call=is_interpreter_call(frame),
             is_eval_loop=is_bytecode_loop(frame),
             is_in_cpython=is_in_cpython,
             is_object_protocol=is_in_cpython and bool(_OBJECT_PROTOCOL.fullmatch(frame.symbol)),
@@ -123,20 +127,6 @@ class StackTrimmer:
 def trimmer_for(table: StackTable) -> StackTrimmer:
     """Return the trimmer that all views of a table share. Use it from the main thread only."""
     return StackTrimmer(table)
-
-
-@lru_cache(maxsize=16384)
-def _is_interpreter_call(frame: Frame) -> bool:
-    """Return whether a frame is CPython's call machinery.
-
-    The table stores such frames as native code in stacks that have no Python frames. That
-    includes the nameless ones of a stripped CPython, such as ``[python3.14]``.
-    """
-    if frame.symbol == f"[{frame.object}]" and CPYTHON_OBJECT.fullmatch(frame.object):
-        return True
-    if frame.kind is FrameKind.NATIVE:
-        return make_frame(frame.symbol, frame.object).kind is FrameKind.INTERPRETER
-    return frame.kind is FrameKind.INTERPRETER
 
 
 def _trim(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:

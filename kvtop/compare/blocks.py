@@ -32,6 +32,7 @@ from kvtop.compare.model import (
 )
 from kvtop.model.events import ON_CPU, StressStats, ThreadState
 from kvtop.model.profile.code_origin import MAX_NAME_LENGTH
+from kvtop.model.profile.mixed_stacks import is_read_in_kernel
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import is_clock_event
@@ -152,6 +153,10 @@ class BlockReader:
     def stack_block_boundaries(self, start: float, end: float) -> list[float]:
         """Like `block_boundaries`, but merge blocks that lack many processes' runtime samples."""
         boundaries = block_boundaries(start, end)
+        if is_read_in_kernel(
+            self._state.table, self._state.ring.stack_counts(self._filter(start, end))
+        ):
+            return boundaries
         pids = [self._runtime_sampled_pids(*time_range) for time_range in pairwise(boundaries)]
         min_processes = _MIN_PROCESS_COVERAGE * _count_distinct(pids)
         kept = [0]

@@ -8,7 +8,6 @@ managed code ran. If the user selects an event, only that event's samples are us
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
 from math import inf, nextafter
 
 from msgspec.structs import replace
@@ -18,7 +17,7 @@ from kvtop.formats.model import ProfileError, ReadOptions, RecordedProfile
 from kvtop.formats.perf.samples import other_events_note, unit_of_event, unknown_event_error
 from kvtop.formats.recording.meta import RecordingError
 from kvtop.formats.recording.reader import Recording
-from kvtop.model.events import TASKS, WALL_CLOCK
+from kvtop.model.events import ON_CPU, TASKS, WALL_CLOCK
 from kvtop.model.profile.model import CountsByThread, ProfileMeta
 from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter, Weight
 from kvtop.model.profile.scope import shown_event
@@ -40,7 +39,6 @@ def read_run(path: str, options: ReadOptions) -> RecordedProfile:
     weight: Weight = "period" if options.weight_by_period else "samples"
     profile = profile_of(state, selection, measure, weight)
 
-    runtime_events = state.runtimes.events if profile.runtime.share else ()
     times = (state.perf if is_from_perf else state.runtimes).times(selection)
     seconds = state.sampled_seconds(selection.start or -inf, selection.end or inf)
     pipeline = state.pipeline if is_from_perf else None
@@ -59,7 +57,7 @@ def read_run(path: str, options: ReadOptions) -> RecordedProfile:
         state.table,
         meta,
         without_default_labels(state, profile.counts_by_thread),
-        notes=[*_event_notes(state, event, runtime_events), *recording.notes],
+        notes=[*_event_notes(state, event, profile.runtime.share > 0), *recording.notes],
         start=state.wall_time(times[0]) if times else 0.0,
         duration=seconds,
         period=profile.period,
@@ -101,12 +99,12 @@ def _select_event(state: RunState, wanted: str | None) -> str:
     raise unknown_event_error(wanted, _all_events(state))
 
 
-def _event_notes(state: RunState, event: str, runtime_events: Sequence[str]) -> list[str]:
+def _event_notes(state: RunState, event: str, has_runtime_names: bool) -> list[str]:
     notes = []
-    not_offered = {event, WALL_CLOCK, TASKS, *runtime_events}
+    not_offered = {event, ON_CPU, WALL_CLOCK, TASKS}
     if others := [name for name in _all_events(state) if name not in not_offered]:
         notes.append(other_events_note(event, others))
-    if runtime_events:
+    if has_runtime_names:
         notes.append(
             f"functions are from the runtime's stacks; --event {event} has C and the kernel"
         )

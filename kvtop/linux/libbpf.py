@@ -9,8 +9,8 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
-from collections.abc import Collection
-from ctypes import c_bool, c_char_p, c_int, c_long, c_size_t, c_uint64, c_void_p
+from collections.abc import Collection, Mapping
+from ctypes import c_bool, c_char_p, c_int, c_long, c_size_t, c_uint32, c_uint64, c_void_p
 from functools import cache
 
 LIBRARY_NAMES = ("libbpf.so.1", "libbpf.so.0")
@@ -29,6 +29,8 @@ _PROTOTYPES = {
     "bpf_object__find_map_fd_by_name": (c_int, c_void_p, c_char_p),
     "bpf_map__name": (c_char_p, c_void_p),
     "bpf_map__reuse_fd": (c_int, c_void_p, c_int),
+    "bpf_object__find_map_by_name": (c_void_p, c_void_p, c_char_p),
+    "bpf_map__set_max_entries": (c_int, c_void_p, c_uint32),
     "bpf_program__set_autoload": (c_int, c_void_p, c_bool),
     "bpf_program__attach": (c_void_p, c_void_p),
     "bpf_program__fd": (c_int, c_void_p),
@@ -98,11 +100,16 @@ class BpfObject:
     """The programs and maps of one object file. It is not thread-safe. Methods raise OSError."""
 
     def __init__(
-        self, image: bytes, without: Collection[str] = (), maps_of: BpfObject | None = None
+        self,
+        image: bytes,
+        without: Collection[str] = (),
+        maps_of: BpfObject | None = None,
+        map_sizes: Mapping[str, int] | None = None,
     ) -> None:
         """Load the object into the kernel, except for the programs named in ``without``.
 
         With ``maps_of``, the programs share the maps of that earlier load of the same image.
+        ``map_sizes`` are numbers of entries, or bytes for a ring buffer.
         """
         library = load_library()
         if library is None:
@@ -118,6 +125,9 @@ class BpfObject:
         self._object = self._checked(opened, "open BPF")
         for name in without:
             library.bpf_program__set_autoload(self._program(name), False)
+        for name, size in (map_sizes or {}).items():
+            found = library.bpf_object__find_map_by_name(self._object, name.encode())
+            library.bpf_map__set_max_entries(found, size)
         code = 0 if maps_of is None else self._share_maps(maps_of)
         if code := code or library.bpf_object__load(self._object):
             self.close()
@@ -140,6 +150,10 @@ class BpfObject:
     def map(self, name: str, value_size: int) -> BpfMap:
         """Return a map. The size must be that in the program, times the CPUs if it is per CPU."""
         return BpfMap(self._library, self._map_fd(name), value_size)
+
+    def program_fd(self, name: str) -> int:
+        """Return a program's descriptor, which stays the object's to close."""
+        return int(self._library.bpf_program__fd(self._program(name)))
 
     def attach(self, name: str) -> None:
         """Attach a program to the hook that its section names, unless it is attached already."""
@@ -170,8 +184,7 @@ class BpfObject:
         # A ``struct bpf_test_run_opts`` that starts with its size. All options have their default.
         options = (c_size_t * _TEST_RUN_OPTIONS_WORDS)()
         options[0] = ctypes.sizeof(options)
-        fd = self._library.bpf_program__fd(self._program(name))
-        if self._library.bpf_prog_test_run_opts(fd, options):
+        if self._library.bpf_prog_test_run_opts(self.program_fd(name), options):
             raise _os_error(ctypes.get_errno(), f"run the BPF program {name}")
 
     def open_ring(self, name: str) -> None:

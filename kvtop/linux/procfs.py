@@ -41,7 +41,7 @@ _NAMESPACE_PIDS = re.compile(r"^NSpid:.*\s(\d+)$", re.MULTILINE)
 _STAT_FIELDS_USED = 22
 """The fields of /proc/PID/stat after the command name, up to and including rss."""
 _PF_FORKNOEXEC, _PF_KTHREAD = 0x40, 0x200000
-_STAT_FLAGS, _STAT_EXIT_CODE = 6, 49  # counted from the state
+_STAT_FLAGS, _STAT_START_STACK, _STAT_EXIT_CODE = 6, 25, 49  # counted from the state
 _MAX_ANCESTORS = 100
 """Real process trees are a tenth as deep. A chain can be as long as there are PIDs."""
 _MAX_THREADS = 16_384
@@ -190,6 +190,12 @@ def is_forked_copy(pid: int) -> bool:
     """Return whether a process has not called execve(2) since it was forked."""
     fields = proc_bytes(f"{pid}/stat").rpartition(b")")[2].split()
     return bool(fields and int(fields[_STAT_FLAGS]) & _PF_FORKNOEXEC)
+
+
+def start_of_stack(pid: int) -> int:
+    """Return where a process's first stack begins, which execve(2) picks at random; 0 if hidden."""
+    fields = proc_bytes(f"{live_task(pid)}/stat").rpartition(b")")[2].split()
+    return int(fields[_STAT_START_STACK]) if len(fields) > _STAT_START_STACK else 0
 
 
 def read_wait_status(pid: int) -> int | None:

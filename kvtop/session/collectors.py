@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from kvtop.collectors.bpf.python_program import why_not_in_kernel
+from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.errors import PerfSupport
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.short_run import MIN_BUFFER_BYTES, ShortRun
@@ -51,6 +53,7 @@ from kvtop.model.events.trace import TraceView
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Collectors
+from kvtop.session.head_start import needs_sampler_at_once
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
 from kvtop.session.sampling_hints import pids_with_event_loop
 from kvtop.util.async_tasks import cancel, set_within
@@ -104,6 +107,7 @@ class LiveCollectors(Collectors):
         self._upstreams: UpstreamProfiler | None = None
         # Runtime samplers
         self._runtimes: RuntimeSampling | None = None
+        self._python_stacks = _python_stacks_for(config, state)
         # Collectors that run only while their view is open
         self._trace: OnDemand[TraceCollector | MemoryAccesses] = OnDemand(self.launch)
 
@@ -115,13 +119,13 @@ class LiveCollectors(Collectors):
         pids: tuple[int, ...],
         first_graph: str = "",
         starts_go: bool = False,
-        polls_python: bool = False,
+        starts_python: bool = False,
     ) -> None:
         """Attach perf to some processes. If it cannot work, report why and continue without it.
 
         ``first_graph`` is the call graph mode to start with if the options leave it to kvtop.
-        ``starts_go`` says that the target is about to execute a Go program, and ``polls_python``
-        that it is about to execute Python code which the runtime sampler has to name.
+        ``starts_go`` says that the target is about to execute a Go program, and ``starts_python``
+        the same of a Python program.
         """
         config = self._config
         health = Health.STARTING if perf.works else Health.UNAVAILABLE
@@ -129,6 +133,7 @@ class LiveCollectors(Collectors):
         if not perf.works:
             self._emit(LogLine(time.monotonic(), "perf", "error", perf.problem))
             return
+        polls_python = starts_python and self._python_stacks is None
         may_sample_faster = not polls_python and self._may_sample_faster()
         self.record = PerfRecord(
             self._state.table,
@@ -143,11 +148,23 @@ class LiveCollectors(Collectors):
             may_downsample=not config.keeps_rates,
             all_cpus=not perf.hardware,
             short_run=ShortRun(perf.hardware) if may_sample_faster else None,
+            python_stacks=self._python_stacks,
         )
+        if self._python_stacks is not None and (
+            starts_python or self._may_fork_python(self.record)
+        ):
+            self._python_stacks.load()
         # perf stat slows down a program that runs already, but hardly one that starts under it.
         self._stat.uses_proc = not perf.hardware and not config.command
         self._perf_tasks = [self.launch(self.record), self.launch(self._stat)]
         self._activity.threads.read_stacks(self.record.callchains)
+
+    def _may_fork_python(self, record: PerfRecord) -> bool:
+        """Return whether Python may inherit perf's events, and with them BPF, before it is seen."""
+        if record.samples_all_cpus:
+            return False
+        config = self._config
+        return needs_sampler_at_once(config) if config.command else self._state.info.has_cluster
 
     @property
     def _hurried_seconds(self) -> float:
@@ -205,6 +222,8 @@ class LiveCollectors(Collectors):
         """Wait until new threads are traced from their start, if they can be traced at all."""
         if self._tracer is not None:
             await set_within(self._tracer.settled, within)
+        if self._python_stacks is not None:
+            await self._python_stacks.wait_until_loaded()
 
     def _profile_upstreams(self, pids: Sequence[int]) -> None:
         from kvtop.session.upstreams import UpstreamProfiler
@@ -220,7 +239,7 @@ class LiveCollectors(Collectors):
         from kvtop.session.runtime_sampling import RuntimeSampling
 
         if self._runtimes is None:
-            self._runtimes = RuntimeSampling(self._state.runtime_samples, self._launch_sampler)
+            self._runtimes = RuntimeSampling(self._state, self._launch_sampler, self._python_stacks)
         return self._runtimes
 
     @property
@@ -302,6 +321,9 @@ class LiveCollectors(Collectors):
         for task in tasks:
             task.cancel()
         await cancel(*tasks)
+        for owner in (self._python_stacks, self._upstreams):
+            if owner is not None:
+                await owner.close()
         gateway.stop_worker()
 
     def child_pids(self) -> tuple[int, ...]:
@@ -477,6 +499,14 @@ class LiveCollectors(Collectors):
             raise ValueError("perf is not running, so there is no perf.data to save")
         self.record.window.write(directory, time.monotonic() - window)
         await write_script_text(directory)
+
+
+def _python_stacks_for(config: Config, state: RunState) -> PythonStacks | None:
+    """Return what reads Python's frames at perf's samples, unless BPF may not or cannot do that."""
+    # With a period, there may be any number of samples.
+    if config.no_bpf or config.runtime_frames == "off" or config.period or why_not_in_kernel():
+        return None
+    return PythonStacks(state.table)
 
 
 def _pids_to_annotate(

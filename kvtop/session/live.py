@@ -202,8 +202,8 @@ class AttachedSession(LiveSession):
         if is_perf_second:
             self.collectors.launch_runtime_samplers()
             await self.collectors.wait_for_runtime_samplers()
-        polls_python = samples_runtimes and command is not None and command.is_plain_python
-        self.collectors.launch_perf(perf, pids, first_graph, is_go, polls_python)
+        starts_python = samples_runtimes and command is not None and command.is_plain_python
+        self.collectors.launch_perf(perf, pids, first_graph, is_go, starts_python)
         if samples_runtimes and command is None and not is_perf_second:
             self.collectors.launch_runtime_samplers()
         await self._report_opened()

@@ -154,7 +154,7 @@ class ReplayCollectors(Collectors):
         file = frame.file or state.source_of(frame).rpartition(":")[0]
         source = state.sources.functions.get((frame.symbol, file))
         labels = None if label is None else frozenset([label])
-        samples = line_samples(state.runtime_samples, frame, SampleFilter(start, end, labels))
+        samples = line_samples(state, frame, SampleFilter(start, end, labels))
         if source is None and not samples.total:
             raise AnnotateError("Neither its source nor samples per line were recorded.")
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
+from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.runtimes import lines
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
@@ -15,7 +16,8 @@ from kvtop.linux.procfs import process_exists
 from kvtop.model.events import WALL_CLOCK
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.listing import Listing
-from kvtop.model.profile.ring import SampleFilter, SampleRing
+from kvtop.model.profile.ring import SampleFilter
+from kvtop.model.state.run_state import RunState
 from kvtop.session.jobs import Collector
 
 SECONDS_AFTER_LAST_REQUEST = 4.0
@@ -25,10 +27,16 @@ _MAX_LAG_OF_LIVE_VIEW_SECONDS = 2.0
 class RuntimeSampling:
     """Owns the runtime driver of a run."""
 
-    def __init__(self, ring: SampleRing, launch: Callable[[Collector], asyncio.Task[None]]) -> None:
-        """Create the owner. ``launch`` runs a collector, whose samples then arrive in ``ring``."""
+    def __init__(
+        self,
+        state: RunState,
+        launch: Callable[[Collector], asyncio.Task[None]],
+        python_stacks: PythonStacks | None = None,
+    ) -> None:
+        """Create the owner. ``launch`` runs a collector, whose samples then arrive in ``state``."""
         self.sampler: RuntimeDriver | None = None
-        self._ring = ring
+        self._state = state
+        self._python_stacks = python_stacks
         self._launch = launch
         self._is_continuous = False
         self._task: asyncio.Task[None] | None = None
@@ -36,7 +44,9 @@ class RuntimeSampling:
 
     async def prepare_for_command(self, pid: int) -> None:
         """Start the sampler, and return when it is waiting for this process to call execve(2)."""
-        self.sampler = RuntimeDriver(self._ring.table, [pid], is_command=True)
+        self.sampler = RuntimeDriver(
+            self._state.table, [pid], is_command=True, python_stacks=self._python_stacks
+        )
         self._is_continuous = True
         self._task = self._launch(self.sampler)
         await self.sampler.wait_until_ready()
@@ -69,7 +79,7 @@ class RuntimeSampling:
         running = [] if is_final else [pid for pid in pids if process_exists(pid)]
         if running and not self._is_continuous:
             self._sample_for_a_while(running)
-        samples = lines.line_samples(self._ring, frame, selection)
+        samples = lines.line_samples(self._state, frame, selection)
         seconds = self._sampled_seconds(selection)
         if samples.total:
             remark = lines.LATER_SAMPLES if is_past and not is_final else ""
@@ -88,14 +98,16 @@ class RuntimeSampling:
 
     def _sampled_seconds(self, selection: SampleFilter) -> float | None:
         """Return the time from the first sample to the last, or None if there is none."""
-        times = self._ring.times(replace(selection, events=frozenset([WALL_CLOCK])))
+        times = self._state.runtime_samples.times(
+            replace(selection, events=frozenset([WALL_CLOCK]))
+        )
         return times[-1] - times[0] if times else None
 
     def _follow(self, pids: Iterable[int]) -> None:
         if self._stop_timer is not None:
             self._stop_timer.cancel()
         if self.sampler is None:
-            self.sampler = RuntimeDriver(self._ring.table, pids)
+            self.sampler = RuntimeDriver(self._state.table, pids, python_stacks=self._python_stacks)
         else:
             self.sampler.follow(pids)
         if self._task is None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
+from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
@@ -51,12 +52,17 @@ class UpstreamProfiler:
         self._pids: tuple[int, ...] = ()
         self._record: PerfRecord | None = None
         self._runtimes: RuntimeDriver | None = None
+        self._python_stacks = PythonStacks(state.table)
 
     @property
     def child_pids(self) -> tuple[int, ...]:
         """The PIDs of the helper processes, whose cost counts as kvtop's overhead."""
         owners = (owner for owner in (self._record, self._runtimes) if owner is not None)
         return tuple(pid for owner in owners for pid in owner.child_pids)
+
+    async def close(self) -> None:
+        """Unload its BPF program, after its collectors have been stopped."""
+        await self._python_stacks.close()
 
     def add(self, pids: Sequence[int]) -> None:
         """Profile the servers that these processes belong to, with all of their workers."""
@@ -83,11 +89,13 @@ class UpstreamProfiler:
                 self._runtimes.follow(self._pids)
             return
         table = self._state.table
-        self._record = PerfRecord(table, self._pids, self._config.frequency)
+        self._record = PerfRecord(
+            table, self._pids, self._config.frequency, python_stacks=self._python_stacks
+        )
         self._record.window.seconds = 0.0  # Nothing annotates these samples.
         self._launch(self._record, self._forward)
         if self._config.runtime_frames != "off":
-            self._runtimes = RuntimeDriver(table, self._pids)
+            self._runtimes = RuntimeDriver(table, self._pids, python_stacks=self._python_stacks)
             self._launch(self._runtimes, self._forward)
 
     def _forward(self, event: Event) -> None:

@@ -119,6 +119,7 @@ def test_python_has_functions_and_lines(work: Path) -> None:
     report = profile(work, start("target", "python3 program.py"))
 
     assert ";work;compute;" in stacks(work, RuntimeSampleBatch)
+    assert ";work;compute;" in stacks(work, SampleBatch)  # BPF has read them.
     assert ("compute", line_with("program.py", "computes")) in places(report["wall_time"])
     assert ("rest", line_with("program.py", "rests")) in places(report["wall_time"])
 

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from kvtop.collectors.runtimes.driver.protocol import CPU_SHARE
 from kvtop.model.events import ON_CPU, Role, StackSample, Target, TargetsChanged
-from kvtop.model.profile.frames import make_frame
+from kvtop.model.profile.frames import Frame, make_frame, managed_frame
 from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.run_state import RunInfo, RunState
-from kvtop.session.sampler_budget import LOW_CPU_SHARE, SamplerBudget
+from kvtop.session.sampler_budget import CPU_SHARE_FOR_WAITS, LOW_CPU_SHARE, SamplerBudget
+
+NATIVE_FRAME = make_frame("serve", "app")
 
 
-def shares_after(*rates: int, python_frames: bool = False) -> list[float]:
+def shares_after(
+    *rates: int, python_frames: bool = False, frame: Frame = NATIVE_FRAME
+) -> list[float]:
     """Return the budgets that are set while each ten seconds have samples at the given rate."""
     table, shares = StackTable(), list[float]()
     state = RunState(
@@ -19,7 +23,7 @@ def shares_after(*rates: int, python_frames: bool = False) -> list[float]:
         SampleRing(table),
     )
     state.apply(TargetsChanged(0.0, (Target("app", 1, Role.OTHER, python_frames=python_frames),)))
-    stack = table.stack_id([table.intern(make_frame("serve", "app"))])
+    stack = table.stack_id([table.intern(frame)])
     budget = SamplerBudget(state, shares.append)
     for phase, rate in enumerate(rates):
         for number in range(10 * rate):
@@ -44,3 +48,7 @@ def test_a_server_that_names_its_functions_to_perf_gets_the_low_budget() -> None
 
 def test_an_idle_program_gets_the_full_budget_back_with_its_first_load() -> None:
     assert shares_after(0, 2) == [LOW_CPU_SHARE, CPU_SHARE]
+
+
+def test_only_waits_are_paid_for_if_perfs_samples_have_pythons_frames() -> None:
+    assert shares_after(5, 5, frame=managed_frame("serve", "app.py", 3)) == [CPU_SHARE_FOR_WAITS]

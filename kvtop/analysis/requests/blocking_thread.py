@@ -27,6 +27,7 @@ from kvtop.model.events import (
     StallCause,
     ThreadState,
 )
+from kvtop.model.profile.mixed_stacks import is_read_in_kernel
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.stacks import merge_counts
 from kvtop.model.state.run_state import RunState
@@ -133,9 +134,11 @@ def functions_during_stalls(
     if explanation.kind not in _ON_CPU_CAUSES:
         return []
     stalls = _stalls_by_thread(state, explanation)
-    # Prefer the runtime sampler, which has names where perf sees only the interpreter.
-    for ring in (state.runtime_samples, state.ring):
-        ranges = (span for tid, causes in stalls.items() for span in _merge_ranges(tid, causes))
+    ranges = [span for tid, causes in stalls.items() for span in _merge_ranges(tid, causes)]
+    from_perf = merge_counts(map(state.ring.stack_counts, ranges))
+    # Prefer the runtime sampler only where perf sees nothing but the interpreter.
+    has_names = is_read_in_kernel(state.table, from_perf)
+    for ring in (state.ring,) if has_names else (state.runtime_samples, state.ring):
         stall_counts = merge_counts(map(ring.stack_counts, ranges))
         if sum(stall_counts.values()) >= MIN_SAMPLES:
             usual_counts = ring.stack_counts(SampleFilter(start, end, tids=frozenset(stalls)))

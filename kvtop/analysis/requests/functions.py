@@ -45,6 +45,7 @@ from kvtop.model.events import (
 )
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_package_code
 from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.mixed_stacks import is_read_in_kernel
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.ring import SampleFilter, SampleRing
 from kvtop.model.state.run_state import RunState
@@ -360,10 +361,12 @@ class FunctionFinder:
         return replace(reason, function=function)
 
     def _on_cpu(self, periods: Sequence[_Period]) -> Counter[int]:
-        """Prefer a runtime's sampler, which has names where perf sees only the interpreter."""
+        """Prefer a runtime's sampler only where perf sees nothing but the interpreter."""
+        from_perf = self._perf.during(periods)
+        if is_read_in_kernel(self._state.table, from_perf):
+            return from_perf
         fewer = []
-        for source in (self._running, self._wall_clock, self._perf):
-            counts = source.during(periods)
+        for counts in (self._running.during(periods), self._wall_clock.during(periods), from_perf):
             if counts.total() >= MIN_SAMPLES:
                 return counts
             fewer.append(counts)

@@ -1,6 +1,9 @@
-"""The BPF program, which traces the targets' threads and requests.
+"""The BPF programs, which trace the targets' threads and requests, and read Python's frames.
 
 `program` loads ``tracer.bpf.c``, `tracer` controls it, and `pacing` bounds its cost. `collector`
 passes its records on to `kvtop.collectors.scheduler` and `kvtop.collectors.requests`, which turn
 them into events.
+
+`python_program` controls ``python_stacks.bpf.c``, and `python_stacks` joins what that reads with
+perf's samples.
 """

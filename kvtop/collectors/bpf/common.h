@@ -5,9 +5,8 @@
 
 #pragma once
 
-#include "kernel.h"
+#include "helpers.h"
 
-#define MAX_PID_NAMESPACE_DEPTH 4
 // In place of a hop: the process is not traced, but its children are, and what it executes.
 #define LAUNCHER 255
 // A probability of 1.
@@ -58,14 +57,6 @@ struct counters {
 	u64 skipped_life_events;
 };
 
-#define MAP(name, kind, entries, key_type, value_type) \
-	struct {                                       \
-		__uint(type, BPF_MAP_TYPE_##kind);     \
-		__uint(max_entries, entries);          \
-		__type(key, key_type);                 \
-		__type(value, value_type);             \
-	} name SEC(".maps")
-
 MAP(settings, ARRAY, 1, u32, struct settings);
 MAP(counters, PERCPU_ARRAY, 1, u32, struct counters);
 // From PID to hop: 0 for the user's targets, 1 for the servers that they call, and so on.
@@ -75,13 +66,6 @@ struct {
 	__uint(type, BPF_MAP_TYPE_RINGBUF);
 	__uint(max_entries, RING_BYTES);
 } records SEC(".maps");
-
-static __always_inline void *only_entry(void *map)
-{
-	u32 zero = 0;
-
-	return bpf_map_lookup_elem(map, &zero);
-}
 
 // Every hook starts with this. User space estimates the overhead from the count.
 static __always_inline struct settings *enter_hook(void)
@@ -104,33 +88,14 @@ static __always_inline void emit(void *record, u64 size)
 
 // ---- Processes ---------------------------------------------------------------------------------
 
-// Returns 0 for a thread that is invisible in that namespace.
-static __noinline u32 id_in_namespace(struct pid *pid, u32 namespace)
-{
-	u32 deepest = BPF_CORE_READ(pid, level);
-	void *numbers = __builtin_preserve_access_index(&pid->numbers);
-
-	for (u32 level = 1; level <= MAX_PID_NAMESPACE_DEPTH && level <= deepest; level++) {
-		struct upid *number = numbers + level * bpf_core_type_size(struct upid);
-
-		if (BPF_CORE_READ(number, ns, ns.inum) == namespace)
-			return BPF_CORE_READ(number, nr);
-	}
-	return 0;
-}
-
 static __always_inline u32 pid_of(struct task_struct *task, struct settings *config)
 {
-	if (!config->pid_namespace)
-		return task->tgid;
-	return id_in_namespace(BPF_CORE_READ(task, group_leader, thread_pid), config->pid_namespace);
+	return pid_in(task, config->pid_namespace);
 }
 
 static __always_inline u32 tid_of(struct task_struct *task, struct settings *config)
 {
-	if (!config->pid_namespace)
-		return task->pid;
-	return id_in_namespace(BPF_CORE_READ(task, thread_pid), config->pid_namespace);
+	return tid_in(task, config->pid_namespace);
 }
 
 static __always_inline struct pt_regs *user_registers(struct task_struct *task)

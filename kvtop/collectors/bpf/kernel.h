@@ -113,7 +113,7 @@ struct signal_struct {
 	unsigned int flags;
 };
 struct mm_struct {
-	unsigned long arg_start, arg_end;
+	unsigned long arg_start, arg_end, start_stack;
 };
 struct list_head {
 	struct list_head *next, *prev;

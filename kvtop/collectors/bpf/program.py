@@ -10,8 +10,9 @@ from pathlib import Path
 
 from kvtop.linux.libbpf import BpfObject, load_library
 from kvtop.linux.permissions import may_load_bpf, read_permissions
+from kvtop.linux.procfs import INITIAL_PID_NAMESPACE
 
-OBJECT_BY_MACHINE = {"x86_64": "tracer.x86_64.bpf.o", "aarch64": "tracer.aarch64.bpf.o"}
+MACHINES = "x86_64", "aarch64"
 KERNEL_TYPES_PATH = Path("/sys/kernel/btf/vmlinux")
 SOCKET_HOOKS = ("data_ready", "received", "sent")
 SYSCALL_HOOKS = ("tcp_segment", "syscall_exit")
@@ -23,11 +24,13 @@ REQUEST_PROGRAMS = (*SOCKET_HOOKS, *SYSCALL_HOOKS, *_TCP_HOOKS, EXCHANGE_LISTING
 class KernelFeature(Enum):
     """A feature, by a name that it adds to the kernel's types (BTF).
 
-    The kernel's version does not tell: RHEL 9 has both in its Linux 5.14.
+    The kernel's version does not tell: RHEL 9 has all in its Linux 5.14.
     """
 
     TASK_REGISTERS = b"BPF_FUNC_task_pt_regs"
-    """The newest helper that the program calls. Linux 5.15 added it."""
+    """The newest helper that the tracer calls. Linux 5.15 added it."""
+    LOOPS = b"BPF_FUNC_loop"
+    """What the reader of Python's frames needs. Linux 5.17 added it."""
     SOCKET_TRACEPOINTS = b"btf_trace_sock_recv_length"
     """What `SOCKET_HOOKS` attach to. Linux 6.3 added them."""
 
@@ -47,7 +50,7 @@ def why_unavailable() -> tuple[str, str] | None:
 
     The fix is an imperative in lower case, and is empty if there is none.
     """
-    if platform.machine() not in OBJECT_BY_MACHINE:
+    if platform.machine() not in MACHINES:
         return "measuring works only on x86-64 and AArch64", ""
     if KernelFeature.TASK_REGISTERS not in kernel_features():
         return "measuring needs a kernel with BTF and the BPF features of Linux 5.15", ""
@@ -69,6 +72,16 @@ def request_hooks(use_socket_hooks: bool | None = None) -> tuple[str, ...]:
 
 
 def load_program(without: Collection[str], maps_of: BpfObject | None = None) -> BpfObject:
-    """Load the program, as `BpfObject` does. Nothing is attached yet. Raises OSError."""
-    code = Path(__file__).with_name(OBJECT_BY_MACHINE[platform.machine()]).read_bytes()
-    return BpfObject(code, without, maps_of)
+    """Load the tracer, as `BpfObject` does. Nothing is attached yet. Raises OSError."""
+    return BpfObject(read_object("tracer"), without, maps_of)
+
+
+def read_object(program: str) -> bytes:
+    """Return what PROGRAM.bpf.c compiles to for this machine."""
+    return Path(__file__).with_name(f"{program}.{platform.machine()}.bpf.o").read_bytes()
+
+
+def own_pid_namespace() -> int:
+    """Return the inode of kvtop's PID namespace as the programs take it: 0 for the initial one."""
+    namespace = Path("/proc/self/ns/pid").stat().st_ino
+    return 0 if namespace == INITIAL_PID_NAMESPACE else namespace

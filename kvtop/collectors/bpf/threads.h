@@ -21,7 +21,6 @@
 // Runnable, running and waiting.
 #define INTERVALS_BESIDES_SUMS 3
 #define MAX_DOUBLINGS 20
-#define HASH_FACTOR 0x9e3779b97f4a7c15
 
 // A thread was runnable from `began`, active from `ran`, and in `wait` from `slept` to `ended`.
 // While it was active it ran for `cpu_ns`, had short waits, and otherwise waited for a CPU.

@@ -3,8 +3,8 @@
 // kvtop's BPF program. docs/internals/bpf.md explains the design; `make bpf` compiles this file.
 // It needs Linux 5.15 with BTF, on x86-64 or AArch64.
 //
-// Each header uses only those before it: architecture, kernel, common, waits, threads, cursor,
-// frames, exchanges, pipelines, and then the hooks in scheduler.h and sockets.h.
+// Each header uses only those before it: architecture, kernel, helpers, common, waits, threads,
+// cursor, frames, exchanges, pipelines, and then the hooks in scheduler.h and sockets.h.
 
 #include "scheduler.h"
 #include "sockets.h"

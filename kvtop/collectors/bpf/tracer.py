@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import struct
 import time
-from pathlib import Path
 
 from msgspec import Struct, field
 
@@ -12,6 +11,7 @@ from kvtop.collectors.bpf.program import (
     EXCHANGE_LISTING,
     REQUEST_PROGRAMS,
     load_program,
+    own_pid_namespace,
     request_hooks,
 )
 from kvtop.collectors.requests import records
@@ -23,7 +23,6 @@ from kvtop.collectors.requests.responses import Responses
 from kvtop.collectors.requests.streams import RECORD_FRAMES, Streams, StreamSampling
 from kvtop.collectors.scheduler.records import RECORD_COARSE_SLICE, RECORD_FINE_SLICE, split_listing
 from kvtop.linux.libbpf import BpfObject
-from kvtop.linux.procfs import INITIAL_PID_NAMESPACE
 
 _SCHEDULER_HOOKS = ("switched", "waking")
 _LISTING = "list_threads"
@@ -114,8 +113,7 @@ class Tracer:
         self._templates = PathTemplates()
         self._reading = TracerReading()
         self._thread_records = ThreadRecords()
-        namespace = Path("/proc/self/ns/pid").stat().st_ino
-        self._pid_namespace = 0 if namespace == INITIAL_PID_NAMESPACE else namespace
+        self._pid_namespace = own_pid_namespace()
         self._previous_counters: list[tuple[int, ...]] = []
 
         self._object = bpf = load_program(without=REQUEST_PROGRAMS)

@@ -19,6 +19,7 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from kvtop.collectors.base import ALL_EXITED, StatusReporter
+from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.annotate import disassembly, source_lines
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.perf.annotate.wait_sites import WaitSiteFinder
@@ -107,6 +108,7 @@ class PerfRecord(StatusReporter):
         may_downsample: bool = False,
         all_cpus: bool = False,
         short_run: ShortRun | None = None,
+        python_stacks: PythonStacks | None = None,
     ) -> None:
         """Configure the collector. ``delay`` is in milliseconds.
 
@@ -114,7 +116,7 @@ class PerfRecord(StatusReporter):
         ``all_cpus``, all CPUs are sampled from the start if that is permitted and cheap. Otherwise
         that happens only once most of the targets' CPU time turns out to have no samples.
         ``short_run`` is for a command that may exit too soon for ``frequency``. ``starts_go`` says
-        that the target is about to execute a Go program.
+        that the target is about to execute a Go program. ``python_stacks`` adds Python's frames.
         """
         self.options = Sampling(tuple(pids), frequency, call_graph, event, period)
         self.attached = asyncio.Event()
@@ -139,6 +141,7 @@ class PerfRecord(StatusReporter):
 
         self._starts_go = starts_go
         self._short_run = short_run
+        self._python_stacks = python_stacks
         self._control: Control | None = None
         self._stream: Stream | None = None
         self._changed = asyncio.Event()
@@ -169,6 +172,11 @@ class PerfRecord(StatusReporter):
     def call_graph(self) -> str:
         """The unwinding method in use, as a value of ``--call-graph``."""
         return self._unwinding.mode
+
+    @property
+    def samples_all_cpus(self) -> bool:
+        """Whether its events are those of the CPUs, rather than ones that threads inherit."""
+        return self._all_cpus and self._samples_cpu_time
 
     @property
     def _samples_cpu_time(self) -> bool:
@@ -294,7 +302,7 @@ class PerfRecord(StatusReporter):
     async def _stream_once(self, pids: tuple[int, ...], emit: Emit) -> PerfFailure | None:
         """Run perf until it exits, and return why it did. Return None if a restart is needed."""
         delay = max(0.0, self._delay_until - time.monotonic())
-        all_cpus, self._coverage = self._all_cpus and self._samples_cpu_time, SampleCoverage()
+        all_cpus, self._coverage = self.samples_all_cpus, SampleCoverage()
         # All CPUs of a large machine would produce too many stack copies for DWARF.
         unwound = (EVERY_PID, *pids) if all_cpus and is_large_machine() else pids
         before, call_graph = self.call_graph, self._unwinding.begin(unwound)
@@ -319,7 +327,9 @@ class PerfRecord(StatusReporter):
         self._stats.begin(rewriter)
         mappings = LostMappings(self._table, rewriter)
         deliver = partial(self._deliver, mappings, emit)
-        self._stream = stream = Stream(command, pids, rewriter, control, self._parser, deliver)
+        self._stream = stream = Stream(
+            command, pids, rewriter, control, self._parser, deliver, self._python_stacks
+        )
         stop_condition = (
             self._until_changed()
             if tree_filter is None
@@ -330,6 +340,8 @@ class PerfRecord(StatusReporter):
             return await first_completed(stream.run(), stop_condition, checks)
         finally:
             self.attached.clear()
+            if self._python_stacks is not None:
+                self._python_stacks.follow_perf(0)
             if life_events is not None:
                 life_events.close()
             is_over = self._finished_at < inf or not any(map(process_exists, pids))
@@ -387,6 +399,8 @@ class PerfRecord(StatusReporter):
     async def _check_every_second(self, mappings: LostMappings, emit: Emit) -> NoReturn:
         await self.attached.wait()
         self.callchains.attached_at = time.monotonic()
+        if self._python_stacks is not None and self.child_pids:
+            self._python_stacks.follow_perf(self.child_pids[0])
         await asyncio.sleep(max(0.0, self._delay_until - time.monotonic()))
         self._sampling_since = time.monotonic()
         while True:

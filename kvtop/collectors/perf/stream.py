@@ -17,6 +17,7 @@ from io import FileIO
 from mmap import mmap
 from typing import ClassVar
 
+from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.control import Control
 from kvtop.collectors.perf.errors import FailureKind, PerfFailure, explain, perf_missing
 from kvtop.collectors.perf.pipe import PIPE_HEADER, PipeFormatError, PipeReader, Record
@@ -124,7 +125,7 @@ class RecordStream:
 class Stream(RecordStream):
     """The sampling pipeline: ``perf record``, `Rewriter`, ``perf script``, `ScriptParser`.
 
-    ``deliver`` is called with each batch of samples.
+    ``deliver`` is called with each batch of samples. They have the frames of ``python_stacks``.
     """
 
     PAUSE = 0.005
@@ -137,8 +138,10 @@ class Stream(RecordStream):
         control: Control,
         parser: ScriptParser,
         deliver: Callable[[list[StackSample]], None],
+        python_stacks: PythonStacks | None = None,
     ) -> None:
         super().__init__(command, control)
+        self._python_stacks = python_stacks
         self.rewriter = rewriter
         self._targets = pids
         self._parser = parser
@@ -207,8 +210,12 @@ class Stream(RecordStream):
                 return
             self._parser.frames.set_perf_version(self.rewriter.perf_version)
             await self._parser.frames.update_names()
+            if self._python_stacks is not None:
+                await self._python_stacks.update()
             mark = self.rewriter.sample_mark
             samples = await self._parser.feed_live(data, time.monotonic(), mark)
+            if self._python_stacks is not None:
+                samples = self._python_stacks.join(samples)
             self._deliver(self.rewriter.downsampler.weigh(samples))
 
 

@@ -130,6 +130,14 @@ class Forkable(Protocol):
         """Return the reader of a forked copy of the process, without searching its memory."""
 
 
+@runtime_checkable
+class KernelReadable(Protocol):
+    """Optional for a `FrameListReader` whose running threads BPF can read, at perf's samples."""
+
+    def kernel_layout(self) -> Sequence[int] | None:
+        """Return where the kernel finds the frames, or None if it cannot read this version."""
+
+
 Attach = Callable[[LoadedProgram], FrameListReader | Unwinder | None]
 """Returns a runtime's reader, or None for another program. Raises `InconsistentReadError` while the
 runtime is still starting, so that it is tried again, and `UnsupportedRuntimeError`."""

@@ -1,4 +1,4 @@
-"""Shows the source of an interpreted function with its samples per line, which perf lacks."""
+"""Shows the source of an interpreted function with its samples per line."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.listing import Listing, SourceFile
 from kvtop.model.profile.ring import SampleFilter, SampleRing
 from kvtop.model.profile.units import apportion
+from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 
 SAMPLER = "stack sampler"
@@ -30,15 +31,22 @@ class LineSamples(Struct):
     """The on-CPU samples of one function."""
 
     own: Counter[int] = field(default_factory=Counter)
-    """By line, with the function as the innermost frame. Line 0 means that it is unknown."""
+    """By line, with the function as its language's innermost one. Line 0 is unknown."""
     totals: Counter[int] = field(default_factory=Counter)
     """By line, with the function anywhere on the stack."""
     total: int = 0
     """A recursive function can be on several lines in one sample, which counts once here."""
 
 
-def line_samples(ring: SampleRing, function: Frame, selection: SampleFilter) -> LineSamples:
-    """Count a function's samples by line, in a ring of runtime stack samples."""
+def line_samples(state: RunState, function: Frame, selection: SampleFilter) -> LineSamples:
+    """Count a function's samples by line: perf's if they have its lines, or else the runtime's."""
+    from_perf = _count_lines(state.ring, function, selection)
+    if from_perf.totals:
+        return from_perf
+    return _count_lines(state.runtime_samples, function, selection)
+
+
+def _count_lines(ring: SampleRing, function: Frame, selection: SampleFilter) -> LineSamples:
     table, function = ring.table, function.function
     samples = LineSamples()
     # The sampling rate varies, so each sample counts by its period.
@@ -54,8 +62,9 @@ def line_samples(ring: SampleRing, function: Frame, selection: SampleFilter) -> 
             continue
         samples.total += count
         samples.totals.update(dict.fromkeys(lines - {0}, count))
-        if frames[-1].function == function:
-            samples.own[frames[-1].line] += count
+        innermost = next(frame for frame in reversed(frames) if frame.kind is function.kind)
+        if innermost.function == function:
+            samples.own[innermost.line] += count
     return samples
 
 

@@ -205,6 +205,20 @@ def make_frame(raw_symbol: str, raw_dso: str) -> Frame:
     return Frame(safe_text(name), object_name, _kind(symbol, dso, object_name))
 
 
+@lru_cache(maxsize=16384)
+def is_interpreter_call(frame: Frame) -> bool:
+    """Return whether a frame is CPython's call machinery.
+
+    The table stores such frames as native code in stacks that have no Python frames. That
+    includes the nameless ones of a stripped CPython, such as ``[python3.14]``.
+    """
+    if frame.symbol == f"[{frame.object}]" and CPYTHON_OBJECT.fullmatch(frame.object):
+        return True
+    if frame.kind is FrameKind.NATIVE:
+        return make_frame(frame.symbol, frame.object).kind is FrameKind.INTERPRETER
+    return frame.kind is FrameKind.INTERPRETER
+
+
 def managed_frame(name: str, file: str, line: int = 0, language: str = "") -> Frame:
     """Build the frame of a function that a runtime names.
 

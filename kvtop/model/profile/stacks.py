@@ -251,6 +251,14 @@ class StackTable:
         """Return whether a stack contains a function that a runtime has named."""
         return not self._managed_frames.isdisjoint(self.frames(stack_id))
 
+    def has_lines(self, stack_id: int) -> bool:
+        """Return whether a stack says at which line a runtime's function was.
+
+        One of perf's does only if BPF has read Python's frames at that sample.
+        """
+        managed = self._managed_frames.intersection(self.frames(stack_id))
+        return any(self._frames[frame].line for frame in managed)
+
     def managed_languages(self) -> set[str]:
         """Return the languages in which a runtime has named functions."""
         return {self._frames[frame].language for frame in self._managed_frames}

@@ -20,6 +20,7 @@ from kvtop.diagnosis.analyzer import SECONDS_OF_MACHINE_MEANS
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.model.events import REQUEST_TRACER, Health
+from kvtop.model.profile.mixed_stacks import mixed_share
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import Scope
 from kvtop.model.state.run_state import RunState
@@ -145,6 +146,7 @@ def _profile(session: Session, window: float) -> ProfileSummary:
         events=_samples_by_event(state, selection),
         stream=stats,
         functions=[_function_row(state, function) for function in functions],
+        mixed_stack_percent=100 * mixed_share(state.table, native.counts),
         runtime_sampled_percent=100 * cpu.profile.runtime.share,
         runtime_samples=cpu.profile.runtime.samples,
         runtime_missed_percent=100 * cpu.profile.runtime.missed_share,

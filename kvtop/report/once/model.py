@@ -51,6 +51,7 @@ class ProfileSummary(Struct, frozen=True):
     """The number of samples of each event."""
     stream: PipelineStats | None
     functions: Sequence[ReportedFunction]
+    mixed_stack_percent: float
     runtime_sampled_percent: float
     runtime_samples: int
     runtime_missed_percent: float

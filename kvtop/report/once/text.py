@@ -371,7 +371,8 @@ def _summary_of_unknown_requests(report: RunReport) -> Finding | None:
 
 def _moot_issues(profile: ProfileSummary) -> list[StackIssue]:
     """Return perf's problems with generated or interpreted code that a sampler has named."""
-    if profile.stream is None or not profile.runtime_sampled_percent:
+    has_names = profile.runtime_sampled_percent or profile.mixed_stack_percent
+    if profile.stream is None or not has_names:
         return []
     return list(filter(is_about_runtime_code, profile.stream.stack_issues))
 

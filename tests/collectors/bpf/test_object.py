@@ -10,13 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.bpf.program import OBJECT_BY_MACHINE
+from kvtop.collectors.bpf.program import MACHINES
 
 REPOSITORY = Path(__file__).parents[3]
 DIRECTORY = REPOSITORY / "kvtop/collectors/bpf"
-SOURCE_PATHS = DIRECTORY / "tracer.bpf.c", *sorted(DIRECTORY.glob("*.h"))
+OBJECTS = [
+    f"{name}.{machine}.bpf.o" for name in ("tracer", "python_stacks") for machine in MACHINES
+]
 
-for_each_object = pytest.mark.parametrize("name", OBJECT_BY_MACHINE.values())
+for_each_object = pytest.mark.parametrize("name", OBJECTS)
 
 
 def origin(name: str) -> tuple[str, str]:
@@ -29,7 +31,8 @@ def origin(name: str) -> tuple[str, str]:
 @for_each_object
 def test_the_object_was_built_from_the_current_source(name: str) -> None:
     digest, _ = origin(name)
-    source = b"".join(map(Path.read_bytes, SOURCE_PATHS))
+    paths = DIRECTORY / f"{name.partition('.')[0]}.bpf.c", *sorted(DIRECTORY.glob("*.h"))
+    source = b"".join(map(Path.read_bytes, paths))
 
     assert digest == hashlib.sha256(source).hexdigest(), "run make bpf"
 
@@ -42,7 +45,7 @@ def installed_clang() -> str | None:
 
 @pytest.mark.e2e
 def test_the_same_compiler_reproduces_the_objects(tmp_path: Path) -> None:
-    _, compiler = origin(OBJECT_BY_MACHINE["x86_64"])
+    _, compiler = origin(OBJECTS[0])
     if installed_clang() != compiler:
         pytest.skip("needs the release of clang that built the object")
     if not shutil.which("llvm-objcopy") or not Path("/usr/include/bpf/bpf_helpers.h").exists():
@@ -53,7 +56,7 @@ def test_the_same_compiler_reproduces_the_objects(tmp_path: Path) -> None:
 
     subprocess.run([REPOSITORY / "scripts/build-bpf.sh", output], check=True)
 
-    for name in OBJECT_BY_MACHINE.values():
+    for name in OBJECTS:
         assert (output / name).read_bytes() == (DIRECTORY / name).read_bytes()
 
 

@@ -10,8 +10,10 @@ import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from functools import lru_cache, partial
+from io import FileIO
 from itertools import compress
 
+from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.errors import ptrace_permission_hint
 from kvtop.collectors.runtimes.driver.family import FollowedFamily, descends_from
 from kvtop.collectors.runtimes.driver.frames import frame_at, frame_outside_of
@@ -42,6 +44,7 @@ from kvtop.linux.credentials import (
     Credentials,
     has_capabilities,
 )
+from kvtop.linux.memfd import memfd_create
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import proc_bytes, read_stat
 from kvtop.linux.subprocesses import PIPE_SIZE, wait_readable
@@ -62,6 +65,8 @@ _MAX_REMEMBERED = 4096  # processes, or futexes
 _SECONDS_TO_START = 10.0
 _SECONDS_TO_ATTACH = 3.0
 """It takes about one. Unlike a command, a running target does not wait meanwhile."""
+_SECONDS_TO_PARSE_CODE = 1.0
+"""perf's samples wait meanwhile. It usually takes a millisecond."""
 _MIN_READS_TO_JUDGE = 200
 _MAX_DISCARDED_SHARE = 0.1
 """Short-lived functions are discarded more often than others, so above this the shares suffer."""
@@ -83,11 +88,18 @@ class RuntimeDriver:
 
     name = DRIVER
 
-    def __init__(self, table: StackTable, pids: Iterable[int], is_command: bool = False) -> None:
+    def __init__(
+        self,
+        table: StackTable,
+        pids: Iterable[int],
+        is_command: bool = False,
+        python_stacks: PythonStacks | None = None,
+    ) -> None:
         """``is_command`` says that ``pids`` is a command which kvtop is about to start.
 
         The sampler then starts at once, and waits for that process to call execve(2). Otherwise it
-        starts when one of ``pids`` has a runtime.
+        starts when one of ``pids`` has a runtime. ``python_stacks`` is told of every interpreter,
+        and has its code objects parsed here.
         """
         self.sampled_pids: frozenset[int] = frozenset()
         self.problem = ""
@@ -114,6 +126,12 @@ class RuntimeDriver:
         self._is_finishing = False
         self._cpu_seconds = self._cpu_seconds_of_ended = 0.0
         self._reads = self._discarded = 0
+        self._python_stacks = python_stacks
+        self._parse_requests = 0
+        self._has_parsed = asyncio.Event()
+        """Set when the last of those has been answered."""
+        if python_stacks is not None:
+            python_stacks.parse_code = self._parse_code
 
     @property
     def child_pids(self) -> tuple[int, ...]:
@@ -156,6 +174,8 @@ class RuntimeDriver:
 
     async def finish(self, within: float) -> None:
         """Stop sampling, and return when the last samples have been emitted."""
+        if self._python_stacks is not None:
+            await self._python_stacks.update()  # perf's last samples arrive after this.
         self._is_finishing = True
         if self._processes is not None:
             self._send(SamplerCommand.FINISH)
@@ -189,6 +209,7 @@ class RuntimeDriver:
             self.sampled_pids = frozenset()
             self._is_ready.set()
             self._has_exited.set()
+            self._has_parsed.set()
 
     async def _run_sampler(self, emit: Emit) -> None:
         queue = self._map_queue = MapQueue(partial(self._emit_samples, emit))
@@ -230,8 +251,30 @@ class RuntimeDriver:
                 message = json.dumps([command, *arguments]).encode()
                 socket.send_fds(self._processes.control, [message], list(descriptors))
 
+    async def _parse_code(self, records: bytes) -> None:
+        if self._processes is None:
+            return
+        self._parse_requests += 1
+        self._has_parsed.clear()
+        with suppress(OSError), FileIO(memfd_create("code"), "w") as file:
+            file.write(records)
+            self._send(SamplerCommand.PARSE_CODE, self._parse_requests, descriptors=[file.fileno()])
+        await set_within(self._has_parsed, _SECONDS_TO_PARSE_CODE)
+
+    def _take_parsed_code(self, report: SamplerReport) -> None:
+        if self._python_stacks is not None:
+            self._python_stacks.add_code(report.parsed_code)
+        if report.answers == self._parse_requests:
+            self._has_parsed.set()
+
     def _handle_report(self, report: SamplerReport, emit: Emit, queue: MapQueue) -> None:
+        if report.answers:
+            self._take_parsed_code(report)
+            return
         report = self._family.own_part(report)
+        if self._python_stacks is not None:
+            for pid, layout in report.kernel_layouts:
+                self._python_stacks.watch(pid, layout)
         is_attaching = report.open_requests or report.processes
         if report.reads or report.problems or not is_attaching:
             self._is_ready.set()

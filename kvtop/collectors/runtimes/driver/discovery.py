@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from io import FileIO
 from math import inf
 from typing import NamedTuple
@@ -18,6 +18,7 @@ from kvtop.collectors.runtimes.driver.watchdog import ReaderError
 from kvtop.collectors.runtimes.interface import (
     FrameListReader,
     InconsistentReadError,
+    KernelReadable,
     LoadedProgram,
     Runtime,
 )
@@ -93,6 +94,10 @@ class ProcessTree:
 
     def __init__(self, tools: Tools) -> None:
         self.open_requests: list[tuple[int, str]] = []
+        self.kernel_layouts: list[tuple[int, Sequence[int]]] = []
+        """Of new processes, by PID. Like `open_requests`, the caller passes them on."""
+        self.has_new_program = False
+        """Whether one of those is no fork, so that the kernel cannot read it until then."""
         self.sampled: dict[int, AnyProcess] = {}
         self._tools = tools
         self._recognizer = Recognizer()
@@ -237,6 +242,7 @@ class ProcessTree:
         self._start(
             process, PolledProcess(process.pid, parent.runtime, memory, self._tools, reader)
         )
+        self._note_kernel_layout(process.pid, reader)
         self._last_forks.pop(parent.pid, None)
         self._last_forks[parent.pid] = now
         if len(self._last_forks) > _MAX_FORKING_PARENTS:
@@ -307,8 +313,15 @@ class ProcessTree:
         common = process.pid, runtime, program.memory, self._tools
         if isinstance(reader, FrameListReader):
             self._start(process, PolledProcess(*common, reader))
+            self.has_new_program |= self._note_kernel_layout(process.pid, reader)
         else:
             self._start(process, UnwoundProcess(*common, reader))
+
+    def _note_kernel_layout(self, pid: int, reader: FrameListReader) -> bool:
+        layout = reader.kernel_layout() if isinstance(reader, KernelReadable) else None
+        if layout is not None:
+            self.kernel_layouts.append((pid, layout))
+        return layout is not None
 
     def _start(self, process: _Process, sampled: AnyProcess) -> None:
         sampled.add_threads(threads_of(process.pid))

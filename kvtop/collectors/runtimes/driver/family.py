@@ -53,6 +53,7 @@ class FollowedFamily:
     def own_part(self, report: SamplerReport) -> SamplerReport:
         """Return a report without what it says about other processes."""
         pids = {pid for pid, _ in (*report.processes, *report.interpreter_locks)}
+        pids.update(pid for pid, _ in report.kernel_layouts)
         pids.update(sample[1] for sample in report.samples)
         pids.update(problem.pid for problem in report.problems)
         pids.update(at.pid for at in report.locations if at.column)
@@ -65,6 +66,7 @@ class FollowedFamily:
             ],
             samples=[sample for sample in report.samples if sample[1] in own],
             processes=[row for row in report.processes if row[0] in own],
+            kernel_layouts=[row for row in report.kernel_layouts if row[0] in own],
             problems=[problem for problem in report.problems if problem.pid in own],
             interpreter_locks=[row for row in report.interpreter_locks if row[0] in own],
         )

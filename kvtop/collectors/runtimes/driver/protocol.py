@@ -35,6 +35,8 @@ class SamplerCommand(StrEnum):
     """This PID is kvtop's launcher. Sample nothing until its execve(2), or the next `FOLLOW`."""
     OPENED = "opened"
     """A PID and a file name, with the descriptor attached unless kvtop cannot open it either."""
+    PARSE_CODE = "parse-code"
+    """A number for the answer, with a file attached that has the kernel's copies of Python code."""
     IGNORE = "ignore"
     """Do not sample this PID until it runs another program."""
     SET_CPU_SHARE = "set-cpu-share"
@@ -74,6 +76,18 @@ class LocationRow(NamedTuple):
     column: int
 
 
+class ParsedCode(NamedTuple):
+    """A Python code object that the kernel has copied. The names are raw text from the target."""
+
+    id: int
+    function: str
+    file: str
+    ends: list[int]
+    """Ascending. The instructions from one of these up to the next are on the same line."""
+    lines: list[int]
+    """For each of ``ends``, the line of the instructions before it; 0 if that is unknown."""
+
+
 class Problem(NamedTuple):
     """Why a process with a runtime is not sampled."""
 
@@ -109,6 +123,11 @@ class SamplerReport(NamedTuple):
     """A PID, and the address of a futex that belongs to its interpreter lock."""
     caveats: Sequence[tuple[str, str]] = ()
     """A runtime, and what one of its readers says with `Caveats`."""
+    kernel_layouts: Sequence[tuple[int, Sequence[int]]] = ()
+    """The PID of each new process that is `KernelReadable`, and its layout."""
+    answers: int = 0
+    """The number of a `PARSE_CODE`. Such a report has nothing but ``parsed_code``."""
+    parsed_code: Sequence[ParsedCode] = ()
 
     def encode(self) -> bytes:
         """Return the report as one line."""
@@ -121,10 +140,12 @@ class SamplerReport(NamedTuple):
         report = report._replace(
             locations=[LocationRow(*row) for row in report.locations],
             problems=[Problem(*row) for row in report.problems],
+            parsed_code=[ParsedCode(*row) for row in report.parsed_code],
         )
         # IDs become parts of paths in /proc, and lines are shown without being sanitized.
         integers = chain(
             (row[0] for row in (*report.processes, *report.interpreter_locks)),
+            (pid for pid, _ in report.kernel_layouts),
             (problem.pid for problem in report.problems),
             *(sample[1:3] for sample in report.samples),
             *((at.pid, at.line, at.column) for at in report.locations),

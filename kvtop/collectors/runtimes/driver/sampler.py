@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from io import FileIO
 from typing import Any
 
 from kvtop.collectors.runtimes.driver.discovery import AnyProcess, ProcessTree
@@ -45,6 +46,7 @@ from kvtop.collectors.runtimes.pacing import (
     FullRounds,
     interval_at,
 )
+from kvtop.collectors.runtimes.python.kernel_copies import parse_code_records
 from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.scheduling import request_prompt_wakeups
@@ -111,7 +113,7 @@ class Sampler:
             cpu_before += self._sample(wakeup)
             if now >= self._discovery_due_at:
                 cpu_before += self._discover(now)
-            if now >= self._report_due_at or self._tree.open_requests:
+            if now >= self._report_due_at or self._tree.open_requests or self._tree.has_new_program:
                 self._report()
                 self._report_due_at = now + _REPORT_INTERVAL_SECONDS
             cpu_now = time.thread_time()
@@ -146,6 +148,8 @@ class Sampler:
                 case [SamplerCommand.OPENED, pid, name]:
                     self._tree.receive_file(pid, name, descriptors[0] if descriptors else None)
                     self._discovery_due_at = 0.0
+                case [SamplerCommand.PARSE_CODE, number]:
+                    self._parse_code(number, descriptors[0])
                 case [SamplerCommand.IGNORE, pid]:
                     self._tree.give_up(pid)
                 case [SamplerCommand.SET_CPU_SHARE, share]:
@@ -159,6 +163,13 @@ class Sampler:
             if not self._tree.sampled:
                 due_at = min(due_at, self._discovery_due_at)
         return True
+
+    def _parse_code(self, number: int, descriptor: int) -> None:
+        with FileIO(descriptor) as file:
+            file.seek(0)
+            parsed = list(parse_code_records(file.readall()))
+        sys.stdout.buffer.write(SamplerReport(parsed_code=parsed, answers=number).encode())
+        sys.stdout.buffer.flush()
 
     def _wait_for_command(self, due_at: float) -> bool:
         """Return False if none has come in time. Stack copies are read meanwhile."""
@@ -265,15 +276,21 @@ class Sampler:
             ],
         )
         news = state._replace(
-            open_requests=tree.open_requests, reads=self._reads, discarded=self._discarded
+            open_requests=tree.open_requests,
+            kernel_layouts=tree.kernel_layouts,
+            reads=self._reads,
+            discarded=self._discarded,
         )
-        if self._samples or tree.open_requests or self._reads or state != self._last_report:
+        has_news = tree.open_requests or tree.kernel_layouts or self._reads
+        if self._samples or has_news or state != self._last_report:
             for report in _with_samples(news, state, self._samples):
                 sys.stdout.buffer.write(report.encode())
             sys.stdout.buffer.flush()
         self._last_report = state
         self._samples.clear()
         tree.open_requests.clear()
+        tree.kernel_layouts.clear()
+        tree.has_new_program = False
         self._reads = self._discarded = 0
 
 

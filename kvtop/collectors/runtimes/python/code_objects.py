@@ -62,7 +62,7 @@ class CodeObjects:
         if location is None:
             offset = self._bytecode_offset(memory, address, instruction)
             line = code.start.line + line_delta(self._interpreter.version, code.line_table, offset)
-            location = code.start._replace(line=line if 0 < line < _MAX_LINE else 0)
+            location = code.start._replace(line=valid_line(line))
             code.locations[instruction] = location
             CACHES.used_bytes += BYTES_PER_ENTRY
             self.line_table_bytes_scanned += len(code.line_table)
@@ -130,7 +130,18 @@ class CodeObjects:
             start = address + layout.string_compact_data
         length = min(_number(header, layout.string_length), max_length)
         data = _read_exactly(memory, start, length * character_size)
-        return _DECODE_BY_CHARACTER_SIZE[character_size](data, "replace")[0]
+        return decode_string(data, character_size)
+
+
+def decode_string(data: bytes, character_size: int) -> str:
+    """Return the text of a string's characters, or "" if CPython has none of that size."""
+    decode = _DECODE_BY_CHARACTER_SIZE.get(character_size)
+    return "" if decode is None else decode(data, "replace")[0]
+
+
+def valid_line(line: int) -> int:
+    """Return a line number, or 0 if it is absurd."""
+    return line if 0 < line < _MAX_LINE else 0
 
 
 def _read_exactly(memory: Memory, address: int, size: int) -> bytes:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import struct
+from collections.abc import Iterator
 
 from kvtop.collectors.runtimes.python.interpreter import Version
 
@@ -31,17 +32,27 @@ def line_delta(version: Version, table: bytes, offset: int) -> int:
     return _delta_in_lnotab(pairs, offset, is_signed=version >= (3, 6))
 
 
-def _delta_in_location_table(table: bytes, offset: int) -> int:
-    delta = 0
+def location_entries(table: bytes) -> Iterator[tuple[int, int]]:
+    """Yield each entry of a table of Python 3.11 or newer. Any table is accepted.
+
+    An entry is the index of the instruction after its last, and the `line_delta` of its own.
+    """
+    end = delta = 0
     for entry in _LOCATION_ENTRY.findall(table):
         form = entry[0] >> 3 & 15
         if form in (_NO_COLUMNS_FORM, _LONG_FORM):
             delta += _signed_varint(entry[1:])
         elif _FIRST_ONE_LINE_FORM <= form <= _LAST_ONE_LINE_FORM:
             delta += form - _FIRST_ONE_LINE_FORM
-        offset -= _INSTRUCTION_BYTES * ((entry[0] & 7) + 1)
-        if offset < 0:
-            break
+        end += (entry[0] & 7) + 1
+        yield end, delta
+
+
+def _delta_in_location_table(table: bytes, offset: int) -> int:
+    delta = 0
+    for end, delta in location_entries(table):
+        if offset < _INSTRUCTION_BYTES * end:
+            return delta
     return delta
 
 

@@ -14,6 +14,7 @@ from kvtop.collectors.runtimes.interface import (
 from kvtop.collectors.runtimes.python.caches import Cache
 from kvtop.collectors.runtimes.python.code_objects import CodeObjects
 from kvtop.collectors.runtimes.python.interpreter import Interpreter, find_interpreter
+from kvtop.collectors.runtimes.python.kernel_copies import KernelLayout, kernel_layout
 from kvtop.collectors.runtimes.python.simple_queue import SIMPLE_QUEUE_GET, SimpleQueueCalls
 from kvtop.collectors.runtimes.python.stack_reader import MAX_THREAD_STATES, RawFrame, StackReader
 from kvtop.linux.procfs import Memory
@@ -52,6 +53,10 @@ class PythonReader:
     def for_child(self, memory: Memory) -> PythonReader:
         """Return the reader of a forked copy. Siblings run the same code, so they share a cache."""
         return PythonReader(memory, self._interpreter, self._code)
+
+    def kernel_layout(self) -> KernelLayout | None:
+        """Return where the kernel finds the frames, or None if it cannot read this version."""
+        return kernel_layout(self._interpreter)
 
     def capture(self, tid: int) -> RawFrames:
         """Copy a thread's frames."""

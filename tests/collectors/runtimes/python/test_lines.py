@@ -17,11 +17,19 @@ from hypothesis import strategies as st
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
 from kvtop.collectors.runtimes import lines
 from kvtop.collectors.runtimes.lines import LineSamples, function_source, line_samples
-from kvtop.model.events import ON_CPU, WALL_CLOCK, Event, Role, RuntimeSampleBatch, StackSample
+from kvtop.model.events import (
+    ON_CPU,
+    WALL_CLOCK,
+    Event,
+    Role,
+    RuntimeSampleBatch,
+    StackSample,
+)
 from kvtop.model.profile.frames import Frame, make_frame, managed_frame
 from kvtop.model.profile.listing import Listing
 from kvtop.model.profile.ring import ALL_SAMPLES, SampleRing
 from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.run_state import RunInfo, RunState
 from kvtop.session import runtime_sampling
 from kvtop.session.jobs import Collector
 from kvtop.session.runtime_sampling import RuntimeSampling
@@ -37,9 +45,10 @@ class Run:
     """A ring of runtime samples, and the sampler that fills it on demand."""
 
     def __init__(self) -> None:
-        self.ring = SampleRing(StackTable())
-        self.ring.show_event(ON_CPU)
-        self.sampling = RuntimeSampling(self.ring, self._launch)
+        info = RunInfo("app", "lab", "6.1", "6.1", 0.0, 0.0, False)
+        self.state = RunState(info, SampleRing(StackTable()))
+        self.ring = self.state.runtime_samples
+        self.sampling = RuntimeSampling(self.state, self._launch)
         self.tasks: list[asyncio.Task[None]] = []
 
     def add(
@@ -86,7 +95,7 @@ def test_each_sample_counts_once_for_each_line(stacks: list[Calls]) -> None:
     for calls in stacks:
         run.add(1, calls)
 
-    samples = line_samples(run.ring, managed_frame("a", FILE), ALL_SAMPLES)
+    samples = line_samples(run.state, managed_frame("a", FILE), ALL_SAMPLES)
 
     lines_of_stacks = [{line for name, line in calls if name == "a"} for calls in stacks]
     assert samples.own == Counter(calls[-1][1] for calls in stacks if calls[-1][0] == "a")
@@ -99,14 +108,27 @@ def test_lines_are_weighted_by_the_time_that_their_samples_stand_for() -> None:
     run.add(50, [("a", 1)], period=2)
     run.add(10, [("a", 2)], period=10)
 
-    assert line_samples(run.ring, managed_frame("a", FILE), ALL_SAMPLES).own == {1: 30, 2: 30}
+    assert line_samples(run.state, managed_frame("a", FILE), ALL_SAMPLES).own == {1: 30, 2: 30}
+
+
+def test_the_lines_in_perfs_own_samples_are_preferred() -> None:
+    run = Run()
+    run.add(5, [("a", 1)])
+    table = run.state.table
+    frames = managed_frame("a", FILE, 2), make_frame("deflate", "libz.so.1")
+    stack = table.stack_id(list(map(table.intern, frames)))
+    run.state.ring.append(StackSample(1.0, 1, 1, "app", "cpu-clock", 1, stack), "app", Role.OTHER)
+
+    samples = line_samples(run.state, managed_frame("a", FILE), ALL_SAMPLES)
+
+    assert (samples.own, samples.totals) == ({2: 1}, {2: 1})
 
 
 def test_the_same_name_in_another_file_is_another_function() -> None:
     run = Run()
     run.add(5, [("a", 3)])
 
-    assert line_samples(run.ring, managed_frame("a", "/other.py"), ALL_SAMPLES) == LineSamples()
+    assert line_samples(run.state, managed_frame("a", "/other.py"), ALL_SAMPLES) == LineSamples()
 
 
 @pytest.fixture

@@ -1,0 +1,398 @@
+// SPDX-License-Identifier: MIT OR GPL-2.0-only
+//
+// Reads CPython's frames (3.11 and newer) whenever one of perf's events takes a sample. It needs
+// Linux 5.17. docs/internals/runtimes.md explains the design; `make bpf` compiles this file.
+//
+// The target's memory is hostile, and so is the layout, which the sampler has read from it. Nothing
+// here can do more with either than to copy a bounded part of that same process's memory.
+
+#include "helpers.h"
+
+#define MAX_FRAMES 1024
+// A call from C has a frame of its own, which is not reported.
+#define MAX_STEPS_THROUGH_FRAMES (2 * MAX_FRAMES)
+#define MAX_STEPS_THROUGH_THREADS 4096
+// A thread without frames is searched for again after this time for each step that it took. A step
+// takes about 0.1 us, so the search costs a thread of a C library 1% of its time at most.
+#define PAUSE_NS_PER_STEP 10000
+#define MAX_FORKS_FROM_WATCHED 3
+#define THREAD_SLOTS 8192
+#define CODE_SLOTS (1 << 17)
+
+// Frames, code objects and strings are read up to here. It is also the mask for their offsets.
+#define MAX_HEADER_BYTES 0xff
+#define MAX_NAME_LENGTH 200
+#define MAX_FILE_LENGTH 512
+#define MAX_STRINGS_BYTES 0xfff
+#define MAX_LINE_TABLE_BYTES (24 << 10)
+// The target stands still meanwhile. Later samples copy the remaining code objects.
+#define MAX_COPIED_BYTES_PER_SAMPLE (128 << 10)
+#define HASHED_WORDS_OF_STRING 4
+
+#define POINTER_TAG_BITS 3
+#define FIRST_OWNER_WITHOUT_CODE 3
+#define INSTRUCTION_BYTES 2
+// A reported frame is one word: the ID of its code, its instruction, and this flag.
+#define CALLED_FROM_C 1
+#define CODE_ID_SHIFT 20
+#define MAX_INSTRUCTION ((1 << (CODE_ID_SHIFT - 1)) - 1)
+
+enum record_type { RECORD_STACK, RECORD_CODE };
+
+// Mirrored in ../runtimes/python/kernel_copies.py, like `struct code_header`.
+struct layout {
+	u64 first_interpreter_pointer, code_type;
+	u64 interpreter_next, interpreter_threads;
+	u64 thread_next, thread_native_id, thread_frame, has_cframe, cframe_frame;
+	u64 frame_previous, frame_code, frame_instruction, frame_owner, frame_is_entry;
+	u64 code_name, code_file, code_first_line, code_line_table, code_bytecode;
+	u64 object_type, object_size, bytes_data;
+	u64 string_length, string_kind_bit, string_compact_bit, string_ascii_bit;
+	u64 string_ascii_data, string_compact_data;
+};
+
+struct process {
+	// It changes with execve(2) and when the PID is reused, but a fork keeps it.
+	u64 start_stack;
+	struct layout layout;
+};
+
+struct code_header {
+	u8 type, name_width, file_width;
+	u32 first_line;
+	u64 id;
+	u16 name_bytes, file_bytes;
+	u32 line_table_bytes;
+};
+
+struct code {
+	struct code_header header;
+	// The name, the file and the line table, one after the other.
+	char data[MAX_STRINGS_BYTES + 1 + MAX_LINE_TABLE_BYTES];
+};
+
+// Mirrored in python_stacks.py. The frames follow, the innermost first.
+struct stack_header {
+	u8 type;
+	bool is_truncated;
+	u16 depth;
+	u32 tid;
+	u64 time;
+};
+
+struct string {
+	u64 data;
+	u32 length, width;
+};
+
+// The state of the loops is in a map, because the verifier would track each value on the stack.
+struct walk {
+	u64 interpreter, thread_state, frame, steps;
+	u64 last_code, last_code_id, copied_bytes;
+	u32 native_id;
+	bool is_inconsistent;
+	struct string name, file;
+	char frame_bytes[MAX_HEADER_BYTES + 9], code_bytes[MAX_HEADER_BYTES + 9];
+	char string_bytes[MAX_HEADER_BYTES + 9];
+	struct stack_header header;
+	u64 frames[MAX_FRAMES];
+};
+
+struct reader {
+	struct process *process;
+	struct walk *walk;
+};
+
+struct thread {
+	u64 tid, state, search_due_at;
+};
+
+// The inode of kvtop's PID namespace, or 0 for the initial one.
+MAP(pid_namespace, ARRAY, 1, u32, u32);
+MAP(processes, LRU_HASH, 8192, u32, struct process);
+// Two caches, in which a key has one slot. They take no lock, as a sample may be an NMI.
+MAP(threads, ARRAY, THREAD_SLOTS, u32, struct thread);
+MAP(copied_code, ARRAY, CODE_SLOTS, u32, u64);
+MAP(walks, PERCPU_ARRAY, 1, u32, struct walk);
+MAP(code_scratch, PERCPU_ARRAY, 1, u32, struct code);
+
+// User space sets the size.
+struct {
+	__uint(type, BPF_MAP_TYPE_RINGBUF);
+} records SEC(".maps");
+
+static __always_inline u64 word_at(u64 address)
+{
+	u64 value;
+
+	bpf_probe_read_user(&value, sizeof(value), (void *)address);  // It is 0 after a failure.
+	return value;
+}
+
+static __always_inline u64 member(const char *header, u64 offset)
+{
+	return *(u64 *)(header + (offset & MAX_HEADER_BYTES));
+}
+
+static __always_inline u64 bits_at(const char *header, u64 bit)
+{
+	return member(header, bit / 8) >> bit % 8;
+}
+
+static __always_inline bool read_header(char *header, u64 bytes, u64 address)
+{
+	return !bpf_probe_read_user(header, bytes & MAX_HEADER_BYTES, (void *)address);
+}
+
+static __always_inline u64 at_most(u64 value, u64 limit)
+{
+	barrier_var(value);
+	return value < limit ? value : limit;
+}
+
+static __always_inline u64 mixed(u64 hash, u64 value)
+{
+	hash = (hash ^ value) * HASH_FACTOR;
+	return hash ^ hash >> 32;
+}
+
+// ---- Code objects ------------------------------------------------------------------------------
+
+// Finds the characters of a string, and returns a hash of the last ones.
+static __noinline u64 find_string(struct reader *reader, u64 address, struct string *string)
+{
+	struct layout *layout = &reader->process->layout;
+	char *header = reader->walk->string_bytes;
+	u64 tail[HASHED_WORDS_OF_STRING] = {}, hash = 0;
+
+	string->length = 0;
+	if (!read_header(header, layout->string_ascii_data, address))
+		return 0;
+	string->length = member(header, layout->string_length);
+	string->width = bits_at(header, layout->string_kind_bit) & 7;
+	string->data = address + layout->string_compact_data;
+	if (!(bits_at(header, layout->string_compact_bit) & 1))  // It is of a subclass of str.
+		string->data = word_at(string->data);
+	else if (bits_at(header, layout->string_ascii_bit) & 1)
+		string->data = address + layout->string_ascii_data;
+
+	u64 bytes = (u64)string->length * string->width, hashed = at_most(bytes, sizeof(tail));
+	bpf_probe_read_user(tail, hashed, (void *)(string->data + bytes - hashed));
+	for (int index = 0; index < HASHED_WORDS_OF_STRING; index++)
+		hash = mixed(hash, tail[index]);
+	return hash;
+}
+
+// Returns the number of bytes copied. A page that is not in memory cannot be read here.
+static __always_inline u64 copy(struct code *code, u64 offset, u64 address, u64 bytes)
+{
+	char *target = code->data + (offset & MAX_STRINGS_BYTES);
+
+	bytes = at_most(bytes, MAX_LINE_TABLE_BYTES);
+	return bpf_probe_read_user(target, bytes, (void *)address) ? 0 : bytes;
+}
+
+// The object may be freed, or its process gone, long before user space could read it.
+static __noinline bool report_code(struct reader *reader, u64 id)
+{
+	struct layout *layout = &reader->process->layout;
+	struct walk *walk = reader->walk;
+	struct string *name = &walk->name, *file = &walk->file;
+	struct code *code = only_entry(&code_scratch);
+
+	if (!code || walk->copied_bytes > MAX_COPIED_BYTES_PER_SAMPLE)
+		return 0;
+	struct code_header *header = &code->header;
+	header->type = RECORD_CODE;
+	header->id = id;
+	header->first_line = member(walk->code_bytes, layout->code_first_line);
+	header->name_width = name->width;
+	header->file_width = file->width;
+
+	u64 name_bytes = at_most(name->length, MAX_NAME_LENGTH) * at_most(name->width, 4);
+	u64 file_bytes = at_most(file->length, MAX_FILE_LENGTH) * at_most(file->width, 4);
+	header->name_bytes = copy(code, 0, name->data, name_bytes);
+	header->file_bytes = copy(code, header->name_bytes, file->data, file_bytes);
+	u64 table = member(walk->code_bytes, layout->code_line_table);
+	u64 bytes = header->name_bytes + header->file_bytes;
+	header->line_table_bytes =
+		copy(code, bytes, table + layout->bytes_data, word_at(table + layout->object_size));
+
+	bytes = sizeof(*header) + at_most(bytes + header->line_table_bytes, sizeof(code->data));
+	walk->copied_bytes += bytes;
+	return !bpf_ringbuf_output(&records, code, bytes, BPF_RB_NO_WAKEUP);
+}
+
+// Returns the ID of a code object, which is reported once, or 0 if there is none at the address.
+//
+// A new object often gets the address of a freed one, and so do its strings. So the ID depends on
+// their text too. Forks have the same IDs.
+static __always_inline u64 identify_code(struct reader *reader, u64 address)
+{
+	struct layout *layout = &reader->process->layout;
+	struct walk *walk = reader->walk;
+	char *header = walk->code_bytes;
+
+	if (!read_header(header, layout->code_bytecode, address) ||
+	    member(header, layout->object_type) != layout->code_type)
+		return 0;
+	u64 hash = mixed(mixed(0, reader->process->start_stack), address);
+	hash = mixed(hash, (u32)member(header, layout->code_first_line));
+	hash = mixed(hash, member(header, layout->object_size));
+	hash = mixed(hash, member(header, layout->code_line_table));
+	hash = mixed(hash, find_string(reader, member(header, layout->code_name), &walk->name));
+	hash = mixed(hash, find_string(reader, member(header, layout->code_file), &walk->file));
+
+	u64 id = hash >> CODE_ID_SHIFT;
+	u32 slot = id % CODE_SLOTS;
+	u64 *copied = bpf_map_lookup_elem(&copied_code, &slot);
+	if (copied && *copied != id && report_code(reader, id))
+		*copied = id;
+	return id;
+}
+
+// ---- Frames ------------------------------------------------------------------------------------
+
+static long read_frame(u32 step, struct reader *reader)
+{
+	struct layout *layout = &reader->process->layout;
+	struct walk *walk = reader->walk;
+	char *frame = walk->frame_bytes;
+	u64 depth = walk->header.depth;
+
+	if (!walk->frame || depth >= MAX_FRAMES)
+		return 1;
+	walk->is_inconsistent = !read_header(frame, layout->frame_owner + 1, walk->frame);
+	if (walk->is_inconsistent)
+		return 1;
+	walk->frame = member(frame, layout->frame_previous);
+	if ((u8)member(frame, layout->frame_owner) >= FIRST_OWNER_WITHOUT_CODE) {
+		walk->frames[(depth - 1) % MAX_FRAMES] |= CALLED_FROM_C;
+		return 0;
+	}
+
+	u64 code = member(frame, layout->frame_code) & ~POINTER_TAG_BITS;
+	if (code != walk->last_code)
+		walk->last_code_id = identify_code(reader, code);
+	walk->last_code = code;
+	walk->is_inconsistent = !walk->last_code_id;
+	if (walk->is_inconsistent)
+		return 1;
+	// In 3.11 and 3.12, a frame that has not started points just before its bytecode.
+	long offset = member(frame, layout->frame_instruction) - code - layout->code_bytecode;
+	u64 instruction = offset < 0 ? 0 : at_most((u64)offset / INSTRUCTION_BYTES, MAX_INSTRUCTION);
+	bool is_entry = layout->frame_is_entry && (u8)member(frame, layout->frame_is_entry);
+	barrier_var(depth);
+	walk->frames[depth % MAX_FRAMES] =
+		walk->last_code_id << CODE_ID_SHIFT | instruction << 1 | is_entry;
+	walk->header.depth = depth + 1;
+	return 0;
+}
+
+// ---- Threads -----------------------------------------------------------------------------------
+
+// Returns the innermost frame of a thread state, or 0 if that is another thread's.
+static __always_inline u64 own_frame(struct reader *reader, u64 state)
+{
+	struct layout *layout = &reader->process->layout;
+
+	if (!state || word_at(state + layout->thread_native_id) != reader->walk->native_id)
+		return 0;
+	u64 frame = word_at(state + layout->thread_frame);
+	return layout->has_cframe ? word_at(frame + layout->cframe_frame) : frame;
+}
+
+// A thread has a state in each interpreter that it has entered.
+static long try_next_state(u32 step, struct reader *reader)
+{
+	struct layout *layout = &reader->process->layout;
+	struct walk *walk = reader->walk;
+
+	walk->steps = step;
+	if (walk->thread_state) {
+		walk->thread_state = word_at(walk->thread_state + layout->thread_next);
+	} else if (walk->interpreter) {
+		walk->thread_state = word_at(walk->interpreter + layout->interpreter_threads);
+		walk->interpreter = word_at(walk->interpreter + layout->interpreter_next);
+	} else {
+		return 1;
+	}
+	walk->frame = own_frame(reader, walk->thread_state);
+	return walk->frame != 0;
+}
+
+static __always_inline void find_innermost_frame(struct reader *reader, struct task_struct *task)
+{
+	struct walk *walk = reader->walk;
+	u32 slot = (u32)task->pid % THREAD_SLOTS;
+	struct thread *thread = bpf_map_lookup_elem(&threads, &slot);
+	struct pid *pid = BPF_CORE_READ(task, thread_pid);
+	struct upid *innermost = number_at_level(pid, BPF_CORE_READ(pid, level));
+
+	walk->frame = 0;
+	if (!thread)
+		return;
+	if (thread->tid != task->pid)
+		*thread = (struct thread){.tid = task->pid};
+	walk->native_id = BPF_CORE_READ(innermost, nr);
+	walk->frame = own_frame(reader, thread->state);
+	if (walk->frame || walk->header.time < thread->search_due_at)
+		return;
+
+	walk->interpreter = word_at(reader->process->layout.first_interpreter_pointer);
+	walk->thread_state = 0;
+	bpf_loop(MAX_STEPS_THROUGH_THREADS, try_next_state, reader, 0);
+	if (walk->frame)
+		thread->state = walk->thread_state;
+	else
+		thread->search_due_at = walk->header.time + walk->steps * PAUSE_NS_PER_STEP;
+}
+
+// A fork is read like its parent, from its first sample on.
+static __always_inline struct process *find_process(struct task_struct *task, u32 namespace)
+{
+	u64 start_stack = task->mm->start_stack;
+
+	for (int forks = 0; forks <= MAX_FORKS_FROM_WATCHED; forks++) {
+		u32 pid = pid_in(task, namespace);
+		struct process *process = bpf_map_lookup_elem(&processes, &pid);
+
+		if (process && process->start_stack == start_stack)
+			return process;
+		task = task->real_parent;
+	}
+	return 0;
+}
+
+// The result says that perf is to take its own sample, which it always is.
+SEC("perf_event")
+int sampled(void *context)
+{
+	struct task_struct *task = bpf_get_current_task_btf();
+	u32 *namespace = only_entry(&pid_namespace);
+	struct walk *walk = only_entry(&walks);
+
+	if (!namespace || !walk)
+		return 1;
+	struct reader reader = {find_process(task, *namespace), walk};
+	if (!reader.process)
+		return 1;
+	walk->header = (struct stack_header){
+		.type = RECORD_STACK,
+		.tid = tid_in(task, *namespace),
+		.time = bpf_ktime_get_ns(),
+	};
+	walk->last_code = walk->last_code_id = walk->copied_bytes = walk->is_inconsistent = 0;
+	find_innermost_frame(&reader, task);
+	bpf_loop(MAX_STEPS_THROUGH_FRAMES, read_frame, &reader, 0);
+	walk->header.is_truncated = walk->frame != 0;
+
+	// A sample without frames is reported too, so that it is not joined with its neighbor's.
+	u64 depth = walk->is_inconsistent ? 0 : at_most(walk->header.depth, MAX_FRAMES);
+	u64 bytes = sizeof(walk->header) + depth * sizeof(u64);
+	bpf_ringbuf_output(&records, &walk->header, bytes, BPF_RB_NO_WAKEUP);
+	return 1;
+}
+
+// The kernel offers its memory-reading helpers only to programs with a GPL-compatible licence.
+char LICENSE[] SEC("license") = "Dual MIT/GPL";

@@ -1,0 +1,76 @@
+"""Makes one stack of a thread's native frames and its Python frames at the same moment.
+
+Whenever C code calls Python, CPython enters its bytecode loop, which then runs any number of Python
+frames. So the frames of each such call belong below one native frame of that loop::
+
+    main, LOOP, map_infer, LOOP, deflate    and    [<module>, apply], [squeeze]
+    main, LOOP, <module>, apply, map_infer, LOOP, squeeze, deflate
+
+The two counts can differ. The Python frames are in order even then, and above the native leaf.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from kvtop.model.profile.frames import FrameKind, is_interpreter_call
+from kvtop.model.profile.stacks import StackTable
+
+_BYTECODE_LOOP = "_PyEval_EvalFrameDefault"
+_MIN_MIXED_SHARE = 0.8
+"""A thread is in no Python code while it starts or exits, nor is a server's part in C."""
+
+
+def mixed_stack(table: StackTable, native_stack: int, calls: Sequence[Sequence[int]]) -> int:
+    """Return the stack with both. ``calls`` has the frame IDs of each call from C, root first."""
+    converted = map(table.cached(_beside_python), table.frames(native_stack))
+    frames = [frame for frame in converted if frame is not None]
+    is_loop = table.cached(_is_loop)
+    places = [index + 1 for index, frame in enumerate(frames) if is_loop(frame)]
+    if len(places) == len(calls) + 1:
+        places.pop()  # The innermost loop is just starting or returning.
+    elif len(places) < len(calls):
+        outermost = _place_without_loop(table, native_stack, frames, places)
+        places[:0] = [outermost] * (len(calls) - len(places))
+    # From the leaf on, since the native frames above a greenlet are those of another one.
+    for place, call in zip(reversed(places), reversed(calls), strict=False):
+        frames[place:place] = call
+    return table.stack_id(frames)
+
+
+def mixed_share(table: StackTable, counts: Mapping[int, int]) -> float:
+    """Return the share (0..1) of mixed stacks among some of perf's, given their weights."""
+    has_lines = table.cached(StackTable.has_lines)
+    mixed = sum(weight for stack, weight in counts.items() if has_lines(stack))
+    return mixed / (sum(counts.values()) or 1)
+
+
+def is_read_in_kernel(table: StackTable, counts: Mapping[int, int]) -> bool:
+    """Return whether so many of perf's stacks are mixed that no polled ones are needed."""
+    return mixed_share(table, counts) > _MIN_MIXED_SHARE
+
+
+def _place_without_loop(
+    table: StackTable, native_stack: int, frames: list[int], places: list[int]
+) -> int:
+    """Return where calls go whose loop is cut off, or has no name in a stripped interpreter."""
+    if places:
+        return 0 if table.is_truncated(native_stack) else places[0]
+    hidden = table.interpreter_frames
+    return max((index + 1 for index, frame in enumerate(frames) if frame in hidden), default=0)
+
+
+def _beside_python(table: StackTable, frame_id: int) -> int | None:
+    """Return what a frame is on a stack with Python's frames; see `StackTable.stack_id`."""
+    frame = table.frame(frame_id)
+    if frame.kind is FrameKind.MANAGED:
+        return None  # With -X perf, perf has the same function, but not its line.
+    if is_interpreter_call(frame):
+        return table.intern(replace(frame, kind=FrameKind.INTERPRETER))
+    return frame_id
+
+
+def _is_loop(table: StackTable, frame_id: int) -> bool:
+    return table.frame(frame_id).symbol.startswith(_BYTECODE_LOOP)
