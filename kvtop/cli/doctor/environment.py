@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from kvtop.cli.doctor.check import Area, Check, ok
 from kvtop.cli.doctor.perf import adapt_fix, perf_checks
+from kvtop.cli.doctor.python import check_python_frames
 from kvtop.cli.doctor.requests import check_request_tracer
 from kvtop.collectors.symbols.elf import ElfFile, read_object
 from kvtop.linux.permissions import read_permissions
@@ -51,6 +52,7 @@ async def _environment_checks() -> list[Check]:
     size = shutil.get_terminal_size((0, 0)) if is_terminal else None
     return [
         await asyncio.to_thread(check_request_tracer),
+        await asyncio.to_thread(check_python_frames),
         await _check_libc_symbols(),
         *check_tools({name: shutil.which(name) is not None for name in _TOOLS}),
         check_temporary_files(),

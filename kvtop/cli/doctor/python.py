@@ -1,0 +1,27 @@
+"""The check of how Python's frames are read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvtop.cli.doctor.check import Area, Check, ok
+from kvtop.collectors.bpf.python_program import PythonProgram, why_not_in_kernel
+
+_POLLED = "Python's stacks are polled: they lack native frames, and miss threads that seldom run"
+
+
+def check_python_frames(
+    find_obstacle: Callable[[], tuple[str, str] | None] = why_not_in_kernel,
+    load: Callable[[], PythonProgram] = PythonProgram,
+) -> Check:
+    """Check that the kernel accepts the BPF program. It is unloaded again, and reads nothing."""
+    detail = "read by BPF at each of perf's samples; polled before 3.11 and in free-threaded 3.14"
+    check = ok(Area.PYTHON, "frames", detail)
+    if (obstacle := find_obstacle()) is not None:
+        reason, fix = obstacle
+        return check.degraded(reason, _POLLED, fix)
+    try:
+        load().close()
+    except OSError as error:
+        return check.degraded(f"kvtop {error.strerror or error}", _POLLED)
+    return check

@@ -1,0 +1,36 @@
+"""The check of how Python's frames are read."""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+
+from kvtop.cli.doctor.check import CheckState
+from kvtop.cli.doctor.python import check_python_frames
+from kvtop.collectors.bpf.python_program import PythonProgram, why_not_in_kernel
+
+
+def refuse() -> PythonProgram:
+    raise OSError(errno.EPERM, "cannot load the BPF program")
+
+
+def test_an_ordinary_user_is_told_that_stacks_are_polled() -> None:
+    check = check_python_frames(lambda: ("measuring needs root", "run kvtop with sudo"))
+
+    assert (check.state, check.fix) == (CheckState.DEGRADED, "run kvtop with sudo")
+    assert "polled" in check.impact
+
+
+def test_a_kernel_that_refuses_the_program_is_reported() -> None:
+    check = check_python_frames(lambda: None, refuse)
+
+    assert (check.state, check.detail) == (CheckState.DEGRADED, "kvtop cannot load the BPF program")
+
+
+@pytest.mark.skipif(why_not_in_kernel() is not None, reason="needs root and Linux 5.17")
+def test_root_is_told_that_bpf_reads_them() -> None:
+    check = check_python_frames()
+
+    assert check.state is CheckState.OK
+    assert "BPF" in check.detail
