@@ -31,8 +31,9 @@ from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.hotspots import hotspots
+from kvtop.model.profile.mixed_stacks import as_beside_python
 from kvtop.model.profile.model import Profile
-from kvtop.model.profile.stacks import StackTable, remap_counts
+from kvtop.model.profile.stacks import StackTable, pack, remap_counts
 
 
 class CpuFunctions(Struct, frozen=True, dict=True):
@@ -80,8 +81,9 @@ def listed_functions(table: StackTable, counts: Mapping[int, int]) -> list[AppFu
 
 def listed_symbols(table: StackTable, counts: Mapping[int, int]) -> list[AppFunction]:
     """Return the rows of a table of all frames, in descending order of self share."""
-    without_lines = table.cached(StackTable.without_lines)
-    stacks = remap_counts(counts, {stack: without_lines(stack) for stack in counts})
+    has_python = not all(map(table.interpreter_frames.isdisjoint, map(table.frames, counts)))
+    symbols_of = table.cached(_symbols_beside_python if has_python else StackTable.without_lines)
+    stacks = remap_counts(counts, {stack: symbols_of(stack) for stack in counts})
     return _rows_of_all_frames(table, stacks, sum(counts.values()))
 
 
@@ -95,6 +97,12 @@ def cpu_functions(profile: Profile, locator: SourceLocator) -> CpuFunctions:
     """Return the functions of a profile with their source lines."""
     functions = listed_functions(profile.table, profile.counts)
     return CpuFunctions(tuple(locator.locate(functions, profile.counts)), profile)
+
+
+def _symbols_beside_python(table: StackTable, stack: int) -> int:
+    """Give CPython's call machinery one row, whether or not a stack has Python's frames."""
+    frames = table.frames(table.without_lines(stack))
+    return table.packed_id(pack(list(map(table.cached(as_beside_python), frames))))
 
 
 def _functions_of(table: StackTable, stack: int) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvtop.analysis.function_tables import listed_symbols
 from kvtop.analysis.profiles import profile_of
 from kvtop.model.events import WALL_CLOCK
 from kvtop.model.profile.frames import managed_frame
@@ -39,6 +40,39 @@ def test_a_function_that_both_samplers_name_is_counted_once() -> None:
     profile.add_runtime(30, shop, put)
 
     assert profile.shares == {"put": (50, 50), "shop": (50, 100)}
+
+
+def test_stacks_that_bpf_has_read_are_kept_beside_much_native_code() -> None:
+    profile = Profile()
+    profile.add_perf(60, EVAL_LOOP, python("squeeze", line=4), "deflate libz.so.1")
+    profile.add_perf(40, "uwsgi_parse /usr/bin/uwsgi")
+    profile.add_runtime(30, python("polled", line=9))
+
+    assert profile.shares == {"squeeze": (60, 60), "uwsgi_parse": (40, 40)}
+    assert profile.merged.runtime.share == 0
+
+
+def test_a_thread_that_bpf_has_missed_is_named_by_polling() -> None:
+    profile = Profile()
+    profile.add_perf(60, EVAL_LOOP, python("squeeze", line=4), tid=1)
+    profile.add_perf(40, EVAL_LOOP, tid=2)
+    profile.add_runtime(30, python("polled", line=9), tid=1)
+    profile.add_runtime(30, python("missed", line=9), tid=2)
+
+    assert profile.shares == {"squeeze": (60, 60), "missed": (40, 40)}
+
+
+def test_the_bytecode_loop_is_one_symbol_with_and_without_pythons_frames() -> None:
+    profile = Profile()
+    profile.add_perf(95, EVAL_LOOP, python("squeeze", line=4))
+    profile.add_perf(5, EVAL_LOOP)
+
+    rows = listed_symbols(profile.table, profile.merged.counts)
+
+    assert [(row.symbol, row.total_share) for row in rows] == [
+        ("squeeze", 0.95),
+        ("_PyEval_EvalFrameDefault", 1.0),
+    ]
 
 
 @pytest.mark.parametrize(("samples_by_thread", "expected"), [([90, 10], 36), ([5] * 20, 100)])

@@ -25,8 +25,9 @@ _MIN_MIXED_SHARE = 0.8
 
 def mixed_stack(table: StackTable, native_stack: int, calls: Sequence[Sequence[int]]) -> int:
     """Return the stack with both. ``calls`` has the frame IDs of each call from C, root first."""
-    converted = map(table.cached(_beside_python), table.frames(native_stack))
-    frames = [frame for frame in converted if frame is not None]
+    # With -X perf, perf has the same Python functions, but not their lines.
+    native = filter(table.cached(_is_native), table.frames(native_stack))
+    frames = list(map(table.cached(as_beside_python), native))
     is_loop = table.cached(_is_loop)
     places = [index + 1 for index, frame in enumerate(frames) if is_loop(frame)]
     if len(places) == len(calls) + 1:
@@ -38,6 +39,14 @@ def mixed_stack(table: StackTable, native_stack: int, calls: Sequence[Sequence[i
     for place, call in zip(reversed(places), reversed(calls), strict=False):
         frames[place:place] = call
     return table.stack_id(frames)
+
+
+def as_beside_python(table: StackTable, frame_id: int) -> int:
+    """Return what a frame is on a stack with Python's frames; see `StackTable.stack_id`."""
+    frame = table.frame(frame_id)
+    if is_interpreter_call(frame):
+        return table.intern(replace(frame, kind=FrameKind.INTERPRETER))
+    return frame_id
 
 
 def mixed_share(table: StackTable, counts: Mapping[int, int]) -> float:
@@ -62,14 +71,8 @@ def _place_without_loop(
     return max((index + 1 for index, frame in enumerate(frames) if frame in hidden), default=0)
 
 
-def _beside_python(table: StackTable, frame_id: int) -> int | None:
-    """Return what a frame is on a stack with Python's frames; see `StackTable.stack_id`."""
-    frame = table.frame(frame_id)
-    if frame.kind is FrameKind.MANAGED:
-        return None  # With -X perf, perf has the same function, but not its line.
-    if is_interpreter_call(frame):
-        return table.intern(replace(frame, kind=FrameKind.INTERPRETER))
-    return frame_id
+def _is_native(table: StackTable, frame_id: int) -> bool:
+    return table.frame(frame_id).kind is not FrameKind.MANAGED
 
 
 def _is_loop(table: StackTable, frame_id: int) -> bool:
