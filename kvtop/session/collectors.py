@@ -287,6 +287,8 @@ class LiveCollectors(Collectors):
         """Wait, for a few seconds at most, until the targets' runtimes are being sampled."""
         if (sampler := self._runtime_driver) is not None:
             await sampler.wait_until_ready()
+        if self._python_stacks is not None:
+            await self._python_stacks.wait_until_loaded()
 
     def launch(self, collector: Collector, emit: Emit | None = None) -> asyncio.Task[None]:
         """Run a collector until `stop`. ``emit`` replaces the session's handler of events."""
