@@ -22,6 +22,7 @@ from kvtop.cli.streams import is_dumb_terminal
 from kvtop.config.settings import Config, UsageError, add_options, load
 from kvtop.config.values import time_of_day
 from kvtop.formats.detect import INPUT_FORMATS_HELP
+from kvtop.formats.model import RecordedProfile
 from kvtop.formats.read import STDIN
 from kvtop.report.loader import locate, open_recording
 from kvtop.util.sanitize import safe_text
@@ -89,7 +90,10 @@ def _replay(arguments: argparse.Namespace, config: Config) -> int:
 def _show_flamegraph(arguments: argparse.Namespace, config: Config) -> int:
     if not sys.stderr.isatty() or is_dumb_terminal():
         raise UsageError("kvtop view needs a terminal; kvtop report writes files without one.")
-    profile = load_input(arguments)
+    can_replay = arguments.file != STDIN and not given_filters(arguments)
+    profile = load_input(arguments, needs_samples=not can_replay)
+    if isinstance(profile, RecordedProfile) and not profile.total:
+        return _replay(arguments, config)  # It has no flamegraph, but may have requests and waits.
     if arguments.file == STDIN:
         _reopen_stdin_as_terminal()
     elif not sys.stdin.isatty():

@@ -24,6 +24,7 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.report.loader import load_profile
 from tests.collectors.helpers import kvtop
 from tests.e2e.terminal import Terminal
+from tests.factories.compared import SyntheticRun
 from tests.factories.report import record
 from tests.formats.test_perf_text import FRAMES, HEADER
 from tests.programs import PYTHON_IN_SHELL
@@ -224,6 +225,14 @@ def test_bad_input_does_not_open_a_screen(tmp_path: Path) -> None:
     with Terminal([sys.executable, "-m", "kvtop", "view", "none"], 100, 30, tmp_path) as terminal:
         assert terminal.wait_exit() == 2
         assert "kvtop: cannot read none: No such file or directory." in terminal.text()
+
+
+@pytest.mark.e2e
+def test_a_recording_with_requests_but_no_samples_is_replayed(tmp_path: Path) -> None:
+    SyntheticRun(1, costs={}, seconds_between_requests=1).write(tmp_path / "idle.kvtop")
+    command = [sys.executable, "-m", "kvtop", "view", "idle.kvtop"]
+    with Terminal(command, 160, 50, tmp_path) as terminal:
+        terminal.wait_for("GET /slow")
 
 
 async def test_a_recording_says_how_to_see_its_waits(tmp_path: Path) -> None:
