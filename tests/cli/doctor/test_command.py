@@ -59,7 +59,7 @@ def test_json_output_agrees_with_the_exit_code(capsys: pytest.CaptureFixture[str
         if check["state"] != "ok":
             assert check["detail"] and check["impact"]
     areas = {check["area"] for check in report["checks"]}
-    assert {"perf", "permissions", "events", "terminal"} <= areas
+    assert {"perf", "permissions", "events", "python", "terminal"} <= areas
     assert (report["checks"][-1]["area"], report["checks"][-1]["state"]) == ("trial run", "ok")
 
 
