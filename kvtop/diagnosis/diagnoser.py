@@ -50,7 +50,7 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import Scope, shown_event_other_than_time
 from kvtop.model.state.run_state import RunState
 from kvtop.util.formatting import duration_text, plural
-from kvtop.util.scheduler import Job
+from kvtop.util.scheduler import HURRIED_SHARE, Job
 
 RECENT_SECONDS = 5.0
 """A hot function in a node is noticed, and forgotten, within this time."""
@@ -86,7 +86,13 @@ class _ScopeCache(Struct):
     slices: Sequence[Slice] = ()
     """What the tables of waits add up: the analysis's, or newer ones while they are shown."""
     slices_until: float = -inf
-    slices_job: Job = field(default_factory=lambda: Job(1.0, MAX_SECONDS_BETWEEN_CHECKS))
+    slices_job: Job = field(
+        default_factory=lambda: Job(1.0, MAX_SECONDS_BETWEEN_CHECKS, share=HURRIED_SHARE)
+    )
+
+    def shows_details(self, state: RunState) -> bool:
+        """Return whether the waits or the slow requests are on the screen."""
+        return state.newest - self.details_shown_at < _SECONDS_SHOWN
 
 
 class Diagnoser:
@@ -134,7 +140,7 @@ class Diagnoser:
             return self._failure[1]
 
     def keep_details_fresh(self, scope: Scope) -> None:
-        """Say that the slow requests or the breakdown are shown, which only the rules renew."""
+        """Say that the waits or the slow requests are shown. A verdict can do with older ones."""
         self._cache(scope.of_threads(None)).details_shown_at = self._state.newest
 
     def recent_diagnosis(self, scope: Scope) -> Diagnosis | None:
@@ -164,9 +170,7 @@ class Diagnoser:
     def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[WaitFunction, ...]:
         """Return where threads are blocked, for one target or for all."""
         self.diagnosis(scope)
-        self.keep_details_fresh(scope)
         cache = self._cache(scope.of_threads(None))
-        cache.slices_job.hurry(_SECONDS_SHOWN)
         if scope.tids is None and not self._state.info.is_machine:
             return self._wait_table(cache, label)
         slices = self._stacks.timeline.slices(scope.filter(self._state.newest, label))
@@ -230,7 +234,7 @@ class Diagnoser:
     def _has_reason(self, scope: Scope, cache: _ScopeCache) -> bool:
         """Return whether the rules may come to another result than the last time."""
         state, analysis = self._state, cache.analysis
-        if state.info.is_machine or state.newest - cache.details_shown_at < _SECONDS_SHOWN:
+        if state.info.is_machine or cache.shows_details(state):
             return True
         # perf top tells when a hot function cools down. Only its rule knows when another ends.
         if any(each.kind is not Kind.CPU or each.route for each in analysis.problems):
@@ -280,7 +284,7 @@ class Diagnoser:
         is_live_program = self._is_live and not state.info.is_machine
         if not is_live_program or self._analyzer.is_complete(scope) or not cache.slices:
             return
-        if job.is_hurried and job.is_due and state.activity.last_time > cache.slices_until:
+        if cache.shows_details(state) and job.is_due and state.activity.last_time > cache.slices_until:
             with job:
                 window = SampleFilter(*self._analyzer.time_range(scope))
                 self._set_slices(cache, self._stacks.timeline.slices(window))

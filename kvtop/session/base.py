@@ -183,7 +183,7 @@ class Session(ABC):
         return self._diagnoser.diagnosis(scope)
 
     def keep_details_fresh(self, scope: Scope) -> None:
-        """Say that the slow requests of `diagnosis` are shown. Call it on every refresh."""
+        """Say that the waits or the slow requests are shown. Call it on every refresh."""
         self._diagnoser.keep_details_fresh(scope)
 
     def recent_diagnosis(self, scope: Scope) -> Diagnosis | None:

@@ -147,7 +147,7 @@ class PerfTopPane(LiveTable[TopRow]):
         blamed = diagnosis.findings[0].function if diagnosis.findings else None
         if blamed is None or self.state.info.has_cluster:
             return
-        # Only when the rules have run again: asking for the waits has them kept up to date.
+        # Only when the rules have run again, or a close call would change the tab every second.
         if self._mode_chosen_for == (basis := (diagnosis.breakdown, blamed.frame, scope)):
             return
         self._mode_chosen_for = basis
@@ -176,6 +176,7 @@ class PerfTopPane(LiveTable[TopRow]):
 
     def _wait_rows(self) -> list[TopRow]:
         session, scope = self._viewer.session, self._viewer.scope
+        session.keep_details_fresh(scope)
         waits = session.wait_functions(scope, self._viewer.label)
         self._unobserved_note = session.diagnosis(scope).breakdown.unobserved_note
         self._has_trends = False

@@ -269,6 +269,7 @@ def test_a_live_table_of_waits_moves_between_two_runs_of_the_rules() -> None:
     diagnoser = Diagnoser(scenario.state, is_live=True)
     scope = Scope(600.0)
     [before], breakdown = diagnoser.wait_functions(scope), diagnoser.diagnosis(scope).breakdown
+    diagnoser.keep_details_fresh(scope)
     scenario.extend(1, {KernelState.DISK: 10})
 
     [after] = diagnoser.wait_functions(scope)
