@@ -8,7 +8,7 @@ from math import inf
 
 from kvtop.analysis.changes import SECONDS_TO_NOTICE, has_load_changed
 from kvtop.model.state.run_state import RunState
-from kvtop.util.scheduler import HURRIED_SHARE, Job
+from kvtop.util.scheduler import Job
 
 SECONDS_BETWEEN_CHECKS = 5.0
 """This often, the measurements are searched for a reason to run the rules."""
@@ -33,7 +33,7 @@ class Rhythm:
         self._is_live = is_live
         is_machine = state.info.is_machine
         interval = SECONDS_BETWEEN_MACHINE_CHECKS if is_machine else SECONDS_BETWEEN_CHECKS
-        self._job = Job(interval, MAX_SECONDS_BETWEEN_CHECKS, share=HURRIED_SHARE)
+        self._job = Job(interval, MAX_SECONDS_BETWEEN_CHECKS)
         self._analyzed_until = self._checked_until = -inf
         """The time of the last reading that was analyzed, and of the last that was checked."""
         self.changed_at = state.info.started

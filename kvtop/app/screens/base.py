@@ -30,7 +30,7 @@ SCREENS = {
     "threads": "threads",
 }
 """Name of a screen -> module in this package, whose ``show(viewer, name)`` opens it."""
-_LONGEST_REFRESH_INTERVAL = 4.0  # seconds
+LONGEST_REFRESH_INTERVAL = 4.0  # seconds
 Command = tuple[str, str, Callable[[], object]]  # key, text, and what it runs
 
 
@@ -48,7 +48,7 @@ class ProfileScreen(SurvivesErrors, DismissesOnce, HasKeys, Screen[None]):
     def __init__(self, viewer: Viewer) -> None:
         super().__init__()
         self.viewer = viewer
-        self._job = Job(1.0, _LONGEST_REFRESH_INTERVAL, share=self.REFRESH_SHARE)
+        self._job = Job(1.0, LONGEST_REFRESH_INTERVAL, share=self.REFRESH_SHARE)
         self._banner = ""
         self._styled_for_theme = ""
 
@@ -157,7 +157,10 @@ class ProfileScreen(SurvivesErrors, DismissesOnce, HasKeys, Screen[None]):
 
     def refresh_due(self) -> None:
         """Show new data, unless that costs too much. Runs on every tick of the top screen."""
-        self._job.run_if_due(self.refresh_data)
+        self._job.run_if_due(self._refresh_on_tick)
+
+    def _refresh_on_tick(self) -> None:
+        self.refresh_data()
 
     def on_scope_changed(self) -> None:
         """Show the time window, process or event that the user has selected."""

@@ -12,7 +12,8 @@ from textual.geometry import Region
 from typing_extensions import override
 
 from kvtop.app.dashboard_layout import Slot, dashboard_layout, numbered_slots
-from kvtop.app.screens.base import ProfileScreen
+from kvtop.app.screens.base import LONGEST_REFRESH_INTERVAL, ProfileScreen
+from kvtop.util.scheduler import Job
 from kvtop.widgets.charts import CpuChart, LatencyChart, MemoryChart, ThroughputChart
 from kvtop.widgets.cluster import ClusterPane
 from kvtop.widgets.diagnosis import DiagnosisPane
@@ -101,6 +102,8 @@ class DashboardScreen(ProfileScreen):
         self.source = SourcePreview(viewer, self.perf_top)
         self.perf_stat = PerfStatPane(viewer)
         self.flamegraph = FlamegraphPane(viewer)
+        self._table_job = Job(1.0, LONGEST_REFRESH_INTERVAL)
+        """For the requests or the processes, whose cost grows with their number."""
         self.maximized_slot: Slot | None = None
         self._layout: dict[Slot, Region] = {}
         """Where the panes are while none is maximized. Their numbers follow from it."""
@@ -206,10 +209,23 @@ class DashboardScreen(ProfileScreen):
 
     @override
     def refresh_data(self) -> None:
-        if self.header.is_mounted:
-            self._place_panes()
-            for pane in (self.header, *self._regions):
+        for pane in self._panes_to_refresh():
+            pane.refresh_data()
+
+    @override
+    def _refresh_on_tick(self) -> None:
+        for pane in self._panes_to_refresh():
+            if isinstance(pane, RoutesPane | ProcessesPane):
+                self._table_job.run_if_due(pane.refresh_data)
+            else:
                 pane.refresh_data()
+
+    def _panes_to_refresh(self) -> list[DashboardPane]:
+        """Lay the panes out, and return the header and those that are visible."""
+        if not self.header.is_mounted:
+            return []
+        self._place_panes()
+        return [self.header, *self._regions]
 
     def refresh_cluster_state(self) -> None:
         """Refresh only the panes that show the state of the cluster."""
