@@ -284,7 +284,8 @@ class Diagnoser:
         is_live_program = self._is_live and not state.info.is_machine
         if not is_live_program or self._analyzer.is_complete(scope) or not cache.slices:
             return
-        if cache.shows_details(state) and job.is_due and state.activity.last_time > cache.slices_until:
+        has_new_reading = state.activity.last_time > cache.slices_until
+        if cache.shows_details(state) and has_new_reading and job.is_due:
             with job:
                 window = SampleFilter(*self._analyzer.time_range(scope))
                 self._set_slices(cache, self._stacks.timeline.slices(window))

@@ -18,14 +18,13 @@ from kvtop.cli.doctor.check import Area, Check, ok
 from kvtop.cli.doctor.perf import adapt_fix, perf_checks
 from kvtop.cli.doctor.python import check_python_frames
 from kvtop.cli.doctor.requests import check_request_tracer
-from kvtop.collectors.symbols.elf import ElfFile, read_object
+from kvtop.collectors.symbols.elf import SYSTEM_DEBUG_FILES, ElfFile, read_object, system_debug_file
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import read_mappings
 from kvtop.linux.subprocesses import output_of
 from kvtop.util.formatting import size_text
 from kvtop.util.sanitize import safe_text
 
-_DEBUG_FILES = Path("/usr/lib/debug/.build-id")
 _DEBUG_SYMBOLS = "debug symbols"
 _USE_DEBUGINFOD = "export DEBUGINFOD_URLS=https://debuginfod.elfutils.org"
 _NO_DEBUG_SYMBOLS = "internal functions of system libraries have no symbols or source lines"
@@ -87,11 +86,13 @@ async def check_debuginfod(build_id: str) -> Check:
     return check.degraded(safe_text(stderr.strip(), 120), _NO_DEBUG_SYMBOLS, _USE_DEBUGINFOD)
 
 
-def check_debug_information(libc: str, build_id: str, directory: Path = _DEBUG_FILES) -> Check:
+def check_debug_information(
+    libc: str, build_id: str, directory: Path = SYSTEM_DEBUG_FILES
+) -> Check:
     """Check that the C library's separate debug file is installed."""
     library = Path(libc).name or "the C library"
     check = ok(Area.SYMBOLS, _DEBUG_SYMBOLS, f"installed for {library}")
-    if build_id and (directory / build_id[:2] / f"{build_id[2:]}.debug").exists():
+    if build_id and system_debug_file(build_id, directory).exists():
         return check
     fix = _USE_DEBUGINFOD
     if shutil.which("debuginfod-find") is None:

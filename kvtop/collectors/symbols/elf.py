@@ -64,6 +64,7 @@ _MAX_NEIGHBOR_DISTANCE = 16 << 10
 
 _OWN_DESCRIPTOR = re.compile(r"/proc/(\d+)(?:/task/\1)?/fd/\d{1,9}")
 _Result = TypeVar("_Result")
+SYSTEM_DEBUG_FILES = Path("/usr/lib/debug/.build-id")
 
 
 class ElfError(Exception):
@@ -176,6 +177,13 @@ class ElfFile:
         name = string_at(self._read_at(section.offset, _MAX_FILE_NAME_BYTES), 0)
         return "" if "/" in name else name
 
+    def may_have_lines(self) -> bool:
+        """Return whether binutils can find a DWARF line table, here or in the system's files."""
+        if self.section(".debug_line", ".zdebug_line") is not None:
+            return True
+        build_id = self.build_id()
+        return system_debug_file(build_id).exists() if build_id else bool(self.debug_link())
+
     def address(self, offset: int) -> int | None:
         """Convert a file offset to an address. Return None if it is not in a code segment."""
         for segment in self._code_segments:
@@ -236,6 +244,11 @@ class ElfFile:
             ElfSection(string_at(names, name_offset), section_type, address, offset, size)
             for name_offset, section_type, address, offset, size in headers
         ]
+
+
+def system_debug_file(build_id: str, directory: Path = SYSTEM_DEBUG_FILES) -> Path:
+    """Return where a distribution's package of debug symbols puts those of an object."""
+    return directory / build_id[:2] / f"{build_id[2:]}.debug"
 
 
 def is_held_by_kvtop(path: str) -> bool:

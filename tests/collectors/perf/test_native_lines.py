@@ -65,12 +65,17 @@ async def test_the_first_lines_match_the_source(program: Path) -> None:
 
 
 @pytest.mark.parametrize("option", ["-g", "-s"])
-async def test_a_stripped_program_has_no_lines(program: Path, tmp_path: Path, option: str) -> None:
+async def test_no_tool_looks_for_the_lines_of_a_stripped_program(
+    program: Path, tmp_path: Path, option: str, caplog: pytest.LogCaptureFixture
+) -> None:
     stripped = tmp_path / "stripped"
     strip(program, stripped, option)
     code = CodeAddress(os.getpid(), str(stripped), address_in(program, " main"), False)
 
-    assert await first_lines([code]) == {}
+    with caplog.at_level(logging.INFO):
+        assert await first_lines([code]) == {}
+
+    assert "started: addr2line" not in caplog.text
 
 
 @pytest.mark.parametrize("path", ["/none", "twice.cc", "/dev/zero"])

@@ -25,7 +25,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from io import FileIO
 from itertools import chain
 from pathlib import Path
@@ -36,7 +36,13 @@ from msgspec.structs import replace
 
 from kvtop.collectors.perf.pipe import SAMPLE, EventAttr, as_record
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
-from kvtop.collectors.symbols.elf import ElfFile, is_held_by_kvtop, open_debug_info, read_object
+from kvtop.collectors.symbols.elf import (
+    ElfError,
+    ElfFile,
+    is_held_by_kvtop,
+    open_debug_info,
+    read_object,
+)
 from kvtop.collectors.symbols.gopclntab import go_table
 from kvtop.collectors.symbols.objects import CodeAddress, debug_file, linked_address
 from kvtop.linux import gateway
@@ -85,6 +91,11 @@ async def find_hottest_lines(
     window: RawSampleBuffer, functions: Mapping[Frame, CodeAddress], span: SampleRange
 ) -> list[FunctionLocation]:
     """Return the hottest line of each function, and of the functions inlined into it."""
+    functions = {
+        frame: code
+        for frame, code in functions.items()
+        if await asyncio.to_thread(_has_lines, code)
+    }
     if not functions or window.attr is None:
         return []
     async with recording(window, functions.values(), span) as (data, debug_files):
@@ -95,6 +106,18 @@ async def find_hottest_lines(
         for frame, code in functions.items()
         for location in calls[code].functions(frame, now)
     ]
+
+
+def _has_lines(code: CodeAddress) -> bool:
+    is_go = read_object(code.pid, code.path, go_table) is not None
+    return is_go or debug_file(code) is not None or not _is_stripped(code.pid, code.path)
+
+
+def _is_stripped(pid: int, path: str) -> bool:
+    """Return whether an object is known to have no DWARF lines, so that no tool need be started."""
+    with suppress(OSError, ElfError), closing(ElfFile(open_debug_info(pid, path))) as elf:
+        return not elf.may_have_lines()
+    return False
 
 
 @asynccontextmanager
@@ -432,9 +455,12 @@ async def addr2line(
     """Return addr2line's output for linked addresses in an object that a process maps.
 
     ``debug`` is the object's debug file from debuginfod, if there is one. The result is '' if
-    addr2line is missing or the object cannot be opened. Raises AnnotateError on a timeout.
+    addr2line is missing, or the object has no lines or cannot be opened. Raises AnnotateError on a
+    timeout.
     """
     if not addresses or not has_addr2line() or not path.startswith("/"):
+        return ""
+    if debug is None and await asyncio.to_thread(_is_stripped, pid, path):
         return ""
     credentials = gateway.credentials_for_tools(pid)
     if credentials.uid != 0 and (debug is not None or is_held_by_kvtop(path)):
