@@ -28,8 +28,8 @@ def observations_since(history: ThreadHistory, start: float) -> Iterator[ThreadO
     life_events = [event for thread in threads for event in _life_events(thread, start)]
     intervals: list[ThreadInterval] = []
     for thread in threads:
-        for of_one_precision in thread.intervals.values():
-            intervals += of_one_precision
+        for of_one_precision in thread.interval_lists:
+            intervals += of_one_precision.overlapping(start, math.inf)
     return _by_second(life_events, intervals, start)
 
 
@@ -50,8 +50,7 @@ def _by_second(
         events_by_second[int(event.time)].append(event)
     intervals_by_second = defaultdict[int, list[ThreadInterval]](list)
     for interval in intervals:
-        if interval.end > start:
-            intervals_by_second[int(interval.end)].append(_part_from(start, interval))
+        intervals_by_second[int(interval.end)].append(_part_from(start, interval))
     for second in sorted(events_by_second.keys() | intervals_by_second.keys()):
         events, ended = events_by_second[second], intervals_by_second[second]
         time = max([event.time for event in events] + [interval.end for interval in ended])

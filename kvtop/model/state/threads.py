@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable
 from itertools import groupby, islice, pairwise
 from math import inf
-from operator import attrgetter, itemgetter
+from operator import itemgetter
 
 from msgspec import Struct, field
-from msgspec.structs import replace
 
 from kvtop.model.events import (
     OTHER_THREADS,
@@ -25,22 +23,20 @@ from kvtop.model.events import (
     ThreadRename,
     ThreadStart,
 )
+from kvtop.model.state.intervals import IntervalList
 
 MAX_INTERVALS = 200_000
-"""An interval takes about 200 bytes."""
+"""They take 10 MB."""
 MAX_THREADS = 20_000
 MAX_SECONDS_OF_SHORT_THREAD = 2.0
 """A thread that lives longer has readings of its counters, and enough samples of its own."""
 _SHARE_FORGOTTEN_AT_ONCE = 0.1
 """Forgetting visits every thread, so it is done in steps of this much of the history."""
 _MAX_REMEMBERED_CHANGES = 10_000
-_MAX_PARTS_OF_WAIT = 10
-"""Parts last about a second. A worker that was idle for longer must not reopen all that time."""
 _MAX_COMMANDS_OF_THREAD = 8
 """Wrappers such as env, nice and a start script make a chain of a few."""
 _MAX_SECONDS_AS_ZOMBIE = 5.0
 """A poll may still find a thread that has exited. One that it finds later than this is new."""
-_END = attrgetter("end")
 
 
 class ObservedThread(Struct):
@@ -62,18 +58,26 @@ class ObservedThread(Struct):
     last_seen: float = -inf
     has_life_events: bool = False
     """Whether a collector follows its life, and so would have reported its exit."""
-    intervals: dict[Precision, list[ThreadInterval]] = field(default_factory=dict)
-    """Each list is in the order of the intervals' ends."""
-    longest_interval: float = 0.0
+    _traced: IntervalList | None = None
+    _sampled: IntervalList | None = None
+
+    @property
+    def interval_lists(self) -> list[IntervalList]:
+        """One for each precision with which it has been observed."""
+        return [each for each in (self._traced, self._sampled) if each is not None]
 
     def overlapping(self, precision: Precision, start: float, end: float) -> list[ThreadInterval]:
-        """Return the intervals that lie at least partly in a time range."""
-        intervals = self.intervals.get(precision)
-        if not intervals:
-            return []
-        low = bisect_right(intervals, start, key=_END)
-        high = bisect_right(intervals, end + self.longest_interval, low, key=_END)
-        return [interval for interval in intervals[low:high] if interval.start < end]
+        """Return the intervals that lie at least partly in a time range, ordered by their ends."""
+        intervals = self._traced if precision is Precision.TRACED else self._sampled
+        return [] if intervals is None else intervals.overlapping(start, end)
+
+    def insert(self, interval: ThreadInterval) -> float:
+        """Add an interval, and return from when on the thread's intervals have changed."""
+        if interval.precision is Precision.TRACED:
+            self._traced = self._traced or IntervalList(self.pid, self.tid, Precision.TRACED)
+            return self._traced.insert(interval)
+        self._sampled = self._sampled or IntervalList(self.pid, self.tid, Precision.SAMPLED)
+        return self._sampled.insert(interval)
 
 
 class ObservedProcess(Struct, eq=False):
@@ -141,8 +145,7 @@ class ThreadHistory:
             if interval.seconds <= 0 or interval.end <= interval.start:
                 continue
             thread = self._see(interval.pid, interval.tid, interval.start, interval.end)
-            changed_from = _insert(thread.intervals.setdefault(interval.precision, []), interval)
-            thread.longest_interval = max(thread.longest_interval, interval.end - interval.start)
+            changed_from = thread.insert(interval)
             self._interval_count += 1
             earliest = min(earliest, changed_from)
         self.note_change(earliest)
@@ -194,7 +197,9 @@ class ThreadHistory:
         thread = process.others if tid == OTHER_THREADS else process.threads.get(tid)
         if thread is None:
             self._remove(tid)  # Another process may have had this TID.
-            thread = process.threads[tid] = self.by_tid[tid] = ObservedThread(pid, tid, since)
+            thread = process.threads[tid] = self.by_tid[tid] = ObservedThread(
+                process.pid, tid, since
+            )
         if not thread.creator:  # Otherwise the start is exact.
             thread.start = min(thread.start, since)
         thread.last_seen = max(thread.last_seen, until)
@@ -238,7 +243,7 @@ class ThreadHistory:
             times += [process.end for process in self.processes.values() if not process.threads]
             self._forget_threads(sorted(times)[-int(kept_share * self._max_threads) - 1])
         if self._interval_count > self._max_intervals:
-            ends = sorted(each.end for intervals in self._interval_lists() for each in intervals)
+            ends = sorted(end for intervals in self._interval_lists() for end in intervals.ends)
             dropped = ends[: -int(kept_share * self._max_intervals)]
             self._forget_intervals(max(dropped, default=-inf))
 
@@ -256,12 +261,12 @@ class ThreadHistory:
         self.complete_since = max(self.complete_since, ended_by)
         self._interval_count = 0
         for intervals in self._interval_lists():
-            del intervals[: bisect_right(intervals, ended_by, key=_END)]
+            intervals.forget(ended_by)
             self._interval_count += len(intervals)
 
-    def _interval_lists(self) -> list[list[ThreadInterval]]:
+    def _interval_lists(self) -> list[IntervalList]:
         threads = [*self.by_tid.values(), *(process.others for process in self.processes.values())]
-        return [intervals for thread in threads for intervals in thread.intervals.values()]
+        return [intervals for thread in threads for intervals in thread.interval_lists]
 
 
 def _reuses_tid(start: ThreadStart, known: ObservedThread) -> bool:
@@ -280,25 +285,3 @@ def _note_command(thread: ObservedThread, event: ThreadRename) -> None:
         briefest, _ = min(pairwise(changes), key=lambda pair: pair[1][0] - pair[0][0])
         changes.remove(briefest)
     thread.commands = tuple(changes)
-
-
-def _insert(intervals: list[ThreadInterval], new: ThreadInterval) -> float:
-    """Insert an interval, and return from when on the list has changed.
-
-    Only the last part of a long wait is reported with its waker, so the earlier ones get it now.
-    """
-    position, since = bisect_right(intervals, new.end, key=_END), new.start
-    intervals.insert(position, new)
-    if not new.waker or not _is_one_wait(new):
-        return since
-    for index in reversed(range(max(0, position - _MAX_PARTS_OF_WAIT), position)):
-        part = intervals[index]
-        is_same = (part.end, part.state, part.waits_on) == (since, new.state, new.waits_on)
-        if not is_same or part.waker or not _is_one_wait(part):
-            break
-        intervals[index], since = replace(part, waker=new.waker), part.start
-    return since
-
-
-def _is_one_wait(interval: ThreadInterval) -> bool:
-    return round(interval.end - interval.start - interval.seconds, 6) == 0

@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from math import inf
 from pathlib import Path
 
 import pytest
@@ -82,7 +83,7 @@ async def trace_python(code: str) -> list[ObservedThread]:
 
 
 def intervals(thread: ObservedThread, *states: KernelState) -> list[ThreadInterval]:
-    traced = thread.intervals[Precision.TRACED]
+    traced = thread.overlapping(Precision.TRACED, -inf, inf)
     return [interval for interval in traced if not states or interval.state in states]
 
 

@@ -1,0 +1,100 @@
+"""Stores the intervals of one thread in 48 bytes each. As objects, they take five times as much."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_right
+from collections.abc import Sequence
+from functools import lru_cache
+
+from msgspec import Struct, field
+
+from kvtop.model.events import KernelState, Precision, ThreadInterval, WaitObject
+
+_MAX_PARTS_OF_WAIT = 10
+"""Parts last about a second. A worker that was idle for longer must not reopen all that time."""
+_NUMBERS_PER_INTERVAL = 5
+"""Its start, end, seconds, waker and longest delay."""
+_END, _WAKER = 1, 3
+
+_Wait = tuple[KernelState, WaitObject | None]
+
+
+class IntervalList(Struct):
+    """The intervals of one thread that have one precision, in the order of their ends."""
+
+    pid: int
+    tid: int
+    precision: Precision
+    _numbers: array[float] = field(default_factory=lambda: array("d"))
+    _waits: list[_Wait] = field(default_factory=list)
+    _longest_range: float = 0.0
+
+    def __len__(self) -> int:
+        return len(self._waits)
+
+    @property
+    def ends(self) -> Sequence[float]:
+        """The end of each interval."""
+        return self._numbers[_END::_NUMBERS_PER_INTERVAL]
+
+    def overlapping(self, start: float, end: float) -> list[ThreadInterval]:
+        """Return the intervals that lie at least partly in a time range."""
+        low = self._count_ended_by(start)
+        if low == len(self._waits):
+            return []
+        high = self._count_ended_by(end + self._longest_range)
+        numbers = iter(self._numbers[_NUMBERS_PER_INTERVAL * low : _NUMBERS_PER_INTERVAL * high])
+        rows = zip(self._waits[low:high], numbers, numbers, numbers, numbers, numbers, strict=False)
+        pid, tid, precision = self.pid, self.tid, self.precision
+        return [
+            ThreadInterval(pid, tid, since, until, seconds, state, precision, on, int(waker), delay)
+            for (state, on), since, until, seconds, waker, delay in rows
+            if since < end
+        ]
+
+    def insert(self, new: ThreadInterval) -> float:
+        """Insert an interval, and return from when on the list has changed."""
+        index = self._count_ended_by(new.end)
+        offset = _NUMBERS_PER_INTERVAL * index
+        numbers = new.start, new.end, new.seconds, new.waker, new.longest_delay
+        self._numbers[offset:offset] = array("d", numbers)
+        self._waits.insert(index, _shared_wait(new.state, new.waits_on))
+        self._longest_range = max(self._longest_range, new.end - new.start)
+        if new.waker and _is_one_wait(new.start, new.end, new.seconds):
+            return self._pass_waker_back(new, index)
+        return new.start
+
+    def forget(self, ended_by: float) -> None:
+        """Drop the intervals that had ended by some time."""
+        count = self._count_ended_by(ended_by)
+        del self._numbers[: _NUMBERS_PER_INTERVAL * count]
+        del self._waits[:count]
+
+    def _count_ended_by(self, time: float) -> int:
+        numbers = self._numbers
+        if not numbers or numbers[_END - _NUMBERS_PER_INTERVAL] <= time:
+            return len(self._waits)
+        return bisect_right(memoryview(numbers)[_END::_NUMBERS_PER_INTERVAL], time)
+
+    def _pass_waker_back(self, last_part: ThreadInterval, position: int) -> float:
+        """Only the last part of a long wait is reported with its waker. Return when it began."""
+        since = last_part.start
+        for index in reversed(range(max(0, position - _MAX_PARTS_OF_WAIT), position)):
+            offset = _NUMBERS_PER_INTERVAL * index
+            start, end, seconds, waker, _ = self._numbers[offset : offset + _NUMBERS_PER_INTERVAL]
+            is_same = end == since and self._waits[index] == self._waits[position]
+            if not is_same or waker or not _is_one_wait(start, end, seconds):
+                break
+            self._numbers[offset + _WAKER], since = last_part.waker, start
+        return since
+
+
+@lru_cache(maxsize=1024)
+def _shared_wait(state: KernelState, waits_on: WaitObject | None) -> _Wait:
+    """Return the same object for equal waits. Most threads wait for the same few things."""
+    return state, waits_on
+
+
+def _is_one_wait(start: float, end: float, seconds: float) -> bool:
+    return round(end - start - seconds, 6) == 0
