@@ -50,6 +50,7 @@ from kvtop.model.events import (
 from kvtop.model.events.activities import activity_of
 from kvtop.model.events.exchanges import MAX_HOPS, MAX_WAKERS, MIN_SECONDS_TO_FOLLOW
 from kvtop.model.events.threads import with_range
+from kvtop.model.state.history import KeptReport
 from kvtop.model.state.run_state import RunState
 from kvtop.model.state.threads import ObservedThread
 
@@ -64,6 +65,8 @@ MAX_SECONDS_OF_ATTEMPT = 0.11
 _FUTEX_PAIR_BYTES = 8
 """A condition variable of glibc alternates between two adjacent futexes."""
 MIN_REPEATED_CALLS = 3
+_SECONDS_TO_KEEP_UNUSED = 10.0
+"""Explained requests take 4 kB each. A view asks for those of its range more often than this."""
 _WAITS_FOR_THREAD = ThreadState.LOCK, ThreadState.IDLE
 
 
@@ -544,26 +547,39 @@ def _join_equal(stages: Iterable[Stage]) -> list[Stage]:
     return joined
 
 
-_EXPLAINED = WeakKeyDictionary[RunState, dict[int, tuple[RequestObservations, list[Request]]]]()
+class _Explained(Struct):
+    """The requests of one report."""
+
+    requests: list[Request]
+    used_at: float = -inf
+
+
+_EXPLAINED = WeakKeyDictionary[RunState, dict[KeptReport, _Explained]]()
+
+
+def _explained(state: RunState, reports: Sequence[KeptReport]) -> list[tuple[float, Request]]:
+    """Return each request with the time of its report. Reports in use are explained only once."""
+    known, now = _EXPLAINED.get(state, {}), state.newest
+    new = [report for report in reports if report not in known]
+    go = go_processes(state) if new else {}
+    for report in new:
+        known[report] = _Explained(Attributor(report.whole(), go, state.threads.by_tid).requests())
+    for report in reports:
+        known[report].used_at = now
+    used_since = now - _SECONDS_TO_KEEP_UNUSED
+    _EXPLAINED[state] = {key: each for key, each in known.items() if each.used_at >= used_since}
+    return [(report.time, request) for report in reports for request in known[report].requests]
 
 
 def measured_requests(state: RunState, start: float, end: float) -> list[Request]:
-    """Return the observed requests that ended in a time range. Each report is explained once."""
+    """Return the observed requests that ended in a time range."""
     reports = [report for report in state.observed_requests.items if start <= report.time <= end]
-    known = _EXPLAINED.setdefault(state, {})
-    new = [report for report in reports if id(report) not in known]
-    go = go_processes(state) if new else {}
-    for report in new:
-        known[id(report)] = report, Attributor(report, go, state.threads.by_tid).requests()
-    for key in known.keys() - set(map(id, state.observed_requests.items)):
-        del known[key]
     # An unanswered request is reported every second, and once more when it ends.
     newest = max((each.time for each in state.served.items if each.time <= end), default=end)
-    dated = [(report.time, request) for report in reports for request in known[id(report)][1]]
     names = renamed_routes(each for each in state.served.items if start <= each.time <= end)
     return [
         replace(request, name=names[request.name]) if request.name in names else request
-        for time, request in dated
+        for time, request in _explained(state, reports)
         if time >= newest or not request.is_unanswered
     ]
 

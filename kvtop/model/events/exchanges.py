@@ -6,7 +6,6 @@ change to it also applies to existing recordings.
 
 from __future__ import annotations
 
-from functools import cached_property
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -82,7 +81,7 @@ class NamedThread(NamedTuple):
     name: str
 
 
-class RequestObservations(Struct, frozen=True, dict=True):
+class RequestObservations(Struct, frozen=True):
     """All that was seen of the slowest requests of one interval, and of some typical ones."""
 
     time: float
@@ -97,8 +96,3 @@ class RequestObservations(Struct, frozen=True, dict=True):
     def size(self) -> int:
         """The number of exchanges and intervals."""
         return len(self.exchanges) + len(self.intervals)
-
-    @cached_property
-    def longest(self) -> float:
-        """The seconds of the slowest exchange."""
-        return max((exchange.seconds for exchange in self.exchanges), default=0.0)

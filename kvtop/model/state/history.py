@@ -5,13 +5,17 @@ Where a part has a ``revision``, it increases whenever the part's data changes.
 
 from __future__ import annotations
 
+import pickle
+import zlib
 from collections import defaultdict, deque
 from collections.abc import Collection
 from functools import partial
+from itertools import starmap
 from math import inf
 from typing import Generic, TypeVar
 
 from msgspec import Struct, field
+from msgspec.structs import astuple, replace
 
 from kvtop.model.events import (
     CounterReading,
@@ -24,6 +28,7 @@ from kvtop.model.events import (
     Role,
     ServedRequests,
     StressStats,
+    ThreadInterval,
 )
 from kvtop.model.events.trace import TraceReading, TraceView
 from kvtop.model.profile.series import Cumulative, Series
@@ -58,33 +63,68 @@ class EventList(Generic[_T]):
         self.revision += 1
 
 
+class KeptReport:
+    """A `RequestObservations` whose part about threads, which is most of it, can be compressed."""
+
+    def __init__(self, report: RequestObservations) -> None:
+        self.time = report.time
+        self.size = report.size
+        self.exchanges = report.exchanges
+        self.longest = max((exchange.seconds for exchange in report.exchanges), default=0.0)
+        """The seconds of the slowest exchange."""
+        self._report = report
+        self._compressed = b""
+
+    def compress(self) -> None:
+        """Shrink the intervals and the names of the threads to about a tenth."""
+        report = self._report
+        if not self._compressed:
+            # Tuples are pickled several times as fast as records.
+            threads = list(map(astuple, report.intervals)), report.thread_names
+            self._compressed = zlib.compress(pickle.dumps(threads), level=1)
+            self._report = replace(report, intervals=(), thread_names=())
+
+    def whole(self) -> RequestObservations:
+        """Return the report as it was added."""
+        if not self._compressed:
+            return self._report
+        rows, names = pickle.loads(zlib.decompress(self._compressed))
+        intervals = tuple(starmap(ThreadInterval, rows))
+        return replace(self._report, intervals=intervals, thread_names=names)
+
+
 class ObservedRequests:
     """The recent observations of single requests, oldest first."""
 
     MAX_SIZE = 150_000
-    """Exchanges and intervals: a minute at the collector's limit, and about 30 MB."""
-    MIN_SECONDS_KEPT = 30.0
-    """Of older reports, those with the slowest requests are kept longest."""
+    """Exchanges and intervals: a minute at the collector's limit."""
+    RECENT_SECONDS = 30.0
+    """Older reports are compressed, and those with the slowest requests are kept longest."""
 
     def __init__(self, seconds: float) -> None:
-        self.items: list[RequestObservations] = []
+        self.items: list[KeptReport] = []
         self.revision = 0
         self._seconds = seconds
         self._size = 0
 
     def add(self, report: RequestObservations) -> None:
         """Append a report, and drop others as needed."""
-        self.items.append(report)
+        self.items.append(KeptReport(report))
         self.revision += 1
         self._size += report.size
         while self.items[0].time < report.time - self._seconds:
-            self._drop(0)
+            self._drop(self.items[0])
+        old = [item for item in self.items if item.time < report.time - self.RECENT_SECONDS]
         while self._size > self.MAX_SIZE and len(self.items) > 1:
-            old = sum(item.time < report.time - self.MIN_SECONDS_KEPT for item in self.items)
-            self._drop(min(range(old), key=lambda index: self.items[index].longest, default=0))
+            dropped = min(old, key=lambda item: item.longest, default=self.items[0])
+            old = [item for item in old if item is not dropped]
+            self._drop(dropped)
+        for item in old:
+            item.compress()
 
-    def _drop(self, index: int) -> None:
-        self._size -= self.items.pop(index).size
+    def _drop(self, item: KeptReport) -> None:
+        self.items.remove(item)
+        self._size -= item.size
 
 
 class CounterHistory:

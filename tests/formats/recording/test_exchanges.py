@@ -130,7 +130,8 @@ def diagnose(report: RequestObservations) -> None:
     """Fail unless each request is covered by its stages, and the diagnosis has no error."""
     for request in Attributor(report).requests():
         assert all(earlier.ended == later.began for earlier, later in pairwise(request.stages))
-    routes = (route("GET /", seconds, 10) for seconds in (REQUEST.seconds, report.longest))
+    longest = max((exchange.seconds for exchange in report.exchanges), default=0.0)
+    routes = (route("GET /", seconds, 10) for seconds in (REQUEST.seconds, longest))
     scenario = Scenario(seconds=11).process({KernelState.PEER: 20}, polls=5).event(report)
     scenario.event(ServedRequests(report.time, 1.0, 1.0, tuple(routes))).diagnose()
 
