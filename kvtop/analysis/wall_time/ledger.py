@@ -17,8 +17,8 @@ _MAX_RUNNING_SUMS = 3
 """One each for the diagnosis, the current screen and an exporter."""
 _MIN_SPANS_OF_RUNNING_SUM = 4
 """Fewer are added up anew, so that they do not displace the sum of a long window."""
-_MAX_UNUSED_THREAD_ACCOUNTS = 6000
-"""Of spans outside the current window. Each takes about 1 kB."""
+_MAX_UNUSED_THREAD_ACCOUNTS = 1000
+"""Of spans that no running sum holds. Each takes 1 to 3 kB."""
 _DORMANT_THREADS_PER_ACCOUNT = 16
 """So many take as much memory."""
 _MAX_SPANS_WITHOUT_READING = 600
@@ -93,14 +93,12 @@ class Ledger:
         return nearest.threads
 
     def _make_room(self) -> None:
-        size = sum(map(_size, self._accounts.values()))
-        if size > _MAX_UNUSED_THREAD_ACCOUNTS:
-            in_use = self._sums[-1].parts if self._sums else set()
-            unused = [key for key, account in self._accounts.items() if account not in in_use]
-            size -= sum(map(_size, in_use))
-            for key in sorted(unused):
-                if size > _MAX_UNUSED_THREAD_ACCOUNTS:
-                    size -= _size(self._accounts.pop(key))
+        in_use = {part for each in self._sums for part in each.parts}
+        unused = {key: each for key, each in self._accounts.items() if each not in in_use}
+        size = sum(map(_size, unused.values()))
+        for key in sorted(unused):
+            if size > _MAX_UNUSED_THREAD_ACCOUNTS:
+                size -= _size(self._accounts.pop(key))
 
 
 def _size(account: SpanAccount) -> float:
