@@ -14,6 +14,8 @@ from kvtop.util.sanitize import safe_text
 
 _NAME_OFFSET_IN_COMM = 16
 _MAX_THREADS = 20_000
+_SECONDS_TO_KEEP_NAME = 30.0
+"""By then, all that perf and the kernel have recorded of an exited thread has been read."""
 _MAX_NAME_LENGTH = 40
 _MAX_COMMAND_LENGTH = 1000
 """A compiler's command line names its source file only after many options."""
@@ -42,6 +44,7 @@ class ThreadNames:
         self._seconds = seconds
         self._known: dict[int, tuple[str, float]] = {}
         """The name of each thread, and when it was learned."""
+        self._expired_at = -inf
 
     def name(self, pid: int, tid: int) -> str:
         """Return a thread's `safe_name`.
@@ -58,9 +61,13 @@ class ThreadNames:
 
     def learn(self, tid: int, name: str) -> None:
         """Store a name that is already safe."""
+        now = time.monotonic()
+        if (oldest := now - _SECONDS_TO_KEEP_NAME) > self._expired_at:
+            self._known = {key: known for key, known in self._known.items() if known[1] >= oldest}
+            self._expired_at = now
         if len(self._known) >= _MAX_THREADS and tid not in self._known:
             self._known.clear()
-        self._known[tid] = name, time.monotonic()
+        self._known[tid] = name, now
 
     def take(self, record: Record) -> None:
         """Learn from a COMM or FORK record. This covers threads that exit before /proc is read."""

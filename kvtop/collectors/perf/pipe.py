@@ -34,6 +34,7 @@ FORK = 7
 SAMPLE = 9
 MMAP2 = 10
 LOST_SAMPLES = 13
+KSYMBOL = 17
 CGROUP = 19
 FIRST_USER_TYPE = 64
 """Records from this type on are written by perf itself, not by the kernel."""
@@ -55,6 +56,8 @@ MISC_BUILD_ID = 1 << 14
 """PERF_RECORD_MISC_MMAP_BUILD_ID: the record has the file's build id in place of its inode."""
 MISC_EXEC = 1 << 13
 """PERF_RECORD_MISC_COMM_EXEC. On a FORK that perf synthesizes, it means: inherit no mappings."""
+MISC_DATA = 1 << 13
+"""PERF_RECORD_MISC_MMAP_DATA: the mapping is not executable."""
 
 HEAD = struct.Struct("=IHH")
 MMAP2_BODY = struct.Struct("=IIQQQIIQQII")

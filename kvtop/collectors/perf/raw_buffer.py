@@ -14,6 +14,7 @@ from typing import BinaryIO
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.jit.injector import JIT_OBJECT_DIRECTORY
+from kvtop.collectors.perf.obsolete_records import find_obsolete
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
 from kvtop.collectors.perf.substitute_files import MAX_TOTAL_BYTES
 from kvtop.collectors.perf.synthetic_records import (
@@ -34,14 +35,16 @@ _FEATURE_BITS = 256
 _COPY_CHUNK_BYTES = 1 << 20
 _MAX_BYTES = 48 << 20
 """Enough for the 30 s on the screen, at 100 samples per second with the deepest stacks."""
+_MIN_METADATA_GROWTH_BYTES = 128 << 10
+"""Looking for obsolete records visits all. It is done when they have doubled, and grown by this."""
 
 
 class RawSampleBuffer:
     """The samples of the last ``seconds``, up to ``max_bytes``, and the metadata to read them.
 
-    Metadata records (event attributes, thread names, mappings) are kept from the start. Once they
-    exceed a quarter of ``max_bytes``, those of exited processes are deleted. ``dropped`` counts the
-    samples that were evicted early for lack of space.
+    Metadata records (event attributes, thread names, mappings) are kept from the start, for as long
+    as a sample may need them. ``dropped`` counts the samples that were evicted early for lack of
+    space.
 
     Samples are stored in deduplicated chunks, because the outer part of a thread's stack rarely
     changes.
@@ -62,7 +65,7 @@ class RawSampleBuffer:
         self._sample_bytes = 0
         self._metadata: list[tuple[float, Record]] = []
         self._metadata_bytes = 0
-        self._metadata_limit = max_bytes // 4
+        self._metadata_limit = self._next_metadata_limit()
 
     @property
     def size(self) -> int:
@@ -81,6 +84,7 @@ class RawSampleBuffer:
         self._recent_chunks.clear()
         self._metadata.clear()
         self._sample_bytes = self._metadata_bytes = 0
+        self._metadata_limit = self._next_metadata_limit()
 
     def keep(self, record: Record, now: float) -> None:
         """Add a record that arrived at ``now``, and evict what is too old or does not fit."""
@@ -98,7 +102,7 @@ class RawSampleBuffer:
             self._metadata.append((now, record))
             self._metadata_bytes += len(record.data)
             if self._metadata_bytes > self._metadata_limit:
-                self._forget_exited_processes()
+                self._forget_obsolete_metadata(now)
 
     def _split_and_intern(self, data: bytes) -> tuple[bytes, ...]:
         """Split a sample into chunks, and share those that equal a recent chunk.
@@ -179,30 +183,27 @@ class RawSampleBuffer:
     def _drop_oldest_sample(self) -> None:
         self._sample_bytes -= sum(map(len, self._samples.popleft()[1]))
 
-    def _forget_exited_processes(self) -> None:
-        oldest_sample_at = self.oldest
-        exited: set[int] = set()
-        for arrived_at, record in self._metadata:
-            if oldest_sample_at is None or arrived_at >= oldest_sample_at:
-                break
-            if record.type == pipe.EXIT and pipe.is_process(record):
-                exited.add(pipe.record_pid(record.data))
-            elif record.type == pipe.FORK:
-                exited.discard(pipe.record_pid(record.data))
-        self._filter_metadata(lambda r: pipe.record_pid(r.data) not in exited)
+    def _forget_obsolete_metadata(self, now: float) -> None:
+        oldest = self.oldest
+        needed_from = now - self.seconds if oldest is None else oldest
+        old = [record for arrived_at, record in self._metadata if arrived_at < needed_from]
+        recent = [record for arrived_at, record in self._metadata if arrived_at >= needed_from]
+        self._forget_metadata(find_obsolete(old, recent))
         if self._metadata_bytes > self.max_bytes // 2:
-            # A process keeps mapping files. The oldest mappings are probably gone by now.
-            middle = len(self._metadata) // 2
-            old = {id(record) for _, record in self._metadata[:middle] if record.type == pipe.MMAP2}
-            self._filter_metadata(lambda r: id(r) not in old)
-        # Always leave headroom, or a pass that frees little would run again for every record.
-        limit = min(2 * self._metadata_bytes, self.max_bytes // 2)
-        self._metadata_limit = max(limit, self._metadata_bytes + self.max_bytes // 8)
+            # A process keeps mapping files, or each thread starts the next one. The oldest are
+            # probably gone by now.
+            older_half = (record for _, record in self._metadata[: len(self._metadata) // 2])
+            types = pipe.MMAP2, pipe.FORK, pipe.EXIT
+            self._forget_metadata(record for record in older_half if record.type in types)
+        self._metadata_limit = self._next_metadata_limit()
 
-    def _filter_metadata(self, wanted: Callable[[Record], bool]) -> None:
-        self._metadata = [
-            s for s in self._metadata if s[1].type >= pipe.FIRST_USER_TYPE or wanted(s[1])
-        ]
+    def _next_metadata_limit(self) -> int:
+        growth = max(self._metadata_bytes, _MIN_METADATA_GROWTH_BYTES)
+        return self._metadata_bytes + min(growth, self.max_bytes // 8)
+
+    def _forget_metadata(self, records: Iterable[Record]) -> None:
+        forgotten = set(map(id, records))
+        self._metadata = [each for each in self._metadata if id(each[1]) not in forgotten]
         self._metadata_bytes = sum(len(record.data) for _, record in self._metadata)
 
 

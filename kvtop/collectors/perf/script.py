@@ -38,6 +38,8 @@ _MAX_PERIOD = (1 << 63) - 1
 _MAX_SAMPLE_BYTES = 4 << 20
 _MAX_HEADER_LINES = 32
 """A thread name has 15 bytes, so it cannot spread a genuine header over more lines."""
+_MAX_CACHED_THREADS = 2000
+"""More hardly run at the same time, but a server may start one for each request."""
 _MAX_SECONDS_AHEAD = 1.0
 _FIELD_END = ": "
 _HEADER = re.compile(
@@ -235,7 +237,7 @@ class ScriptParser:
         fields = lines[0].split(_FIELD_END, 2)
         has_plain_header = header_lines == 1 and len(fields) == 3 and not fields[2].strip()
         if has_plain_header:
-            clear_if_full(self._thread_by_text, self._cache_size)
+            clear_if_full(self._thread_by_text, min(self._cache_size, _MAX_CACHED_THREADS))
             self._thread_by_text[fields[0].rpartition(" ")[0]] = thread
             clear_if_full(self._event_by_text, self._cache_size)
             self._event_by_text[fields[1].split(None, 1)[-1]] = event

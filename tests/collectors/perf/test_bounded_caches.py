@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import struct
 from contextlib import closing
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -47,6 +49,18 @@ def test_thread_name_cache_is_bounded() -> None:
         assert names.name(UNUSED_TID, tid) == "worker"
 
     assert 0 < max(container_sizes(names).values()) <= _MAX_THREADS
+
+
+def test_the_names_of_threads_that_nobody_asks_for_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+    names = ThreadNames()
+
+    for second in range(600):
+        clock = SimpleNamespace(monotonic=partial(float, second))
+        monkeypatch.setattr("kvtop.collectors.thread_names.time", clock)
+        names.learn(UNUSED_TID + second, "worker")
+
+    assert names.name(UNUSED_TID, UNUSED_TID + 580) == "worker"
+    assert max(container_sizes(names).values()) < 100
 
 
 def test_rewriter_remembers_only_the_most_recent_execs() -> None:

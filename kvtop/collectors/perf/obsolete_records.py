@@ -1,0 +1,79 @@
+"""Finds those of perf's records about threads and mappings that no later sample needs.
+
+A server with a thread for each request causes several of them for every request.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from kvtop.collectors.perf import pipe
+from kvtop.collectors.perf.pipe import Record
+
+_TASK = struct.Struct("=8xIIIIQ")
+"""FORK and EXIT: PID, parent's PID, TID, parent's TID, time."""
+_KERNEL_ADDRESS = slice(8, 16)
+"""That of a KSYMBOL record, which says that a BPF program was loaded or unloaded."""
+
+
+def find_obsolete(old: Sequence[Record], recent: Sequence[Record]) -> Iterator[Record]:
+    """Yield the unneeded ones of the records that are older than every sample."""
+    ended = _ended_threads(old, recent)
+    ended -= _needed_by_others(ended, [*old, *recent])
+    symbols = {each.data[_KERNEL_ADDRESS]: each for each in old if each.type == pipe.KSYMBOL}
+    for record in old:
+        match record.type:
+            case pipe.FORK | pipe.EXIT | pipe.COMM:
+                is_obsolete = _tid_of(record) in ended
+            case pipe.MMAP2:
+                is_obsolete = pipe.record_pid(record.data) in ended or _is_anonymous_data(record)
+            case pipe.KSYMBOL:
+                is_obsolete = symbols[record.data[_KERNEL_ADDRESS]] is not record
+            case _:
+                is_obsolete = record.type in (pipe.THROTTLE, pipe.UNTHROTTLE)
+        if is_obsolete:
+            yield record
+
+
+def _ended_threads(old: Sequence[Record], recent: Sequence[Record]) -> set[int]:
+    """Go by the times: TIDs are reused, and an exit may arrive before its fork."""
+    exits = {tid: time for _, _, tid, _, time in _tasks(old, pipe.EXIT)}
+    forks = _tasks([*old, *recent], pipe.FORK)
+    return exits.keys() - {tid for _, _, tid, _, time in forks if time > exits.get(tid, time)}
+
+
+def _needed_by_others(ended: set[int], records: Sequence[Record]) -> set[int]:
+    """Return the ended threads from which others have their mappings or their names."""
+    needs = defaultdict[int, set[int]](set)
+    for pid, parent_pid, tid, parent_tid, _ in _tasks(records, pipe.FORK):
+        needs[tid].update((pid, parent_pid, parent_tid))
+    for record in records:
+        if record.type == pipe.COMM:
+            needs[_tid_of(record)].add(pipe.record_pid(record.data))
+    needed: set[int] = set()
+    unvisited = list(needs.keys() - ended)
+    while unvisited:
+        found = (needs[unvisited.pop()] & ended) - needed
+        needed |= found
+        unvisited += found
+    return needed
+
+
+def _tasks(records: Sequence[Record], kind: int) -> Iterator[tuple[int, ...]]:
+    for record in records:
+        if record.type == kind and len(record.data) >= _TASK.size:
+            yield _TASK.unpack_from(record.data)
+
+
+def _tid_of(record: Record) -> int:
+    """Return the thread that a FORK, EXIT or COMM record is about."""
+    offset = 12 if record.type == pipe.COMM else 16
+    return int.from_bytes(record.data[offset : offset + 4], "little")
+
+
+def _is_anonymous_data(record: Record) -> bool:
+    """DWARF unwinding makes perf record these, but they have no file that it could read."""
+    mapped = pipe.read_mmap2(record.data) if record.misc & pipe.MISC_DATA else None
+    return mapped is not None and mapped.filename == b"//anon"
