@@ -117,7 +117,7 @@ Every option can also be set in the environment (KVTOP_CLIENTS=16) or in
 Exit codes: 0 success, 1 failure at run time, 2 bad usage or target, 128+N signal N.
 Without the UI, a command's exit status is passed on unless it is 0.
 """
-_GC_THRESHOLDS = (50_000, 50, 100)
+_GC_THRESHOLDS = (50_000, 10, 10)
 """Modules, stacks and frames are many and long-lived. With the defaults, GC took 5% of our CPU."""
 _ENVIRONMENT_ERRNOS = EACCES, EROFS, ENOSPC, EDQUOT, ENAMETOOLONG, ELOOP
 """File errors that are not bugs in kvtop, such as a full disk."""
