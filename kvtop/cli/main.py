@@ -259,7 +259,7 @@ def _dispatch(argv: Sequence[str]) -> int:
         file_command = targets.as_file_command(parser, argv)
         if file_command is None:
             arguments = targets.parse_with_target(parser, argv)
-            with _yielding_cpu():
+            with _beside_a_target():
                 return _profile(arguments, is_perf_command)
         argv = file_command
         targets.reject_live_options(parser, command_parser(argv[0]), argv[1:])
@@ -280,7 +280,7 @@ def _profile(arguments: argparse.Namespace, is_perf_command: bool) -> int:
 
 
 def _run_command(name: str, argv: Sequence[str]) -> int:
-    with _yielding_cpu() if COMMANDS[name].profiles else nullcontext():
+    with _beside_a_target() if COMMANDS[name].profiles else nullcontext():
         module = COMMANDS[name].load()
         if hasattr(module, "TAKES_TARGET"):
             arguments = targets.parse_with_target(command_parser(name), argv)
@@ -293,10 +293,13 @@ def _run_command(name: str, argv: Sequence[str]) -> int:
         return int(module.run(arguments))
 
 
-def _yielding_cpu() -> AbstractContextManager[None]:
-    """Lower our priority before the slow imports, which would already delay the target."""
-    from kvtop.linux.scheduling import yielding_cpu  # --help must not wait for this import
+def _beside_a_target() -> AbstractContextManager[None]:
+    """Limit what we take from a target, before the slow imports would already delay it."""
+    # --help must not wait for these imports.
+    from kvtop.linux.allocator import return_freed_memory
+    from kvtop.linux.scheduling import yielding_cpu
 
+    return_freed_memory()
     return yielding_cpu()
 
 
