@@ -108,7 +108,10 @@ class PythonReader:
             return False
         pause = _PAUSE_PER_SECOND_WITHOUT_FRAMES * (now - thread.last_in_python_at)
         thread.search_due_at = now + min(pause, _MAX_SECONDS_BETWEEN_SEARCHES)
-        self._states = self._stacks.thread_states(self._threads)
+        earlier, self._states = self._states, self._stacks.thread_states(self._threads)
+        for tid in earlier.keys() - self._states.keys():  # These have exited, or left Python.
+            if self._threads.get(tid) is not thread:
+                self._threads.pop(tid, None)
         self._searched_at = monotonic()
         return True
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import tracemalloc
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from kvtop.collectors.runtimes.python import caches, coroutines
 from kvtop.collectors.runtimes.python.code_objects import MAX_FILE_LENGTH, MAX_NAME_LENGTH
 from kvtop.collectors.runtimes.python.coroutines import CoroutineReader
 from kvtop.collectors.runtimes.python.layout_table import LAYOUT_TABLE
+from kvtop.collectors.runtimes.python.reader import PythonReader
 from kvtop.collectors.runtimes.readers import ATTACH_BY_RUNTIME
 from kvtop.collectors.runtimes.registry import PYTHON
 from kvtop.linux.procfs import Memory, threads_of
@@ -140,3 +142,27 @@ def test_the_caches_of_all_processes_have_one_limit(
 
         assert min(depths) >= 300
         assert tracemalloc.get_traced_memory()[0] < 2 * limit
+
+
+ONE_THREAD_AFTER_ANOTHER = """
+import threading
+def serve(): print(threading.get_native_id(), flush=True); input()
+while True:
+    thread = threading.Thread(target=serve)
+    thread.start()
+    thread.join()
+"""
+
+
+def test_threads_that_have_exited_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{PythonReader.__module__}._MIN_SECONDS_BETWEEN_SEARCHES", 0.0)
+    command = [sys.executable, "-c", ONE_THREAD_AFTER_ANOTHER]
+    with processes(command) as (process,), ExitStack() as stack:
+        assert read_line(process)
+        reader = stack.enter_context(reader_of(PYTHON, process.pid))
+        assert isinstance(reader, PythonReader) and process.stdin is not None
+        for _ in range(10):
+            os.write(process.stdin.fileno(), b"\n")
+            stack_of(reader, int(read_line(process)))
+
+        assert len(reader._threads) == 1
