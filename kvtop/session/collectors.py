@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -44,6 +44,7 @@ from kvtop.model.events import (
     LogLine,
     RuntimeSampleBatch,
     SampleBatch,
+    StackSample,
     Target,
     ThreadObservations,
     WaitBatch,
@@ -120,12 +121,13 @@ class LiveCollectors(Collectors):
         first_graph: str = "",
         starts_go: bool = False,
         starts_python: bool = False,
+        is_of_launcher: Callable[[StackSample], bool] | None = None,
     ) -> None:
         """Attach perf to some processes. If it cannot work, report why and continue without it.
 
         ``first_graph`` is the call graph mode to start with if the options leave it to kvtop.
         ``starts_go`` says that the target is about to execute a Go program, and ``starts_python``
-        the same of a Python program.
+        the same of a Python program. ``is_of_launcher`` tells the samples from before that.
         """
         config = self._config
         health = Health.STARTING if perf.works else Health.UNAVAILABLE
@@ -149,6 +151,8 @@ class LiveCollectors(Collectors):
             all_cpus=not perf.hardware,
             short_run=ShortRun(perf.hardware) if may_sample_faster else None,
             python_stacks=self._python_stacks,
+            is_of_launcher=is_of_launcher,
+            has_synth_option=perf.has_synth_option,
         )
         if self._python_stacks is not None and (
             starts_python or self._may_fork_python(self.record)

@@ -7,7 +7,7 @@ import platform
 import time
 from collections.abc import Container, Sequence
 from importlib import import_module
-from itertools import filterfalse, islice
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -203,7 +203,8 @@ class AttachedSession(LiveSession):
             self.collectors.launch_runtime_samplers()
             await self.collectors.wait_for_runtime_samplers()
         starts_python = samples_runtimes and command is not None and command.is_plain_python
-        self.collectors.launch_perf(perf, pids, first_graph, is_go, starts_python)
+        is_of_launcher = None if command is None else command.is_of_launcher
+        self.collectors.launch_perf(perf, pids, first_graph, is_go, starts_python, is_of_launcher)
         if samples_runtimes and command is None and not is_perf_second:
             self.collectors.launch_runtime_samplers()
         await self._report_opened()
@@ -282,9 +283,6 @@ class AttachedSession(LiveSession):
 
     def emit(self, event: Event) -> None:
         """Apply an event. Samples also reveal new child processes."""
-        if isinstance(event, SampleBatch) and self._command is not None:
-            own = filterfalse(self._command.is_of_launcher, event.samples)
-            event = replace(event, samples=tuple(own))
         if isinstance(event, Batch) and not isinstance(event, UpstreamBatch):
             event = replace(event, samples=self._without_strangers(event.samples))
         if isinstance(event, SampleBatch) and self._watch is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -15,6 +16,7 @@ import pytest
 
 from kvtop.collectors.bpf.program import EXCHANGE_LISTING, request_hooks, why_unavailable
 from kvtop.collectors.bpf.tracer import Tracer
+from kvtop.collectors.perf.errors import probe
 from kvtop.collectors.targets.program import may_run_runtime
 from tests.collectors.helpers import kvtop, needs_perf
 
@@ -45,6 +47,10 @@ STARTS_PYTHON_UNSEEN = """
 int main(int count, char **arguments, char **environment) {
     return syscall(SYS_execve, arguments[1], arguments + 1, environment);
 }
+"""
+KILLS_FIRST_PERF = r"""
+kill -9 $(sed -n 's/.*PID \([0-9]*\) started: perf [r]ecord.*/\1/p' "$0")
+until [ $(grep -c 'started: perf [r]ecord' "$0") -gt 1 ]; do sleep 0.1; done
 """
 RUNS_UNTIL_SAMPLED = """
 import sys
@@ -123,6 +129,20 @@ def test_a_c_program_gets_no_sampler_process(tmp_path: Path) -> None:
 
     assert "started: perf record" in log.read_text()
     assert "runtimes.driver" not in log.read_text()
+
+
+@needs_perf
+@pytest.mark.e2e
+def test_only_the_first_perf_of_a_command_skips_existing_mappings(tmp_path: Path) -> None:
+    if not asyncio.run(probe()).has_synth_option:
+        pytest.skip("needs perf 5.16")
+    log = tmp_path / "log"
+
+    kvtop("--once", "--debug", log, "--", "sh", "-c", KILLS_FIRST_PERF, log)
+
+    first, second = re.findall(r"started: perf record.*", log.read_text())[:2]
+    assert "--synth=task" in first
+    assert "--synth" not in second
 
 
 @needs_perf

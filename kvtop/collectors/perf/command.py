@@ -61,6 +61,8 @@ class Sampling(Struct, frozen=True):
     """Sampled as well, at a frequency of its own. It needs an ``event``."""
     finds_go_callers: bool = False
     """Whether to record the stack copies for `GoCallers` too."""
+    lists_old_mappings: bool = True
+    """Whether perf begins with the files that processes have mapped already."""
 
     def command(self, start_disabled: bool = False, all_cpus: bool = False) -> list[str]:
         """Return the command line.
@@ -76,6 +78,8 @@ class Sampling(Struct, frozen=True):
             events += ["-e", self.extra_event]
         if self.finds_go_callers:
             events += ["-e", COPY_EVENT]
+        if not self.lists_old_mappings:
+            events += ["--synth=task"]
         pids = (EVERY_PID,) if all_cpus else self.pids
         return record_command(events, pids, self.call_graph, start_disabled)
 

@@ -29,6 +29,7 @@ from kvtop.util.sanitize import safe_text
 
 _REPLY_TO_DISABLE = re.compile(r"^(Event \S+ disabled|failed: can't find '\S+' event)$", re.M)
 OLDEST_PERF = (5, 12)  # the first version that supports "ping" on its control pipe
+_OLDEST_PERF_WITH_SYNTH_OPTION = (5, 16)
 PROBE_SECONDS = 60.0
 """How long perf may take to answer. A failed probe disables perf for the whole run, and a
 low-priority process on a saturated machine can need many seconds just to start."""
@@ -78,6 +79,7 @@ class PerfSupport(Struct, frozen=True):
     problem: str = ""
     hardware: bool = False
     """Whether hardware counters such as cycles are available."""
+    has_synth_option: bool = False
 
     @property
     def works(self) -> bool:
@@ -316,8 +318,11 @@ async def probe() -> PerfSupport:
         return PerfSupport("", f"Cannot run perf: {safe_text(str(error), 120)}.")
     match = re.search(r"((\d+)\.(\d+)[\w.-]*)", version_text)
     version = match[1] if match else ""
-    if not version or stat_error:
+    if match is None or stat_error:
         return PerfSupport(version, explain(version_error + stat_error).message)
-    if match is not None and (int(match[2]), int(match[3])) < OLDEST_PERF:
+    release = int(match[2]), int(match[3])
+    if release < OLDEST_PERF:
         return PerfSupport(version, perf_too_old(version))
-    return PerfSupport(version, hardware=has_cycles)
+    return PerfSupport(
+        version, hardware=has_cycles, has_synth_option=release >= _OLDEST_PERF_WITH_SYNTH_OPTION
+    )

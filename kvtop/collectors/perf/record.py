@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from typing import NoReturn
@@ -109,6 +109,8 @@ class PerfRecord(StatusReporter):
         all_cpus: bool = False,
         short_run: ShortRun | None = None,
         python_stacks: PythonStacks | None = None,
+        is_of_launcher: Callable[[StackSample], bool] | None = None,
+        has_synth_option: bool = False,
     ) -> None:
         """Configure the collector. ``delay`` is in milliseconds.
 
@@ -117,6 +119,8 @@ class PerfRecord(StatusReporter):
         that happens only once most of the targets' CPU time turns out to have no samples.
         ``short_run`` is for a command that may exit too soon for ``frequency``. ``starts_go`` says
         that the target is about to execute a Go program. ``python_stacks`` adds Python's frames.
+        ``is_of_launcher`` is for a target that is about to call execve(2), and tells the samples
+        from before that, which are dropped.
         """
         self.options = Sampling(tuple(pids), frequency, call_graph, event, period)
         self.attached = asyncio.Event()
@@ -135,11 +139,13 @@ class PerfRecord(StatusReporter):
         self._parser.set_call_graph(call_graph)
         self.callchains = CallchainNames(table)
         self._wait_sites = WaitSiteFinder()
-        self._parser.divert = self._take_blocked_stack
+        self._parser.divert = self._divert
         self._unwinding = Unwinding(call_graph, first_graph)
         self._stats = StreamStats(self._parser, self._unwinding)
 
         self._starts_go = starts_go
+        self._is_of_launcher = is_of_launcher
+        self._has_synth_option = has_synth_option
         self._short_run = short_run
         self._python_stacks = python_stacks
         self._control: Control | None = None
@@ -289,9 +295,10 @@ class PerfRecord(StatusReporter):
         hottest = await source_lines.find_hottest_lines(self.window, codes, span)
         return [*hottest, *await self._wait_sites.resolve()]
 
-    def _take_blocked_stack(self, sample: StackSample, text: str) -> bool:
+    def _divert(self, sample: StackSample, text: str) -> bool:
+        """Take the stacks of blocked threads, and the samples of a launcher, out of the stream."""
         if not self.callchains.take_answer(sample):
-            return False
+            return self._is_of_launcher is not None and self._is_of_launcher(sample)
         self._wait_sites.note(self._parser.frames.with_addresses(text, sample.pid))
         return True
 
@@ -315,6 +322,9 @@ class PerfRecord(StatusReporter):
             sampling = replace(sampling, event=self._short_run.normal_event, extra_event=FAST_EVENT)
         if call_graph == "fp" and self._samples_cpu_time and (self._starts_go or runs_go(pids)):
             sampling = replace(sampling, finds_go_callers=True)
+        if self._stream is None and self._is_of_launcher is not None and self._has_synth_option:
+            # The program has mapped nothing yet, and perf would list every process of the machine.
+            sampling = replace(sampling, lists_old_mappings=False)
         command = sampling.command(start_disabled=delay > 0, all_cpus=all_cpus)
         self._control = control = Control(self.attached, delay, self.spawned)
         self.window.clear()
