@@ -204,7 +204,8 @@ class Stream(RecordStream):
     async def _read(self, source: int) -> None:
         while True:
             await wait_readable(source)
-            await asyncio.sleep(_SCRIPT_BATCH_SECONDS)
+            if not self._script_in.closed:  # After that, a report is waiting for the last samples.
+                await asyncio.sleep(_SCRIPT_BATCH_SECONDS)
             data = os.read(source, _READ_BYTES)
             if not data:
                 return
