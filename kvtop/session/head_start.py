@@ -1,7 +1,7 @@
-"""Starts the helper processes of a command's run before the slow imports.
+"""Starts the helper processes of a run before the slow imports.
 
-A command waits until everything that measures it is ready. All this takes about as long as
-importing the collectors does, so both happen side by side.
+perf and a command would wait for them. Their start takes about as long as importing the collectors
+does, so both happen side by side.
 """
 
 from __future__ import annotations
@@ -19,11 +19,10 @@ from kvtop.linux import gateway
 async def head_start(config: Config) -> AsyncIterator[None]:
     """Start helpers for the session within the block. It starts any that are missing itself."""
     async with AsyncExitStack() as stack:
-        if config.command:
-            gateway.start_worker()
-            stack.callback(gateway.stop_worker)
-            if needs_sampler_at_once(config):
-                await stack.enter_async_context(sampler_started_ahead())
+        gateway.start_worker()
+        stack.callback(gateway.stop_worker)
+        if config.command and needs_sampler_at_once(config):
+            await stack.enter_async_context(sampler_started_ahead())
         yield
 
 
