@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from kvtop.collectors.bpf.python_program import why_not_in_kernel
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import RuntimeSampleBatch, SampleBatch
 from kvtop.model.profile.frames import Frame, FrameKind
@@ -30,9 +31,9 @@ def has_enough_samples(reports: list[Report]) -> bool:
 
 
 def recorded_frames(path: Path) -> list[Frame]:
-    """Return the frames of all stacks that perf or the runtime sampler took."""
+    """Return the frames of all stacks that perf took, and without BPF those of the sampler."""
     recording = Recording.open(path)
-    kinds = SampleBatch, RuntimeSampleBatch
+    kinds = SampleBatch if why_not_in_kernel() is None else SampleBatch | RuntimeSampleBatch
     batches = [event for event in recording.events() if isinstance(event, kinds)]
     stacks = {sample.stack for batch in batches for sample in batch.samples}
     table = recording.table

@@ -136,6 +136,6 @@ PYTHON = Language(
     advice=Advice(
         copying="avoid copies in loops: use join() for +, memoryview for slices, deque for pop(0)",
         busy_polling="wait on an Event or a Queue, or use a timeout above zero",
-        finding_allocations="in Python, tracemalloc or python -X perf (3.12+) shows what allocates",
+        finding_allocations="in Python, tracemalloc shows what allocates",
     ),
 )
