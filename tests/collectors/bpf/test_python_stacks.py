@@ -6,6 +6,7 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from typing import Any
 
 import pytest
 
@@ -13,6 +14,11 @@ from kvtop.collectors.bpf.python_program import why_not_in_kernel
 from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.runtimes.driver.collector import RuntimeDriver
+from kvtop.collectors.runtimes.driver.protocol import SamplerReport
+from kvtop.collectors.runtimes.driver.sampler import (
+    _MIN_WALL_CLOCK_INTERVAL_SECONDS,
+    _STEADY_WALL_CLOCK_INTERVAL_SECONDS,
+)
 from kvtop.linux.procfs import descendants
 from kvtop.model.events import Event, SampleBatch
 from kvtop.model.profile.frames import Frame, FrameKind
@@ -160,6 +166,23 @@ while True: order()
         symbols = [frame.symbol for frame in stack]
         in_library = next(index for index, symbol in enumerate(symbols) if "qsort" in symbol)
         assert symbols.index("order") < in_library < symbols.index("compare")
+
+
+async def test_the_sampler_polls_less_often_once_the_kernel_reads_frames(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    intervals: set[float] = set()
+
+    def decode(line: bytes, original: Any = SamplerReport.decode) -> SamplerReport:
+        report: SamplerReport = original(line)
+        intervals.add(report.interval)
+        return report
+
+    monkeypatch.setattr(SamplerReport, "decode", decode)
+    for_waits = {_MIN_WALL_CLOCK_INTERVAL_SECONDS, _STEADY_WALL_CLOCK_INTERVAL_SECONDS}
+
+    async with profiling("burn(1000)"):
+        await until(lambda: intervals & for_waits)
 
 
 async def test_each_thread_has_its_own_frames() -> None:

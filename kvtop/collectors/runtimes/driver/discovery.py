@@ -18,7 +18,6 @@ from kvtop.collectors.runtimes.driver.watchdog import ReaderError
 from kvtop.collectors.runtimes.interface import (
     FrameListReader,
     InconsistentReadError,
-    KernelReadable,
     LoadedProgram,
     Runtime,
 )
@@ -242,7 +241,6 @@ class ProcessTree:
         self._start(
             process, PolledProcess(process.pid, parent.runtime, memory, self._tools, reader)
         )
-        self._note_kernel_layout(process.pid, reader)
         self._last_forks.pop(parent.pid, None)
         self._last_forks[parent.pid] = now
         if len(self._last_forks) > _MAX_FORKING_PARENTS:
@@ -312,20 +310,17 @@ class ProcessTree:
             return
         common = process.pid, runtime, program.memory, self._tools
         if isinstance(reader, FrameListReader):
-            self._start(process, PolledProcess(*common, reader))
-            self.has_new_program |= self._note_kernel_layout(process.pid, reader)
+            polled = PolledProcess(*common, reader)
+            self._start(process, polled)
+            self.has_new_program |= polled.kernel_layout is not None
         else:
             self._start(process, UnwoundProcess(*common, reader))
-
-    def _note_kernel_layout(self, pid: int, reader: FrameListReader) -> bool:
-        layout = reader.kernel_layout() if isinstance(reader, KernelReadable) else None
-        if layout is not None:
-            self.kernel_layouts.append((pid, layout))
-        return layout is not None
 
     def _start(self, process: _Process, sampled: AnyProcess) -> None:
         sampled.add_threads(threads_of(process.pid))
         process.sampled = self.sampled[process.pid] = sampled
+        if isinstance(sampled, PolledProcess) and sampled.kernel_layout is not None:
+            self.kernel_layouts.append((process.pid, sampled.kernel_layout))
         process.problem, process.is_skipped = None, False
         _close_unused_files(process)
 

@@ -18,6 +18,7 @@ from kvtop.collectors.runtimes.interface import (
     Forkable,
     FrameListReader,
     InconsistentReadError,
+    KernelReadable,
     RawFrames,
     Runtime,
     Stack,
@@ -48,6 +49,7 @@ class PolledProcess(SampledProcess[_Thread]):
         super().__init__(pid, runtime, memory, tools)
         self.reader = reader
         self.forkable = reader if isinstance(reader, Forkable) else None
+        self.kernel_layout = reader.kernel_layout() if isinstance(reader, KernelReadable) else None
         self._builtin_waits = reader if isinstance(reader, BuiltinWaits) else None
         self._has_readable_waits = False
         self._state_by_stack: dict[Stack, str] = {}

@@ -55,8 +55,8 @@ from kvtop.util.process import die_with_parent
 
 _PART_FOR_STACK_COPIES = 0.6
 """How much of the CPU share the kernel's copies may take. The rounds get whatever is left."""
-_MIN_UNWOUND_INTERVAL_SECONDS, _STEADY_UNWOUND_INTERVAL_SECONDS = 0.015, 0.03
-"""Rounds give only wall-clock samples of unwound processes, and cost more than a stack copy."""
+_MIN_WALL_CLOCK_INTERVAL_SECONDS, _STEADY_WALL_CLOCK_INTERVAL_SECONDS = 0.015, 0.03
+"""For rounds that are needed only for waits, because the kernel samples the CPU time for less."""
 _MAX_CPU_SECONDS_PER_ROUND = 0.01
 """A process that takes more sits out some rounds, so that it does not slow down the others."""
 _BURST_CPU_SECONDS = 0.5
@@ -90,6 +90,8 @@ class Sampler:
         self._interval = interval_at(0.0, STEADY_INTERVAL_SECONDS)
         self._discovery_due_at = self._report_due_at = now
         self._is_short_of_budget = False
+        self._kernel_reads_frames = False
+        """Whether BPF has turned out to work: it has copied code objects."""
         self._full_rounds = FullRounds()
         self._reads = self._discarded = 0
         self._last_report: SamplerReport | None = None
@@ -165,6 +167,7 @@ class Sampler:
         return True
 
     def _parse_code(self, number: int, descriptor: int) -> None:
+        self._kernel_reads_frames = True
         with FileIO(descriptor) as file:
             file.seek(0)
             parsed = list(parse_code_records(file.readall()))
@@ -243,6 +246,12 @@ class Sampler:
     def _has_polled_process(self) -> bool:
         return any(isinstance(each, PolledProcess) for each in self._tree.sampled.values())
 
+    @property
+    def _polls_cpu_time(self) -> bool:
+        """Whether only the rounds can name the CPU time of some process."""
+        polled = (each for each in self._tree.sampled.values() if isinstance(each, PolledProcess))
+        return any(not self._kernel_reads_frames or each.kernel_layout is None for each in polled)
+
     def _next_round(self, now: float) -> float:
         """Return the time of the next round."""
         if not self._tree.sampled:
@@ -250,11 +259,11 @@ class Sampler:
         is_first_round = self._runtime_found_at is None
         self._runtime_found_at = self._runtime_found_at or now
         age = now - self._runtime_found_at
-        if self._has_polled_process or is_first_round:
+        if self._polls_cpu_time or is_first_round:
             wanted = interval_at(age, STEADY_INTERVAL_SECONDS)
         else:
-            wanted = interval_at(age, _STEADY_UNWOUND_INTERVAL_SECONDS)
-            wanted = max(wanted, _MIN_UNWOUND_INTERVAL_SECONDS)
+            wanted = interval_at(age, _STEADY_WALL_CLOCK_INTERVAL_SECONDS)
+            wanted = max(wanted, _MIN_WALL_CLOCK_INTERVAL_SECONDS)
         self._is_short_of_budget = self._budget.min_interval > wanted
         self._interval = max(wanted, self._budget.min_interval)
         return now + self._interval * random.uniform(1 - JITTER, 1 + JITTER)
