@@ -23,6 +23,7 @@ from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_placeholder
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.languages.python import IMPORT_MACHINERY
+from kvtop.model.profile.stacks import StackTable
 
 _WITHOUT_FUNCTION = {
     ThreadState.RUNNABLE: Remainder.RUN_QUEUE,
@@ -80,8 +81,7 @@ class FunctionParts(Struct, frozen=True):
 
     def _is_import(self, stack: int) -> bool:
         table = self.app_stacks.table
-        frames = map(table.frame, table.frames(stack))
-        return any(frame in IMPORT_MACHINERY for frame in frames)
+        return any(map(table.cached(_is_import_machinery), table.frames(stack)))
 
     def _by_innermost_function(
         self, state: ThreadState, slices: Sequence[Slice]
@@ -131,3 +131,7 @@ class FunctionParts(Struct, frozen=True):
 
         caller = majority(slices, caller_in)
         return None if caller is None else AppFunction(caller, caller.file, 0)
+
+
+def _is_import_machinery(table: StackTable, frame_id: int) -> bool:
+    return table.frame(frame_id) in IMPORT_MACHINERY
