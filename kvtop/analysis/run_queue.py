@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from kvtop.analysis.timeline import Timeline, timeline_of
+from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
-from kvtop.model.events import OTHER_THREADS
 from kvtop.model.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
@@ -20,7 +19,7 @@ def run_queue_table(state: RunState, start: float, end: float) -> TraceReading |
     """
     timeline = timeline_of(state)
     processes = timeline.processes(SampleFilter(start, end))
-    rows = tuple(row for process in processes for row in _rows(timeline, process, start, end))
+    rows = tuple(row for process in processes for row in _rows(state, process, start, end))
     if not rows:
         return None
     seconds = max(process.seconds for process in processes)
@@ -29,13 +28,14 @@ def run_queue_table(state: RunState, start: float, end: float) -> TraceReading |
     return TraceReading(TraceView.RUN_QUEUE, coverage, rows)
 
 
-def _rows(
-    timeline: Timeline, process: ProcessTotals, start: float, end: float
-) -> Iterator[QueueRow]:
-    timeslices = Counter[int]()
+def _rows(state: RunState, process: ProcessTotals, start: float, end: float) -> Iterator[QueueRow]:
+    timeline = timeline_of(state)
+    timeslices, observed = Counter[int](), state.threads.processes[process.pid]
     for reading in process.intervals:
         for counters in reading.threads:
-            tid = counters.tid if counters.tid in process.threads else OTHER_THREADS
+            tid = (
+                counters.tid if counters.tid in process.threads else observed.group_of(counters.tid)
+            )
             timeslices[tid] += counters.timeslices
     for thread in process.threads.values():
         if not thread.cpu_demand_seconds:

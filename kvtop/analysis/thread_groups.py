@@ -20,7 +20,7 @@ from kvtop.analysis.wall_time.slices import (
     seconds_by,
     total_seconds,
 )
-from kvtop.model.events import OTHER_THREADS, KernelState, OnSocket, ThreadState
+from kvtop.model.events import OTHER_THREADS, QUIET_THREADS, KernelState, OnSocket, ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.profile.labels import strip_arguments
 from kvtop.model.profile.ring import SampleFilter
@@ -139,7 +139,9 @@ class ThreadOverview:
         }
         step = (span.end - span.start) / cells
         track: list[dict[ThreadState, float]] = [defaultdict(float) for _ in range(cells)]
-        limit = MAX_THREADS_IN_TRACK if group.members else MAX_SHORT_LIVED_THREADS_IN_TRACK
+        is_quiet = any(piece.tid == QUIET_THREADS for piece in group.slices)
+        is_pool = group.members or is_quiet
+        limit = MAX_THREADS_IN_TRACK if is_pool else MAX_SHORT_LIVED_THREADS_IN_TRACK
         for tid in group.tids[:limit]:
             for interval in self._timeline.intervals(tid, span.start, span.end):
                 left, right = (
@@ -158,19 +160,20 @@ class ThreadOverview:
         by_thread = defaultdict[tuple[int, int], list[Slice]](list)
         for piece in self._timeline.slices(filter):
             by_thread[piece.pid, piece.tid].append(piece)
-        merged = defaultdict[int, list[int]](list)
+        merged = defaultdict[tuple[int, int], list[int]](list)
         for thread in self._timeline.threads(filter):
             if (thread.pid, thread.tid) not in by_thread:
-                merged[thread.pid].append(thread.tid)
+                group = self._state.threads.processes[thread.pid].group_of(thread.tid)
+                merged[thread.pid, group].append(thread.tid)
         return [
             ThreadGroup(
                 self._name(pid, tid, slices),
                 self._timeline.origin(pid, pid).label,
-                tuple(reversed(merged[pid])) if tid == OTHER_THREADS else (tid,),
+                tuple(reversed(merged[pid, tid])) or (tid,),
                 slices,
             )
             for (pid, tid), slices in by_thread.items()
-            if tid != OTHER_THREADS or merged[pid]
+            if tid not in (OTHER_THREADS, QUIET_THREADS) or merged[pid, tid]
         ]
 
     def _name(self, pid: int, tid: int, slices: Sequence[Slice]) -> str:

@@ -31,21 +31,24 @@ from kvtop.analysis.wall_time.measured_time import (
     traced_intervals,
 )
 from kvtop.analysis.wall_time.process_time import ProcessTime, StackSources
-from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.sightings import NOT_BLOCKED
 from kvtop.analysis.wall_time.slices import Slice, total_seconds
 from kvtop.analysis.wall_time.sqlite_backoff import reveal_sqlite_backoff
 from kvtop.analysis.wall_time.stack_traits import SourceLine, StackTraits, inspect_stack
 from kvtop.analysis.wall_time.task_waits import TaskStack, attribute_to_tasks
-from kvtop.analysis.wall_time.wakers import WakerSearch
+from kvtop.analysis.wall_time.thread_state import classify_wait
+from kvtop.analysis.wall_time.wakers import WakerSearch, may_await_result
 from kvtop.analysis.wall_time.wrappers import WrapperMarker
 from kvtop.model.events import (
     ON_CPU,
+    QUIET_THREADS,
     TASKS,
     KernelState,
     Precision,
     Role,
     ThreadInterval,
+    ThreadState,
     WaitObject,
 )
 from kvtop.model.profile.frames import Frame
@@ -57,6 +60,8 @@ from kvtop.model.state.threads import ObservedProcess, ObservedThread
 
 _NO_TRAITS = StackTraits()
 _WEIGHT_TO_DIVIDE = 1000
+_SECONDS_PER_QUIET_SPAN = 30
+"""The time of quiet threads comes in sums of up to this length, so shorter spans add nothing."""
 
 
 class Timeline:
@@ -67,7 +72,8 @@ class Timeline:
         self._traits = StackCache(state, self._source_line, inspect_stack)
         self._calls = StackCache(state, self._source_line, _calls_by_depth)
         self._wrappers = WrapperMarker(state.table, state.wait_sites)
-        self._ledgers: dict[ObservedProcess, Ledger] = {}
+        self._ledgers: dict[tuple[ObservedProcess, bool], Ledger] = {}
+        """By process, and by whether its quiet threads are summed."""
         self._latest: tuple[object, list[ProcessTime]] = None, []
         self._revision = state.threads.revision
         self._generation = state.table.generation
@@ -114,7 +120,8 @@ class Timeline:
         """Return the time of the selected threads by state, stack, wait object and waker.
 
         With ``native``, waits have perf's stacks, where recorded, instead of a runtime's. Many
-        short-lived threads are merged into `OTHER_THREADS`, unless the filter names them.
+        short-lived threads are merged into `OTHER_THREADS`, and quiet ones into `QUIET_THREADS`,
+        unless the filter names them.
         """
         processes = self._process_times(filter)
         if not processes:
@@ -160,11 +167,21 @@ class Timeline:
         label, role = self._state.label_and_role(pid, main_thread.name)
         if readings := self._state.activity.processes.get(pid):
             label = readings[-1].label
-        return Origin(pid, tid, process.threads.get(tid, process.others).name, "", label, role)
+        return Origin(pid, tid, process.name_of(tid), "", label, role)
 
     def traits(self, stack: int | None) -> StackTraits:
         """Return the traits of a stack, or the defaults for None."""
         return _NO_TRAITS if stack is None else self._traits.get(stack)
+
+    def is_idle_wait(self, pid: int, channel: KernelState, stack: int | None) -> bool:
+        """Return whether a thread that does nothing but this wait delays nothing, as of now."""
+        readings = self._state.activity.processes.get(pid)
+        process = ProcessTotals("", pid, 1.0, {}, [readings[-1]] if readings else [])
+        traits = self.traits(stack)
+        if process.receives_requests and may_await_result(channel, traits):
+            return False
+        state = classify_wait(channel, traits, process, ThreadTotals(seconds=1.0))
+        return state is ThreadState.IDLE
 
     def calls_below(self, stack: int, depth: int) -> tuple[str, ...]:
         """Return the library calls of the function at an index of a stack, outermost first."""
@@ -203,7 +220,7 @@ class Timeline:
         by_pid = traced_client_waits(self._state, start, end)
         times = []
         for process in self._select(filter):
-            ledger = self._ledger(process)
+            ledger = self._ledger(process, filter.tids or ())
             spans = self._spans(process, start, end)
             if parts := [ledger.account_within(span, start, end) for span in spans]:
                 label = self.origin(process.pid, process.pid).label
@@ -214,14 +231,18 @@ class Timeline:
 
     def _spans(self, process: ObservedProcess, start: float, end: float) -> list[Span]:
         life = Span(max(process.start, process.end - self._state.ring.seconds), process.end)
-        return spans_of(life, self._state.activity.processes.get(process.pid, ()), start, end)
+        readings = self._state.activity.processes.get(process.pid, ())
+        min_seconds = _SECONDS_PER_QUIET_SPAN if process.has_quiet_threads else 1
+        return spans_of(life, readings, start, end, min_seconds)
 
-    def _ledger(self, process: ObservedProcess) -> Ledger:
+    def _ledger(self, process: ObservedProcess, separate_tids: Iterable[int]) -> Ledger:
         self._reopen_changed_spans()
-        if process not in self._ledgers:
-            accountant = partial(account_for, self._state, process, traits=self.traits)
-            self._ledgers[process] = Ledger(accountant)
-        return self._ledgers[process]
+        sums_quiet = QUIET_THREADS not in map(process.group_of, separate_tids)
+        if (process, sums_quiet) not in self._ledgers:
+            self._ledgers[process, sums_quiet] = Ledger(
+                lambda span: account_for(self._state, process, span, self.traits, sums_quiet)
+            )
+        return self._ledgers[process, sums_quiet]
 
     def _reopen_changed_spans(self) -> None:
         history, table = self._state.threads, self._state.table
@@ -232,9 +253,9 @@ class Timeline:
             return
         changed_from = history.earliest_change_since(self._revision)
         self._revision = history.revision
-        for process, ledger in list(self._ledgers.items()):
+        for (process, sums_quiet), ledger in list(self._ledgers.items()):
             if history.processes.get(process.pid) is not process:
-                del self._ledgers[process]
+                del self._ledgers[process, sums_quiet]
             elif process.end > changed_from:
                 ledger.keep_only(process.end - self._state.ring.seconds, changed_from)
 
@@ -243,7 +264,8 @@ class Timeline:
     ) -> Iterator[ThreadInterval]:
         for span in self._spans(process, start, end):
             weights = defaultdict[tuple[KernelState, WaitObject | None], float](float)
-            for entry, seconds in self._ledger(process).account(span).untraced.get(tid, {}).items():
+            account = self._ledger(process, [tid]).account(span)
+            for entry, seconds in account.untraced.get(tid, {}).items():
                 weights[entry.state or KernelState.UNOBSERVED, entry.waits_on] += seconds
             if not weights:
                 weights[KernelState.UNOBSERVED, None] = 1.0

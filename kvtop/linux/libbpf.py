@@ -38,6 +38,7 @@ _PROTOTYPES = {
     "bpf_link__fd": (c_int, c_void_p),
     "bpf_iter_create": (c_int, c_int),
     "bpf_link__destroy": (c_int, c_void_p),
+    "bpf_map_delete_elem": (c_int, c_int, c_char_p),
     "bpf_map_lookup_elem": (c_int, c_int, c_char_p, c_void_p),
     "bpf_map_update_elem": (c_int, c_int, c_char_p, c_char_p, c_uint64),
     "ring_buffer__new": (c_void_p, c_int, _RING_CALLBACK, c_void_p, c_void_p),
@@ -94,6 +95,10 @@ class BpfMap:
     def set(self, key: bytes, value: bytes) -> bool:
         """Store a value. Return False if the map is full."""
         return not self._library.bpf_map_update_elem(self._fd, key, value, _BPF_ANY)
+
+    def delete(self, key: bytes) -> None:
+        """Remove a key, if the map has it."""
+        self._library.bpf_map_delete_elem(self._fd, key)
 
 
 class BpfObject:

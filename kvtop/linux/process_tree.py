@@ -10,13 +10,20 @@ PF_FORKNOEXEC = 0x40
 STAT_PARENT, STAT_FLAGS = 1, 6  # counted from the state (proc_pid_stat(5))
 _MAX_CHILDREN_BYTES = 32 << 10
 """For each thread. It holds at least 4,096 PIDs, more than any collector follows."""
+_LONGEST_PAUSE_SECONDS = 10.0
+"""A scan reads a file of each thread. This is how often a quiet one is read anyway."""
 
 
 class TaskCreationWatch:
-    """Tells when it is worth looking for new processes and threads."""
+    """Tells when it is worth looking for new processes and threads.
 
-    def __init__(self, max_seconds_between_scans: float = 0.5) -> None:
-        self._max_seconds_between_scans = max_seconds_between_scans
+    Exits show in no counter, so a scan is also due now and then: less often, the longer no task
+    has been created.
+    """
+
+    def __init__(self, min_seconds_between_scans: float = 0.5) -> None:
+        self._min_seconds_between_scans = min_seconds_between_scans
+        self._changed_at = 0.0
         self._newest_pid = b""
         self._has_just_changed = False
         self._scan_due_at = 0.0
@@ -29,8 +36,11 @@ class TaskCreationWatch:
         # A task appears in /proc only some time after it got its PID, so scan once more.
         should_scan = has_changed or self._has_just_changed or now >= self._scan_due_at
         self._newest_pid, self._has_just_changed = newest_pid, has_changed
+        if has_changed:
+            self._changed_at = now
         if should_scan:
-            self._scan_due_at = now + self._max_seconds_between_scans
+            pause = min(now - self._changed_at, _LONGEST_PAUSE_SECONDS)
+            self._scan_due_at = now + max(self._min_seconds_between_scans, pause)
         return should_scan
 
 

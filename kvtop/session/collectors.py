@@ -29,6 +29,7 @@ from kvtop.collectors.perf.stat import PerfStat
 from kvtop.collectors.perf.stream import write_script_text
 from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.collectors.proc.overhead import OverheadMeter
+from kvtop.collectors.quiet import QuietWatch
 from kvtop.collectors.source_code import SourceCollector
 from kvtop.config.settings import Config
 from kvtop.linux import gateway
@@ -41,7 +42,9 @@ from kvtop.model.events import (
     Event,
     FunctionLocation,
     Health,
+    KernelState,
     LogLine,
+    QuietThreads,
     RuntimeSampleBatch,
     SampleBatch,
     StackSample,
@@ -101,6 +104,8 @@ class LiveCollectors(Collectors):
             hurried_seconds=self._hurried_seconds,
         )
         self._activity.threads.is_gil = self._is_gil
+        self._stat.quiet_pids = self._activity.quiet_pids
+        self._quiet = QuietWatch(state, self._is_idle_wait)
         self._activity_task: asyncio.Task[None] | None = None
         self._tracer_task: asyncio.Task[None] | None = None
         self._sources = SourceCollector(state.table, state.sources)
@@ -194,6 +199,22 @@ class LiveCollectors(Collectors):
         """Start reading /proc and source files."""
         self._activity_task = self.launch(self._activity)
         self.launch(self._sources)
+        self.launch(self._quiet)
+
+    def _is_idle_wait(self, pid: int, channel: KernelState, stack: int | None) -> bool:
+        from kvtop.analysis.timeline import timeline_of
+
+        return timeline_of(self._state).is_idle_wait(pid, channel, stack)
+
+    def note_activity(self, event: Event) -> None:
+        """Learn from an event which threads are quiet, and tell the collectors."""
+        self._quiet.note(event)
+        if isinstance(event, QuietThreads):
+            self._activity.threads.quiet_tids = tids = frozenset(event.tids)
+            if self._tracer is not None:
+                self._tracer.quiet_tids = tids
+            if (sampler := self._runtime_driver) is not None:
+                sampler.set_quiet(event.tids)
 
     def launch_tracer(self, *, requests: bool, launcher: int = 0) -> None:
         """Start tracing the targets' threads, and those that the process ``launcher`` leads to.

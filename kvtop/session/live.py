@@ -98,6 +98,7 @@ class LiveSession(Session):
         if isinstance(event, TargetsChanged):
             self._retarget(event.targets)
         self.collectors.note_source_locations(event)
+        self.collectors.note_activity(event)
         super().emit(event)
 
     def _retarget(self, targets: tuple[Target, ...]) -> None:

@@ -16,10 +16,12 @@ from kvtop.analysis.wall_time.slices import seconds_by
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.model.events import (
     OTHER_THREADS,
+    QUIET_THREADS,
     WALL_CLOCK,
     KernelState,
     OnFutex,
     OnSocket,
+    QuietThreads,
     RuntimeSampleBatch,
     SampleBatch,
     StackSample,
@@ -30,7 +32,6 @@ from kvtop.model.events import (
 )
 from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter
 from kvtop.model.profile.scope import WHOLE_RUN
-from kvtop.util.thread_subset import MAX_FOLLOWED_THREADS
 from tests.diagnosis.scenario import PID, SECONDS, SLEEPING, Scenario
 from tests.diagnosis.stacks import app
 
@@ -53,13 +54,46 @@ def test_time_that_nothing_saw_is_unobserved() -> None:
     }
 
 
-def test_only_some_of_thousands_of_threads_are_accounted_for() -> None:
-    scenario = Scenario().process({}, cpu=0.1)
-    starts = (ThreadStart(0.0, PID, PID + 2 * number, "worker") for number in range(1, 6000))
-    scenario.state.apply(ThreadObservations(0.0, life_events=tuple(starts)))
-    (process,) = timeline_of(scenario.state).processes(SampleFilter(1.0, 2.0))
-    assert PID in process.threads
-    assert len(process.threads) == pytest.approx(MAX_FOLLOWED_THREADS, rel=0.05)
+def pool_of_three(*quiet: int) -> Scenario:
+    scenario = Scenario().process({}, {}, {}, cpu=0.01)
+    for tid in range(PID, PID + 3):
+        scenario.waits(1.0, KernelState.SLEEP, app("pause"), tid=tid)
+    return scenario.event(QuietThreads(SECONDS, 0.0, quiet))
+
+
+def seconds_by_thread(scenario: Scenario, selected: SampleFilter = ALL_SAMPLES) -> dict[int, int]:
+    slices = timeline_of(scenario.state).slices(selected)
+    return {tid: round(time) for tid, time in seconds_by(slices, lambda piece: piece.tid).items()}
+
+
+def test_quiet_threads_share_an_account() -> None:
+    scenario = pool_of_three(PID + 1, PID + 2)
+
+    assert seconds_by_thread(scenario) == {PID: SECONDS, QUIET_THREADS: 2 * SECONDS}
+    assert timeline_of(scenario.state).breakdown().quiet_threads == 2
+
+
+def test_the_sum_of_quiet_threads_keeps_their_states_and_stacks() -> None:
+    assert account(pool_of_three(PID + 1, PID + 2)) == account(pool_of_three())
+
+
+def test_the_only_quiet_thread_of_a_process_keeps_its_account() -> None:
+    assert QUIET_THREADS not in seconds_by_thread(pool_of_three(PID + 1))
+
+
+def test_a_thread_that_stands_out_gets_its_past_back() -> None:
+    scenario = pool_of_three(PID, PID + 1, PID + 2)
+    seconds_by_thread(scenario)
+
+    scenario.event(QuietThreads(SECONDS, 0.0, (PID + 1, PID + 2)))
+
+    assert seconds_by_thread(scenario) == {PID: SECONDS, QUIET_THREADS: 2 * SECONDS}
+
+
+def test_a_quiet_thread_can_be_selected() -> None:
+    selected = SampleFilter(tids=frozenset([PID + 1]))
+
+    assert seconds_by_thread(pool_of_three(PID + 1, PID + 2), selected) == {PID + 1: SECONDS}
 
 
 def test_samples_divide_the_blocked_time_that_the_counters_leave() -> None:
@@ -108,7 +142,9 @@ def test_the_seconds_of_a_long_wait_share_one_account() -> None:
     scenario = Scenario().traced(0, 1, KernelState.MUTEX)
     state = scenario.waits(1, KernelState.MUTEX, app("book"), on=OnFutex(8)).state
     process, traits = state.threads.processes[PID], timeline_of(state).traits
-    first, second = (account_for(state, process, span, traits) for span in (Span(1, 2), Span(2, 4)))
+    first, second = (
+        account_for(state, process, span, traits, True) for span in (Span(1, 2), Span(2, 4))
+    )
     assert first.dormant[PID] is second.dormant[PID]
 
 

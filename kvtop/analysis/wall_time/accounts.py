@@ -21,7 +21,15 @@ from kvtop.analysis.wall_time.sightings import (
     read_samples,
     sampled_waits,
 )
-from kvtop.model.events import OTHER_THREADS, KernelState, ThreadInterval, WaitObject
+from kvtop.model.events import (
+    OTHER_THREADS,
+    QUIET_THREADS,
+    KernelState,
+    OnFutex,
+    OnTimer,
+    ThreadInterval,
+    WaitObject,
+)
 from kvtop.model.state.run_state import RunState
 from kvtop.model.state.threads import ObservedProcess
 
@@ -103,15 +111,23 @@ def divide(seconds: float, weights: Mapping[Key, float]) -> Iterator[tuple[Key, 
 
 
 def account_for(
-    state: RunState, process: ObservedProcess, span: Span, traits: TraitsOf
+    state: RunState, process: ObservedProcess, span: Span, traits: TraitsOf, sums_quiet: bool
 ) -> SpanAccount:
-    """Return the account of a span."""
+    """Return the account of a span. With ``sums_quiet``, its quiet threads share one."""
     samples = read_samples(state, process.pid, span)
     threads = measure(process, span, {tid: each.cpu_seconds for tid, each in samples.items()})
     for tid in samples.keys() - threads.keys():
         samples[OTHER_THREADS].extend(samples[tid])
 
     result, length, passing_seconds = SpanAccount(span), span.end - span.start, 0.0
+    quiet = [
+        tid
+        for tid in threads
+        if sums_quiet and tid != OTHER_THREADS and process.threads[tid].quiet_since <= span.start
+    ]
+    if len(quiet) > 1:
+        members = [(threads.pop(tid), samples.get(tid)) for tid in quiet]
+        result.threads[QUIET_THREADS] = _account_for_quiet_threads(members, span, traits)
     for tid, measured in threads.items():
         if not measured.traced and measured.untraced_seconds < RESOLUTION_SECONDS:
             continue
@@ -140,17 +156,62 @@ def account_for(
 def _account_for_thread(
     measured: MeasuredTime, samples: ThreadSamples, traits: TraitsOf
 ) -> tuple[ThreadAccount, dict[AccountEntry, float]]:
-    sampled, unpaired = sampled_waits(measured, samples.runtime)
+    account = ThreadAccount()
+    sampled = _add_sightings(account, measured, samples, traits)
     untraced = _untraced_entries(measured, sampled)
-    account = ThreadAccount(_traced_entries(_traced_seconds(measured), sampled), dict(sampled))
+    account.seconds = _traced_entries(_traced_seconds(measured), sampled)
     _add_weights(account.seconds, untraced)
-    if unpaired:
-        joined = join_with_trace(measured, unpaired, traits)
-        _add_weights(account.sightings, joined)
-    if samples.blocked:
-        account.native_sightings, unpaired = sampled_waits(measured, samples.blocked)
-        _add_weights(account.native_sightings, join_with_trace(measured, unpaired, traits))
     return account, untraced
+
+
+def _add_sightings(
+    account: ThreadAccount, measured: MeasuredTime, samples: ThreadSamples, traits: TraitsOf
+) -> Sightings:
+    """Add what was seen of a thread to an account, and return its sampled waits."""
+    sampled, unpaired = sampled_waits(measured, samples.runtime)
+    _add_weights(account.sightings, sampled)
+    if unpaired:
+        _add_weights(account.sightings, join_with_trace(measured, unpaired, traits))
+    if samples.blocked:
+        native, unpaired = sampled_waits(measured, samples.blocked)
+        _add_weights(account.native_sightings, native)
+        _add_weights(account.native_sightings, join_with_trace(measured, unpaired, traits))
+    return sampled
+
+
+def _account_for_quiet_threads(
+    threads: Iterable[tuple[MeasuredTime, ThreadSamples | None]], span: Span, traits: TraitsOf
+) -> ThreadAccount:
+    """Add up their time by state. Those that a sample hit stand for those that none did."""
+    account, together = ThreadAccount(), MeasuredTime(span.start, span.end)
+    traced: defaultdict[_Cause, float] = defaultdict(float)
+    for measured, samples in threads:
+        for interval in measured.traced:
+            traced[interval.state, None, 0] += measured.seconds_of(interval)
+        together.untraced_seconds += measured.untraced_seconds
+        together.cpu_seconds += measured.cpu_seconds
+        together.run_queue_seconds += measured.run_queue_seconds
+        if measured.sampled or samples is not None:
+            _add_sightings(account, measured, samples or ThreadSamples(), traits)
+    account.sightings = _without_own_objects(account.sightings)
+    account.native_sightings = _without_own_objects(account.native_sightings)
+    sampled = {key: value for key, value in account.sightings.items() if key.state is not None}
+    account.seconds = _traced_entries(traced, sampled)
+    untraced = _untraced_entries(together, sampled)
+    untraced[AccountEntry(None)] = untraced.get(AccountEntry(None), 0.0) + untraced.pop(
+        AccountEntry(KernelState.UNOBSERVED), 0.0
+    )
+    _add_weights(account.seconds, untraced)
+    return account
+
+
+def _without_own_objects(sightings: Sightings) -> Sightings:
+    """Each thread of a pool may have its own futex, and sleep for another time."""
+    merged: defaultdict[Sighting, float] = defaultdict(float)
+    for (state, waits_on, stack), seconds in sightings.items():
+        shared = None if isinstance(waits_on, OnFutex | OnTimer) else waits_on
+        merged[Sighting(state, shared, stack)] += seconds
+    return dict(merged)
 
 
 def _single_wait(measured: MeasuredTime, samples: ThreadSamples) -> _SingleWait | None:

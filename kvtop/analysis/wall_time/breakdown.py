@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from kvtop.analysis.wall_time.process_totals import (
     ProcessTotals,
 )
-from kvtop.analysis.wall_time.slices import Slice, total_seconds
-from kvtop.model.events import OTHER_THREADS, ThreadState
+from kvtop.analysis.wall_time.slices import Slice, concurrent_threads, total_seconds
+from kvtop.model.events import OTHER_THREADS, QUIET_THREADS, ThreadState
 
 MIN_UNOBSERVED_SHARE = 0.05
 """The last moments before a thread's next sample are always unobserved."""
@@ -31,6 +31,12 @@ class Breakdown(Struct, frozen=True):
         return tuple(piece for piece in self.slices if piece.state.is_active)
 
     @property
+    def quiet_threads(self) -> int:
+        """The mean number of threads that are only summed."""
+        quiet = (each for each in self.slices if each.tid == QUIET_THREADS)
+        return round(concurrent_threads(each for each in quiet if not each.state.is_active))
+
+    @property
     def unobserved_note(self) -> str:
         """Says how much of the time is unknown, and so is in no table; "" if hardly any is."""
         unknown = total_seconds(
@@ -44,13 +50,15 @@ def correct_thread_counts(
     slices: Iterable[Slice], process: ProcessTotals, longest_lifetime: float
 ) -> list[Slice]:
     """Make `Slice.thread_count` the number of threads that are involved at the same time."""
-    corrected, active_others = list[Slice](), list[Slice]()
+    corrected = list[Slice]()
+    active_by_pool: dict[int, list[Slice]] = {OTHER_THREADS: [], QUIET_THREADS: []}
     for piece in slices:
-        is_active_other = piece.tid == OTHER_THREADS and piece.state.is_active
-        (active_others if is_active_other else corrected).append(piece)
+        is_active_pool = piece.tid in active_by_pool and piece.state.is_active
+        (active_by_pool[piece.tid] if is_active_pool else corrected).append(piece)
     # The idle members of a thread pool take no part in what the active ones do.
-    active_count = total_seconds(active_others) / process.seconds
-    corrected += [replace(piece, thread_count=active_count) for piece in active_others]
+    for active in active_by_pool.values():
+        active_count = total_seconds(active) / process.seconds
+        corrected += [replace(piece, thread_count=active_count) for piece in active]
 
     # Ten processes that run one after the other count as one.
     lifetime_share = process.seconds / longest_lifetime

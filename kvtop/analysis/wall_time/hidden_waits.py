@@ -18,7 +18,7 @@ from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import spawns_frequently
-from kvtop.model.events import OTHER_THREADS, KernelState, ThreadState
+from kvtop.model.events import OTHER_THREADS, QUIET_THREADS, KernelState, ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.profile.languages.language import CONDITION_WAITS
 
@@ -119,7 +119,7 @@ def _find_hidden_wait(idle: Slice, process: ProcessTotals) -> HiddenWait:
     share = unexplained_wait_share(process, 1 - thread.cpu_demand_seconds / thread.seconds)
     # A thread that sleeps through everything, as many a main thread does, serves nobody.
     wakes_up = thread.cpu_seconds and (
-        idle.tid != OTHER_THREADS or idle.channel is KernelState.SLEEP
+        idle.tid not in (OTHER_THREADS, QUIET_THREADS) or idle.channel is KernelState.SLEEP
     )
     if idle.is_sleep and not idle.traits.awaits_work and wakes_up:
         return HiddenWait(ThreadState.SLEEP, share)

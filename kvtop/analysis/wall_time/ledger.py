@@ -106,11 +106,12 @@ def _size(account: SpanAccount) -> float:
 
 
 def spans_of(
-    life: Span, readings: Sequence[ProcessActivity], start: float, end: float
+    life: Span, readings: Sequence[ProcessActivity], start: float, end: float, min_seconds: int
 ) -> list[Span]:
     """Return the spans of a process's life that overlap a range.
 
-    Each reading of its counters is one span. The time without readings is cut at whole seconds.
+    Each reading of its counters is one span. The time without readings is cut at multiples of
+    ``min_seconds``.
     """
     start, end = max(start, life.start), min(end, life.end)
     if end <= start:
@@ -124,18 +125,19 @@ def spans_of(
             break
         if reading.time <= max(position, since):
             continue
-        spans += _whole_seconds(position, since)
+        spans += _whole_seconds(position, since, min_seconds)
         overlaps_previous = bool(spans) and since < position - RESOLUTION_SECONDS
         spans.append(Span(position if overlaps_previous else since, reading.time, reading))
         position = reading.time
-    spans += _whole_seconds(position, limit)
+    spans += _whole_seconds(position, limit, min_seconds)
     return [
         span for span in spans if min(end, span.end) - max(start, span.start) > RESOLUTION_SECONDS
     ]
 
 
-def _whole_seconds(start: float, end: float) -> Iterator[Span]:
+def _whole_seconds(start: float, end: float, min_seconds: int) -> Iterator[Span]:
     if end - start > RESOLUTION_SECONDS:
-        step = ceil((end - start) / _MAX_SPANS_WITHOUT_READING)
-        for since, until in pairwise((start, *range(floor(start) + 1, ceil(end), step), end)):
+        step = max(min_seconds, ceil((end - start) / _MAX_SPANS_WITHOUT_READING))
+        first_cut = (floor(start / min_seconds) + 1) * min_seconds
+        for since, until in pairwise((start, *range(first_cut, ceil(end), step), end)):
             yield Span(since, until)

@@ -20,7 +20,6 @@ from kvtop.model.events import (
     ThreadInterval,
 )
 from kvtop.model.state.threads import ObservedProcess, ObservedThread
-from kvtop.util.thread_subset import is_followed
 
 RESOLUTION_SECONDS = 1e-5
 """Shorter times are the rounding errors of timestamps."""
@@ -85,19 +84,14 @@ def measure(
 ) -> dict[int, MeasuredTime]:
     """Return the time of each thread by TID, including `OTHER_THREADS`.
 
-    ``sampled_cpu_seconds`` is the time that perf's samples stand for, by TID. Of a thread that
-    is neither among the busiest nor `is_followed`, only that time counts, as `OTHER_THREADS`.
+    ``sampled_cpu_seconds`` is the time that perf's samples stand for, by TID.
     """
     reading = span.reading
     counters = {thread.tid: thread for thread in reading.threads} if reading else {}
     share = (span.end - span.start) / reading.interval if reading else 0.0
 
     listed, unlisted = {}, {}
-    threads, middle = process.threads_between(span.start, span.end), (span.start + span.end) / 2
-    concurrent = sum(thread.start <= middle < thread.end for thread in threads)
-    for thread in threads:
-        if thread.tid not in counters and not is_followed(process.pid, thread.tid, concurrent):
-            continue
+    for thread in process.threads_between(span.start, span.end):
         measured = _observed_time(thread, span, process.end_of(thread))
         if counted := counters.get(thread.tid):
             listed[thread.tid] = measured

@@ -16,7 +16,7 @@ from kvtop.analysis.wall_time.sightings import NOT_BLOCKED, TraitsOf
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.analysis.wall_time.stack_traits import StackTraits
 from kvtop.analysis.wall_time.thread_state import classify_wait
-from kvtop.model.events import OTHER_THREADS, KernelState
+from kvtop.model.events import OTHER_THREADS, QUIET_THREADS, KernelState
 from kvtop.model.state.threads import MAX_SECONDS_OF_SHORT_THREAD, ObservedProcess
 
 MAX_SEPARATE_SHORT_THREADS = 8
@@ -57,10 +57,14 @@ class ProcessTime:
         if others := threads.get(OTHER_THREADS):
             passing_seconds = sum(part.seconds_of_passing_threads for part in parts)
             others.present_seconds = min(others.seconds, passing_seconds)
+        seconds = sum(part.span.end - part.span.start for part in parts)
+        if quiet := threads.get(QUIET_THREADS):
+            quiet.present_seconds = min(quiet.seconds, seconds)
+        self._process = process
         self.totals = ProcessTotals(
             label,
             process.pid,
-            seconds=sum(part.span.end - part.span.start for part in parts),
+            seconds=seconds,
             threads=threads,
             intervals=[part.span.reading for part in parts if part.span.reading],
             stalled_at=frozenset(part.span.end for part in parts if part.has_stalled_thread),
@@ -74,7 +78,7 @@ class ProcessTime:
         lifetime = sum(by_state.values())
         return ThreadTotals(
             tid,
-            process.threads.get(tid, process.others).name,
+            process.name_of(tid),
             cpu_seconds=by_state.pop(KernelState.RUNNING, 0.0),
             run_queue_seconds=by_state.pop(KernelState.RUNNABLE, 0.0),
             dormant_seconds=self._accounts[tid].dormant_seconds,
@@ -88,7 +92,7 @@ class ProcessTime:
         process, slices = self.totals, []
         running: defaultdict[int, Counter[int]] = defaultdict(Counter)
         for tid, weights in sources.running.items():
-            running[tid if tid in process.threads else OTHER_THREADS].update(weights)
+            running[tid if tid in process.threads else self._process.group_of(tid)].update(weights)
         sources = replace(sources, running=running)
 
         for tid, thread in process.threads.items():

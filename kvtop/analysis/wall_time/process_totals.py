@@ -41,7 +41,7 @@ Metric = Callable[[ProcessActivity], float | None]
 
 
 class ThreadTotals(Struct):
-    """The totals of one thread, or of several if `tid` is `OTHER_THREADS`."""
+    """The totals of one thread, or of several if `tid` is a pseudo TID."""
 
     tid: int = OTHER_THREADS
     name: str = ""
@@ -96,7 +96,7 @@ class ProcessTotals(Struct, dict=True):
         return sum(interval.interval for interval in matching) / self._counted_seconds
 
     def share_of_wall_time(self, thread: ThreadTotals, seconds: float) -> float:
-        """Convert some of a thread's seconds to a share. `OTHER_THREADS` counts as one thread."""
+        """Convert some of a thread's seconds to a share. A pseudo TID counts as one thread."""
         return seconds / (thread.seconds or 1.0) * thread.present_seconds / self.seconds
 
     def growth_rate(self, metric: Metric) -> float:

@@ -22,7 +22,7 @@ class Slice(Struct, frozen=True):
 
     pid: int
     tid: int
-    """`OTHER_THREADS` if the slice stands for several threads."""
+    """`OTHER_THREADS` or `QUIET_THREADS` if the slice stands for several threads."""
     thread_count: float
     """The mean number of threads that it stands for; below 1 for a short-lived thread."""
     state: ThreadState

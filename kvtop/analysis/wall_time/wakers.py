@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from kvtop.analysis.wall_time.measured_time import traced_intervals
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
-from kvtop.model.events import OTHER_THREADS, KernelState, ThreadInterval, ThreadState
+from kvtop.analysis.wall_time.stack_traits import StackTraits
+from kvtop.model.events import KernelState, ThreadInterval, ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin
 from kvtop.model.profile.languages.language import CONDITION_WAITS
 from kvtop.model.state.threads import ThreadHistory
@@ -71,11 +72,11 @@ class WakerSearch(Struct, frozen=True):
             return
         candidates = defaultdict[object, list[Slice]](list)
         for piece in slices:
-            if piece.waker and piece.state is ThreadState.IDLE and piece.channel in CONDITION_WAITS:
-                waits, stack = process.threads[piece.tid].blocked_seconds, piece.traits
-                is_handler = any(state in waits for state in _WAITS_FOR_INPUT)
-                if is_handler and stack.origin is CodeOrigin.APPLICATION and not stack.awaits_work:
-                    candidates[stack.function].append(piece)
+            is_idle = piece.state is ThreadState.IDLE
+            if piece.waker and is_idle and may_await_result(piece.channel, piece.traits):
+                waits = process.threads[piece.tid].blocked_seconds
+                if any(state in waits for state in _WAITS_FOR_INPUT):
+                    candidates[piece.traits.function].append(piece)
         for group in candidates.values():
             wakers = self.during(group, slices)
             delaying = (piece for piece in wakers if piece.state.is_active or _is_pause(piece))
@@ -116,7 +117,9 @@ class WakerSearch(Struct, frozen=True):
         shares = defaultdict[tuple[int, int, KernelState, object], float](float)
         for wait in examined:
             if (waker := self.history.by_tid.get(wait.waker)) is not None:
-                tid = waker.tid if (waker.pid, waker.tid) in groups else OTHER_THREADS
+                tid = waker.tid
+                if (waker.pid, tid) not in groups:
+                    tid = self.history.processes[waker.pid].group_of(tid)
                 for other in _joined(traced_intervals(waker, wait.start, wait.end)):
                     share = _certain_overlap(wait, other) / wait.seconds / len(examined)
                     shares[waker.pid, tid, other.state, other.waits_on] += share
@@ -144,6 +147,12 @@ class WakerSearch(Struct, frozen=True):
                     if (each.waker, each.waits_on) in wanted or (each.waker, each.state) in wanted
                 ]
         return intervals
+
+
+def may_await_result(channel: KernelState, stack: StackTraits) -> bool:
+    """Return whether a wait that looks idle may be a request handler's wait for another thread."""
+    is_own_wait = stack.origin is CodeOrigin.APPLICATION and not stack.awaits_work
+    return channel in CONDITION_WAITS and is_own_wait
 
 
 def _is_pause(piece: Slice) -> bool:

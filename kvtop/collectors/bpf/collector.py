@@ -58,6 +58,7 @@ class BpfCollector(StatusReporter):
         """
         self.settled = asyncio.Event()
         """Set once tracing has begun, or has turned out to be impossible."""
+        self.quiet_tids = frozenset[int]()
         self._pids: tuple[int, ...] = ()
         self._max_hops = max_hops
         self._profile_upstreams = profile_upstreams
@@ -124,6 +125,7 @@ class BpfCollector(StatusReporter):
             session.lower_rates()
         if self._is_long_run:
             session.reduce_overhead()
+        session.quiet_tids = self.quiet_tids
         seconds = await self._call(lambda: session.begin_interval(self._pids))
         self.settled.set()
         await asyncio.sleep(seconds)

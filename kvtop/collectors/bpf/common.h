@@ -42,8 +42,8 @@ struct settings {
 	// The inode of kvtop's PID namespace, or 0 for the initial one.
 	u32 pid_namespace;
 	u32 max_hops;
-	// Quiet threads are listed in turns: those whose TID modulo `turns` is `turn`.
-	u32 turn, turns;
+	// A thread is listed in one of `turns` readings, or of `quiet_turns`. `turn` counts the readings.
+	u32 turn, turns, quiet_turns;
 	u32 intervals_per_doubling;
 	// The hooks count these. An update that is lost in a race does no harm.
 	int life_events_left;

@@ -12,6 +12,8 @@
 
 // A thread that has run for this long since it was listed does not have to wait for its turn.
 #define MIN_CPU_NS_TO_LIST 20000000
+// Nor does a quiet one that so many readings in a row find in another kind of wait. One may be chance.
+#define MIN_READINGS_ELSEWHERE 2
 #define MAX_COMMAND_BYTES 2048
 
 struct life_event {
@@ -30,6 +32,9 @@ struct exec_event {
 
 // It is too large for the stack.
 MAP(exec_scratch, PERCPU_ARRAY, 1, u32, struct exec_event);
+
+// The TIDs of the quiet threads, which user space chooses (../quiet.py).
+MAP(quiet, HASH, 20000, u32, u32);
 
 // ---- Context switches and wakeups ---------------------------------------------------------------
 
@@ -308,6 +313,23 @@ static __always_inline void list_slice(struct seq_file *output, struct thread *t
 	bpf_seq_write(output, slice->sums, size_of_sums(&header));
 }
 
+static __always_inline bool is_due(struct thread *thread, u64 cpu_ns, struct settings *config)
+{
+	u32 tid = thread->tid;
+	bool is_quiet = bpf_map_lookup_elem(&quiet, &tid);
+	bool is_its_turn = (tid + config->turn) % (is_quiet ? config->quiet_turns : config->turns) == 0;
+
+	thread->slices[COARSE].is_quiet = is_quiet;
+	if (is_its_turn || !is_quiet)
+		thread->usual_wait = thread->wait.kind;
+	if (thread->wait.kind == thread->usual_wait)
+		thread->readings_elsewhere = 0;
+	else
+		thread->readings_elsewhere++;
+	return is_its_turn || thread->readings_elsewhere >= MIN_READINGS_ELSEWHERE ||
+	       cpu_ns - thread->cpu_ns_when_listed >= MIN_CPU_NS_TO_LIST;
+}
+
 // Runs for every thread at each reading. It finds the threads that no hook has seen, and writes the
 // names of threads, each followed by its slice in progress.
 SEC("iter/task")
@@ -329,8 +351,7 @@ int list_threads(struct bpf_iter__task *context)
 	if (is_wanted(thread, FINE, config))
 		list_slice(output, thread, FINE, task);
 	u64 cpu_ns = task->se.sum_exec_runtime;
-	bool is_busy = cpu_ns - thread->cpu_ns_when_listed >= MIN_CPU_NS_TO_LIST;
-	if (*hop || (!is_busy && thread->tid % config->turns != config->turn))
+	if (*hop || !is_due(thread, cpu_ns, config))
 		return 0;
 	thread->is_recorded = 1;
 	thread->cpu_ns_when_listed = cpu_ns;

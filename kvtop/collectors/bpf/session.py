@@ -21,7 +21,7 @@ INTERVAL_SECONDS = 1.0
 FIRST_INTERVAL_SECONDS = 0.05
 """Until the rates are known, the kernel reports every exchange."""
 _MAX_SECONDS_LOST_BY_PAUSE = 2.5
-"""A pause discards what quiet threads have done since their last turn to be listed."""
+"""A pause discards what threads have done since their last turn to be listed."""
 
 
 class TracingSession:
@@ -30,6 +30,8 @@ class TracingSession:
     def __init__(self, max_hops: int, privacy: Privacy) -> None:
         self.measures_requests = False
         """Set this to attach the socket hooks too, from the next interval on."""
+        self.quiet_tids = frozenset[int]()
+        """Set this to have the kernel sum their waits, from the next interval on."""
         self.skipped_life_events = 0
         self.threads = ThreadObserver(time.monotonic())
         self._analyzer = IntervalAnalyzer(privacy)
@@ -46,7 +48,7 @@ class TracingSession:
     def open(self, tracer: Tracer, launcher: int) -> None:
         """Take over a tracer. ``launcher`` is a PID for `Tracer.watch_launcher`, or 0."""
         self._tracer = tracer
-        self.threads.adjust(tracer.settings)
+        self.threads.adjust(tracer.settings, quiet_threads=0)
         if launcher:
             tracer.watch_launcher(launcher)
             self._watched = frozenset((launcher,))
@@ -108,7 +110,8 @@ class TracingSession:
 
         self._began = self._next_begins = now
         if self._traced_share < 1 and not self._is_first:
-            if tracer.settings.turns > 1 and now - tracer.since > _MAX_SECONDS_LOST_BY_PAUSE:
+            takes_turns = max(tracer.settings.turns, tracer.settings.quiet_turns) > 1
+            if takes_turns and now - tracer.since > _MAX_SECONDS_LOST_BY_PAUSE:
                 tracer.poll_all_threads()
             tracer.pause()
             self._next_begins = now + (1 - self._traced_share) * INTERVAL_SECONDS
@@ -119,7 +122,8 @@ class TracingSession:
         pacing.adjust_sampling(tracer.settings, reading, scale)
         observations = self.threads.observe(tracer.take_thread_records(), now)
         self.skipped_life_events += reading.skipped_life_events
-        self.threads.adjust(tracer.settings)
+        tracer.set_quiet(self.quiet_tids)
+        self.threads.adjust(tracer.settings, len(self.quiet_tids))
         tracer.apply_settings()
 
         was_first = self._is_first

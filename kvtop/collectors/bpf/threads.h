@@ -43,6 +43,8 @@ struct slice {
 	u64 cpu_ns_before;
 	// User space has seen a part of it, so its sums must not change anymore.
 	bool is_listed;
+	// Of a quiet thread (../quiet.py): no wait is exact, and the sums keep only its kind.
+	bool is_quiet;
 	u64 sum_hashes[MAX_SUMS];
 	// The record.
 	struct slice_header header;
@@ -63,6 +65,9 @@ struct thread {
 	// When its wait began, and when it became runnable. Each is 0 in any other state.
 	u64 slept, queued;
 	u64 cpu_ns_when_listed;
+	// The kind of wait that it was in at its last turn, and how many readings in a row found another.
+	u64 usual_wait;
+	u32 readings_elsewhere;
 	// Whether it is on the timeline. The threads of followed servers never are.
 	bool is_recorded;
 	bool lacks_goroutines;
@@ -145,6 +150,8 @@ __noinline int add_to_sums(struct slice *slice, struct wait *wait, u64 ns)
 	for (int word = 0; word < OBJECT_WORDS; word++)
 		with_object = with_object * HASH_FACTOR + wait->object[word];
 	u64 hash = with_object * HASH_FACTOR + wait->waker;
+	if (slice->is_quiet)
+		hash = with_object = wait->kind;
 
 #pragma nounroll
 	for (index = 0; index < MAX_SUMS - 1; index++) {
@@ -162,9 +169,9 @@ __noinline int add_to_sums(struct slice *slice, struct wait *wait, u64 ns)
 	}
 	sum->ns = ns;
 	sum->wait = *wait;
-	if (index >= SUMS_WITH_WAKER)
+	if (index >= SUMS_WITH_WAKER || slice->is_quiet)
 		sum->wait.waker = 0;
-	if (index >= SUMS_WITH_OBJECT)
+	if (index >= SUMS_WITH_OBJECT || slice->is_quiet)
 		set_object(&sum->wait, ON_NOTHING, 0);
 	if (index == MAX_SUMS - 1)
 		sum->wait.sleep = SLEEP_UNKNOWN;
@@ -193,7 +200,7 @@ static __always_inline bool claim_record(struct thread *thread, enum resolution 
 		return 1;
 	}
 	u32 doublings = config->coarse_intervals / config->intervals_per_doubling;
-	if (thread->wait.sleep == SLEEP_PREEMPTED ||
+	if (thread->slices[COARSE].is_quiet || thread->wait.sleep == SLEEP_PREEMPTED ||
 	    now - thread->slept < doubled(MIN_EXACT_WAIT_NS, doublings))
 		return 0;
 	config->coarse_intervals += INTERVALS_BESIDES_SUMS + header->sum_count;

@@ -37,7 +37,7 @@ _MAX_LISTING_BYTES = 16 << 20  # about 100,000 threads
 _NEVER = 1e10
 """A time in the future, which makes the program distrust all of its state."""
 _LAUNCHER_HOP = 255
-_SETTINGS = struct.Struct("=6Q5Ii8x")
+_SETTINGS = struct.Struct("=6Q6Ii12x")
 _COUNTERS = struct.Struct("=4Q")
 _U32 = struct.Struct("=I")
 _ONLY_KEY = _U32.pack(0)
@@ -58,8 +58,11 @@ class TracerSettings(Struct):
     """After this many intervals for the timeline, a wait must be twice as long to be exact."""
     max_hops: int = 0
     turn: int = 0
+    """Counts the readings."""
     turns: int = 1
-    """A quiet thread is listed if its TID modulo this is ``turn``."""
+    """A thread that hardly runs is listed in one of so many readings."""
+    quiet_turns: int = 1
+    """The same for a quiet thread."""
     life_events: int = 0
     """How many more forks and execs are reported."""
 
@@ -103,6 +106,7 @@ class Tracer:
         self.since = _NEVER
         """When the measuring of requests last resumed."""
         self._threads_since = _NEVER
+        self._quiet_tids = frozenset[int]()
         self._request_hooks = request_hooks(use_socket_hooks)
         self._exchanges: list[bytes] = []
         self._connections = Connections()
@@ -160,6 +164,15 @@ class Tracer:
         if new:
             self._list_threads()
 
+    def set_quiet(self, tids: frozenset[int]) -> None:
+        """Have the kernel sum the waits of these threads, and list them rarely."""
+        quiet = self._object.map("quiet", _U32.size)
+        for tid in self._quiet_tids - tids:
+            quiet.delete(_U32.pack(tid))
+        for tid in tids - self._quiet_tids:
+            quiet.set(_U32.pack(tid), _U32.pack(0))
+        self._quiet_tids = tids
+
     def watch_launcher(self, pid: int) -> None:
         """Trace the future children of a process, and the process itself once it calls execve."""
         self._watched.set(_U32.pack(pid), _U32.pack(_LAUNCHER_HOP))
@@ -177,6 +190,7 @@ class Tracer:
             settings.max_hops,
             settings.turn,
             settings.turns,
+            settings.quiet_turns,
             settings.intervals_per_doubling,
             settings.life_events,
         )
@@ -215,7 +229,7 @@ class Tracer:
 
     def poll_all_threads(self) -> None:
         """Fetch what every thread has done, even if it is not its turn."""
-        self.settings.turn, self.settings.turns = 0, 1
+        self.settings.turns = self.settings.quiet_turns = 1
         self.apply_settings()
         self._poll()
 

@@ -13,7 +13,7 @@ import os
 import re
 import signal
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import NamedTuple
@@ -28,6 +28,7 @@ from kvtop.collectors.perf.pipe import HARDWARE
 from kvtop.collectors.perf.stream import open_pipe
 from kvtop.collectors.proc.counters import EVENTS as PROC_EVENTS
 from kvtop.collectors.proc.counters import read_counts
+from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
 from kvtop.linux.procfs import EVERY_PID, process_exists, read_stat, started_since
 from kvtop.linux.subprocesses import Child, wait_readable
 from kvtop.model.events import EVENT_MODIFIERS, CounterReading, Emit, Event, Health, Target
@@ -205,6 +206,8 @@ class PerfStat(StatusReporter):
         self._delay_until = time.monotonic() + delay / 1000
         self.uses_proc = False
         """Whether to read /proc for as long as that is accurate. Set without hardware counters."""
+        self.quiet_pids: Collection[int] = ()
+        """The processes whose counters in /proc are read rarely."""
         self._labels = {target.pid: target.label for target in targets}
         """The targets, by PID."""
         self._changed = asyncio.Event()
@@ -309,7 +312,8 @@ class PerfStat(StatusReporter):
                     self._emit_increments(
                         counted.label, counts.since(before), now, counted_at, emit
                     )
-                self._proc_job.note_run(now, (time.thread_time() - cpu_before) * len(self._labels))
+                others = max(1, len(self._labels) - len(self.quiet_pids))
+                self._proc_job.note_run(now, (time.thread_time() - cpu_before) * others)
             if counts is None or counts.children_faults > before.children_faults:
                 return
             if pid in self._parents or len(counts.threads) > _MAX_THREADS_FOR_PROC:
@@ -322,7 +326,8 @@ class PerfStat(StatusReporter):
         while True:
             await asyncio.sleep(seconds_until_tick(self.interval))
             tick = round(time.monotonic() / self.interval)
-            turns = round(self._proc_job.interval / self.interval)
+            seconds = SECONDS_BETWEEN_READINGS if pid in self.quiet_pids else 0.0
+            turns = round(max(seconds, self._proc_job.interval) / self.interval)
             if (tick + pid) % turns == 0 or tick >= round(deadline / self.interval):
                 return
 

@@ -7,7 +7,7 @@
   the start-up phase.
 - It emits the CPU and memory usage of each target once a second.
 - It emits the samples and the full `ProcessActivity` of each target once a second, or less often if
-  the scheduler says so.
+  the scheduler says so. Those of quiet threads and processes are emitted rarely.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.threads import ThreadMonitor
+from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
 from kvtop.linux.procfs import ProcStat, read_stat
 from kvtop.linux.sock_diag import MAX_SOCKETS
 from kvtop.model.events import Emit, Health, ProcessUsage, Role, Target
@@ -77,10 +78,13 @@ class ActivityCollector(StatusReporter):
         self._read_at: dict[int, float] = {}
         """When each of the processes was last read, by PID."""
         self.threads = ThreadMonitor(self._sockets)
+        self.quiet_pids: set[int] = set()
+        """The processes that can go without a reading, as of their latest `ProcessUsage`."""
         self._tally_due_at = self._sockets_due_at = 0.0
         self._hurried_seconds = hurried_seconds
         self._growth = GrowthWatch()
         self._activity_job = Job(interval, _LONGEST_ACTIVITY_INTERVAL)
+        self._quiet_job = Job(SECONDS_BETWEEN_READINGS, _LONGEST_ACTIVITY_INTERVAL)
         self._sockets_job = Job(_STEADY_POLL_PAUSE, _LONGEST_POLL_PAUSE, _STARTUP_POLL_PAUSE)
 
     @property
@@ -110,12 +114,14 @@ class ActivityCollector(StatusReporter):
             self._emit_usage(emit, now, now - usage_emitted_at)
             usage_emitted_at = now
             rest = now - activity_emitted_at
-            if self._activity_job.is_due or rest >= self._longest_rest(now - started_at):
-                with self._activity_job:
-                    self.threads.report(emit)
+            includes_quiet = bool(self.threads.quiet_tids) and self._quiet_job.is_due
+            is_due = self._activity_job.is_due or rest >= self._longest_rest(now - started_at)
+            if is_due or includes_quiet:
+                with self._quiet_job if includes_quiet else self._activity_job:
+                    self.threads.report(emit, includes_quiet)
                     if now >= self._tally_due_at:
                         self._tally_waits(now)
-                    self._emit_activity(emit, now, rest)
+                    self._emit_activity(emit, now, rest, includes_quiet)
                 activity_emitted_at = now
             self._report_limits(emit)
 
@@ -183,7 +189,8 @@ class ActivityCollector(StatusReporter):
         thread_counts = Counter[ProcessMonitor]()
         for pid, tid, wait in self.threads.latest_waits():
             if (process := self._processes.get(pid)) is not None:
-                process.record_wait(tid, wait)
+                if tid not in self.threads.quiet_tids:
+                    process.record_wait(tid, wait)
                 thread_counts[process] += 1
         for process, count in thread_counts.items():
             process.record_thread_count(count)
@@ -191,6 +198,7 @@ class ActivityCollector(StatusReporter):
     def _emit_usage(self, emit: Emit, now: float, interval: float) -> None:
         """Emit `ProcessUsage` for each live target, and `Overhead`."""
         previous_stats, self._latest_stats = self._latest_stats, {}
+        self.quiet_pids.clear()
         for target in self._targets:
             stat = read_stat(target.pid)
             if stat is None:
@@ -199,6 +207,10 @@ class ActivityCollector(StatusReporter):
             if previous_stats.get(target.pid, stat).started != stat.started:
                 del previous_stats[target.pid]  # Another process has reused the PID.
                 self._processes.pop(target.pid, None)
+            process = self._processes.get(target.pid)
+            is_growing = target.pid in self._growth
+            if process and not is_growing and process.is_quiet(stat, self.threads.quiet_tids):
+                self.quiet_pids.add(target.pid)
             cpu = _cpu_percent(previous_stats.get(target.pid), stat, interval)
             emit(
                 ProcessUsage(now, target.label, target.pid, cpu, stat.rss, stat.threads, stat.state)
@@ -207,7 +219,9 @@ class ActivityCollector(StatusReporter):
         if overhead is not None:
             emit(overhead)
 
-    def _emit_activity(self, emit: Emit, now: float, interval: float) -> None:
+    def _emit_activity(
+        self, emit: Emit, now: float, interval: float, includes_quiet: bool = True
+    ) -> None:
         """Emit `MachineActivity`, and `ProcessActivity` for each target except stress clients."""
         if interval:
             self._emit_machine_activity(emit, now, interval)
@@ -217,17 +231,20 @@ class ActivityCollector(StatusReporter):
         for pid in self._processes.keys() - labels.keys():
             del self._processes[pid]
         schedstats = self.threads.idle_schedstats(since=now)
+        quiet_tids = self.threads.quiet_tids
         for pid, label in labels.items():
             stat = self._latest_stats.get(pid)
             if stat is None or not stat.rss:  # It has exited, or is a zombie.
                 self._processes.pop(pid, None)
             elif pid not in self._processes:
                 self._start_monitoring(label, stat, now)
+            elif pid in self.quiet_pids and not includes_quiet:
+                continue
             elif (seconds := now - self._read_at[pid]) >= min(interval, _MIN_PARTIAL_INTERVAL):
                 process = self._processes[pid]
                 process.label = label
                 self._read_at[pid] = now
-                activity = process.read_activity(stat, now, seconds, schedstats)
+                activity = process.read_activity(stat, now, seconds, schedstats, quiet_tids)
                 self._growth.add(activity)
                 emit(activity)
         self._growth.keep_only(self._processes)

@@ -25,6 +25,10 @@ class GrowthWatch:
         """Whether any process grew between its last two readings that were compared."""
         return bool(self._growing)
 
+    def __contains__(self, pid: int) -> bool:
+        """Return whether a process is one of those that grow."""
+        return pid in self._growing
+
     def add(self, reading: ProcessActivity) -> None:
         """Take the newest reading of a process."""
         earlier = self._earlier.setdefault(reading.pid, reading)

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, KeysView
+from collections.abc import Container, Iterable, Iterator, KeysView
 from math import inf
 
 from msgspec.structs import replace
 
 from kvtop.collectors.proc.thread_sampler import StateSample
+from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
 from kvtop.model.events import ThreadInterval
 
 _SECONDS_TO_TAKE_BACK = 3.0
 """A runtime's sampler reports even an idle thread more often than this."""
+_SECONDS_TO_TAKE_BACK_QUIET_THREAD = 3 * SECONDS_BETWEEN_READINGS
 
 
 class Handover:
@@ -37,7 +39,9 @@ class Handover:
             elif polled_until < interval.end:
                 yield replace(interval, start=polled_until, seconds=interval.end - polled_until)
 
-    def from_poller(self, samples: Iterable[StateSample], now: float) -> list[StateSample]:
+    def from_poller(
+        self, samples: Iterable[StateSample], now: float, quiet_tids: Container[int] = ()
+    ) -> list[StateSample]:
         """Return the parts of the samples from before a runtime's sampler took over."""
         kept = []
         for sample in samples:
@@ -46,7 +50,9 @@ class Handover:
                 sample.end = self._polled_until[sample.tid] = min(sample.end, since)
                 kept.append(sample)
         oldest = now - _SECONDS_TO_TAKE_BACK
-        for tid in [tid for tid, (_, end) in self._runtime_spans.items() if end <= oldest]:
-            del self._runtime_spans[tid]
+        oldest_quiet = now - _SECONDS_TO_TAKE_BACK_QUIET_THREAD
+        for tid, (_, end) in list(self._runtime_spans.items()):
+            if end <= (oldest_quiet if tid in quiet_tids else oldest):
+                del self._runtime_spans[tid]
         self._polled_until = {tid: end for tid, end in self._polled_until.items() if end > oldest}
         return kept

@@ -7,7 +7,7 @@ The rest are tallied from the polls between two readings, such as the servers th
 from __future__ import annotations
 
 import resource
-from collections.abc import Callable
+from collections.abc import Callable, Container, Set
 from contextlib import suppress
 from heapq import nlargest
 from operator import sub
@@ -21,6 +21,7 @@ from kvtop.collectors.proc.network import NetworkMonitor
 from kvtop.collectors.proc.postgres import LockHolder, query_of, transaction_holder
 from kvtop.collectors.proc.sockets import MAX_PROGRAM_NAME_LENGTH, Sockets
 from kvtop.collectors.proc.thread_state import PolledWait
+from kvtop.collectors.quiet import has_news
 from kvtop.collectors.thread_names import ThreadNames, safe_name
 from kvtop.linux import procfs
 from kvtop.linux.cgroups import (
@@ -42,7 +43,6 @@ from kvtop.model.events import (
     ProcessActivity,
     ThreadActivity,
 )
-from kvtop.util.thread_subset import is_followed
 
 CountStarted = Callable[[int, bool], int | None]
 """Given a PID, returns how many threads (False) or child processes (True) it has started so far.
@@ -54,8 +54,6 @@ _MAX_LISTED_THREADS = 1000
 """The remaining threads are aggregated, which bounds the size of an event."""
 _CPU_TIME_RESOLUTION = 0.02
 """The user and the system time of a process are each rounded to 10 ms."""
-_MIN_BUSY_SHARE = 0.05
-"""A thread that wants a CPU for this much of the time is listed however many others there are."""
 _LIMITS_INTERVAL = 15.0
 """Seconds between two lookups of the cgroup and the resource limits, which rarely change."""
 _MIN_CPU_SHARE_FOR_QUERY = 0.1
@@ -109,6 +107,12 @@ class ProcessMonitor:
         """The number of threads at the previous reading."""
         return len(self._thread_times)
 
+    def is_quiet(self, stat: ProcStat, quiet_tids: Set[int]) -> bool:
+        """Return whether it can go without a reading. ``stat`` is its newest one."""
+        if has_news(self._stat, stat) or self.network.slow_clients:
+            return False
+        return self._thread_times.keys() <= quiet_tids
+
     def record_thread_count(self, count: int) -> None:
         """Record how many threads a poll has found."""
         self._thread_counts.append(count)
@@ -129,6 +133,7 @@ class ProcessMonitor:
         now: float,
         interval: float,
         schedstats: dict[int, bytes] | None = None,
+        quiet_tids: Container[int] = (),
     ) -> ProcessActivity:
         """Return what the process did since the previous reading, and start a new interval.
 
@@ -136,7 +141,9 @@ class ProcessMonitor:
         """
         previous, self._stat = self._stat, stat
         cpu_seconds = stat.cpu - previous.cpu
-        threads = self._read_threads(procfs.schedstat(self.pid, schedstats), cpu_seconds, interval)
+        threads = self._read_threads(
+            procfs.schedstat(self.pid, schedstats), cpu_seconds, quiet_tids
+        )
         self._refresh_limits(now)
         network = self.network.read(now)
 
@@ -170,7 +177,10 @@ class ProcessMonitor:
         )
 
     def _read_threads(
-        self, current: dict[int, ThreadTimes], process_cpu_seconds: float, interval: float
+        self,
+        current: dict[int, ThreadTimes],
+        process_cpu_seconds: float,
+        quiet_tids: Container[int],
     ) -> tuple[ThreadActivity, ...]:
         """Return the threads that are alive, the busiest first, and then one for the rest."""
         previous, self._thread_times = self._thread_times, current
@@ -184,16 +194,12 @@ class ProcessMonitor:
             times = deltas[tid]
             return times.ran_ns + times.queued_ns, times.runs
 
-        def is_listable(tid: int) -> bool:
-            is_busy = demand(tid)[0] >= _MIN_BUSY_SHARE * interval * _NS_PER_SECOND
-            return is_busy or is_followed(self.pid, tid, len(current))
-
         threads = []
-        for tid in nlargest(_MAX_LISTED_THREADS, filter(is_listable, deltas), key=demand):
+        for tid in nlargest(_MAX_LISTED_THREADS, deltas, key=demand):
             times = deltas.pop(tid)
             thread = ThreadActivity(
                 tid=tid,
-                name=self._thread_names.name(self.pid, tid),
+                name="" if tid in quiet_tids else self._thread_names.name(self.pid, tid),
                 cpu_seconds=times.ran_ns / _NS_PER_SECOND,
                 run_queue_seconds=times.queued_ns / _NS_PER_SECOND,
                 timeslices=times.runs,

@@ -31,7 +31,6 @@ from kvtop.linux.procfs import (
     threads_of,
 )
 from kvtop.model.events import LifeEvent, ThreadExit, ThreadRename, ThreadStart
-from kvtop.util.thread_subset import is_followed
 
 MAX_THREADS = 4096
 _PAUSE_PER_SECOND_BLOCKED = 0.05
@@ -81,6 +80,8 @@ class _Thread(Struct):
     found_at: float = 0.0
     name_checked_at: float = 0.0
     samples: list[StateSample] = field(default_factory=list)
+    reported: StateSample | None = None
+    """The newest sample that has been taken from ``samples``."""
 
 
 class ThreadSampler:
@@ -113,8 +114,7 @@ class ThreadSampler:
         self.skipped_threads = 0
         for pid in family:
             every = threads_of(pid)
-            followed = [tid for tid in every if is_followed(pid, tid, len(every))]
-            tids = followed[: MAX_THREADS - len(listed)]
+            tids = every[: MAX_THREADS - len(listed)]
             self.skipped_threads += len(every) - len(tids)
             listed.update(tids)
             for child in children_of(pid, self._add_threads(pid, tids, now)):
@@ -149,10 +149,12 @@ class ThreadSampler:
         # A pool starts all at once, but a program may also start a few threads before every round.
         return cpu_seconds + first_looks / max(1.0, len(new) / _MAX_IDLE_THREADS_PER_ROUND)
 
-    def catch_up(self, interval: float, is_last: bool) -> None:
-        """Sample the idle threads, or at the end of a run, all of them."""
+    def catch_up(self, interval: float, is_last: bool, postponed: Collection[int]) -> None:
+        """Sample the idle threads but for ``postponed``, or at the end of a run, all of them."""
         own = (each for each in self._threads.values() if each.tid not in self.runtime_threads)
-        due = (thread for thread in own if thread.is_idle or is_last)
+        due = (
+            thread for thread in own if is_last or (thread.is_idle and thread.tid not in postponed)
+        )
         self._sample_each(due, interval, _MAX_CPU_SECONDS_OF_CATCHING_UP)
 
     def _sample_each(
@@ -180,12 +182,17 @@ class ThreadSampler:
         idle = (thread for thread in self._threads.values() if thread.is_idle)
         return {thread.tid: thread.counters for thread in idle if thread.sampled_at >= since}
 
-    def take_samples(self) -> list[StateSample]:
-        """Return the samples since the previous call. Those of one wait are merged."""
+    def take_samples(self, postponed: Collection[int]) -> list[StateSample]:
+        """Return the samples since the previous call. Those of one wait are merged.
+
+        A thread in ``postponed`` keeps its samples for as long as they are all alike.
+        """
         samples, self._samples_of_removed = self._samples_of_removed, []
         for thread in self._threads.values():
-            samples += thread.samples
-            thread.samples.clear()
+            if thread.samples and (thread.tid not in postponed or _has_news(thread)):
+                samples += thread.samples
+                thread.reported = thread.samples[-1]
+                thread.samples.clear()
         return samples
 
     def take_life_events(self) -> list[LifeEvent]:
@@ -287,6 +294,15 @@ class ThreadSampler:
     def _note_exit(self, thread: _Thread, now: float, wait_status: int | None = None) -> None:
         thread.has_exited, thread.wait, thread.due_at = True, None, inf
         self._life_events.append(ThreadExit(now, thread.pid, thread.tid, wait_status))
+
+
+def _has_news(thread: _Thread) -> bool:
+    """Return whether a thread was seen in another state or stack than it was last reported in."""
+    last = thread.reported
+    return last is None or any(
+        each.wait.state is not last.wait.state or each.callchain != last.callchain
+        for each in thread.samples
+    )
 
 
 def _read_counters(thread: _Thread) -> bytes:

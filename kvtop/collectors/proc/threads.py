@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from math import inf
 
 from msgspec.structs import replace
@@ -46,6 +46,7 @@ class ThreadMonitor:
     def __init__(self, sockets: Sockets) -> None:
         self.is_gil: Callable[[int, int], bool] = lambda pid, address: False
         """Tells whether a futex belongs to the GIL of a process."""
+        self.quiet_tids = frozenset[int]()
         self.due_at = 0.0
         """When to call `sample` next."""
         self._sockets = sockets
@@ -59,6 +60,8 @@ class ThreadMonitor:
         self._interval = _MIN_INTERVAL_SECONDS
         self._callchains: CallchainNames | None = None
         self._is_watched = False
+        self._wanted: tuple[Sequence[Target], bool] = (), False
+        """The targets and `_is_watched` at the last discovery."""
 
     def read_stacks(self, callchains: CallchainNames) -> None:
         """Read the native stacks of blocked threads too, now that something can name them."""
@@ -71,10 +74,14 @@ class ThreadMonitor:
     def sample(self, targets: Sequence[Target], with_runtime_threads: bool, emit: Emit) -> None:
         """Take one round of samples."""
         now = time.monotonic()
-        if self._discovery.is_due and self._creation.should_scan(now):
+        wanted = targets, self._is_watched
+        if self._discovery.is_due and (self._creation.should_scan(now) or wanted != self._wanted):
             with self._discovery:
                 self._discover(targets, now)
-        skipped = () if with_runtime_threads else self._handover.runtime_threads
+            self._wanted = wanted
+        skipped: Set[int] = self._handover.runtime_threads
+        if with_runtime_threads:
+            skipped &= self.quiet_tids
         self.job.note_run(now, self._sampler.sample(self._interval, skipped))
         # At once, so that an old name cannot replace a newer one from perf.
         if life_events := self._sampler.take_life_events():
@@ -113,11 +120,14 @@ class ThreadMonitor:
         """Return the schedstat of each thread that has been found idle since a time, by TID."""
         return self._sampler.idle_schedstats(since)
 
-    def report(self, emit: Emit, is_last: bool = False) -> None:
+    def report(self, emit: Emit, includes_quiet: bool = True, is_last: bool = False) -> None:
         """Emit everything since the previous report, including the waits that still go on."""
-        self._sampler.catch_up(self._interval, is_last)
+        postponed = () if includes_quiet else self.quiet_tids
+        self._sampler.catch_up(self._interval, is_last, postponed)
         now = time.monotonic()
-        samples = self._handover.from_poller(self._sampler.take_samples(), now)
+        samples = self._handover.from_poller(
+            self._sampler.take_samples(postponed), now, self.quiet_tids
+        )
         intervals = tuple(self._name_object(_interval_of(sample)) for sample in samples)
         life_events = tuple(self._sampler.take_life_events())
         if intervals or life_events:

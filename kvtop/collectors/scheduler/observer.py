@@ -34,7 +34,8 @@ INTERVALS_PER_SECOND, BURST_OF_INTERVALS = 200, 2000
 LIFE_EVENTS_PER_SECOND, BURST_OF_LIFE_EVENTS = 60, 4000
 """Forks and execs. A thread beyond these is found only if it lives until its turn to be listed."""
 SHARE_OF_RATES_IN_LONG_RUNS = 0.25
-QUIET_THREADS_PER_READING = 100
+THREADS_PER_READING, QUIET_THREADS_PER_READING = 100, 25
+"""More take turns to be listed, unless they are busy. Each takes about 0.2 ms."""
 MAX_TURNS = 30
 _DOUBLINGS_PER_ALLOWANCE = 10
 """By the time that it is used up, only waits of a quarter of a second are exact."""
@@ -75,12 +76,12 @@ class ThreadObserver:
         self._life_events.refill(seconds)
         return ThreadObservations(now, tuple(intervals), life_events)
 
-    def adjust(self, settings: TracerSettings) -> None:
+    def adjust(self, settings: TracerSettings, quiet_threads: int) -> None:
         """Choose how much the kernel reports until the next reading."""
-        threads = max(1, len(self._names))
         settings.life_events = self._life_events.left
-        settings.turns = min(MAX_TURNS, math.ceil(threads / QUIET_THREADS_PER_READING))
-        settings.turn = (settings.turn + 1) % settings.turns
+        settings.turns = _turns(len(self._names) - quiet_threads, THREADS_PER_READING)
+        settings.quiet_turns = _turns(quiet_threads, QUIET_THREADS_PER_READING)
+        settings.turn += 1
         per_doubling = self._intervals.left // _DOUBLINGS_PER_ALLOWANCE
         settings.intervals_per_doubling = max(_MIN_INTERVALS_PER_DOUBLING, per_doubling)
 
@@ -131,6 +132,10 @@ class ThreadObserver:
             yield ThreadStart(first_seen, event.pid, event.tid, event.name)
         if event.command or known_name not in (None, event.name):
             yield event
+
+
+def _turns(threads: int, per_reading: int) -> int:
+    return max(1, min(MAX_TURNS, math.ceil(threads / per_reading)))
 
 
 def _is_worth_reporting(interval: ThreadInterval) -> bool:

@@ -52,6 +52,8 @@ from kvtop.util.sanitize import safe_text
 from kvtop.util.scheduler import Job, seconds_until_tick
 
 _HURRIED_INTERVAL, _INTERVAL, _LONGEST_INTERVAL = 0.5, 1.0, 3.0
+_LONGEST_INTERVAL_WITHOUT_NEWS, _CPU_SHARE_WITHOUT_NEWS = 15.0, 0.0005
+"""Life events announce most exits and new names, so reading every target is only a safeguard."""
 _FIRST_POLL_DELAYS = (0.05, 0.15)
 """A wrapper script starts the real program at once, and that may run for only a second."""
 _POLLS_PER_SEARCH = 4
@@ -116,6 +118,8 @@ class TargetWatch:
         self._helpers: set[int] = set()
         self._sampled: set[int] = set()
         self._is_full = self._warned_full = False
+        self._has_news = False
+        """Whether a process has started, exited or changed its name since they were last read."""
 
     def add_sampled(self, samples: Iterable[StackSample]) -> None:
         """Note the PIDs in perf's samples. An unknown one must be a descendant of a target."""
@@ -126,6 +130,7 @@ class TargetWatch:
         for event in events:
             if event.tid != event.pid:
                 continue
+            self._has_news = True
             match event:
                 case ThreadStart() if event.creator:
                     self._child_names[event.pid] = safe_text(event.name)
@@ -148,8 +153,11 @@ class TargetWatch:
     async def _poll(self, emit: Emit) -> None:
         job = Job(_INTERVAL, _LONGEST_INTERVAL, _HURRIED_INTERVAL)
         job.hurry()
+        safeguard = Job(
+            _HURRIED_INTERVAL, _LONGEST_INTERVAL_WITHOUT_NEWS, share=_CPU_SHARE_WITHOUT_NEWS
+        )
         polls, may_have_new_matches = 0, False
-        creation = TaskCreationWatch(max_seconds_between_scans=math.inf)
+        creation = TaskCreationWatch(min_seconds_between_scans=math.inf)
         while self._alive:
             is_early = polls < len(_FIRST_POLL_DELAYS)
             delay = _FIRST_POLL_DELAYS[polls] if is_early else seconds_until_tick(job.interval)
@@ -167,7 +175,11 @@ class TargetWatch:
                 if may_have_new_matches and polls % _POLLS_PER_SEARCH == 0:
                     may_have_new_matches = False
                     self._search(emit)
-                self._update_known(before, emit)
+                if is_early or self._has_news or self._alive != before or safeguard.is_due:
+                    with safeguard:
+                        self._update_known(before, emit)
+                    # An event may precede what /proc and the kernel's exit status show.
+                    self._has_news = self._alive != before
 
     def _new_descendants(self) -> dict[int, int]:
         """Map the descendants that perf follows to their nearest ancestor among the targets."""

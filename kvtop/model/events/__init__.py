@@ -88,6 +88,7 @@ from kvtop.model.events.status import (
 from kvtop.model.events.targets import CommandExit, Role, Target, TargetsChanged
 from kvtop.model.events.threads import (
     OTHER_THREADS,
+    QUIET_THREADS,
     KernelState,
     LifeEvent,
     OnChild,
@@ -96,6 +97,7 @@ from kvtop.model.events.threads import (
     OnSocket,
     OnTimer,
     Precision,
+    QuietThreads,
     ThreadExit,
     ThreadInterval,
     ThreadObservations,
@@ -116,6 +118,7 @@ __all__ = [
     "OTHER_THREADS",
     "PORT_PREFIX",
     "PYTHON_SAMPLER",
+    "QUIET_THREADS",
     "REQUEST_TRACER",
     "SOURCE_LINES",
     "STALL_NAMES",
@@ -165,6 +168,7 @@ __all__ = [
     "Precision",
     "ProcessActivity",
     "ProcessUsage",
+    "QuietThreads",
     "RequestObservations",
     "RequestTrace",
     "Role",
@@ -214,6 +218,7 @@ Event = (
     | ProcessUsage
     | ProcessActivity
     | ThreadObservations
+    | QuietThreads
     | MachineActivity
     | Overhead
     | StressStats

@@ -34,6 +34,7 @@ class ThreadActivity(Struct, frozen=True):
 
     tid: int
     name: str
+    """Empty for a quiet thread, whose name is not read again."""
     cpu_seconds: float
     run_queue_seconds: float
     """The time spent runnable but waiting for a CPU."""

@@ -11,6 +11,8 @@ from msgspec import Struct
 
 OTHER_THREADS = 0
 """The pseudo TID that stands for those threads of a process that are not told apart."""
+QUIET_THREADS = -1
+"""The pseudo TID that stands for the sum of a process's `QuietThreads`."""
 
 
 class KernelState(StrEnum):
@@ -205,3 +207,11 @@ class ThreadObservations(Struct, frozen=True):
     time: float
     intervals: tuple[ThreadInterval, ...] = ()
     life_events: tuple[LifeEvent, ...] = ()
+
+
+class QuietThreads(Struct, frozen=True):
+    """The threads whose time is only summed from now on. None has stood out after ``since``."""
+
+    time: float
+    since: float
+    tids: tuple[int, ...] = ()

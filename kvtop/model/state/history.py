@@ -42,7 +42,8 @@ MAX_ROLE_CHANGES = 500
 _MAX_FDATASYNC_TOTALS = 40
 """Per node: 20 seconds of status polls."""
 _MAX_EXITED_PROCESSES = 50
-_MAX_ACTIVE_PROCESSES = 50
+_MAX_ACTIVE_PROCESSES = 300
+"""More than can be targets at once, or each round of readings would evict the one before."""
 _MAX_TIME_SPANS = 100
 _MIN_RELATIVE_COVERAGE = 0.9
 """A newer trace reading is preferred to an older one even if it covers slightly less time."""

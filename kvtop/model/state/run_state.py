@@ -32,6 +32,7 @@ from kvtop.model.events import (
     PipelineStats,
     ProcessActivity,
     ProcessUsage,
+    QuietThreads,
     RequestObservations,
     RequestTrace,
     Role,
@@ -388,8 +389,8 @@ class RunState:
             case ProcessActivity():
                 self.activity.add(event)
                 self.threads.add_reading(event)
-            case ThreadObservations():
-                self.threads.add(event)
+            case ThreadObservations() | QuietThreads():
+                self._add_threads(event)
             case MachineActivity():
                 self.activity.machine.append(event)
                 if self.info.is_machine:
@@ -402,6 +403,12 @@ class RunState:
                 self.overhead = event
                 self.overhead_history.append(event)
                 self.revision += 1
+
+    def _add_threads(self, event: ThreadObservations | QuietThreads) -> None:
+        if isinstance(event, QuietThreads):
+            self.threads.set_quiet(event)
+        else:
+            self.threads.add(event)
 
     def _add_command_exit(self, run: CommandExit) -> None:
         """Keep it, also as the life of the command's process, which no collector may have seen."""

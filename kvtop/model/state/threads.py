@@ -12,10 +12,12 @@ from msgspec import Struct, field
 
 from kvtop.model.events import (
     OTHER_THREADS,
+    QUIET_THREADS,
     KernelState,
     LifeEvent,
     Precision,
     ProcessActivity,
+    QuietThreads,
     StackSample,
     ThreadExit,
     ThreadInterval,
@@ -58,6 +60,8 @@ class ObservedThread(Struct):
     last_seen: float = -inf
     has_life_events: bool = False
     """Whether a collector follows its life, and so would have reported its exit."""
+    quiet_since: float = inf
+    """From then on, it is a part of `QUIET_THREADS`. If it stands out, its past does so too."""
     _traced: IntervalList | None = None
     _sampled: IntervalList | None = None
 
@@ -90,6 +94,18 @@ class ObservedProcess(Struct, eq=False):
     start: float = inf
     end: float = -inf
     """When any of its threads was last seen."""
+    last_in: dict[KernelState, float] = field(default_factory=dict)
+    """When any of its threads was last seen in each state."""
+    has_quiet_threads: bool = False
+
+    def group_of(self, tid: int) -> int:
+        """Return the pseudo TID that stands for a thread where it has no account of its own."""
+        thread = self.threads.get(tid)
+        return QUIET_THREADS if thread and thread.quiet_since < inf else OTHER_THREADS
+
+    def name_of(self, tid: int) -> str:
+        """Return the name of a thread, or of what a pseudo TID stands for."""
+        return "quiet" if tid == QUIET_THREADS else self.threads.get(tid, self.others).name
 
     def end_of(self, thread: ObservedThread) -> float:
         """Return until when a thread is known to have lived."""
@@ -112,6 +128,7 @@ class ThreadHistory:
     ) -> None:
         self.by_tid: dict[int, ObservedThread] = {}
         self.processes: dict[int, ObservedProcess] = {}
+        self._quiet_tids = frozenset[int]()
         self.revision = 0
         self.complete_since = -inf
         """Intervals that ended before this time have been dropped."""
@@ -146,6 +163,8 @@ class ThreadHistory:
                 continue
             thread = self._see(interval.pid, interval.tid, interval.start, interval.end)
             changed_from = thread.insert(interval)
+            last_in = self.processes[interval.pid].last_in
+            last_in[interval.state] = max(interval.end, last_in.get(interval.state, -inf))
             self._interval_count += 1
             earliest = min(earliest, changed_from)
         self.note_change(earliest)
@@ -156,9 +175,24 @@ class ThreadHistory:
         start = reading.time - reading.interval
         self._see(reading.pid, OTHER_THREADS, start, reading.time)
         for counters in reading.threads:
-            self._see(reading.pid, counters.tid, start, reading.time).name = counters.name
+            thread = self._see(reading.pid, counters.tid, start, reading.time)
+            thread.name = counters.name or thread.name
         self.note_change(start)
         self._keep_bounds(reading.time)
+
+    def set_quiet(self, quiet: QuietThreads) -> None:
+        """Take note of which threads are quiet. One that has exited stays what it was."""
+        before, self._quiet_tids = self._quiet_tids, frozenset(quiet.tids)
+        changed_from = inf
+        for thread in filter(None, map(self.by_tid.get, before | self._quiet_tids)):
+            if thread.tid not in self._quiet_tids and thread.end == inf:
+                changed_from, thread.quiet_since = min(changed_from, thread.quiet_since), inf
+            elif thread.tid in self._quiet_tids and thread.quiet_since == inf:
+                changed_from, thread.quiet_since = min(changed_from, quiet.since), quiet.since
+        pids = {thread.pid for thread in filter(None, map(self.by_tid.get, self._quiet_tids))}
+        for pid, process in self.processes.items():
+            process.has_quiet_threads = pid in pids
+        self.note_change(changed_from)
 
     def note_samples(self, samples: Iterable[StackSample], periods_are_time: bool) -> None:
         """Take note that samples have arrived, which say something about the time before them."""
@@ -180,14 +214,7 @@ class ThreadHistory:
     def was_seen_in(self, pid: int, state: KernelState, seconds: float) -> bool:
         """Return whether a thread was in a state during a process's last seconds."""
         process = self.processes.get(pid)
-        if process is None:
-            return False
-        return any(
-            interval.state is state
-            for thread in (process.others, *process.threads.values())
-            for precision in Precision
-            for interval in thread.overlapping(precision, process.end - seconds, inf)
-        )
+        return process is not None and process.last_in.get(state, -inf) > process.end - seconds
 
     def _see(self, pid: int, tid: int, since: float, until: float) -> ObservedThread:
         process = self.processes.get(pid)

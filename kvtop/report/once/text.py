@@ -249,6 +249,8 @@ def _profile(report: RunReport) -> Iterator[Block]:
             yield Text(note)
     else:
         yield _function_table("Function", profile.functions[:_MAX_FUNCTION_ROWS], profile.event)
+    if quiet := report.diagnosis.breakdown.quiet_threads:
+        yield Text(f"{quiet:,} threads were idle alike: their time is summed for each process.")
     symbols = _telling_symbols(profile)[:_MAX_SYMBOL_ROWS]
     yield _function_table("Symbol (with libraries, kernel)", symbols, profile.event)
     yield Text(_sample_count(report))

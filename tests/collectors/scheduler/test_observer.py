@@ -153,18 +153,27 @@ def test_no_sum_covers_a_pause() -> None:
     assert {(each.start, each.end) for each in sums} == {(1, 1.05), (1.06, 1.11)}
 
 
-def settings_after(records: ThreadRecords) -> TracerSettings:
+def settings_after(records: ThreadRecords, quiet_threads: int = 0) -> TracerSettings:
     observer, settings = ThreadObserver(1), TracerSettings()
     observer.observe(records, 2)
-    observer.adjust(settings)
+    observer.adjust(settings, quiet_threads)
     return settings
 
 
 def test_many_threads_are_listed_in_turns() -> None:
-    tids = range(1, 10 * limits.QUIET_THREADS_PER_READING)
+    tids = range(1, 10 * limits.THREADS_PER_READING)
     listed = [("idle", waiting(tid, 1, 2, FUTEX)) for tid in tids]
 
     assert settings_after(ThreadRecords(listed=listed)).turns == 10
+
+
+def test_quiet_threads_do_not_delay_the_turns_of_the_others() -> None:
+    quiet = 20 * limits.QUIET_THREADS_PER_READING
+    listed = [("idle", waiting(tid, 1, 2, FUTEX)) for tid in range(1, quiet + 2)]
+
+    settings = settings_after(ThreadRecords(listed=listed), quiet)
+
+    assert (settings.turns, settings.quiet_turns) == (1, 20)
 
 
 def test_the_kernel_sums_sooner_when_the_burst_is_used_up() -> None:

@@ -7,7 +7,7 @@ import json
 import os
 import socket
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from io import FileIO
@@ -15,6 +15,7 @@ from itertools import compress
 
 from kvtop.collectors.bpf.python_stacks import PythonStacks
 from kvtop.collectors.perf.errors import ptrace_permission_hint
+from kvtop.collectors.quiet import SECONDS_BETWEEN_READINGS
 from kvtop.collectors.runtimes.driver.family import FollowedFamily, descends_from
 from kvtop.collectors.runtimes.driver.frames import frame_at, frame_outside_of
 from kvtop.collectors.runtimes.driver.intervals import SampledIntervals
@@ -22,6 +23,7 @@ from kvtop.collectors.runtimes.driver.launch import SamplerProcesses, running_sa
 from kvtop.collectors.runtimes.driver.map_queue import MapQueue
 from kvtop.collectors.runtimes.driver.protocol import (
     CPU_SHARE,
+    MAX_COMMAND_BYTES,
     MAX_REPORT_BYTES,
     MAX_SAMPLED_PROCESSES,
     TARGET_FILES,
@@ -62,6 +64,7 @@ from kvtop.util.async_tasks import set_within
 from kvtop.util.sanitize import safe_text
 
 _MAX_REMEMBERED = 4096  # processes, or futexes
+_MAX_TIDS_IN_COMMAND = MAX_COMMAND_BYTES // 10  # A TID has up to 7 digits.
 _SECONDS_TO_START = 10.0
 _SECONDS_TO_ATTACH = 3.0
 """It takes about one. Unlike a command, a running target does not wait meanwhile."""
@@ -162,6 +165,10 @@ class RuntimeDriver:
         """Let the sampler use this share (0..1) of one core in the long run."""
         self._cpu_share = share
         self._send(SamplerCommand.SET_CPU_SHARE, share)
+
+    def set_quiet(self, tids: Sequence[int]) -> None:
+        """Have the long waits of these threads reported rarely."""
+        self._send(SamplerCommand.SET_QUIET, SECONDS_BETWEEN_READINGS, *tids[:_MAX_TIDS_IN_COMMAND])
 
     def sample_faster(self) -> None:
         """Let the sampler exceed its CPU share for a while."""

@@ -51,6 +51,14 @@ class Sample(NamedTuple):
     """None if the thread's system call could not be read."""
 
 
+class Quiet(NamedTuple):
+    """The quiet threads (`kvtop.collectors.quiet`)."""
+
+    tids: frozenset[int] = frozenset()
+    seconds_per_sample: float = MAX_SECONDS_PER_IDLE_SAMPLE
+    """Of a wait that has had its first sample."""
+
+
 class Round(NamedTuple):
     """One round of sampling."""
 
@@ -60,6 +68,7 @@ class Round(NamedTuple):
     wakeup: Wakeup | None
     is_full: bool
     """Otherwise only busy threads are sampled."""
+    quiet: Quiet = Quiet()
 
 
 class Tools(NamedTuple):
@@ -86,6 +95,8 @@ class SampledThread:
         self.wait: WaitRow | None = None
         """The wait that it is in, while it is blocked."""
         self.unreported_seconds = 0.0
+        self.is_wait_reported = False
+        """Whether the wait that it is in has had a sample."""
         self.last_blocked_at = 0.0
         self.counters = b""
         """The scheduler's counters when it was last sampled."""
@@ -213,13 +224,18 @@ class SampledProcess(ABC, Generic[_Thread]):
                 if counters != thread.counters_off_cpu:
                     self._report_blocked_time(thread)
                     thread.counters_off_cpu, thread.blocked_in, thread.wait = b"", None, None
+                    thread.is_wait_reported = False
                     if thread_time() < cpu_deadline:
                         self._look_at(thread, counters, this_round)
                 if thread.blocked_in is not None:
                     thread.unreported_seconds += this_round.seconds
                     thread.last_blocked_at = this_round.time
-                    if thread.unreported_seconds >= MAX_SECONDS_PER_IDLE_SAMPLE:
+                    limit = MAX_SECONDS_PER_IDLE_SAMPLE
+                    if thread.is_wait_reported and thread.tid in this_round.quiet.tids:
+                        limit = this_round.quiet.seconds_per_sample
+                    if thread.unreported_seconds >= limit:
                         self._report_blocked_time(thread)
+                        thread.is_wait_reported = True
                         self._reconsider_wait(thread)
             except OSError:
                 self._remove(thread)

@@ -39,6 +39,8 @@ class SamplerCommand(StrEnum):
     """A number for the answer, with a file attached that has the kernel's copies of Python code."""
     IGNORE = "ignore"
     """Do not sample this PID until it runs another program."""
+    SET_QUIET = "set-quiet"
+    """The seconds between two reports of a quiet thread's wait, and then the TIDs of those."""
     SET_CPU_SHARE = "set-cpu-share"
     REFILL_BUDGET = "refill-budget"
     FINISH = "finish"

@@ -26,7 +26,7 @@ from typing import Any
 from kvtop.collectors.runtimes.driver.discovery import AnyProcess, ProcessTree
 from kvtop.collectors.runtimes.driver.helper_client import HelperClient
 from kvtop.collectors.runtimes.driver.polled import PolledProcess
-from kvtop.collectors.runtimes.driver.process import Round, Sample, Tools
+from kvtop.collectors.runtimes.driver.process import Quiet, Round, Sample, Tools
 from kvtop.collectors.runtimes.driver.protocol import (
     CPU_SHARE,
     MAX_COMMAND_BYTES,
@@ -93,6 +93,7 @@ class Sampler:
         self._kernel_reads_frames = False
         """Whether BPF has turned out to work: it has copied code objects."""
         self._full_rounds = FullRounds()
+        self._quiet = Quiet()
         self._reads = self._discarded = 0
         self._last_report: SamplerReport | None = None
         self._launcher: tuple[int, bytes] | None = None
@@ -154,6 +155,8 @@ class Sampler:
                     self._parse_code(number, descriptors[0])
                 case [SamplerCommand.IGNORE, pid]:
                     self._tree.give_up(pid)
+                case [SamplerCommand.SET_QUIET, seconds, *tids]:
+                    self._quiet = Quiet(frozenset(tids), seconds)
                 case [SamplerCommand.SET_CPU_SHARE, share]:
                     self._copies.budget.share = _PART_FOR_STACK_COPIES * share
                     self._budget.share = share
@@ -203,7 +206,7 @@ class Sampler:
         costs = {each: 0.0 for each in processes if each.excess_cpu_seconds < _BURST_CPU_SECONDS}
         is_full = self._is_full_round_due
         for process in costs:
-            this_round = Round(time.monotonic(), seconds, wakeup, is_full)
+            this_round = Round(time.monotonic(), seconds, wakeup, is_full, self._quiet)
             costs[process] += self._cost_of(process, partial(process.sample, this_round))
         quiet_cost = 0.0
         for process in costs:

@@ -1,0 +1,231 @@
+"""Decides which threads and processes are quiet, so that the cost follows the activity.
+
+A thread is quiet while it is one of a crowd: more than `MAX_ALIKE_THREADS` threads, in any of the
+processes, that are idle in the same wait with the same stack. It stands out once it uses a CPU or
+is seen in another wait. A process is quiet while all of its threads are, and it has no `has_news`.
+
+What is quiet is still measured in full. But the kernel sums its time, kvtop fetches those sums
+rarely, and the timeline has one account for the quiet threads of each process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from math import inf
+
+from msgspec import Struct, field
+
+from kvtop.linux.procfs import ProcStat
+from kvtop.model.events import (
+    BLOCKED,
+    WALL_CLOCK,
+    Emit,
+    Event,
+    KernelState,
+    Precision,
+    ProcessActivity,
+    QuietThreads,
+    RuntimeSampleBatch,
+    StackSample,
+    ThreadInterval,
+    ThreadObservations,
+    WaitBatch,
+)
+from kvtop.model.state.run_state import RunState
+from kvtop.model.state.threads import MAX_SECONDS_OF_SHORT_THREAD
+from kvtop.util.scheduler import seconds_until_tick
+
+MAX_ALIKE_THREADS = 32
+"""So many cost about 1% of a core in full detail, and they fit on a screen."""
+MAX_QUIET_THREADS = 20_000
+"""As many as the run state holds."""
+SECONDS_BETWEEN_READINGS = 10.0
+"""Of what is quiet. The default time window then holds three."""
+MIN_CPU_SHARE = 0.05
+"""Of a core. A thread that uses this much is worth a row of its own."""
+MIN_SHARE_OUTSIDE_OF_WAIT = 0.25
+"""The rules call a thread busy from 30% on. Like theirs, both shares leave out the run queue."""
+MIN_GROWTH_BYTES = 1_000_000
+"""No rule reports less growth in a second."""
+SECONDS_TO_STAND_OUT = 30.0
+"""A thread keeps its detail for as long as the default time window shows what it did."""
+_SECONDS_JUDGED = 2.0
+"""Shares are of at least this much time: any thread is busy for a moment when it wakes up."""
+_SECONDS_BETWEEN_DECISIONS = 1.0
+_WANTS_TO_RUN = frozenset((KernelState.RUNNING, KernelState.RUNNABLE, KernelState.GIL))
+_TOLERANCE_SECONDS = 1e-4
+"""A sample and its interval have the same time, except for rounding."""
+
+IsIdle = Callable[[int, KernelState, int | None], bool]
+"""Given a PID, a state and a stack, tells whether such a wait delays nothing."""
+
+
+def has_news(before: ProcStat, now: ProcStat) -> bool:
+    """Return whether a process has done enough since its last reading to be read again at once."""
+    return (
+        now.cpu - before.cpu >= MIN_CPU_SHARE * _SECONDS_JUDGED
+        or now.rss - before.rss >= MIN_GROWTH_BYTES
+        or now.threads != before.threads
+    )
+
+
+class _Habits(Struct):
+    """Where a thread was last seen to wait."""
+
+    sampled_state: KernelState | None = None
+    traced_state: KernelState | None = None
+    stacks: dict[str, int] = field(default_factory=dict)
+    """By the event of the samples, because a runtime's stack differs from the native one."""
+    traced_seconds: dict[KernelState, float] = field(default_factory=dict)
+    """What has not been judged yet."""
+    stood_out_at: float = -inf
+
+    @property
+    def place(self) -> tuple[KernelState | None, int | None]:
+        stack = self.stacks.get(WALL_CLOCK, self.stacks.get(BLOCKED))
+        return self.sampled_state or self.traced_state, stack
+
+
+class QuietWatch:
+    """Emits `QuietThreads`. It has to be told all events of the run, with `note`."""
+
+    name = "quiet threads"
+
+    def __init__(self, state: RunState, is_idle: IsIdle) -> None:
+        self._state = state
+        self._is_idle = is_idle
+        self._habits = defaultdict[int, _Habits](_Habits)
+        self._events: list[Event] = []
+        self._generation = state.table.generation
+        self._latest = QuietThreads(-inf, -inf)
+
+    def note(self, event: Event) -> None:
+        """Keep an event for the next decision, if it tells what threads do."""
+        if isinstance(event, ThreadObservations | ProcessActivity | RuntimeSampleBatch | WaitBatch):
+            self._events.append(event)
+
+    async def run(self, emit: Emit) -> None:
+        """Decide regularly until cancelled."""
+        while True:
+            await asyncio.sleep(seconds_until_tick(_SECONDS_BETWEEN_DECISIONS))
+            if (decision := self.decide(time.monotonic())) is not None:
+                emit(decision)
+
+    def decide(self, now: float) -> QuietThreads | None:
+        """Return the quiet threads if they have changed, and now and then for a new recording."""
+        events, self._events = self._events, []
+        state, tids = self._state, tuple[int, ...]()
+        usages = filter(None, map(state.processes.usage.get, state.targets))
+        if sum(usage.threads for usage in usages) > MAX_ALIKE_THREADS:
+            self._learn(events, now)
+            tids = self._crowds(now)
+        is_repeated = bool(tids) and now >= self._latest.time + SECONDS_BETWEEN_READINGS
+        if tids == self._latest.tids and not is_repeated:
+            return None
+        self._latest = QuietThreads(now, now - SECONDS_TO_STAND_OUT, tids)
+        return self._latest
+
+    def _crowds(self, now: float) -> tuple[int, ...]:
+        threads = self._state.threads.by_tid
+        by_place = defaultdict[tuple[KernelState | None, int | None], list[int]](list)
+        for tid, habits in list(self._habits.items()):
+            thread = threads.get(tid)
+            if thread is None or thread.end < inf:
+                del self._habits[tid]
+            elif (
+                now - habits.stood_out_at > SECONDS_TO_STAND_OUT
+                and now - thread.start > MAX_SECONDS_OF_SHORT_THREAD
+            ):
+                by_place[habits.place].append(tid)
+        quiet = []
+        for (state, stack), tids in by_place.items():
+            is_crowd = len(tids) > MAX_ALIKE_THREADS
+            # Thousands of threads take a while until each has been looked at.
+            if is_crowd and (state is None or self._is_idle(threads[tids[0]].pid, state, stack)):
+                quiet += tids
+        return tuple(sorted(quiet)[:MAX_QUIET_THREADS])
+
+    def _learn(self, events: list[Event], now: float) -> None:
+        has_valid_stacks = self._generation == self._state.table.generation
+        if not has_valid_stacks:
+            self._generation = self._state.table.generation
+            for habits in self._habits.values():
+                habits.stacks.clear()
+        standing_out: list[int] = []
+        for event in events:
+            match event:
+                case ThreadObservations():
+                    standing_out += self._unusual_in(event)
+                case ProcessActivity():
+                    standing_out += _busy_in(event)
+                case RuntimeSampleBatch() | WaitBatch() if has_valid_stacks:
+                    standing_out += (each.tid for each in event.samples if self._has_moved(each))
+        for tid in standing_out:
+            self._habits[tid].stood_out_at = now
+
+    def _unusual_in(self, observations: ThreadObservations) -> list[int]:
+        """Return the threads that were busy, or in another kind of wait than before."""
+        for event in observations.life_events:
+            self._habits.setdefault(event.tid, _Habits())
+        unusual, traced = [], set[int]()
+        for interval in observations.intervals:
+            habits, state = self._habits[interval.tid], interval.state
+            if state is KernelState.UNOBSERVED:
+                continue
+            if interval.precision is Precision.TRACED:
+                seconds = habits.traced_seconds
+                seconds[state] = seconds.get(state, 0.0) + interval.seconds
+                traced.add(interval.tid)
+            elif state not in _WANTS_TO_RUN:
+                if habits.sampled_state not in (None, state):
+                    unusual.append(interval.tid)
+                habits.sampled_state = state
+        return unusual + [tid for tid in traced if _has_left_its_wait(self._habits[tid])]
+
+    def _has_moved(self, sample: StackSample) -> bool:
+        """Return whether a thread waits with another stack than before."""
+        if sample.event not in (WALL_CLOCK, BLOCKED):
+            return False
+        stacks = self._habits[sample.tid].stacks
+        before = stacks.get(sample.event)
+        if before == sample.stack or any(
+            interval.state in _WANTS_TO_RUN for interval in self._intervals_of(sample)
+        ):
+            return False
+        stacks[sample.event] = sample.stack
+        return before is not None
+
+    def _intervals_of(self, sample: StackSample) -> list[ThreadInterval]:
+        thread = self._state.threads.by_tid.get(sample.tid)
+        if thread is None:
+            return []
+        end = sample.time - _TOLERANCE_SECONDS
+        return thread.overlapping(Precision.SAMPLED, end - _TOLERANCE_SECONDS, end)
+
+
+def _busy_in(reading: ProcessActivity) -> list[int]:
+    seconds = max(reading.interval, _SECONDS_JUDGED)
+    return [
+        thread.tid
+        for thread in reading.threads
+        if thread.cpu_seconds >= MIN_CPU_SHARE * (seconds - thread.run_queue_seconds)
+    ]
+
+
+def _has_left_its_wait(habits: _Habits) -> bool:
+    """Judge a thread's traced time, once there is enough of it."""
+    seconds = habits.traced_seconds
+    if sum(seconds.values()) < _SECONDS_JUDGED:
+        return False
+    seconds.pop(KernelState.RUNNABLE, None)
+    total = sum(seconds.values())
+    main_state = max(seconds, key=seconds.__getitem__, default=KernelState.RUNNABLE)
+    usual_state = habits.traced_state or main_state
+    habits.traced_state, habits.traced_seconds = main_state, {}
+    return (
+        seconds.get(KernelState.RUNNING, 0.0) >= MIN_CPU_SHARE * total
+        or total - seconds.get(usual_state, 0.0) >= MIN_SHARE_OUTSIDE_OF_WAIT * total
+    )
