@@ -22,6 +22,7 @@ from msgspec import Struct
 
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.subprocesses import Child
+from kvtop.util.async_tasks import set_within
 from kvtop.util.scheduler import STARTUP_SECONDS, seconds_until_tick
 
 _PING_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
@@ -31,8 +32,8 @@ On its own, perf waits until a buffer is half full. With --no-buffering it wakes
 and wakes the whole pipeline, which takes CPU time from the targets on a busy machine.
 """
 _FIRST_INTERVAL = 0.05
-_INTERVAL_PER_SECOND_OF_AGE = 0.4
-"""The first samples get on the screen soon. Later ones matter less, the more there are already."""
+_INTERVAL_PER_SECOND_OF_AGE = 0.15
+"""The first samples get on the screen soon, and tell whether a command is a `ShortRun`."""
 _MAX_STOPPED_SECONDS = 0.15
 """A stopped perf does not drain its buffers, so it must be resumed often."""
 _MIN_SPIN_CPU_NS, _MIN_SPIN_CPU_SHARE = 5_000_000, 0.1
@@ -75,10 +76,12 @@ class Control:
         self._usage_at_last_ack: _Usage | None = None
         self._stop_when_idle = False
         self._queued_commands: list[str] = []
+        self._has_commands = asyncio.Event()
 
     def disable(self, *events: str) -> None:
-        """Stop recording some events, along with the next ping. perf skips unknown names."""
+        """Stop recording some events. perf skips unknown names."""
         self._queued_commands += [f"disable {event}" for event in events]
+        self._has_commands.set()
 
     async def spawn(self, args: Sequence[str], stdout: int) -> Child:
         """Start perf with the control socket as its standard input. Raises OSError."""
@@ -112,7 +115,8 @@ class Control:
         began_at = time.monotonic()
         while True:
             interval = self._ping_interval(time.monotonic() - began_at)
-            await asyncio.sleep(seconds_until_tick(interval))
+            await set_within(self._has_commands, seconds_until_tick(interval))
+            self._has_commands.clear()
             commands, self._queued_commands = self._queued_commands, []
             await self._execute(*commands, "ping")
 
