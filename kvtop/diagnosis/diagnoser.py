@@ -56,6 +56,8 @@ RECENT_SECONDS = 5.0
 """A hot function in a node is noticed, and forgotten, within this time."""
 _SECONDS_SHOWN = 2.0
 """A table of waits or of slow requests counts as shown for this long after it was asked for."""
+_SECONDS_FOR_STANDING_VERDICT = 8.0
+"""Twice what a problem needs. Less is mostly the start of kvtop, or of the program."""
 MAX_CACHED_SCOPES = 4
 """Enough for switching back and forth between a few time windows."""
 
@@ -235,6 +237,8 @@ class Diagnoser:
         """Return whether the rules may come to another result than the last time."""
         state, analysis = self._state, cache.analysis
         if state.info.is_machine or cache.shows_details(state):
+            return True
+        if analysis.seconds < min(_SECONDS_FOR_STANDING_VERDICT, scope.window / 2):
             return True
         # perf top tells when a hot function cools down. Only its rule knows when another ends.
         if any(each.kind is not Kind.CPU or each.route for each in analysis.problems):

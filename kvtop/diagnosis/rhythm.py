@@ -19,7 +19,7 @@ MAX_SECONDS_BETWEEN_CHECKS = 15.0
 MAX_SECONDS_BETWEEN_ANALYSES = 30.0
 """Without a reason. By then, the default time window has none of the data that was analyzed."""
 _MAX_REST_PER_SECOND_UNCHANGED = 0.5
-"""Rules need some seconds of a new load: they run whenever the time since a change has doubled."""
+"""Rules need some seconds of a new load: look 1, 2, 4 and 8 seconds after a change."""
 _MAX_CPU_SHARE_AFTER_CHANGE = 0.1
 """Of a core. A target whose load changes every second must not keep the rules running."""
 
@@ -51,13 +51,11 @@ class Rhythm:
             return last_reading != self._analyzed_until  # A replay may also have gone back.
         # Readings may be far apart. To wait for the next one could double the interval.
         now = max(last_reading, self._state.newest) if self._is_live else last_reading
-        rest = max(
-            _MAX_REST_PER_SECOND_UNCHANGED * (now - self.changed_at),
-            self._job.cost / _MAX_CPU_SHARE_AFTER_CHANGE,
-        )
-        if now - self._analyzed_until >= min(rest, MAX_SECONDS_BETWEEN_ANALYSES):
+        if now - self._analyzed_until >= MAX_SECONDS_BETWEEN_ANALYSES:
             return True
-        if 0 <= now - self._checked_until < self._job.interval:
+        rest = _MAX_REST_PER_SECOND_UNCHANGED * max(0.0, now - self.changed_at)
+        interval = self._job.shortened_interval(rest, _MAX_CPU_SHARE_AFTER_CHANGE)
+        if 0 <= now - self._checked_until < interval:
             return False
         self._checked_until = now
         return has_reason()

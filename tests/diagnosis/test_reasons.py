@@ -26,15 +26,17 @@ from tests.diagnosis.stacks import app
 WINDOW = Scope(30.0)
 SETTLED_SECONDS = 70
 """By then, the start of the run is no reason any more."""
+FAST = (0.001,) * 200
+"""The latencies of one second of a healthy server."""
 
 
 class Run:
     """A program that has done the same for long, and has just been diagnosed."""
 
-    def __init__(self, has_cluster: bool = False, **usual: Any) -> None:
+    def __init__(self, has_cluster: bool = False, age: int = SETTLED_SECONDS, **usual: Any) -> None:
         self.scenario = Scenario(0, has_cluster)
         self._usual = usual
-        self.go_on(SETTLED_SECONDS)
+        self.go_on(age)
         self.diagnoser = Diagnoser(self.scenario.state)
         self.diagnoser.diagnosis(WINDOW)
 
@@ -90,6 +92,11 @@ def test_a_verdict_on_a_steady_program_stands_for_thirty_seconds(
     assert busy().rules_run_after(seconds) is expected
 
 
+@pytest.mark.parametrize(("age", "expected"), [(7, True), (8, False)])
+def test_a_verdict_on_the_first_seconds_does_not_stand(age: int, expected: bool) -> None:
+    assert Run(age=age, thread=RUNNING, cpu=1.0, samples=30).rules_run_after(20) is expected
+
+
 def test_another_hot_function_at_the_same_load_is_a_reason() -> None:
     assert busy().rules_run_after(5, function="render")
 
@@ -109,9 +116,9 @@ def test_a_thread_that_begins_to_block_is_a_reason() -> None:
 
 
 def test_a_marker_is_a_reason() -> None:
-    run = busy()
+    run = Run(latencies=FAST)
     run.scenario.event(Marker(float(SETTLED_SECONDS), MarkerKind.NOTE, "deployed"))
-    assert run.rules_run_after(1, latencies=(0.001,))
+    assert run.rules_run_after(1, latencies=FAST)
 
 
 @pytest.mark.parametrize(
@@ -136,9 +143,6 @@ def test_a_marker_is_a_reason() -> None:
 )
 def test_a_symptom_is_a_reason(symptom: dict[str, Any]) -> None:
     assert Run(**SERVER).rules_run_after(5, **symptom) is bool(symptom)
-
-
-FAST = (0.001,) * 200
 
 
 @pytest.mark.parametrize(
