@@ -19,7 +19,9 @@ from kvtop.widgets.toolkit.line import width_of
 from kvtop.widgets.viewer import RunViewer
 
 _MIN_NEW_SHARE_OF_WINDOW = 1 / 10
-"""Rebuild once this share of the displayed time is new. That is every 3 s by default."""
+"""Rebuild once this share of the window is new. That is every 3 s by default."""
+_MIN_NEW_SHARE_OF_RUN = 1 / 4
+"""A young run's graph still changes its shape, so it is rebuilt sooner."""
 _MIN_HEIGHT_FOR_DETAILS = 14
 _TRUNK_SEPARATOR = " › "
 
@@ -82,8 +84,11 @@ class LiveFlamegraph(Flamegraph):
             return False
         if state.ended is not None:
             return False
-        shown_seconds = min(self._viewer.scope.window, state.newest - state.info.started)
-        return 0 <= state.newest - self._built_until < _MIN_NEW_SHARE_OF_WINDOW * shown_seconds
+        min_seconds = min(
+            _MIN_NEW_SHARE_OF_WINDOW * self._viewer.scope.window,
+            _MIN_NEW_SHARE_OF_RUN * (state.newest - state.info.started),
+        )
+        return 0 <= state.newest - self._built_until < min_seconds
 
     def _rebuild(self) -> None:
         state = self._viewer.state
