@@ -246,7 +246,7 @@ class Diagnoser:
         if not state.activity.machine:
             return False
         start, end = self._analyzer.time_range(scope)
-        if reasons.is_resource_short(state, start, end):
+        if reasons.is_process_short(state, start, end):
             return True
         if state.info.has_cluster:
             # While the stress clients are served well, whatever else the rules find is dropped.
@@ -256,6 +256,8 @@ class Diagnoser:
         changed_at = max(cache.rhythm.changed_at, cache.moved_at)
         if changed_at > max(start, state.info.started):
             return True  # The window is still filling with the time since then.
+        if reasons.is_host_short(state, start, end):
+            return True
         traffic = measure_traffic(state, start, self._analyzer.requests_end(scope, end))
         if reasons.do_clients_suffer(state, traffic, start, end):
             return True

@@ -29,7 +29,8 @@ _MIN_BYTES_PER_SECOND = 0.5e6
 _MIN_FILES_OR_THREADS_PER_SECOND = 1.0
 _MIN_SHARE_OF_FILE_LIMIT = 0.5
 _MIN_STOLEN_CORES = 0.05
-_MIN_SWAP_INS_OR_RETRANSMITS_PER_SECOND = 1.0
+_MIN_SWAP_INS_PER_SECOND = 50.0
+_MIN_RETRANSMITS_PER_SECOND = 1.5
 _MIN_SHARE_OF_POLLS_WITH_BACKLOG = 0.1
 
 ThreadsByRow = dict[tuple[ThreadState, Frame | None], float]
@@ -102,15 +103,20 @@ def _do_sockets_wait(readings: Sequence[ProcessActivity]) -> bool:
     )
 
 
-def is_resource_short(state: RunState, start: float, end: float) -> bool:
-    """Return whether a process or the host was at a limit in a time range, or heading for one."""
-    host = [each for each in state.activity.machine if start <= each.time <= end]
-    if host and (
-        fmean(each.steal_cores for each in host) >= _MIN_STOLEN_CORES
-        or fmean(each.swap_in_rate + each.retransmit_rate for each in host)
-        >= _MIN_SWAP_INS_OR_RETRANSMITS_PER_SECOND
-    ):
-        return True
+def is_host_short(state: RunState, start: float, end: float) -> bool:
+    """Return whether the host lost CPU time or packets, or swapped, during a time range."""
+    readings = [each for each in state.activity.machine if start <= each.time <= end]
+    if not readings:
+        return False
+    return (
+        fmean(each.steal_cores for each in readings) >= _MIN_STOLEN_CORES
+        or fmean(each.swap_in_rate for each in readings) >= _MIN_SWAP_INS_PER_SECOND
+        or fmean(each.retransmit_rate for each in readings) >= _MIN_RETRANSMITS_PER_SECOND
+    )
+
+
+def is_process_short(state: RunState, start: float, end: float) -> bool:
+    """Return whether a process was at a limit during a time range, or heading for one."""
     return any(
         _has_grown(readings) or any(map(_is_at_limit, readings))
         for readings in _readings_by_process(state, start, end)

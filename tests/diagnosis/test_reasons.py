@@ -135,7 +135,7 @@ def test_a_marker_is_a_reason() -> None:
         {"polls_with_backlog": 5},
         {"nagle_delays": 1},
         {"host": {"steal_cores": 1.0}},
-        {"host": {"swap_in_rate": 100.0}},
+        {"host": {"swap_in_rate": 1000.0}},
         {"host": {"retransmit_rate": 100.0}},
         {},
     ],
