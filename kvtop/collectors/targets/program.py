@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from contextlib import closing
+from functools import cache
 from pathlib import Path
 
 from kvtop.collectors.symbols.elf import ElfError, ElfFile
@@ -20,6 +21,7 @@ _FUNCTIONS_THAT_RUN_OTHER_CODE = (
 )
 
 
+@cache
 def may_run_runtime(command: str) -> bool:
     """Return False for a compiled program that starts no other, and uses only standard libraries.
 
@@ -29,20 +31,20 @@ def may_run_runtime(command: str) -> bool:
     if path is None:
         return False
     names = _dynamic_names(Path(path))
-    libraries = [name for name in names if b".so" in name]
+    # The linker stores a name only once if it is the end of another.
+    if any(function + b"\0" in names for function in _FUNCTIONS_THAT_RUN_OTHER_CODE):
+        return True
+    libraries = [name for name in names.split(b"\0") if b".so" in name]
     if not any(library.startswith(_C_LIBRARY) for library in libraries):
         return True  # It is a script, or linked statically.
-    if not all(library.startswith(_STANDARD_LIBRARIES) for library in libraries):
-        return True
-    # The linker stores a name only once if it is the end of another.
-    return any(name.endswith(_FUNCTIONS_THAT_RUN_OTHER_CODE) for name in names)
+    return not all(library.startswith(_STANDARD_LIBRARIES) for library in libraries)
 
 
-def _dynamic_names(program: Path) -> list[bytes]:
-    """Return the names of the libraries and symbols that a program imports or exports."""
+def _dynamic_names(program: Path) -> bytes:
+    """Return the string table of the libraries and symbols that a program imports or exports."""
     try:
         with closing(ElfFile(program)) as elf:
             section = elf.section(".dynstr")
-            return [] if section is None else elf.read(section).split(b"\0")
+            return b"" if section is None else elf.read(section)
     except (OSError, ElfError):
-        return []
+        return b""
