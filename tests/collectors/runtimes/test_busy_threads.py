@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import socket
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
 
+from kvtop.collectors.runtimes.driver.helper import serve
 from kvtop.collectors.runtimes.driver.helper_client import HelperClient
 from kvtop.collectors.runtimes.driver.polled import PolledProcess
 from kvtop.collectors.runtimes.driver.process import (
     MAX_SECONDS_PER_IDLE_SAMPLE,
+    Quiet,
     Round,
     Sample,
     Tools,
@@ -27,8 +30,11 @@ from tests.collectors.helpers import processes, read_line, until
 from tests.collectors.runtimes.interpreters import reader_of
 
 PROGRAM = """
-import threading
-threading.Thread(target=threading.Event().wait).start()
+import threading, time
+idle = threading.Thread(target=threading.Event().wait)
+idle.start()
+def counters(): return open(f"/proc/self/task/{idle.native_id}/schedstat").read()
+while (counters(), time.sleep(0.1))[0] != counters(): pass
 print(flush=True)
 while True: pass
 """
@@ -36,9 +42,12 @@ while True: pass
 
 @pytest.fixture
 def sampled() -> Iterator[tuple[PolledProcess, list[Sample]]]:
-    with processes([sys.executable, "-c", PROGRAM]) as (target,), socket.socket() as unused:
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    helper = threading.Thread(target=serve, args=(theirs,))
+    helper.start()
+    with processes([sys.executable, "-c", PROGRAM]) as (target,), ours:
         assert read_line(target)
-        tools = Tools([], Watchdog(), HelperClient(unused), StackCopies(CPU_SHARE, unused.fileno()))
+        tools = Tools([], Watchdog(), HelperClient(ours), StackCopies(CPU_SHARE, ours.fileno()))
         with (
             reader_of(PYTHON, target.pid) as reader,
             closing(
@@ -47,6 +56,8 @@ def sampled() -> Iterator[tuple[PolledProcess, list[Sample]]]:
         ):
             process.add_threads(threads_of(target.pid))
             yield process, tools.samples
+    helper.join()
+    theirs.close()
 
 
 async def test_an_idle_thread_is_skipped_and_keeps_its_time(
@@ -75,3 +86,30 @@ async def test_an_idle_thread_is_skipped_and_keeps_its_time(
     assert idle_seconds == pytest.approx(
         process.sampled_at - start, abs=MAX_SECONDS_PER_IDLE_SAMPLE
     )
+
+
+def test_a_sample_out_of_turn_is_not_counted_again(
+    sampled: tuple[PolledProcess, list[Sample]],
+) -> None:
+    process, samples = sampled
+    (idle,) = set(process.tids) - {process.pid}
+    process.sampled_at -= 60.0
+
+    process.sample_out_of_turn({idle})
+    process.sample(Round(time.monotonic() + 1.0, 60.0, None, is_full=True))
+
+    first, second = (sample for sample in samples if sample.tid == idle)
+    assert second.time - second.seconds == pytest.approx(first.time)
+
+
+def test_the_long_wait_of_a_quiet_thread_has_few_samples(
+    sampled: tuple[PolledProcess, list[Sample]],
+) -> None:
+    process, samples = sampled
+    (idle,) = set(process.tids) - {process.pid}
+    quiet = Quiet(frozenset([idle]), seconds_per_sample=5.0)
+
+    for _ in range(11):
+        process.sample(Round(process.sampled_at + 1.5, 1.0, None, is_full=True, quiet=quiet))
+
+    assert [sample.seconds for sample in samples if sample.tid == idle] == [1.0, 5.0, 5.0]

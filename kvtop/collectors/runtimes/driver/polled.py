@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
 from contextlib import suppress
+from math import inf
+from time import monotonic
 
 from kvtop.collectors.runtimes.driver.helper_client import MAX_THREADS_PER_REQUEST
 from kvtop.collectors.runtimes.driver.process import (
+    MAX_SECONDS_PER_IDLE_SAMPLE,
     RUNNING,
     Round,
     SampledProcess,
@@ -67,6 +71,18 @@ class PolledProcess(SampledProcess[_Thread]):
                 if wait is not None:
                     with suppress(OSError, InconsistentReadError):
                         self._set_wait(thread, wait)
+
+    def sample_out_of_turn(self, tids: Set[int]) -> None:
+        """Sample some threads between two rounds, if the last one is long ago."""
+        now, threads = monotonic(), [self._threads[tid] for tid in tids & self._threads.keys()]
+        if not threads or now - self.sampled_at < MAX_SECONDS_PER_IDLE_SAMPLE:
+            return
+        # So short a sample is held back until the helper has named its wait.
+        self._sample_threads(threads, Round(now, MAX_SECONDS_PER_IDLE_SAMPLE / 2, None, False), inf)
+        self.ask_helper()
+        for thread in threads:
+            self._report_blocked_time(thread)
+            thread.sampled_out_of_turn_at = now
 
     def _new_thread(self, tid: int) -> _Thread:
         return _Thread(self.pid, tid)

@@ -98,6 +98,8 @@ class SampledThread:
         self.is_wait_reported = False
         """Whether the wait that it is in has had a sample."""
         self.last_blocked_at = 0.0
+        self.sampled_out_of_turn_at = -inf
+        """Its next sample stands for no time before this."""
         self.counters = b""
         """The scheduler's counters when it was last sampled."""
         self.cpu_seconds = inf
@@ -282,5 +284,6 @@ class SampledProcess(ABC, Generic[_Thread]):
         is_on_cpu: bool = False,
     ) -> None:
         kinds = is_wall_clock, is_on_cpu
+        seconds = min(seconds, time - thread.sampled_out_of_turn_at)
         sample = Sample(time, self.pid, thread.tid, seconds, self.runtime.name, *kinds, stack, wait)
         self._tools.samples.append(sample)

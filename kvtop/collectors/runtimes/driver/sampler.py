@@ -156,7 +156,7 @@ class Sampler:
                 case [SamplerCommand.IGNORE, pid]:
                     self._tree.give_up(pid)
                 case [SamplerCommand.SET_QUIET, seconds, *tids]:
-                    self._quiet = Quiet(frozenset(tids), seconds)
+                    self._set_quiet(Quiet(frozenset(tids), seconds))
                 case [SamplerCommand.SET_CPU_SHARE, share]:
                     self._copies.budget.share = _PART_FOR_STACK_COPIES * share
                     self._budget.share = share
@@ -168,6 +168,14 @@ class Sampler:
             if not self._tree.sampled:
                 due_at = min(due_at, self._discovery_due_at)
         return True
+
+    def _set_quiet(self, quiet: Quiet) -> None:
+        """Sample the threads that stand out at once: with hundreds, rounds are far apart."""
+        standing_out, self._quiet = self._quiet.tids - quiet.tids, quiet
+        for process in list(self._tree.sampled.values()) if standing_out else ():
+            if isinstance(process, PolledProcess):
+                self._cost_of(process, partial(process.sample_out_of_turn, standing_out))
+        self._report()
 
     def _parse_code(self, number: int, descriptor: int) -> None:
         self._kernel_reads_frames = True
