@@ -19,6 +19,8 @@ _NEW_READINGS = 2
 """A single one may be an outlier."""
 SECONDS_TO_NOTICE = 3.0
 """A change is noticed at most this late: after the reading that it falls into, and the new ones."""
+_SECONDS_OF_NEWS = 1.5
+"""Changes are looked for once a second, so an event is found within this time."""
 _SECONDS_COMPARED = 12.0
 _MIN_FACTOR = 1.5
 # Differences below these are too small for any rule, however large the factor.
@@ -30,7 +32,9 @@ _MIN_BYTES_PER_READING = 1e6
 
 
 def has_load_changed(state: RunState) -> bool:
-    """Return whether the use of a resource, the throughput or the latency has just changed."""
+    """Return whether the use of a resource, the throughput, the latency or a wait just changed."""
+    if state.newest - state.threads.quiet_thread_blocked_at < _SECONDS_OF_NEWS:
+        return True  # One worker among many shows in no sum.
     start, settled_at = state.newest - _SECONDS_COMPARED, state.info.started + STARTUP_SECONDS
     return any(has_left_range(*metric) for metric in _metrics_of_work(state, start)) or any(
         has_left_range(*metric, settled_at) for metric in _metrics_of_pressure(state, start)

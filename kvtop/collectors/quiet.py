@@ -82,6 +82,8 @@ class _Habits(Struct):
     traced_seconds: dict[KernelState, float] = field(default_factory=dict)
     """What has not been judged yet."""
     stood_out_at: float = -inf
+    was_quiet: bool = False
+    """Whether it has been quiet since it was last reported as blocked."""
 
     @property
     def place(self) -> tuple[KernelState | None, int | None]:
@@ -117,15 +119,16 @@ class QuietWatch:
     def decide(self, now: float) -> QuietThreads | None:
         """Return the quiet threads if they have changed, and now and then for a new recording."""
         events, self._events = self._events, []
-        state, tids = self._state, tuple[int, ...]()
+        state, tids, blocked = self._state, tuple[int, ...](), 0
         usages = filter(None, map(state.processes.usage.get, state.targets))
         if sum(usage.threads for usage in usages) > MAX_ALIKE_THREADS:
             self._learn(events, now)
             tids = self._crowds(now)
+            blocked = self._count_newly_blocked(now)
         is_repeated = bool(tids) and now >= self._latest.time + SECONDS_BETWEEN_READINGS
-        if tids == self._latest.tids and not is_repeated:
+        if tids == self._latest.tids and not is_repeated and not blocked:
             return None
-        self._latest = QuietThreads(now, now - SECONDS_TO_STAND_OUT, tids)
+        self._latest = QuietThreads(now, now - SECONDS_TO_STAND_OUT, tids, blocked)
         return self._latest
 
     def _crowds(self, now: float) -> tuple[int, ...]:
@@ -146,7 +149,22 @@ class QuietWatch:
             # Thousands of threads take a while until each has been looked at.
             if is_crowd and (state is None or self._is_idle(threads[tids[0]].pid, state, stack)):
                 quiet += tids
+        for tid in quiet:
+            self._habits[tid].was_quiet = True
         return tuple(sorted(quiet)[:MAX_QUIET_THREADS])
+
+    def _count_newly_blocked(self, now: float) -> int:
+        """Count the threads that have left a crowd, and then stayed in a wait that delays work."""
+        count = 0
+        for tid, habits in self._habits.items():
+            is_settled = _SECONDS_JUDGED <= now - habits.stood_out_at <= SECONDS_BETWEEN_READINGS
+            if not habits.was_quiet or not is_settled:
+                continue
+            state, stack = habits.place
+            if state and not self._is_idle(self._state.threads.by_tid[tid].pid, state, stack):
+                habits.was_quiet = False
+                count += 1
+        return count
 
     def _learn(self, events: list[Event], now: float) -> None:
         has_valid_stacks = self._generation == self._state.table.generation
@@ -224,6 +242,8 @@ def _has_left_its_wait(habits: _Habits) -> bool:
     total = sum(seconds.values())
     main_state = max(seconds, key=seconds.__getitem__, default=KernelState.RUNNABLE)
     usual_state = habits.traced_state or main_state
+    if main_state is not usual_state:
+        habits.sampled_state = None  # The trace is newer.
     habits.traced_state, habits.traced_seconds = main_state, {}
     return (
         seconds.get(KernelState.RUNNING, 0.0) >= MIN_CPU_SHARE * total

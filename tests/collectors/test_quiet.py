@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 import pytest
 
+from kvtop.analysis.changes import has_load_changed
 from kvtop.analysis.timeline import timeline_of
 from kvtop.collectors.quiet import MAX_ALIKE_THREADS, SECONDS_TO_STAND_OUT, QuietWatch, has_news
 from kvtop.linux.procfs import ProcStat
@@ -64,10 +65,16 @@ class Pool:
         )
         self.emit(ThreadObservations(self.now, intervals))
 
+    def has_changed(self) -> bool:
+        """Return whether the rules have a reason to run, as of the last decision."""
+        self.emit(ProcessUsage(self.now - STEP_SECONDS, "shop", PID, 0.0, 0, len(WORKERS), ""))
+        return has_load_changed(self._state)
+
     def quiet(self) -> frozenset[int]:
         """Decide, and go on to the next step."""
         if (decision := self._watch.decide(self.now)) is not None:
             self._quiet = frozenset(decision.tids)
+            self._state.apply(decision)
         self.now += STEP_SECONDS
         return self._quiet
 
@@ -144,6 +151,22 @@ def test_a_thread_that_would_compute_if_it_had_a_cpu_stands_out(pool: Pool) -> N
     pool.traced(ODD, {KernelState.RUNNING: 0.01, KernelState.RUNNABLE: 0.99})
 
     assert ODD not in pool.quiet()
+
+
+@pytest.mark.parametrize(
+    ("state", "is_change"), [(KernelState.FILE_LOCK, True), (KernelState.SLEEP, False)]
+)
+def test_a_quiet_thread_that_gets_stuck_is_one_change(
+    pool: Pool, state: KernelState, is_change: bool
+) -> None:
+    pool.sampled([ODD], state, "book")
+
+    changes = []
+    for _ in range(3):
+        pool.quiet()
+        changes.append(pool.has_changed())
+
+    assert changes == [False, is_change, False]
 
 
 def test_without_a_trace_the_counters_show_a_busy_thread(pool: Pool) -> None:

@@ -215,3 +215,5 @@ class QuietThreads(Struct, frozen=True):
     time: float
     since: float
     tids: tuple[int, ...] = ()
+    newly_blocked: int = 0
+    """How many formerly quiet threads have just turned out to stay in a wait that delays work."""

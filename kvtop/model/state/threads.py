@@ -129,6 +129,8 @@ class ThreadHistory:
         self.by_tid: dict[int, ObservedThread] = {}
         self.processes: dict[int, ObservedProcess] = {}
         self._quiet_tids = frozenset[int]()
+        self.quiet_thread_blocked_at = -inf
+        """When `QuietThreads.newly_blocked` last reported one."""
         self.revision = 0
         self.complete_since = -inf
         """Intervals that ended before this time have been dropped."""
@@ -183,6 +185,8 @@ class ThreadHistory:
     def set_quiet(self, quiet: QuietThreads) -> None:
         """Take note of which threads are quiet. One that has exited stays what it was."""
         before, self._quiet_tids = self._quiet_tids, frozenset(quiet.tids)
+        if quiet.newly_blocked:
+            self.quiet_thread_blocked_at = quiet.time
         changed_from = inf
         for thread in filter(None, map(self.by_tid.get, before | self._quiet_tids)):
             if thread.tid not in self._quiet_tids and thread.end == inf:
