@@ -7,6 +7,7 @@ from contextlib import contextmanager, nullcontext
 from math import inf
 
 from kvtop.analysis.changes import SECONDS_TO_NOTICE, has_load_changed
+from kvtop.diagnosis.reasons import is_process_short
 from kvtop.model.state.run_state import RunState
 from kvtop.util.scheduler import Job
 
@@ -22,6 +23,8 @@ _MAX_REST_PER_SECOND_UNCHANGED = 0.5
 """Rules need some seconds of a new load: look 1, 2, 4 and 8 seconds after a change."""
 _MAX_CPU_SHARE_AFTER_CHANGE = 0.1
 """Of a core. A target whose load changes every second must not keep the rules running."""
+_SECONDS_TO_CONFIRM_LEAK, _SECONDS_BETWEEN_LOOKS_AT_LEAK = (8.0, 15.0), 2.0
+"""A leak is reported once it has lasted for 10 s. The next regular look would be after 16."""
 
 
 class Rhythm:
@@ -51,7 +54,7 @@ class Rhythm:
             return last_reading != self._analyzed_until  # A replay may also have gone back.
         # Readings may be far apart. To wait for the next one could double the interval.
         now = max(last_reading, self._state.newest) if self._is_live else last_reading
-        if now - self._analyzed_until >= MAX_SECONDS_BETWEEN_ANALYSES:
+        if now - self._analyzed_until >= self._longest_rest(now):
             return True
         rest = _MAX_REST_PER_SECOND_UNCHANGED * max(0.0, now - self.changed_at)
         interval = self._job.shortened_interval(rest, _MAX_CPU_SHARE_AFTER_CHANGE)
@@ -66,6 +69,13 @@ class Rhythm:
         self._analyzed_until = self._checked_until = self._state.activity.last_time
         with self._job if self._is_live else nullcontext():
             yield
+
+    def _longest_rest(self, now: float) -> float:
+        earliest, latest = _SECONDS_TO_CONFIRM_LEAK
+        may_confirm_leak = earliest <= now - self.changed_at <= latest
+        if may_confirm_leak and is_process_short(self._state, now - earliest, now):
+            return _SECONDS_BETWEEN_LOOKS_AT_LEAK
+        return MAX_SECONDS_BETWEEN_ANALYSES
 
     def _look_for_change(self) -> None:
         state = self._state
