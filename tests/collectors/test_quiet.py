@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import product
 
 import pytest
 
 from kvtop.analysis.changes import has_load_changed
 from kvtop.analysis.timeline import timeline_of
 from kvtop.collectors.quiet import MAX_ALIKE_THREADS, SECONDS_TO_STAND_OUT, QuietWatch, has_news
+from kvtop.collectors.targets.watch import MAX_LISTED
 from kvtop.linux.procfs import ProcStat
 from kvtop.model.events import (
     WALL_CLOCK,
@@ -187,3 +189,11 @@ def test_a_process_that_works_or_grows_has_news(
     now = ProcStat(PID, "shop", "sleeping", 1, cpu, threads, 0.0, rss)
 
     assert has_news(before, now) == expected
+
+
+def test_each_of_many_processes_keeps_its_readings() -> None:
+    scenario = Scenario(seconds=0)
+    for second, pid in product((1.0, 2.0), range(1, MAX_LISTED + 1)):
+        scenario.event(ProcessActivity(second, 1.0, "shop", pid))
+
+    assert [len(each) for each in scenario.state.activity.processes.values()] == [2] * MAX_LISTED

@@ -18,6 +18,7 @@ from kvtop.model.events import (
     KernelState,
     MachineActivity,
     ProcessActivity,
+    ProcessUsage,
     Role,
     Target,
     ThreadInterval,
@@ -129,6 +130,18 @@ async def test_each_thread_of_a_large_pool_has_its_own_counters() -> None:
     reading = (await watch_program(python(IDLE_POOL)))[-1]
 
     assert len({thread.tid for thread in reading.threads}) == 41
+
+
+async def test_a_quiet_process_keeps_its_row_but_has_fewer_readings() -> None:
+    with processes(["sleep", "60"], ["sleep", "60"]) as (quiet, other):
+        collector = ActivityCollector([target(quiet.pid), target(other.pid)])
+        collector.threads.quiet_tids = frozenset([quiet.pid])
+        events = await collect(collector, has_activities(8))
+
+    rows = Counter(event.pid for event in events if isinstance(event, ProcessUsage))
+    readings = Counter(reading.pid for reading in activities(events))
+    assert rows[quiet.pid] == rows[other.pid]
+    assert 0 < readings[quiet.pid] < readings[other.pid]
 
 
 THREAD_PER_REQUEST = """

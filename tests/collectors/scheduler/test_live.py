@@ -222,6 +222,22 @@ async def test_a_thread_that_sleeps_since_before_the_attach_is_reported() -> Non
     assert (thread.name, first.state, second.start) == ("sleep", KernelState.SLEEP, first.end)
 
 
+async def test_the_kernel_sums_the_waits_of_a_quiet_thread() -> None:
+    code = "import time\nprint(flush=True)\nwhile True: time.sleep(0.01)"
+    events: list[Event] = []
+
+    def has_sum_without_timer() -> bool:
+        sleeps = (each for one in threads_in(events) for each in intervals(one, KernelState.SLEEP))
+        return any(each.waits_on is None and each.seconds > 0.5 for each in sleeps)
+
+    with processes([sys.executable, "-ISc", code]) as (process,):
+        read_line(process)
+        collector = BpfCollector([Target("sleeper", process.pid, Role.OTHER)], None)
+        collector.quiet_tids = frozenset([process.pid])
+        async with running(collector, events.append):
+            await until(has_sum_without_timer)
+
+
 def test_a_followed_server_is_not_on_the_timeline() -> None:
     with (
         serving() as upstream,
