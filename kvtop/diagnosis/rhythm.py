@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from math import inf
 
 from kvtop.analysis.changes import SECONDS_TO_NOTICE, has_load_changed
@@ -36,7 +36,9 @@ class Rhythm:
         self._is_live = is_live
         is_machine = state.info.is_machine
         interval = SECONDS_BETWEEN_MACHINE_CHECKS if is_machine else SECONDS_BETWEEN_CHECKS
-        self._job = Job(interval, MAX_SECONDS_BETWEEN_CHECKS)
+        self._rules = Job(interval, MAX_SECONDS_BETWEEN_CHECKS)
+        self._check = Job(interval, MAX_SECONDS_BETWEEN_CHECKS)
+        self._had_reason = False
         self._analyzed_until = self._checked_until = -inf
         """The time of the last reading that was analyzed, and of the last that was checked."""
         self.changed_at = state.info.started
@@ -57,18 +59,22 @@ class Rhythm:
         if now - self._analyzed_until >= self._longest_rest(now):
             return True
         rest = _MAX_REST_PER_SECOND_UNCHANGED * max(0.0, now - self.changed_at)
-        interval = self._job.shortened_interval(rest, _MAX_CPU_SHARE_AFTER_CHANGE)
+        # The cost of the rules delays only their repetition, and not the answer to a new reason.
+        job = self._rules if self._had_reason else self._check
+        interval = job.shortened_interval(rest, _MAX_CPU_SHARE_AFTER_CHANGE)
         if 0 <= now - self._checked_until < interval:
             return False
-        self._checked_until = now
-        return has_reason()
+        with self._measuring(self._check):
+            self._checked_until, self._had_reason = now, has_reason()
+        return self._had_reason
 
-    @contextmanager
-    def analyzing(self) -> Iterator[None]:
-        """Note the time and the cost of an analysis."""
+    def analyzing(self) -> AbstractContextManager[None]:
+        """Note the time of an analysis, and return a context that measures its cost."""
         self._analyzed_until = self._checked_until = self._state.activity.last_time
-        with self._job if self._is_live else nullcontext():
-            yield
+        return self._measuring(self._rules)
+
+    def _measuring(self, job: Job) -> AbstractContextManager[None]:
+        return job if self._is_live else nullcontext()
 
     def _longest_rest(self, now: float) -> float:
         earliest, latest = _SECONDS_TO_CONFIRM_LEAK

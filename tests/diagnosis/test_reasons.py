@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.rhythm import Rhythm
 from kvtop.model.events import (
     KernelState,
     Marker,
@@ -19,9 +20,11 @@ from kvtop.model.events import (
     StressStats,
 )
 from kvtop.model.profile.scope import Scope
+from kvtop.util import scheduler
 from kvtop.util.histogram import Histogram
 from tests.diagnosis.scenario import IN_EPOLL, PID, RUNNING, SERVER, Scenario
 from tests.diagnosis.stacks import app
+from tests.util.test_scheduler import Clocks
 
 WINDOW = Scope(30.0)
 SETTLED_SECONDS = 70
@@ -175,3 +178,20 @@ def test_slow_requests_on_the_screen_are_kept_fresh() -> None:
     run = busy()
     run.diagnoser.keep_details_fresh(WINDOW)
     assert run.rules_run_after(5)
+
+
+def test_expensive_rules_answer_a_new_reason_as_soon_but_repeat_less_often(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clocks, scenario = Clocks(), Scenario(SETTLED_SECONDS).process(RUNNING, cpu=1.0)
+    monkeypatch.setattr(scheduler, "time", clocks)
+    rhythm, ran_at = Rhythm(scenario.state, is_live=True), []
+
+    for second in range(25):
+        if rhythm.is_due(is_first=False, has_reason=lambda: True):
+            ran_at.append(second)
+            with rhythm.analyzing():
+                clocks.cpu_seconds += 1.0
+        scenario.extend(1, RUNNING, cpu=1.0)
+
+    assert ran_at == [0, 5, 20]
