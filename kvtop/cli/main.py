@@ -12,8 +12,8 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from enum import Enum
 from errno import EACCES, EDQUOT, ELOOP, ENAMETOOLONG, ENOSPC, EROFS
@@ -293,14 +293,15 @@ def _run_command(name: str, argv: Sequence[str]) -> int:
         return int(module.run(arguments))
 
 
-def _beside_a_target() -> AbstractContextManager[None]:
+@contextmanager
+def _beside_a_target() -> Iterator[None]:
     """Limit what we take from a target, before the slow imports would already delay it."""
     # --help must not wait for these imports.
-    from kvtop.linux.allocator import return_freed_memory
+    from kvtop.linux.allocator import returning_freed_memory
     from kvtop.linux.scheduling import yielding_cpu
 
-    return_freed_memory()
-    return yielding_cpu()
+    with yielding_cpu(), returning_freed_memory():
+        yield
 
 
 def _require_terminal() -> None:

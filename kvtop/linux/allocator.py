@@ -1,21 +1,34 @@
-"""Keeps glibc's malloc from holding on to memory that was needed only once (mallopt(3))."""
+"""Keeps glibc's malloc from holding on to memory that was needed only for a moment."""
 
 from __future__ import annotations
 
 import ctypes
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
-_LARGE_BYTES = 2 << 20
-"""More than a read from perf's pipe, which would otherwise cost a mapping and its page faults."""
+_M_ARENA_MAX = -8  # mallopt(3)
+_SECONDS_BETWEEN_TRIMS = 30.0
+"""A trim visits every free block, and pages that are needed again cost a fault each."""
 
 
-def return_freed_memory() -> None:
-    """Call this before threads are started. It does nothing with another C library.
+@contextmanager
+def returning_freed_memory(interval: float = _SECONDS_BETWEEN_TRIMS) -> Iterator[None]:
+    """Give free pages back to the kernel now and then. It does nothing with another C library.
 
-    By default, each thread gets a heap of its own, although only one at a time runs Python. And
-    after one large block, such as the kernel's BTF, each heap may keep twice that much unused.
+    By itself, malloc returns only the end of a heap, so every burst of samples would stay resident.
+    And each thread would get a heap of its own, although only one at a time runs Python.
     """
-    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
-        mallopt(_M_ARENA_MAX, 1)
-        mallopt(_M_MMAP_THRESHOLD, _LARGE_BYTES)
-        mallopt(_M_TRIM_THRESHOLD, 2 * _LARGE_BYTES)
+    libc, stop = ctypes.CDLL(None), threading.Event()
+
+    def trim() -> None:
+        while not stop.wait(interval):
+            libc.malloc_trim(ctypes.c_size_t(0))
+
+    if hasattr(libc, "malloc_trim"):
+        libc.mallopt(_M_ARENA_MAX, 1)
+        threading.Thread(target=trim, name="trim", daemon=True).start()
+    try:
+        yield
+    finally:
+        stop.set()

@@ -1,4 +1,4 @@
-"""Large blocks go back to the kernel when they are freed."""
+"""Freed memory goes back to the kernel."""
 
 from __future__ import annotations
 
@@ -9,17 +9,18 @@ import sys
 import pytest
 
 PROGRAM = """
-import os
-from kvtop.linux.allocator import return_freed_memory
+import os, time
+from kvtop.linux.allocator import returning_freed_memory
 from kvtop.linux.procfs import read_stat
-return_freed_memory()
-before = read_stat(os.getpid()).rss
-for megabytes in 20, 19:
-    len(b"x" * (megabytes << 20))
-print(read_stat(os.getpid()).rss - before)
+with returning_freed_memory(interval=0.01):
+    before = read_stat(os.getpid()).rss
+    blocks = [b"x" * size for size in 3000 * [10_000]]
+    del blocks[:-1]
+    while read_stat(os.getpid()).rss > before + (10 << 20):
+        time.sleep(0.01)
 """
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
-def test_a_large_block_does_not_make_malloc_keep_the_next_one() -> None:
-    assert int(subprocess.check_output([sys.executable, "-c", PROGRAM])) < 5 << 20
+def test_free_pages_below_a_block_in_use_are_returned() -> None:
+    subprocess.run([sys.executable, "-c", PROGRAM], check=True, timeout=60)
