@@ -8,6 +8,7 @@ and kvtop.
 
 from __future__ import annotations
 
+import inspect  # noqa: F401 (isinstance imports it for a Protocol, when files are out of reach)
 import json
 import os
 import random
