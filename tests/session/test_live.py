@@ -172,7 +172,7 @@ async def test_the_death_of_the_supervisor_is_reported() -> None:
 @pytest.mark.e2e
 async def test_an_oversized_message_is_dropped_and_later_ones_arrive() -> None:
     events: list[Event] = []
-    run = SupervisorProcess(events.append, lambda member: None, False)
+    run = SupervisorProcess(events.append, lambda member: None)
     await run.spawn()
     try:
         for name in "long" * ((1 << 18) - 10), "short":
