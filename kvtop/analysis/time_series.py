@@ -139,11 +139,16 @@ def activity_metric(
     """Return the sum of a metric that is computed from each process's readings of /proc."""
     processes = state.activity.processes.values()
     included = set(shown_labels(state, (intervals[-1].label for intervals in processes), label))
-    return sum_points(
-        [(interval.time, metric(interval)) for interval in _since(intervals, start)]
+    # The reading before ``start`` still counts for a while: that of a quiet process for seconds.
+    points = sum_points(
+        [
+            (interval.time, metric(interval))
+            for interval in _since(intervals, start, with_previous=True)
+        ]
         for intervals in processes
         if intervals[-1].label in included
     )
+    return [point for point in points if point[0] >= start]
 
 
 def machine_metric(
@@ -165,12 +170,15 @@ def fdatasync_rate(state: RunState, start: float, label: str | None = None) -> P
     return sum_points(all_points)
 
 
-def _since(intervals: Sequence[_Activity], start: float) -> list[_Activity]:
+def _since(
+    intervals: Sequence[_Activity], start: float, with_previous: bool = False
+) -> list[_Activity]:
     recent = []
     for interval in reversed(intervals):
+        if interval.time >= start or with_previous:
+            recent.append(interval)
         if interval.time < start:
             break
-        recent.append(interval)
     return recent[::-1]
 
 

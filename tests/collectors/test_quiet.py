@@ -8,6 +8,7 @@ from itertools import product
 import pytest
 
 from kvtop.analysis.changes import has_load_changed
+from kvtop.analysis.time_series import activity_metric
 from kvtop.analysis.timeline import timeline_of
 from kvtop.collectors.quiet import MAX_ALIKE_THREADS, SECONDS_TO_STAND_OUT, QuietWatch, has_news
 from kvtop.collectors.targets.watch import MAX_LISTED
@@ -197,3 +198,15 @@ def test_each_of_many_processes_keeps_its_readings() -> None:
         scenario.event(ProcessActivity(second, 1.0, "shop", pid))
 
     assert [len(each) for each in scenario.state.activity.processes.values()] == [2] * MAX_LISTED
+
+
+def test_a_sum_of_processes_includes_one_that_was_read_before_its_start() -> None:
+    scenario = Scenario(seconds=0)
+    for second in range(1, 22):
+        scenario.event(ProcessActivity(float(second), 1.0, "busy", PID))
+    for second in (10, 20):
+        scenario.event(ProcessActivity(float(second), 10.0, "quiet", PID + 1))
+
+    points = activity_metric(scenario.state, lambda reading: 1.0, start=12.0)
+
+    assert {value for _, value in points} == {2.0}
