@@ -45,6 +45,12 @@ class CpuBudget:
             weight = min(1.0, max(weight, pause / self._SECONDS_OF_MEAN_COST))
         self._mean_cost += weight * (cpu_seconds - self._mean_cost)
 
+    def limit(self, share: float) -> None:
+        """Change the share. If it falls, so does what is left of the burst."""
+        if self._balance > 0:
+            self._balance *= min(1.0, share / self.share)
+        self.share = share
+
     def refill(self) -> None:
         """Allow another burst."""
         self._balance = self._burst_seconds

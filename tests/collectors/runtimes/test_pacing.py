@@ -29,6 +29,17 @@ def test_expensive_rounds_use_the_budget_and_no_more(cost: float) -> None:
     assert cpu_seconds / now == pytest.approx(SHARE, rel=0.05)
 
 
+def test_a_lower_share_does_not_wait_for_the_rest_of_the_burst() -> None:
+    budget = CpuBudget(SHARE, BURST_SECONDS, now=0.0)
+
+    budget.limit(SHARE / 10)
+    budget.charge(BURST_SECONDS / 5, now=0.0)
+    interval = budget.min_interval
+    budget.refill()
+
+    assert interval > budget.min_interval
+
+
 def test_a_refill_allows_another_burst() -> None:
     budget = CpuBudget(SHARE, BURST_SECONDS, now=0.0)
     budget.charge(2 * BURST_SECONDS, now=0.0)

@@ -160,7 +160,7 @@ class Sampler:
                     self._set_quiet(Quiet(frozenset(tids), seconds))
                 case [SamplerCommand.SET_CPU_SHARE, share]:
                     self._copies.budget.share = _PART_FOR_STACK_COPIES * share
-                    self._budget.share = share
+                    self._budget.limit(share)
                     self._discovery_budget.share = min(share, _MAX_CPU_SHARE_OF_DISCOVERY)
                 case [SamplerCommand.REFILL_BUDGET]:
                     self._budget.refill()
