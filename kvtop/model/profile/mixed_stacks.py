@@ -4,7 +4,10 @@ Whenever C code calls Python, CPython enters its bytecode loop, which then runs 
 frames. So the frames of each such call belong below one native frame of that loop::
 
     main, LOOP, map_infer, LOOP, deflate    and    [<module>, apply], [squeeze]
-    main, LOOP, <module>, apply, map_infer, LOOP, squeeze, deflate
+    main, <module>, apply, map_infer, squeeze, deflate
+
+The loops are left out, as is the rest of CPython's call machinery that led to a Python frame. It
+would double the length of a stack, and the Python frames say the same.
 
 The two counts can differ. The Python frames are in order even then, and above the native leaf.
 """
@@ -12,6 +15,7 @@ The two counts can differ. The Python frames are in order even then, and above t
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import filterfalse
 
 from msgspec.structs import replace
 
@@ -35,10 +39,13 @@ def mixed_stack(table: StackTable, native_stack: int, calls: Sequence[Sequence[i
     elif len(places) < len(calls):
         outermost = _place_without_loop(table, native_stack, frames, places)
         places[:0] = [outermost] * (len(calls) - len(places))
+    below_python = frames[places[-1] :]
+    del frames[places[-1] :]
     # From the leaf on, since the native frames above a greenlet are those of another one.
     for place, call in zip(reversed(places), reversed(calls), strict=False):
         frames[place:place] = call
-    return table.stack_id(frames)
+    shown = filterfalse(table.interpreter_frames.__contains__, frames)
+    return table.stack_id([*shown, *below_python])
 
 
 def as_beside_python(table: StackTable, frame_id: int) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.model.profile.frames import Frame, FrameKind, make_frame, managed_frame
+from kvtop.model.profile.frames import Frame, FrameKind, managed_frame
 from kvtop.model.profile.mixed_stacks import mixed_stack
 from kvtop.model.profile.stacks import StackTable
 
@@ -25,37 +25,35 @@ def mixed(native: str, *calls: str) -> str:
 
 
 def test_each_call_from_c_follows_its_loop() -> None:
-    assert (
-        mixed("_start LOOP sort LOOP deflate", "a b", "c") == "_start LOOP a b sort LOOP c deflate"
-    )
+    assert mixed("_start LOOP sort LOOP deflate", "a b", "c") == "_start a b sort c deflate"
 
 
 def test_a_loop_that_is_just_starting_has_no_frames_yet() -> None:
-    assert mixed("_start LOOP sort LOOP", "a") == "_start LOOP a sort LOOP"
+    assert mixed("_start LOOP sort LOOP", "a") == "_start a sort LOOP"
 
 
 def test_the_calls_whose_loops_are_cut_off_come_first() -> None:
-    assert mixed("sort LOOP deflate", "a", "b", "c") == "a b sort LOOP c deflate"
+    assert mixed("sort LOOP deflate", "a", "b", "c") == "a b sort c deflate"
 
 
 def test_a_stack_without_a_loop_keeps_its_leaf_below_python() -> None:
-    assert mixed("_start CALL deflate", "a") == "_start CALL a deflate"
+    assert mixed("_start CALL deflate", "a") == "_start a deflate"
 
 
 def test_the_loops_above_a_greenlet_get_no_frames() -> None:
-    assert mixed("_start LOOP LOOP switch LOOP send", "a") == "_start LOOP LOOP switch LOOP a send"
+    assert mixed("_start LOOP LOOP switch LOOP send", "a") == "_start switch a send"
 
 
-def test_the_call_machinery_is_hidden_as_on_any_stack_with_python() -> None:
-    kinds = [frame.kind for frame in mixed_frames("CALL LOOP", "a")]
+def test_only_the_call_machinery_below_python_is_kept_and_hidden() -> None:
+    kinds = [frame.kind for frame in mixed_frames("CALL LOOP CALL", "a")]
 
-    assert kinds == [FrameKind.INTERPRETER, FrameKind.INTERPRETER, FrameKind.MANAGED]
+    assert kinds == [FrameKind.MANAGED, FrameKind.INTERPRETER]
 
 
 def test_a_function_that_perf_has_named_itself_appears_once() -> None:
     frames = mixed_frames("_start py::a:a.py LOOP", "a")
 
-    assert frames[1:] == [make_frame(SYMBOLS["LOOP"], "python3"), managed_frame("a", "a.py", 1)]
+    assert frames[1:] == [managed_frame("a", "a.py", 1)]
 
 
 @given(
@@ -69,5 +67,6 @@ def test_both_stacks_keep_their_order_and_the_leaf(callers: list[str], sizes: li
     names = mixed(" ".join(native), *calls).split()
 
     assert [name for name in names if name.startswith("py")] == " ".join(calls).split()
-    assert [name for name in names if not name.startswith("py")] == native
+    kept = [name for name in names if not name.startswith("py") and name not in SYMBOLS]
+    assert kept == [name for name in native if name not in SYMBOLS]
     assert names[-1] == "leaf"
