@@ -300,7 +300,7 @@ def _beside_a_target() -> Iterator[None]:
     from kvtop.linux.allocator import returning_freed_memory
     from kvtop.linux.scheduling import yielding_cpu
 
-    with yielding_cpu(), returning_freed_memory():
+    with returning_freed_memory(), yielding_cpu():
         yield
 
 

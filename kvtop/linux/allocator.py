@@ -17,7 +17,8 @@ def returning_freed_memory(interval: float = _SECONDS_BETWEEN_TRIMS) -> Iterator
     """Give free pages back to the kernel now and then. It does nothing with another C library.
 
     By itself, malloc returns only the end of a heap, so every burst of samples would stay resident.
-    And each thread would get a heap of its own, although only one at a time runs Python.
+    And each thread would get a heap of its own, although only one at a time runs Python. So enter
+    this before any thread is started: a trim does not reach the end of such a heap.
     """
     libc, stop = ctypes.CDLL(None), threading.Event()
 
