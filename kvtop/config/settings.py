@@ -248,6 +248,11 @@ class Config:
         return self.batch or self.json or self.once
 
     @property
+    def reports_whole_command(self) -> bool:
+        """Whether the result is one report about a command, from its start to its exit."""
+        return self.once and bool(self.command)
+
+    @property
     def runs_foreground_command(self) -> bool:
         """Whether a command gets kvtop's standard streams and decides its exit code."""
         return bool(self.command) and self.headless

@@ -425,6 +425,11 @@ def started_since(pids: Sequence[int], since: float) -> tuple[int, ...]:
     return tuple(stat.pid for stat in stats if stat is not None and stat.started >= since)
 
 
+def pid_max() -> int:
+    """Return the number at which the IDs of threads wrap around, or its highest possible value."""
+    return int(proc_text("sys/kernel/pid_max") or 1 << 22)
+
+
 def process_exists(pid: int) -> bool:
     """Return whether a process is running. A zombie does not count."""
     if pid == EVERY_PID:

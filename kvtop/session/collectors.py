@@ -153,6 +153,7 @@ class LiveCollectors(Collectors):
             first_graph=first_graph,
             starts_go=starts_go,
             may_downsample=not config.keeps_rates,
+            reports_whole_command=config.reports_whole_command,
             all_cpus=not perf.hardware,
             short_run=ShortRun(perf.hardware) if may_sample_faster else None,
             python_stacks=self._python_stacks,
@@ -182,7 +183,7 @@ class LiveCollectors(Collectors):
     def _may_sample_faster(self) -> bool:
         """Return whether to prepare for a short command, whose samples nobody reads meanwhile."""
         config = self._config
-        if not config.command or not config.once or config.delay or self._has_explicit_rate():
+        if not config.reports_whole_command or config.delay or self._has_explicit_rate():
             return False
         return buffer_size() >= MIN_BUFFER_BYTES
 

@@ -75,8 +75,7 @@ class LiveSession(Session):
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        reports_whole_command = config.once and bool(config.command)
-        seconds = _SECONDS_KEPT_OF_COMMAND if reports_whole_command else _SECONDS_KEPT
+        seconds = _SECONDS_KEPT_OF_COMMAND if config.reports_whole_command else _SECONDS_KEPT
         table = StackTable(MAX_STACK_BYTES, MAX_LIVE_FRAMES, MAX_LIVE_NAME_BYTES)
         self._ring = SampleRing(table, seconds)
         self._owned: SupervisorProcess | Command | None = None

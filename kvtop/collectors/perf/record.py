@@ -51,6 +51,7 @@ from kvtop.linux.procfs import (
     EVERY_PID,
     cpu_seconds_with_children,
     earliest_new_start,
+    pid_max,
     process_exists,
     started_since,
 )
@@ -83,6 +84,11 @@ _MIN_SAMPLES_TO_SWITCH_UNWINDER = 20
 _QUALITY_WINDOW_SECONDS = 5.0
 _MAX_TRUNCATED_SHARE = 0.5
 """With more truncated stacks than this, the collector reports itself as degraded."""
+_MAX_EXITED_THREADS = 50_000
+"""They take 24 MB in perf script, which forgets a thread only when its ID is used again."""
+_MIN_SECONDS_TO_KEEP_EXITED_THREADS = 300.0
+"""Only a restart frees them. It leaves a gap, and empties the minute of raw samples."""
+_EXITED_THREADS_NOTE = "restarted perf to free the memory of threads that have exited"
 
 
 class PerfRecord(StatusReporter):
@@ -106,6 +112,7 @@ class PerfRecord(StatusReporter):
         first_graph: str = "",
         starts_go: bool = False,
         may_downsample: bool = False,
+        reports_whole_command: bool = False,
         all_cpus: bool = False,
         short_run: ShortRun | None = None,
         python_stacks: PythonStacks | None = None,
@@ -120,7 +127,8 @@ class PerfRecord(StatusReporter):
         ``short_run`` is for a command that may exit too soon for ``frequency``. ``starts_go`` says
         that the target is about to execute a Go program. ``python_stacks`` adds Python's frames.
         ``is_of_launcher`` is for a target that is about to call execve(2), and tells the samples
-        from before that, which are dropped.
+        from before that, which are dropped. With ``reports_whole_command``, perf is never restarted
+        only to save memory.
         """
         self.options = Sampling(tuple(pids), frequency, call_graph, event, period)
         self.attached = asyncio.Event()
@@ -159,6 +167,7 @@ class PerfRecord(StatusReporter):
 
         # State of the periodic checks.
         self._may_downsample = may_downsample
+        self._reports_whole_command = reports_whole_command
         self._may_sample_all_cpus = may_sample_machine() and has_unlimited_mlock()
         self._all_cpus = all_cpus and self._may_sample_all_cpus and not is_large_machine()
         """Whether perf samples CPUs instead of threads, so that it sees short-lived ones."""
@@ -428,6 +437,7 @@ class PerfRecord(StatusReporter):
         self._adjust_downsampling(sampled_seconds)
         self._check_coverage(emit)
         self._check_process_starts(emit)
+        self._check_exited_threads(sampled_seconds, emit)
         self._emit_stats(emit)
         self._check_stacks(emit)
 
@@ -463,6 +473,19 @@ class PerfRecord(StatusReporter):
         """Stop using DWARF on a whole machine once that costs too much for each new process."""
         if self._unwinding.should_leave_dwarf(self.process_log.start_rate):
             emit(Marker(time.monotonic(), MarkerKind.NOTE, STORM_NOTE))
+            self._changed.set()
+
+    def _check_exited_threads(self, sampled_seconds: float, emit: Emit) -> None:
+        """Restart perf once perf script remembers too many threads that have exited."""
+        assert self._stream is not None
+        if self._reports_whole_command or self._finished_at < inf:
+            return
+        if (
+            sampled_seconds >= _MIN_SECONDS_TO_KEEP_EXITED_THREADS
+            and self._stream.rewriter.exited > _MAX_EXITED_THREADS
+            and pid_max() > _MAX_EXITED_THREADS
+        ):
+            emit(Marker(time.monotonic(), MarkerKind.NOTE, _EXITED_THREADS_NOTE))
             self._changed.set()
 
     def _emit_stats(self, emit: Emit) -> None:

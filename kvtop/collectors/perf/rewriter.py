@@ -104,6 +104,8 @@ class Rewriter:
         self.forwarded = 0
         self.started: Counter[tuple[int, bool]] = Counter()
         """The threads that each PID has started. With True, its child processes instead."""
+        self.exited = 0
+        """The number of threads that have exited, in all processes."""
         self._samples_read = 0
         self._lost = {pipe.LOST: 0.0, pipe.LOST_SAMPLES: 0.0}
         """Lost samples, as counted by the kernel during the run and by perf at its end."""
@@ -239,6 +241,7 @@ class Rewriter:
             return
         if not self.dumps.passes(record, attr):
             return
+        self.exited += record.type == pipe.EXIT
         if record.type == pipe.HEADER_ATTR:
             self.attr = attr or pipe.read_attr(record.data)
         elif record.type == pipe.HEADER_FEATURE:

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shlex
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import psutil
 import pytest
 
 from kvtop.collectors.base import ALL_EXITED
+from kvtop.collectors.perf import record as record_module
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.stat import PerfStat
 from kvtop.linux.procfs import arguments
-from kvtop.model.events import CollectorStatus, Health, Marker, Role, Target
+from kvtop.model.events import CollectorStatus, Health, Marker, PipelineStats, Role, Target
 from tests.collectors.helpers import (
     SPIN,
     CollectedEvents,
@@ -130,3 +133,56 @@ async def test_program_that_exists_only_in_its_mount_namespace_has_symbols(tmp_p
         assert not os.path.exists(hidden)  # noqa: ASYNC240, PTH110
 
         assert await share_of_samples_in("leaf", process.pid) > 0.9
+
+
+THREADS_ON_REQUEST = """
+import threading
+input()
+for _ in range(30):
+    thread = threading.Thread()
+    thread.start()
+    thread.join()
+print("done", flush=True)
+while True: pass
+"""
+
+
+@pytest.mark.parametrize(
+    ("limits", "reports_whole_command", "restarts"),
+    [
+        pytest.param({}, False, 1, id="many exits"),
+        pytest.param({}, True, 0, id="report on a command"),
+        pytest.param({"_MAX_EXITED_THREADS": 100}, False, 0, id="few exits"),
+        pytest.param({"_MIN_SECONDS_TO_KEEP_EXITED_THREADS": 300}, False, 0, id="too soon"),
+        pytest.param({"pid_max": lambda: 20}, False, 0, id="IDs are reused"),
+    ],
+)
+async def test_perf_is_restarted_to_forget_exited_threads(
+    limits: dict[str, object],
+    reports_whole_command: bool,
+    restarts: int,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    low_limits = {"_MAX_EXITED_THREADS": 20, "_MIN_SECONDS_TO_KEEP_EXITED_THREADS": 0}
+    for name, value in (low_limits | limits).items():
+        monkeypatch.setattr(record_module, name, value)
+    output = CollectedEvents()
+    with processes((sys.executable, "-c", THREADS_ON_REQUEST)) as (program,):
+        record = PerfRecord(
+            output.table, [program.pid], 99, "fp", reports_whole_command=reports_whole_command
+        )
+        async with running(record, output.events.append):
+            await record.attached.wait()
+            first_pids = record.child_pids
+            assert program.stdin is not None
+            os.write(program.stdin.fileno(), b"\n")
+            await asyncio.to_thread(read_line, program)
+            done_at = time.monotonic()
+            await until(lambda: any(sample.time > done_at for sample in output.samples))
+            checks = len(of_kind(output.events, PipelineStats))
+            await until(lambda: len(of_kind(output.events, PipelineStats)) > checks + 1)
+            checked_at = time.monotonic()
+            await until(lambda: output.samples[-1].time > checked_at)
+            assert (record.child_pids != first_pids) == bool(restarts)
+    notes = [marker for marker in of_kind(output.events, Marker) if "exited" in marker.text]
+    assert len(notes) == restarts
