@@ -42,6 +42,7 @@ class StackCache(Generic[Value, Source]):
         self._sources: dict[Frame, Source] = {}
         self._stacks_by_frame: dict[Frame, set[int]] = defaultdict(set)
         self._rename_count = state.table.rename_count
+        self._generation = state.table.generation
         self._sources_revision = state.sources.revision
 
     def get(self, stack: int) -> Value:
@@ -67,6 +68,9 @@ class StackCache(Generic[Value, Source]):
             self._values.clear()
             self._sources.clear()
             self._stacks_by_frame.clear()
+        if state.table.generation != self._generation:
+            self._generation = state.table.generation
+            self._forget_dropped_stacks()
         if state.sources.revision == self._sources_revision:
             return
         self._sources_revision = state.sources.revision
@@ -75,3 +79,12 @@ class StackCache(Generic[Value, Source]):
             if source is not None:
                 for stack in self._stacks_by_frame.pop(frame, ()):
                     self._values.pop(stack, None)
+
+    def _forget_dropped_stacks(self) -> None:
+        table = self._state.table
+        self._values = {stack: value for stack, value in self._values.items() if stack in table}
+        kept = set(self._values)
+        for frame in list(self._sources):
+            self._stacks_by_frame[frame] &= kept
+            if not self._stacks_by_frame[frame]:
+                del self._stacks_by_frame[frame], self._sources[frame]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from unittest.mock import Mock
 
@@ -34,6 +35,21 @@ def test_new_source_recomputes_only_the_stacks_that_lacked_it() -> None:
 
     assert not cache.get(first) and cache.get(second) == "def f(): pass"
     assert computed == ["/a.py", "/b.py", "/b.py"]
+
+
+def test_a_value_is_kept_for_as_long_as_its_stack() -> None:
+    state = make_state()
+    table = state.table
+    kept, dropped = (table.stack_id([table.intern(managed_frame(name, "/a.py"))]) for name in "fg")
+    table.retain(kept)
+    cache = StackCache(state, lambda frame: {frame}, lambda frames, source_of: source_of(frames[0]))
+    kept_value, dropped_value = weakref.ref(cache.get(kept)), weakref.ref(cache.get(dropped))
+
+    table.compact()
+    table.compact()
+
+    assert cache.get(kept) is kept_value()
+    assert dropped_value() is None
 
 
 def test_a_new_locator_does_not_read_the_source_again(monkeypatch: pytest.MonkeyPatch) -> None:

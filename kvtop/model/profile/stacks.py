@@ -101,6 +101,9 @@ class StackTable:
     def __len__(self) -> int:
         return len(self._stacks)
 
+    def __contains__(self, stack_id: int) -> bool:
+        return stack_id in self._stacks
+
     # Frames
 
     @property
