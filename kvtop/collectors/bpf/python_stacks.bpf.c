@@ -18,6 +18,11 @@
 #define MAX_FORKS_FROM_WATCHED 3
 #define THREAD_SLOTS 8192
 #define CODE_SLOTS (1 << 17)
+#define SLOTS_OF_WALK 64
+// The target stands still meanwhile. So beyond a first burst, this program takes at most one part
+// in so many of a CPU's time, whatever the frequency and the depth. It then skips samples.
+#define TIME_PER_OWN_TIME 20
+#define BURST_NS 100000000ull
 
 // Frames, code objects and strings are read up to here. It is also the mask for their offsets.
 #define MAX_HEADER_BYTES 0xff
@@ -25,7 +30,7 @@
 #define MAX_FILE_LENGTH 512
 #define MAX_STRINGS_BYTES 0xfff
 #define MAX_LINE_TABLE_BYTES (24 << 10)
-// The target stands still meanwhile. Later samples copy the remaining code objects.
+// Later samples copy the remaining code objects.
 #define MAX_COPIED_BYTES_PER_SAMPLE (128 << 10)
 #define HASHED_WORDS_OF_STRING 4
 
@@ -85,10 +90,18 @@ struct string {
 	u32 length, width;
 };
 
+// A code object that the walk at some time has met, and so knows to be alive.
+struct met_code {
+	u64 time, address, id;
+};
+
 // The state of the loops is in a map, because the verifier would track each value on the stack.
 struct walk {
 	u64 interpreter, thread_state, frame, steps;
-	u64 last_code, last_code_id, copied_bytes;
+	u64 copied_bytes, file_address, file_hash;
+	// When this CPU's earlier walks will have been made up for.
+	u64 paid_at;
+	struct met_code met[SLOTS_OF_WALK];
 	u32 native_id;
 	bool is_inconsistent;
 	struct string name, file;
@@ -178,6 +191,7 @@ static __noinline u64 find_string(struct reader *reader, u64 address, struct str
 
 	u64 bytes = (u64)string->length * string->width, hashed = at_most(bytes, sizeof(tail));
 	bpf_probe_read_user(tail, hashed, (void *)(string->data + bytes - hashed));
+	hash = mixed(hash, bytes);
 	for (int index = 0; index < HASHED_WORDS_OF_STRING; index++)
 		hash = mixed(hash, tail[index]);
 	return hash;
@@ -241,7 +255,11 @@ static __always_inline u64 identify_code(struct reader *reader, u64 address)
 	hash = mixed(hash, member(header, layout->object_size));
 	hash = mixed(hash, member(header, layout->code_line_table));
 	hash = mixed(hash, find_string(reader, member(header, layout->code_name), &walk->name));
-	hash = mixed(hash, find_string(reader, member(header, layout->code_file), &walk->file));
+	u64 file = member(header, layout->code_file);
+	if (file != walk->file_address)
+		walk->file_hash = find_string(reader, file, &walk->file);
+	walk->file_address = file;
+	hash = mixed(hash, walk->file_hash);
 
 	u64 id = hash >> CODE_ID_SHIFT;
 	u32 slot = id % CODE_SLOTS;
@@ -272,10 +290,10 @@ static long read_frame(u32 step, struct reader *reader)
 	}
 
 	u64 code = member(frame, layout->frame_code) & ~POINTER_TAG_BITS;
-	if (code != walk->last_code)
-		walk->last_code_id = identify_code(reader, code);
-	walk->last_code = code;
-	walk->is_inconsistent = !walk->last_code_id;
+	struct met_code *met = &walk->met[mixed(0, code) % SLOTS_OF_WALK];
+	if (met->time != walk->header.time || met->address != code)
+		*met = (struct met_code){walk->header.time, code, identify_code(reader, code)};
+	walk->is_inconsistent = !met->id;
 	if (walk->is_inconsistent)
 		return 1;
 	// In 3.11 and 3.12, a frame that has not started points just before its bytecode.
@@ -283,8 +301,7 @@ static long read_frame(u32 step, struct reader *reader)
 	u64 instruction = offset < 0 ? 0 : at_most((u64)offset / INSTRUCTION_BYTES, MAX_INSTRUCTION);
 	bool is_entry = layout->frame_is_entry && (u8)member(frame, layout->frame_is_entry);
 	barrier_var(depth);
-	walk->frames[depth % MAX_FRAMES] =
-		walk->last_code_id << CODE_ID_SHIFT | instruction << 1 | is_entry;
+	walk->frames[depth % MAX_FRAMES] = met->id << CODE_ID_SHIFT | instruction << 1 | is_entry;
 	walk->header.depth = depth + 1;
 	return 0;
 }
@@ -302,7 +319,7 @@ static __always_inline u64 own_frame(struct reader *reader, u64 state)
 	return layout->has_cframe ? word_at(frame + layout->cframe_frame) : frame;
 }
 
-// A thread has a state in each interpreter that it has entered.
+// A thread has a state in each interpreter that it has entered. The first with frames is taken.
 static long try_next_state(u32 step, struct reader *reader)
 {
 	struct layout *layout = &reader->process->layout;
@@ -377,15 +394,17 @@ int sampled(void *context)
 	struct reader reader = {find_process(task, *namespace), walk};
 	if (!reader.process)
 		return 1;
-	walk->header = (struct stack_header){
-		.type = RECORD_STACK,
-		.tid = tid_in(task, *namespace),
-		.time = bpf_ktime_get_ns(),
-	};
-	walk->last_code = walk->last_code_id = walk->copied_bytes = walk->is_inconsistent = 0;
-	find_innermost_frame(&reader, task);
-	bpf_loop(MAX_STEPS_THROUGH_FRAMES, read_frame, &reader, 0);
-	walk->header.is_truncated = walk->frame != 0;
+	u64 now = bpf_ktime_get_ns();
+	walk->header = (struct stack_header){RECORD_STACK, .tid = tid_in(task, *namespace), .time = now};
+	walk->copied_bytes = walk->is_inconsistent = 0;
+	walk->file_address = -1;
+	if (walk->paid_at < now + BURST_NS * TIME_PER_OWN_TIME) {
+		find_innermost_frame(&reader, task);
+		bpf_loop(MAX_STEPS_THROUGH_FRAMES, read_frame, &reader, 0);
+		walk->header.is_truncated = walk->frame != 0;
+		u64 price = (bpf_ktime_get_ns() - now) * TIME_PER_OWN_TIME;
+		walk->paid_at = (walk->paid_at > now ? walk->paid_at : now) + price;
+	}
 
 	// A sample without frames is reported too, so that it is not joined with its neighbor's.
 	u64 depth = walk->is_inconsistent ? 0 : at_most(walk->header.depth, MAX_FRAMES);

@@ -45,8 +45,8 @@ _SECONDS_KEPT = 2.0
 """Before the newest sample. perf script prints samples in order, except for late ones."""
 _MAX_HELD_BYTES = 32 << 20
 """Of stacks whose samples have not arrived yet, and again of code objects."""
-_MAX_BYTES_PARSED_AT_ONCE = 2 << 20
-"""It takes the sampler about 0.2 s. The remaining code objects are copied again later."""
+_MAX_BYTES_PARSED_AT_ONCE, _MAX_OBJECTS_PARSED_AT_ONCE = 2 << 20, 4000
+"""More than the start of a large program has. The others are copied again later."""
 _MAX_CACHED_FRAMES = 100_000
 _BYTES_PER_OBJECT = 400  # besides its data
 _TRUNCATED = managed_frame("[truncated]", "", language=PYTHON.name)
@@ -209,9 +209,9 @@ def _size_of(stack: KernelStack) -> int:
     return _BYTES_PER_OBJECT + len(stack.frames)
 
 
-def _first_records(records: Iterable[bytes]) -> bytes:
+def _first_records(records: Sequence[bytes]) -> bytes:
     data = bytearray()
-    for record in records:
+    for record in records[:_MAX_OBJECTS_PARSED_AT_ONCE]:
         if len(data) + len(record) > _MAX_BYTES_PARSED_AT_ONCE:
             break
         data += record

@@ -56,6 +56,11 @@ class CpuBudget:
         self._balance = self._burst_seconds
 
     @property
+    def balance(self) -> float:
+        """The CPU seconds that were left at the last `charge`. Below 0, they are owed."""
+        return self._balance
+
+    @property
     def min_interval(self) -> float:
         """The shortest time between two rounds, in seconds, that the budget allows now."""
         share = self.MAX_SHARE_IN_BURST if self._balance > 0 else self.share

@@ -34,7 +34,7 @@ def mixed_stack(table: StackTable, native_stack: int, calls: Sequence[Sequence[i
     frames = list(map(table.cached(as_beside_python), native))
     is_loop = table.cached(_is_loop)
     places = [index + 1 for index, frame in enumerate(frames) if is_loop(frame)]
-    if len(places) == len(calls) + 1:
+    if len(places) == len(calls) + 1 and not any(map(table.cached(_is_in_greenlet), frames)):
         places.pop()  # The innermost loop is just starting or returning.
     elif len(places) < len(calls):
         outermost = _place_without_loop(table, native_stack, frames, places)
@@ -84,3 +84,7 @@ def _is_native(table: StackTable, frame_id: int) -> bool:
 
 def _is_loop(table: StackTable, frame_id: int) -> bool:
     return table.frame(frame_id).symbol.startswith(_BYTECODE_LOOP)
+
+
+def _is_in_greenlet(table: StackTable, frame_id: int) -> bool:
+    return table.frame(frame_id).object.startswith("_greenlet.")

@@ -48,11 +48,13 @@ FIRST_LINE = PRELUDE.count("\n") + 1
 class Profiler:
     """perf, the runtime sampler and BPF, on some processes."""
 
-    def __init__(self, pids: list[int], all_cpus: bool) -> None:
+    def __init__(self, pids: list[int], all_cpus: bool, frequency: int) -> None:
         table = self._table = StackTable()
         self.stacks: list[Stack] = []
         self.python = PythonStacks(table)
-        self.record = PerfRecord(table, pids, 199, all_cpus=all_cpus, python_stacks=self.python)
+        self.record = PerfRecord(
+            table, pids, frequency, all_cpus=all_cpus, python_stacks=self.python
+        )
         self.driver = RuntimeDriver(table, pids, python_stacks=self.python)
 
     def emit(self, event: Event) -> None:
@@ -66,11 +68,13 @@ class Profiler:
 
 
 @asynccontextmanager
-async def profiling(code: str, *python: str, all_cpus: bool = False) -> AsyncIterator[Profiler]:
+async def profiling(
+    code: str, *python: str, all_cpus: bool = False, frequency: int = 199
+) -> AsyncIterator[Profiler]:
     """Run some code once everything is attached. It has ``burn``, and begins at `FIRST_LINE`."""
     with processes([*(python or [sys.executable]), "-c", PRELUDE + code]) as [process]:
         read_line(process)
-        profiler = Profiler([process.pid, *descendants(process.pid)], all_cpus)
+        profiler = Profiler([process.pid, *descendants(process.pid)], all_cpus, frequency)
         try:
             async with (
                 running(profiler.record, profiler.emit),
@@ -262,6 +266,14 @@ async def test_a_stack_that_is_too_deep_says_so() -> None:
         stacks = await profiler.stacks_with(is_in("burn"))
 
     assert {functions(stack)[0] for stack in stacks} == {"[truncated]"}
+
+
+async def test_samples_are_skipped_if_reading_all_would_hold_the_program_up() -> None:
+    async with profiling(recursion(1000), frequency=4999) as profiler:
+        await profiler.stacks_with(is_in("burn"), 1)
+        profiler.stacks.clear()
+
+        await profiler.stacks_with(lambda stack: not functions(stack))
 
 
 async def test_frames_are_read_again_after_perf_has_restarted() -> None:

@@ -10,11 +10,15 @@ from kvtop.model.profile.mixed_stacks import mixed_stack
 from kvtop.model.profile.stacks import StackTable
 
 SYMBOLS = {"LOOP": "_PyEval_EvalFrameDefault", "CALL": "PyObject_Vectorcall"}
+OBJECTS = {"switch": "/lib/_greenlet.cpython-311-x86_64-linux-gnu.so"}
 
 
 def mixed_frames(native: str, *calls: str) -> list[Frame]:
     table = StackTable()
-    frames = [table.frame_id(SYMBOLS.get(name, name), "/bin/python3") for name in native.split()]
+    frames = [
+        table.frame_id(SYMBOLS.get(name, name), OBJECTS.get(name, "/bin/python3"))
+        for name in native.split()
+    ]
     python = [[table.intern(managed_frame(n, "a.py", 1)) for n in call.split()] for call in calls]
     return list(map(table.frame, table.frames(mixed_stack(table, table.stack_id(frames), python))))
 
@@ -41,7 +45,7 @@ def test_a_stack_without_a_loop_keeps_its_leaf_below_python() -> None:
 
 
 def test_the_loops_above_a_greenlet_get_no_frames() -> None:
-    assert mixed("_start LOOP LOOP switch LOOP send", "a") == "_start switch a send"
+    assert mixed("_start LOOP switch LOOP send", "a") == "_start switch a send"
 
 
 def test_only_the_call_machinery_below_python_is_kept_and_hidden() -> None:

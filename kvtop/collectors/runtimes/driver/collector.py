@@ -130,9 +130,9 @@ class RuntimeDriver:
         self._cpu_seconds = self._cpu_seconds_of_ended = 0.0
         self._reads = self._discarded = 0
         self._python_stacks = python_stacks
-        self._parse_requests = 0
         self._has_parsed = asyncio.Event()
-        """Set when the last of those has been answered."""
+        """Set unless the answer to a `PARSE_CODE` is outstanding."""
+        self._has_parsed.set()
         if python_stacks is not None:
             python_stacks.parse_code = self._parse_code
 
@@ -251,32 +251,28 @@ class RuntimeDriver:
 
     def _send(
         self, command: SamplerCommand, *arguments: object, descriptors: Iterable[int] = ()
-    ) -> None:
+    ) -> bool:
+        """Return False if the sampler has exited, which `run` reports, or is stuck."""
         if self._processes is not None:
-            # If the sampler has exited, `run` reports that. If it is stuck, kvtop must not wait.
             with suppress(OSError):
                 message = json.dumps([command, *arguments]).encode()
                 socket.send_fds(self._processes.control, [message], list(descriptors))
+                return True
+        return False
 
     async def _parse_code(self, records: bytes) -> None:
-        if self._processes is None:
+        if self._processes is None or not self._has_parsed.is_set():  # It must not fall behind.
             return
-        self._parse_requests += 1
-        self._has_parsed.clear()
         with suppress(OSError), FileIO(memfd_create("code"), "w") as file:
             file.write(records)
-            self._send(SamplerCommand.PARSE_CODE, self._parse_requests, descriptors=[file.fileno()])
+            if self._send(SamplerCommand.PARSE_CODE, descriptors=[file.fileno()]):
+                self._has_parsed.clear()
         await set_within(self._has_parsed, _SECONDS_TO_PARSE_CODE)
 
-    def _take_parsed_code(self, report: SamplerReport) -> None:
-        if self._python_stacks is not None:
-            self._python_stacks.add_code(report.parsed_code)
-        if report.answers == self._parse_requests:
-            self._has_parsed.set()
-
     def _handle_report(self, report: SamplerReport, emit: Emit, queue: MapQueue) -> None:
-        if report.answers:
-            self._take_parsed_code(report)
+        if report.parsed_code and self._python_stacks is not None:
+            self._python_stacks.add_code(report.parsed_code)
+            self._has_parsed.set()
             return
         report = self._family.own_part(report)
         if self._python_stacks is not None:

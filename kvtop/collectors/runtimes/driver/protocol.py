@@ -36,7 +36,7 @@ class SamplerCommand(StrEnum):
     OPENED = "opened"
     """A PID and a file name, with the descriptor attached unless kvtop cannot open it either."""
     PARSE_CODE = "parse-code"
-    """A number for the answer, with a file attached that has the kernel's copies of Python code."""
+    """It carries a file with the kernel's copies of one or more Python code objects."""
     IGNORE = "ignore"
     """Do not sample this PID until it runs another program."""
     SET_QUIET = "set-quiet"
@@ -127,9 +127,8 @@ class SamplerReport(NamedTuple):
     """A runtime, and what one of its readers says with `Caveats`."""
     kernel_layouts: Sequence[tuple[int, Sequence[int]]] = ()
     """The PID of each new process that is `KernelReadable`, and its layout."""
-    answers: int = 0
-    """The number of a `PARSE_CODE`. Such a report has nothing but ``parsed_code``."""
     parsed_code: Sequence[ParsedCode] = ()
+    """The answer to a `PARSE_CODE`. Such a report has nothing else."""
 
     def encode(self) -> bytes:
         """Return the report as one line."""

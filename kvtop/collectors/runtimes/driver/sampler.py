@@ -64,6 +64,8 @@ _BURST_CPU_SECONDS = 0.5
 _STEADY_DISCOVERY_INTERVAL_SECONDS = 0.05
 _MAX_CPU_SHARE_OF_DISCOVERY = 0.01
 _BURST_CPU_SECONDS_OF_DISCOVERY = 0.1
+_MAX_CPU_SHARE_OF_PARSING = 0.02
+"""For the line tables that BPF copies. Only a program that keeps generating code needs more."""
 _MAX_INTERVALS_PER_SAMPLE = 2.0
 """If the sampler was held up for longer, the rest of that time has no sample."""
 _REPORT_INTERVAL_SECONDS = 0.2
@@ -86,6 +88,7 @@ class Sampler:
         self._discovery_budget = CpuBudget(
             _MAX_CPU_SHARE_OF_DISCOVERY, _BURST_CPU_SECONDS_OF_DISCOVERY, now
         )
+        self._parsing_budget = CpuBudget(_MAX_CPU_SHARE_OF_PARSING, _BURST_CPU_SECONDS, now)
         self._started_at = now
         self._runtime_found_at: float | None = None
         self._interval = interval_at(0.0, STEADY_INTERVAL_SECONDS)
@@ -152,8 +155,8 @@ class Sampler:
                 case [SamplerCommand.OPENED, pid, name]:
                     self._tree.receive_file(pid, name, descriptors[0] if descriptors else None)
                     self._discovery_due_at = 0.0
-                case [SamplerCommand.PARSE_CODE, number]:
-                    self._parse_code(number, descriptors[0])
+                case [SamplerCommand.PARSE_CODE]:
+                    self._parse_code(descriptors[0])
                 case [SamplerCommand.IGNORE, pid]:
                     self._tree.give_up(pid)
                 case [SamplerCommand.SET_QUIET, seconds, *tids]:
@@ -178,13 +181,16 @@ class Sampler:
                 self._cost_of(process, partial(process.sample_out_of_turn, standing_out))
         self._report()
 
-    def _parse_code(self, number: int, descriptor: int) -> None:
+    def _parse_code(self, descriptor: int) -> None:
         self._kernel_reads_frames = True
+        cpu_before = time.thread_time()
+        self._parsing_budget.charge(0.0, time.monotonic())
         with FileIO(descriptor) as file:
             file.seek(0)
-            parsed = list(parse_code_records(file.readall()))
-        sys.stdout.buffer.write(SamplerReport(parsed_code=parsed, answers=number).encode())
+            parsed = list(parse_code_records(file.readall(), self._parsing_budget.balance))
+        sys.stdout.buffer.write(SamplerReport(parsed_code=parsed).encode())
         sys.stdout.buffer.flush()
+        self._parsing_budget.charge(time.thread_time() - cpu_before, time.monotonic())
 
     def _wait_for_command(self, due_at: float) -> bool:
         """Return False if none has come in time. Stack copies are read meanwhile."""

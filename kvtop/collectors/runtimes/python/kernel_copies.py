@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from math import inf
+from time import thread_time
 from typing import NamedTuple
 
 from kvtop.collectors.runtimes.driver.protocol import ParsedCode
@@ -72,9 +74,12 @@ def kernel_layout(interpreter: Interpreter) -> KernelLayout | None:
     return KernelLayout(*(values[name] for name in KernelLayout._fields))
 
 
-def parse_code_records(data: bytes) -> Iterator[ParsedCode]:
-    """Parse the kernel's records, which follow each other. Any bytes are accepted."""
-    start = 0
+def parse_code_records(data: bytes, cpu_seconds: float = inf) -> Iterator[ParsedCode]:
+    """Parse the kernel's records, which follow each other. Any bytes are accepted.
+
+    Once ``cpu_seconds`` are used up, the remaining ones get their names but no lines.
+    """
+    start, deadline = 0, thread_time() + cpu_seconds
     while start + _CODE_HEADER.size <= len(data):
         header = _CODE_HEADER.unpack_from(data, start)
         name_width, file_width, first_line, code_id, name_bytes, file_bytes, table_bytes = header
@@ -84,7 +89,8 @@ def parse_code_records(data: bytes) -> Iterator[ParsedCode]:
         start = table_start + table_bytes
         name = decode_string(data[name_start:file_start], name_width)
         file = decode_string(data[file_start:table_start], file_width)
-        ends, lines = _line_ranges(data[table_start:start], first_line)
+        table = data[table_start:start] if thread_time() < deadline else b""
+        ends, lines = _line_ranges(table, first_line)
         yield ParsedCode(code_id, name or _UNREADABLE, file or "", ends, lines)
 
 

@@ -37,6 +37,12 @@ def test_records_follow_each_other() -> None:
     assert [(code.function, code.file) for code in parsed] == [("first", "a.py"), ("last", "b")]
 
 
+def test_without_a_budget_a_function_has_its_name_but_no_lines() -> None:
+    [parsed] = parse_code_records(record(b"first", b"a.py", b"\x80\x00"), cpu_seconds=0.0)
+
+    assert (parsed.function, parsed.lines) == ("first", [])
+
+
 def test_a_name_that_the_kernel_could_not_read_is_unknown() -> None:
     [parsed] = parse_code_records(record(b"", b"a.py", b""))
 
@@ -50,7 +56,7 @@ FORGED_RECORDS = st.builds(
 
 @given(st.lists(FORGED_RECORDS | st.binary()).map(b"".join))
 def test_kvtop_can_use_whatever_is_parsed_from_any_bytes(data: bytes) -> None:
-    line = SamplerReport(parsed_code=list(parse_code_records(data)), answers=1).encode()
+    line = SamplerReport(parsed_code=list(parse_code_records(data))).encode()
     parsed = SamplerReport.decode(line).parsed_code
 
     PythonStacks(StackTable()).add_code(parsed)
