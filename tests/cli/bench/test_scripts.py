@@ -42,6 +42,7 @@ INVOCATIONS = [
     Invocation("first_paint", "--stacks 100 --rounds 1"),
     Invocation("fleet", "--hosts 3 --minutes 2 --stacks 100 --rounds 1", CLICKHOUSE),
     Invocation("machine_screen", "--processes 10 --presses 1 --settle 1", PERF),
+    Invocation("memory_growth", "--minutes 1", PERF),
     Invocation("micro", "--list"),
     Invocation("peers", f"{BRIEFLY} c python idle demo", (*PERF, "cc"), needs_root=True),
     Invocation("peers", f"{BRIEFLY} redis", PERF + REDIS, needs_root=True),
