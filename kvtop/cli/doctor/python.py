@@ -7,7 +7,7 @@ from collections.abc import Callable
 from kvtop.cli.doctor.check import Area, Check, ok
 from kvtop.collectors.bpf.python_program import PythonProgram, why_not_in_kernel
 
-_POLLED = "Python's stacks are polled: they lack native frames, and miss threads that seldom run"
+_IMPACT = "Python's stacks lack native frames, and threads that seldom run have no names"
 
 
 def check_python_frames(
@@ -19,9 +19,9 @@ def check_python_frames(
     check = ok(Area.PYTHON, "frames", detail)
     if (obstacle := find_obstacle()) is not None:
         reason, fix = obstacle
-        return check.degraded(reason, _POLLED, fix)
+        return check.degraded(f"polled, without BPF: {reason}", _IMPACT, fix)
     try:
         load().close()
     except OSError as error:
-        return check.degraded(f"kvtop {error.strerror or error}", _POLLED)
+        return check.degraded(f"polled, without BPF: kvtop {error.strerror or error}", _IMPACT)
     return check

@@ -36,13 +36,14 @@ class LineSamples(Struct):
     """By line, with the function anywhere on the stack."""
     total: int = 0
     """A recursive function can be on several lines in one sample, which counts once here."""
+    is_from_perf: bool = False
 
 
 def line_samples(state: RunState, function: Frame, selection: SampleFilter) -> LineSamples:
     """Count a function's samples by line: perf's if they have its lines, or else the runtime's."""
     from_perf = _count_lines(state.ring, function, selection)
     if from_perf.totals:
-        return from_perf
+        return replace(from_perf, is_from_perf=True)
     return _count_lines(state.runtime_samples, function, selection)
 
 
@@ -77,7 +78,7 @@ def with_line_samples(source: Listing, samples: LineSamples) -> Listing:
         source,
         samples=samples.own.total(),
         files=(replace(file, samples=own, totals=samples.totals, first=first),),
-        sampler=SAMPLER if samples.total else "",
+        sampler=SAMPLER if samples.total and not samples.is_from_perf else "",
         total=samples.total,
     )
 

@@ -56,7 +56,7 @@ class Listing(Struct, frozen=True):
     sampler: str = ""
     """The profiler that took the samples; empty for perf."""
     total: int = 0
-    """The samples including callees. It is not available from perf."""
+    """The samples including callees. It is not available for compiled code."""
     more: bool = False
     """Whether sampling is still in progress, so that a later request will return more."""
     line: int = 0

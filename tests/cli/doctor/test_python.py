@@ -19,13 +19,14 @@ def test_an_ordinary_user_is_told_that_stacks_are_polled() -> None:
     check = check_python_frames(lambda: ("measuring needs root", "run kvtop with sudo"))
 
     assert (check.state, check.fix) == (CheckState.DEGRADED, "run kvtop with sudo")
-    assert "polled" in check.impact
+    assert check.detail.startswith("polled")
 
 
 def test_a_kernel_that_refuses_the_program_is_reported() -> None:
     check = check_python_frames(lambda: None, refuse)
 
-    assert (check.state, check.detail) == (CheckState.DEGRADED, "kvtop cannot load the BPF program")
+    assert check.state is CheckState.DEGRADED
+    assert check.detail == "polled, without BPF: kvtop cannot load the BPF program"
 
 
 @pytest.mark.skipif(why_not_in_kernel() is not None, reason="needs root and Linux 5.17")

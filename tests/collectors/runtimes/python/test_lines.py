@@ -121,7 +121,7 @@ def test_the_lines_in_perfs_own_samples_are_preferred() -> None:
 
     samples = line_samples(run.state, managed_frame("a", FILE), ALL_SAMPLES)
 
-    assert (samples.own, samples.totals) == ({2: 1}, {2: 1})
+    assert (samples.own, samples.totals, samples.is_from_perf) == ({2: 1}, {2: 1}, True)
 
 
 def test_the_same_name_in_another_file_is_another_function() -> None:
