@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -71,7 +70,7 @@ def test_only_refaults_are_attributed_to_the_memory_limit(tmp_path: Path) -> Non
         for faults, refaults in (50, 7), (100, 7), (150, 27), (155, 87):
             (tmp_path / "memory.stat").write_text(f"workingset_refault_file {refaults}\n")
             yield process.read_activity(
-                replace(begin, major_faults=faults), 1.0, 1.0
+                begin._replace(major_faults=faults), 1.0, 1.0
             ).memory.major_faults
 
     (tmp_path / "memory").symlink_to(".")

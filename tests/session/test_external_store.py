@@ -113,7 +113,7 @@ def test_processes_that_kvtop_may_not_kill_are_listed() -> None:
 
     on_machine({}, end)
     session = ClusterSession(config())
-    session._cluster = run = SupervisorProcess(session.emit, session._on_member_changed, False)
+    session._cluster = run = SupervisorProcess(session.emit, session._on_member_changed)
     run.members["node0"] = Member("node0", "node", os.getpid(), NodeState.UP, None)
     assert session.epilogue.endswith(f"sudo kill {os.getpid()}")
 

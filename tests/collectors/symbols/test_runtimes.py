@@ -73,6 +73,4 @@ def test_an_existing_map_is_reported_as_incomplete() -> None:
 
 def test_an_unknown_process_gets_the_generic_hint() -> None:
     assert runtime_of(2**22 + 1) is None
-    assert re.search(
-        r"node.*python.*Java", issue_for(2**22 + 1, StackIssueKind.UNSYMBOLIZED_LEAF).hint
-    )
+    assert re.search(r"node.*Java", issue_for(2**22 + 1, StackIssueKind.UNSYMBOLIZED_LEAF).hint)
