@@ -33,6 +33,8 @@ class Rule(PartlyCompared, frozen=True, metaclass=_AbstractStructMeta):
     id: ClassVar[str]
     """Stable across releases: scripts match on it in JSON output."""
     kind: ClassVar[Kind]
+    says_why_untraced: ClassVar[bool] = False
+    """Whether its message has the reason for which a server's requests cannot be seen."""
     has_own_headline: ClassVar[bool] = True
     """Whether the headline is the rule's own. Otherwise it says where the time goes."""
     only_says_where: ClassVar[bool] = False

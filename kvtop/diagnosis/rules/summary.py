@@ -74,6 +74,7 @@ class RequestsUnknown(Summary, frozen=True):
     """A server uses little time, but its requests cannot be seen, so they may still be slow."""
 
     id = "requests-unknown"
+    says_why_untraced = True
     has_own_headline = True
 
     busy_share: float

@@ -8,7 +8,7 @@ from kvtop.analysis.command.parts import RunAccount
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.collectors.runtimes.registry import STATUS_NAMES
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding, Kind, View
-from kvtop.diagnosis.rules.summary import RequestsUnknown
+from kvtop.diagnosis.rules.base import Rule
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
 from kvtop.model.events import (
     CommandExit,
@@ -368,7 +368,8 @@ def _summary_of_unknown_requests(report: RunReport) -> Finding | None:
     summary = report.diagnosis.summary
     if summary is None or not report.no_findings or report.diagnosis.account is not None:
         return None
-    return summary if summary.rule_id == RequestsUnknown.id else None
+    rule = summary.evidence
+    return summary if isinstance(rule, Rule) and rule.says_why_untraced else None
 
 
 def _moot_issues(profile: ProfileSummary) -> list[StackIssue]:
