@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from itertools import pairwise
 from math import inf, nextafter
@@ -153,9 +153,7 @@ class BlockReader:
     def stack_block_boundaries(self, start: float, end: float) -> list[float]:
         """Like `block_boundaries`, but merge blocks that lack many processes' runtime samples."""
         boundaries = block_boundaries(start, end)
-        if is_read_in_kernel(
-            self._state.table, self._state.ring.stack_counts(self._filter(start, end))
-        ):
+        if is_read_in_kernel(self._state.table, self._stacks_from_perf(start, end)):
             return boundaries
         pids = [self._runtime_sampled_pids(*time_range) for time_range in pairwise(boundaries)]
         min_processes = _MIN_PROCESS_COVERAGE * _count_distinct(pids)
@@ -199,6 +197,9 @@ class BlockReader:
     def _stacks(self, start: float, end: float) -> Profile:
         measure = Measure.NATIVE if self._native_stacks_only else Measure.CPU
         return profile_of(self._state, self._filter(start, end), measure)
+
+    def _stacks_from_perf(self, start: float, end: float) -> Mapping[int, int]:
+        return profile_of(self._state, self._filter(start, end), Measure.NATIVE).counts
 
     def _runtime_sampled_pids(self, start: float, end: float) -> set[int]:
         samples = SampleFilter(start, end, self._label_filter, events=frozenset([ON_CPU]))

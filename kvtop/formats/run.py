@@ -18,7 +18,8 @@ from kvtop.formats.perf.samples import other_events_note, unit_of_event, unknown
 from kvtop.formats.recording.meta import RecordingError
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import ON_CPU, TASKS, WALL_CLOCK
-from kvtop.model.profile.model import CountsByThread, ProfileMeta
+from kvtop.model.profile.mixed_stacks import mixed_share
+from kvtop.model.profile.model import CountsByThread, Profile, ProfileMeta
 from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter, Weight
 from kvtop.model.profile.scope import shown_event
 from kvtop.model.state.run_state import RunState, default_label
@@ -57,7 +58,7 @@ def read_run(path: str, options: ReadOptions) -> RecordedProfile:
         state.table,
         meta,
         without_default_labels(state, profile.counts_by_thread),
-        notes=[*_event_notes(state, event, profile.runtime.share > 0), *recording.notes],
+        notes=[*_event_notes(state, event, profile), *recording.notes],
         start=state.wall_time(times[0]) if times else 0.0,
         duration=seconds,
         period=profile.period,
@@ -99,12 +100,14 @@ def _select_event(state: RunState, wanted: str | None) -> str:
     raise unknown_event_error(wanted, _all_events(state))
 
 
-def _event_notes(state: RunState, event: str, has_runtime_names: bool) -> list[str]:
+def _event_notes(state: RunState, event: str, profile: Profile) -> list[str]:
     notes = []
-    not_offered = {event, ON_CPU, WALL_CLOCK, TASKS}
+    not_offered = {event, WALL_CLOCK, TASKS}
+    if profile.runtime.share or mixed_share(profile.table, profile.counts):
+        not_offered.add(ON_CPU)  # The profile has its functions.
     if others := [name for name in _all_events(state) if name not in not_offered]:
         notes.append(other_events_note(event, others))
-    if has_runtime_names:
+    if profile.runtime.share:
         notes.append(
             f"functions are from the runtime's stacks; --event {event} has C and the kernel"
         )
