@@ -187,12 +187,18 @@ class Analyzer(Struct, frozen=True):
         return seconds >= MAX_SECONDS_WITHOUT_RUNTIME_STACKS or not awaited_language(self.state)
 
     def _without_replication_waits(self, problems: Sequence[Detection]) -> Sequence[Detection]:
-        """Drop the network waits of cluster nodes, which their request traces explain better."""
+        """Drop the waits of nodes for each other, which their request traces explain better."""
         if not self.state.info.has_cluster:
             return problems
-        network = [problem for problem in problems if problem.kind is Kind.NETWORK]
-        _reject(network, "cluster nodes always wait for each other")
-        return [problem for problem in problems if problem.kind is not Kind.NETWORK]
+        replication = list(filter(_waits_for_other_nodes, problems))
+        _reject(replication, "cluster nodes always wait for each other")
+        return [problem for problem in problems if not _waits_for_other_nodes(problem)]
+
+
+def _waits_for_other_nodes(problem: Detection) -> bool:
+    # A leader's event loop is idle while its requests wait for their commit.
+    awaits_commit = problem.context is not None and problem.context.wait.state is ThreadState.TASK
+    return problem.kind is Kind.NETWORK or awaits_commit
 
 
 def awaited_language(state: RunState) -> str:
