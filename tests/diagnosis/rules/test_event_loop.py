@@ -57,6 +57,13 @@ def test_an_idle_loop_with_slow_clients_waits_for_a_task() -> None:
     assert scenario.cpu_samples(9).rule_ids == [TaskWait.id]
 
 
+def test_a_nodes_idle_loop_with_slow_clients_waits_for_the_other_nodes() -> None:
+    scenario = Scenario(has_cluster=True).process(
+        {**IN_EPOLL, KernelState.MUTEX: 1}, packets_received=5, **SLOW_CLIENTS
+    )
+    assert TaskWait.id not in scenario.cpu_samples(9).rule_ids
+
+
 def test_a_server_that_reads_from_one_client_while_others_queue() -> None:
     scenario = Scenario().process(
         {KernelState.OTHER: 20}, polls=5, polls_with_backlog=3, packets_received=2
