@@ -207,7 +207,9 @@ class _FunctionStack(Struct, dict=True):
         language = language_of(self.function)
         if language.runs_per_request and not self.is_library:
             return True
-        callers = reversed(self.frames[: max(1, self.outermost_index)])
+        callers = list(reversed(self.frames[: max(1, self.outermost_index)]))
+        if self.function.kind is FrameKind.MANAGED:  # The C code in between only passes it on.
+            callers = [each for each in callers if each.kind is FrameKind.MANAGED]
         caller = next((each for each in callers if each not in language.call_adapters), None)
         if caller is None or caller in language.thread_starts:
             return False
