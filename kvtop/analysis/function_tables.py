@@ -30,7 +30,7 @@ from kvtop.analysis.wall_time.slices import (
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import Frame
-from kvtop.model.profile.hotspots import hotspots
+from kvtop.model.profile.hotspots import busiest_lines, hotspots
 from kvtop.model.profile.mixed_stacks import as_beside_python
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.stacks import StackTable, pack, remap_counts
@@ -84,7 +84,9 @@ def listed_symbols(table: StackTable, counts: Mapping[int, int]) -> list[AppFunc
     has_python = not all(map(table.interpreter_frames.isdisjoint, map(table.frames, counts)))
     symbols_of = table.cached(_symbols_beside_python if has_python else StackTable.without_lines)
     stacks = remap_counts(counts, {stack: symbols_of(stack) for stack in counts})
-    return _rows_of_all_frames(table, stacks, sum(counts.values()))
+    rows = _rows_of_all_frames(table, stacks, sum(counts.values()))
+    lines = busiest_lines(table, counts) if table.managed_languages() else {}
+    return [row._replace(line=lines.get(row.frame, row.line)) for row in rows]
 
 
 def shown_stacks(table: StackTable, counts: Mapping[int, int]) -> dict[int, int]:

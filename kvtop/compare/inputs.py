@@ -33,6 +33,7 @@ from kvtop.formats.url import is_clickhouse_url
 from kvtop.model.events import MarkerKind, SampleBatch, StackSample
 from kvtop.model.profile.code_origin import is_compiled_python, is_package_code
 from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.hotspots import busiest_lines
 from kvtop.model.profile.matching import match_stacks, move_stacks
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.ring import SampleRing
@@ -65,7 +66,7 @@ def open_pair(
 
     # Lines move between versions, so functions are matched without them.
     finder = hot_paths_for(table)
-    hottest_lines = _hottest_lines(table, finder, before, after)
+    hottest_lines = _hottest_lines(table, None if selection.everything else finder, before, after)
     _remap(runs, table, match_stacks(table, _stacks(before), _stacks(after)))
     if selection.everything:
         return Pair(before, after, table, hottest_lines, everything=True, per_run=per_run)
@@ -118,14 +119,17 @@ def _remap(runs: Iterable[Run], table: StackTable, new_ids: Mapping[int, int]) -
 
 
 def _hottest_lines(
-    table: StackTable, finder: HotPathFinder, before: list[Run], after: list[Run]
+    table: StackTable, finder: HotPathFinder | None, before: list[Run], after: list[Run]
 ) -> dict[Frame, int]:
-    """Return a line for each function: its hottest after the change, if that is known."""
-    frames = map(table.frame, _frames(table, _stacks(before + after)))
-    lines = {replace(frame, line=0): frame.line for frame in frames if frame.line}
-    for side in before, after:
+    """Return a line for each function: its hottest after the change, if that is known.
+
+    It is that of the table of functions, or without ``finder`` that of the table of symbols.
+    """
+    lines: dict[Frame, int] = {}
+    for counts in map(total_counts, (before, after)):
+        lines |= busiest_lines(table, counts)
         # JavaScript's anonymous functions differ only by line. The hottest one comes last.
-        for function in reversed(finder.functions(total_counts(side))):
+        for function in reversed(finder.functions(counts) if finder else ()):
             if function.line:
                 lines[replace(function.frame, line=0)] = function.line
     return lines

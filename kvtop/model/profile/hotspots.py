@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Generic, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.model import Profile
@@ -48,6 +49,13 @@ def hotspots(table: StackTable, counts: Mapping[int, int]) -> list[Hotspot]:
         for frame, total in totals.items()
     )
     return sorted(functions, key=_heaviest_first)
+
+
+def busiest_lines(table: StackTable, counts: Mapping[int, int]) -> dict[Frame, int]:
+    """Return the line at which each function of a runtime is in most of the stacks."""
+    frames = (spot for spot in hotspots(table, counts) if spot.frame.line)
+    ascending = sorted(frames, key=lambda spot: (spot.total, -spot.frame.line))
+    return {replace(spot.frame, line=0): spot.frame.line for spot in ascending}
 
 
 def _heaviest_first(hotspot: Hotspot) -> tuple[int, int, str, str]:
