@@ -7,7 +7,7 @@ does, so both happen side by side.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 from kvtop.collectors.runtimes.driver.launch import sampler_started_ahead
 from kvtop.collectors.targets.program import may_run_runtime
@@ -19,7 +19,8 @@ from kvtop.linux import gateway
 async def head_start(config: Config) -> AsyncIterator[None]:
     """Start helpers for the session within the block. It starts any that are missing itself."""
     async with AsyncExitStack() as stack:
-        gateway.start_worker()
+        with suppress(OSError):  # Its first use will try again, and report it.
+            gateway.start_worker()
         stack.callback(gateway.stop_worker)
         if config.command and needs_sampler_at_once(config):
             await stack.enter_async_context(sampler_started_ahead())
