@@ -79,6 +79,9 @@ def _idle_reason(state: RunState) -> str:
     """Say how little the targets did, if perf stat confirms that no sample was due; else ''."""
     if state.info.is_machine and not _has_perf_failed(state):
         return "no process that this user may sample was busy"
+    status = state.health("perf_record")
+    if status.health is not Health.OK and status.reason not in ("", ALL_EXITED):
+        return ""  # perf has failed, perhaps so soon that the counters saw nothing either.
     stats, since = state.pipeline, state.sampled_spans.first
     if stats is None or since is None:
         return ""
