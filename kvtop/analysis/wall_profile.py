@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from collections.abc import Sequence
 
 from msgspec import Struct
 
@@ -13,11 +14,12 @@ from kvtop.model.events import WALL_CLOCK, ThreadState
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.model import CountsByThread, Profile, ProfileMeta
 from kvtop.model.profile.ring import Origin, SampleFilter
-from kvtop.model.profile.stacks import merge_counts
+from kvtop.model.profile.stacks import StackTable, merge_counts
 from kvtop.model.state.run_state import RunState
 
 MAX_SEPARATE_POOL_THREADS = 16
 """More threads whose names differ only by a number would crowd a flamegraph, so they are merged."""
+_FROM_CPU_SAMPLES = ThreadState.ON_CPU, ThreadState.RUNNABLE
 
 
 class WaitOptions(Struct, frozen=True):
@@ -55,10 +57,21 @@ def _shown_stack(state: RunState, piece: Slice, options: WaitOptions) -> int:
         waker = state.threads.by_tid.get(piece.waker)
         name = waker.name if waker and waker.name else "thread"
         added.append(Frame(f"woken by {name} ({piece.waker})", "", FrameKind.GROUP))
-    if piece.stack is not None and not added:
-        return piece.stack
-    frames = () if piece.stack is None else table.frames(piece.stack)
+    frames = () if piece.stack is None else _frames_like_waits(table, piece.stack, piece.state)
     return table.stack_id([*frames, *map(table.intern, added)])
+
+
+def _frames_like_waits(table: StackTable, stack: int, state: ThreadState) -> Sequence[int]:
+    """Let a mixed stack begin at its first Python frame, as the polled stacks of waits do.
+
+    Otherwise a function would be drawn twice. The native leaf counts only for time on a CPU.
+    """
+    frames = table.frames(stack)
+    if state not in _FROM_CPU_SAMPLES or not table.cached(StackTable.has_lines)(stack):
+        return frames
+    python = [i for i, frame in enumerate(frames) if table.frame(frame).kind is FrameKind.MANAGED]
+    end = python[-1] + 1 if state is ThreadState.RUNNABLE else len(frames)
+    return frames[python[0] : end]
 
 
 def with_pools_merged(profile: Profile) -> Profile:
