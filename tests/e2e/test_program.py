@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.bpf.python_program import why_not_in_kernel
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import kvtop
 from tests.e2e.terminal import Terminal
@@ -45,7 +46,9 @@ def test_time_in_memmove_is_attributed_to_the_python_caller(tmp_path: Path) -> N
         terminal.keys("f")
         terminal.wait_for(r"total_of[\s\S]*mem(move|cpy)")
         terminal.keys("a")
-        terminal.wait_for(r"total_of[\s\S]*all frames")
+        # With BPF, the interpreter's start-up is in the same graph, and fills the small screen.
+        first = "total_of" if why_not_in_kernel() else "Py_RunMain"
+        terminal.wait_for(rf"{first}[\s\S]*all frames")
         terminal.keys("Escape")
         terminal.wait_for(r"total_of \(reports\.py:6\)")
         terminal.keys("q")
